@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use clap::Parser;
 use dlc_cli::command::Command;
 use dlc_cli::temporary_node::TemporaryNode;
-use dlc_cli::{Caller, CommandOutput, console, members, run, temporary_node};
+use dlc_cli::{Caller, CommandError, CommandOutput, console, members, run, temporary_node};
 use dlc_client::registry::saved_probes;
 use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
@@ -55,7 +56,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Command::Help { text } = &arguments.command {
         // Needs neither a key nor a node.
-        return finish(run::help(text), arguments.json);
+        return finish(Ok(run::help(text)), arguments.json);
     }
     // On exit, remove partial downloads. The nodes abort partial uploads on their own.
     let on_interrupt = |_| {
@@ -78,7 +79,7 @@ fn main() -> ExitCode {
     }
     let (mut client, node) = match connect(&arguments) {
         Ok(connected) => connected,
-        Err(reason) => return fail(2, &reason),
+        Err(error) => return fail(2, &error.to_string()),
     };
     let keys = client.keyring().clone();
     std::thread::spawn(move || {
@@ -99,11 +100,13 @@ fn main() -> ExitCode {
         // Once the temporary node exits, the saved manifest is all that remains of a probe.
         Some(_) if matches!(arguments.command, Command::Train { .. }) => {
             saved_probes::check_writable()
+                .map_err(CommandError::from)
                 .and_then(|()| run::run(&mut client, &arguments.command, &mut caller))
         }
         _ => run::run(&mut client, &arguments.command, &mut caller),
     };
-    if node.is_some() && result.as_ref().is_err_and(ClientError::is_node_gone) {
+    if node.is_some() && matches!(&result, Err(CommandError::Client(error)) if error.is_node_gone())
+    {
         let reason = "the temporary node for this command exited, possibly because it ran out of \
                       memory: run the same command again to resume";
         return fail(1, reason);
@@ -112,18 +115,13 @@ fn main() -> ExitCode {
 }
 
 /// Prints the command's output or error, and returns the exit code.
-fn finish(result: Result<CommandOutput, ClientError>, wants_json: bool) -> ExitCode {
+fn finish(result: Result<CommandOutput, CommandError>, wants_json: bool) -> ExitCode {
     match result {
         Ok(output) if output.json.is_null() => ExitCode::SUCCESS,
         Ok(output) if wants_json => write_status(writeln!(std::io::stdout(), "{}", output.json)),
         Ok(output) => write_status(print(&output.text)),
-        Err(error @ (ClientError::NoNode { .. } | ClientError::KeyRefused { .. })) => {
-            fail(2, &error.to_string())
-        }
-        Err(ClientError::OutputClosed) => ExitCode::FAILURE,
-        Err(error @ ClientError::ErrorRows { .. }) => fail(3, &error.to_string()),
-        Err(error @ ClientError::Interrupted) => fail(130, &error.to_string()),
-        Err(error) => fail(1, &error.to_string()),
+        Err(CommandError::OutputClosed) => ExitCode::FAILURE,
+        Err(error) => fail(error.exit_status(), &error.to_string()),
     }
 }
 
@@ -153,13 +151,13 @@ fn fail(status: u8, reason: &str) -> ExitCode {
 
 /// Connects to the node given by `--node`, or else to a running local node. If there is none, or
 /// its cluster has no coordinator, commands that need no cluster get a temporary node.
-fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), String> {
+fn connect(arguments: &Arguments) -> anyhow::Result<(Client, Option<TemporaryNode>)> {
     let keyring = arguments.key.load();
     let running = match (&arguments.node, &keyring) {
         // Resolves to the same address as `node --listen` does for this host.
         (Some(node), _) => {
             let addr =
-                config::address(node).map_err(|error| format!("cannot resolve {node:?}: {error}"));
+                config::address(node).map_err(|error| anyhow!("cannot resolve {node:?}: {error}"));
             Some(addr?)
         }
         (None, Ok(keyring)) => find_running(keyring),
@@ -169,7 +167,7 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
     let start_standalone = || match TemporaryNode::start() {
         Ok((node, client)) => Ok((client, Some(node))),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     };
     match (running, keyring) {
         (Some(addr), Ok(keyring)) => {
@@ -190,15 +188,15 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         {
             start_standalone()
         }
-        (None, Err(error @ KeyError::Missing(_))) => Err(format!(
+        (None, Err(error @ KeyError::Missing(_))) => bail!(
             "no node is running on this machine. `classify`, `models`, `page` and `train NAME \
              FOLDER` work without one, but the other commands need a cluster: {error}"
-        )),
-        (_, Err(error)) => Err(error.to_string()),
-        (None, Ok(_)) => Err("no node answers on this machine: start one (`make run-node`, \
-                              `dlc/start`, or `sudo systemctl start dlc-node`), or specify one \
-                              with --node HOST:PORT or $DLC_NODE"
-            .into()),
+        ),
+        (_, Err(error)) => Err(error.into()),
+        (None, Ok(_)) => bail!(
+            "no node answers on this machine: start one (`make run-node`, `dlc/start`, or `sudo \
+             systemctl start dlc-node`), or specify one with --node HOST:PORT or $DLC_NODE"
+        ),
     }
 }
 

@@ -24,7 +24,8 @@ use rustyline::{
 };
 
 use crate::command::Command;
-use crate::{Caller, command, members, run};
+use crate::members::JoinMode;
+use crate::{Caller, CommandError, command, members, run};
 
 const GREETING: &str =
     "Type `join` to join the cluster, `help` for all commands, Ctrl-C twice to quit.";
@@ -63,12 +64,14 @@ pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: StartMode) -> Consol
     match start {
         StartMode::Idle if is_terminal => show(GREETING),
         StartMode::Idle => {}
-        StartMode::Join | StartMode::ResumeJoin => match members::join(&mut client, false) {
-            Ok(output) if is_terminal || start == StartMode::ResumeJoin => show(&output.text),
-            Ok(_) => {}
-            Err(error) if start == StartMode::ResumeJoin => show(&format!("error: {error}")),
-            Err(error) => log::warn!("{error}"),
-        },
+        StartMode::Join | StartMode::ResumeJoin => {
+            match members::join(&mut client, JoinMode::Existing) {
+                Ok(output) if is_terminal || start == StartMode::ResumeJoin => show(&output.text),
+                Ok(_) => {}
+                Err(error) if start == StartMode::ResumeJoin => show(&format!("error: {error}")),
+                Err(error) => log::warn!("{error}"),
+            }
+        }
     }
     if is_terminal { run_terminal(&mut client) } else { run_pipe(&mut client) }
 }
@@ -204,8 +207,8 @@ fn run_line(
         Ok(output) if output.json.is_null() => {}
         Ok(output) => show(&output.text),
         // The process may exit before it replies to `leave`.
-        Err(ClientError::ConnectionLost { .. }) if is_leave => {}
-        Err(error @ ClientError::SoleReplicas(_)) => show(&format!("error: {error}")),
+        Err(CommandError::Client(ClientError::ConnectionLost { .. })) if is_leave => {}
+        Err(error @ CommandError::SoleReplicas(_)) => show(&format!("error: {error}")),
         Err(error) => {
             show(&format!("error: {error}"));
             return None;

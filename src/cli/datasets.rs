@@ -9,14 +9,14 @@ use dlc_util::progress;
 use serde_json::json;
 
 use crate::files::describe_versions;
-use crate::{CommandOutput, command_output, tables};
+use crate::{CommandError, CommandOutput, command_output, tables};
 
 /// Calls `handle` with each page of a dataset's files. An empty name means all files.
-pub fn for_each_page(
+pub fn for_each_page<E: From<ClientError>>(
     client: &mut Client,
     dataset: &str,
-    mut handle: impl FnMut(&mut Client, Vec<LocatedVersion>) -> Result<(), ClientError>,
-) -> Result<(), ClientError> {
+    mut handle: impl FnMut(&mut Client, Vec<LocatedVersion>) -> Result<(), E>,
+) -> Result<(), E> {
     let mut after = None;
     loop {
         let dataset = dataset.into();
@@ -31,13 +31,13 @@ pub fn for_each_page(
 }
 
 /// `ls` and `ls --dataset`: lists the files in natural order.
-pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, ClientError> {
+pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
     let mut files = Vec::new();
     for_each_page(client, dataset, |_, page| {
         files.extend(
             page.into_iter().map(|it| StoredVersion { version: it.version, blob: it.file.blob }),
         );
-        Ok(())
+        Ok::<_, ClientError>(())
     })?;
     files.sort_by(|a, b| compare_natural(a.blob.name.as_str(), b.blob.name.as_str()));
     let files = describe_versions(&files);
@@ -47,7 +47,7 @@ pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, ClientE
 
 /// `delete --dataset`: also deletes the labels, which would not apply to later files with the same
 /// names.
-pub fn delete(client: &mut Client, dataset: &str) -> Result<CommandOutput, ClientError> {
+pub fn delete(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
     let bar = progress::files(0, "delete");
     let mut labels = FileName::for_labels(dataset).ok();
     for_each_page(client, dataset, |client, files| {

@@ -1,8 +1,8 @@
 //! The commands for individual SDFS files and their replication. [`dlc_client::transfer`] moves
 //! the data.
 
-use dlc_client::transfer::Downloaded;
-use dlc_client::{Client, ClientError, ask, transfer};
+use dlc_client::transfer::{Consistency, Downloaded};
+use dlc_client::{Client, ask, transfer};
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, StoredVersion, UnderReplicated};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
 use dlc_protocol::types::{Blob, FileName, Member, Version};
@@ -11,14 +11,14 @@ use serde_json::{Value, json};
 
 use crate::command::Retention;
 use crate::members::tcp_blocked_message;
-use crate::{CommandOutput, command_output, jobs, tables};
+use crate::{CommandError, CommandOutput, command_output, jobs, tables};
 
 /// `put`: uploads a local file as the next version of `name`.
 pub fn put(
     client: &mut Client,
     local: &str,
     name: &FileName,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let content = transfer::Content::file(local.as_ref())?;
     let LocatedVersion { version, file } = transfer::put_one(client, content, name)?;
     let replicas: Vec<String> = file.sources.iter().map(Member::process_id).collect();
@@ -46,14 +46,14 @@ pub fn get(
     client: &mut Client,
     name: &FileName,
     local: &str,
-    stale: bool,
-) -> Result<CommandOutput, ClientError> {
-    match transfer::get(client, name, 1, stale, |_| local.into())? {
+    consistency: Consistency,
+) -> Result<CommandOutput, CommandError> {
+    match transfer::get(client, name, 1, consistency, |_| local.into())? {
         Downloaded::Versions(versions) => {
             let LocatedVersion { version, file } =
                 versions.first().ok_or_else(|| client.unexpected())?;
             let mut text = "File downloaded successfully".to_string();
-            if stale {
+            if consistency == Consistency::Stale {
                 text += " (a newer version may exist)";
             }
             command_output(text, describe_transfer(*version, &file.blob))
@@ -61,7 +61,7 @@ pub fn get(
         Downloaded::Job { job, inputs } => {
             let rows = jobs::download_rows(client, name, job, inputs, local)?;
             // `None` means that the job has just ended, so its result file exists now.
-            rows.map_or_else(|| get(client, name, local, stale), Ok)
+            rows.map_or_else(|| get(client, name, local, consistency), Ok)
         }
     }
 }
@@ -72,15 +72,12 @@ pub fn get_versions(
     name: &FileName,
     newest: u64,
     local: &str,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let path = |version| tables::versioned(local, version);
-    let versions = match transfer::get(client, name, newest, false, path)? {
+    let versions = match transfer::get(client, name, newest, Consistency::Linearizable, path)? {
         Downloaded::Versions(versions) => versions,
         Downloaded::Job { job, .. } => {
-            return Err(ClientError::Other(format!(
-                "{name} has no version yet, because job {job} has not completed: `get` downloads \
-                 the rows so far"
-            )));
+            return Err(CommandError::NoVersionYet { name: name.clone(), job });
         }
     };
     let mut text = "File downloaded successfully".to_string();
@@ -97,7 +94,7 @@ pub fn get_versions(
 }
 
 /// `delete`: deletes all versions of a file.
-pub fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, ClientError> {
+pub fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, CommandError> {
     let delete = CatalogCommand::Delete(vec![name.clone()]);
     let versions = ask!(client.change(delete), Reply::Deleted)?;
     let json = json!({ "file": name, "versions": versions });
@@ -105,7 +102,7 @@ pub fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, Cli
 }
 
 /// `ls SDFS`: lists the live nodes with a replica of the newest version.
-pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutput, ClientError> {
+pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutput, CommandError> {
     let replicas = ReadRequest::Replicas(name.clone());
     let mut newest = ask!(client.request(replicas), Reply::Located)?;
     let LocatedVersion { version, file } = newest.pop().ok_or_else(|| client.unexpected())?;
@@ -115,7 +112,7 @@ pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutp
 }
 
 /// `store`: lists the versions on this node.
-pub fn store(client: &mut Client) -> Result<CommandOutput, ClientError> {
+pub fn store(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let holdings = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;
     let rows = holdings.iter();
     let rows = rows.map(|it| vec![tables::versioned(it.blob.name.as_str(), it.version)]);
@@ -127,7 +124,7 @@ pub fn store(client: &mut Client) -> Result<CommandOutput, ClientError> {
 pub fn keep_versions(
     client: &mut Client,
     retention: Option<Retention>,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let newest = match retention {
         None => ask!(client.request(ReadRequest::Retention), Reply::Retention)?,
         Some(Retention(newest)) => {
@@ -142,7 +139,7 @@ pub fn keep_versions(
 }
 
 /// `under`: lists the under-replicated versions and the progress of their repair.
-pub fn under_replicated(client: &mut Client) -> Result<CommandOutput, ClientError> {
+pub fn under_replicated(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let request = ReadRequest::UnderReplicated;
     let under = ask!(client.request(request), Reply::UnderReplicated)?;
     let eta = under.seconds_left();

@@ -6,15 +6,16 @@
 use std::collections::VecDeque;
 use std::io::IsTerminal;
 
-use dlc_client::{Client, ClientError, ask, registry, transfer};
+use dlc_client::jobs::{self, JobRequest};
+use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ROWS_MAX, ReadRequest, Reply, Row};
 use dlc_protocol::result_csv;
-use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, Outcome};
-use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
+use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
+use dlc_protocol::types::{Digest, FileName, JobId};
 use dlc_util::atomic_file;
 use serde_json::{Value, json};
 
-use crate::{CommandOutput, command_output, tables};
+use crate::{CommandError, CommandOutput, command_output, tables};
 
 const INFO_COLUMNS: [(&str, &str); 5] = [
     ("Job ID", "job"),
@@ -37,17 +38,8 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
 ];
 
 /// `infer`: submits a job, and publishes its model first if necessary.
-pub fn infer(
-    client: &mut Client,
-    model: &str,
-    dataset: &str,
-    batch: u32,
-    weight: u32,
-) -> Result<CommandOutput, ClientError> {
-    let model = registry::find(client, model)?.model.name;
-    let submit =
-        JobCommand::Submit { model, dataset: dataset.into(), batch, weight, at: WallTime(0) };
-    let job = ask!(client.change(submit), Reply::Submitted)?;
+pub fn infer(client: &mut Client, request: JobRequest) -> Result<CommandOutput, CommandError> {
+    let job = jobs::submit(client, request)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
         text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
@@ -60,7 +52,7 @@ pub fn control(
     client: &mut Client,
     job: JobId,
     control: JobControl,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let change = JobCommand::Control { job, control };
     let status = ask!(client.change(change), Reply::Status)?;
     let text = match control {
@@ -71,14 +63,14 @@ pub fn control(
 }
 
 /// `cancel all`.
-pub fn cancel_all(client: &mut Client) -> Result<CommandOutput, ClientError> {
+pub fn cancel_all(client: &mut Client) -> Result<CommandOutput, CommandError> {
     client.change(JobCommand::CancelAll)?;
     let text = "every queued or running job is CANCELLED";
     command_output(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
 }
 
 /// `job_info`: lists all jobs, with an accuracy column if any has ground truth labels.
-pub fn job_info(client: &mut Client) -> Result<CommandOutput, ClientError> {
+pub fn job_info(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |JobSummary { info: job, .. }: &JobSummary| {
         json!({
@@ -101,7 +93,7 @@ pub fn job_info(client: &mut Client) -> Result<CommandOutput, ClientError> {
 }
 
 /// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
-pub fn job_stats(client: &mut Client) -> Result<CommandOutput, ClientError> {
+pub fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let jobs: Vec<JobStats> = jobs.into_iter().map(|job| job.stats).collect();
     command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
@@ -115,7 +107,7 @@ pub fn download_rows(
     job: JobId,
     inputs: u32,
     local: &str,
-) -> Result<Option<CommandOutput>, ClientError> {
+) -> Result<Option<CommandOutput>, CommandError> {
     let mut text = String::from(result_csv::HEADER);
     for from in (0..inputs).step_by(ROWS_MAX as usize) {
         let count = ROWS_MAX;
@@ -124,7 +116,7 @@ pub fn download_rows(
                 rows.iter().for_each(|row| text.push_str(&result_csv::format_row(row)))
             }
             Reply::RowsInResultFile => return Ok(None),
-            _ => return Err(client.unexpected()),
+            _ => return Err(client.unexpected().into()),
         }
     }
     let digest = Digest::of(text.as_bytes());
@@ -137,14 +129,14 @@ pub fn download_rows(
 }
 
 /// `tail`: shows the newest `count` rows, but at most [`ROWS_MAX`] of a running job.
-pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<CommandOutput, ClientError> {
+pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<CommandOutput, CommandError> {
     let (rows, may_lack_rows) = match client.request(ReadRequest::Tail { job, count })? {
         Reply::Rows(rows) => {
             let is_full = rows.len() == ROWS_MAX as usize;
             (rows, is_full && count > ROWS_MAX)
         }
         Reply::RowsInResultFile => (read_last_rows(client, job, count as usize)?, false),
-        _ => return Err(client.unexpected()),
+        _ => return Err(client.unexpected().into()),
     };
     let mut text: String = rows.iter().map(result_csv::format_row).collect();
     if rows.is_empty() {
@@ -166,34 +158,12 @@ pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<CommandOutput
 
 /// Returns the last `count` rows of the job's result file.
 fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<Row>, ClientError> {
-    let name = FileName::for_job_results(job);
-    let read_error = |reason: String| ClientError::Other(format!("cannot read {name}: {reason}"));
-    let newest = transfer::locate(client, &name, 1)?.pop();
-    let file = newest.ok_or_else(|| client.unexpected())?.file;
-    let content = transfer::read(client, &file)?;
-    let mut reader = csv::Reader::from_reader(&content[..]);
     let mut rows = VecDeque::new();
-    for record in reader.records() {
-        let record = record.map_err(|error| read_error(error.to_string()))?;
-        let row =
-            parse_row(&record).ok_or_else(|| read_error(format!("invalid row {record:?}")))?;
-        rows.push_back(row);
+    for row in jobs::results(client, job)? {
+        rows.push_back(row?);
         if rows.len() > count {
             rows.pop_front();
         }
     }
     Ok(rows.into())
-}
-
-fn parse_row(record: &csv::StringRecord) -> Option<Row> {
-    let file = FileName::new(record.get(0)?).ok()?;
-    let label = record.get(1)?;
-    let confidence = record.get(2)?;
-    let error = record.get(3)?;
-    let outcome = if confidence.is_empty() {
-        Outcome::Error(error.into())
-    } else {
-        Outcome::Label { label: label.into(), confidence: confidence.parse().ok()? }
-    };
-    Some(Row { file, outcome })
 }

@@ -9,6 +9,7 @@ pub mod command;
 pub mod console;
 mod datasets;
 mod download_data;
+pub mod error;
 mod files;
 mod fsck;
 pub mod images;
@@ -25,8 +26,9 @@ mod tests;
 mod upload_data;
 mod wait;
 
-use dlc_client::ClientError;
 use serde_json::Value;
+
+pub use self::error::CommandError;
 
 /// The output of a successful command.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,6 +49,6 @@ pub struct Caller<'a> {
     pub wants_json: bool,
 }
 
-fn command_output(text: impl Into<String>, json: Value) -> Result<CommandOutput, ClientError> {
+fn command_output(text: impl Into<String>, json: Value) -> Result<CommandOutput, CommandError> {
     Ok(CommandOutput { text: text.into(), json })
 }

@@ -13,17 +13,29 @@ use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use serde_json::{Value, json};
 
-use crate::{Caller, CommandOutput, command_output, tables};
+use crate::{Caller, CommandError, CommandOutput, command_output, tables};
 
 /// Interval between checks for Ctrl-C in `page`, and between retries of `join`.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// How long `join` waits for a node that restarts.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// `join`: joins the cluster. With `is_new`, a node that belongs to no cluster starts a new one.
-pub fn join(client: &mut Client, is_new: bool) -> Result<CommandOutput, ClientError> {
-    let Reply::Identity(id) = request_join(client, is_new)? else {
-        return Err(client.unexpected());
+/// What `join` does on a node that belongs to no cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JoinMode {
+    /// It asks the introducer for a cluster.
+    Existing,
+    /// It starts a new cluster.
+    New,
+}
+
+/// `join`: makes the node a member.
+///
+/// # Errors
+/// The node is unreachable, or cannot join.
+pub fn join(client: &mut Client, mode: JoinMode) -> Result<CommandOutput, CommandError> {
+    let Reply::Identity(id) = request_join(client, mode)? else {
+        return Err(client.unexpected().into());
     };
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let udp_blocked = members.iter().find(|member| !member.gets_datagrams);
@@ -34,7 +46,8 @@ pub fn join(client: &mut Client, is_new: bool) -> Result<CommandOutput, ClientEr
 
 /// Sends the join request. A node whose name is taken restarts under another name in the middle of
 /// it. The port stays the same, so the request is retried until the new process replies.
-fn request_join(client: &mut Client, is_new: bool) -> Result<Reply, ClientError> {
+fn request_join(client: &mut Client, mode: JoinMode) -> Result<Reply, ClientError> {
+    let is_new = mode == JoinMode::New;
     let is_stopping = |error: &ClientError| {
         matches!(
             error,
@@ -57,8 +70,8 @@ fn request_join(client: &mut Client, is_new: bool) -> Result<Reply, ClientError>
 /// `leave`: waits while the node hands off its replicas and leaves.
 ///
 /// # Errors
-/// [`ClientError::SoleReplicas`] if the node has left but holds the only replica of some versions.
-pub fn leave(client: &mut Client) -> Result<CommandOutput, ClientError> {
+/// [`CommandError::SoleReplicas`] if the node has left but holds the only replica of some versions.
+pub fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let mut bar = None;
     loop {
         match client.request(NodeRequest::Leave)? {
@@ -68,7 +81,7 @@ pub fn leave(client: &mut Client) -> Result<CommandOutput, ClientError> {
                 bar.set_position(moved.clamp(total.saturating_sub(left), total));
             }
             Reply::Left { sole_replicas: only_here, .. } if only_here > 0 => {
-                return Err(ClientError::SoleReplicas(only_here));
+                return Err(CommandError::SoleReplicas(only_here));
             }
             Reply::Left { under_replicated: short, .. } => {
                 let text = match short {
@@ -80,13 +93,16 @@ pub fn leave(client: &mut Client) -> Result<CommandOutput, ClientError> {
                 };
                 return command_output(text, json!({ "short": short }));
             }
-            _ => return Err(client.unexpected()),
+            _ => return Err(client.unexpected().into()),
         }
     }
 }
 
 /// `page`: opens the node's web server to other machines, or closes it.
-pub fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, ClientError> {
+///
+/// # Errors
+/// The node is unreachable, or refuses the request.
+pub fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, CommandError> {
     let addresses = ask!(client.request(ConnectionRequest::Page(action)), Reply::Page)?;
     let here = &addresses.local_url;
     let text = match addresses.remote_url.as_ref().zip(addresses.fingerprint.as_ref()) {
@@ -109,7 +125,10 @@ pub fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, Cl
 }
 
 /// `page` on a temporary node: prints the local address, and blocks until Ctrl-C.
-pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<CommandOutput, ClientError> {
+///
+/// # Errors
+/// The node is unreachable, or refuses the request.
+pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<CommandOutput, CommandError> {
     let interruptible = Interruptible::begin();
     let CommandOutput { json, .. } = page(client, PageAction::Show)?;
     let text = match caller.wants_json {
@@ -119,7 +138,7 @@ pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<CommandOut
             json["here"].as_str().unwrap_or_default()
         ),
     };
-    (caller.print)(text.as_bytes()).map_err(|_| ClientError::OutputClosed)?;
+    (caller.print)(text.as_bytes()).map_err(|_| CommandError::OutputClosed)?;
     while interruptible.check().is_ok() {
         // Fails if the node has exited.
         client.request(ConnectionRequest::Stats)?;
@@ -129,13 +148,19 @@ pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<CommandOut
 }
 
 /// `list_self`: prints the node's process id.
-pub fn list_self(client: &mut Client) -> Result<CommandOutput, ClientError> {
+///
+/// # Errors
+/// The node is unreachable, or refuses the request.
+pub fn list_self(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
     command_output(&id, json!({ "id": id }))
 }
 
 /// `list_mem`: lists the members as this node sees them, with any disk or connectivity problems.
-pub fn list_members(client: &mut Client) -> Result<CommandOutput, ClientError> {
+///
+/// # Errors
+/// The node is unreachable, or refuses the request.
+pub fn list_members(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut text = tables::process_ids(members.iter().map(|member| &member.id));
     for member in &members {
@@ -183,7 +208,10 @@ pub fn tcp_blocked_message(from: &str, name: &NodeId, addr: SocketAddr) -> Strin
 }
 
 /// `why`: lists the membership events that this node has recorded about `node`.
-pub fn why(client: &mut Client, node: &str) -> Result<CommandOutput, ClientError> {
+///
+/// # Errors
+/// The node is unreachable, or refuses the request.
+pub fn why(client: &mut Client, node: &str) -> Result<CommandOutput, CommandError> {
     let request = ConnectionRequest::Why(Some(node.into()));
     let events = ask!(client.request(request), Reply::Events)?;
     let mut text = events.join("\n");
@@ -210,7 +238,11 @@ fn describe_without_events(client: &mut Client, node: &str) -> Result<String, Cl
     })
 }
 
-pub fn stats(client: &mut Client) -> Result<CommandOutput, ClientError> {
+/// `stats`: lists the node's counters.
+///
+/// # Errors
+/// The node is unreachable, or refuses the request.
+pub fn stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
     let rows = stats.iter().map(|(counter, value)| vec![counter.name().into(), value.to_string()]);
     let mut rows: Vec<Vec<String>> = rows.collect();

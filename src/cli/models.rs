@@ -1,36 +1,41 @@
 //! The commands `train [MODEL]`, `models` and `models remove`.
 
+use dlc_client::error::RegistryError;
 use dlc_client::registry::{published, saved_probes};
 use dlc_client::{Client, ClientError, registry};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::types::ModelName;
 use serde_json::json;
 
-use crate::{CommandOutput, command_output, tables};
+use crate::{CommandError, CommandOutput, command_output, tables};
 
 /// What `train` publishes without arguments. Other models are published on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
 /// Publishes the model `only`, or LeNet and ResNet-50. One of these two is skipped if its files are
 /// missing.
-pub fn train(client: &mut Client, only: Option<&str>) -> Result<CommandOutput, ClientError> {
+pub fn train(client: &mut Client, only: Option<&str>) -> Result<CommandOutput, CommandError> {
     let names = only.map_or(DEFAULT_MODELS.to_vec(), |name| vec![name]);
     let mut published = Vec::new();
     let mut skipped = Vec::new();
     for name in names {
-        match publish(client, &ModelName::resolve(name)?) {
+        let name = ModelName::resolve(name)?;
+        match publish(client, &name) {
             Ok(model) => published.push(model),
-            Err(ClientError::IncompleteModel { name, problem }) => skipped.push((name, problem)),
-            Err(error) => return Err(error),
+            Err(ClientError::Registry(
+                error @ (RegistryError::IncompleteModel { .. }
+                | RegistryError::NotInModelDirectory(_)),
+            )) => skipped.push((name, error)),
+            Err(error) => return Err(error.into()),
         }
     }
     if published.is_empty() {
-        let (name, problem) = skipped.swap_remove(0);
-        return Err(ClientError::IncompleteModel { name, problem });
+        let (_, error) = skipped.swap_remove(0);
+        return Err(ClientError::from(error).into());
     }
     let mut text = String::from("Models are ready for inference");
-    for (name, reason) in &skipped {
-        text += &format!("\nskipped {name}: {reason}");
+    for (name, error) in &skipped {
+        text += &format!("\nskipped {name}: {error}");
     }
     let published = published.iter().map(|it| {
         json!({ "name": it.model.name, "version": it.version, "digest": it.weights.blob.digest.to_string() })
@@ -43,17 +48,12 @@ pub fn train(client: &mut Client, only: Option<&str>) -> Result<CommandOutput, C
 }
 
 fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
-    registry::publish_named(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
-        name: name.clone(),
-        problem: format!(
-            "this node's model directory has no {name}.toml: run `make models`, or use `train \
-             {name} FOLDER` to train a model of your own"
-        ),
-    })
+    let published = registry::publish_named(client, name)?;
+    published.ok_or_else(|| RegistryError::NotInModelDirectory(name.clone()).into())
 }
 
 /// `models`: lists the published models, and this user's saved probes that are not published.
-pub fn list(client: &mut Client) -> Result<CommandOutput, ClientError> {
+pub fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let models = published(client)?;
     let rows = models.iter().map(|it| {
         let labels = Some(it.model.labels).filter(|labels| *labels > 0);
@@ -85,7 +85,7 @@ pub fn list(client: &mut Client) -> Result<CommandOutput, ClientError> {
 }
 
 /// `models remove`: unpublishes a model, and deletes this user's saved manifest of it.
-pub fn remove(client: &mut Client, name: &str) -> Result<CommandOutput, ClientError> {
+pub fn remove(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
     let name = ModelName::resolve(name)?;
     let was_saved = registry::remove(client, &name)?;
     let suffix = if was_saved { ", and so is your saved copy of it" } else { "" };

@@ -19,7 +19,8 @@ use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, FileRole};
 use serde_json::json;
 
-use crate::{CommandOutput, command_output};
+use crate::error::RebuildError;
+use crate::{CommandError, CommandOutput, command_output};
 
 struct Survivor {
     member: MemberInfo,
@@ -31,14 +32,14 @@ struct Survivor {
 pub fn rebuild(
     client: &mut Client,
     prompt: &mut dyn FnMut(&str) -> String,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let mut survivors = find_survivors(client)?;
     let mut chosen = choose_survivor(&survivors)?;
     let newest = survivors[chosen].log.newest_blob;
     let lost = find_lost_uploads(&mut survivors, newest)?;
     let log = &survivors[chosen].log;
     if log.has_quorum && !log.is_rebuilding && lost.is_empty() {
-        return Err(Refusal::HasQuorum.into());
+        return Err(ClientError::from(Refusal::HasQuorum).into());
     }
     let missing_voters: Vec<&str> = log.missing_voters.iter().map(|name| name.as_str()).collect();
     let confirmation = prompt(&describe_plan(&survivors, chosen, lost.len(), &missing_voters));
@@ -47,7 +48,7 @@ pub fn rebuild(
     if !(missing_voters.contains(&confirmation.trim())
         || missing_voters.is_empty() && confirmation.trim() == "yes")
     {
-        return Err(ClientError::Other("nothing was changed".into()));
+        return Err(RebuildError::NotConfirmed.into());
     }
     // A coordinator may have come back and changed the logs while the prompt was open.
     survivors = find_survivors(client)?;
@@ -68,16 +69,14 @@ fn log_state(client: &mut Client) -> Result<LogState, ClientError> {
 }
 
 /// Connects to all live members.
-fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
+fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, CommandError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut survivors = Vec::new();
     for member in members {
         let mut client = Client::new(member.addr, client.keyring().clone());
-        let log = log_state(&mut client).map_err(|error| {
-            let name = &member.name;
-            ClientError::Other(format!(
-                "every live node must take part, but {name} does not answer: {error}"
-            ))
+        let log = log_state(&mut client).map_err(|cause| RebuildError::Unreachable {
+            node: member.name.clone(),
+            cause: cause.into(),
         })?;
         survivors.push(Survivor { member, client, log });
     }
@@ -89,18 +88,17 @@ fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
 /// Without a quorum, that is the most up-to-date log by Raft's rule: last term, then last index.
 /// With a quorum, the rebuild is refused unless the coordinator's catalog is empty (all nodes lost
 /// their logs) or an earlier `rebuild` was interrupted.
-fn choose_survivor(survivors: &[Survivor]) -> Result<usize, ClientError> {
+fn choose_survivor(survivors: &[Survivor]) -> Result<usize, CommandError> {
     if survivors.iter().any(|survivor| survivor.log.has_quorum) {
         let may_continue = |it: &Survivor| {
             it.member.role == Role::Coordinator && (it.log.files == 0 || it.log.is_rebuilding)
         };
         let coordinator = survivors.iter().position(may_continue);
-        return coordinator.ok_or(Refusal::HasQuorum.into());
+        return coordinator.ok_or(ClientError::from(Refusal::HasQuorum).into());
     }
     let logs = survivors.iter().map(|it| &it.log).enumerate();
     let most_complete = logs.max_by_key(|(_, log)| (log.last_term, log.last_index));
-    let no_members = || ClientError::Other("this node's member list is empty".into());
-    Ok(most_complete.ok_or_else(no_members)?.0)
+    Ok(most_complete.ok_or(RebuildError::NoMembers)?.0)
 }
 
 /// Scans the nodes' disks for uploads newer than `newest`, the last blob in the catalog. Returns

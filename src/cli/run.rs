@@ -1,6 +1,8 @@
 //! Dispatches a parsed [`Command`] to its implementation, for both the console and `dlc`.
 
-use dlc_client::{Client, ClientError};
+use dlc_client::Client;
+use dlc_client::jobs::JobRequest;
+use dlc_client::transfer::Consistency;
 use dlc_protocol::client::PageAction;
 use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::FileName;
@@ -10,32 +12,40 @@ use crate::command::{CancelTarget, Command, ModelsCommand};
 use crate::images::classify::classify;
 use crate::images::find::find;
 use crate::images::train::train_probe;
-use crate::status::status;
+use crate::members::JoinMode;
 use crate::wait::wait;
 use crate::{
-    Caller, CommandOutput, command_output, datasets, download_data, files, fsck, jobs, members,
-    models, rebuild, upload_data,
+    Caller, CommandError, CommandOutput, datasets, download_data, files, fsck, jobs, members,
+    models, rebuild, status, upload_data,
 };
 
 /// Runs `command` on the node of `client`. Local paths are on the machine of this process.
+///
+/// # Errors
+/// The command failed. [`CommandError::exit_status`] gives the exit status for `dlc`.
 pub fn run(
     client: &mut Client,
     command: &Command,
     caller: &mut Caller,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     match command {
-        Command::Join { new } => members::join(client, *new),
+        Command::Join { new: false } => members::join(client, JoinMode::Existing),
+        Command::Join { new: true } => members::join(client, JoinMode::New),
         Command::Leave => members::leave(client),
         Command::ListSelf => members::list_self(client),
         Command::ListMem => members::list_members(client),
         Command::Why { name } => members::why(client, name),
-        Command::Status { watch } => status(client, *watch, caller),
+        Command::Status { watch: false } => status::show(client),
+        Command::Status { watch: true } => status::watch(client, caller),
         Command::Stats => members::stats(client),
         Command::Page { off: None } => members::page(client, PageAction::Open),
         Command::Page { .. } => members::page(client, PageAction::Close),
 
         Command::Put { local, sdfs } => files::put(client, local, sdfs),
-        Command::Get { stale, sdfs, local } => files::get(client, sdfs, local, *stale),
+        Command::Get { stale, sdfs, local } => {
+            let consistency = if *stale { Consistency::Stale } else { Consistency::Linearizable };
+            files::get(client, sdfs, local, consistency)
+        }
         Command::GetVersions { sdfs, count, local } => {
             files::get_versions(client, sdfs, *count, local)
         }
@@ -64,7 +74,7 @@ pub fn run(
             models::remove(client, name)
         }
         Command::Infer { model, dataset, batch, weight } => {
-            jobs::infer(client, model, dataset, *batch, *weight)
+            jobs::infer(client, JobRequest { model, dataset, batch_size: *batch, weight: *weight })
         }
         Command::Classify(arguments) => classify(client, arguments, caller),
         Command::Find(arguments) => find(client, arguments, caller),
@@ -80,11 +90,11 @@ pub fn run(
         Command::Cancel { .. } => jobs::cancel_all(client),
         Command::Weight { job, weight } => jobs::control(client, *job, JobControl::Weight(*weight)),
 
-        Command::Help { text } => help(text),
+        Command::Help { text } => Ok(help(text)),
     }
 }
 
-/// Wraps rendered help as command output. It needs no node and never fails.
-pub fn help(text: &str) -> Result<CommandOutput, ClientError> {
-    command_output(text, json!({ "help": text }))
+/// Wraps rendered help as command output. It needs no node.
+pub fn help(text: &str) -> CommandOutput {
+    CommandOutput { text: text.into(), json: json!({ "help": text }) }
 }

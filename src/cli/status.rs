@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::files::describe_degraded_nodes;
 use crate::members::tcp_blocked_message;
-use crate::{Caller, CommandOutput, command_output, tables};
+use crate::{Caller, CommandError, CommandOutput, command_output, tables};
 
 const REFRESH_PERIOD: Duration = Duration::from_secs(1);
 /// Number of recent events in the JSON output.
@@ -30,14 +30,15 @@ const ENDED_PRINTED: usize = 3;
 const MEMBER_COLUMNS: [(&str, &str); 4] =
     [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
 
-/// Shows the status once, or refreshes it until Ctrl-C if `is_watched` and stdout is a terminal.
-pub fn status(
-    client: &mut Client,
-    is_watched: bool,
-    caller: &mut Caller,
-) -> Result<CommandOutput, ClientError> {
-    if !is_watched || caller.wants_json || !std::io::stdout().is_terminal() {
-        return Snapshot::fetch(client)?.to_output();
+/// `status`.
+pub fn show(client: &mut Client) -> Result<CommandOutput, CommandError> {
+    Snapshot::fetch(client)?.to_output()
+}
+
+/// `status --watch`: refreshes the status until Ctrl-C. Shows it once if stdout is not a terminal.
+pub fn watch(client: &mut Client, caller: &Caller) -> Result<CommandOutput, CommandError> {
+    if caller.wants_json || !std::io::stdout().is_terminal() {
+        return show(client);
     }
     let interruptible = Interruptible::begin();
     let mut failover = Failover::discover(client)?;
@@ -87,7 +88,7 @@ impl Snapshot {
         })
     }
 
-    fn to_output(&self) -> Result<CommandOutput, ClientError> {
+    fn to_output(&self) -> Result<CommandOutput, CommandError> {
         let coordinator = self.members.iter().find(|it| it.role == Role::Coordinator);
         let files = self.cluster.as_ref().map(|CoordinatorView { files, .. }| {
             json!({

@@ -17,13 +17,14 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use dlc_client::{Client, ClientError};
+use dlc_client::Client;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::process::LIBRARY_ENV;
 use dlc_util::terminal;
 use tempfile::TempDir;
 
-use crate::members;
+use crate::CommandError;
+use crate::members::{self, JoinMode};
 
 /// Free space that the node needs for the largest jobs, in bytes.
 const BYTES_MIN: u64 = 300 << 20;
@@ -78,7 +79,7 @@ pub enum TemporaryNodeError {
     Key(#[from] KeyError),
     /// The node could not form its cluster.
     #[error(transparent)]
-    Join(#[from] ClientError),
+    Join(#[from] CommandError),
 }
 
 /// A running node. Dropping it kills the node and removes its data.
@@ -90,6 +91,9 @@ pub struct TemporaryNode {
 
 impl TemporaryNode {
     /// Starts a single-node cluster, and returns a client of it.
+    ///
+    /// # Errors
+    /// `TMPDIR` is not writable or too small, or the node does not start.
     pub fn start() -> Result<(TemporaryNode, Client), TemporaryNodeError> {
         terminal::notice("starting a node on this machine for the duration of this command");
         let parent = std::env::temp_dir();
@@ -109,7 +113,7 @@ impl TemporaryNode {
         let mut node = TemporaryNode { process, _directory: directory };
         let addr = node.read_address().ok_or_else(|| TemporaryNodeError::Exited(last_line(log)))?;
         let mut client = Client::new(addr, keyring);
-        members::join(&mut client, true)?;
+        members::join(&mut client, JoinMode::New)?;
         Ok((node, client))
     }
 

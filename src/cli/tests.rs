@@ -93,7 +93,8 @@ fn versions_appear_together_or_not_at_all() {
         let directory = tempfile::tempdir().unwrap();
         let name = FileName::new("f").unwrap();
         let path = |version: Version| format!("{}/{}", directory.path().display(), version.0);
-        let downloaded = transfer::get(&mut client, &name, VERSIONS, false, path);
+        let downloaded =
+            transfer::get(&mut client, &name, VERSIONS, transfer::Consistency::Linearizable, path);
         (downloaded, directory)
     };
     let (downloaded, directory) = get(Digest::of(CONTENT));

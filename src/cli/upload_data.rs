@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use dlc_client::transfer::Content;
@@ -25,7 +25,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::datasets::for_each_page;
-use crate::{CommandOutput, command_output};
+use crate::error::DatasetError;
+use crate::{CommandError, CommandOutput, command_output};
 
 /// Target duration of a batch. An interruption loses at most one batch.
 const BATCH_SECONDS: f64 = 3.0;
@@ -39,11 +40,12 @@ pub fn upload_data(
     client: &mut Client,
     dataset: &str,
     count: u64,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let (directory, dataset) = choose_directory(dataset);
     let files = find_files(Path::new(directory), dataset)?;
     let bar = progress::files(count, "upload");
-    let (replaced, skipped) = upload_files(client, dataset, &files, &bar).inspect_err(|_| {
+    let uploaded = upload_files(client, dataset, &files, count, &bar);
+    let UploadCounts { replaced, skipped } = uploaded.inspect_err(|_| {
         bar.abandon();
         notice(&format!(
             "{} of {count} files are stored: run the same command again to continue",
@@ -108,26 +110,19 @@ fn split_directory(dataset: &str) -> (&str, &str) {
 }
 
 /// Returns the files of the dataset in `directory`, in natural order. There is at least one.
-fn find_files(directory: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientError> {
-    let directory_error = |reason: String| ClientError::local(directory, reason);
-    let entries = std::fs::read_dir(directory).map_err(|error| {
-        directory_error(format!(
-            "cannot list the directory: {error}; give DIR/{dataset} with an existing directory"
-        ))
-    })?;
+fn find_files(directory: &Path, dataset: &str) -> Result<Vec<PathBuf>, DatasetError> {
+    let list_error =
+        |cause| DatasetError::List { path: directory.into(), dataset: dataset.into(), cause };
+    let entries = std::fs::read_dir(directory).map_err(list_error)?;
+    let entries = entries.collect::<Result<Vec<_>, _>>().map_err(list_error)?;
     let pattern = Pattern::new(dataset);
-    let entries = entries.collect::<Result<Vec<_>, _>>();
-    let entries = entries.map_err(|error| directory_error(error.to_string()))?;
     let names = entries.iter().flat_map(|it| it.file_name().into_string());
     let is_match = |name: &String| pattern.matches(name) && directory.join(name).is_file();
     let mut names: Vec<String> = names.filter(is_match).collect();
     names.sort_by(|a, b| compare_natural(a, b));
     if names.is_empty() {
-        let stem = pattern.stem();
-        let extension = pattern.extension();
-        return Err(directory_error(format!(
-            "has no file {stem}*{extension}: check the directory and the dataset's name"
-        )));
+        let glob = format!("{}*{}", pattern.stem(), pattern.extension());
+        return Err(DatasetError::NoFiles { path: directory.into(), glob });
     }
     Ok(names.into_iter().map(|name| directory.join(name)).collect())
 }
@@ -163,15 +158,21 @@ fn find_stored(
     }
 }
 
-/// Uploads as many files as the length of `bar`. Returns how many replaced an older version, and
-/// how many were skipped as unchanged.
+struct UploadCounts {
+    /// Files that replaced an older version.
+    replaced: usize,
+    /// Files that SDFS already had.
+    skipped: usize,
+}
+
+/// Uploads `count` files in batches, and advances `bar`.
 fn upload_files(
     client: &mut Client,
     dataset: &str,
     files: &[PathBuf],
+    count: u64,
     bar: &ProgressBar,
-) -> Result<(usize, usize), ClientError> {
-    let count = bar.length().unwrap_or_default();
+) -> Result<UploadCounts, ClientError> {
     let mut batch: Vec<(FileName, Content)> = Vec::new();
     let mut bytes = 0;
     let mut replaced = 0;
@@ -203,7 +204,24 @@ fn upload_files(
             batch_limit = ((rate * BATCH_SECONDS) as u64).clamp(BATCH_BYTES[0], BATCH_BYTES[1]);
         }
     }
-    Ok((replaced, skipped))
+    Ok(UploadCounts { replaced, skipped })
+}
+
+/// Why a `labels.csv` is not used.
+#[derive(Debug, thiserror::Error)]
+enum LabelFileError {
+    /// It cannot be opened.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// It is malformed, or lacks a column.
+    #[error(transparent)]
+    Csv(#[from] csv::Error),
+    /// Two rows contradict each other.
+    #[error("{file:?} has two labels, {first:?} and {second:?}")]
+    Contradiction { file: String, first: String, second: String },
+    /// It belongs to other files.
+    #[error("it names none of these files")]
+    NoMatch,
 }
 
 /// Returns the labels of the uploaded files as CSV with their SDFS names, and how many files have
@@ -213,16 +231,20 @@ fn read_labels(
     dataset: &str,
     files: &[PathBuf],
     count: u64,
-) -> Result<Option<(Vec<u8>, u64)>, String> {
+) -> Result<Option<(Vec<u8>, u64)>, LabelFileError> {
     let mut reader = match File::open(directory.join("labels.csv")) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        file => csv::Reader::from_reader(file.map_err(|error| error.to_string())?),
+        file => csv::Reader::from_reader(file?),
     };
     let mut labels: HashMap<String, String> = HashMap::new();
     for row in reader.deserialize() {
-        let LabelRow { file, label } = row.map_err(|error: csv::Error| error.to_string())?;
+        let LabelRow { file, label } = row?;
         if let Some(other) = labels.get(&file).filter(|other| **other != label) {
-            return Err(format!("{file:?} has two labels, {other:?} and {label:?}"));
+            return Err(LabelFileError::Contradiction {
+                file,
+                first: other.clone(),
+                second: label,
+            });
         }
         labels.insert(file, label);
     }
@@ -232,14 +254,14 @@ fn read_labels(
         let label = path.file_name().and_then(|name| labels.get(name.to_str()?));
         if let Some(label) = label.cloned() {
             let row = LabelRow { file, label };
-            writer.serialize(row).map_err(|error| error.to_string())?;
+            writer.serialize(row)?;
             labelled += 1;
         }
     }
     if labelled == 0 {
-        return Err("it names none of these files".into());
+        return Err(LabelFileError::NoMatch);
     }
-    let table = writer.into_inner().map_err(|error| error.to_string())?;
+    let table = writer.into_inner().map_err(|error| error.into_error())?;
     Ok(Some((table, labelled)))
 }
 
@@ -281,7 +303,7 @@ mod tests {
         let files = ["a0.png", "a1.png"].map(|name| directory.path().join(name));
         let table = |text: &str| {
             std::fs::write(directory.path().join("labels.csv"), text).unwrap();
-            read_labels(directory.path(), "a.png", &files, 3)
+            read_labels(directory.path(), "a.png", &files, 3).map_err(|error| error.to_string())
         };
         let (text, count) =
             table("file,label\na1.png,one\na1.png,one\nb.png,two\n").unwrap().unwrap();

@@ -15,6 +15,9 @@ pub struct Failover {
 
 impl Failover {
     /// Fetches the member list from the client's node.
+    ///
+    /// # Errors
+    /// The node is unreachable, or has not joined a cluster.
     pub fn discover(client: &mut Client) -> Result<Failover, ClientError> {
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
         let others = members.into_iter().map(|member| member.addr);

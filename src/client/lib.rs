@@ -4,33 +4,65 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`jobs`] | submits jobs, waits for them and reads their results |
 //! | [`transfer`] | uploads and downloads SDFS files |
 //! | [`registry`] | resolves, imports and publishes models |
 //! | [`images`] | runs inference on local images, caches the results and assigns labels |
 //! | [`probe`] | training data and evaluation for linear probes |
 //! | [`failover`] | fails over to another node |
+//! | [`error`] | [`ClientError`], its causes and its [`ErrorKind`] |
+//!
+//! # Example
+//!
+//! Classifies the SDFS files `lenet*.png` with LeNet, and prints the result rows:
+//!
+//! ```no_run
+//! use dlc_client::jobs::{self, JobRequest};
+//! use dlc_client::{Client, Keyring};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let keyring = Keyring::load("cluster.key".as_ref())?;
+//! let mut client = Client::new("127.0.0.1:7001".parse()?, keyring);
+//!
+//! let request = JobRequest { model: "lenet", dataset: "lenet.png", batch_size: 16, weight: 1 };
+//! let job = jobs::submit(&mut client, request)?;
+//! let stats = jobs::wait(&mut client, job)?.stats;
+//! println!("job {job} has {} rows for {} inputs", stats.count, stats.total);
+//!
+//! for row in jobs::results(&mut client, job)? {
+//!     let row = row?;
+//!     match row.outcome.label() {
+//!         Ok((label, confidence)) => println!("{}: {label} ({confidence:.2})", row.file),
+//!         Err(reason) => println!("{}: {reason}", row.file),
+//!     }
+//! }
+//! # Ok(())
+//! # }
+//! ```
 
+pub mod error;
 pub mod failover;
 pub mod images;
+pub mod jobs;
 pub mod probe;
 pub mod registry;
 pub mod transfer;
 
-use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dlc_protocol::client::{NodeRequest, Refusal, Reply, Request, RequestHandler, Role};
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::Purpose;
-use dlc_protocol::types::{ModelName, NameError, RequestId};
+use dlc_protocol::types::RequestId;
 use dlc_protocol::{WireError, read_message, write_message};
 use dlc_sdfs::upload::ATTEMPTS_MAX;
-use dlc_transport::secure::{Channel, Keyring};
+use dlc_transport::secure::Channel;
+pub use dlc_transport::secure::Keyring;
 use dlc_transport::{Dialer, dial};
-use dlc_util::signals::Interrupted;
+
+pub use self::error::{ClientError, ErrorKind};
 
 /// Timeout for connecting to a node.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,213 +70,6 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between terminal notices while a reply is overdue.
 const NOTICE_PERIOD: Duration = Duration::from_secs(3);
-
-/// An error from a client operation.
-///
-/// `dlc` exits with status 2 for `NoNode` and `KeyRefused`, 3 for `ErrorRows`, 130 for
-/// `Interrupted`, and 1 otherwise.
-#[derive(Debug, thiserror::Error)]
-pub enum ClientError {
-    /// The connection could not be established.
-    #[error(
-        "no node answers at {addr} ({reason}): start one, or select another with --node HOST:PORT"
-    )]
-    NoNode {
-        /// The node's address.
-        addr: SocketAddr,
-        /// The underlying transport error.
-        reason: String,
-    },
-    /// The peer closed the connection during the handshake, usually because its key differs.
-    #[error(
-        "the connection to {addr} was closed: the node has just stopped, it has too many \
-         connections, nothing listens behind a tunnel, or the node's cluster key differs from {}. \
-         In that case, copy the key file from a working cluster machine, or give its path with \
-         --cluster-key", .key.display()
-    )]
-    KeyRefused {
-        /// The node's address.
-        addr: SocketAddr,
-        /// The path of this client's key file.
-        key: PathBuf,
-    },
-    /// The connection failed during a request, which may or may not have taken effect.
-    #[error(
-        "the connection to the node at {addr} was lost ({reason}). If the command modifies the \
-         cluster, check whether it took effect before you retry. Use --node HOST:PORT to try \
-         another node"
-    )]
-    ConnectionLost {
-        /// The node's address.
-        addr: SocketAddr,
-        /// The underlying transport error.
-        reason: String,
-    },
-    /// The node refused the request.
-    #[error("{0}")]
-    Refused(#[from] Refusal),
-    /// The reply has the wrong variant for the request, which suggests a version mismatch.
-    #[error(
-        "the node at {addr} sent an unexpected reply: run the same version on the client and the \
-         node"
-    )]
-    UnexpectedReply {
-        /// The node's address.
-        addr: SocketAddr,
-    },
-    /// A model in the node's model directory has an invalid manifest, or lacks its weights.
-    #[error("cannot publish {name}: {problem}")]
-    IncompleteModel {
-        /// The affected model.
-        name: ModelName,
-        /// What is missing or invalid.
-        problem: String,
-    },
-    /// The directory for the manifests of linear probes is not writable.
-    #[error("cannot save trained models ({cause}): set XDG_DATA_HOME to a writable directory")]
-    ProbesUnwritable {
-        /// The directory and its I/O error, or why there is no directory.
-        cause: String,
-    },
-    /// `models remove` named a model that is neither published nor saved locally.
-    #[error("there is no model {0} to remove: `models` lists them")]
-    NothingToRemove(ModelName),
-    /// `classify` wrote all rows, but some of them are error rows.
-    #[error("{errors} of {images} images have no label: see the `error` column of their rows")]
-    ErrorRows {
-        /// Number of error rows.
-        errors: usize,
-        /// Total number of rows.
-        images: usize,
-    },
-    /// The reader of standard output has exited, as `| head` does.
-    #[error("standard output was closed")]
-    OutputClosed,
-    /// The node has left, but holds the only replicas of this many file versions.
-    #[error(
-        "this node has left, but no other live node has replicas of {0} file versions: keep its \
-         data directory, and rejoin the node if you need them. If it was the last member, it must \
-         join before any new node, which would otherwise start a new cluster"
-    )]
-    SoleReplicas(u64),
-    /// The user interrupted the command.
-    #[error("interrupted: run the same command again to continue")]
-    Interrupted,
-    /// A local file could not be written.
-    #[error(transparent)]
-    Write(#[from] dlc_util::atomic_file::WriteError),
-    /// Any other failure, with a message for the user.
-    #[error("{0}")]
-    Other(String),
-}
-
-/// The category of an error, from which a server chooses a status code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorKind {
-    /// The request or its data is invalid. Retrying does not help.
-    InvalidInput,
-    /// A file, job or model that the request names does not exist.
-    NotFound,
-    /// The request is valid, but conflicts with the current state of a job, model or cluster.
-    Conflict,
-    /// The cluster cannot serve the request now. A retry may succeed.
-    Unavailable,
-    /// A fault of the node or its machine.
-    Internal,
-}
-
-impl ErrorKind {
-    /// Returns the HTTP status code for errors of this kind.
-    pub fn http_status(self) -> u16 {
-        match self {
-            ErrorKind::InvalidInput => 400,
-            ErrorKind::NotFound => 404,
-            ErrorKind::Conflict => 409,
-            ErrorKind::Unavailable => 503,
-            ErrorKind::Internal => 500,
-        }
-    }
-}
-
-impl From<&Refusal> for ErrorKind {
-    fn from(refusal: &Refusal) -> ErrorKind {
-        match refusal {
-            Refusal::Reserved(_)
-            | Refusal::DatasetTooLarge { .. }
-            | Refusal::InvalidBatchSize { .. }
-            | Refusal::InvalidWeight { .. }
-            | Refusal::ZeroRetention
-            | Refusal::TooManyFiles { .. }
-            | Refusal::ChangeTooLarge { .. }
-            | Refusal::Undecodable(_)
-            | Refusal::CoordinatorOnly => ErrorKind::InvalidInput,
-            Refusal::NotFound(_)
-            | Refusal::UnknownModel { .. }
-            | Refusal::EmptyDataset { .. }
-            | Refusal::UnknownJob(_) => ErrorKind::NotFound,
-            Refusal::HasQuorum
-            | Refusal::NotRebuilding
-            | Refusal::JoinRefused { .. }
-            | Refusal::TooManyModels { .. }
-            | Refusal::ModelReplaced { .. }
-            | Refusal::JobRunning(_)
-            | Refusal::JobEnded(_) => ErrorKind::Conflict,
-            Refusal::ModelNotLoaded { .. }
-            | Refusal::TrialFailed(_)
-            | Refusal::ProtocolViolation
-            | Refusal::Failed { .. } => ErrorKind::Internal,
-            // The others describe the cluster's health: no quorum, too few replicas, a busy node.
-            _ => ErrorKind::Unavailable,
-        }
-    }
-}
-
-impl ClientError {
-    /// Returns the error's category.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            ClientError::Refused(refusal) => refusal.into(),
-            ClientError::NoNode { .. }
-            | ClientError::KeyRefused { .. }
-            | ClientError::ConnectionLost { .. }
-            | ClientError::Interrupted => ErrorKind::Unavailable,
-            ClientError::NothingToRemove(_) => ErrorKind::NotFound,
-            ClientError::SoleReplicas(_) => ErrorKind::Conflict,
-            ClientError::ErrorRows { .. } | ClientError::Other(_) => ErrorKind::InvalidInput,
-            ClientError::UnexpectedReply { .. }
-            | ClientError::IncompleteModel { .. }
-            | ClientError::ProbesUnwritable { .. }
-            | ClientError::OutputClosed
-            | ClientError::Write(_) => ErrorKind::Internal,
-        }
-    }
-
-    /// Creates an error about a local file or directory, formatted as `path: reason`.
-    pub fn local(path: impl AsRef<Path>, reason: impl Display) -> ClientError {
-        ClientError::Other(format!("{}: {reason}", path.as_ref().display()))
-    }
-
-    /// Returns whether the node is unreachable.
-    ///
-    /// This includes `KeyRefused`, because a node that dies during the handshake is
-    /// indistinguishable from one that rejects the key.
-    pub fn is_node_gone(&self) -> bool {
-        use ClientError::{ConnectionLost, KeyRefused, NoNode};
-        matches!(self, NoNode { .. } | KeyRefused { .. } | ConnectionLost { .. })
-    }
-}
-
-impl From<Interrupted> for ClientError {
-    fn from(_: Interrupted) -> ClientError {
-        ClientError::Interrupted
-    }
-}
-
-impl From<NameError> for ClientError {
-    fn from(error: NameError) -> ClientError {
-        ClientError::Other(error.to_string())
-    }
-}
 
 /// A blocking client of one node.
 pub struct Client {
@@ -316,7 +141,7 @@ impl Client {
             let channel = dial(addr, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT);
             let channel = channel.map_err(|error| match error {
                 WireError::KeyRefused(key) => ClientError::KeyRefused { addr, key },
-                error => ClientError::NoNode { addr, reason: error.to_string() },
+                error => ClientError::NoNode { addr, cause: error },
             })?;
             self.channel = Some(channel);
         }
@@ -382,12 +207,18 @@ impl Client {
     }
 
     /// Like [`Client::request`], for a state change. Assigns it a new request id.
+    ///
+    /// # Errors
+    /// As for [`Client::request`].
     pub fn change(&mut self, change: impl Into<Change>) -> Result<Reply, ClientError> {
         let id = self.next_request_id();
         self.request(Request::Change(id, change.into()))
     }
 
     /// Waits for the next reply to a request that has a stream of replies.
+    ///
+    /// # Errors
+    /// As for [`Client::request`].
     pub fn next_reply(&mut self) -> Result<Reply, ClientError> {
         self.exchange(|_| Ok(()))
     }
@@ -405,7 +236,7 @@ impl Client {
             Ok(reply) => refusal_to_error(reply),
             Err(error) => {
                 self.channel = None;
-                Err(ClientError::ConnectionLost { addr, reason: error.to_string() })
+                Err(ClientError::ConnectionLost { addr, cause: error })
             }
         }
     }

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use dlc_model::preprocess::{jpeg_end, jpeg_segments, tiff_value};
 
-use crate::xmp;
+use crate::xmp::{self, XmpError};
 
 /// The signature at the start of an XMP segment.
 const XMP_SIGNATURE: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
@@ -49,13 +49,36 @@ const EXIF_TEXT_TAGS: [(u32, u32); 4] = [(0x10e, 120), (0x9286, 120), (0x13b, 80
 const XMP_TAG: u32 = 700;
 const IPTC_TAG: u32 = 33_723;
 
+/// Why a photo's embedded metadata cannot be read or replaced.
+#[derive(Debug, thiserror::Error)]
+pub enum MetadataError {
+    /// The embedded packet cannot be decoded.
+    #[error(transparent)]
+    Xmp(#[from] XmpError),
+    /// The JPEG segments do not lead to image data.
+    #[error("the JPEG file is corrupt")]
+    Corrupt,
+    /// A segment holds XMP without the standard signature.
+    #[error("the photo has metadata in a format that `dlc` does not support")]
+    UnsignedXmp,
+    /// The packet would exceed a JPEG segment.
+    #[error("the photo has no space for more keywords")]
+    PacketTooLarge,
+    /// The photo has Content Credentials.
+    #[error("the photo has a C2PA signature, which any change would invalidate")]
+    Signed,
+    /// The change would move an appended image.
+    #[error("the file contains a second image, which cameras could no longer locate")]
+    SecondImage,
+}
+
 /// Returns `jpeg` with its XMP segment replaced, or removed for `None`. All other bytes are kept.
 ///
 /// # Errors
 ///
 /// Fails if the file is corrupt, the packet does not fit in a segment, or the change would break a
 /// C2PA signature or the offset of a second image.
-pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
+pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, MetadataError> {
     let headers = header_segments(jpeg)?;
     let find_segment = |marker, start: &[u8]| {
         let mut headers = headers.iter().filter(|it| it.0 == marker);
@@ -75,18 +98,18 @@ pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
         None => Vec::new(),
     };
     if new.len() > SEGMENT_BYTES_MAX {
-        return Err("has no space for more keywords".into());
+        return Err(MetadataError::PacketTooLarge);
     }
     if headers
         .iter()
         .any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
     {
-        return Err("has a C2PA signature, which any change would invalidate".into());
+        return Err(MetadataError::Signed);
     }
     // Multi-Picture Format offsets are relative to the MPF segment, so resizing a later segment
     // breaks them. Without that segment, we cannot tell where an appended image's offset is stored.
     if mpf_offset.map_or(remainder.starts_with(b"\xff\xd8"), |it| it < range.start) {
-        return Err("contains a second image, which cameras could no longer locate".into());
+        return Err(MetadataError::SecondImage);
     }
     let length = (new.len() as u16 + 2).to_be_bytes();
     let head = [0xff, APP1, length[0], length[1]];
@@ -99,14 +122,14 @@ pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
 /// # Errors
 ///
 /// Fails if a JPEG is corrupt, or the packet has an unsupported encoding or location.
-pub fn read_xmp(photo: &[u8]) -> Result<Option<String>, String> {
+pub fn read_xmp(photo: &[u8]) -> Result<Option<String>, MetadataError> {
     let data = if is_jpeg(photo) {
         let payloads = segment_payloads(photo, APP1)?;
         let data = payloads.iter().find_map(|part| part.strip_prefix(XMP_SIGNATURE));
         // Lenient readers accept XMP without the signature, and a new packet would hide it.
         let is_hidden = |part: &&[u8]| find(part, b"rdf-syntax-ns").is_some();
         if data.is_none() && payloads.iter().any(is_hidden) {
-            return Err("has metadata in a format that `dlc` does not support".into());
+            return Err(MetadataError::UnsignedXmp);
         }
         data
     } else {
@@ -121,15 +144,15 @@ pub fn read_xmp(photo: &[u8]) -> Result<Option<String>, String> {
 /// # Errors
 ///
 /// Fails if no scan is found, because the list may then be incomplete.
-fn header_segments(jpeg: &[u8]) -> Result<Vec<(u8, Range<usize>)>, String> {
+fn header_segments(jpeg: &[u8]) -> Result<Vec<(u8, Range<usize>)>, MetadataError> {
     let mut all: Vec<_> = jpeg_segments(jpeg).collect();
     let scan = all.iter().position(|it| it.0 == START_OF_SCAN);
-    all.truncate(scan.ok_or("is corrupt")?);
+    all.truncate(scan.ok_or(MetadataError::Corrupt)?);
     Ok(all)
 }
 
 /// Returns the payloads of the header segments with this marker.
-fn segment_payloads(jpeg: &[u8], marker: u8) -> Result<Vec<&[u8]>, String> {
+fn segment_payloads(jpeg: &[u8], marker: u8) -> Result<Vec<&[u8]>, MetadataError> {
     let headers = header_segments(jpeg)?.into_iter();
     let matching = headers.filter(|it| it.0 == marker);
     Ok(matching.map(|it| &jpeg[it.1]).collect())

@@ -6,26 +6,28 @@
 
 use std::ffi::OsString;
 use std::fs::{File, FileTimes};
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use dlc_client::ClientError;
 use dlc_client::images::files;
 use dlc_client::images::files::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::types::Digest;
-use dlc_util::atomic_file::AtomicFile;
+use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 
-use crate::jpeg_metadata::LEGACY_FIELDS;
-use crate::xmp::{EMPTY_PACKET, SEAL};
-use crate::{jpeg_metadata, xmp};
+use crate::jpeg_metadata::{LEGACY_FIELDS, MetadataError};
+use crate::xmp::{EMPTY_PACKET, Encoding, SEAL, XmpError};
+use crate::{PhotoError, jpeg_metadata, xmp};
 
 /// Larger sidecars are left alone.
 const SIDECAR_BYTES_MAX: u64 = 64 << 20;
 /// The property that gives the extension of the raw file to which an `IMG.xmp` belongs.
-const SIDECAR_FOR_EXTENSION: xmp::PropertyName =
-    ("http://ns.adobe.com/photoshop/1.0/", "photoshop", "SidecarForExtension");
+const SIDECAR_FOR_EXTENSION: xmp::PropertyName = xmp::PropertyName::new(
+    "http://ns.adobe.com/photoshop/1.0/",
+    "photoshop",
+    "SidecarForExtension",
+);
 
 /// Where `--keywords` writes. The variant names are the option's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -36,6 +38,56 @@ pub enum KeywordTarget {
     Inside,
     /// Remove the keywords that earlier runs added.
     Remove,
+}
+
+/// A photo or sidecar whose keywords could not be updated.
+#[derive(Debug, thiserror::Error)]
+#[error("{path} was left unchanged: {cause}")]
+pub struct KeywordError {
+    /// The photo or sidecar.
+    pub path: PathBuf,
+    /// What went wrong.
+    pub cause: UpdateError,
+}
+
+/// Why the keywords in a photo or sidecar could not be updated.
+#[derive(Debug, thiserror::Error)]
+pub enum UpdateError {
+    /// The XMP packet cannot be edited safely.
+    #[error(transparent)]
+    Xmp(#[from] XmpError),
+    /// The photo's embedded metadata cannot be read or replaced.
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    /// The photo or a sidecar cannot be read.
+    #[error("cannot read {path}: {cause}")]
+    Read {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// The photo was deleted in the meantime.
+    #[error("the photo no longer exists")]
+    PhotoMissing,
+    /// A symbolic link leads out of the user's paths.
+    #[error("{0} is behind a symlink that leads outside the given folders")]
+    OutsidePaths(PathBuf),
+    /// The file exceeds its size limit, or is a pipe or a device.
+    #[error("{0} is too large or not a regular file")]
+    TooLargeOrSpecial(PathBuf),
+    /// The photo is write-protected.
+    #[error("the photo is read-only")]
+    ReadOnly,
+    /// The edited photo does not yield the new packet when it is parsed again.
+    #[error("the photo cannot store embedded keywords")]
+    NotVerified,
+    /// The new file cannot be created or renamed.
+    #[error("it cannot be written ({0})")]
+    Replace(#[from] WriteError),
+    /// The new content cannot be written, or an empty sidecar cannot be removed.
+    #[error("it cannot be written ({0})")]
+    Write(#[from] io::Error),
 }
 
 /// Writes keywords for the photos below the paths on the command line.
@@ -62,15 +114,15 @@ impl KeywordWriter {
     ///
     /// # Errors
     ///
-    /// The message names the file that was left unchanged, and the reason.
-    pub fn write(&self, path: &Path, keywords: &[&str]) -> Result<Option<Digest>, String> {
+    /// The error names the file that was left unchanged, and the reason.
+    pub fn write(&self, path: &Path, keywords: &[&str]) -> Result<Option<Digest>, KeywordError> {
         let mut name = OsString::from(path);
         name.push(".xmp");
         let sidecar = Path::new(&name);
         let is_inside = self.target != KeywordTarget::Beside && is_jpeg(path);
         let error_for = |path: &Path| {
-            let path = path.display().to_string();
-            move |reason: String| format!("{path} {reason}: it was left unchanged")
+            let path = path.to_path_buf();
+            move |cause| KeywordError { path, cause }
         };
         let changed = match is_inside {
             true => self.write_embedded(path, keywords).map_err(error_for(path))?,
@@ -83,25 +135,35 @@ impl KeywordWriter {
         Ok(changed)
     }
 
-    fn write_sidecar(&self, path: &Path, sidecar: &Path, keywords: &[&str]) -> Result<(), String> {
+    fn write_sidecar(
+        &self,
+        path: &Path,
+        sidecar: &Path,
+        keywords: &[&str],
+    ) -> Result<(), UpdateError> {
         let old = self.read(sidecar, SIDECAR_BYTES_MAX)?;
         // A full disk can leave an empty file behind; treat it as missing.
         let old = old.filter(|old| !old.is_empty());
         let old = old.map(|old| xmp::decode(&old)).transpose()?;
-        let (old, encoding) = old.map_or((None, None), |(text, encoding)| (Some(text), encoding));
+        let (old, encoding) = old.unzip();
+        let encoding = encoding.unwrap_or(Encoding::Utf8);
         let initial = || self.existing_metadata(path);
         let new = update_packet(old.as_deref(), initial, keywords)?;
         match &new {
             _ if new == old => Ok(()),
-            None => std::fs::remove_file(sidecar).map_err(|error| error.to_string()),
+            None => Ok(std::fs::remove_file(sidecar)?),
             Some(new) => save(sidecar, &xmp::encode(new, encoding), path),
         }
     }
 
     /// Rewrites the XMP segment of a JPEG file, and preserves all other bytes.
-    fn write_embedded(&self, path: &Path, keywords: &[&str]) -> Result<Option<Digest>, String> {
+    fn write_embedded(
+        &self,
+        path: &Path,
+        keywords: &[&str],
+    ) -> Result<Option<Digest>, UpdateError> {
         let jpeg = self.read(path, UNCONVERTED_BYTES_MAX)?;
-        let jpeg = jpeg.ok_or("no longer exists")?;
+        let jpeg = jpeg.ok_or(UpdateError::PhotoMissing)?;
         let mut old = jpeg_metadata::read_xmp(&jpeg)?;
         // Readers ignore IPTC and EXIF keywords once the XMP packet has any, so carry them over.
         let legacy_keywords = jpeg_metadata::legacy_fields_to_xmp(&jpeg, &LEGACY_FIELDS[..1]);
@@ -111,17 +173,20 @@ impl KeywordWriter {
         {
             *text = xmp::merge(text, &legacy_keywords)?;
         }
-        let new =
-            update_packet(old.as_deref(), || xmp::merge(EMPTY_PACKET, &legacy_keywords), keywords)?;
+        let new = update_packet(
+            old.as_deref(),
+            || Ok(xmp::merge(EMPTY_PACKET, &legacy_keywords)?),
+            keywords,
+        )?;
         if new == old {
             return Ok(None);
         }
         if path.metadata().is_ok_and(|it| it.permissions().readonly()) {
-            return Err("is read-only".into());
+            return Err(UpdateError::ReadOnly);
         }
         let changed = jpeg_metadata::replace_xmp(&jpeg, new.as_deref())?;
         if jpeg_metadata::read_xmp(&changed)? != new {
-            return Err("cannot store embedded keywords".into());
+            return Err(UpdateError::NotVerified);
         }
         save(path, &changed, path)?;
         Ok(Some(Digest::of(&changed)))
@@ -129,24 +194,24 @@ impl KeywordWriter {
 
     /// Collects the metadata of a photo that has no sidecar yet into one XMP packet: embedded XMP,
     /// IPTC and EXIF, and an Adobe-style `IMG.xmp`.
-    fn existing_metadata(&self, path: &Path) -> Result<String, String> {
+    fn existing_metadata(&self, path: &Path) -> Result<String, UpdateError> {
         let photo = self.read(path, UNCONVERTED_BYTES_MAX)?;
-        let photo = photo.ok_or("belongs to a photo that no longer exists")?;
+        let photo = photo.ok_or(UpdateError::PhotoMissing)?;
         let embedded = xmp::merge(
             jpeg_metadata::read_xmp(&photo)?.as_deref().unwrap_or(EMPTY_PACKET),
             &jpeg_metadata::legacy_fields_to_xmp(&photo, &LEGACY_FIELDS),
         )?;
         let Some(adobe_sidecar) = self.read(&path.with_extension("xmp"), SIDECAR_BYTES_MAX)? else {
-            return xmp::sync_keyword_lists(&embedded);
+            return Ok(xmp::sync_keyword_lists(&embedded)?);
         };
         let adobe_sidecar = xmp::decode(&adobe_sidecar)?.0;
         // `IMG.xmp` may belong to a raw file with the same stem.
         let extension = path.extension().unwrap_or_default();
         let is_other = |it: &String| !extension.eq_ignore_ascii_case(it);
         if xmp::values(&adobe_sidecar, SIDECAR_FOR_EXTENSION)?.iter().any(is_other) {
-            return xmp::sync_keyword_lists(&embedded);
+            return Ok(xmp::sync_keyword_lists(&embedded)?);
         }
-        xmp::sync_keyword_lists(&xmp::merge(&adobe_sidecar, &embedded)?)
+        Ok(xmp::sync_keyword_lists(&xmp::merge(&adobe_sidecar, &embedded)?)?)
     }
 
     /// Reads a file, or returns `None` if it does not exist.
@@ -154,8 +219,8 @@ impl KeywordWriter {
     /// # Errors
     ///
     /// Fails if it is outside the allowed paths, not a regular file, too large or unreadable.
-    fn read(&self, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>, String> {
-        let read_error = |error: std::io::Error| format!("cannot be read ({error})");
+    fn read(&self, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>, UpdateError> {
+        let read_error = |cause| UpdateError::Read { path: path.into(), cause };
         let folder = path.parent().filter(|it| *it != Path::new(""));
         let folder = folder.unwrap_or(Path::new(".")).canonicalize();
         let canonical = match path.canonicalize() {
@@ -164,12 +229,12 @@ impl KeywordWriter {
         };
         let is_allowed = |path: &Path| self.allowed_paths.iter().any(|it| path.starts_with(it));
         if !is_allowed(&canonical) || !is_allowed(&folder.map_err(read_error)?) {
-            return Err("is behind a symlink that leads outside the given folders".into());
+            return Err(UpdateError::OutsidePaths(path.into()));
         }
         let metadata = canonical.metadata().map_err(read_error)?;
         // Reading a FIFO would block, and reading a device might never end.
         if !metadata.is_file() || metadata.len() > bytes_max {
-            return Err("is too large or not a regular file".into());
+            return Err(UpdateError::TooLargeOrSpecial(path.into()));
         }
         std::fs::read(&canonical).map(Some).map_err(read_error)
     }
@@ -181,7 +246,7 @@ impl KeywordWriter {
 ///
 /// Fails if `paths` cannot be scanned, if the user interrupts the command, or if some photos could
 /// not be updated. Each of those is reported on the terminal.
-pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
+pub fn remove(paths: &[PathBuf]) -> Result<usize, PhotoError> {
     let mut files = files::find(paths)?;
     files.retain(|file| files::has_image_extension(&file.path));
     let bar = progress::files(files.len() as u64, "remove keywords");
@@ -190,17 +255,15 @@ pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
     let interruptible = Interruptible::begin();
     for file in &files {
         interruptible.check()?;
-        if let Err(reason) = writer.write(&file.path, &[]) {
+        if let Err(error) = writer.write(&file.path, &[]) {
             failed += 1;
-            bar.suspend(|| terminal::notice(&reason));
+            bar.suspend(|| terminal::notice(&error.to_string()));
         }
         bar.inc(1);
     }
     let photos = files.len();
     if failed > 0 {
-        let reason =
-            format!("{failed} of {photos} photos may still have keywords: see the errors above");
-        return Err(ClientError::Other(reason));
+        return Err(PhotoError::KeywordsRemain { failed, photos });
     }
     Ok(photos)
 }
@@ -211,15 +274,15 @@ pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
 /// edited it, so it is rebuilt from `initial` like a missing one. Others are edited in place.
 fn update_packet(
     old: Option<&str>,
-    initial: impl FnOnce() -> Result<String, String>,
+    initial: impl FnOnce() -> Result<String, UpdateError>,
     keywords: &[&str],
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, UpdateError> {
     let digest = |text: &str| Digest::of(text.as_bytes()).to_string();
     if let Some(old) = old {
         let unsealed = xmp::seal(old, None)?;
         if xmp::values(old, SEAL)? != [digest(&unsealed)] {
             let text = if keywords.is_empty() { &unsealed } else { old };
-            return xmp::set_keywords(text, keywords).map(Some);
+            return Ok(Some(xmp::set_keywords(text, keywords)?));
         }
     }
     if keywords.is_empty() {
@@ -228,28 +291,25 @@ fn update_packet(
     let initial = initial()?;
     let new = xmp::set_keywords(&initial, keywords)?;
     let seal = (new != initial).then(|| xmp::seal(&new, Some(digest(&new))));
-    seal.transpose()
+    Ok(seal.transpose()?)
 }
 
 /// Writes `target` atomically, and syncs it first if it replaces a file. A new file gets the owner
 /// of the photo at `path`. If `target` is that photo, it keeps its modification time.
-fn save(target: &Path, bytes: &[u8], path: &Path) -> Result<(), String> {
-    let write = || {
-        let photo = path.metadata()?;
-        let modified = FileTimes::new().set_modified(photo.modified()?);
-        let is_new = !target.exists();
-        let new = AtomicFile::new(target)?.inherit_from(photo);
-        let mut file = new.create()?;
-        file.write_all(bytes)?;
-        if target == path {
-            file.set_times(modified)?;
-        }
-        if !is_new {
-            file.sync_all()?;
-        }
-        anyhow::Ok(new.commit()?)
-    };
-    write().map_err(|error| format!("cannot be written ({error})"))
+fn save(target: &Path, bytes: &[u8], path: &Path) -> Result<(), UpdateError> {
+    let photo = path.metadata()?;
+    let modified = FileTimes::new().set_modified(photo.modified()?);
+    let is_new = !target.exists();
+    let new = AtomicFile::new(target)?.inherit_from(photo);
+    let mut file = new.create()?;
+    file.write_all(bytes)?;
+    if target == path {
+        file.set_times(modified)?;
+    }
+    if !is_new {
+        file.sync_all()?;
+    }
+    Ok(new.commit()?)
 }
 
 fn is_jpeg(path: &Path) -> bool {

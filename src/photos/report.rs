@@ -4,7 +4,6 @@ use std::io::{BufWriter, Write as _};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use dlc_client::ClientError;
 use dlc_client::images::files;
 use dlc_client::images::files::{FileContent, InputFile};
 use dlc_http::page::{ASSETS_PLACEHOLDER, BASE_STYLE};
@@ -13,6 +12,8 @@ use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use rayon::prelude::*;
 use serde_json::{Value, json};
+
+use crate::PhotoError;
 
 const TEMPLATE: &str = include_str!("web/report/index.html");
 const STYLE: &str = concat!(include_str!("web/gallery.css"), include_str!("web/report/style.css"));
@@ -45,7 +46,7 @@ pub fn write(
     model: &str,
     images: &[ClassifiedImage],
     interruptible: &Interruptible,
-) -> Result<(), ClientError> {
+) -> Result<(), PhotoError> {
     let bar = progress::files(images.len() as u64, "report");
     let mut file = BufWriter::new(target.create()?);
     let (start, end) = TEMPLATE.split_once(PLACEHOLDER).expect("the template has the placeholder");

@@ -24,8 +24,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dlc_client::ClientError;
-use dlc_client::images::files::SORT_RECORD_FILE;
 use dlc_util::file_lock::FileLock;
 use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
@@ -35,23 +33,31 @@ use self::companions::{Photo, is_sidecar, stem, with_extensions_of};
 use self::file_ops::{create_folder, has_same_content, has_same_image_data, is_linked, stamp};
 use self::folder_names::{LabelFolders, fold_case, numbered};
 use self::index::{Index, IndexEntry};
+use crate::PhotoError;
 use crate::report::ClassifiedImage;
 
 /// How often the index is saved, which bounds the work that a crash can lose.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How many failures are reported individually. The rest are only counted.
 const REPORTED_FAILURES_MAX: usize = 10;
-const NO_SPACE_HINT: &str = "free some space, choose a folder on another disk, or use --link to \
-                             create links instead of copies";
+
+/// How a photo gets into the output folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// As a copy, or a reflink where possible.
+    Copy,
+    /// As a hard link, or a symbolic link across file systems.
+    Link,
+}
 
 /// An open and locked output folder.
 pub struct OutputFolder {
     /// The folder as the user typed it, for messages.
-    display_name: String,
+    display_path: PathBuf,
     folder: PathBuf,
     /// An exclusive lock on the folder.
     lock: FileLock,
-    use_links: bool,
+    placement: Placement,
     copies: Index,
     /// Maps each lowercase stem in the output folder to the stem of its original, or to `None` if
     /// some file with that stem was not created by us.
@@ -63,7 +69,6 @@ pub struct OutputFolder {
 
 impl OutputFolder {
     /// Creates and locks the output `folder` for the images under `paths`, and loads its index.
-    /// With `use_links`, photos are linked instead of copied.
     ///
     /// # Errors
     ///
@@ -72,31 +77,27 @@ impl OutputFolder {
     pub fn open(
         folder: &Path,
         paths: &[PathBuf],
-        use_links: bool,
-    ) -> Result<OutputFolder, ClientError> {
-        let error_for = |reason: &str| ClientError::local(folder, reason);
-        let io_error = |error: io::Error| error_for(&error.to_string());
+        placement: Placement,
+    ) -> Result<OutputFolder, PhotoError> {
+        let io_error = |cause| PhotoError::Folder { path: folder.into(), cause };
         create_folder(folder).map_err(io_error)?;
         let canonical = folder.canonicalize().map_err(io_error)?;
         let is_inside =
             |path: &PathBuf| path.canonicalize().is_ok_and(|it| it.starts_with(&canonical));
         if paths.iter().any(is_inside) {
-            let reason = "contains the images to be sorted: choose another folder for --sort-into";
-            return Err(error_for(reason));
+            return Err(PhotoError::FolderContainsInput(folder.into()));
         }
         let lock = File::open(&canonical).map_err(io_error)?;
         // Other errors are ignored, because some network file systems do not support locks.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            let reason =
-                "another command is sorting photos into this folder: wait for it to finish";
-            return Err(error_for(reason));
+            return Err(PhotoError::FolderLocked(folder.into()));
         }
         let sorted = OutputFolder {
-            display_name: folder.display().to_string(),
+            display_path: folder.into(),
             copies: index::read(&canonical).map_err(io_error)?,
             folder: canonical,
             lock: FileLock(lock),
-            use_links,
+            placement,
             stem_owners: HashMap::new(),
             folders: LabelFolders::default(),
             left_alone: 0,
@@ -137,7 +138,7 @@ impl OutputFolder {
         mut self,
         images: &[ClassifiedImage],
         interruptible: &Interruptible,
-    ) -> Result<usize, ClientError> {
+    ) -> Result<usize, PhotoError> {
         let mut photos = companions::group(images);
         // An input may have been reached through a symlink into the output folder.
         photos.retain(|it| !it.files[0].starts_with(&self.folder));
@@ -150,7 +151,7 @@ impl OutputFolder {
         let files = photos.iter().flat_map(|it| &it.files);
         index::track_moves(&mut self.copies, files, &parent);
         self.scan_stems();
-        if !self.use_links {
+        if self.placement == Placement::Copy {
             self.check_free_space(&photos)?;
         }
         let result = self.add_all(&photos, interruptible);
@@ -158,7 +159,7 @@ impl OutputFolder {
         let failed = result?;
         saved?;
         let count = photos.len() - failed;
-        let folder = &self.display_name;
+        let folder = self.display_path.display();
         let mut text = format!("Photos sorted into {folder}: {count}");
         if self.left_alone > 0 {
             let count = self.left_alone;
@@ -174,7 +175,7 @@ impl OutputFolder {
         &mut self,
         photos: &[Photo],
         interruptible: &Interruptible,
-    ) -> Result<usize, ClientError> {
+    ) -> Result<usize, PhotoError> {
         let bar = progress::files(photos.len() as u64, "sort");
         let mut failed = 0;
         let mut saved = Instant::now();
@@ -182,7 +183,10 @@ impl OutputFolder {
             interruptible.check()?;
             if let Err(error) = self.add(photo) {
                 if let ErrorKind::StorageFull | ErrorKind::QuotaExceeded = error.kind() {
-                    return Err(self.error(format!("{error}: {NO_SPACE_HINT}")));
+                    return Err(PhotoError::DiskFull {
+                        path: self.display_path.clone(),
+                        cause: error,
+                    });
                 }
                 failed += 1;
                 if failed <= REPORTED_FAILURES_MAX {
@@ -300,9 +304,9 @@ impl OutputFolder {
             let _ = std::fs::remove_dir(before.parent().expect("a copy is in a label's folder"));
             old.path = path.clone();
         }
-        let make = match self.use_links {
-            true => file_ops::link,
-            false => file_ops::copy,
+        let make = match self.placement {
+            Placement::Link => file_ops::link,
+            Placement::Copy => file_ops::copy,
         };
         let current_stamp = stamp(&original)?;
         let folder = target.parent().expect("a label's folder");
@@ -314,7 +318,8 @@ impl OutputFolder {
         } else {
             let is_current = old.is_some_and(|old| old.original_stamp == current_stamp)
                 || stamp(&target)? == current_stamp;
-            if !is_current || is_linked(&original, &target)? != self.use_links {
+            if !is_current || is_linked(&original, &target)? != (self.placement == Placement::Link)
+            {
                 make(&original, folder)?.persist(&target)?;
             }
         }
@@ -324,7 +329,7 @@ impl OutputFolder {
     }
 
     /// Fails if the copies would not fit on the disk. Reflinks count as free.
-    fn check_free_space(&mut self, photos: &[Photo]) -> Result<(), ClientError> {
+    fn check_free_space(&mut self, photos: &[Photo]) -> Result<(), PhotoError> {
         let mut needed = 0;
         let mut reflinks = HashMap::new();
         for photo in photos {
@@ -350,15 +355,14 @@ impl OutputFolder {
             }
         }
         let space = rustix::fs::statvfs(&self.folder);
-        let space = space.map_err(|error| self.error(error.to_string()))?;
+        let space = space.map_err(|errno| PhotoError::Folder {
+            path: self.display_path.clone(),
+            cause: errno.into(),
+        })?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         // Some network file systems report a size of zero.
         if needed > free && space.f_blocks > 0 {
-            let needed = needed.div_ceil(1_000_000);
-            let free = free / 1_000_000;
-            let reason =
-                format!("the copies need {needed} MB, but only {free} MB is free: {NO_SPACE_HINT}");
-            return Err(self.error(reason));
+            return Err(PhotoError::NoSpace { path: self.display_path.clone(), needed, free });
         }
         Ok(())
     }
@@ -368,15 +372,11 @@ impl OutputFolder {
         self.folder.parent().unwrap_or(&self.folder).join(file)
     }
 
-    fn error(&self, reason: String) -> ClientError {
-        ClientError::local(&self.display_name, reason)
-    }
-
-    fn save_index(&self) -> Result<(), ClientError> {
+    fn save_index(&self) -> Result<(), PhotoError> {
         // The copies must be durable before the index that refers to them.
         let _ = rustix::fs::syncfs(&*self.lock);
         let written = index::write(&self.folder, &self.copies);
-        written.map_err(|error| self.error(format!("cannot write {SORT_RECORD_FILE}: {error}")))
+        written.map_err(|cause| PhotoError::Index { path: self.display_path.clone(), cause })
     }
 }
 

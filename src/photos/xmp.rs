@@ -4,8 +4,6 @@
 //! The packet is therefore never reserialized: edits are spliced into the original text, and the
 //! result is parsed again to verify it.
 //!
-//! Error messages are predicates, to which the caller prepends the file name.
-//!
 //! Reference: Adobe, "XMP Specification Part 1: Data Model, Serialization, and Core Properties",
 //! 2012.
 
@@ -17,28 +15,41 @@ use roxmltree::{Document, Node};
 const RDF: &str = "http://www.w3.org/1999/02/22-rdf-syntax-ns#";
 /// The namespace of our own bookkeeping properties.
 pub const DLC_NAMESPACE: &str = "urn:dlc:classification#";
-/// A property name: the namespace URI, its conventional prefix, and the local name.
-pub type PropertyName<'a> = (&'a str, &'a str, &'a str);
+
+/// The name of a property.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PropertyName {
+    namespace: &'static str,
+    prefix: &'static str,
+    local: &'static str,
+}
+
+impl PropertyName {
+    /// Creates a name from the namespace URI, its conventional prefix, and the local name.
+    pub const fn new(namespace: &'static str, prefix: &'static str, local: &'static str) -> Self {
+        PropertyName { namespace, prefix, local }
+    }
+}
+
 /// The standard keyword list, which every program reads. It is created if it is missing.
-const SUBJECT: PropertyName = ("http://purl.org/dc/elements/1.1/", "dc", "subject");
+const SUBJECT: PropertyName =
+    PropertyName::new("http://purl.org/dc/elements/1.1/", "dc", "subject");
 /// All keyword lists. A program reads only the first one that it knows, so keywords are added to
 /// every list in the packet.
-#[rustfmt::skip]
 const KEYWORD_LISTS: [PropertyName; 4] = [
     SUBJECT,
-    ("http://www.digikam.org/ns/1.0/", "digiKam", "TagsList"),
-    ("http://ns.adobe.com/lightroom/1.0/", "lr", "hierarchicalSubject"),
-    ("http://ns.microsoft.com/photo/1.0/", "MicrosoftPhoto", "LastKeywordXMP"),
+    PropertyName::new("http://www.digikam.org/ns/1.0/", "digiKam", "TagsList"),
+    PropertyName::new("http://ns.adobe.com/lightroom/1.0/", "lr", "hierarchicalSubject"),
+    PropertyName::new("http://ns.microsoft.com/photo/1.0/", "MicrosoftPhoto", "LastKeywordXMP"),
 ];
 /// The keywords that we added. Only these are ever removed.
-const ADDED_KEYWORDS: PropertyName = (DLC_NAMESPACE, "dlc", "addedKeywords");
+const ADDED_KEYWORDS: PropertyName = PropertyName::new(DLC_NAMESPACE, "dlc", "addedKeywords");
 /// The digest of a packet that we created, computed without this property. It reveals whether
 /// someone else has edited the packet.
-pub const SEAL: PropertyName = (DLC_NAMESPACE, "dlc", "seal");
+pub const SEAL: PropertyName = PropertyName::new(DLC_NAMESPACE, "dlc", "seal");
 /// The limit on properties, attributes per element, and items per list. Real photos stay below it,
 /// and the quadratic algorithms could take hours on larger input.
 const ITEMS_MAX: usize = 2000;
-const UNSUPPORTED: &str = "has an XMP structure that `dlc` does not support";
 /// An XMP packet without properties.
 pub const EMPTY_PACKET: &str = "<?xpacket begin=\"\u{feff}\" id=\"W5M0MpCehiHzreSzNTczkc9d\"?>\n\
     <x:xmpmeta xmlns:x=\"adobe:ns:meta/\">\n\
@@ -47,30 +58,50 @@ pub const EMPTY_PACKET: &str = "<?xpacket begin=\"\u{feff}\" id=\"W5M0MpCehiHzre
     </x:xmpmeta>\n\
     <?xpacket end=\"w\"?>\n";
 
+/// Why an XMP packet cannot be read or edited.
+#[derive(Debug, thiserror::Error)]
+pub enum XmpError {
+    /// The packet has another encoding.
+    #[error("the XMP packet is neither UTF-8 nor UTF-16")]
+    Encoding,
+    /// The packet is not well-formed XML.
+    #[error("the XMP packet is not valid XML ({0})")]
+    Malformed(#[from] roxmltree::Error),
+    /// The XML is not XMP.
+    #[error("the XMP packet has no rdf:RDF element")]
+    NoRdf,
+    /// An edit could damage the packet, or would take too long.
+    #[error("the XMP packet has a structure that `dlc` does not support")]
+    Unsupported,
+    /// Two packets to be merged name a namespace differently. Holds the usual prefix.
+    #[error("the XMP packet uses a nonstandard namespace prefix instead of {0}")]
+    PrefixConflict(String),
+}
+
 /// Returns `text` with `keywords` instead of those that an earlier call added.
 ///
 /// # Errors
 ///
 /// Fails if `text` is malformed or cannot be edited safely. An edit is accepted only if it is
 /// idempotent and leaves all other properties unchanged.
-pub fn set_keywords(text: &str, keywords: &[&str]) -> Result<String, String> {
+pub fn set_keywords(text: &str, keywords: &[&str]) -> Result<String, XmpError> {
     let other_properties = |text: &str| {
         let document = parse(text)?;
         let editor = PacketEditor::new(&document)?;
         let other_properties = editor.properties.iter().filter(|it| !it.is_keyword_property());
         let other_properties = other_properties.map(|it| text[it.range.clone()].to_string());
-        Ok::<Vec<String>, String>(other_properties.collect())
+        Ok::<Vec<String>, XmpError>(other_properties.collect())
     };
     let new = change_keywords(text, keywords)?;
     let is_idempotent = change_keywords(&new, keywords)? == new;
     if is_idempotent && other_properties(&new)? == other_properties(text)? {
         Ok(new)
     } else {
-        Err(UNSUPPORTED.into())
+        Err(XmpError::Unsupported)
     }
 }
 
-fn change_keywords(text: &str, keywords: &[&str]) -> Result<String, String> {
+fn change_keywords(text: &str, keywords: &[&str]) -> Result<String, XmpError> {
     let document = parse(text)?;
     let mut editor = PacketEditor::new(&document)?;
     let added = editor.list(ADDED_KEYWORDS)?;
@@ -97,7 +128,7 @@ fn change_keywords(text: &str, keywords: &[&str]) -> Result<String, String> {
 }
 
 /// Returns `text` with its [`SEAL`] property set to `seal`, or removed for `None`.
-pub fn seal(text: &str, seal: Option<String>) -> Result<String, String> {
+pub fn seal(text: &str, seal: Option<String>) -> Result<String, XmpError> {
     let document = parse(text)?;
     let mut editor = PacketEditor::new(&document)?;
     let old = editor.list(SEAL)?;
@@ -107,7 +138,7 @@ pub fn seal(text: &str, seal: Option<String>) -> Result<String, String> {
 
 /// Copies missing `dc:subject` keywords into the packet's other keyword lists, because programs
 /// that read a hierarchical list ignore the flat one.
-pub fn sync_keyword_lists(text: &str) -> Result<String, String> {
+pub fn sync_keyword_lists(text: &str) -> Result<String, XmpError> {
     let document = parse(text)?;
     let mut editor = PacketEditor::new(&document)?;
     let flat = editor.list(SUBJECT)?.values();
@@ -132,7 +163,7 @@ pub fn sync_keyword_lists(text: &str) -> Result<String, String> {
 /// # Errors
 ///
 /// Fails if a packet is malformed or unsupported, or if their namespace prefixes conflict.
-pub fn merge(text: &str, other: &str) -> Result<String, String> {
+pub fn merge(text: &str, other: &str) -> Result<String, XmpError> {
     let document = parse(text)?;
     let other = parse(other)?;
     let mut editor = PacketEditor::new(&document)?;
@@ -158,7 +189,7 @@ pub fn merge(text: &str, other: &str) -> Result<String, String> {
         let prefixes: Vec<_> = prefixes.collect();
         let is_other = |it: &&(&str, &str)| editor.prefix(it.1, it.0) != it.0;
         if let Some((prefix, _)) = prefixes.iter().find(is_other) {
-            return Err(format!("uses a nonstandard XMP namespace prefix instead of {prefix}"));
+            return Err(XmpError::PrefixConflict(prefix.to_string()));
         }
         let attributes: String = attributes.into_iter().map(source_of).collect();
         let elements: String = elements.into_iter().map(source_of).collect();
@@ -167,43 +198,51 @@ pub fn merge(text: &str, other: &str) -> Result<String, String> {
     editor.finish()
 }
 
-/// `None` for UTF-8, `Some(false)` for UTF-16LE, and `Some(true)` for UTF-16BE.
-pub type Encoding = Option<bool>;
+/// The encoding of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// UTF-8, which new packets use.
+    Utf8,
+    /// Little-endian UTF-16.
+    Utf16Le,
+    /// Big-endian UTF-16.
+    Utf16Be,
+}
 
 /// Decodes a packet, and returns its text and the detected encoding.
 ///
 /// # Errors
 ///
 /// Fails if it is neither UTF-8 nor UTF-16.
-pub fn decode(bytes: &[u8]) -> Result<(String, Encoding), String> {
+pub fn decode(bytes: &[u8]) -> Result<(String, Encoding), XmpError> {
     let starts_with_any = |starts: [&[u8]; 2]| starts.iter().any(|it| bytes.starts_with(it));
     let (units, rest) = bytes.as_chunks::<2>();
     let (text, encoding) = if starts_with_any([b"\xff\xfe", b"<\0"]) {
         let units: Vec<u16> = units.iter().map(|it| u16::from_le_bytes(*it)).collect();
-        (String::from_utf16(&units).ok(), Some(false))
+        (String::from_utf16(&units).ok(), Encoding::Utf16Le)
     } else if starts_with_any([b"\xfe\xff", b"\0<"]) {
         let units: Vec<u16> = units.iter().map(|it| u16::from_be_bytes(*it)).collect();
-        (String::from_utf16(&units).ok(), Some(true))
+        (String::from_utf16(&units).ok(), Encoding::Utf16Be)
     } else {
-        (std::str::from_utf8(bytes).ok().map(String::from), None)
+        (std::str::from_utf8(bytes).ok().map(String::from), Encoding::Utf8)
     };
-    let text = text.filter(|_| encoding.is_none() || rest.is_empty());
+    let text = text.filter(|_| encoding == Encoding::Utf8 || rest.is_empty());
     let declares_other_encoding = |text: &String| {
         let start = text.trim_start_matches('\u{feff}').strip_prefix("<?xml ");
         let start = start.and_then(|it| Some(it.split_once("?>")?.0.to_lowercase()));
         start.is_some_and(|it| it.contains("encoding") && !it.contains("utf-"))
     };
     let text = text.filter(|it| !declares_other_encoding(it));
-    Ok((text.ok_or("is neither UTF-8 nor UTF-16")?, encoding))
+    Ok((text.ok_or(XmpError::Encoding)?, encoding))
 }
 
 /// Encodes `text` in an encoding that [`decode`] detected.
 pub fn encode(text: &str, encoding: Encoding) -> Vec<u8> {
     let units = text.encode_utf16();
     match encoding {
-        None => text.into(),
-        Some(false) => units.flat_map(u16::to_le_bytes).collect(),
-        Some(true) => units.flat_map(u16::to_be_bytes).collect(),
+        Encoding::Utf8 => text.into(),
+        Encoding::Utf16Le => units.flat_map(u16::to_le_bytes).collect(),
+        Encoding::Utf16Be => units.flat_map(u16::to_be_bytes).collect(),
     }
 }
 
@@ -212,16 +251,16 @@ pub fn encode(text: &str, encoding: Encoding) -> Vec<u8> {
 /// # Errors
 ///
 /// Fails if the packet is malformed or unsupported.
-pub fn values(text: &str, name: PropertyName) -> Result<Vec<String>, String> {
+pub fn values(text: &str, name: PropertyName) -> Result<Vec<String>, XmpError> {
     Ok(PacketEditor::new(&parse(text)?)?.list(name)?.values())
 }
 
-fn parse(text: &str) -> Result<Document<'_>, String> {
+fn parse(text: &str) -> Result<Document<'_>, XmpError> {
     // The parser's check for duplicate attributes is quadratic.
     if text.split('<').any(|tag| tag.matches('=').count() > ITEMS_MAX) {
-        return Err(UNSUPPORTED.into());
+        return Err(XmpError::Unsupported);
     }
-    Document::parse(text).map_err(|error| format!("is not valid XMP ({error})"))
+    Ok(Document::parse(text)?)
 }
 
 /// Escapes `text` for XML content or a double-quoted attribute value.
@@ -230,12 +269,12 @@ pub fn escape(text: &str) -> String {
     text.replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// A top-level property, written as an attribute or child element of an `rdf:GraphInfo`.
+/// A top-level property, written as an attribute or child element of an `rdf:Description`.
 struct Property<'a> {
     /// The namespace URI and the local name.
     name: (&'a str, &'a str),
     range: Range<usize>,
-    /// The `rdf:GraphInfo` that contains it.
+    /// The `rdf:Description` that contains it.
     description: Node<'a, 'a>,
     /// `None` if it is an attribute.
     element: Option<Node<'a, 'a>>,
@@ -244,7 +283,7 @@ struct Property<'a> {
 impl Property<'_> {
     fn is_keyword_property(&self) -> bool {
         self.name.0 == DLC_NAMESPACE
-            || KEYWORD_LISTS.iter().any(|list| (list.0, list.2) == self.name)
+            || KEYWORD_LISTS.iter().any(|list| (list.namespace, list.local) == self.name)
     }
 }
 
@@ -280,12 +319,12 @@ struct PacketEditor<'a> {
 }
 
 impl<'a> PacketEditor<'a> {
-    fn new(document: &'a Document<'a>) -> Result<PacketEditor<'a>, String> {
+    fn new(document: &'a Document<'a>) -> Result<PacketEditor<'a>, XmpError> {
         let rdf = document.descendants().find(|it| it.has_tag_name((RDF, "RDF")));
-        let rdf = rdf.ok_or("is not an XMP file (it has no rdf:RDF element)")?;
+        let rdf = rdf.ok_or(XmpError::NoRdf)?;
         let parent = rdf.parent_element();
         if parent.is_some_and(|it| it.tag_name().namespace() != Some("adobe:ns:meta/")) {
-            return Err(UNSUPPORTED.into());
+            return Err(XmpError::Unsupported);
         }
         let mut editor = PacketEditor {
             text: document.input_text(),
@@ -317,11 +356,11 @@ impl<'a> PacketEditor<'a> {
             let written = tag(&editor.text[property.range.clone()]);
             // One prefix for two namespaces: readers that ignore URIs would confuse the properties.
             if *names.entry(written).or_insert(property.name) != property.name {
-                return Err(UNSUPPORTED.into());
+                return Err(XmpError::Unsupported);
             }
         }
         if editor.properties.len() > ITEMS_MAX {
-            return Err(UNSUPPORTED.into());
+            return Err(XmpError::Unsupported);
         }
         Ok(editor)
     }
@@ -332,14 +371,14 @@ impl<'a> PacketEditor<'a> {
     }
 
     /// Gathers the values of a property. Fails if it is a structure other than a plain RDF array.
-    fn list(&self, name: PropertyName) -> Result<PropertyValues, String> {
+    fn list(&self, name: PropertyName) -> Result<PropertyValues, XmpError> {
         let text = |node: Node| {
             let texts = node.descendants().filter(Node::is_text);
             let text: String = texts.filter_map(|it| it.text()).collect();
             text.trim().to_string()
         };
         let mut list = PropertyValues::default();
-        for it in self.properties.iter().filter(|it| it.name == (name.0, name.2)) {
+        for it in self.properties.iter().filter(|it| it.name == (name.namespace, name.local)) {
             list.ranges.push(it.range.clone());
             let Some(element) = it.element else {
                 let value = it.description.attribute(it.name);
@@ -354,7 +393,7 @@ impl<'a> PacketEditor<'a> {
             let items: Vec<_> = items.map(|it| (it.range(), text(it))).collect();
             let is_supported = ["Bag", "Seq", "Alt"].iter().any(|it| kind.has_tag_name((RDF, *it)));
             if !is_supported || element.attributes().len() > 0 || items.len() > ITEMS_MAX {
-                return Err(UNSUPPORTED.into());
+                return Err(XmpError::Unsupported);
             }
             if list.items.is_empty() {
                 list.primary = list.ranges.len() - 1;
@@ -396,11 +435,11 @@ impl<'a> PacketEditor<'a> {
             self.edits.push((last.end..last.end, items(tag(&self.text[last.clone()]))));
         } else if !keywords.is_empty() {
             let rdf = self.prefix(RDF, "rdf");
-            let prefix = self.prefix(name.0, name.1);
+            let prefix = self.prefix(name.namespace, name.prefix);
             let items = items(&format!("{rdf}:li"));
             let list =
-                format!("<{prefix}:{0}><{rdf}:Bag>{items}</{rdf}:Bag></{prefix}:{0}>", name.2);
-            self.add(&rdf, &[(&rdf, RDF), (&prefix, name.0)], "", &list);
+                format!("<{prefix}:{0}><{rdf}:Bag>{items}</{rdf}:Bag></{prefix}:{0}>", name.local);
+            self.add(&rdf, &[(&rdf, RDF), (&prefix, name.namespace)], "", &list);
         }
     }
 
@@ -417,7 +456,7 @@ impl<'a> PacketEditor<'a> {
         name.split_once(':').map_or(conventional, |it| it.0).into()
     }
 
-    /// Appends an `rdf:GraphInfo` that declares `prefixes`, which must include the prefix `rdf`.
+    /// Appends an `rdf:Description` that declares `prefixes`, which must include the prefix `rdf`.
     fn add(&mut self, rdf: &str, prefixes: &[(&str, &str)], attributes: &str, elements: &str) {
         let mut about = self.descriptions().filter_map(|it| it.attribute((RDF, "about")));
         let about = escape(about.next().unwrap_or_default());
@@ -432,7 +471,7 @@ impl<'a> PacketEditor<'a> {
     }
 
     /// Applies the pending edits, and returns the new text.
-    fn finish(mut self) -> Result<String, String> {
+    fn finish(mut self) -> Result<String, XmpError> {
         let end = self.rdf.range().end;
         let rdf_text = &self.text[self.rdf.range()];
         match rdf_text.rfind("</") {
@@ -461,8 +500,8 @@ fn tag(text: &str) -> &str {
     &name[..end.unwrap_or(name.len())]
 }
 
-/// Removes `rdf:GraphInfo` elements that have no properties left.
-fn remove_empty_descriptions(mut text: String) -> Result<String, String> {
+/// Removes `rdf:Description` elements that have no properties left.
+fn remove_empty_descriptions(mut text: String) -> Result<String, XmpError> {
     let document = parse(&text)?;
     let editor = PacketEditor::new(&document)?;
     let is_empty = |it: &Node| {

@@ -76,10 +76,10 @@ fn a_put_notices_that_its_file_changes() {
 
     let overwrite = |file: &File| file.write_all_at(b"C", 0).unwrap();
     let error = put_with_change(&cluster, "changes", overwrite).unwrap_err().to_string();
-    assert!(error.contains("changes: was modified during the upload"), "{error}");
+    assert!(error.contains("changes was modified during the upload"), "{error}");
     let shrink = |file: &File| file.set_len(1).unwrap();
     let error = put_with_change(&cluster, "shrinks", shrink).unwrap_err().to_string();
-    assert!(error.contains("shrinks: was truncated"), "{error}");
+    assert!(error.contains("shrinks was truncated"), "{error}");
     // Only the first upload is left, with its two pipes.
     cluster.wait_for_replicas(3);
 }
@@ -285,7 +285,7 @@ fn a_dataset_is_downloaded_despite_a_dead_node_and_corrupt_replicas() {
     std::fs::create_dir(dir.join("links")).unwrap();
     std::os::unix::fs::symlink(dir.join("set/x7.txt"), dir.join("links/x3.txt")).unwrap();
     let error = cluster.refused("n1", &["download_data", "x.txt", "links"]);
-    assert!(error.contains("links/x3.txt: is a link"), "{error}");
+    assert!(error.contains("links/x3.txt is a link"), "{error}");
     let error = cluster.refused("n1", &["download_data", "y.txt", "got"]);
     assert!(error.contains("y.txt"), "{error}");
     let error = cluster.refused("n1", &["download_data", "x.txt", "no/such/folder"]);

@@ -2,7 +2,7 @@
 
 use clap::value_parser;
 use dlc_client::images::classifier::{Classifier, Prediction};
-use dlc_client::images::run::CachedRun;
+use dlc_client::images::run::{CachedRun, FileOutcome};
 use dlc_client::images::{classifier, files};
 use dlc_client::registry::{DEFAULT_MODEL, IMAGENET};
 use dlc_client::{Client, ClientError, registry};
@@ -11,11 +11,12 @@ use dlc_photos::keywords;
 use dlc_photos::keywords::{KeywordTarget, KeywordWriter};
 use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::scheduler::RANKING_MAX;
+use dlc_protocol::scheduler::{Outcome, RANKING_MAX};
 use dlc_util::terminal;
 
-use super::output::{Artifacts, OutputOptions, RowWriter};
-use crate::{Caller, CommandOutput};
+use super::output::{Artifacts, OutputOptions, RowOptions, RowWriter};
+use crate::error::ImagesError;
+use crate::{Caller, CommandError, CommandOutput};
 
 /// Maximum number of notices about skipped files. The rest are only counted.
 const SKIPPED_MAX: usize = 10;
@@ -60,13 +61,13 @@ pub struct ClassifyArguments {
 /// Runs `classify`.
 ///
 /// # Errors
-/// [`ClientError::ErrorRows`] if all rows were written but some are errors. It also fails if a path
+/// [`ImagesError::ErrorRows`] if all rows were written but some are errors. It also fails if a path
 /// or the model is unavailable, there are no images, or an output cannot be written.
 pub fn classify(
     client: &mut Client,
     arguments: &ClassifyArguments,
     caller: &mut Caller,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let paths = &arguments.output.paths;
     if arguments.keywords == Some(KeywordTarget::Remove) {
         return remove_keywords(paths);
@@ -83,7 +84,11 @@ pub fn classify(
     let inference =
         CachedRun::start(client, &model, classifier.output_kind(), files, files::title(paths))?;
     // The header is written only now, when the run can already fail over to other nodes.
-    let options = (arguments.top, arguments.provenance, arguments.keywords.is_some());
+    let options = RowOptions {
+        top: arguments.top,
+        has_provenance: arguments.provenance,
+        writes_keywords: arguments.keywords.is_some(),
+    };
     let rows = RowWriter::new(&arguments.output, options, &model.model, caller)?;
     let mut run = ClassifyRun {
         inference,
@@ -151,7 +156,7 @@ struct ClassifyRun<'a, 'b, 'c> {
 
 impl ClassifyRun<'_, '_, '_> {
     /// Writes the rows and keywords of the finished files that are next in order.
-    fn write_finished(&mut self) -> Result<(), ClientError> {
+    fn write_finished(&mut self) -> Result<(), CommandError> {
         let begin = self.predictions.len();
         let next = (begin..self.inference.files.len()).take(PRINT_BATCH_MAX);
         let finished = next.take_while(|index| self.inference.is_finished(*index));
@@ -160,11 +165,15 @@ impl ClassifyRun<'_, '_, '_> {
         let mut notices = Vec::new();
         for index in finished {
             match self.inference.outcome(index) {
-                Ok((image, outcome)) => {
-                    digests.push(Some(image));
+                FileOutcome::Image { digest, outcome } => {
+                    digests.push(Some(Some(digest)));
                     outcomes.push(outcome);
                 }
-                Err(reason) => {
+                FileOutcome::Invalid(reason) => {
+                    digests.push(Some(None));
+                    outcomes.push(Outcome::Error(reason.into()));
+                }
+                FileOutcome::NotImage(reason) => {
                     digests.push(None);
                     let path = self.inference.files[index].path.display();
                     notices.push(format!("skipped {path}: {reason}"));
@@ -184,10 +193,10 @@ impl ClassifyRun<'_, '_, '_> {
             if let (Some(keywords), Some(Ok(labels))) = (&self.keywords, &row) {
                 match keywords.write(path, &self.classifier.keywords(labels)) {
                     Ok(new) => changed.extend(new.zip(image.flatten())),
-                    Err(reason) => {
+                    Err(error) => {
                         self.failed += 1;
                         if self.failed <= SKIPPED_MAX {
-                            notices.push(reason);
+                            notices.push(error.to_string());
                         }
                     }
                 }
@@ -216,7 +225,7 @@ impl ClassifyRun<'_, '_, '_> {
         artifacts: Artifacts,
         model: &str,
         arguments: &ClassifyArguments,
-    ) -> Result<CommandOutput, ClientError> {
+    ) -> Result<CommandOutput, CommandError> {
         self.inference.bar.finish_and_clear();
         if let more @ 1.. = self.skipped.saturating_sub(SKIPPED_MAX) {
             terminal::notice(&format!("skipped {more} more files that are not images"));
@@ -230,7 +239,7 @@ impl ClassifyRun<'_, '_, '_> {
         let shown: Vec<ClassifiedImage> = shown.collect();
         if shown.is_empty() {
             let paths = files::title(&arguments.output.paths);
-            return Err(ClientError::local(paths, "there are no images"));
+            return Err(ImagesError::NoImages(paths).into());
         }
         let summary = self.rows.finish(shown.len())?;
         // Sort only now, so that the sidecars already contain their keywords.
@@ -249,19 +258,20 @@ impl ClassifyRun<'_, '_, '_> {
             ));
         }
         if failed > 0 {
-            return Err(ClientError::Other(format!(
-                "{failed} images could not be sorted or given keywords: see above"
-            )));
+            return Err(ImagesError::NotSortedOrTagged(failed).into());
         }
         match shown.iter().filter(|it| it.prediction.is_err()).count() {
             0 => Ok(summary),
-            errors => Err(ClientError::ErrorRows { errors, images: shown.len() }),
+            errors => Err(ImagesError::ErrorRows { errors, images: shown.len() }.into()),
         }
     }
 }
 
 /// Runs `classify --keywords=remove`, which needs no cluster.
-pub fn remove_keywords(paths: &[std::path::PathBuf]) -> Result<CommandOutput, ClientError> {
+///
+/// # Errors
+/// A path is unavailable, or some photos could not be updated.
+pub fn remove_keywords(paths: &[std::path::PathBuf]) -> Result<CommandOutput, CommandError> {
     let photographs = keywords::remove(paths)?;
     let text = format!("Photos that no longer have keywords from `dlc`: {photographs}");
     crate::command_output(text, serde_json::json!({ "photographs": photographs }))

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::value_parser;
 use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files;
-use dlc_client::images::run::CachedRun;
+use dlc_client::images::run::{CachedRun, FileOutcome};
 use dlc_client::registry::DEFAULT_MODEL;
-use dlc_client::{Client, ClientError, registry};
+use dlc_client::{Client, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::PublishedModel;
@@ -15,8 +15,9 @@ use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal;
 
-use super::output::{Artifacts, OutputOptions, RowWriter};
-use crate::{Caller, CommandOutput};
+use super::output::{Artifacts, OutputOptions, RowOptions, RowWriter};
+use crate::error::ImagesError;
+use crate::{Caller, CommandError, CommandOutput};
 
 /// The arguments of `find`. Without `like`, the first path is the text.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -42,15 +43,14 @@ pub fn find(
     client: &mut Client,
     arguments: &FindArguments,
     caller: &mut Caller,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let mut output = arguments.output.clone();
     let text = match &arguments.like {
         Some(image) => files::escape_path(image),
         None => files::escape_path(&output.paths.remove(0)),
     };
     if output.paths.is_empty() {
-        let reason = "name the directory too, as in: find \"a dog on a beach\" ~/photos";
-        return Err(ClientError::Other(reason.into()));
+        return Err(ImagesError::NoSearchPath.into());
     }
     let artifacts = Artifacts::open(&output)?;
     let files = files::find(&output.paths)?;
@@ -68,9 +68,11 @@ pub fn find(
     };
     let mut run = CachedRun::start(client, &model, OutputKind::Embedding, files, text.clone())?;
     run.finish()?;
-    let images = (0..run.files.len()).filter_map(|index| {
-        let (image, outcome) = run.outcome(index).ok()?;
-        (query_digest.is_none() || image != query_digest).then_some((index, outcome))
+    let images = (0..run.files.len()).filter_map(|index| match run.outcome(index) {
+        FileOutcome::Image { digest, .. } if Some(digest) == query_digest => None,
+        FileOutcome::Image { outcome, .. } => Some((index, outcome)),
+        FileOutcome::Invalid(reason) => Some((index, Outcome::Error(reason.into()))),
+        FileOutcome::NotImage(_) => None,
     });
     let (indexes, outcomes): (Vec<usize>, Vec<Outcome>) = images.unzip();
     let is_error = |outcome: &&Outcome| !matches!(outcome, Outcome::Embedding(_));
@@ -87,7 +89,8 @@ pub fn find(
     let mut matches: Vec<_> = matches.collect();
     matches.sort_by(|a, b| b.0.1.total_cmp(&a.0.1));
     matches.truncate(arguments.top as usize);
-    let mut rows = RowWriter::new(&output, (1, false, false), &model.model, caller)?;
+    let options = RowOptions { top: 1, has_provenance: false, writes_keywords: false };
+    let mut rows = RowWriter::new(&output, options, &model.model, caller)?;
     for (best, index) in &matches {
         let line = rows.format_row(&run.files[*index].path, &Ok(vec![best.clone()]));
         rows.write(&line)?;
@@ -105,9 +108,7 @@ pub fn find(
     let summary = rows.finish(shown.len())?;
     match artifacts.write(model.model.name.as_str(), &shown, &run.interruptible)? {
         0 => Ok(summary),
-        failed => {
-            Err(ClientError::Other(format!("{failed} images could not be sorted: see above")))
-        }
+        failed => Err(ImagesError::NotSorted(failed).into()),
     }
 }
 
@@ -116,21 +117,18 @@ fn embed_image(
     client: &mut Client,
     model: &PublishedModel,
     image: &PathBuf,
-) -> Result<(Digest, Vec<u8>), ClientError> {
+) -> Result<(Digest, Vec<u8>), CommandError> {
     let title = files::escape_path(image);
     if image.is_dir() {
-        let reason = "is a directory: --like takes a single image";
-        return Err(ClientError::local(title, reason));
+        return Err(ImagesError::ExampleIsDirectory(image.clone()).into());
     }
     let files = files::find(std::slice::from_ref(image))?;
-    let mut run = CachedRun::start(client, model, OutputKind::Embedding, files, title.clone())?;
+    let mut run = CachedRun::start(client, model, OutputKind::Embedding, files, title)?;
     run.finish()?;
-    let reason = match run.outcome(0) {
-        Ok((Some(digest), Outcome::Embedding(embedding))) => return Ok((digest, embedding)),
-        Ok((_, outcome)) => {
-            outcome.label().err().unwrap_or("the model returned no embedding").into()
+    match run.outcome(0).embedding() {
+        Ok((digest, embedding)) => Ok((digest, embedding.into())),
+        Err(reason) => {
+            Err(ImagesError::UnusableExample { path: image.clone(), reason: reason.into() }.into())
         }
-        Err(reason) => String::from(reason),
-    };
-    Err(ClientError::local(title, reason))
+    }
 }

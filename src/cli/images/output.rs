@@ -6,12 +6,11 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_client::ClientError;
 use dlc_client::images::classifier::{Prediction, row_json, split_prediction};
 use dlc_client::images::files;
 use dlc_photos::report;
 use dlc_photos::report::ClassifiedImage;
-use dlc_photos::sort::OutputFolder;
+use dlc_photos::sort::{OutputFolder, Placement};
 use dlc_protocol::result_csv::{csv_line, escape_csv_label};
 use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
@@ -20,7 +19,8 @@ use dlc_util::signals::Interruptible;
 use dlc_util::{atomic_file, terminal};
 use serde_json::json;
 
-use crate::{Caller, CommandOutput, command_output};
+use crate::error::ImagesError;
+use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// Bytes read from an existing file to recognize it as earlier output.
 const SIGNATURE_BYTES_MAX: u64 = 100;
@@ -56,28 +56,34 @@ pub struct Artifacts {
 
 impl Artifacts {
     /// Validates the destinations, so that the command fails before any inference.
-    pub fn open(output: &OutputOptions) -> Result<Artifacts, ClientError> {
+    ///
+    /// # Errors
+    /// A destination is not writable, or would replace a file of the user's.
+    pub fn open(output: &OutputOptions) -> Result<Artifacts, CommandError> {
+        let placement = if output.link { Placement::Link } else { Placement::Copy };
         let sorted = output.sort_into.as_ref();
         let sorted =
-            sorted.map(|directory| OutputFolder::open(directory, &output.paths, output.link));
+            sorted.map(|directory| OutputFolder::open(directory, &output.paths, placement));
         let report = output.report.as_deref();
         if let Some(path) = report
             && output.out.as_deref() == report
         {
-            let reason = "is given for both --out and --report: name two files";
-            return Err(ClientError::local(path, reason));
+            return Err(ImagesError::SameOutput(path.into()).into());
         }
         let report = report.map(|path| open_output(path, &[report::SIGNATURE]));
         Ok(Artifacts { sorted: sorted.transpose()?, report: report.transpose()? })
     }
 
     /// Writes the report and sorts the images. Returns how many could not be sorted.
+    ///
+    /// # Errors
+    /// A destination is not writable, or the user interrupts the command.
     pub fn write(
         self,
         model: &str,
         shown: &[ClassifiedImage],
         interruptible: &Interruptible,
-    ) -> Result<usize, ClientError> {
+    ) -> Result<usize, CommandError> {
         if let Some(target) = self.report {
             report::write(&target, model, shown, interruptible)?;
             record_digest(&target.display_path);
@@ -86,6 +92,16 @@ impl Artifacts {
         let sorted = self.sorted.map(|it| it.sort(shown, interruptible));
         Ok(sorted.transpose()?.unwrap_or_default())
     }
+}
+
+/// What a command wants from its [`RowWriter`].
+pub struct RowOptions {
+    /// The maximum number of labels per row.
+    pub top: u8,
+    /// Whether CSV rows end with the model's name and digest.
+    pub has_provenance: bool,
+    /// Whether the command also writes keywords, which a broken pipe must not cut short.
+    pub writes_keywords: bool,
 }
 
 /// Formats result rows, and writes them to standard output or to the `--out` file.
@@ -102,24 +118,27 @@ pub struct RowWriter<'a, 'b> {
 }
 
 impl<'a, 'b> RowWriter<'a, 'b> {
-    /// Opens the destination and writes any CSV header. Each row has up to `top` labels.
+    /// Opens the destination and writes any CSV header.
+    ///
+    /// # Errors
+    /// The destination is not writable, or would replace a file of the user's.
     pub fn new(
         output: &OutputOptions,
-        (top, has_provenance, has_other_outputs): (u8, bool, bool),
+        RowOptions { top, has_provenance, writes_keywords }: RowOptions,
         model: &Model,
         caller: &'a mut Caller<'b>,
-    ) -> Result<RowWriter<'a, 'b>, ClientError> {
+    ) -> Result<RowWriter<'a, 'b>, CommandError> {
         let target = output.out.as_deref();
         let target = target.map(|path| open_output(path, &["file,", "{\""]));
         let file = target.transpose()?.map(|target| {
             let file = std::io::BufWriter::new(target.create()?);
-            Ok::<_, ClientError>((target, file))
+            Ok::<_, CommandError>((target, file))
         });
         let mut rows = RowWriter {
             top: top.into(),
             model: model.clone(),
             has_provenance,
-            has_other_outputs: has_other_outputs
+            has_other_outputs: writes_keywords
                 || output.sort_into.is_some()
                 || output.report.is_some(),
             is_pipe_closed: false,
@@ -167,9 +186,9 @@ impl<'a, 'b> RowWriter<'a, 'b> {
     /// Writes formatted rows.
     ///
     /// # Errors
-    /// An I/O error, or [`ClientError::OutputClosed`] if the pipe is broken and no other output
+    /// An I/O error, or [`CommandError::OutputClosed`] if the pipe is broken and no other output
     /// needs the labels.
-    pub fn write(&mut self, line: &[u8]) -> Result<(), ClientError> {
+    pub fn write(&mut self, line: &[u8]) -> Result<(), CommandError> {
         match &mut self.file {
             Some((target, file)) => {
                 Ok(file.write_all(line).map_err(|error| target.error(error))?)
@@ -179,15 +198,18 @@ impl<'a, 'b> RowWriter<'a, 'b> {
                 // As with `| head`.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => {
                     self.is_pipe_closed = true;
-                    self.has_other_outputs.then_some(()).ok_or(ClientError::OutputClosed)
+                    self.has_other_outputs.then_some(()).ok_or(CommandError::OutputClosed)
                 }
-                result => result.map_err(|error| ClientError::local("standard output", error)),
+                result => result.map_err(CommandError::Stdout),
             },
         }
     }
 
     /// Commits the `--out` file, if any, and returns a summary of it.
-    pub fn finish(self, images: usize) -> Result<CommandOutput, ClientError> {
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn finish(self, images: usize) -> Result<CommandOutput, CommandError> {
         let Some((target, mut file)) = self.file else {
             return command_output("", json!(null));
         };
@@ -222,7 +244,7 @@ fn record_digest(result: &str) {
 
 /// Opens an output file. An existing file is replaced only if it is empty, or is unmodified earlier
 /// output that begins with one of `signatures`. Otherwise `--out *.jpg` would destroy an image.
-fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, ClientError> {
+fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, CommandError> {
     let mut start = Vec::new();
     // `AtomicFile` reports what cannot be replaced at all.
     let _ =
@@ -238,11 +260,9 @@ fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, ClientErro
         target.create()?;
         return Ok(target);
     }
-    let reason = match is_earlier_output {
-        true => "has changed since `classify` wrote it: name another file, or remove it",
-        false => "exists and was not written by `classify`: name another file, or remove it",
-    };
-    Err(ClientError::local(path, reason))
+    let error =
+        if is_earlier_output { ImagesError::OutputEdited } else { ImagesError::ForeignOutput };
+    Err(error(path.into()).into())
 }
 
 #[cfg(test)]

@@ -7,22 +7,22 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Instant;
 
+use dlc_client::Client;
 use dlc_client::images::run::CachedRun;
 use dlc_client::probe::evaluation::{Evaluation, LabeledImage};
-use dlc_client::probe::examples;
-use dlc_client::probe::examples::{Assignment, Examples};
+use dlc_client::probe::examples::{Assignment, Examples, Split};
+use dlc_client::probe::{embed_class_names, examples};
 use dlc_client::registry::PROBE_SOURCE_PREFIX;
-use dlc_client::registry::probes::{embed_class_names, find_backbone, publish};
-use dlc_client::{Client, ClientError};
+use dlc_client::registry::probes::{find_backbone, publish};
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::postprocess::dequantize_embedding;
-use dlc_protocol::scheduler::{Outcome, OutputKind};
+use dlc_protocol::scheduler::OutputKind;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 use ndarray::{Array2, Axis};
 use serde_json::json;
 
-use crate::{CommandOutput, command_output};
+use crate::{CommandError, CommandOutput, command_output};
 
 /// Trains, evaluates and publishes the probe `name` on `backbone`, or on the default model.
 ///
@@ -33,7 +33,7 @@ pub fn train_probe(
     name: &str,
     directory: &str,
     backbone: Option<&str>,
-) -> Result<CommandOutput, ClientError> {
+) -> Result<CommandOutput, CommandError> {
     let started = Instant::now();
     let name = &ModelName::for_user_model(name)?;
     let Examples { classes, files, assignments } = examples::find(Path::new(directory))?;
@@ -70,7 +70,8 @@ fn fit_head(
     embeddings: &Array2<f32>,
     text_embeddings: &Array2<f32>,
 ) -> LinearHead {
-    let training = (0..assignments.len()).filter(|image| !assignments[*image].is_test);
+    let training =
+        (0..assignments.len()).filter(|image| assignments[*image].split == Split::Training);
     let training: Vec<usize> = training.collect();
     let labels: Vec<usize> = training.iter().map(|image| assignments[*image].class).collect();
     LinearHead::train(&embeddings.select(Axis(0), &training), &labels, text_embeddings)
@@ -88,19 +89,16 @@ fn collect_embeddings(
     let mut rows = Vec::new();
     for (index, assignment) in assignments.iter().copied().enumerate() {
         let path = &run.files[index].path;
-        let reason = match run.outcome(index) {
-            Ok((image, Outcome::Embedding(embedding))) => {
+        let reason = match run.outcome(index).embedding() {
+            Ok((image, embedding)) => {
                 let class = *class_of.entry(image).or_insert(assignment.class);
                 if class == assignment.class {
-                    rows.push(dequantize_embedding(&embedding).collect());
+                    rows.push(dequantize_embedding(embedding).collect());
                     let path = path.clone();
                     images.push(LabeledImage { path, assignment });
                     continue;
                 }
                 format!("the same image is in {}", classes[class])
-            }
-            Ok((_, other)) => {
-                other.label().err().unwrap_or("the model returned no embedding").into()
             }
             Err(reason) => reason.into(),
         };

@@ -4,7 +4,8 @@
 //! Radford et al. 2021) or from examples. The label with the highest cosine similarity wins.
 //! Because embeddings are cached, changing the labels needs no second inference.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::{Manifest, NOT_SURE};
@@ -18,6 +19,7 @@ use rayon::prelude::*;
 use serde_json::{Value, json};
 
 use super::cache::AppendLog;
+use crate::error::RegistryError;
 use crate::{Client, ClientError, ask, registry};
 
 /// Maximum number of labels in a user's list.
@@ -36,6 +38,35 @@ const BLOCK_ROWS: usize = 256;
 
 /// The matching labels of an image with their probabilities, best first, or an error message.
 pub type Prediction = Result<Vec<(String, f32)>, String>;
+
+/// Why the argument of `--labels` is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum LabelsError {
+    /// It names a file of another type.
+    #[error("{0} is a file, but its name does not end in .txt: rename it")]
+    Extension(PathBuf),
+    /// The file cannot be read.
+    #[error("cannot read {path}: {cause}")]
+    Read {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// The file has another encoding.
+    #[error("{0} is not valid UTF-8: save it as UTF-8")]
+    NotUtf8(PathBuf),
+    /// There are no labels, or more than [`LABELS_MAX`].
+    #[error(
+        "{argument:?} has {count} labels: give 1 to {LABELS_MAX}, as in --labels \"rose, tulip\""
+    )]
+    Count {
+        /// The list, or the path of the file.
+        argument: String,
+        /// The number of labels.
+        count: usize,
+    },
+}
 
 /// A label and the prompts that describe it to the text encoder.
 #[derive(Debug, PartialEq)]
@@ -65,17 +96,16 @@ impl LabelPrompts {
 /// # Errors
 /// The file is unreadable, is not UTF-8 or has another extension, or the number of labels is not
 /// between 1 and [`LABELS_MAX`].
-pub fn parse_labels(argument: &str) -> Result<Vec<LabelPrompts>, ClientError> {
+pub fn parse_labels(argument: &str) -> Result<Vec<LabelPrompts>, LabelsError> {
     let path = Path::new(argument);
-    let invalid = |reason: &str| ClientError::local(argument, reason);
     let is_file = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("txt"));
     if !is_file && path.is_file() {
-        return Err(invalid("is a file, but its name does not end in .txt: rename it"));
+        return Err(LabelsError::Extension(path.into()));
     }
     let mut prompts: Vec<LabelPrompts> = if is_file {
-        let text = std::fs::read(argument).map_err(|error| invalid(&error.to_string()))?;
         let text =
-            String::from_utf8(text).map_err(|_| invalid("is not valid UTF-8: save it as UTF-8"))?;
+            std::fs::read(path).map_err(|cause| LabelsError::Read { path: path.into(), cause })?;
+        let text = String::from_utf8(text).map_err(|_| LabelsError::NotUtf8(path.into()))?;
         let lines = text.trim_start_matches('\u{feff}').lines();
         let prompts = lines.map(|line| {
             let (label, texts) = line.split_once('=').unwrap_or((line, line));
@@ -87,10 +117,7 @@ pub fn parse_labels(argument: &str) -> Result<Vec<LabelPrompts>, ClientError> {
     };
     prompts.retain(|entry| !entry.label.is_empty() && !entry.prompts.is_empty());
     if prompts.is_empty() || prompts.len() > LABELS_MAX {
-        let count = prompts.len();
-        let reason =
-            format!("has {count} labels: give 1 to {LABELS_MAX}, as in --labels \"rose, tulip\"");
-        return Err(invalid(&reason));
+        return Err(LabelsError::Count { argument: argument.into(), count: prompts.len() });
     }
     Ok(prompts)
 }
@@ -106,6 +133,9 @@ pub struct Classifier(Manifest);
 
 impl Classifier {
     /// Loads the model's own labels and head from its manifest.
+    ///
+    /// # Errors
+    /// The manifest cannot be downloaded, or is invalid.
     pub fn load(client: &mut Client, model: &PublishedModel) -> Result<Classifier, ClientError> {
         registry::read_manifest(client, model).map(Classifier)
     }
@@ -126,12 +156,7 @@ impl Classifier {
         margin: f32,
     ) -> Result<Classifier, ClientError> {
         let head = self.0.head.as_ref().filter(|_| self.0.can_abstain());
-        let head = head.ok_or_else(|| {
-            let name = &model.model.name;
-            ClientError::Other(format!(
-                "model {name} does not support zero-shot labels: use it without --labels"
-            ))
-        })?;
+        let head = head.ok_or_else(|| RegistryError::NoZeroShot(model.model.name.clone()))?;
         let scale = head.weights.row(0).pow2().sum().sqrt();
         let threshold = head.biases.last();
         let threshold = threshold.copied().unwrap_or_default();
@@ -282,6 +307,9 @@ pub fn normalized_mean(vectors: impl Iterator<Item = Vec<f32>>, norm: f32) -> Ve
 /// Returns the text embeddings of `texts`, after applying [`format_prompt`].
 ///
 /// They share their space with the image embeddings. Only uncached texts are sent to the node.
+///
+/// # Errors
+/// The node's text encoder is missing or fails, or the node is unreachable.
 pub fn embed_texts(
     client: &mut Client,
     model: &PublishedModel,

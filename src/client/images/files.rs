@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind, Read};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,8 +22,6 @@ use dlc_util::terminal::notice;
 use parking_lot::Mutex;
 use walkdir::{DirEntry, WalkDir};
 
-use crate::ClientError;
-
 /// The file in a `--sort-into` directory that records the origin of each copy.
 pub const SORT_RECORD_FILE: &str = ".dlc-sorted.csv";
 /// Bytes needed to detect a file's format.
@@ -36,6 +34,31 @@ const READERS_MAX: usize = 8;
 const READ_QUEUE_MAX: usize = 8;
 /// Held while a large file is in memory.
 static LARGE_FILE_LOCK: Mutex<()> = Mutex::new(());
+
+/// Why a path does not yield input files.
+#[derive(Debug, thiserror::Error)]
+pub enum InputError {
+    /// The only path does not exist.
+    #[error("cannot read {0}: no such file or directory")]
+    NotFound(PathBuf),
+    /// One of several paths does not exist. The shell may have split an argument.
+    #[error(
+        "cannot read {0}: no such file or directory. Put quotes around an argument that has \
+         spaces"
+    )]
+    NotFoundAmongSeveral(PathBuf),
+    /// The path is not accessible.
+    #[error("cannot read {path}: {cause}")]
+    Unreadable {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// The directory has no files, or only ignored ones.
+    #[error("the directory {0} has no files: is its disk mounted?")]
+    EmptyDirectory(PathBuf),
+}
 
 /// An encoded image that is ready for upload.
 #[derive(Clone)]
@@ -71,22 +94,21 @@ pub struct InputFile {
 
 /// Lists the files under `paths` recursively, without duplicates, each directory in natural order.
 ///
-/// Skips XMP sidecars, and prints a notice if [`is_ignored`] excludes anything.
+/// Skips XMP sidecars, and prints a notice if it skips hidden files or ignored directories.
 ///
 /// # Errors
 /// One of the paths does not exist, or is a directory without files.
-pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, ClientError> {
+pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, InputError> {
     let mut seen = HashSet::new();
     let mut found = Vec::new();
     let mut ignored = 0;
     for start in paths {
-        let path_error = |reason: &str| ClientError::local(start, reason);
-        std::fs::metadata(start).map_err(|error| match error.kind() {
-            ErrorKind::NotFound if paths.len() > 1 => path_error(
-                "no such file or directory. Put quotes around an argument that has spaces",
-            ),
-            ErrorKind::NotFound => path_error("no such file or directory"),
-            _ => path_error(&error.to_string()),
+        std::fs::metadata(start).map_err(|cause| match cause.kind() {
+            ErrorKind::NotFound if paths.len() > 1 => {
+                InputError::NotFoundAmongSeveral(start.clone())
+            }
+            ErrorKind::NotFound => InputError::NotFound(start.clone()),
+            _ => InputError::Unreadable { path: start.clone(), cause },
         })?;
         let walk = WalkDir::new(start).follow_links(true);
         let walk = walk.sort_by(|a, b| compare_natural(&name(a), &name(b)));
@@ -96,8 +118,7 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, ClientError> {
                 // Metadata about the neighboring images.
                 return false;
             }
-            let is_directory = entry.file_type().is_dir();
-            let is_included = entry.depth() == 0 || !is_ignored(entry.path(), is_directory);
+            let is_included = entry.depth() == 0 || !is_ignored(entry);
             ignored += usize::from(!is_included);
             is_included
         });
@@ -122,7 +143,7 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, ClientError> {
             }
         }
         if is_empty {
-            return Err(path_error("this directory has no files: is its disk mounted?"));
+            return Err(InputError::EmptyDirectory(start.clone()));
         }
     }
     if ignored > 0 {
@@ -140,15 +161,25 @@ fn name(entry: &DirEntry) -> Cow<'_, str> {
     String::from_utf8_lossy(parts.next().unwrap_or_default())
 }
 
-/// Returns whether a walk skips this entry: hidden files, thumbnail caches, trash and snapshot
-/// directories, and the output of `--sort-into`.
-pub fn is_ignored(path: &Path, is_directory: bool) -> bool {
+/// Returns whether a walk skips this file or directory.
+pub fn is_ignored(entry: &DirEntry) -> bool {
+    let path = entry.path();
+    if entry.file_type().is_dir() { is_ignored_directory(path) } else { has_ignored_name(path) }
+}
+
+/// Returns whether a walk skips this directory, for its name or as the output of `--sort-into`.
+pub fn is_ignored_directory(path: &Path) -> bool {
+    has_ignored_name(path) || path.join(SORT_RECORD_FILE).exists()
+}
+
+/// Returns whether `path` is hidden, or is a thumbnail cache, a trash or a snapshot directory.
+fn has_ignored_name(path: &Path) -> bool {
     const NAMES: [&str; 6] =
         ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
     let name = path.file_name().unwrap_or_default();
     let is_known = NAMES.iter().any(|known| name == *known);
     let is_hidden = name.as_encoded_bytes().starts_with(b".");
-    is_known || is_hidden || is_directory && path.join(SORT_RECORD_FILE).exists()
+    is_known || is_hidden
 }
 
 fn walk_error_content(error: &walkdir::Error) -> FileContent {
@@ -164,7 +195,7 @@ fn walk_error_content(error: &walkdir::Error) -> FileContent {
     }
 }
 
-fn unreadable_message(error: &std::io::Error) -> String {
+fn unreadable_message(error: &io::Error) -> String {
     format!("the file cannot be read: {error}")
 }
 
@@ -211,7 +242,10 @@ pub fn escape_path(path: &Path) -> String {
 }
 
 /// Reads the file at `path`, detects its format from its content, and converts it if necessary.
-pub fn read_file(path: &Path) -> std::io::Result<FileContent> {
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read_file(path: &Path) -> io::Result<FileContent> {
     // A pipe would block, and a device may never end.
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() {
@@ -283,12 +317,18 @@ fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
 }
 
 /// Returns a center crop of `side` by `side` pixels, encoded as JPEG.
+///
+/// # Errors
+/// The image cannot be decoded.
 pub fn square_thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
     let input = InputSpec { channels: 3, height: side, width: side, ..InputSpec::default() };
     Ok(to_jpeg(crop(image, &input)?, quality))
 }
 
 /// Returns the uncropped image as JPEG, with a longer side of at most `side` pixels.
+///
+/// # Errors
+/// The image cannot be decoded.
 pub fn thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
     let mut image = decode(image)?;
     if image.width().max(image.height()) > side {

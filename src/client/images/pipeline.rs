@@ -14,6 +14,7 @@ use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use indicatif::ProgressBar;
 
 use super::files::{FileContent, Image};
+use crate::error::JobError;
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
 
@@ -119,9 +120,7 @@ impl Batch {
             Err(ClientError::Refused(Refusal::UnknownJob(job)))
                 if since_last_poll < LEASE_TTL / 2 =>
             {
-                return Err(ClientError::Other(format!(
-                    "job {job} was cancelled: run the same command again to continue"
-                )));
+                return Err(JobError::Cancelled(job).into());
             }
             Err(ClientError::Refused(Refusal::UnknownJob(_))) => {
                 // The job's lease has expired, so resubmit the remaining images.
@@ -173,7 +172,7 @@ pub fn infer(
         let timed_out = !batch.pending.is_empty();
         batch.release(client, &mut failover)?;
         if timed_out {
-            return Err(Refusal::Failed("timed out waiting for inference results".into()).into());
+            return Err(JobError::TimedOut(INFER_TIMEOUT).into());
         }
     }
     Ok(outcomes)
@@ -203,6 +202,9 @@ pub struct InferencePipeline<'a> {
 
 impl<'a> InferencePipeline<'a> {
     /// Starts consuming `contents`. Images whose digest is in `cached` are not submitted.
+    ///
+    /// # Errors
+    /// The node is unreachable, or has not joined a cluster.
     pub fn start(
         client: &'a mut Client,
         spec: JobSpec,
@@ -250,8 +252,7 @@ impl<'a> InferencePipeline<'a> {
                 Err(RecvTimeoutError::Disconnected)
                     if self.batches.is_empty() && progress.read.is_empty() =>
                 {
-                    let reason = "an image reader or uploader thread failed: report this as a bug";
-                    return Err(ClientError::Other(reason.into()));
+                    return Err(JobError::ThreadFailed.into());
                 }
                 // Everything is uploaded.
                 Err(RecvTimeoutError::Disconnected) => {
@@ -322,7 +323,7 @@ impl Uploader {
             let is_enough = |minimum: &usize| is_closed || self.images.len() >= *minimum;
             if JOB_IMAGES_MIN.get(running).is_some_and(is_enough) {
                 self.bytes = 0;
-                running = running + 1;
+                running += 1;
                 let images = std::mem::take(&mut self.images);
                 let batch = Batch::submit(&mut self.client, &mut self.failover, &self.spec, images);
                 let event = batch.map_or_else(Event::Failed, Event::Submitted);

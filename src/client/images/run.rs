@@ -18,6 +18,39 @@ use super::pipeline::InferencePipeline;
 use super::{files, pipeline};
 use crate::{Client, ClientError};
 
+/// What became of a finished file.
+pub enum FileOutcome<'a> {
+    /// The image was submitted, or its result was cached.
+    Image {
+        /// The digest of the image as it was uploaded.
+        digest: Digest,
+        /// The model's output, or the node's error.
+        outcome: Outcome,
+    },
+    /// An image that cannot be submitted, with the reason. It gets an error row.
+    Invalid(&'a str),
+    /// Not an image, with the reason. It gets no row.
+    NotImage(&'a str),
+}
+
+impl FileOutcome<'_> {
+    /// Returns the image's digest and its quantized embedding.
+    ///
+    /// # Errors
+    /// Why the file has no embedding, as it would appear in an error row.
+    pub fn embedding(&self) -> Result<(Digest, &[u8]), &str> {
+        match self {
+            FileOutcome::Image { digest, outcome: Outcome::Embedding(embedding) } => {
+                Ok((*digest, embedding))
+            }
+            FileOutcome::Image { outcome, .. } => {
+                Err(outcome.label().err().unwrap_or("the model returned no embedding"))
+            }
+            FileOutcome::Invalid(reason) | FileOutcome::NotImage(reason) => Err(reason),
+        }
+    }
+}
+
 /// One pass of a model over a list of local files, backed by the result cache.
 pub struct CachedRun<'a> {
     /// The inputs. Methods refer to them by index.
@@ -42,6 +75,9 @@ pub struct CachedRun<'a> {
 
 impl<'a> CachedRun<'a> {
     /// Starts inference on the files without a cached result. `title` labels the jobs.
+    ///
+    /// # Errors
+    /// The node is unreachable, or has not joined a cluster.
     pub fn start(
         client: &'a mut Client,
         model: &PublishedModel,
@@ -123,6 +159,9 @@ impl<'a> CachedRun<'a> {
     }
 
     /// Blocks until every file is finished.
+    ///
+    /// # Errors
+    /// As for [`CachedRun::poll`].
     pub fn finish(&mut self) -> Result<(), ClientError> {
         while self.pipeline.is_some() {
             self.poll()?;
@@ -139,22 +178,18 @@ impl<'a> CachedRun<'a> {
         }
     }
 
-    /// Returns the image digest and the outcome of a finished file. An invalid image has an error
-    /// outcome and no digest.
-    ///
-    /// # Errors
-    /// The reason why the file is not an image.
+    /// Returns what became of the finished file with this index.
     ///
     /// # Panics
     /// If the file has not been read yet: check [`CachedRun::is_finished`] first.
-    pub fn outcome(&self, index: usize) -> Result<(Option<Digest>, Outcome), &str> {
+    pub fn outcome(&self, index: usize) -> FileOutcome<'_> {
         match self.contents[index].as_ref().expect("the file is finished") {
-            FileContent::NotImage(reason) => Err(reason),
-            FileContent::Invalid(reason) => Ok((None, Outcome::Error(reason.clone()))),
+            FileContent::NotImage(reason) => FileOutcome::NotImage(reason),
+            FileContent::Invalid(reason) => FileOutcome::Invalid(reason),
             FileContent::Image(image) => {
                 let outcome = self.cache.get(image);
                 let corrupt = || Outcome::Error("the cached result is corrupt".into());
-                Ok((Some(*image), outcome.unwrap_or_else(corrupt)))
+                FileOutcome::Image { digest: *image, outcome: outcome.unwrap_or_else(corrupt) }
             }
         }
     }

@@ -8,7 +8,7 @@ use dlc_model::linear::LinearHead;
 use ndarray::{Array2, Axis};
 use serde_json::{Value, json};
 
-use super::examples::Assignment;
+use super::examples::{Assignment, Split};
 
 /// Number of cross-validation folds. Each image is held out exactly once.
 const FOLDS: usize = 5;
@@ -30,8 +30,16 @@ pub struct LabeledImage {
 pub struct Evaluation {
     /// Sorted by ascending recall.
     classes: Vec<ClassStats>,
-    /// Probably mislabeled images: the path, the predicted class and its probability.
-    mislabeled: Vec<(String, String, f32)>,
+    /// Sorted by descending probability.
+    mislabeled: Vec<Mislabeled>,
+}
+
+/// An image that is confidently predicted to be of another class.
+struct Mislabeled {
+    path: String,
+    /// The predicted class.
+    class: String,
+    probability: f32,
 }
 
 struct ClassStats {
@@ -86,10 +94,14 @@ impl Evaluation {
             // Predictions for a class with low recall are no evidence of mislabeling.
             let is_reliable = classes[image.assignment.class].recall() > 0.5;
             let path = image.path.display().to_string();
-            (is_mislabeled && is_reliable).then(|| (path, names[best].clone(), probabilities[best]))
+            (is_mislabeled && is_reliable).then(|| Mislabeled {
+                path,
+                class: names[best].clone(),
+                probability: probabilities[best],
+            })
         });
         let mut mislabeled: Vec<_> = mislabeled.collect();
-        mislabeled.sort_by(|a, b| b.2.total_cmp(&a.2));
+        mislabeled.sort_by(|a, b| b.probability.total_cmp(&a.probability));
         classes.sort_by(|a, b| a.recall().total_cmp(&b.recall()));
         Evaluation { classes, mislabeled }
     }
@@ -124,7 +136,7 @@ impl Evaluation {
         if !self.mislabeled.is_empty() {
             text += "\nProbably mislabeled:";
         }
-        for (path, class, probability) in self.mislabeled.iter().take(SHOWN_MAX) {
+        for Mislabeled { path, class, probability } in self.mislabeled.iter().take(SHOWN_MAX) {
             text += &format!("\n  {path} looks like {class} ({:.0} %)", 100.0 * probability);
         }
         text
@@ -136,7 +148,7 @@ impl Evaluation {
             |class| json!({ "label": class.name, "images": class.images, "right": class.correct }),
         );
         let mislabeled = self.mislabeled.iter();
-        let mislabeled = mislabeled.map(|(path, class, _)| json!({ "file": path, "label": class }));
+        let mislabeled = mislabeled.map(|it| json!({ "file": it.path, "label": it.class }));
         json!({
             "accuracy": self.accuracy().0,
             "classes": classes.collect::<Vec<_>>(),
@@ -151,14 +163,23 @@ fn best(probabilities: &[f32]) -> usize {
     best.unwrap_or_default()
 }
 
-/// The indexes of the test images and of the training images.
-type Split = (Vec<usize>, Vec<usize>);
+/// One round of training and evaluation, as indexes of images.
+struct Fold {
+    held_out: Vec<usize>,
+    training: Vec<usize>,
+}
 
-fn splits(images: &[LabeledImage], classes: usize) -> Vec<Split> {
-    let all = 0..images.len();
-    let (held_out, training): Split = all.clone().partition(|it| images[*it].assignment.is_test);
-    if !held_out.is_empty() {
-        return vec![(held_out, training)];
+impl Fold {
+    fn new(images: usize, is_held_out: impl Fn(usize) -> bool) -> Fold {
+        let (held_out, training) = (0..images).partition(|image| is_held_out(*image));
+        Fold { held_out, training }
+    }
+}
+
+fn folds(images: &[LabeledImage], classes: usize) -> Vec<Fold> {
+    let given = Fold::new(images.len(), |image| images[image].assignment.split == Split::Test);
+    if !given.held_out.is_empty() {
+        return vec![given];
     }
     // Stratify by dealing each class round-robin over the folds.
     let mut dealt: Vec<usize> = (0..classes).collect();
@@ -168,8 +189,7 @@ fn splits(images: &[LabeledImage], classes: usize) -> Vec<Split> {
         *dealt % FOLDS
     });
     let folds: Vec<usize> = folds.collect();
-    let split = |fold| all.clone().partition(|image| folds[*image] == fold);
-    (0..FOLDS).map(split).collect()
+    (0..FOLDS).map(|fold| Fold::new(images.len(), |image| folds[image] == fold)).collect()
 }
 
 /// Returns the index and the predicted class probabilities of each held-out image.
@@ -179,7 +199,7 @@ fn predict_held_out(
     text_embeddings: &Array2<f32>,
 ) -> Vec<(usize, Vec<f32>)> {
     let mut predictions = Vec::new();
-    for (held_out, training) in splits(images, text_embeddings.nrows()) {
+    for Fold { held_out, training } in folds(images, text_embeddings.nrows()) {
         let labels: Vec<usize> = training.iter().map(|n| images[*n].assignment.class).collect();
         let head =
             LinearHead::train(&embeddings.select(Axis(0), &training), &labels, text_embeddings);
@@ -209,7 +229,10 @@ mod tests {
                 data[begin + class] += distance;
                 images.push(LabeledImage {
                     path: format!("{class}/{number}").into(),
-                    assignment: Assignment { class, is_test: is_test(number) },
+                    assignment: Assignment {
+                        class,
+                        split: if is_test(number) { Split::Test } else { Split::Training },
+                    },
                 });
             }
         }
@@ -241,7 +264,7 @@ mod tests {
         let random = report(&[100, 5], 0.0, |_| false);
         assert!(random.classes[0].recall() <= 0.5);
         let name = &random.classes[0].name;
-        let is_flagged = |(path, ..): &(String, String, f32)| path.starts_with(name);
+        let is_flagged = |image: &Mislabeled| image.path.starts_with(name);
         assert!(!random.mislabeled.iter().any(is_flagged));
     }
 

@@ -5,17 +5,57 @@
 //! others.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use dlc_util::terminal::notice;
 use unicode_normalization::UnicodeNormalization as _;
 
-use crate::ClientError;
 use crate::images::files;
-use crate::images::files::{InputFile, is_ignored};
+use crate::images::files::{InputFile, is_ignored_directory};
 
 /// Minimum number of training images per class.
 const IMAGES_MIN: usize = 5;
+
+/// Why a directory is not a usable training dataset.
+#[derive(Debug, thiserror::Error)]
+pub enum ExamplesError {
+    /// A directory cannot be listed.
+    #[error("cannot read {path}: {cause}")]
+    Unreadable {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// A class directory's name is not a valid label.
+    #[error("{0:?} has a line break or another control character in its name: rename it")]
+    ControlCharacter(PathBuf),
+    /// There are fewer than two classes.
+    #[error(
+        "{path} has {count} subdirectories with images, but at least 2 are needed: create one per \
+         class"
+    )]
+    TooFewClasses {
+        /// The file or directory.
+        path: PathBuf,
+        /// The number of classes.
+        count: usize,
+    },
+    /// A class has too few training images.
+    #[error(
+        "in {path}, the class {class:?} has {count} images for training, but at least \
+         {IMAGES_MIN} are needed: add some, or remove its directory"
+    )]
+    TooFewImages {
+        /// The file or directory.
+        path: PathBuf,
+        /// The class's name.
+        class: String,
+        /// The number of its training images.
+        count: usize,
+    },
+}
 
 /// The labeled files of a dataset.
 #[derive(Default)]
@@ -33,8 +73,17 @@ pub struct Examples {
 pub struct Assignment {
     /// Index into [`Examples::classes`].
     pub class: usize,
-    /// Whether the example is held out for evaluation.
-    pub is_test: bool,
+    /// What the example is used for.
+    pub split: Split,
+}
+
+/// A part of a dataset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Split {
+    /// The probe is trained on it.
+    Training,
+    /// It is held out for evaluation.
+    Test,
 }
 
 /// Finds the classes and their files. Empty class directories are skipped with a notice.
@@ -42,24 +91,23 @@ pub struct Assignment {
 /// # Errors
 /// The directory is unreadable or has fewer than two classes, a class name contains a control
 /// character, or a class has too few training images.
-pub fn find(directory: &Path) -> Result<Examples, ClientError> {
-    let mut classes: BTreeMap<String, (String, Vec<(InputFile, bool)>)> = BTreeMap::new();
+pub fn find(directory: &Path) -> Result<Examples, ExamplesError> {
+    let mut classes: BTreeMap<String, (String, Vec<(InputFile, Split)>)> = BTreeMap::new();
     let directories = class_directories(directory)?.into_iter();
-    let directories = directories.flat_map(|(path, is_test)| {
+    let directories = directories.flat_map(|(path, split)| {
         let classes = expand_nested(path.clone(), name_of(&path)).into_iter();
-        classes.map(move |(path, name)| (path, name, is_test))
+        classes.map(move |(path, name)| (path, name, split))
     });
-    for (path, name, is_test) in directories {
+    for (path, name, split) in directories {
         // macOS and Linux use different Unicode normalization forms for the same name.
         let name: String = name.nfc().collect();
         let key = name.to_lowercase();
         if name.contains(char::is_control) {
-            let reason = "has a line break or another control character in its name: rename it";
-            return Err(ClientError::local(&path, reason));
+            return Err(ExamplesError::ControlCharacter(path));
         }
         match files::find(&[path]) {
             Ok(found) => {
-                let found = found.into_iter().map(|file| (file, is_test));
+                let found = found.into_iter().map(|file| (file, split));
                 let class = classes.entry(key).or_insert_with(|| (name, Vec::new()));
                 class.1.extend(found);
             }
@@ -67,18 +115,14 @@ pub fn find(directory: &Path) -> Result<Examples, ClientError> {
         }
     }
     if classes.len() < 2 {
-        let reason = format!(
-            "has {} subdirectories with images, but at least 2 are needed: create one per class",
-            classes.len()
-        );
-        return Err(ClientError::local(directory, reason));
+        return Err(ExamplesError::TooFewClasses { path: directory.into(), count: classes.len() });
     }
     let mut examples = Examples::default();
     for (class, (name, files)) in classes.into_values().enumerate() {
         examples.classes.push(name);
-        for (file, is_test) in files {
+        for (file, split) in files {
             examples.files.push(file);
-            examples.assignments.push(Assignment { class, is_test });
+            examples.assignments.push(Assignment { class, split });
         }
     }
     check_counts(directory, &examples.classes, &examples.assignments)?;
@@ -88,28 +132,32 @@ pub fn find(directory: &Path) -> Result<Examples, ClientError> {
 }
 
 /// Checks that every class has enough training images.
+///
+/// # Errors
+/// [`ExamplesError::TooFewImages`] for the first class that has not.
 pub fn check_counts(
     directory: &Path,
     classes: &[String],
     assignments: &[Assignment],
-) -> Result<(), ClientError> {
+) -> Result<(), ExamplesError> {
     for (class, name) in classes.iter().enumerate() {
-        let is_training =
-            |assignment: &&Assignment| assignment.class == class && !assignment.is_test;
+        let is_training = |assignment: &&Assignment| {
+            assignment.class == class && assignment.split == Split::Training
+        };
         let count = assignments.iter().filter(is_training).count();
         if count < IMAGES_MIN {
-            let reason = format!(
-                "the class {name:?} has {count} images for training, but at least {IMAGES_MIN} \
-                 are needed: add some, or remove its directory"
-            );
-            return Err(ClientError::local(directory, reason));
+            return Err(ExamplesError::TooFewImages {
+                path: directory.into(),
+                class: name.clone(),
+                count,
+            });
         }
     }
     Ok(())
 }
 
-/// Returns the class directories, and for each whether it belongs to a test split.
-fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, bool)>, ClientError> {
+/// Returns the class directories, each with its split.
+fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, Split)>, ExamplesError> {
     let mut children = subdirectories(directory)?;
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     if let stray @ 1.. = entries.filter(|entry| entry.path().is_file()).count() {
@@ -126,18 +174,19 @@ fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, bool)>, ClientErr
         children = deeper;
     }
     let has_classes = |path: &PathBuf| subdirectories(path).is_ok_and(|it| !it.is_empty());
-    let split = |path: &PathBuf| is_test_split(path).filter(|_| has_classes(path));
-    let splits: Vec<Option<bool>> = children.iter().map(split).collect();
-    let is_split = splits.contains(&Some(false))
-        && (splits.contains(&Some(true)) || children.iter().all(|it| is_test_split(it).is_some()));
+    let split = |path: &PathBuf| split_by_name(path).filter(|_| has_classes(path));
+    let splits: Vec<Option<Split>> = children.iter().map(split).collect();
+    let is_split = splits.contains(&Some(Split::Training))
+        && (splits.contains(&Some(Split::Test))
+            || children.iter().all(|it| split_by_name(it).is_some()));
     if !is_split {
-        return Ok(children.into_iter().map(|path| (path, false)).collect());
+        return Ok(children.into_iter().map(|path| (path, Split::Training)).collect());
     }
     let mut directories = Vec::new();
     for (path, split) in children.iter().zip(splits) {
         match split {
-            Some(is_test) => {
-                directories.extend(subdirectories(path)?.into_iter().map(|it| (it, is_test)))
+            Some(split) => {
+                directories.extend(subdirectories(path)?.into_iter().map(|it| (it, split)))
             }
             None => notice(&format!("skipped {}: it has no classes", path.display())),
         }
@@ -160,24 +209,23 @@ fn expand_nested(path: PathBuf, name: String) -> Vec<(PathBuf, String)> {
     children.collect()
 }
 
-/// Returns whether a directory is named like a test split (`true`), a training split (`false`), or
-/// neither.
-fn is_test_split(path: &Path) -> Option<bool> {
+/// Returns the split that a directory is named like, if any.
+fn split_by_name(path: &Path) -> Option<Split> {
     let name = name_of(path).to_lowercase();
     let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
     if has(&["train"]) {
-        Some(false)
+        Some(Split::Training)
     } else {
-        has(&["test", "val", "dev", "holdout"]).then_some(true)
+        has(&["test", "val", "dev", "holdout"]).then_some(Split::Test)
     }
 }
 
 /// Returns the sorted subdirectories, without hidden and system directories.
-fn subdirectories(directory: &Path) -> Result<Vec<PathBuf>, ClientError> {
-    let entries =
-        std::fs::read_dir(directory).map_err(|error| ClientError::local(directory, error))?;
+fn subdirectories(directory: &Path) -> Result<Vec<PathBuf>, ExamplesError> {
+    let entries = std::fs::read_dir(directory)
+        .map_err(|cause| ExamplesError::Unreadable { path: directory.into(), cause })?;
     let paths = entries.flatten().map(|entry| entry.path());
-    let is_included = |path: &PathBuf| path.is_dir() && !is_ignored(path, true);
+    let is_included = |path: &PathBuf| path.is_dir() && !is_ignored_directory(path);
     let mut paths: Vec<PathBuf> = paths.filter(is_included).collect();
     paths.sort();
     Ok(paths)
@@ -204,12 +252,13 @@ mod tests {
                 .for_each(|file| std::fs::write(path.join(file.to_string()), "").expect("written"));
         }
         let examples = find(directory.path()).map_err(|error| error.to_string())?;
-        let count = |class, is_test| {
-            let assignment = Assignment { class, is_test };
+        let count = |class, split| {
+            let assignment = Assignment { class, split };
             examples.assignments.iter().filter(|it| **it == assignment).count()
         };
         let classes = examples.classes.iter().enumerate();
-        let classes = classes.map(|(n, name)| (name.clone(), count(n, false), count(n, true)));
+        let classes = classes
+            .map(|(n, name)| (name.clone(), count(n, Split::Training), count(n, Split::Test)));
         Ok(classes.collect())
     }
 

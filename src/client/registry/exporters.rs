@@ -29,16 +29,17 @@ use dlc_model::onnx::{GraphInfo, PixelRange};
 use serde_json::{Value, json};
 
 use super::directory::ModelDirectory;
-use super::preprocessor::{HUGGING_FACE_CONFIG, parse_floats};
+use super::preprocessor::{HUGGING_FACE_CONFIG, Sourced, parse_floats};
+use crate::error::ImportError;
 
 const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
 
 /// The metadata found in and beside an ONNX file.
 pub struct ExportMetadata {
     /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
-    pub preprocessing: Vec<(Value, &'static str)>,
+    pub preprocessing: Vec<Sourced<Value>>,
     /// The labels in output order, and their source.
-    pub labels: Option<(Vec<String>, &'static str)>,
+    pub labels: Option<Sourced<Vec<String>>>,
     /// Whether the labels are independent rather than mutually exclusive.
     pub is_multi_label: bool,
 }
@@ -48,41 +49,36 @@ impl ExportMetadata {
     pub fn collect(
         model: &GraphInfo,
         directory: &ModelDirectory,
-    ) -> Result<ExportMetadata, String> {
+    ) -> Result<ExportMetadata, ImportError> {
         let config = directory.read_json("config.json")?;
+        let keras_hub = directory.read_json("image_converter.json")?;
         let preprocessing = [
-            (Some(directory.read_json(HUGGING_FACE_CONFIG)?), HUGGING_FACE_CONFIG),
-            (Some(config["pretrained_cfg"].clone()), "config.json"),
-            (
-                keras_hub_settings(&directory.read_json("image_converter.json")?["config"]),
-                "image_converter.json",
-            ),
-            (ultralytics_settings(model)?, "as in Ultralytics"),
-            (custom_vision_settings(model), "as in Custom Vision"),
-            (model.pixel_range.map(scaling_settings), "the model rescales them itself"),
-            (keras_settings(model), "a guess, as usual in Keras"),
+            Sourced::new(Some(directory.read_json(HUGGING_FACE_CONFIG)?), HUGGING_FACE_CONFIG),
+            Sourced::new(Some(config["pretrained_cfg"].clone()), "config.json"),
+            Sourced::new(keras_hub_settings(&keras_hub["config"]), "image_converter.json"),
+            Sourced::new(ultralytics_settings(model)?, "as in Ultralytics"),
+            Sourced::new(custom_vision_settings(model), "as in Custom Vision"),
+            Sourced::new(model.pixel_range.map(scaling_settings), "the model rescales them itself"),
+            Sourced::new(keras_settings(model), "a guess, as usual in Keras"),
         ];
-        let mut labels = vec![(configured_labels(&config)?, "config.json")];
+        let mut lists = vec![Sourced::new(configured_labels(&config)?, "config.json")];
         for name in LABEL_FILES {
-            labels.push((directory.read_text(name)?.map(|text| lines(&text)), name));
+            lists.push(Sourced::new(directory.read_text(name)?.map(|text| lines(&text)), name));
         }
         let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
-        labels.push((embedded.or(Some(model.class_names.clone())), "the file"));
-        let labels = labels.into_iter().filter_map(|(labels, source)| Some((labels?, source)));
-        let labels = labels.filter(|(labels, _)| !labels.is_empty()).map(|(mut labels, source)| {
-            if let ([only], Some(1)) = (&labels[..], model.output_count) {
-                labels.insert(0, format!("not {only}"));
-            }
-            (labels, source)
-        });
+        lists.push(Sourced::new(embedded.or(Some(model.class_names.clone())), "the file"));
+        let lists =
+            lists.into_iter().flatten().filter(|it| !it.value.is_empty()).map(|mut list| {
+                if let ([only], Some(1)) = (&list.value[..], model.output_count) {
+                    list.value.insert(0, format!("not {only}"));
+                }
+                list
+            });
         // The directory may also hold another model's labels, so prefer a list of matching length.
         let expected_count = model.output_count.map(|count| count.max(2) as usize);
         Ok(ExportMetadata {
-            preprocessing: preprocessing
-                .into_iter()
-                .filter_map(|(settings, source)| Some((settings?, source)))
-                .collect(),
-            labels: labels.min_by_key(|(labels, _)| Some(labels.len()) != expected_count),
+            preprocessing: preprocessing.into_iter().flatten().collect(),
+            labels: lists.min_by_key(|list| Some(list.value.len()) != expected_count),
             is_multi_label: config["problem_type"] == "multi_label_classification",
         })
     }
@@ -103,12 +99,12 @@ fn keras_hub_settings(config: &Value) -> Option<Value> {
     }))
 }
 
-fn ultralytics_settings(model: &GraphInfo) -> Result<Option<Value>, String> {
+fn ultralytics_settings(model: &GraphInfo) -> Result<Option<Value>, ImportError> {
     let (Some(task), Some(size)) = (model.metadata.get("task"), model.metadata.get("imgsz")) else {
         return Ok(None);
     };
     if task != "classify" {
-        return Err(format!("has the task {task:?}: export a classifier, whose name ends in -cls"));
+        return Err(ImportError::NotClassifier(task.clone()));
     }
     let size: Value = serde_json::from_str(size).unwrap_or_default();
     let crop_fraction = (size[0] == size[1]).then_some(1.0);
@@ -159,14 +155,13 @@ fn keras_settings(model: &GraphInfo) -> Option<Value> {
     Some(settings)
 }
 
-fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, String> {
+fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, ImportError> {
     let text = |label: &Value| label.as_str().map_or_else(|| label.to_string(), Into::into);
     let numbered = &config["id2label"];
     if let Some(labels) = numbered.as_object() {
         let label = |number: usize| labels.get(&number.to_string()).map(text);
         let labels: Option<_> = (0..labels.len()).map(label).collect();
-        let gap = "has a gap in `id2label` of config.json: label every output, starting at \"0\"";
-        return labels.map(Some).ok_or_else(|| gap.into());
+        return labels.map(Some).ok_or(ImportError::LabelGap);
     }
     let lists = [numbered, &config["label_names"], &config["pretrained_cfg"]["label_names"]];
     let list = lists.into_iter().find_map(Value::as_array);
@@ -208,12 +203,10 @@ mod tests {
         );
         assert_eq!(lines("0 Class 1\r\n1 Class 2\r\n\r\n"), ["Class 1", "Class 2"]);
         assert_eq!(lines("0 euros\n5 euros"), ["0 euros", "5 euros"]);
-        let names = |names: &[&str]| Ok(Some(names.iter().map(|name| name.to_string()).collect()));
-        assert!(configured_labels(&json!({"id2label": {"10": "k", "0": "a"}})).is_err());
-        assert_eq!(
-            configured_labels(&json!({"id2label": {"1": "b", "0": "a"}})),
-            names(&["a", "b"])
-        );
-        assert_eq!(configured_labels(&json!({"label_names": ["x", "y"]})), names(&["x", "y"]));
+        let labels = |config: Value| configured_labels(&config).unwrap().unwrap();
+        let gap = configured_labels(&json!({"id2label": {"10": "k", "0": "a"}}));
+        assert!(matches!(gap, Err(ImportError::LabelGap)));
+        assert_eq!(labels(json!({"id2label": {"1": "b", "0": "a"}})), ["a", "b"]);
+        assert_eq!(labels(json!({"label_names": ["x", "y"]})), ["x", "y"]);
     }
 }

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
@@ -19,6 +20,7 @@ use ureq::tls::{RootCerts, TlsConfig};
 
 use super::directory::CONFIG_BYTES_MAX;
 use crate::ClientError;
+use crate::error::{HubError, RegistryError};
 
 const ENDPOINT: &str = "https://huggingface.co";
 /// A download fails if it receives no data for this long.
@@ -32,7 +34,7 @@ const CONFIG_FILES: [&str; 2] = ["config.json", "preprocessor_config.json"];
 const EXTERNAL_DATA_FILE: &str = "onnx/model.onnx_data";
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// `OWNER_FILE/NAME` or `OWNER_FILE/NAME@REVISION`.
+/// `OWNER/NAME` or `OWNER/NAME@REVISION`.
 pub struct Repository<'a> {
     owner: &'a str,
     name: &'a str,
@@ -62,8 +64,8 @@ impl<'a> Repository<'a> {
         is_valid.then_some(Repository { owner, name, revision })
     }
 
-    fn error(&self, reason: String) -> ClientError {
-        ClientError::local(self.to_string(), reason)
+    fn error(&self, cause: HubError) -> ClientError {
+        RegistryError::Download { repository: self.to_string(), cause }.into()
     }
 
     /// Downloads the model and its companion files. Returns the temporary directory that holds them
@@ -71,17 +73,15 @@ impl<'a> Repository<'a> {
     pub fn download(&self) -> Result<(TempDir, PathBuf), ClientError> {
         let Repository { owner, name, .. } = self;
         let interruptible = Interruptible::begin();
-        let io_error = |error| self.error(write_error(error));
+        let io_error = |error| self.error(HubError::Write(error));
         let directory = TempDir::new().map_err(io_error)?;
         // `import` falls back to this directory's name if the model's own name is taken.
         let files = directory.path().join(format!("{owner}-{name}"));
         std::fs::create_dir_all(files.join("onnx")).map_err(io_error)?;
         let model_path = files.join("onnx").join(format!("{name}.onnx"));
         if !self.fetch(MODEL_FILE, &model_path, FILE_BYTES_MAX, &interruptible)? {
-            return Err(self.error(format!(
-                "has no file {MODEL_FILE}: check the name, or export the model with `optimum-cli \
-                 export onnx --model {owner}/{name} DIR` and use DIR/model.onnx"
-            )));
+            let repository = format!("{owner}/{name}");
+            return Err(self.error(HubError::NoModel { repository, file: MODEL_FILE }));
         }
         for name in CONFIG_FILES {
             self.fetch(name, &files.join(name), CONFIG_BYTES_MAX, &interruptible)?;
@@ -105,12 +105,17 @@ impl<'a> Repository<'a> {
         let url = format!("{endpoint}/{}/{}/resolve/{revision}/{name}", self.owner, self.name);
         let bar = progress::bytes(0, "download");
         let (sender, receiver) = bounded(1);
-        let path = path.to_path_buf();
-        let thread_bar = bar.clone();
-        // A read can block forever and cannot be interrupted, so it gets its own thread.
-        std::thread::spawn(move || {
-            sender.send(save(&endpoint, &url, &path, bytes_max, &thread_bar))
+        let download = Arc::new(Download {
+            endpoint,
+            url,
+            path: path.into(),
+            bytes_max,
+            bar: bar.clone(),
+            is_cancelled: AtomicBool::new(false),
         });
+        let shared = download.clone();
+        // A read can block forever and cannot be interrupted, so it gets its own thread.
+        std::thread::spawn(move || sender.send(shared.save()).is_ok());
         let mut bytes = 0;
         let mut last_progress = Instant::now();
         let result = loop {
@@ -121,73 +126,73 @@ impl<'a> Repository<'a> {
                 last_progress = Instant::now();
             }
             if last_progress.elapsed() > STALL_TIMEOUT || interruptible.check().is_err() {
-                let seconds = STALL_TIMEOUT.as_secs();
-                break Err(format!(
-                    "the download stalled for {seconds} s: run the same command again"
-                ));
+                download.is_cancelled.store(true, Ordering::Relaxed);
+                break Err(HubError::Stalled(STALL_TIMEOUT));
             }
         };
         bar.finish_and_clear();
         interruptible.check()?;
-        result.map_err(|reason| self.error(reason))
+        result.map_err(|cause| self.error(cause))
     }
 }
 
-fn write_error(error: std::io::Error) -> String {
-    format!("cannot be stored on this machine: {error}")
-}
-
-/// Writes the file at `url` to `path`, and returns whether it exists. Finishing `bar` cancels the
-/// download.
-fn save(
-    endpoint: &str,
-    url: &str,
-    path: &Path,
+/// The download of one file.
+struct Download {
+    endpoint: String,
+    url: String,
+    path: PathBuf,
     bytes_max: u64,
-    bar: &ProgressBar,
-) -> Result<bool, String> {
-    let mut request = agent().get(url);
-    if let Ok(token) = std::env::var("HF_TOKEN") {
-        request = request.header("Authorization", format!("Bearer {token}"));
-    }
-    let response = request.call().map_err(|error| {
-        format!(
-            "cannot be fetched, because {endpoint} is unreachable ({error}): check the network \
-             connection, or set HF_ENDPOINT to a mirror"
-        )
-    })?;
-    let error_code = response.headers().get("x-error-code");
-    match (response.status(), error_code.map(|error_code| error_code.as_bytes())) {
-        (StatusCode::OK, _) => {}
-        (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => return Ok(false),
-        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
-            return Err(format!(
-                "does not exist at {endpoint}, or is private: check the name and the revision, or \
-                 set HF_TOKEN"
-            ));
+    /// Counts the bytes received.
+    bar: ProgressBar,
+    /// Set once nobody waits for the result.
+    is_cancelled: AtomicBool,
+}
+
+impl Download {
+    /// Requests the file. Returns `None` if the repository does not have it.
+    fn request(&self) -> Result<Option<ureq::Body>, HubError> {
+        let endpoint = || self.endpoint.clone();
+        let mut request = agent().get(&self.url);
+        if let Ok(token) = std::env::var("HF_TOKEN") {
+            request = request.header("Authorization", format!("Bearer {token}"));
         }
-        (status, _) => return Err(format!("cannot be fetched: {endpoint} returned {status}")),
-    }
-    let mut body = response.into_body();
-    bar.set_length(body.content_length().unwrap_or(0));
-    let mut file = File::create(path).map_err(write_error)?;
-    let mut reader = body.as_reader();
-    let mut chunk = vec![0; CHUNK_BYTES];
-    let read_error =
-        |error| format!("the download was interrupted: {error}. Run the same command again");
-    while !bar.is_finished()
-        && let count @ 1.. = reader.read(&mut chunk).map_err(read_error)?
-    {
-        if bar.length().unwrap_or(0).max(bar.position() + count as u64) > bytes_max {
-            return Err(format!(
-                "is too large ({url}): the limit is 2 GB for a model and 32 MB for a \
-                 configuration file. Choose a smaller model"
-            ));
+        let response = request
+            .call()
+            .map_err(|error| HubError::Unreachable { endpoint: endpoint(), cause: error.into() })?;
+        let error_code = response.headers().get("x-error-code");
+        match (response.status(), error_code.map(|error_code| error_code.as_bytes())) {
+            (StatusCode::OK, _) => Ok(Some(response.into_body())),
+            (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => Ok(None),
+            (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
+                Err(HubError::NoRepository { endpoint: endpoint() })
+            }
+            (status, _) => Err(HubError::Status { endpoint: endpoint(), status }),
         }
-        file.write_all(&chunk[..count]).map_err(write_error)?;
-        bar.inc(count as u64);
     }
-    Ok(true)
+
+    /// Writes the file to `path`, and returns whether it exists.
+    fn save(&self) -> Result<bool, HubError> {
+        let Some(mut body) = self.request()? else {
+            return Ok(false);
+        };
+        let announced = body.content_length().unwrap_or(0);
+        self.bar.set_length(announced);
+        let mut file = File::create(&self.path).map_err(HubError::Write)?;
+        let mut reader = body.as_reader();
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut received = 0;
+        while !self.is_cancelled.load(Ordering::Relaxed)
+            && let count @ 1.. = reader.read(&mut chunk).map_err(HubError::Read)?
+        {
+            received += count as u64;
+            if announced.max(received) > self.bytes_max {
+                return Err(HubError::TooLarge { url: self.url.clone() });
+            }
+            file.write_all(&chunk[..count]).map_err(HubError::Write)?;
+            self.bar.set_position(received);
+        }
+        Ok(true)
+    }
 }
 
 fn agent() -> ureq::Agent {

@@ -13,9 +13,10 @@ use dlc_util::terminal;
 
 use super::directory::ModelDirectory;
 use super::exporters::ExportMetadata;
-use super::preprocessor::Preprocessor;
+use super::preprocessor::{Preprocessor, Sourced};
 use super::stored::StoredFiles;
 use super::{IMAGENET, IfTaken, is_onnx_path, local, publish, published};
+use crate::error::{ImportError, RegistryError};
 use crate::{Client, ClientError};
 
 /// Upper bound of the numeric suffix that makes a model's name unique.
@@ -45,7 +46,7 @@ pub fn import(
     display_name: &str,
     source: &str,
 ) -> Result<PublishedModel, ClientError> {
-    let import_error = |reason: String| ClientError::local(display_name, reason);
+    let import_error = |cause| RegistryError::Import { model: display_name.into(), cause };
     let PreparedModel { file, mut manifest, note } = prepare(client, path).map_err(import_error)?;
     let weights = Digest::of(&file);
     manifest.digest = Some(weights.to_string());
@@ -55,8 +56,7 @@ pub fn import(
         manifest.weights = name.file("onnx");
         manifest.name = name;
         let bytes = manifest.to_bytes();
-        Manifest::parse(&bytes, display_name)
-            .map_err(|error| ClientError::Other(error.to_string()))?;
+        Manifest::parse(&bytes, display_name).map_err(|error| import_error(error.into()))?;
         let Some(existing) = models.iter().find(|it| it.model.name == manifest.name) else {
             break;
         };
@@ -86,6 +86,9 @@ pub fn import(
 }
 
 /// Imports a model without labels again if a label file has since been added beside its source.
+///
+/// # Errors
+/// As for [`import`].
 pub fn refresh_labels(
     client: &mut Client,
     existing: PublishedModel,
@@ -103,10 +106,10 @@ pub fn refresh_labels(
     Ok(existing)
 }
 
-fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, String> {
+fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, ImportError> {
     let directory = ModelDirectory::locate(path)?;
     let file = directory.read_model()?;
-    let description = onnx::describe(&file).map_err(|error| error.to_string())?;
+    let description = onnx::describe(&file)?;
     let metadata = ExportMetadata::collect(&description, &directory)?;
     let preprocessor = Preprocessor(&metadata.preprocessing);
     let input = preprocessor.input(&description.input_shape)?;
@@ -122,7 +125,7 @@ fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, String> {
     }
     let imagenet = || Some(local::read_manifest(client, &IMAGENET.parse().ok()?).ok()?.labels);
     let (labels, label_source) = match metadata.labels {
-        Some((labels, source)) => (labels, format!("the labels in {source}")),
+        Some(Sourced { value, source }) => (value, format!("the labels in {source}")),
         None => match (description.output_count == Some(1000)).then(imagenet).flatten() {
             Some(labels) => (labels, "the labels of ImageNet".into()),
             None => (
@@ -155,9 +158,7 @@ fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, String> {
         backbone: None,
         head: None,
     };
-    let file = onnx::adapt(&file, &description, options)
-        .map_err(|error| error.to_string())?
-        .unwrap_or(file);
+    let file = onnx::adapt(&file, &description, options)?.unwrap_or(file);
     Ok(PreparedModel { file, manifest, note })
 }
 

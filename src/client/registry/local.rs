@@ -6,6 +6,7 @@ use dlc_protocol::types::{ModelFile, ModelName};
 
 use super::IfTaken;
 use super::stored::StoredFiles;
+use crate::error::RegistryError;
 use crate::{Client, ClientError, ask};
 
 fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
@@ -22,7 +23,7 @@ pub fn names(client: &mut Client) -> Vec<ModelName> {
 /// Publishes the model `name`. Returns `None` if the directory has no such manifest.
 ///
 /// # Errors
-/// [`ClientError::IncompleteModel`] if the manifest is invalid or the weights are missing.
+/// [`RegistryError::IncompleteModel`] if the manifest is invalid or the weights are missing.
 pub fn publish(
     client: &mut Client,
     name: &ModelName,
@@ -31,7 +32,7 @@ pub fn publish(
         return Ok(None);
     };
     if let Some(problem) = model.problem {
-        return Err(ClientError::IncompleteModel { name: name.clone(), problem });
+        return Err(RegistryError::IncompleteModel { name: name.clone(), problem }.into());
     }
     let manifest = read_manifest(client, name)?;
     let weights = read_local(client, &manifest.weights)?;
@@ -42,10 +43,13 @@ pub fn publish(
 }
 
 /// Reads the manifest of a model in the node's model directory.
+///
+/// # Errors
+/// It is missing or invalid, or the request fails.
 pub fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
     let file = name.file("toml");
     let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());
-    manifest.map_err(|error| ClientError::Other(error.to_string()))
+    Ok(manifest.map_err(RegistryError::Manifest)?)
 }
 
 /// Reads a file in the node's model directory.

@@ -35,6 +35,7 @@ use dlc_util::terminal;
 
 use self::hub::Repository;
 use self::stored::StoredFiles;
+use crate::error::{ImportError, RegistryError};
 use crate::{Client, ClientError, ask, transfer};
 
 /// Interval between polls while a node warms up a model.
@@ -52,6 +53,9 @@ pub const IMAGENET: &str = "imagenet";
 pub const PROBE_SOURCE_PREFIX: &str = "trained ";
 
 /// Lists the published models.
+///
+/// # Errors
+/// The request fails.
 pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError> {
     ask!(client.request(ReadRequest::Models), Reply::Models)
 }
@@ -73,8 +77,10 @@ pub fn is_onnx_path(name: &str) -> bool {
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
     let path = Path::new(name);
     if is_onnx_path(name) {
-        let absolute =
-            std::path::absolute(path).map_err(|error| ClientError::local(path, error))?;
+        let absolute = std::path::absolute(path).map_err(|error| RegistryError::Import {
+            model: name.into(),
+            cause: ImportError::File(error.into()),
+        })?;
         return import::import(client, path, name, &absolute.to_string_lossy());
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
@@ -86,8 +92,7 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
         return Ok(model);
     }
     if path.is_file() || (path.exists() && name.contains('/')) {
-        let reason = "is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx";
-        return Err(ClientError::local(path, reason));
+        return Err(RegistryError::NotOnnx(path.into()).into());
     }
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
 }
@@ -119,6 +124,9 @@ fn find_named(
 
 /// Publishes the probe `name` that this user has saved, or else the model in the node's model
 /// directory. It replaces a published model of that name. Returns `None` if there is neither.
+///
+/// # Errors
+/// The model is incomplete, fails its warm-up, or cannot be stored.
 pub fn publish_named(
     client: &mut Client,
     name: &ModelName,
@@ -141,6 +149,9 @@ fn available(client: &mut Client) -> Result<Vec<ModelName>, ClientError> {
 
 /// Unpublishes a model, and deletes this user's saved copy if it is a probe. Returns whether there
 /// was such a copy.
+///
+/// # Errors
+/// There is no such model, the copy cannot be deleted, or the request fails.
 pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
     let was_published = match client.change(JobCommand::RemoveModel(name.clone())) {
         Ok(_) => true,
@@ -149,23 +160,29 @@ pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError
     };
     let was_saved = saved_probes::delete(name)?;
     if !was_published && !was_saved {
-        return Err(ClientError::NothingToRemove(name.clone()));
+        return Err(RegistryError::NothingToRemove(name.clone()).into());
     }
     Ok(was_saved)
 }
 
 /// Returns the names of removed models, which must not be republished implicitly from a stale local
 /// manifest. Built-in models are exempt: they are always published again on demand.
+///
+/// # Errors
+/// The request fails.
 pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> {
     let names = ask!(client.request(ReadRequest::RemovedModels), Reply::RemovedModels)?;
     Ok(names.into_iter().filter(|name| !name.is_builtin()).collect())
 }
 
 /// Downloads and parses the manifest of a published model.
+///
+/// # Errors
+/// It has no readable replica, or is invalid.
 pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Manifest, ClientError> {
     let name = model.manifest.blob.name.as_str();
     let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
-    manifest.map_err(|error| ClientError::Other(error.to_string()))
+    Ok(manifest.map_err(RegistryError::Manifest)?)
 }
 
 /// What publishing does if another model has the name.

@@ -5,6 +5,8 @@
 use dlc_model::manifest::{Filter, InputSpec, Resize};
 use serde_json::Value;
 
+use crate::error::ImportError;
+
 /// Input size in pixels if neither the graph nor the metadata gives one.
 const DEFAULT_SIDE: u32 = 224;
 /// The usual center crop, as a fraction of the shorter side (224 / 256).
@@ -30,37 +32,47 @@ const COLOR_KEYS: [&str; 8] = [
 ];
 const FLIP_KEY: &str = "do_flip_channel_order";
 
+/// A piece of metadata, and where it was found.
+pub struct Sourced<T> {
+    /// The metadata.
+    pub value: T,
+    /// A file name or a phrase, for the user.
+    pub source: &'static str,
+}
+
+impl<T> Sourced<T> {
+    /// Returns `None` if `source` has no such metadata.
+    pub fn new(value: Option<T>, source: &'static str) -> Option<Sourced<T>> {
+        Some(Sourced { value: value?, source })
+    }
+}
+
+/// Applies if no source has a setting of a group.
+static NO_SETTINGS: Sourced<Value> =
+    Sourced { value: Value::Null, source: "a guess, as for ImageNet" };
+
 /// Settings with the names of their sources, in order of precedence. For each group, the first
 /// source that has any of its settings wins.
-pub struct Preprocessor<'a>(pub &'a [(Value, &'static str)]);
+pub struct Preprocessor<'a>(pub &'a [Sourced<Value>]);
 
 impl Preprocessor<'_> {
-    fn find_settings(&self, keys: &[&str]) -> (&Value, &str) {
-        let found =
-            self.0.iter().find(|(settings, _)| keys.iter().any(|key| !settings[key].is_null()));
-        found.map_or((&Value::Null, "a guess, as for ImageNet"), |(settings, source)| {
-            (settings, source)
-        })
+    fn find_settings(&self, keys: &[&str]) -> &Sourced<Value> {
+        let has_any = |it: &&Sourced<Value>| keys.iter().any(|key| !it.value[key].is_null());
+        self.0.iter().find(has_any).unwrap_or(&NO_SETTINGS)
     }
 
     /// Derives the input size, resize and crop.
     ///
     /// `graph` is the model's input shape in NCHW order, with `None` for dynamic dimensions. Fixed
     /// dimensions override the settings.
-    pub fn input(&self, graph: &[Option<u64>]) -> Result<InputSpec, String> {
+    pub fn input(&self, graph: &[Option<u64>]) -> Result<InputSpec, ImportError> {
         let [_, channels, height, width] = graph else {
-            return Err(format!(
-                "takes an input with {} dimensions instead of [batch, channels, height, width]: \
-                 export an image model",
-                graph.len()
-            ));
+            return Err(ImportError::InputRank(graph.len()));
         };
         if !matches!(channels, None | Some(1 | 3)) {
-            return Err("does not take 1 or 3 channels: export it with an input of shape [batch, \
-                        3, height, width]"
-                .into());
+            return Err(ImportError::InputChannels);
         }
-        let (settings, source) = self.find_settings(&SIZE_KEYS);
+        let Sourced { value: settings, source } = self.find_settings(&SIZE_KEYS);
         let size = parse_size(&settings["size"]).or(parse_size(&settings["input_size"]));
         let crop =
             parse_size(&settings["crop_size"]).filter(|_| settings["do_center_crop"] != false);
@@ -103,12 +115,12 @@ impl Preprocessor<'_> {
             width: actual[1],
             resize: Some(resize),
             filter: self.filter(),
-            rounds_down: source == HUGGING_FACE_CONFIG,
+            rounds_down: *source == HUGGING_FACE_CONFIG,
         })
     }
 
     fn filter(&self) -> Filter {
-        let (settings, _) = self.find_settings(&FILTER_KEYS);
+        let settings = &self.find_settings(&FILTER_KEYS).value;
         // The integers are Pillow's `Resampling` values.
         match (settings["resample"].as_u64(), settings["interpolation"].as_str()) {
             (Some(0), _) | (None, Some("nearest")) => Filter::Nearest,
@@ -123,7 +135,7 @@ impl Preprocessor<'_> {
 
     /// Mean and standard deviation of each channel, for values from 0 to 1.
     pub fn normalization(&self, channels: u32) -> [Vec<f32>; 2] {
-        let (settings, _) = self.find_settings(&COLOR_KEYS);
+        let settings = &self.find_settings(&COLOR_KEYS).value;
         let values = |names: [&str; 2], imagenet: [f32; 3], identity: f32| {
             let found = names.iter().map(|name| &settings[*name]).find(|it| !it.is_null());
             let values = match found.map(parse_floats) {
@@ -153,7 +165,7 @@ impl Preprocessor<'_> {
 
     /// Returns whether the model expects the channel order BGR.
     pub fn is_bgr(&self) -> bool {
-        self.find_settings(&COLOR_KEYS).0[FLIP_KEY] == true
+        self.find_settings(&COLOR_KEYS).value[FLIP_KEY] == true
     }
 
     /// Describes the preprocessing and its sources for the user.
@@ -170,8 +182,8 @@ impl Preprocessor<'_> {
                 / 10.0
         });
         let order = if self.is_bgr() { ", BGR" } else { "" };
-        let [(_, size_source), (_, color_source)] =
-            [self.find_settings(&SIZE_KEYS), self.find_settings(&COLOR_KEYS)];
+        let size_source = self.find_settings(&SIZE_KEYS).source;
+        let color_source = self.find_settings(&COLOR_KEYS).source;
         format!(
             "images resized to {size} ({filter}), center crop of {width}x{height} \
              ({size_source}), pixel values from {black} to {white}{order} ({color_source})"
@@ -248,7 +260,8 @@ mod tests {
                 Resize::Exact([256; 2]),
             ),
         ] {
-            let found = Preprocessor(&[(settings.clone(), "")]).input(&graph).expect("valid");
+            let sources = [Sourced { value: settings.clone(), source: "" }];
+            let found = Preprocessor(&sources).input(&graph).expect("valid");
             let expected = (side, side, Some(resize));
             assert_eq!((found.height, found.width, found.resize), expected, "{settings}");
         }
@@ -257,8 +270,8 @@ mod tests {
     #[test]
     fn normalization_comes_from_the_first_source_that_sets_it() {
         let normalization = |settings: Value, channels| {
-            let sources =
-                [(json!({"size": 9}), ""), (settings, ""), (json!({"mean": 7, "std": 7}), "")];
+            let sources = [json!({"size": 9}), settings, json!({"mean": 7, "std": 7})]
+                .map(|value| Sourced { value, source: "" });
             Preprocessor(&sources).normalization(channels)
         };
         assert_eq!(normalization(json!({"do_normalize": false}), 3), [vec![0.0; 3], vec![1.0; 3]]);

@@ -1,16 +1,14 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
-use dlc_model::linear::{LinearHead, stack_rows};
+use dlc_model::linear::LinearHead;
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::types::ModelName;
-use dlc_util::terminal;
-use ndarray::Array2;
 
 use super::hub::Repository;
 use super::stored::StoredFiles;
 use super::{DEFAULT_MODEL, IfTaken, PROBE_SOURCE_PREFIX, is_onnx_path, saved_probes};
-use crate::images::classifier;
+use crate::error::RegistryError;
 use crate::{Client, ClientError};
 
 /// Finds the backbone for a new probe `name`: the model that `backbone` names, or SigLIP.
@@ -22,13 +20,13 @@ pub fn find_backbone(
     name: &ModelName,
     backbone: Option<&str>,
 ) -> Result<PublishedModel, ClientError> {
-    let cannot_train = |reason: &str| ClientError::Other(format!("cannot train {name}: {reason}"));
     let found = match super::find(client, backbone.unwrap_or(DEFAULT_MODEL)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
-            return Err(cannot_train(&format!(
-                "this node does not have the model {DEFAULT_MODEL}: run `make models`, or choose \
-                 another backbone with --model"
-            )));
+            return Err(RegistryError::NoDefaultBackbone {
+                name: name.clone(),
+                backbone: DEFAULT_MODEL,
+            }
+            .into());
         }
         found => found?,
     };
@@ -37,43 +35,24 @@ pub fn find_backbone(
         it.model.name == *name && !it.model.source.starts_with(PROBE_SOURCE_PREFIX)
     };
     if super::published(client)?.iter().any(is_conflict) {
-        return Err(cannot_train(
-            "the name belongs to a model that `train` did not create: choose another name, or run \
-             `models remove` first",
-        ));
+        return Err(RegistryError::NameTaken(name.clone()).into());
     }
     Ok(found)
 }
 
 /// Returns whether a published model, or a probe that this user has saved, has this name.
+///
+/// # Errors
+/// The request fails.
 pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
     let is_saved = saved_probes::names().contains(name) && !super::removed(client)?.contains(name);
     Ok(is_saved || super::published(client)?.iter().any(|it| it.model.name == *name))
 }
 
-/// Text embeddings of the class names, `[classes, dimensions]`, as a prior for training. Zeros if
-/// the backbone has no text encoder, or the encoder fails.
-pub fn embed_class_names(
-    client: &mut Client,
-    backbone: &PublishedModel,
-    names: &[String],
-    dimensions: usize,
-) -> Array2<f32> {
-    let zeros = Array2::zeros((names.len(), dimensions));
-    if backbone.model.name.as_str() != DEFAULT_MODEL {
-        return zeros;
-    }
-    let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
-    let encoded =
-        classifier::embed_texts(client, backbone, &texts).map_err(|reason| reason.to_string());
-    let rows = encoded.and_then(|rows| stack_rows(&rows).map_err(|error| error.to_string()));
-    rows.unwrap_or_else(|reason| {
-        terminal::notice(&format!("training without text embeddings of the class names: {reason}"));
-        zeros
-    })
-}
-
 /// Publishes `backbone` with a new linear head as `name`, and saves the manifest for this user.
+///
+/// # Errors
+/// The model fails its warm-up, or cannot be stored.
 pub fn publish(
     client: &mut Client,
     name: &ModelName,

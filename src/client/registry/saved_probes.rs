@@ -13,6 +13,7 @@ use dlc_util::terminal::notice;
 
 use super::stored::StoredFiles;
 use super::{IfTaken, PROBE_SOURCE_PREFIX, find, published};
+use crate::error::RegistryError;
 use crate::{Client, ClientError};
 
 fn directory() -> Option<PathBuf> {
@@ -35,26 +36,33 @@ pub fn save(manifest: &Manifest) {
 }
 
 /// Checks that [`save`] can write to the user's data directory.
+///
+/// # Errors
+/// There is no such directory, or it is not writable.
 pub fn check_writable() -> Result<(), ClientError> {
     writable_directory().map(drop)
 }
 
 fn writable_directory() -> Result<PathBuf, ClientError> {
-    let unwritable = |cause: String| ClientError::ProbesUnwritable { cause };
-    let directory = directory().ok_or_else(|| unwritable("there is no home directory".into()))?;
-    std::fs::create_dir_all(&directory)
-        .and_then(|()| tempfile::tempfile_in(&directory))
-        .map_err(|error| unwritable(format!("{}: {error}", directory.display())))?;
-    Ok(directory)
+    let path = directory().ok_or(RegistryError::NoDataDirectory)?;
+    match std::fs::create_dir_all(&path).and_then(|()| tempfile::tempfile_in(&path)) {
+        Ok(_) => Ok(path),
+        Err(cause) => Err(RegistryError::ProbesUnwritable { path, cause }.into()),
+    }
 }
 
 /// Deletes the saved manifest. Returns whether there was one.
+///
+/// # Errors
+/// The file cannot be deleted.
 pub fn delete(name: &ModelName) -> Result<bool, ClientError> {
     let Some(file) = file(name).filter(|file| file.exists()) else {
         return Ok(false);
     };
     match std::fs::remove_file(&file) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(ClientError::local(&file, error)),
+        Err(cause) if cause.kind() != ErrorKind::NotFound => {
+            Err(RegistryError::DeleteProbe { path: file, cause }.into())
+        }
         _ => Ok(true),
     }
 }
@@ -67,6 +75,9 @@ pub fn names() -> Vec<ModelName> {
 }
 
 /// Publishes the probe `name` if this user has trained it.
+///
+/// # Errors
+/// Its manifest is invalid, its backbone has changed or is missing, or publishing fails.
 pub fn publish(
     client: &mut Client,
     name: &ModelName,
@@ -74,11 +85,9 @@ pub fn publish(
     let Some(file) = file(name).filter(|file| file.exists()) else {
         return Ok(None);
     };
-    let manifest = Manifest::read(&file);
-    let manifest = manifest.map_err(|error| ClientError::Other(error.to_string()))?;
+    let manifest = Manifest::read(&file).map_err(RegistryError::Manifest)?;
     let Some(weights) = find_weights(client, &manifest)? else {
-        let reason = format!("the weights of its backbone have changed: train {name} again");
-        return Err(ClientError::local(&file, reason));
+        return Err(RegistryError::BackboneChanged(name.clone()).into());
     };
     let source = format!("{PROBE_SOURCE_PREFIX}earlier");
     let stored = &mut StoredFiles::default();

@@ -2,23 +2,34 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{FileName, JobId, Version};
-use dlc_transport::pull::{PullSink, Puller};
-use dlc_util::atomic_file::AtomicFile;
+use dlc_transport::Dialer;
+use dlc_transport::pull::{PullError, PullSink, Puller};
+use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
 use indicatif::ProgressBar;
 
+use crate::error::TransferError;
 use crate::{Client, ClientError};
 
 /// Attempts to locate and read a file. Replicas move, so a later lookup may return better sources.
 const LOCATE_ATTEMPTS_MAX: u32 = 3;
 /// Delay between these attempts.
 const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Which catalog a lookup reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// The coordinator's, which has every acknowledged version.
+    Linearizable,
+    /// The node's own, which needs no coordinator but may miss newer versions.
+    Stale,
+}
 
 /// The result of [`get`].
 #[derive(Clone, Debug, PartialEq)]
@@ -37,8 +48,7 @@ pub enum Downloaded {
 
 /// Downloads up to `newest` versions of `name`, each to the local file that `path` returns for it.
 ///
-/// No file appears until all are complete. With `stale`, the lookup uses the node's own catalog
-/// instead of the coordinator's, and may miss newer versions.
+/// No file appears until all are complete.
 ///
 /// # Errors
 /// The lookup is refused, a version has no readable replica, or a local file cannot be written.
@@ -46,7 +56,7 @@ pub fn get(
     client: &mut Client,
     name: &FileName,
     newest: u64,
-    stale: bool,
+    consistency: Consistency,
     path: impl Fn(Version) -> String,
 ) -> Result<Downloaded, ClientError> {
     let mut puller = Puller::new(client.dialer().clone(), None);
@@ -57,10 +67,9 @@ pub fn get(
         }
         attempts += 1;
         let name = name.clone();
-        let request: Request = if stale {
-            NodeRequest::LocateStale { name, max_versions: newest }.into()
-        } else {
-            ReadRequest::Locate { name, max_versions: newest }.into()
+        let request: Request = match consistency {
+            Consistency::Stale => NodeRequest::LocateStale { name, max_versions: newest }.into(),
+            Consistency::Linearizable => ReadRequest::Locate { name, max_versions: newest }.into(),
         };
         let versions = match client.request(request) {
             Ok(Reply::Located(versions)) => versions,
@@ -70,19 +79,18 @@ pub fn get(
             Err(error) => return Err(error),
         };
         let files: Vec<LocatedBlob> = versions.iter().map(|it| it.file.clone()).collect();
-        let mut sink = FileSink::new(versions.iter().map(|it| path(it.version)), None)?;
-        let pulled = puller.read(&files, &mut sink);
-        if let Some(error) = pulled.sink_error {
-            return Err(error);
-        }
-        match pulled.results.iter().zip(&versions).find(|(result, _)| result.is_err()) {
+        let mut sink = FileSink::new(versions.iter().map(|it| path(it.version)), Commit::Deferred)?;
+        let results = sink.pull(&mut puller, &files)?.into_iter().zip(&versions);
+        let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
+        match failed.next() {
             None => {
                 sink.targets.iter().try_for_each(AtomicFile::commit)?;
                 return Ok(Downloaded::Versions(versions));
             }
             Some(_) if attempts < LOCATE_ATTEMPTS_MAX => {}
             Some((_, LocatedVersion { version, file })) => {
-                return Err(unreadable_error(*version, file));
+                let name = file.blob.name.clone();
+                return Err(TransferError::UnreadableVersion { name, version: *version }.into());
             }
         }
     }
@@ -98,73 +106,87 @@ pub fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, ClientEr
     if puller.read(std::slice::from_ref(file), &mut content).results[0].is_ok() {
         return Ok(content.concat());
     }
-    let name = &file.blob.name;
-    let reason = format!(
-        "no live node has an intact replica of {name:?}: start the stopped nodes and try again"
-    );
-    Err(ClientError::Other(reason))
+    Err(TransferError::NoIntactReplica(file.blob.name.clone()).into())
 }
 
-fn unreadable_error(version: Version, file: &LocatedBlob) -> ClientError {
-    let name = &file.blob.name;
-    let version = version.0;
-    ClientError::Other(format!(
-        "every replica of {name:?} version {version} is corrupt or unreachable. Corrupt replicas \
-         are repaired as long as an intact one exists: try again later, start the stopped nodes, \
-         or put the file again"
-    ))
+/// Downloads each of `files` to the corresponding one of `paths`, over shared connections.
+///
+/// Each file appears as soon as it is complete, and advances `bar`. Returns a result per file.
+///
+/// # Errors
+/// A local file cannot be written.
+pub fn save_each(
+    dialer: &Dialer,
+    files: &[LocatedBlob],
+    paths: &[PathBuf],
+    bar: &ProgressBar,
+) -> Result<Vec<Result<(), PullError>>, WriteError> {
+    let mut sink = FileSink::new(paths, Commit::Immediate { completed: bar.clone() })?;
+    sink.pull(&mut Puller::new(dialer.clone(), None), files)
+}
+
+/// When the files of a [`FileSink`] get their final names.
+enum Commit {
+    /// When the caller commits them.
+    Deferred,
+    /// As soon as each is complete.
+    Immediate { completed: ProgressBar },
 }
 
 /// A [`PullSink`] that writes each blob to a local file atomically.
-pub struct FileSink {
+struct FileSink {
     /// One for each blob.
     targets: Vec<AtomicFile>,
-    /// If set, each file is committed as soon as it is complete, and counted here. Otherwise the
-    /// caller commits the files.
-    completed: Option<ProgressBar>,
+    commit: Commit,
     current_file: Option<File>,
     bar: ProgressBar,
 }
 
 impl FileSink {
-    /// Creates a sink with one path per blob.
-    ///
-    /// With `completed`, each file is committed as soon as it is complete, and advances that bar.
-    pub fn new(
+    fn new(
         paths: impl IntoIterator<Item: AsRef<Path>>,
-        completed: Option<ProgressBar>,
-    ) -> Result<FileSink, ClientError> {
+        commit: Commit,
+    ) -> Result<FileSink, WriteError> {
         let targets = paths.into_iter().map(AtomicFile::new);
         Ok(FileSink {
             targets: targets.collect::<Result<_, _>>()?,
-            completed,
+            commit,
             current_file: None,
             bar: ProgressBar::hidden(),
         })
     }
+
+    /// Downloads `files`, and returns a result for each.
+    fn pull(
+        &mut self,
+        puller: &mut Puller,
+        files: &[LocatedBlob],
+    ) -> Result<Vec<Result<(), PullError>>, WriteError> {
+        let pulled = puller.read(files, self);
+        pulled.sink_error.map_or(Ok(pulled.results), Err)
+    }
 }
 
 impl PullSink for FileSink {
-    type Error = ClientError;
+    type Error = WriteError;
 
-    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), ClientError> {
+    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), WriteError> {
         self.current_file = Some(self.targets[index].create()?);
         self.bar = progress::large_file(bytes, "download");
         Ok(())
     }
 
-    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), ClientError> {
+    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), WriteError> {
         let file = self.current_file.as_mut().expect("`begin` opened the file");
-        let written = file.write_all(bytes);
-        written.map_err(|error| self.targets[index].error(error))?;
+        file.write_all(bytes).map_err(|error| self.targets[index].error(error))?;
         self.bar.inc(bytes.len() as u64);
         Ok(())
     }
 
-    fn finish(&mut self, index: usize) -> Result<(), ClientError> {
+    fn finish(&mut self, index: usize) -> Result<(), WriteError> {
         self.current_file = None;
         self.bar.finish_and_clear();
-        if let Some(completed) = &self.completed {
+        if let Commit::Immediate { completed } = &self.commit {
             self.targets[index].commit()?;
             completed.inc(1);
         }

@@ -12,11 +12,14 @@ use dlc_protocol::client::{ReadRequest, Reply};
 use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::FileName;
 
-pub use self::download::{Downloaded, FileSink, get, read};
+pub use self::download::{Consistency, Downloaded, get, read, save_each};
 pub use self::upload::{Content, put, put_one, upload};
 use crate::{Client, ClientError, ask};
 
 /// Returns the replica locations of up to `newest` versions of a file, newest first.
+///
+/// # Errors
+/// The file does not exist, or the request fails.
 pub fn locate(
     client: &mut Client,
     name: &FileName,

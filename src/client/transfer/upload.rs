@@ -25,6 +25,7 @@ use dlc_transport::push::{BlobSource, PushEvent, PushSink, StreamError, Targets,
 use dlc_util::progress;
 use indicatif::ProgressBar;
 
+use crate::error::TransferError;
 use crate::{Client, ClientError};
 
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -53,17 +54,16 @@ impl Content {
     /// # Errors
     /// `path` is not a readable regular file.
     pub fn file(path: &Path) -> Result<Content, ClientError> {
-        let local_error = |error| ClientError::local(path, error);
-        let metadata = std::fs::metadata(path).map_err(local_error)?;
-        let reason = if metadata.is_file() {
-            File::open(path).map_err(local_error)?;
-            return Ok(Content::File(path.into(), metadata.len()));
-        } else if metadata.is_dir() {
-            "is a directory: `put` uploads a single file; use `upload_data` for many"
-        } else {
-            "is not a regular file: copy its content to a file first"
-        };
-        Err(ClientError::local(path, reason))
+        let read_error = |cause| TransferError::Read { path: path.into(), cause };
+        let metadata = std::fs::metadata(path).map_err(read_error)?;
+        if metadata.is_dir() {
+            return Err(TransferError::IsDirectory(path.into()).into());
+        }
+        if !metadata.is_file() {
+            return Err(TransferError::NotRegular(path.into()).into());
+        }
+        File::open(path).map_err(read_error)?;
+        Ok(Content::File(path.into(), metadata.len()))
     }
 
     /// Returns the length in bytes.
@@ -80,20 +80,20 @@ impl Content {
     }
 
     /// Streams the content to `sink` in chunks, and returns its digest.
-    fn read(&self, sink: &mut PushSink) -> Result<Digest, StreamError<ClientError>> {
+    fn read(&self, sink: &mut PushSink) -> Result<Digest, StreamError<TransferError>> {
         let (path, length) = match self {
             Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)?),
             Content::File(path, length) => (path, *length),
         };
-        let local_error = |error| StreamError::Source(ClientError::local(path, error));
-        let mut file = File::open(path).map_err(local_error)?.take(length);
+        let read_error =
+            |cause| StreamError::Source(TransferError::Read { path: path.clone(), cause });
+        let mut file = File::open(path).map_err(read_error)?.take(length);
         let mut buffer = vec![0; CHUNK_MAX.min(length as usize + 1)];
         let mut hasher = blake3::Hasher::new();
         while hasher.count() < length {
-            let count = file.read(&mut buffer).map_err(local_error)?;
+            let count = file.read(&mut buffer).map_err(read_error)?;
             if count == 0 {
-                let reason = "was truncated during the upload: put it again";
-                return Err(StreamError::Source(ClientError::local(path, reason)));
+                return Err(StreamError::Source(TransferError::Truncated(path.clone())));
             }
             hasher.update(&buffer[..count]);
             sink(&buffer[..count])?;
@@ -112,6 +112,9 @@ impl Content {
 }
 
 /// Uploads one file as the next version of `name`, with a progress bar if it is large.
+///
+/// # Errors
+/// As for [`upload`].
 pub fn put_one(
     client: &mut Client,
     content: Content,
@@ -125,6 +128,9 @@ pub fn put_one(
 }
 
 /// Uploads up to [`dlc_protocol::client::PUT_FILES_MAX`] files, and returns their new versions.
+///
+/// # Errors
+/// As for [`upload`].
 pub fn put(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
@@ -189,12 +195,12 @@ pub fn upload(
         let timeout = timeout.map_or(WAIT_MAX, |at| at.since(now()));
         match events.recv_timeout(timeout) {
             Ok(Event::TargetFailed(reason)) => target_error = Some(reason),
-            Ok(Event::Finished(transfer, replies, digests)) => {
+            Ok(Event::Finished { transfer, replies, digests }) => {
                 upload.handle_transfer(now(), &transfer, &replies, &digests);
             }
             Ok(Event::ReadFailed(error)) => {
                 upload.abort(Refusal::Failed(error.to_string()));
-                local_error.get_or_insert(error);
+                local_error.get_or_insert(error.into());
             }
             Ok(Event::Heartbeat) | Err(_) => {}
         }
@@ -205,8 +211,8 @@ pub fn upload(
 /// Appends the last error of a target if the upload failed for lack of replicas.
 fn with_target_error(refusal: Refusal, target_error: Option<String>) -> ClientError {
     match (&refusal, target_error) {
-        (Refusal::TooFewReplicas { .. }, Some(error)) => {
-            ClientError::Other(format!("{refusal}. The last error was: {error}"))
+        (Refusal::TooFewReplicas { .. }, Some(last_error)) => {
+            TransferError::TargetsFailed { refusal, last_error }.into()
         }
         _ => refusal.into(),
     }
@@ -218,9 +224,9 @@ enum Event {
     /// A target failed with this error.
     TargetFailed(String),
     /// The transfer finished, with the targets' replies and the digests of the files sent.
-    Finished(Transfer, Vec<TargetAck>, Vec<Digest>),
+    Finished { transfer: Transfer, replies: Vec<TargetAck>, digests: Vec<Digest> },
     /// A local file cannot be read, which aborts the whole upload.
-    ReadFailed(ClientError),
+    ReadFailed(TransferError),
 }
 
 /// The state of one transfer thread.
@@ -276,16 +282,16 @@ impl TransferTask {
         });
         let digests = self.digests.take().unwrap_or_default();
         let _ = self.events.send(match ended {
-            Ok(replies) => Event::Finished(self.transfer, replies, digests),
+            Ok(replies) => Event::Finished { transfer: self.transfer, replies, digests },
             Err(error) => Event::ReadFailed(error),
         });
     }
 }
 
 impl BlobSource for TransferTask {
-    type Error = ClientError;
+    type Error = TransferError;
 
-    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<ClientError>> {
+    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<TransferError>> {
         let mut digests = Vec::with_capacity(self.transfer.files.len());
         for (_, index) in &self.transfer.files {
             digests.push(self.files[*index].1.read(sink)?);
@@ -299,9 +305,7 @@ impl BlobSource for TransferTask {
                 Content::File(path, _) => path.as_path(),
                 Content::Bytes(..) => name.as_str().as_ref(),
             };
-            let reason =
-                "was modified during the upload: put it again when nothing is writing to it";
-            return Err(StreamError::Source(ClientError::local(path, reason)));
+            return Err(StreamError::Source(TransferError::Modified(path.into())));
         }
         Ok(digests)
     }

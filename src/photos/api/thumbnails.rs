@@ -110,9 +110,7 @@ pub fn thumbnail_response(
 /// Lists up to `limit` photos below `directory`. Symlinks are skipped, because they may lead
 /// outside it.
 fn list_photos(directory: &Path, limit: usize) -> Result<Value, ApiError> {
-    let is_visible = |entry: &DirEntry| {
-        entry.depth() == 0 || !is_ignored(entry.path(), entry.file_type().is_dir())
-    };
+    let is_visible = |entry: &DirEntry| entry.depth() == 0 || !is_ignored(entry);
     let describe = |file: DirEntry| {
         let path = file.path().to_str().filter(|_| has_image_extension(file.path()))?;
         let metadata = file.metadata().ok().filter(|it| it.is_file())?;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use dlc_client::images::classifier;
 use dlc_client::images::classifier::{Classifier, LABELS_MAX, LabelPrompts, Prediction};
+use dlc_client::probe::embed_class_names;
 use dlc_client::registry::{EMBEDDING_DIM, probes};
 use dlc_client::{Client, registry};
 use dlc_http::HttpError;
@@ -180,8 +181,7 @@ fn train_probe(
     });
     let (targets, examples): (Vec<usize>, Vec<Outcome>) = examples.unzip();
     let labels: Vec<String> = classes.keys().cloned().collect();
-    let label_embeddings =
-        probes::embed_class_names(client, &index.model.backbone, &labels, EMBEDDING_DIM);
+    let label_embeddings = embed_class_names(client, &index.model.backbone, &labels, EMBEDDING_DIM);
     index.model.classifier.with_head(
         labels,
         LinearHead::train(

@@ -114,7 +114,11 @@ impl TestPhoto {
         TestPhoto { folder, path, sidecar }
     }
 
-    fn write(&self, target: KeywordTarget, keywords: &[&str]) -> Result<Option<Digest>, String> {
+    fn write(
+        &self,
+        target: KeywordTarget,
+        keywords: &[&str],
+    ) -> Result<Option<Digest>, KeywordError> {
         let folder = self.folder.path().to_path_buf();
         KeywordWriter::new(target, &[folder]).write(&self.path, keywords)
     }
@@ -127,9 +131,12 @@ impl TestPhoto {
     }
 }
 
-const SUBJECT: xmp::PropertyName = ("http://purl.org/dc/elements/1.1/", "", "subject");
-const TITLE: xmp::PropertyName = ("http://purl.org/dc/elements/1.1/", "", "title");
-const RATING: xmp::PropertyName = ("http://ns.adobe.com/xap/1.0/", "", "Rating");
+const SUBJECT: xmp::PropertyName =
+    xmp::PropertyName::new("http://purl.org/dc/elements/1.1/", "", "subject");
+const TITLE: xmp::PropertyName =
+    xmp::PropertyName::new("http://purl.org/dc/elements/1.1/", "", "title");
+const RATING: xmp::PropertyName =
+    xmp::PropertyName::new("http://ns.adobe.com/xap/1.0/", "", "Rating");
 
 #[test]
 fn keywords_are_updated_in_every_serialization_without_losing_metadata() {
@@ -176,7 +183,8 @@ fn hierarchical_lists_get_missing_flat_keywords() {
     let text = text.replace("<rdf:li>Grandma", "<rdf:li>Anna</rdf:li><rdf:li>Grandma");
     let photo = TestPhoto::new(&jpeg(&segment(text.as_bytes())));
     photo.write(KeywordTarget::Beside, &["rose"]).expect("written");
-    let hierarchical = ("http://ns.adobe.com/lightroom/1.0/", "", "hierarchicalSubject");
+    let hierarchical =
+        xmp::PropertyName::new("http://ns.adobe.com/lightroom/1.0/", "", "hierarchicalSubject");
     assert_eq!(photo.sidecar_values(hierarchical), ["People|Anna", "Grandma", "rose"]);
     // A keyword that the user had already added is never removed, from any list.
     photo.write(KeywordTarget::Inside, &["Anna"]).expect("written");
@@ -201,7 +209,7 @@ fn a_new_sidecar_inherits_embedded_and_adobe_metadata() {
     let photo = TestPhoto::new(&jpeg(&[exif(), iptc()].concat()));
     std::fs::write(&photo.sidecar, "").expect("written");
     photo.write(KeywordTarget::Beside, &["rose"]).expect("written");
-    let creator = ("http://purl.org/dc/elements/1.1/", "", "creator");
+    let creator = xmp::PropertyName::new("http://purl.org/dc/elements/1.1/", "", "creator");
     assert_eq!(photo.sidecar_values(creator), ["Ann"]);
     assert_eq!(photo.sidecar_values(SUBJECT), ["Grandma", "Köln", "rose"]);
     assert_eq!(photo.sidecar_values(TITLE), ["Summer"]);
@@ -240,7 +248,7 @@ fn embedding_keywords_changes_nothing_else_and_is_reversible() {
         let without = |bytes: &[u8]| jpeg_metadata::replace_xmp(bytes, None).expect("possible");
         assert_eq!(without(&new), without(&original));
 
-        assert_eq!(photo.write(KeywordTarget::Inside, &["rose"]), Ok(None));
+        assert_eq!(photo.write(KeywordTarget::Inside, &["rose"]).expect("written"), None);
         photo.write(KeywordTarget::Remove, &[]).expect("removed");
         assert_eq!(std::fs::read(&photo.path).expect("there"), original);
         assert!(!photo.sidecar.exists());

@@ -4,7 +4,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::SystemTime;
 
-use dlc_client::images::files;
+use dlc_client::images::files::{self, SORT_RECORD_FILE};
 use tempfile::TempDir;
 
 use super::folder_names::folder_name;
@@ -38,9 +38,9 @@ impl Library {
 
     /// Sorts with fake predictions. Each file gets the label of the first `(fragment, label)` pair
     /// whose fragment is in its path, or an error if there is none.
-    fn sort(&self, labels: &[(&str, &str)], use_links: bool) -> Result<usize, ClientError> {
+    fn sort(&self, labels: &[(&str, &str)], placement: Placement) -> Result<usize, PhotoError> {
         let folder = [self.0.path().to_path_buf()];
-        let sorted = OutputFolder::open(&self.path("sorted"), &[], use_links)?;
+        let sorted = OutputFolder::open(&self.path("sorted"), &[], placement)?;
         let found = files::find(&folder)?;
         let predictions: Vec<Option<(String, f32)>> = found
             .iter()
@@ -85,7 +85,7 @@ fn photos_with_the_same_name_are_copied_once_and_follow_their_label() {
     file.set_modified(old).expect("set");
     file.set_permissions(Permissions::from_mode(0o640)).expect("set");
     for _ in 0..2 {
-        library.sort(&[("IMG", "rose")], false).expect("sorted");
+        library.sort(&[("IMG", "rose")], Placement::Copy).expect("sorted");
         library.assert_output(&[
             ("rose/IMG_1-2.jpg", "day2/IMG_1.jpg"),
             ("rose/IMG_1.jpg", "day1/IMG_1.jpg"),
@@ -99,13 +99,13 @@ fn photos_with_the_same_name_are_copied_once_and_follow_their_label() {
     assert_eq!(metadata.mode() & 0o777, 0o640);
 
     let labels = [("day2", "tulip"), ("IMG", "rose")];
-    library.sort(&labels, false).expect("sorted");
+    library.sort(&labels, Placement::Copy).expect("sorted");
     library.assert_output(&[
         ("rose/IMG_1.jpg", "day1/IMG_1.jpg"),
         ("rose/IMG_2.jpg", "day3/IMG_2.jpg"),
         ("tulip/IMG_1.jpg", "day2/IMG_1.jpg"),
     ]);
-    library.sort(&[("IMG", "rose")], false).expect("sorted");
+    library.sort(&[("IMG", "rose")], Placement::Copy).expect("sorted");
     assert!(!library.path("sorted/tulip").exists(), "it is empty");
     // The whole tree is moved, and one original is replaced.
     library.write("day3/IMG_2.jpg", "cropped");
@@ -113,7 +113,7 @@ fn photos_with_the_same_name_are_copied_once_and_follow_their_label() {
     for name in ["day1", "day2", "day3", "sorted"] {
         std::fs::rename(library.path(name), moved.path(name)).expect("moved");
     }
-    moved.sort(&[("IMG", "flower")], false).expect("sorted");
+    moved.sort(&[("IMG", "flower")], Placement::Copy).expect("sorted");
     moved.assert_output(&[
         ("flower/IMG_1-2.jpg", "day2/IMG_1.jpg"),
         ("flower/IMG_1.jpg", "day1/IMG_1.jpg"),
@@ -122,7 +122,7 @@ fn photos_with_the_same_name_are_copied_once_and_follow_their_label() {
     ]);
     moved.rename("day1", "Rome/first day");
     let labels = [("Rome", "church"), ("IMG", "flower")];
-    moved.sort(&labels, false).expect("sorted");
+    moved.sort(&labels, Placement::Copy).expect("sorted");
     moved.assert_output(&[
         ("church/IMG_1.jpg", "day1/IMG_1.jpg"),
         ("flower/IMG_1-2.jpg", "day2/IMG_1.jpg"),
@@ -158,7 +158,7 @@ fn companion_files_stay_together() {
         ("cat.png", "dog"),
         ("dog", "dog"),
     ];
-    library.sort(&labels, false).expect("sorted");
+    library.sort(&labels, Placement::Copy).expect("sorted");
     let expected = [
         ("cat/cat.jpg", "b/cat.jpg"),
         ("dog/cat.png", "b/cat.png"),
@@ -177,7 +177,7 @@ fn companion_files_stay_together() {
     // With `--keywords`, a new label also changes the sidecar.
     library.write("a/DSC_1.JPG.xmp", "daisy");
     library.write("b/DSC_1.xmp", "new");
-    library.sort(&[("DSC", "daisy")], false).expect("sorted");
+    library.sort(&[("DSC", "daisy")], Placement::Copy).expect("sorted");
     let daisies = [
         ("daisy/DSC_1-2.NEF", "b/DSC_1.NEF"),
         ("daisy/DSC_1-2.xmp", "new"),
@@ -194,12 +194,12 @@ fn companion_files_stay_together() {
 fn user_edits_in_the_output_folder_are_preserved() {
     let library = Library::new(&["1.jpg", "2.jpg", "3.jpg", "4.jpg", "5.jpg"]);
     library.write("sorted/rose/5.jpg", "mine");
-    library.sort(&[("", "rose")], false).expect("sorted");
+    library.sort(&[("", "rose")], Placement::Copy).expect("sorted");
     library.write("sorted/rose/1.jpg", "cropped");
     std::fs::remove_file(library.path("sorted/rose/2.jpg")).expect("there");
     library.rename("sorted/rose/3.jpg", "sorted/best/3.jpg");
     library.write("sorted/rose/4.jpg.xmp", "edits of darktable");
-    library.sort(&[("", "tulip")], false).expect("sorted");
+    library.sort(&[("", "tulip")], Placement::Copy).expect("sorted");
     library.assert_output(&[
         ("best/3.jpg", "3.jpg"),
         ("rose/1.jpg", "cropped"),
@@ -212,14 +212,14 @@ fn user_edits_in_the_output_folder_are_preserved() {
     for folder in ["best", "rose", "tulip"] {
         std::fs::remove_dir_all(library.path("sorted").join(folder)).expect("there");
     }
-    library.sort(&[("", "rose")], false).expect("sorted");
+    library.sort(&[("", "rose")], Placement::Copy).expect("sorted");
     assert_eq!(library.output().len(), 5);
 }
 
 #[test]
 fn a_lost_or_corrupt_index_causes_no_duplicates() {
     let library = Library::new(&["a/1.jpg", "a/1.jpg.xmp", "b/1.jpg", "outside"]);
-    library.sort(&[("jpg", "rose")], false).expect("sorted");
+    library.sort(&[("jpg", "rose")], Placement::Copy).expect("sorted");
     let expected = library.output();
     let outside = library.path("outside").display().to_string();
     let half =
@@ -227,11 +227,11 @@ fn a_lost_or_corrupt_index_causes_no_duplicates() {
     let half = &half[..half.len() / 2];
     for damaged in ["", "\0\u{fffd}\n\"", half, &format!("../outside,a/1.jpg\n{outside},b/1.jpg")] {
         library.write("sorted/.dlc-sorted.csv", damaged);
-        library.sort(&[("jpg", "rose")], false).expect("sorted");
+        library.sort(&[("jpg", "rose")], Placement::Copy).expect("sorted");
         assert_eq!(library.output(), expected, "{damaged}");
         assert!(library.path("outside").exists());
     }
-    library.sort(&[("jpg", "tulip")], false).expect("sorted");
+    library.sort(&[("jpg", "tulip")], Placement::Copy).expect("sorted");
     let moved = expected.into_iter();
     let moved = moved.map(|(path, content)| (path.replace("rose", "tulip"), content));
     assert_eq!(library.output(), moved.collect::<Vec<_>>());
@@ -241,8 +241,8 @@ fn a_lost_or_corrupt_index_causes_no_duplicates() {
 fn links_are_created_only_on_request() {
     let library = Library::new(&["a.jpg", "inner/b.jpg"]);
     symlink("inner/b.jpg", library.path("link.jpg")).expect("made");
-    for use_links in [true, false, true] {
-        library.sort(&[("", "rose")], use_links).expect("sorted");
+    for placement in [Placement::Link, Placement::Copy, Placement::Link] {
+        library.sort(&[("", "rose")], placement).expect("sorted");
         library.assert_output(&[
             ("rose/a.jpg", "a.jpg"),
             ("rose/b.jpg", "inner/b.jpg"),
@@ -251,7 +251,7 @@ fn links_are_created_only_on_request() {
         for name in ["a.jpg", "link.jpg"] {
             let copy = library.path("sorted/rose").join(name);
             let is_link = is_linked(&library.path(name), &copy).expect("there");
-            assert_eq!(is_link, use_links, "{name}");
+            assert_eq!(is_link, placement == Placement::Link, "{name}");
         }
     }
 }
@@ -265,22 +265,22 @@ fn insufficient_space_is_detected_before_copying() {
     if file_ops::can_reflink(&library.path("b.jpg"), library.0.path()) {
         return test_support::skipped("this file system supports reflinks");
     }
-    let error = library.sort(&[("", "rose")], false).expect_err("not enough space");
+    let error = library.sort(&[("", "rose")], Placement::Copy).expect_err("not enough space");
     assert!(error.to_string().contains("--link"), "{error}");
     library.assert_output(&[]);
-    library.sort(&[("b", "rose")], true).expect("links fit");
+    library.sort(&[("b", "rose")], Placement::Link).expect("links fit");
 }
 
 #[test]
 fn only_one_command_sorts_into_a_folder() {
     let library = Library::new(&["a.jpg"]);
-    let first = OutputFolder::open(&library.path("sorted"), &[], false).expect("open");
-    let error = library.sort(&[("", "rose")], false).expect_err("busy");
+    let first = OutputFolder::open(&library.path("sorted"), &[], Placement::Copy).expect("open");
+    let error = library.sort(&[("", "rose")], Placement::Copy).expect_err("busy");
     assert!(error.to_string().contains("another command"), "{error}");
     drop(first);
-    library.sort(&[("", "rose")], false).expect("sorted");
+    library.sort(&[("", "rose")], Placement::Copy).expect("sorted");
     let inside = [library.path("sorted/rose/a.jpg")];
-    let error = OutputFolder::open(&library.path("sorted"), &inside, false).err();
+    let error = OutputFolder::open(&library.path("sorted"), &inside, Placement::Copy).err();
     assert!(error.expect("refused").to_string().contains("choose another folder"));
 }
 
@@ -303,7 +303,7 @@ fn labels_become_portable_folder_names() {
     let library = Library::new(&["1.jpg", "2.jpg"]);
     let labels = [("1.jpg", "cardigan"), ("2.jpg", "Cardigan")];
     for labels in [&labels[..], &labels[1..]] {
-        library.sort(labels, false).expect("sorted");
+        library.sort(labels, Placement::Copy).expect("sorted");
         library.assert_output(&[("Cardigan-2/2.jpg", "2.jpg"), ("cardigan/1.jpg", "1.jpg")]);
     }
 }
@@ -312,11 +312,11 @@ fn labels_become_portable_folder_names() {
 #[test]
 fn a_reused_file_name_overwrites_nothing() {
     let library = Library::new(&["card/1.jpg", "card/1.jpg.xmp"]);
-    library.sort(&[("1.jpg", "daisy")], false).expect("sorted");
+    library.sort(&[("1.jpg", "daisy")], Placement::Copy).expect("sorted");
     std::fs::remove_file(library.path("card/1.jpg.xmp")).expect("there");
     library.write("card/1.jpg", "the next day");
     for _ in 0..2 {
-        library.sort(&[("1.jpg", "daisy")], false).expect("sorted");
+        library.sort(&[("1.jpg", "daisy")], Placement::Copy).expect("sorted");
         library.assert_output(&[
             ("daisy/1-2.jpg", "the next day"),
             ("daisy/1.jpg", "card/1.jpg"),

@@ -1,0 +1,255 @@
+//! The errors of commands, and their exit statuses.
+
+use std::io;
+use std::path::PathBuf;
+
+use dlc_client::images::classifier::LabelsError;
+use dlc_client::images::files::InputError;
+use dlc_client::probe::examples::ExamplesError;
+use dlc_client::{ClientError, ErrorKind};
+use dlc_photos::PhotoError;
+use dlc_protocol::types::{FileName, JobId, NameError, NodeId};
+use dlc_util::atomic_file::WriteError;
+use indicatif::HumanCount;
+
+/// Why a command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    /// An operation on the cluster failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The name of a file or model is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// A local file could not be written.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// A path does not yield input files.
+    #[error(transparent)]
+    Input(#[from] InputError),
+    /// The argument of `--labels` is invalid.
+    #[error(transparent)]
+    Labels(#[from] LabelsError),
+    /// The directory of `train` is not a usable dataset.
+    #[error(transparent)]
+    Examples(#[from] ExamplesError),
+    /// Sorting, the report or the removal of keywords failed.
+    #[error(transparent)]
+    Photos(#[from] PhotoError),
+    /// `classify` or `find` failed.
+    #[error(transparent)]
+    Images(#[from] ImagesError),
+    /// `upload_data` or `download_data` failed.
+    #[error(transparent)]
+    Dataset(#[from] DatasetError),
+    /// `rebuild` did not start.
+    #[error(transparent)]
+    Rebuild(#[from] RebuildError),
+    /// The reader of standard output has exited, as `| head` does.
+    #[error("standard output was closed")]
+    OutputClosed,
+    /// Standard output is not writable.
+    #[error("cannot write to standard output: {0}")]
+    Stdout(io::Error),
+    /// The node has left, but holds the only replicas of this many file versions.
+    #[error(
+        "this node has left, but no other live node has replicas of {0} file versions: keep its \
+         data directory, and rejoin the node if you need them. If it was the last member, it must \
+         join before any new node, which would otherwise start a new cluster"
+    )]
+    SoleReplicas(u64),
+    /// `get-versions` named the result file of an unfinished job.
+    #[error(
+        "{name} has no version yet, because job {job} has not completed: `get` downloads the rows \
+         so far"
+    )]
+    NoVersionYet {
+        /// The result file.
+        name: FileName,
+        /// The job.
+        job: JobId,
+    },
+    /// The job of `wait` was cancelled.
+    #[error(
+        "job {job} was cancelled: {} has {} of {} rows",
+        FileName::for_job_results(*.job), HumanCount(*.rows), HumanCount(*.inputs)
+    )]
+    JobCancelled {
+        /// The job.
+        job: JobId,
+        /// The number of rows in its result file.
+        rows: u64,
+        /// The number of its inputs.
+        inputs: u64,
+    },
+}
+
+/// Why `classify` or `find` failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ImagesError {
+    /// These paths contain files, but no images.
+    #[error("there are no images in {0}")]
+    NoImages(String),
+    /// `find` got a text, but no path.
+    #[error("name the directory too, as in: find \"a dog on a beach\" ~/photos")]
+    NoSearchPath,
+    /// The argument of `--like` is a directory.
+    #[error("{0} is a directory: --like takes a single image")]
+    ExampleIsDirectory(PathBuf),
+    /// The argument of `--like` has no embedding.
+    #[error("cannot search for images like {path}: {reason}")]
+    UnusableExample {
+        /// The file or directory.
+        path: PathBuf,
+        /// The message of its error row.
+        reason: String,
+    },
+    /// Two outputs have the same path.
+    #[error("{0} is given for both --out and --report: name two files")]
+    SameOutput(PathBuf),
+    /// An earlier output file was edited since.
+    #[error("{0} has changed since `classify` or `find` wrote it: name another file, or remove it")]
+    OutputEdited(PathBuf),
+    /// The output would replace an unrelated file.
+    #[error(
+        "{0} exists and was not written by `classify` or `find`: name another file, or remove it"
+    )]
+    ForeignOutput(PathBuf),
+    /// All rows were written, but this many images were not sorted or got no keywords.
+    #[error("{0} images could not be sorted or given keywords: see above")]
+    NotSortedOrTagged(usize),
+    /// All rows were written, but this many images were not sorted.
+    #[error("{0} images could not be sorted: see above")]
+    NotSorted(usize),
+    /// All rows were written, but some of them are error rows.
+    #[error("{errors} of {images} images have no label: see the `error` column of their rows")]
+    ErrorRows {
+        /// Number of error rows.
+        errors: usize,
+        /// Total number of rows.
+        images: usize,
+    },
+}
+
+/// Why `upload_data` or `download_data` failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DatasetError {
+    /// The local directory cannot be listed.
+    #[error(
+        "cannot list the directory {path}: {cause}; give DIR/{dataset} with an existing directory"
+    )]
+    List {
+        /// The file or directory.
+        path: PathBuf,
+        /// The dataset pattern.
+        dataset: String,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// No local file belongs to the dataset.
+    #[error("{path} has no file {glob}: check the directory and the dataset's name")]
+    NoFiles {
+        /// The file or directory.
+        path: PathBuf,
+        /// The dataset in shell syntax.
+        glob: String,
+    },
+    /// The destination cannot be created.
+    #[error("cannot create the directory {path}: {cause}")]
+    CreateDirectory {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// A destination file is a symbolic link.
+    #[error(
+        "{0} is a link that could point outside the directory: remove it, or name another \
+         directory"
+    )]
+    Link(PathBuf),
+    /// The node listed a file that does not match the pattern.
+    #[error(
+        "the node offered {name:?}, which is not a file of the dataset {dataset:?}: try another \
+         node"
+    )]
+    ForeignFile {
+        /// The SDFS file.
+        name: FileName,
+        /// The dataset pattern.
+        dataset: String,
+    },
+    /// An SDFS name would lead out of the destination.
+    #[error(
+        "{name:?} cannot be a file name in {path}: name a dataset without such files, or use \
+         `get` for each file"
+    )]
+    UnsafeName {
+        /// The SDFS file.
+        name: FileName,
+        /// The file or directory.
+        path: PathBuf,
+    },
+    /// The download failed after some files were complete.
+    #[error("{cause} ({count} files are in {path} already)")]
+    PartialDownload {
+        /// The file or directory.
+        path: PathBuf,
+        /// The number of complete files.
+        count: u64,
+        /// The underlying error.
+        cause: Box<CommandError>,
+    },
+}
+
+/// Why `rebuild` did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum RebuildError {
+    /// The operator did not confirm the plan.
+    #[error("nothing was changed")]
+    NotConfirmed,
+    /// A live member did not report its log.
+    #[error("every live node must take part, but {node} does not answer: {cause}")]
+    Unreachable {
+        /// The member.
+        node: NodeId,
+        /// The underlying error.
+        cause: Box<ClientError>,
+    },
+    /// The node knows no members, not even itself.
+    #[error("this node's member list is empty: wait until it has joined, or use another node")]
+    NoMembers,
+}
+
+impl CommandError {
+    /// Returns the exit status of `dlc`: 2 if no node answers, 3 for error rows, 130 after an
+    /// interruption, and 1 otherwise.
+    pub fn exit_status(&self) -> u8 {
+        match self {
+            Self::Client(ClientError::NoNode { .. } | ClientError::KeyRefused { .. }) => 2,
+            Self::Images(ImagesError::ErrorRows { .. }) => 3,
+            Self::Client(ClientError::Interrupted) | Self::Photos(PhotoError::Interrupted) => 130,
+            _ => 1,
+        }
+    }
+
+    /// Returns the error's category.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Client(error) => error.kind(),
+            Self::Name(_)
+            | Self::Input(_)
+            | Self::Labels(_)
+            | Self::Examples(_)
+            | Self::Images(_)
+            | Self::Dataset(_) => ErrorKind::InvalidInput,
+            Self::Rebuild(_)
+            | Self::SoleReplicas(_)
+            | Self::NoVersionYet { .. }
+            | Self::JobCancelled { .. } => ErrorKind::Conflict,
+            Self::Write(_) | Self::Photos(_) | Self::OutputClosed | Self::Stdout(_) => {
+                ErrorKind::Internal
+            }
+        }
+    }
+}

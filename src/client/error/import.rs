@@ -1,0 +1,173 @@
+//! The errors of downloading and importing a user's ONNX model. [`super::RegistryError`] adds the
+//! model's name to their messages.
+
+use std::io;
+use std::time::Duration;
+
+use dlc_model::manifest::ManifestError;
+use dlc_model::onnx::OnnxError;
+
+/// Why an ONNX model cannot be imported.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// The ONNX file itself cannot be read.
+    #[error(transparent)]
+    File(#[from] ModelFileError),
+    /// The graph is malformed or unsupported.
+    #[error(transparent)]
+    Onnx(#[from] OnnxError),
+    /// The labels or the preprocessing settings are invalid.
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    /// The model and its external data exceed the size limit.
+    #[error(
+        "the model is {:.1} GB or more, but the limit for a model is 2 GB: export it with 16-bit \
+         or 8-bit weights",
+        *.bytes as f64 / 1e9
+    )]
+    TooLarge {
+        /// The size that was counted until the limit was reached.
+        bytes: u64,
+    },
+    /// The path of the external data leaves the model's directory.
+    #[error(
+        "the model has its weights in {0:?}, outside its directory: export it again with both \
+         files in one directory"
+    )]
+    WeightsOutside(String),
+    /// The external data cannot be read.
+    #[error("the model needs {name:?} beside it, but {cause}")]
+    ExternalData {
+        /// The path that the model gives.
+        name: String,
+        /// The underlying error.
+        cause: ModelFileError,
+    },
+    /// A configuration or label file cannot be read.
+    #[error("the model has a {name} beside it, but {cause}. Correct or remove that file")]
+    Companion {
+        /// The file's name.
+        name: String,
+        /// The underlying error.
+        cause: ModelFileError,
+    },
+    /// A configuration file is not JSON.
+    #[error("the model has an invalid {name} beside it ({cause}): correct or remove that file")]
+    InvalidJson {
+        /// The file's name.
+        name: String,
+        /// The underlying error.
+        cause: serde_json::Error,
+    },
+    /// An Ultralytics model has this task instead of classification.
+    #[error("the model has the task {0:?}: export a classifier, whose name ends in -cls")]
+    NotClassifier(String),
+    /// `id2label` skips an output.
+    #[error(
+        "the model has a gap in `id2label` of config.json: label every output, starting at \"0\""
+    )]
+    LabelGap,
+    /// The input has this many dimensions instead of four.
+    #[error(
+        "the model takes an input with {0} dimensions instead of [batch, channels, height, \
+         width]: export an image model"
+    )]
+    InputRank(usize),
+    /// The input is neither grayscale nor RGB.
+    #[error(
+        "the model does not take 1 or 3 channels: export it with an input of shape [batch, 3, \
+         height, width]"
+    )]
+    InputChannels,
+}
+
+/// Why a file in a model's directory cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ModelFileError {
+    /// An I/O error.
+    #[error("the file cannot be read ({0})")]
+    Io(#[from] io::Error),
+    /// It is a directory, a pipe or a device.
+    #[error("the file is not a regular file")]
+    NotRegular,
+    /// It is a symbolic link to one of the user's other files.
+    #[error(
+        "the file is a link that points outside the model's directory: if you trust it, replace \
+         it with a copy"
+    )]
+    LinkOutside,
+    /// It is shorter than the model says.
+    #[error("the file has truncated weights: copy it again")]
+    Truncated,
+    /// A text file has another encoding.
+    #[error("the file is not valid UTF-8")]
+    NotUtf8,
+    /// A text file exceeds the size limit.
+    #[error("the file is too large (the limit is {} MiB)", .bytes_max >> 20)]
+    TooLarge {
+        /// The limit.
+        bytes_max: u64,
+    },
+}
+
+/// Why a download from Hugging Face failed.
+#[derive(Debug, thiserror::Error)]
+pub enum HubError {
+    /// The request got no response.
+    #[error(
+        "{endpoint} is unreachable ({cause}): check the network connection, or set HF_ENDPOINT to \
+         a mirror"
+    )]
+    Unreachable {
+        /// The hub's URL.
+        endpoint: String,
+        /// The underlying error.
+        cause: Box<ureq::Error>,
+    },
+    /// The repository or revision is missing, or needs a token.
+    #[error(
+        "the repository does not exist at {endpoint}, or is private: check the name and the \
+         revision, or set HF_TOKEN"
+    )]
+    NoRepository {
+        /// The hub's URL.
+        endpoint: String,
+    },
+    /// The repository has no ONNX export.
+    #[error(
+        "the repository has no file {file}: check the name, or export the model with `optimum-cli \
+         export onnx --model {repository} DIR` and use DIR/model.onnx"
+    )]
+    NoModel {
+        /// `OWNER/NAME`.
+        repository: String,
+        /// Where the export is expected.
+        file: &'static str,
+    },
+    /// The hub responded with an unexpected status.
+    #[error("{endpoint} returned {status}: try again later")]
+    Status {
+        /// The hub's URL.
+        endpoint: String,
+        /// The HTTP status.
+        status: ureq::http::StatusCode,
+    },
+    /// A file exceeds its size limit.
+    #[error(
+        "{url} is too large: the limit is 2 GB for a model and 32 MB for a configuration file. \
+         Choose a smaller model"
+    )]
+    TooLarge {
+        /// The file's URL.
+        url: String,
+    },
+    /// No data arrived for this long.
+    #[error("the download stalled for {} s: run the same command again", .0.as_secs())]
+    Stalled(Duration),
+    /// The connection failed in the middle of a file.
+    #[error("the download was interrupted: {0}. Run the same command again")]
+    Read(io::Error),
+    /// The temporary directory is not writable.
+    #[error("the model cannot be stored on this machine: {0}")]
+    Write(io::Error),
+}

@@ -62,7 +62,7 @@ pub fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
             labels.map_or_else(String::new, |labels| labels.to_string()),
             format!("{:.1}", it.weights.blob.bytes as f64 / 1e6),
             it.model.digest.to_string()[..12].into(),
-            it.model.source.clone(),
+            it.model.source.to_string(),
         ]
     });
     let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == *name);
@@ -77,8 +77,9 @@ pub fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let table = tables::table(&["Name", "Labels", "MB", "Digest", "Source"], rows);
     let json = models.iter().map(|it| {
         json!({
-            "name": it.model.name, "digest": it.model.digest.to_string(), "bytes": it.weights.blob.bytes,
-            "source": it.model.source, "labels": it.model.labels,
+            "name": it.model.name, "digest": it.model.digest.to_string(),
+            "bytes": it.weights.blob.bytes, "source": it.model.source.to_string(),
+            "labels": it.model.labels,
         })
     });
     command_output(table, json!({ "models": json.collect::<Vec<_>>() }))

@@ -339,7 +339,7 @@ impl ReplicatedState {
 mod tests {
     use std::time::Duration;
 
-    use dlc_protocol::scheduler::FileRef;
+    use dlc_protocol::scheduler::{FileRef, ModelSource};
     use dlc_protocol::types::{Digest, WallTime};
     use test_fixtures::{blob, model_name, name, put};
 
@@ -356,7 +356,7 @@ mod tests {
             name: model_name("m"),
             digest: Digest::of(&manifest.blob.counter.to_le_bytes()),
             embedding_digest: Digest::of(&[]),
-            source: String::new(),
+            source: ModelSource::ModelDirectory,
             labels: 0,
             manifest,
             weights,

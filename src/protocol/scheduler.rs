@@ -2,6 +2,7 @@
 //! workers. Every node is a worker.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,33 @@ impl From<&Blob> for FileRef {
     }
 }
 
+/// The origin of a published model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ModelSource {
+    /// The model directory of a node.
+    ModelDirectory,
+    /// An ONNX file at this absolute path, on the machine of the client that imported it.
+    OnnxFile(String),
+    /// This repository on Hugging Face: `OWNER/NAME`, with any revision.
+    Hub(String),
+    /// A linear probe.
+    Probe {
+        /// Where its examples were, for display. Unknown if it was published from a saved manifest.
+        trained_on: Option<String>,
+    },
+}
+
+impl fmt::Display for ModelSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ModelSource::ModelDirectory => f.write_str("the model directory of a node"),
+            ModelSource::OnnxFile(name) | ModelSource::Hub(name) => f.write_str(name),
+            ModelSource::Probe { trained_on: Some(examples) } => write!(f, "trained on {examples}"),
+            ModelSource::Probe { trained_on: None } => f.write_str("trained earlier"),
+        }
+    }
+}
+
 /// The metadata of a published model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Model {
@@ -48,8 +76,8 @@ pub struct Model {
     pub digest: Digest,
     /// Equal for models that compute the same embeddings.
     pub embedding_digest: Digest,
-    /// A human-readable description of its origin.
-    pub source: String,
+    /// Where it comes from.
+    pub source: ModelSource,
     /// The number of its labels; 0 for an embedding model.
     pub labels: u32,
 }

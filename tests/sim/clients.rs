@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::scheduler::{JobCommand, Model};
+use dlc_protocol::scheduler::{JobCommand, Model, ModelSource};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version, WallTime};
 
@@ -193,7 +193,7 @@ impl Sim {
                     weights: (&files[1].blob).into(),
                     digest,
                     embedding_digest: digest,
-                    source: String::new(),
+                    source: ModelSource::ModelDirectory,
                     labels: 0,
                 };
                 let publish = JobCommand::Publish { model, is_new: false };

@@ -12,7 +12,6 @@ use dlc_client::images::run::CachedRun;
 use dlc_client::probe::evaluation::{Evaluation, LabeledImage};
 use dlc_client::probe::examples::{Assignment, Examples, Split};
 use dlc_client::probe::{embed_class_names, examples};
-use dlc_client::registry::PROBE_SOURCE_PREFIX;
 use dlc_client::registry::probes::{find_backbone, publish};
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::postprocess::dequantize_embedding;
@@ -48,8 +47,7 @@ pub fn train_probe(
     let text_embeddings = embed_class_names(client, &backbone_model, &classes, embeddings.ncols());
     let evaluation = Evaluation::new(&images, &embeddings, &classes, &text_embeddings);
     let head = fit_head(&assignments, &embeddings, &text_embeddings);
-    let source = format!("{}on {directory}", PROBE_SOURCE_PREFIX);
-    publish(client, name, source, backbone_model, classes.clone(), head)?;
+    publish(client, name, directory, backbone_model, classes.clone(), head)?;
     let seconds = started.elapsed().as_secs_f64();
     let text = format!(
         "{name} is ready. {}\nTraining took {seconds:.0} s. Use it with `classify --model {name} \

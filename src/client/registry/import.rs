@@ -7,7 +7,7 @@ use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
 use dlc_model::onnx::AdaptOptions;
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::scheduler::Model;
+use dlc_protocol::scheduler::{Model, ModelSource};
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 
@@ -15,7 +15,7 @@ use super::directory::ModelDirectory;
 use super::exporters::ExportMetadata;
 use super::preprocessor::{Preprocessor, Sourced};
 use super::stored::StoredFiles;
-use super::{IMAGENET, IfTaken, is_onnx_path, local, publish, published};
+use super::{IMAGENET, IfTaken, local, publish, published};
 use crate::error::{ImportError, RegistryError};
 use crate::{Client, ClientError};
 
@@ -44,7 +44,7 @@ pub fn import(
     client: &mut Client,
     path: &Path,
     display_name: &str,
-    source: &str,
+    source: &ModelSource,
 ) -> Result<PublishedModel, ClientError> {
     let import_error = |cause| RegistryError::Import { model: display_name.into(), cause };
     let PreparedModel { file, mut manifest, note } = prepare(client, path).map_err(import_error)?;
@@ -64,7 +64,7 @@ pub fn import(
             return Ok(existing.clone());
         }
         // Replace the model if only its companion files changed. Otherwise try the next name.
-        if existing.weights.blob.digest == weights && existing.model.source == source {
+        if existing.weights.blob.digest == weights && existing.model.source == *source {
             if_taken = IfTaken::Replace;
             break;
         }
@@ -72,7 +72,7 @@ pub fn import(
     let name = &manifest.name;
     let mut stored = StoredFiles::default();
     let weights = stored.store(client, file, "onnx")?;
-    let published = publish(client, &mut stored, &manifest, weights, source.into(), if_taken);
+    let published = publish(client, &mut stored, &manifest, weights, source.clone(), if_taken);
     match &published {
         Ok(_) => terminal::notice(&format!("{display_name} is published as {name}: {note}")),
         // Another client took the name in the meantime.
@@ -98,10 +98,10 @@ pub fn refresh_labels(
         !it.manifest.labels.is_empty() && Digest::of(&it.file) == existing.weights.blob.digest
     };
     if *labels == 0
-        && is_onnx_path(source)
-        && prepare(client, Path::new(source)).is_ok_and(has_new_labels)
+        && let ModelSource::OnnxFile(path) = source
+        && prepare(client, Path::new(path)).is_ok_and(has_new_labels)
     {
-        return import(client, Path::new(source), source, source);
+        return import(client, Path::new(path), path, source);
     }
     Ok(existing)
 }

@@ -2,6 +2,7 @@
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
+use dlc_protocol::scheduler::ModelSource;
 use dlc_protocol::types::{ModelFile, ModelName};
 
 use super::IfTaken;
@@ -38,7 +39,7 @@ pub fn publish(
     let weights = read_local(client, &manifest.weights)?;
     let mut stored = StoredFiles::default();
     let weights = stored.store(client, weights, manifest.architecture.extension())?;
-    let source = "the model directory of a node".into();
+    let source = ModelSource::ModelDirectory;
     super::publish(client, &mut stored, &manifest, weights, source, IfTaken::Replace).map(Some)
 }
 

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::scheduler::{JobCommand, Model, ModelFiles};
+use dlc_protocol::scheduler::{JobCommand, Model, ModelFiles, ModelSource};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
@@ -48,9 +48,6 @@ pub const DEFAULT_MODEL: &str = "siglip";
 pub const EMBEDDING_DIM: usize = 768;
 /// ResNet-50 with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
-
-/// Prefix of the `source` of every linear probe.
-pub const PROBE_SOURCE_PREFIX: &str = "trained ";
 
 /// Lists the published models.
 ///
@@ -81,7 +78,8 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
             model: name.into(),
             cause: ImportError::File(error.into()),
         })?;
-        return import::import(client, path, name, &absolute.to_string_lossy());
+        let source = ModelSource::OnnxFile(absolute.to_string_lossy().into());
+        return import::import(client, path, name, &source);
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
         return find_repository(client, &repository);
@@ -101,12 +99,12 @@ fn find_repository(
     client: &mut Client,
     repository: &Repository,
 ) -> Result<PublishedModel, ClientError> {
-    let source = repository.to_string();
+    let source = ModelSource::Hub(repository.to_string());
     if let Some(model) = published(client)?.into_iter().find(|it| it.model.source == source) {
         return Ok(model);
     }
     let (_directory, path) = repository.download()?;
-    import::import(client, &path, &source, &source)
+    import::import(client, &path, &repository.to_string(), &source)
 }
 
 fn find_named(
@@ -193,13 +191,13 @@ enum IfTaken {
 }
 
 /// Stores the manifest, warms the model up on this client's node, and publishes it if that
-/// succeeds. `source` describes its origin to users.
+/// succeeds.
 fn publish(
     client: &mut Client,
     stored: &mut StoredFiles,
     manifest: &Manifest,
     weights: LocatedBlob,
-    source: String,
+    source: ModelSource,
     if_taken: IfTaken,
 ) -> Result<PublishedModel, ClientError> {
     let manifest_file = stored.store(client, manifest.to_bytes(), "toml")?;

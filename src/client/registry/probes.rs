@@ -3,11 +3,11 @@
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{PublishedModel, Refusal};
+use dlc_protocol::scheduler::ModelSource;
 use dlc_protocol::types::ModelName;
 
-use super::hub::Repository;
 use super::stored::StoredFiles;
-use super::{DEFAULT_MODEL, IfTaken, PROBE_SOURCE_PREFIX, is_onnx_path, saved_probes};
+use super::{DEFAULT_MODEL, IfTaken, saved_probes};
 use crate::error::RegistryError;
 use crate::{Client, ClientError};
 
@@ -32,7 +32,7 @@ pub fn find_backbone(
     };
     // Checked last, because publishing the backbone may have taken the name.
     let is_conflict = |it: &PublishedModel| {
-        it.model.name == *name && !it.model.source.starts_with(PROBE_SOURCE_PREFIX)
+        it.model.name == *name && !matches!(it.model.source, ModelSource::Probe { .. })
     };
     if super::published(client)?.iter().any(is_conflict) {
         return Err(RegistryError::NameTaken(name.clone()).into());
@@ -51,12 +51,14 @@ pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientErr
 
 /// Publishes `backbone` with a new linear head as `name`, and saves the manifest for this user.
 ///
+/// `trained_on` tells users where the examples were.
+///
 /// # Errors
 /// The model fails its warm-up, or cannot be stored.
 pub fn publish(
     client: &mut Client,
     name: &ModelName,
-    source: String,
+    trained_on: &str,
     backbone: PublishedModel,
     labels: Vec<String>,
     head: LinearHead,
@@ -70,6 +72,7 @@ pub fn publish(
         head: Some(head),
         ..original
     };
+    let source = ModelSource::Probe { trained_on: Some(trained_on.into()) };
     let stored = &mut StoredFiles::default();
     super::publish(client, stored, &manifest, backbone.weights, source, IfTaken::Replace)?;
     saved_probes::save(&manifest);
@@ -78,7 +81,8 @@ pub fn publish(
 
 /// Returns the `--model` argument that resolves to this model on a cluster that lacks it.
 fn reference(published: &PublishedModel) -> &str {
-    let source = &published.model.source;
-    let is_imported = is_onnx_path(source) || Repository::parse(source).is_some();
-    if is_imported { source } else { published.model.name.as_str() }
+    match &published.model.source {
+        ModelSource::OnnxFile(name) | ModelSource::Hub(name) => name,
+        ModelSource::ModelDirectory | ModelSource::Probe { .. } => published.model.name.as_str(),
+    }
 }

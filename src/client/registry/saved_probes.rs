@@ -6,13 +6,14 @@ use std::path::PathBuf;
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::PublishedModel;
+use dlc_protocol::scheduler::ModelSource;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::atomic_file;
 use dlc_util::terminal::notice;
 
 use super::stored::StoredFiles;
-use super::{IfTaken, PROBE_SOURCE_PREFIX, find, published};
+use super::{IfTaken, find, published};
 use crate::error::RegistryError;
 use crate::{Client, ClientError};
 
@@ -89,7 +90,7 @@ pub fn publish(
     let Some(weights) = find_weights(client, &manifest)? else {
         return Err(RegistryError::BackboneChanged(name.clone()).into());
     };
-    let source = format!("{PROBE_SOURCE_PREFIX}earlier");
+    let source = ModelSource::Probe { trained_on: None };
     let stored = &mut StoredFiles::default();
     super::publish(client, stored, &manifest, weights, source, IfTaken::Replace).map(Some)
 }

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 
+use dlc_client::Client;
 use dlc_client::images::classifier;
 use dlc_client::images::classifier::{Classifier, LABELS_MAX, LabelPrompts, Prediction};
 use dlc_client::probe::embed_class_names;
 use dlc_client::registry::{EMBEDDING_DIM, probes};
-use dlc_client::{Client, registry};
 use dlc_http::HttpError;
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest;
@@ -139,9 +139,8 @@ impl TrainRequest {
         let proposals: Vec<Value> = self.images.iter().zip(&ranked).map(propose).collect();
         let response = json!({ "labels": labels, "proposals": proposals, "model": self.name });
         if let Some(name) = &self.model_name()? {
-            let source = format!("{}on a page", registry::PROBE_SOURCE_PREFIX);
             let backbone = probes::find_backbone(client, name, None)?;
-            probes::publish(client, name, source, backbone, labels, head)?;
+            probes::publish(client, name, "a page", backbone, labels, head)?;
         }
         Ok(response)
     }

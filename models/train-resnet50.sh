@@ -54,7 +54,7 @@ dlc=("$BIN/dlc" --node "$address" --cluster-key "$work/cluster.key")
 {
     echo "# ResNet-50 with a linear head for five kinds of flowers. See resnet50.md."
     echo "# Written by \`make train-resnet50\`."
-    sed 's/^name = "flowers"$/name = "resnet50"/' "$work/data/dlc/networks/flowers.toml"
+    sed 's/^name = "flowers"$/name = "resnet50"/' "$work/data/dlc/models/flowers.toml"
 } >"$work/resnet50.toml"
 mv "$work/resnet50.toml" .
 say "wrote the head to models/resnet50.toml"

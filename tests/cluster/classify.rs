@@ -173,7 +173,7 @@ fn many_rows_may_wait_for_one_image() {
     let classify = ["classify", "--model", "lenet", "--out", "rows.csv"];
     let is_cached = || {
         cluster.ok("n1", &[&classify[..], &["digits"]].concat());
-        let cache_file = std::fs::metadata(dir.path().join("cache/dlc/answers/files"));
+        let cache_file = std::fs::metadata(dir.path().join("cache/dlc/results/files"));
         cache_file.unwrap().len() > 64 * LINKS as u64
     };
     wait_until("the files are old enough for their digests to be cached", TIMEOUT, is_cached);

@@ -92,10 +92,15 @@ fn models_remove_deletes_no_file_outside_its_directory() {
     let cluster = Cluster::with_nodes(dir, 1);
     // This is where `../x/Cargo` leads from the directory of the user's probes.
     let victim = dir.join("kept/dlc/x/Cargo.toml");
-    for directory in ["kept/dlc/networks", "kept/dlc/x"] {
+    for directory in ["kept/dlc/models", "kept/dlc/x"] {
         std::fs::create_dir_all(dir.join(directory)).unwrap();
     }
     std::fs::write(&victim, "[package]").unwrap();
+    // The control case shows that `models remove` does delete files in that directory.
+    let saved = dir.join("kept/dlc/models/saved.toml");
+    std::fs::write(&saved, "").unwrap();
+    cluster.ok("n1", &["models", "remove", "saved"]);
+    assert!(!saved.exists());
     for name in ["../x/Cargo", victim.with_extension("").to_str().unwrap()] {
         let output = cluster.dlc("n1", &["models", "remove", name]);
         assert!(victim.exists(), "{name}: {output:?}");

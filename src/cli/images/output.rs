@@ -226,7 +226,7 @@ fn record_path(result: &str) -> Option<PathBuf> {
     let path = std::path::absolute(result).ok()?;
     let name = Digest::of(path.as_os_str().as_bytes()).to_string();
     let directory = dlc_util::dirs::user_dir("XDG_CACHE_HOME", ".cache")?;
-    Some(directory.join("dlc/results").join(name))
+    Some(directory.join("dlc/outputs").join(name))
 }
 
 fn digest(result: &str) -> Option<String> {

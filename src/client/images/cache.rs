@@ -45,7 +45,7 @@ impl AppendLog {
     /// Opens the cache file `name`. If that cannot be written, new records stay in memory.
     pub fn open(name: &str) -> AppendLog {
         match dlc_util::dirs::user_dir("XDG_CACHE_HOME", ".cache") {
-            Some(directory) => AppendLog::open_file(&directory.join("dlc/answers").join(name)),
+            Some(directory) => AppendLog::open_file(&directory.join("dlc/results").join(name)),
             None => {
                 warn_uncached("neither HOME nor XDG_CACHE_HOME is set");
                 AppendLog::default()
@@ -141,7 +141,7 @@ impl ResultCache {
     /// their embeddings.
     pub fn open(published: &PublishedModel, output_kind: OutputKind) -> ResultCache {
         let (kind, digest) = match output_kind {
-            OutputKind::Embedding => ("features", published.model.embedding_digest),
+            OutputKind::Embedding => ("embeddings", published.model.embedding_digest),
             OutputKind::Ranking | OutputKind::Label => ("labels", published.model.digest),
         };
         let digest = &digest.to_string()[..16];

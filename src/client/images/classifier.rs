@@ -316,7 +316,7 @@ pub fn embed_texts(
     texts: &[String],
 ) -> Result<Vec<Vec<f32>>, ClientError> {
     let digest = &model.weights.blob.digest.to_string()[..16];
-    let mut cache = AppendLog::open(&format!("texts-{digest}"));
+    let mut cache = AppendLog::open(&format!("text-embeddings-{digest}"));
     let key = |text: &String| Digest::of(text.as_bytes());
     let is_uncached = |text: &&String| cache.get(&key(text)).is_none();
     let uncached: Vec<String> = texts.iter().filter(is_uncached).cloned().collect();

@@ -18,7 +18,7 @@ use crate::error::RegistryError;
 use crate::{Client, ClientError};
 
 fn directory() -> Option<PathBuf> {
-    Some(dlc_util::dirs::user_dir("XDG_DATA_HOME", ".local/share")?.join("dlc/networks"))
+    Some(dlc_util::dirs::user_dir("XDG_DATA_HOME", ".local/share")?.join("dlc/models"))
 }
 
 fn file(name: &ModelName) -> Option<PathBuf> {

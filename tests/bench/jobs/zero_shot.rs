@@ -246,8 +246,8 @@ pub fn time_page(dir: &Path) {
 /// Writes `count` distinct fake images and caches the embedding of one real image for each, because
 /// computing them would take hours. Returns their digests.
 fn seed_cache(cache: &Path, image_dir: &Path, count: usize) -> Vec<String> {
-    let is_embedding_cache = |path: &PathBuf| path.to_string_lossy().contains("/features-");
-    let cache_file = files_in(&cache.join("dlc/answers"))
+    let is_embedding_cache = |path: &PathBuf| path.to_string_lossy().contains("/embeddings-");
+    let cache_file = files_in(&cache.join("dlc/results"))
         .into_iter()
         .find(is_embedding_cache)
         .expect("an embedding cache file");

@@ -4,6 +4,7 @@
 //! Radford et al. 2021) or from examples. The label with the highest cosine similarity wins.
 //! Because embeddings are cached, changing the labels needs no second inference.
 
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -128,6 +129,24 @@ pub fn parse_label_list(text: &str) -> Vec<LabelPrompts> {
     prompts.map(LabelPrompts::new).collect()
 }
 
+/// Merges repeated labels, which would otherwise split their probability. Labels that differ only
+/// in case count as repeated if their prompts do too, because the text encoder ignores case.
+fn merge_duplicates(entries: Vec<LabelPrompts>) -> Vec<LabelPrompts> {
+    let mut merged: Vec<LabelPrompts> = Vec::new();
+    let mut seen = HashSet::new();
+    for entry in entries {
+        let prompts: Vec<String> = entry.prompts.iter().map(|it| it.to_lowercase()).collect();
+        if !seen.insert((entry.label.to_lowercase(), prompts)) {
+            continue;
+        }
+        match merged.iter_mut().find(|known| known.label == entry.label) {
+            Some(known) => known.prompts.extend(entry.prompts),
+            None => merged.push(entry),
+        }
+    }
+    merged
+}
+
 /// Applies a manifest's linear head to embeddings. Without a head, the cluster ranks the labels.
 pub struct Classifier(Manifest);
 
@@ -152,7 +171,7 @@ impl Classifier {
         &self,
         client: &mut Client,
         model: &PublishedModel,
-        mut prompts: Vec<LabelPrompts>,
+        prompts: Vec<LabelPrompts>,
         margin: f32,
     ) -> Result<Classifier, ClientError> {
         let head = self.0.head.as_ref().filter(|_| self.0.can_abstain());
@@ -160,6 +179,7 @@ impl Classifier {
         let scale = head.weights.row(0).pow2().sum().sqrt();
         let threshold = head.biases.last();
         let threshold = threshold.copied().unwrap_or_default();
+        let mut prompts = merge_duplicates(prompts);
         prompts.push(LabelPrompts { label: NOT_SURE.into(), ..LabelPrompts::new("") });
         let texts: Vec<String> = prompts.iter().flat_map(|entry| entry.prompts.clone()).collect();
         let mut texts = embed_texts(client, model, &texts)?.into_iter();
@@ -355,6 +375,16 @@ mod tests {
         for empty in ["", " , ", "nowhere.txt"] {
             assert!(parse_labels(empty).is_err(), "{empty:?}");
         }
+    }
+
+    #[test]
+    fn repeated_labels_are_merged() {
+        let merged = merge_duplicates(parse_label_list("cat, cat, coffee, Cat"));
+        assert_eq!(merged, parse_label_list("cat, coffee"));
+        let entries = [("pet", "cat"), ("Turkey", "country"), ("turkey", "bird"), ("pet", "dog")];
+        let expected = [("pet", "cat, dog"), ("Turkey", "country"), ("turkey", "bird")];
+        let parse = |(label, prompts)| LabelPrompts::parse(label, prompts);
+        assert_eq!(merge_duplicates(entries.map(parse).into()), expected.map(parse));
     }
 
     #[test]

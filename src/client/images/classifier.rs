@@ -337,7 +337,7 @@ pub fn embed_texts(
 ) -> Result<Vec<Vec<f32>>, ClientError> {
     let digest = &model.weights.blob.digest.to_string()[..16];
     let mut cache = AppendLog::open(&format!("text-embeddings-{digest}"));
-    let key = |text: &String| Digest::of(text.as_bytes());
+    let key = |text: &String| Digest::of(format_prompt(text).as_bytes());
     let is_uncached = |text: &&String| cache.get(&key(text)).is_none();
     let uncached: Vec<String> = texts.iter().filter(is_uncached).cloned().collect();
     let bar = progress::steps(uncached.len() as u64, "embed labels");
@@ -346,6 +346,9 @@ pub fn embed_texts(
         let prompts = chunk.iter().map(|text| format_prompt(text)).collect();
         let request = ConnectionRequest::EmbedTexts(prompts);
         let encoded = ask!(client.request(request), Reply::Embeddings)?;
+        if encoded.len() != chunk.len() {
+            return Err(client.unexpected());
+        }
         cache.append(
             chunk.iter().zip(encoded).map(|(text, it)| (key(text), quantize_embedding(&it))),
         );

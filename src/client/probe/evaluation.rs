@@ -122,7 +122,7 @@ impl Evaluation {
             _ => format!("Accuracy: {:.1} % on {images} held-out images", 100.0 * accuracy),
         };
         let held_out = self.classes.iter().filter(|class| class.images > 0);
-        for class in held_out.take(SHOWN_MAX) {
+        for class in held_out.clone().take(SHOWN_MAX) {
             let recall = 100.0 * class.recall();
             let images = class.images;
             text += &format!("\n  {}: {recall:.0} % of {images}", class.name);
@@ -130,7 +130,7 @@ impl Evaluation {
                 text += &format!(", most often confused with {confused_with}");
             }
         }
-        if let more @ 1.. = self.classes.len().saturating_sub(SHOWN_MAX) {
+        if let more @ 1.. = held_out.count().saturating_sub(SHOWN_MAX) {
             text += &format!("\n  {more} more classes have a higher recall");
         }
         if !self.mislabeled.is_empty() {

@@ -212,12 +212,15 @@ fn expand_nested(path: PathBuf, name: String) -> Vec<(PathBuf, String)> {
 /// Returns the split that a directory is named like, if any.
 fn split_by_name(path: &Path) -> Option<Split> {
     let name = name_of(path).to_lowercase();
-    let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
-    if has(&["train"]) {
-        Some(Split::Training)
-    } else {
-        has(&["test", "val", "dev", "holdout"]).then_some(Split::Test)
-    }
+    // Whole words only: "festival" and "devices" are not splits.
+    name.split(|c: char| !c.is_alphabetic()).find_map(|word| {
+        match word.strip_suffix("set").or(word.strip_suffix("data")).unwrap_or(word) {
+            "train" | "training" => Some(Split::Training),
+            "test" | "tests" | "testing" | "val" | "valid" | "validation" | "eval"
+            | "evaluation" | "dev" | "holdout" => Some(Split::Test),
+            _ => None,
+        }
+    })
 }
 
 /// Returns the sorted subdirectories, without hidden and system directories.
@@ -286,6 +289,8 @@ mod tests {
         let found =
             classes(&["pets/images_train/A", "pets/images_train/b", "pets/dev/a", "pets/unsorted"]);
         assert_eq!(found, Ok(vec![("a".into(), 5, 5), ("b".into(), 5, 0)]));
+        let found = classes(&["trains/a", "festival/b"]);
+        assert_eq!(found, Ok(vec![("festival/b".into(), 5, 0), ("trains/a".into(), 5, 0)]));
         // Without subdirectories, these are class names rather than splits.
         let found = classes(&["train", "test"]);
         assert_eq!(found, Ok(vec![("test".into(), 5, 0), ("train".into(), 5, 0)]));

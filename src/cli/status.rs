@@ -4,7 +4,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use dlc_client::failover::Failover;
-use dlc_client::images::pipeline::PAGE_TITLE_PREFIX;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
     ConnectionRequest, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo, NodeRequest,
@@ -99,7 +98,8 @@ impl Snapshot {
         let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
         let jobs = jobs.map(|JobSummary { info, stats }| {
             json!({
-                "job": info.job, "page": parse_page_title(info).map(|[page, ..]| page), "type": info.model, "dataset": info.dataset,
+                "job": info.job, "page": info.group.map(|group| group.id),
+                "type": info.model, "dataset": info.dataset,
                 "status": info.status, "batch_size": info.batch, "weight": info.weight,
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
@@ -108,7 +108,8 @@ impl Snapshot {
         });
         let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
         let json = json!({
-            "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members, "coordinator": coordinator.map(|member| &member.name),
+            "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members,
+            "coordinator": coordinator.map(|member| &member.name),
             "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
         });
         command_output(self.describe(), json)
@@ -141,7 +142,7 @@ impl CoordinatorView {
         let under = ReadRequest::UnderReplicated;
         Ok(CoordinatorView {
             files: ask!(client.request(under), Reply::UnderReplicated)?,
-            jobs: merge_page_jobs(ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?),
+            jobs: merge_groups(ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?),
             late: ask!(client.request(ReadRequest::Stragglers), Reply::Stragglers)?,
         })
     }
@@ -193,33 +194,21 @@ impl CoordinatorView {
     }
 }
 
-/// Parses `[page id, images in earlier jobs, total images]` from the title of a sorter page's job.
-/// See [`PAGE_TITLE_PREFIX`].
-fn parse_page_title(info: &JobInfo) -> Option<[u64; 3]> {
-    let fields = info
-        .dataset
-        .strip_prefix(PAGE_TITLE_PREFIX)?
-        .split(',')
-        .map(|it| it.parse::<u32>().ok().map(u64::from));
-    fields.collect::<Option<Vec<_>>>()?.try_into().ok()
-}
-
-/// Merges the jobs of each sorter page into one entry, because users think of them as one job.
-fn merge_page_jobs(jobs: Vec<JobSummary>) -> Vec<JobSummary> {
+/// Merges the jobs of each group into one entry, because users think of them as one job.
+fn merge_groups(jobs: Vec<JobSummary>) -> Vec<JobSummary> {
     let mut merged: Vec<JobSummary> = Vec::new();
     for JobSummary { info, mut stats } in jobs {
-        if let Some([page, before, total]) = parse_page_title(&info) {
-            let is_same = |other: &JobInfo| parse_page_title(other).is_some_and(|it| it[0] == page);
-            if let Some(JobSummary { stats: first, .. }) =
-                merged.iter_mut().find(|it| is_same(&it.info))
-            {
-                first.count = first.count + stats.count;
-                first.total = total;
+        if let Some(group) = info.group {
+            let is_same =
+                |job: &&mut JobSummary| job.info.group.is_some_and(|it| it.id == group.id);
+            if let Some(JobSummary { stats: first, .. }) = merged.iter_mut().find(is_same) {
+                first.count += stats.count;
+                first.total = group.total_inputs.into();
                 first.rate_10s += stats.rate_10s;
                 continue;
             }
-            stats.count = stats.count + before;
-            stats.total = total;
+            stats.count += u64::from(group.earlier_inputs);
+            stats.total = group.total_inputs.into();
         }
         merged.push(JobSummary { info, stats });
     }

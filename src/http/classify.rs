@@ -50,7 +50,12 @@ pub fn classify(
     }
     let image = upload::to_image(body)?;
     let infer = |published: &PublishedModel, output_kind, image: Image| {
-        let spec = JobSpec { model: published.model.key(), title: JOB_TITLE.into(), output_kind };
+        let spec = JobSpec {
+            model: published.model.key(),
+            title: JOB_TITLE.into(),
+            group: None,
+            output_kind,
+        };
         inference.infer(&spec, vec![image]).map(|mut outcomes| outcomes.swap_remove(0))
     };
     let row = |prediction: &Prediction, published: &PublishedModel| {

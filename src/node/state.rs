@@ -218,6 +218,7 @@ impl ReplicatedState {
                     kind,
                     model,
                     dataset,
+                    group: None,
                     batch,
                     weight,
                     at,
@@ -225,7 +226,7 @@ impl ReplicatedState {
                 });
                 return Ok(ApplyOutcome::Submitted(job));
             }
-            JobCommand::SubmitEphemeral { model, output_kind, title, inputs, batch, at } => {
+            JobCommand::SubmitEphemeral { model, output_kind, title, group, inputs, batch, at } => {
                 let published = self.model_for_job(&model.name)?;
                 if published.digest != model.digest {
                     return Err(Refusal::ModelReplaced(published.name));
@@ -236,6 +237,7 @@ impl ReplicatedState {
                 let job = self.jobs.submit(Submission {
                     kind,
                     dataset: title,
+                    group,
                     batch,
                     at,
                     ..Submission::new(published, inputs)

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::counter::Counter;
 use crate::log::Change;
 use crate::membership::{JoinRefusal, JoinStatus};
-use crate::scheduler::{Accuracy, LoadFailure, Model, ModelFiles, Outcome};
+use crate::scheduler::{Accuracy, JobGroup, LoadFailure, Model, ModelFiles, Outcome};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::text::list;
 use crate::types::{
@@ -463,6 +463,8 @@ pub struct JobInfo {
     pub weight: u32,
     /// The dataset pattern.
     pub dataset: String,
+    /// The larger run that the job is part of, if any.
+    pub group: Option<JobGroup>,
     /// Set once the job has ended, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
 }

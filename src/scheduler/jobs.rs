@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Row};
 use dlc_protocol::result_csv;
-use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, Model, OutputKind};
+use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, JobGroup, Model, OutputKind};
 use dlc_protocol::types::{Blob, BlobId, JobId, ModelName, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +79,8 @@ pub struct Submission {
     pub model: Model,
     /// The dataset pattern, or the title of an ephemeral job.
     pub dataset: String,
+    /// The larger run that the job is part of, if any.
+    pub group: Option<JobGroup>,
     /// The batch size.
     pub batch: u32,
     /// The fair-share weight.
@@ -96,6 +98,7 @@ impl Submission {
             kind: JobKind::Batch,
             model,
             dataset: String::new(),
+            group: None,
             batch: 1,
             weight: 1,
             at: WallTime(0),
@@ -113,6 +116,8 @@ pub struct Job {
     pub model: Model,
     /// The dataset pattern, as the user typed it.
     pub dataset: String,
+    /// The larger run that the job is part of, if any.
+    pub group: Option<JobGroup>,
     /// Maximum number of inputs in one task, at least 1.
     pub batch: u32,
     /// The job's share of the cluster relative to other jobs, at least 1.
@@ -346,7 +351,7 @@ impl Jobs {
 
     /// Starts a job, and returns its id.
     pub fn submit(&mut self, submission: Submission) -> JobId {
-        let Submission { kind, model, dataset, batch, weight, at, inputs } = submission;
+        let Submission { kind, model, dataset, group, batch, weight, at, inputs } = submission;
         let id = JobId(self.next_id);
         self.next_id += 1;
         self.revision += 1;
@@ -354,6 +359,7 @@ impl Jobs {
             id,
             model,
             dataset,
+            group,
             batch: batch.clamp(1, BATCH_MAX),
             weight: weight.clamp(1, WEIGHT_MAX),
             submitted: at,
@@ -492,6 +498,7 @@ impl Jobs {
             batch: job.batch,
             weight: job.weight,
             dataset: job.dataset.clone(),
+            group: job.group,
             accuracy: job.accuracy,
         };
         self.jobs.values().map(info).collect()

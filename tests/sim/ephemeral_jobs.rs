@@ -42,6 +42,7 @@ impl Sim {
             },
             output_kind: OutputKind::Ranking,
             title: "photographs".into(),
+            group: None,
         };
         let uploaded = files.clone();
         let done = Box::new(move |sim: &mut Sim, _: &[_], result| {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
 use dlc_protocol::client::{LEASE_TTL, PUT_FILES_MAX, ReadRequest, Refusal, Reply};
 use dlc_protocol::log::Change;
-use dlc_protocol::scheduler::{JobCommand, ModelKey, Outcome, OutputKind};
+use dlc_protocol::scheduler::{JobCommand, JobGroup, ModelKey, Outcome, OutputKind};
 use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use indicatif::ProgressBar;
 
@@ -33,11 +33,6 @@ const POLL_PERIOD: Duration = Duration::from_millis(40);
 const EVENTS_MAX: usize = 1024;
 /// Deadline for [`infer`]. It includes the time to load the model.
 const INFER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Title prefix of the jobs that the sorter page submits.
-///
-/// Three comma-separated integers follow: the page's id, the number of its images in earlier jobs,
-/// and its total number of images.
-pub const PAGE_TITLE_PREFIX: &str = "page ";
 
 enum Event {
     /// The file with this index was read.
@@ -53,6 +48,8 @@ pub struct JobSpec {
     pub model: ModelKey,
     /// Shown in the `Dataset` column of `job_info`.
     pub title: String,
+    /// The larger run that the jobs are part of, if any.
+    pub group: Option<JobGroup>,
     /// The output to compute for each image.
     pub output_kind: OutputKind,
 }
@@ -80,7 +77,7 @@ impl Batch {
         };
         let files: Vec<_> = images.iter().map(describe).collect();
         let names = files.iter().map(|(name, _)| name.clone()).collect();
-        let JobSpec { model, title, output_kind } = spec.clone();
+        let JobSpec { model, title, group, output_kind } = spec.clone();
         let inputs = Vec::new();
         let batch = 0;
         let at = WallTime(0);
@@ -89,6 +86,7 @@ impl Batch {
             model,
             output_kind,
             title,
+            group,
             inputs,
             batch,
             at,

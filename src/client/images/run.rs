@@ -106,7 +106,8 @@ impl<'a> CachedRun<'a> {
         let pipeline = if uncached.is_empty() {
             None
         } else {
-            let spec = pipeline::JobSpec { model: model.model.key(), title, output_kind };
+            let spec =
+                pipeline::JobSpec { model: model.model.key(), title, group: None, output_kind };
             let contents = files::read_all(&files, uncached);
             let images: HashSet<Digest> = cache.digests().collect();
             Some(InferencePipeline::start(client, spec, contents, images)?)

@@ -6,8 +6,8 @@ use dlc_client::images::cache::ResultCache;
 use dlc_client::images::files::Image;
 use dlc_client::images::pipeline::JobSpec;
 use dlc_http::HttpError;
-use dlc_http::inference::{EmbeddingModel, Inference};
-use dlc_protocol::scheduler::{Outcome, OutputKind};
+use dlc_http::inference::{EmbeddingModel, Inference, JOB_TITLE};
+use dlc_protocol::scheduler::{JobGroup, Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use parking_lot::Mutex;
 
@@ -30,7 +30,7 @@ impl EmbeddingIndex {
         EmbeddingIndex { model, cache }
     }
 
-    /// Embeds the images that are not cached yet, in a job named `title`.
+    /// Embeds the images that are not cached yet, in a job that is part of `group`.
     ///
     /// # Errors
     ///
@@ -38,7 +38,7 @@ impl EmbeddingIndex {
     pub fn add<'a>(
         &self,
         inference: &Inference,
-        title: String,
+        group: Option<JobGroup>,
         images: impl Iterator<Item = &'a Image>,
     ) -> Result<(), HttpError> {
         let is_uncached = |image: &&Image| {
@@ -47,7 +47,8 @@ impl EmbeddingIndex {
         let uncached: Vec<Image> = images.filter(is_uncached).cloned().collect();
         let digests: Vec<Digest> = uncached.iter().map(|image| image.digest).collect();
         let model = self.model.backbone.model.key();
-        let spec = JobSpec { model, title, output_kind: OutputKind::Embedding };
+        let spec =
+            JobSpec { model, title: JOB_TITLE.into(), group, output_kind: OutputKind::Embedding };
         let outcomes = inference.infer(&spec, uncached)?;
         self.cache.lock().insert(digests.into_iter().zip(outcomes).collect());
         Ok(())

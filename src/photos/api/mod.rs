@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use dlc_client::images::classifier::{LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::Image;
-use dlc_client::images::pipeline::PAGE_TITLE_PREFIX;
-use dlc_http::inference::{Inference, JOB_TITLE};
+use dlc_http::inference::Inference;
 use dlc_http::message::{Request, Response};
 use dlc_http::page::Page;
 use dlc_http::upload::{self, UploadError};
 use dlc_http::{Application, HttpError};
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_protocol::scheduler::JobGroup;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -36,8 +36,6 @@ use self::train::TrainRequest;
 
 /// The maximum size of a training or search request, in bytes. Each image takes 67 bytes.
 const JSON_BYTES_MAX: u64 = 16 << 20;
-/// A longer `page` parameter is ignored, because it becomes part of a job's title.
-const PAGE_PARAMETER_BYTES_MAX: usize = 39;
 
 /// The photo sorter, as an application of the node's web server.
 pub struct ImageApi {
@@ -101,27 +99,24 @@ impl ImageApi {
     /// default label.
     ///
     /// With the parameter `sizes`, the body is a concatenation of images with these byte lengths.
-    /// The parameter `page` reports the sorter page's progress; see [`PAGE_TITLE_PREFIX`].
+    /// The parameter `page` reports the sorter page's progress; see [`parse_group`].
     fn embed_images(
         &self,
         inference: &Inference,
         request: &Request,
         body: Vec<u8>,
     ) -> Result<Value, HttpError> {
-        let title = request
-            .parameter("page")
-            .filter(|it| it.len() <= PAGE_PARAMETER_BYTES_MAX)
-            .map_or(JOB_TITLE.into(), |it| format!("{PAGE_TITLE_PREFIX}{it}"));
+        let group = request.parameter("page").and_then(parse_group);
         let Some(sizes) = request.parameter("sizes") else {
             let image = upload::to_image(body)?;
             let index = self.index(inference)?;
-            index.add(inference, title, [&image].into_iter())?;
+            index.add(inference, group, [&image].into_iter())?;
             return describe(&index, &image);
         };
         let files = split_body(&body, sizes).ok_or(ApiError::SizesMismatch)?;
         let images: Vec<_> = files.into_iter().map(upload::to_image).collect();
         let index = self.index(inference)?;
-        index.add(inference, title, images.iter().flatten())?;
+        index.add(inference, group, images.iter().flatten())?;
         let rows = images.into_iter().map(|image| {
             let row = image.map_err(HttpError::from).and_then(|image| describe(&index, &image));
             row.unwrap_or_else(|error| error.body)
@@ -182,6 +177,13 @@ fn describe(index: &EmbeddingIndex, image: &Image) -> Result<Value, HttpError> {
     let prediction = index.model.classifier.rank(index.embeddings([&digest])?).swap_remove(0);
     let (label, probability) = prediction.map_err(UploadError::ErrorRow)?.swap_remove(0);
     Ok(json!({ "image": digest, "label": label, "confidence": probability }))
+}
+
+/// Parses the query parameter `page=ID,EARLIER,TOTAL`.
+fn parse_group(text: &str) -> Option<JobGroup> {
+    let numbers: Option<Vec<u32>> = text.split(',').map(|it| it.parse().ok()).collect();
+    let [id, earlier_inputs, total_inputs] = numbers?.try_into().ok()?;
+    Some(JobGroup { id, earlier_inputs, total_inputs })
 }
 
 /// Splits `body` into parts with the comma-separated byte lengths in `sizes`. Returns `None` unless

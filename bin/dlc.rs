@@ -22,7 +22,7 @@ use dlc_daemon::config;
 use dlc_daemon::config::KeyArgument;
 use dlc_photos::keywords::KeywordTarget;
 use dlc_protocol::WireError;
-use dlc_protocol::client::{ReadRequest, Refusal};
+use dlc_protocol::client::{EventFilter, ReadRequest, Refusal};
 use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
@@ -93,6 +93,7 @@ fn main() -> ExitCode {
         prompt: &mut prompt,
         print: &mut console::print_chunk,
         wants_json: arguments.json,
+        events: EventFilter::All,
     };
     let is_page = matches!(arguments.command, Command::Page { .. });
     let result = match &node {

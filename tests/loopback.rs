@@ -14,7 +14,7 @@ use dlc_daemon::config::NodeArguments;
 use dlc_daemon::{Daemon, ExitReason};
 use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
-use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
+use dlc_protocol::client::{ConnectionRequest, EventFilter, NodeRequest, Refusal, Reply, Request};
 use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{
@@ -436,8 +436,8 @@ fn why_names_the_client_that_asked_for_a_delete() {
         let id = RequestId { client: 1, sequence: 1 };
         let name = FileName::new("f").expect("a valid name");
         ask(&mut client, Request::Change(id, CatalogCommand::Delete(vec![name]).into()));
-        let Reply::Events(events) = ask(&mut client, ConnectionRequest::Why(Some("n1".into())))
-        else {
+        let why = ConnectionRequest::Why { node: Some("n1".into()), filter: EventFilter::All };
+        let Reply::Events(events) = ask(&mut client, why) else {
             panic!("no events");
         };
         let expected = format!("{from} asked n1 to delete \"f\"");

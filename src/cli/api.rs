@@ -1,8 +1,9 @@
-//! Serves the read-only commands over HTTP, at `/api/COMMAND_LOCK`.
+//! Serves the read-only commands over HTTP, at `/api/COMMAND`.
 
 use clap::Parser as _;
 use clap::error::ErrorKind;
 use dlc_client::Client;
+use dlc_protocol::client::EventFilter;
 use serde_json::{Value, json};
 
 use crate::command::Command;
@@ -38,8 +39,10 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
         }
         Err(reason) => return error_response(400, reason.to_string()),
     };
+    // Audited requests name files in free text, which cannot be redacted.
+    let events = if has_token { EventFilter::All } else { EventFilter::Membership };
     let mut caller =
-        Caller { prompt: &mut |_| String::new(), print: &mut |_| Ok(()), wants_json: true };
+        Caller { prompt: &mut |_| String::new(), print: &mut |_| Ok(()), wants_json: true, events };
     match run::run(client, &command, &mut caller) {
         Ok(output) if has_token => (200, output.json),
         Ok(output) => (200, redact_names(output.json, "")),
@@ -51,7 +54,7 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
 /// of the array that contains it.
 fn redact_names(value: Value, key: &str) -> Value {
     /// Allowlist of string fields. Any other string may contain a private name.
-    const PUBLIC_KEYS: [&str; 12] = [
+    const PUBLIC_KEYS: [&str; 13] = [
         "id",
         "name",
         "node",
@@ -64,6 +67,7 @@ fn redact_names(value: Value, key: &str) -> Value {
         "type",
         "status",
         "digest",
+        "events",
     ];
     match value {
         Value::Array(entries) => entries.into_iter().map(|it| redact_names(it, key)).collect(),
@@ -73,11 +77,24 @@ fn redact_names(value: Value, key: &str) -> Value {
             let public = entries.into_iter().filter(|(key, _)| !is_file || key != "digest");
             public.map(|(key, it)| (key.clone(), redact_names(it, &key))).collect()
         }
-        // In these messages, names are always quoted.
-        Value::String(text) if ["events", "why"].contains(&key) => {
-            text.split_once('"').map_or(text.clone(), |(start, _)| format!("{start}…")).into()
-        }
+        // A node's diagnostic can contain any path or label.
+        Value::String(_) if key == "why" => "is slow or stalled: `dlc status` says why".into(),
         Value::String(_) if !PUBLIC_KEYS.contains(&key) => Value::Null,
         value => value,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unquoted_names_in_free_text_are_redacted() {
+        let late = json!({ "name": "n1", "why": "cannot load /home/secret.onnx" });
+        let status = json!({ "late": [late], "jobs": [{ "job": 3, "dataset": "secret.png" }] });
+        let public = redact_names(status, "");
+        assert!(!public.to_string().contains("secret"), "{public}");
+        assert_eq!(public["late"][0]["name"], "n1");
+        assert_eq!(public["jobs"][0]["job"], 3);
     }
 }

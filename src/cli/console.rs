@@ -11,6 +11,7 @@ use std::time::Duration;
 use clap::CommandFactory as _;
 use crossbeam_channel::{Sender, bounded};
 use dlc_client::{Client, ClientError};
+use dlc_protocol::client::EventFilter;
 use dlc_transport::secure::Keyring;
 use dlc_util::terminal;
 use dlc_util::terminal::{print, sanitize};
@@ -202,7 +203,12 @@ fn run_line(
     };
     let _running = COMMAND_LOCK.lock();
     let is_leave = command == Command::Leave;
-    let mut caller = Caller { prompt: ask, print: &mut print_chunk, wants_json: false };
+    let mut caller = Caller {
+        prompt: ask,
+        print: &mut print_chunk,
+        wants_json: false,
+        events: EventFilter::All,
+    };
     match run::run(client, &command, &mut caller) {
         Ok(output) if output.json.is_null() => {}
         Ok(output) => show(&output.text),

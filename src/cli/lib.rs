@@ -26,6 +26,7 @@ mod tests;
 mod upload_data;
 mod wait;
 
+use dlc_protocol::client::EventFilter;
 use serde_json::Value;
 
 pub use self::error::CommandError;
@@ -47,6 +48,8 @@ pub struct Caller<'a> {
     pub print: &'a mut dyn FnMut(&[u8]) -> std::io::Result<()>,
     /// Whether `--json` was given.
     pub wants_json: bool,
+    /// The events that `status` and `why` may show to this caller.
+    pub events: EventFilter,
 }
 
 fn command_output(text: impl Into<String>, json: Value) -> Result<CommandOutput, CommandError> {

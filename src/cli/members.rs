@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, MemberInfo, NodeRequest, PageAction, Refusal, Reply, Role,
+    ConnectionRequest, EventFilter, MemberInfo, NodeRequest, PageAction, Refusal, Reply, Role,
 };
 use dlc_protocol::types::{DiskState, NodeId, SLOW_LINK_WARNING};
 use dlc_util::progress;
@@ -211,8 +211,12 @@ pub fn tcp_blocked_message(from: &str, name: &NodeId, addr: SocketAddr) -> Strin
 ///
 /// # Errors
 /// The node is unreachable, or refuses the request.
-pub fn why(client: &mut Client, node: &str) -> Result<CommandOutput, CommandError> {
-    let request = ConnectionRequest::Why(Some(node.into()));
+pub fn why(
+    client: &mut Client,
+    node: &str,
+    filter: EventFilter,
+) -> Result<CommandOutput, CommandError> {
+    let request = ConnectionRequest::Why { node: Some(node.into()), filter };
     let events = ask!(client.request(request), Reply::Events)?;
     let mut text = events.join("\n");
     if events.is_empty() {

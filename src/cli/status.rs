@@ -6,8 +6,8 @@ use std::time::Duration;
 use dlc_client::failover::Failover;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo, NodeRequest,
-    ReadRequest, Reply, Role, Straggler, UnderReplicated,
+    ConnectionRequest, EventFilter, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo,
+    NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::AlternateScreen;
@@ -30,20 +30,20 @@ const MEMBER_COLUMNS: [(&str, &str); 4] =
     [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
 
 /// `status`.
-pub fn show(client: &mut Client) -> Result<CommandOutput, CommandError> {
-    Snapshot::fetch(client)?.to_output()
+pub fn show(client: &mut Client, filter: EventFilter) -> Result<CommandOutput, CommandError> {
+    Snapshot::fetch(client, filter)?.to_output()
 }
 
 /// `status --watch`: refreshes the status until Ctrl-C. Shows it once if stdout is not a terminal.
 pub fn watch(client: &mut Client, caller: &Caller) -> Result<CommandOutput, CommandError> {
     if caller.wants_json || !std::io::stdout().is_terminal() {
-        return show(client);
+        return show(client, caller.events);
     }
     let interruptible = Interruptible::begin();
     let mut failover = Failover::discover(client)?;
     let screen = AlternateScreen::open();
     while interruptible.check().is_ok() {
-        let text = match failover.run(client, Snapshot::fetch) {
+        let text = match failover.run(client, |client| Snapshot::fetch(client, caller.events)) {
             Ok(snapshot) => snapshot.describe(),
             Err(error) => error.to_string(),
         };
@@ -72,10 +72,11 @@ struct CoordinatorView {
 }
 
 impl Snapshot {
-    fn fetch(client: &mut Client) -> Result<Snapshot, ClientError> {
+    fn fetch(client: &mut Client, filter: EventFilter) -> Result<Snapshot, ClientError> {
         let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
-        let mut events = ask!(client.request(ConnectionRequest::Why(None)), Reply::Events)?;
+        let why = ConnectionRequest::Why { node: None, filter };
+        let mut events = ask!(client.request(why), Reply::Events)?;
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
         let has_coordinator = members.iter().any(|it| it.role == Role::Coordinator);
         let cluster = has_coordinator.then(|| CoordinatorView::fetch(client));

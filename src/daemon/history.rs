@@ -6,18 +6,36 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 
+use dlc_protocol::client::EventFilter;
 use dlc_protocol::types::{NodeId, WallTime};
 use parking_lot::Mutex;
 
 /// Beyond this many lines, the oldest are dropped.
 const LINES_MAX: usize = 2_000;
 
+/// The kind of an event.
+#[derive(Clone, Copy)]
+pub(crate) enum Topic {
+    Membership,
+    Audit,
+}
+
+impl Topic {
+    /// Identifies the topic in the saved history.
+    fn tag(self) -> &'static str {
+        match self {
+            Topic::Membership => "membership",
+            Topic::Audit => "audit",
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<Buffer>);
 
 #[derive(Debug, Default)]
 struct Buffer {
-    /// Oldest first, each formatted as `NODE<tab>TEXT`.
+    /// Oldest first, each formatted as `NODE<tab>TOPIC<tab>TEXT`.
     entries: VecDeque<String>,
     unsaved: bool,
 }
@@ -29,23 +47,26 @@ impl History {
     }
 
     /// Records and logs an event that concerns `node`.
-    pub(crate) fn record(&self, at: WallTime, node: &NodeId, event: impl Display) {
+    pub(crate) fn record(&self, at: WallTime, node: &NodeId, topic: Topic, event: impl Display) {
         let event = event.to_string().replace('\n', " ");
         log::info!("{event}");
         let mut lines = self.0.lock();
         let date = at.format_datetime();
-        lines.entries.push_back(format!("{node}\t{date} {event}"));
+        lines.entries.push_back(format!("{node}\t{}\t{date} {event}", topic.tag()));
         let excess = lines.entries.len().saturating_sub(LINES_MAX);
         lines.entries.drain(..excess);
         lines.unsaved = true;
     }
 
     /// The events of `node`, or of all nodes if it is `None`, oldest first.
-    pub(crate) fn lines(&self, node: Option<&str>) -> Vec<String> {
-        let lines = self.0.lock();
-        let lines = lines.entries.iter().filter_map(|line| line.split_once('\t'));
-        let matching = lines.filter(|(subject, _)| node.is_none_or(|node| node == *subject));
-        matching.map(|(_, text)| text.into()).collect()
+    pub(crate) fn lines(&self, node: Option<&str>, filter: EventFilter) -> Vec<String> {
+        let select = |line: &String| {
+            let (subject, rest) = line.split_once('\t')?;
+            let (topic, text) = rest.split_once('\t')?;
+            let is_wanted = filter == EventFilter::All || topic == Topic::Membership.tag();
+            (is_wanted && node.is_none_or(|node| node == subject)).then(|| text.into())
+        };
+        self.0.lock().entries.iter().filter_map(select).collect()
     }
 
     /// Serializes the whole history if it has changed since the last call.

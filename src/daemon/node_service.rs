@@ -31,6 +31,7 @@ use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 use crate::audit;
 use crate::disk::{BlobBatch, BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver};
+use crate::history::Topic;
 use crate::net::address::external_ip;
 use crate::net::bandwidth;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
@@ -106,7 +107,7 @@ impl NodeService {
             let message: PeerMessage = match read_frame(&mut connection.channel)? {
                 Frame::Message(bytes) => match decode(&bytes) {
                     Ok(PeerMessage::Audit(entry)) => {
-                        self.shared.history.record(entry.at, &entry.node, &entry);
+                        self.shared.history.record(entry.at, &entry.node, Topic::Audit, &entry);
                         continue;
                     }
                     Ok(message) => message,
@@ -195,7 +196,7 @@ impl NodeService {
             let at = self.shared.clock.wall();
             let node = self.shared.me.node.clone();
             let entry = AuditEntry { at, client, node, request };
-            self.shared.history.record(at, &entry.node, &entry);
+            self.shared.history.record(at, &entry.node, Topic::Audit, &entry);
             // Best effort: the entry is in the local history either way.
             let _ = self.driver_requests.try_send(DriverRequest::Audit(entry));
         }
@@ -212,8 +213,8 @@ impl NodeService {
         };
         Ok(Some(match request {
             ConnectionRequest::Stats => self.stats(),
-            ConnectionRequest::Why(name) => {
-                Reply::Events(self.shared.history.lines(name.as_deref()))
+            ConnectionRequest::Why { node, filter } => {
+                Reply::Events(self.shared.history.lines(node.as_deref(), filter))
             }
             ConnectionRequest::LocalModels => self.models.list(),
             ConnectionRequest::Page(action) => self.page(action),

@@ -63,7 +63,12 @@ pub enum ConnectionRequest {
     Stats,
     /// Returns what this node knows about why a member was suspected or removed. `None` means all
     /// members.
-    Why(Option<String>),
+    Why {
+        /// The node that the events concern, or `None` for all nodes.
+        node: Option<String>,
+        /// The kinds of events to list.
+        filter: EventFilter,
+    },
     /// Lists the models in this node's model directory.
     LocalModels,
     /// Opens or closes the sorter page, and returns its URLs.
@@ -522,6 +527,15 @@ pub struct Straggler {
     /// Completes a sentence that starts with the node's name: "waits for files …".
     #[serde(rename = "why")]
     pub reason: String,
+}
+
+/// Selects events from a node's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EventFilter {
+    /// Membership events, and audited requests, which name files, datasets and models.
+    All,
+    /// Only membership events, which name nothing but nodes and their addresses.
+    Membership,
 }
 
 /// A result row.

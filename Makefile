@@ -1,7 +1,7 @@
 # Run `make help` for a list of targets.
 #
 # Optional environment variables: LIBTORCH (use your own libtorch), CARGO_TARGET_DIR,
-# XDG_CACHE_HOME (location of downloads) and FLOWERS (your own folder of flower
+# XDG_CACHE_HOME (location of downloads) and FLOWERS (your own directory of flower
 # photographs).
 
 SHELL := /bin/bash
@@ -15,7 +15,7 @@ FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
-# The demo and the tests on real processes start the executables in this folder.
+# The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist libtorch data data-flowers samples resnet50-weights models \
@@ -40,10 +40,10 @@ run-node: build samples resnet50-weights ## starts a node with its console; NAME
 build: libtorch ## builds the executables introducer, node, dlc and train in target/release
 	@$(CARGO) build $(FLAGS) --bins
 
-dist: build models ## packs the programs, libtorch and the networks into target/dist, for machines without a compiler
+dist: build models ## packs the programs, libraries and models into target/dist, for machines without a compiler
 	@bin/scripts/dist.sh $(BIN)
 
-libtorch: ## downloads libtorch for the CPU (540 MB) into the user's cache; LIBTORCH=DIR uses your own
+libtorch: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
 	@bin/scripts/libtorch.sh
 
 data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and writes data/samples; FLOWERS=DIR uses your own photographs
@@ -79,10 +79,10 @@ sim: ## runs the deterministic simulator with one seed, SEED=n, or with many, SE
 sim-failpoints: ## activates each failpoint, and checks that the simulator catches it within 2,000 seeds
 	@RUST_BACKTRACE=0 $(FAILPOINT_TESTS) --quiet -- --nocapture failpoints_are_caught
 
-fuzz: ## feeds the decoders with random bytes, each for 30 minutes at most; DECODER=image, SECONDS_EACH=60
+fuzz: ## fuzzes the decoders, each for 30 minutes at most; DECODER=image, SECONDS_EACH=60
 	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
 
-lint: libtorch ## checks format, clippy, and licences, sources and advisories of dependencies
+lint: libtorch ## checks formatting, lints, vocabulary, documentation and dependencies
 	@bin/scripts/lint.sh
 
 train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=
@@ -113,5 +113,5 @@ bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (
 bench-takeover: build models data ## time to recover after the coordinator of seven nodes fails while jobs run; ROUNDS=, KINDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-takeover
 
-bench-membership: build ## time until ten nodes know of a failure; ROUNDS=
+bench-membership: build ## failure detection time with ten nodes; ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-membership

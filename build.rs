@@ -1,7 +1,7 @@
 //! Sets the rpath of executables and tests, so that they find libtorch, ONNX Runtime and libjpeg at
 //! run time without environment variables.
 //!
-//! The library directories come from the variables that `make deps` configures for cargo.
+//! The library directories come from the variables that `make libtorch` configures for cargo.
 //! `$ORIGIN/../lib` is where the `make dist` archive keeps them.
 
 use std::env;

@@ -75,6 +75,10 @@ pub enum Failpoint {
     ChainRepliesByArrival,
 }
 
+/// An executable contains this text if it was built with failpoints. A test searches the programs.
+pub const MARKER: &str = "this executable contains failpoints";
+
+/// Returns whether the failpoint is active, which it never is in this build.
 #[cfg(not(feature = "failpoints"))]
 #[inline(always)]
 pub fn is_active(_failpoint: Failpoint) -> bool {
@@ -101,6 +105,7 @@ mod active {
 
     /// Returns whether `failpoint` is active on this thread.
     pub fn is_active(failpoint: Failpoint) -> bool {
+        std::hint::black_box(super::MARKER);
         ACTIVE.get() == Some(failpoint)
     }
 }

@@ -22,6 +22,9 @@
 //!
 //! **UDP.** A datagram holds one message and is at most [`DATAGRAM_MAX`] bytes after encryption.
 
+// No files, sockets, clocks or threads: see clippy.toml.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod bytes;
 pub mod client;
 mod counter;

@@ -30,6 +30,9 @@
 //! Nodes do not queue tasks. Instead, an assignment carries *hints*: inputs that the node will
 //! probably get next, and that it reads and decodes while the current task runs.
 
+// No files, sockets, clocks or threads: see clippy.toml.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod backlog;
 mod dispatch;
 pub mod fairness;

@@ -33,6 +33,9 @@
 //! The coordinator therefore decides, and a node requests its permission immediately before it
 //! deletes an orphaned replica.
 
+// No files, sockets, clocks or threads: see clippy.toml.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod catalog;
 pub mod local_replicas;
 pub mod pending_uploads;

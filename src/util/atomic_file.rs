@@ -51,6 +51,11 @@ pub fn remove_unfinished() {
     }
 }
 
+/// Atomically creates or replaces the file `target_path` with `bytes`.
+///
+/// # Errors
+///
+/// Fails if the path cannot refer to a regular file, or if the file cannot be written.
 pub fn write(target_path: impl AsRef<Path>, bytes: &[u8]) -> Result<(), WriteError> {
     let target = AtomicFile::new(target_path)?;
     let mut file = target.create()?;

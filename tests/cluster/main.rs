@@ -17,6 +17,7 @@ mod jobs;
 mod malicious_models;
 mod manual_start;
 mod operations;
+mod programs;
 mod recovery;
 mod repair;
 mod security;

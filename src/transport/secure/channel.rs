@@ -374,7 +374,7 @@ impl AsFd for Channel {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use std::net::TcpListener;
     use std::path::Path;
 

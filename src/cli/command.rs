@@ -253,7 +253,7 @@ impl Command {
     }
 
     /// Returns whether the command is short and modifies neither the cluster nor a local file.
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         matches!(
             self,
             Command::ListMem

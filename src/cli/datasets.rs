@@ -12,7 +12,7 @@ use crate::files::describe_versions;
 use crate::{CommandError, CommandOutput, command_output, tables};
 
 /// Calls `handle` with each page of a dataset's files. An empty name means all files.
-pub fn for_each_page<E: From<ClientError>>(
+pub(crate) fn for_each_page<E: From<ClientError>>(
     client: &mut Client,
     dataset: &str,
     mut handle: impl FnMut(&mut Client, Vec<LocatedVersion>) -> Result<(), E>,
@@ -31,7 +31,7 @@ pub fn for_each_page<E: From<ClientError>>(
 }
 
 /// `ls` and `ls --dataset`: lists the files in natural order.
-pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
+pub(crate) fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
     let mut files = Vec::new();
     for_each_page(client, dataset, |_, page| {
         files.extend(
@@ -47,7 +47,7 @@ pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, Command
 
 /// `delete --dataset`: also deletes the labels, which would not apply to later files with the same
 /// names.
-pub fn delete(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
+pub(crate) fn delete(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
     let bar = progress::files(0, "delete");
     let mut labels = FileName::for_labels(dataset).ok();
     for_each_page(client, dataset, |client, files| {

@@ -20,7 +20,7 @@ use crate::error::DatasetError;
 use crate::{CommandError, CommandOutput, command_output};
 
 /// Downloads `dataset`. Creates the directory if it is missing, but not its parents.
-pub fn download_data(
+pub(crate) fn download_data(
     client: &mut Client,
     dataset: &str,
     directory: &str,

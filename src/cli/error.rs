@@ -234,7 +234,7 @@ impl CommandError {
     }
 
     /// Returns the error's category.
-    pub fn kind(&self) -> ErrorKind {
+    pub(crate) fn kind(&self) -> ErrorKind {
         match self {
             Self::Client(error) => error.kind(),
             Self::Name(_)

@@ -14,7 +14,7 @@ use crate::members::tcp_blocked_message;
 use crate::{CommandError, CommandOutput, command_output, jobs, tables};
 
 /// `put`: uploads a local file as the next version of `name`.
-pub fn put(
+pub(crate) fn put(
     client: &mut Client,
     local: &str,
     name: &FileName,
@@ -36,13 +36,13 @@ fn describe_transfer(version: Version, blob: &Blob) -> Value {
 }
 
 /// Returns the JSON rows of `ls` and `store`.
-pub fn describe_versions(versions: &[StoredVersion]) -> Vec<Value> {
+pub(crate) fn describe_versions(versions: &[StoredVersion]) -> Vec<Value> {
     let row = |StoredVersion { version, blob }: &StoredVersion| json!({ "file": blob.name, "version": version, "bytes": blob.bytes });
     versions.iter().map(row).collect()
 }
 
 /// `get`: downloads the newest version of a file, or the rows so far of a running job.
-pub fn get(
+pub(crate) fn get(
     client: &mut Client,
     name: &FileName,
     local: &str,
@@ -67,7 +67,7 @@ pub fn get(
 }
 
 /// `get-versions`: downloads up to `newest` versions, each to `local` with a `_vK` suffix.
-pub fn get_versions(
+pub(crate) fn get_versions(
     client: &mut Client,
     name: &FileName,
     newest: u64,
@@ -94,7 +94,7 @@ pub fn get_versions(
 }
 
 /// `delete`: deletes all versions of a file.
-pub fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, CommandError> {
+pub(crate) fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, CommandError> {
     let delete = CatalogCommand::Delete(vec![name.clone()]);
     let versions = ask!(client.change(delete), Reply::Deleted)?;
     let json = json!({ "file": name, "versions": versions });
@@ -102,7 +102,10 @@ pub fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, Com
 }
 
 /// `ls SDFS`: lists the live nodes with a replica of the newest version.
-pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutput, CommandError> {
+pub(crate) fn list_replicas(
+    client: &mut Client,
+    name: &FileName,
+) -> Result<CommandOutput, CommandError> {
     let replicas = ReadRequest::Replicas(name.clone());
     let mut newest = ask!(client.request(replicas), Reply::Located)?;
     let LocatedVersion { version, file } = newest.pop().ok_or_else(|| client.unexpected())?;
@@ -112,7 +115,7 @@ pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutp
 }
 
 /// `store`: lists the versions on this node.
-pub fn store(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn store(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let holdings = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;
     let rows = holdings.iter();
     let rows = rows.map(|it| vec![tables::versioned(it.blob.name.as_str(), it.version)]);
@@ -121,7 +124,7 @@ pub fn store(client: &mut Client) -> Result<CommandOutput, CommandError> {
 }
 
 /// `keep-versions`: sets the retention, or only shows it if `retention` is `None`.
-pub fn keep_versions(
+pub(crate) fn keep_versions(
     client: &mut Client,
     retention: Option<Retention>,
 ) -> Result<CommandOutput, CommandError> {
@@ -139,7 +142,7 @@ pub fn keep_versions(
 }
 
 /// `under`: lists the under-replicated versions and the progress of their repair.
-pub fn under_replicated(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn under_replicated(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let request = ReadRequest::UnderReplicated;
     let under = ask!(client.request(request), Reply::UnderReplicated)?;
     let eta = under.seconds_left();
@@ -185,7 +188,7 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
 }
 
 /// Describes each member with a disk or network problem. Every line starts with a line break.
-pub fn describe_degraded_nodes(under: &UnderReplicated) -> String {
+pub(crate) fn describe_degraded_nodes(under: &UnderReplicated) -> String {
     let disks = under.disks.iter().map(|(node, disk)| format!("the disk of {node} {disk}"));
     let slow =
         under.slow.iter().map(|node| format!("{node} {}", dlc_protocol::types::SLOW_LINK_WARNING));

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::{CommandError, CommandOutput, command_output};
 
 /// Runs `fsck`. A node that fails is reported as unchecked rather than failing the command.
-pub fn fsck(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn fsck(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let addresses = members.iter().map(|member| member.addr).collect();
     let shards = u64::from(BLOB_SHARDS) * members.len() as u64;

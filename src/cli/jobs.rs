@@ -38,7 +38,10 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
 ];
 
 /// `infer`: submits a job, and publishes its model first if necessary.
-pub fn infer(client: &mut Client, request: JobRequest) -> Result<CommandOutput, CommandError> {
+pub(crate) fn infer(
+    client: &mut Client,
+    request: JobRequest,
+) -> Result<CommandOutput, CommandError> {
     let job = jobs::submit(client, request)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
@@ -48,7 +51,7 @@ pub fn infer(client: &mut Client, request: JobRequest) -> Result<CommandOutput, 
 }
 
 /// Pauses, resumes or cancels a job, or changes its weight.
-pub fn control(
+pub(crate) fn control(
     client: &mut Client,
     job: JobId,
     control: JobControl,
@@ -63,14 +66,14 @@ pub fn control(
 }
 
 /// `cancel all`.
-pub fn cancel_all(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn cancel_all(client: &mut Client) -> Result<CommandOutput, CommandError> {
     client.change(JobCommand::CancelAll)?;
     let text = "every queued or running job is CANCELLED";
     command_output(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
 }
 
 /// `job_info`: lists all jobs, with an accuracy column if any has ground truth labels.
-pub fn job_info(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |JobSummary { info: job, .. }: &JobSummary| {
         json!({
@@ -93,7 +96,7 @@ pub fn job_info(client: &mut Client) -> Result<CommandOutput, CommandError> {
 }
 
 /// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
-pub fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let jobs: Vec<JobStats> = jobs.into_iter().map(|job| job.stats).collect();
     command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
@@ -101,7 +104,7 @@ pub fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
 
 /// Writes the current rows of a running job to the file `local`. Returns `None` if the job has
 /// ended, in which case its result file exists.
-pub fn download_rows(
+pub(crate) fn download_rows(
     client: &mut Client,
     name: &FileName,
     job: JobId,
@@ -129,7 +132,11 @@ pub fn download_rows(
 }
 
 /// `tail`: shows the newest `count` rows, but at most [`ROWS_MAX`] of a running job.
-pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<CommandOutput, CommandError> {
+pub(crate) fn tail(
+    client: &mut Client,
+    job: JobId,
+    count: u32,
+) -> Result<CommandOutput, CommandError> {
     let (rows, may_lack_rows) = match client.request(ReadRequest::Tail { job, count })? {
         Reply::Rows(rows) => {
             let is_full = rows.len() == ROWS_MAX as usize;

@@ -9,7 +9,7 @@ pub mod command;
 pub mod console;
 mod datasets;
 mod download_data;
-pub mod error;
+pub(crate) mod error;
 mod files;
 mod fsck;
 pub mod images;

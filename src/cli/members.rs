@@ -22,7 +22,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What `join` does on a node that belongs to no cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JoinMode {
+pub(crate) enum JoinMode {
     /// It asks the introducer for a cluster.
     Existing,
     /// It starts a new cluster.
@@ -33,7 +33,7 @@ pub enum JoinMode {
 ///
 /// # Errors
 /// The node is unreachable, or cannot join.
-pub fn join(client: &mut Client, mode: JoinMode) -> Result<CommandOutput, CommandError> {
+pub(crate) fn join(client: &mut Client, mode: JoinMode) -> Result<CommandOutput, CommandError> {
     let Reply::Identity(id) = request_join(client, mode)? else {
         return Err(client.unexpected().into());
     };
@@ -71,7 +71,7 @@ fn request_join(client: &mut Client, mode: JoinMode) -> Result<Reply, ClientErro
 ///
 /// # Errors
 /// [`CommandError::SoleReplicas`] if the node has left but holds the only replica of some versions.
-pub fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let mut bar = None;
     loop {
         match client.request(NodeRequest::Leave)? {
@@ -102,7 +102,7 @@ pub fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> {
 ///
 /// # Errors
 /// The node is unreachable, or refuses the request.
-pub fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, CommandError> {
+pub(crate) fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, CommandError> {
     let addresses = ask!(client.request(ConnectionRequest::Page(action)), Reply::Page)?;
     let here = &addresses.local_url;
     let text = match addresses.remote_url.as_ref().zip(addresses.fingerprint.as_ref()) {
@@ -151,7 +151,7 @@ pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<CommandOut
 ///
 /// # Errors
 /// The node is unreachable, or refuses the request.
-pub fn list_self(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn list_self(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
     command_output(&id, json!({ "id": id }))
 }
@@ -160,7 +160,7 @@ pub fn list_self(client: &mut Client) -> Result<CommandOutput, CommandError> {
 ///
 /// # Errors
 /// The node is unreachable, or refuses the request.
-pub fn list_members(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn list_members(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut text = tables::process_ids(members.iter().map(|member| &member.id));
     for member in &members {
@@ -200,7 +200,7 @@ fn udp_blocked_message(member: &MemberInfo) -> String {
 }
 
 /// Explains that `from` cannot open a TCP connection to a live member, and how to fix that.
-pub fn tcp_blocked_message(from: &str, name: &NodeId, addr: SocketAddr) -> String {
+pub(crate) fn tcp_blocked_message(from: &str, name: &NodeId, addr: SocketAddr) -> String {
     let port = addr.port();
     format!(
         "{from} cannot connect to {name} at {addr}: open TCP port {port} in the firewall of {name}"
@@ -211,7 +211,7 @@ pub fn tcp_blocked_message(from: &str, name: &NodeId, addr: SocketAddr) -> Strin
 ///
 /// # Errors
 /// The node is unreachable, or refuses the request.
-pub fn why(
+pub(crate) fn why(
     client: &mut Client,
     node: &str,
     filter: EventFilter,
@@ -246,7 +246,7 @@ fn describe_without_events(client: &mut Client, node: &str) -> Result<String, Cl
 ///
 /// # Errors
 /// The node is unreachable, or refuses the request.
-pub fn stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
     let rows = stats.iter().map(|(counter, value)| vec![counter.name().into(), value.to_string()]);
     let mut rows: Vec<Vec<String>> = rows.collect();

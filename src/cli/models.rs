@@ -14,7 +14,10 @@ const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
 /// Publishes the model `only`, or LeNet and ResNet-50. One of these two is skipped if its files are
 /// missing.
-pub fn train(client: &mut Client, only: Option<&str>) -> Result<CommandOutput, CommandError> {
+pub(crate) fn train(
+    client: &mut Client,
+    only: Option<&str>,
+) -> Result<CommandOutput, CommandError> {
     let names = only.map_or(DEFAULT_MODELS.to_vec(), |name| vec![name]);
     let mut published = Vec::new();
     let mut skipped = Vec::new();
@@ -53,7 +56,7 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
 }
 
 /// `models`: lists the published models, and this user's saved probes that are not published.
-pub fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
+pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let models = published(client)?;
     let rows = models.iter().map(|it| {
         let labels = Some(it.model.labels).filter(|labels| *labels > 0);
@@ -86,7 +89,7 @@ pub fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
 }
 
 /// `models remove`: unpublishes a model, and deletes this user's saved manifest of it.
-pub fn remove(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
+pub(crate) fn remove(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
     let name = ModelName::resolve(name)?;
     let was_saved = registry::remove(client, &name)?;
     let suffix = if was_saved { ", and so is your saved copy of it" } else { "" };

@@ -29,7 +29,7 @@ struct Survivor {
 }
 
 /// Describes the recovery plan, asks for confirmation through `prompt`, and carries it out.
-pub fn rebuild(
+pub(crate) fn rebuild(
     client: &mut Client,
     prompt: &mut dyn FnMut(&str) -> String,
 ) -> Result<CommandOutput, CommandError> {

@@ -30,12 +30,15 @@ const MEMBER_COLUMNS: [(&str, &str); 4] =
     [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
 
 /// `status`.
-pub fn show(client: &mut Client, filter: EventFilter) -> Result<CommandOutput, CommandError> {
+pub(crate) fn show(
+    client: &mut Client,
+    filter: EventFilter,
+) -> Result<CommandOutput, CommandError> {
     Snapshot::fetch(client, filter)?.to_output()
 }
 
 /// `status --watch`: refreshes the status until Ctrl-C. Shows it once if stdout is not a terminal.
-pub fn watch(client: &mut Client, caller: &Caller) -> Result<CommandOutput, CommandError> {
+pub(crate) fn watch(client: &mut Client, caller: &Caller) -> Result<CommandOutput, CommandError> {
     if caller.wants_json || !std::io::stdout().is_terminal() {
         return show(client, caller.events);
     }

@@ -15,21 +15,21 @@ const TRANSPOSED_CELL_WIDTH: usize = 24;
 
 /// Renders a table with centered cells and no final line break. The table is transposed if the
 /// terminal is too narrow for it.
-pub fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub(crate) fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut lines = vec![titles.iter().map(|title| title.to_string()).collect()];
     lines.extend(rows);
     fit(&lines, terminal::width())
 }
 
 /// Renders a list of objects as a [`table`]. Each column is a pair of a title and a field name.
-pub fn from_objects(objects: &impl Serialize, columns: &[(&str, &str)]) -> String {
+pub(crate) fn from_objects(objects: &impl Serialize, columns: &[(&str, &str)]) -> String {
     let (titles, fields): (Vec<&str>, Vec<&str>) = columns.iter().copied().unzip();
     let row = |object: &Value| fields.iter().map(|field| cell(&object[field])).collect();
     table(&titles, json!(objects).as_array().into_iter().flatten().map(row))
 }
 
 /// Formats a value for tables and messages. Enum variants are spelled as in `--json`.
-pub fn cell(value: &impl Serialize) -> String {
+pub(crate) fn cell(value: &impl Serialize) -> String {
     match json!(value) {
         Value::Null => String::new(),
         Value::String(text) => text,
@@ -95,12 +95,12 @@ fn draw(lines: &[Vec<String>]) -> String {
 }
 
 /// Renders the `Process IDs` table.
-pub fn process_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> String {
+pub(crate) fn process_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> String {
     table(&["Process IDs"], ids.into_iter().map(|id| vec![id.clone()]))
 }
 
 /// Inserts `_vK` before the extension of the last component of `name`.
-pub fn versioned(name: &str, version: Version) -> String {
+pub(crate) fn versioned(name: &str, version: Version) -> String {
     let base = name.rfind('/').map_or(0, |slash| slash + 1);
     // A leading dot starts a hidden file's name, not an extension.
     let dot = name[base..].rfind('.').filter(|dot| *dot > 0);

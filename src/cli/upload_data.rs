@@ -36,7 +36,7 @@ const BATCH_BYTES: [u64; 2] = [1 << 20, 64 << 20];
 const SAMPLES: &str = "data/samples";
 
 /// Uploads `count` files of `dataset`, which is `[DIR/]DATASET`.
-pub fn upload_data(
+pub(crate) fn upload_data(
     client: &mut Client,
     dataset: &str,
     count: u64,

@@ -15,7 +15,7 @@ use crate::{CommandError, CommandOutput, command_output};
 ///
 /// # Errors
 /// The job is cancelled, no node can run its model, or no node is reachable.
-pub fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, CommandError> {
+pub(crate) fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, CommandError> {
     let interruptible = Interruptible::begin();
     let mut was_paused = false;
     let mut bar = None;

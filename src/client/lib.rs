@@ -65,7 +65,7 @@ use dlc_transport::{Dialer, dial};
 pub use self::error::{ClientError, ErrorKind};
 
 /// Timeout for connecting to a node.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Exceeds the time that a node waits for a coordinator, so that its own refusal arrives first.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between terminal notices while a reply is overdue.
@@ -128,7 +128,7 @@ impl Client {
     ///
     /// The next `ATTEMPTS_MAX - 1` sequence numbers are reserved too, because an upload uses one
     /// per attempt.
-    pub fn next_request_id(&mut self) -> RequestId {
+    pub(crate) fn next_request_id(&mut self) -> RequestId {
         self.sequence += ATTEMPTS_MAX;
         RequestId { client: self.id, sequence: self.sequence }
     }

@@ -6,26 +6,26 @@ use dlc_protocol::types::{Time, WallTime};
 
 /// Monotonic time since the process started.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock(Instant);
+pub(crate) struct Clock(Instant);
 
 impl Clock {
     /// Starts a clock at zero.
-    pub fn start() -> Clock {
+    pub(crate) fn start() -> Clock {
         Clock(Instant::now())
     }
 
     /// The time elapsed since [`Clock::start`].
-    pub fn now(&self) -> Time {
+    pub(crate) fn now(&self) -> Time {
         Time(self.0.elapsed().as_nanos() as u64)
     }
 
     /// The time left until `deadline`, clamped to `0..=max_wait`. Without a deadline, `max_wait`.
-    pub fn until(&self, deadline: Option<Time>, max_wait: Duration) -> Duration {
+    pub(crate) fn until(&self, deadline: Option<Time>, max_wait: Duration) -> Duration {
         deadline.map_or(max_wait, |deadline| deadline.since(self.now()).min(max_wait))
     }
 
     /// The wall-clock time, in milliseconds since the Unix epoch.
-    pub fn wall(&self) -> WallTime {
+    pub(crate) fn wall(&self) -> WallTime {
         let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
         WallTime(elapsed.map_or(0, |elapsed| elapsed.as_millis() as u64))
     }

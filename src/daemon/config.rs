@@ -47,7 +47,7 @@ pub enum ArgumentError {
 
 /// Where a node's name comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NameSource {
+pub(crate) enum NameSource {
     /// `--name`, which the node does not give up because of a conflict.
     Argument,
     /// The host name, which is only a default.
@@ -66,14 +66,14 @@ pub struct NodeArguments {
     /// Node name: 1 to 63 characters from A-Z a-z 0-9 . _ -
     /// [default: the host name, with the suffix -2, -3, … if it is taken]
     #[arg(long, value_parser = |text: &str| NodeId::new(text))]
-    pub name: Option<NodeId>,
+    pub(crate) name: Option<NodeId>,
     /// TCP and UDP port to listen on, on all interfaces unless HOST is 127.0.0.1; port 0 picks a
     /// free port [default: 0.0.0.0:0, or 127.0.0.1:0 if the introducer is on this machine]
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
-    pub listen: Option<SocketAddr>,
+    pub(crate) listen: Option<SocketAddr>,
     /// Address to advertise to other nodes, if this node is behind NAT or in a container
     #[arg(long, value_name = "HOST:PORT")]
-    pub advertise: Option<HostPort>,
+    pub(crate) advertise: Option<HostPort>,
     /// Comma-separated introducers; only the first can bootstrap a new cluster
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_delimiter = ',')]
     pub introducer: Vec<HostPort>,
@@ -88,7 +88,7 @@ pub struct NodeArguments {
     pub resume_join: bool,
     /// Number of inference threads, capped at the number of cores [default: all cores]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
-    pub threads: Option<usize>,
+    pub(crate) threads: Option<usize>,
     /// Device for inference: auto, cpu or cuda:N
     #[arg(long, default_value = "auto", value_parser = device)]
     pub device: String,
@@ -103,11 +103,11 @@ pub struct NodeArguments {
     pub photos: Vec<PathBuf>,
     /// Scrub period: every local replica is verified once in this many hours; 0 disables scrubbing
     #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
-    pub scrub: f64,
+    pub(crate) scrub: f64,
     /// Duty cycle, in percent, of each repair thread while this node runs inference
     #[arg(long, value_name = "PERCENT", default_value_t = 5)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub repair_share: u32,
+    pub(crate) repair_share: u32,
     /// Exit at the end of standard input and remove the data directory. `dlc` starts such a node
     /// to run a single command
     #[arg(long, hide = true)]
@@ -124,7 +124,7 @@ impl NodeArguments {
     }
 
     /// Where [`NodeArguments::node_name`] comes from.
-    pub fn name_source(&self) -> NameSource {
+    pub(crate) fn name_source(&self) -> NameSource {
         if self.name.is_some() { NameSource::Argument } else { NameSource::HostName }
     }
 
@@ -136,7 +136,7 @@ impl NodeArguments {
 
     /// The names and data directories that the node may use, in order of preference. There are
     /// several only if neither was given: `run/HOST`, `run/HOST-2`, `run/HOST-3` and so on.
-    pub fn candidates(&self) -> Vec<(NodeId, PathBuf)> {
+    pub(crate) fn candidates(&self) -> Vec<(NodeId, PathBuf)> {
         let first = self.node_name();
         let mut candidates = vec![(first.clone(), self.data_directory())];
         if self.name.is_none() && self.data_dir.is_none() {
@@ -150,7 +150,7 @@ impl NodeArguments {
     }
 
     /// Whether the node joins without waiting for the `join` command.
-    pub fn joins_at_start(&self) -> bool {
+    pub(crate) fn joins_at_start(&self) -> bool {
         self.join || self.resume_join
     }
 
@@ -187,14 +187,14 @@ impl NodeArguments {
     }
 
     /// The size of the compute thread pool.
-    pub fn compute_threads(&self) -> usize {
+    pub(crate) fn compute_threads(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         // Oversubscribing the cores lowers throughput.
         self.threads.unwrap_or(cores).min(cores)
     }
 
     /// The scrub period, or `None` if scrubbing is disabled.
-    pub fn scrub_period(&self) -> Option<Duration> {
+    pub(crate) fn scrub_period(&self) -> Option<Duration> {
         (self.scrub > 0.0).then(|| Duration::from_secs_f64(self.scrub * 3600.0))
     }
 }
@@ -224,7 +224,7 @@ impl fmt::Display for HostPort {
 
 impl HostPort {
     /// The address, if the host is an IP literal.
-    pub fn literal(&self) -> Option<SocketAddr> {
+    pub(crate) fn literal(&self) -> Option<SocketAddr> {
         self.0.parse().ok()
     }
 
@@ -233,7 +233,7 @@ impl HostPort {
     /// # Errors
     ///
     /// Fails if the lookup fails or returns no address.
-    pub fn resolve(&self) -> Result<SocketAddr, ArgumentError> {
+    pub(crate) fn resolve(&self) -> Result<SocketAddr, ArgumentError> {
         address(&self.0)
     }
 
@@ -244,18 +244,18 @@ impl HostPort {
 
 /// The current addresses of the hosts given on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ResolvedHosts {
+pub(crate) struct ResolvedHosts {
     /// The introducers that could be resolved, in command-line order.
-    pub introducers: Vec<SocketAddr>,
+    pub(crate) introducers: Vec<SocketAddr>,
     /// Whether the first introducer was resolved. Only that one can bootstrap a cluster.
-    pub has_first_introducer: bool,
+    pub(crate) has_first_introducer: bool,
     /// The resolved value of `--advertise`.
-    pub advertised: Option<SocketAddr>,
+    pub(crate) advertised: Option<SocketAddr>,
 }
 
 impl ResolvedHosts {
     /// Resolves each host in `arguments` with `resolver`, skipping those that fail.
-    pub fn resolve_with(
+    pub(crate) fn resolve_with(
         arguments: &NodeArguments,
         resolver: impl Fn(&HostPort) -> Option<SocketAddr>,
     ) -> ResolvedHosts {

@@ -39,9 +39,9 @@ pub enum ExitReason {
 #[error("thread {thread} failed: {cause}")]
 pub struct ThreadFailure {
     /// The name of the thread.
-    pub thread: String,
+    pub(crate) thread: String,
     /// Why it failed.
-    pub cause: ThreadError,
+    pub(crate) cause: ThreadError,
 }
 
 /// Why a thread cannot continue.
@@ -76,7 +76,7 @@ enum Lifetime {
 
 /// Spawns threads, and shuts the process down when one of them fails.
 #[derive(Clone, Debug)]
-pub struct ThreadSupervisor {
+pub(crate) struct ThreadSupervisor {
     clock: Clock,
     handles: Arc<Mutex<Vec<JoinHandle<()>>>>,
     exit_sender: Sender<ExitReason>,
@@ -107,7 +107,7 @@ impl Drop for ExitGuard {
 
 impl ThreadSupervisor {
     /// Creates a supervisor, and the channel that receives the first exit reason.
-    pub fn new(clock: Clock) -> (ThreadSupervisor, Receiver<ExitReason>) {
+    pub(crate) fn new(clock: Clock) -> (ThreadSupervisor, Receiver<ExitReason>) {
         let (exit_sender, exit_reasons) = bounded(1);
         let supervisor = ThreadSupervisor {
             clock,
@@ -119,7 +119,7 @@ impl ThreadSupervisor {
     }
 
     /// Spawns a thread that must run until shutdown. Returning earlier counts as a failure.
-    pub fn spawn(
+    pub(crate) fn spawn(
         &self,
         name: &str,
         body: impl FnOnce() + Send + 'static,
@@ -131,7 +131,7 @@ impl ThreadSupervisor {
     }
 
     /// Like [`ThreadSupervisor::spawn`], for a thread whose error terminates the process.
-    pub fn spawn_fallible(
+    pub(crate) fn spawn_fallible(
         &self,
         name: &str,
         body: impl FnOnce() -> Result<(), ThreadError> + Send + 'static,
@@ -140,7 +140,7 @@ impl ThreadSupervisor {
     }
 
     /// Spawns a thread that may exit when its work is done.
-    pub fn spawn_temporary(
+    pub(crate) fn spawn_temporary(
         &self,
         name: &str,
         body: impl FnOnce() + Send + 'static,
@@ -175,23 +175,23 @@ impl ThreadSupervisor {
     }
 
     /// Asks the main thread to shut the process down. The first reason wins.
-    pub fn request_exit(&self, reason: ExitReason) {
+    pub(crate) fn request_exit(&self, reason: ExitReason) {
         let _ = self.exit_sender.try_send(reason);
     }
 
     /// Marks the start of shutdown, after which all threads may exit.
-    pub fn set_stopping(&self) {
+    pub(crate) fn set_stopping(&self) {
         self.stopping.store(true, Ordering::SeqCst);
     }
 
     /// Whether shutdown has begun.
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
     }
 
     /// Waits for all threads whose names start with `prefix` to exit. Returns the names of those
     /// still running after `timeout`.
-    pub fn join(&self, prefix: &str, timeout: Duration) -> Vec<String> {
+    pub(crate) fn join(&self, prefix: &str, timeout: Duration) -> Vec<String> {
         let deadline = self.clock.now() + timeout;
         loop {
             let mut handles = self.handles.lock();

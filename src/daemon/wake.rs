@@ -13,7 +13,7 @@ use crate::system::SystemError;
 
 /// Wakes the thread that is waiting on it. A wakeup that precedes the wait is not lost.
 #[derive(Clone, Debug)]
-pub struct Waker(Arc<OwnedFd>);
+pub(crate) struct Waker(Arc<OwnedFd>);
 
 impl Waker {
     /// Creates the eventfd.
@@ -21,14 +21,14 @@ impl Waker {
     /// # Errors
     ///
     /// Fails if the process is out of file descriptors.
-    pub fn new() -> Result<Waker, SystemError> {
+    pub(crate) fn new() -> Result<Waker, SystemError> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let fd = eventfd(0, flags).map_err(|errno| SystemError::EventFd(errno.into()))?;
         Ok(Waker(Arc::new(fd)))
     }
 
     /// Interrupts the current wait, or else the next one.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         // Fails only if the counter is saturated, in which case a wakeup is already pending.
         let _ = rustix::io::write(&*self.0, &1u64.to_ne_bytes());
     }
@@ -39,7 +39,7 @@ impl Waker {
     /// # Errors
     ///
     /// Fails if `poll` does, except with `EINTR`.
-    pub fn wait(&self, socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<bool> {
+    pub(crate) fn wait(&self, socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<bool> {
         let mut fds = [
             PollFd::from_borrowed_fd(self.0.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(socket, PollFlags::IN | PollFlags::RDHUP),

@@ -21,18 +21,18 @@ const BUFFERED_BYTES_MAX: u64 = 8 * FILE_BYTES_MAX;
 /// The minimum transfer rate, in bytes per second.
 const BYTES_PER_SECOND_MIN: u32 = 2_000;
 /// The time a client has to send the request head, and later to start reading the response.
-pub const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest a connection may stall, however fast it was before.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// The open connections of a server.
 #[derive(Default)]
-pub struct Slots(Mutex<Vec<Weak<Slot>>>);
+pub(crate) struct Slots(Mutex<Vec<Weak<Slot>>>);
 
 /// An admitted connection. Reads and writes time out at its deadline.
-pub struct Slot {
+pub(crate) struct Slot {
     /// The socket. Using it directly bypasses the deadline.
-    pub stream: TcpStream,
+    pub(crate) stream: TcpStream,
     state: Mutex<State>,
 }
 
@@ -47,7 +47,7 @@ struct State {
 impl Slots {
     /// Admits a connection, evicting the one with the earliest deadline if necessary. Returns
     /// `None` if every slot holds a request that is being handled.
-    pub fn acquire(&self, stream: TcpStream) -> Option<Arc<Slot>> {
+    pub(crate) fn acquire(&self, stream: TcpStream) -> Option<Arc<Slot>> {
         let mut slots = self.0.lock();
         slots.retain(|slot| slot.strong_count() > 0);
         if slots.len() >= CONNECTIONS_MAX {
@@ -69,7 +69,7 @@ impl Slots {
 
     /// Accounts for `bytes` more of the request body of `slot`, and extends its deadline. Returns
     /// `false` if the server is overloaded.
-    pub fn admit_body_bytes(&self, slot: &Slot, bytes: usize) -> bool {
+    pub(crate) fn admit_body_bytes(&self, slot: &Slot, bytes: usize) -> bool {
         slot.state.lock().body_bytes += bytes as u64;
         slot.extend_deadline(bytes);
         let slots = self.0.lock();
@@ -82,12 +82,12 @@ impl Slots {
 
 impl Slot {
     /// Sets the deadline to `timeout` from now. With `None`, the connection cannot be evicted.
-    pub fn set_timeout(&self, timeout: Option<Duration>) {
+    pub(crate) fn set_timeout(&self, timeout: Option<Duration>) {
         self.state.lock().deadline = timeout.map(|timeout| Instant::now() + timeout);
     }
 
     /// Extends the deadline by the time that `bytes` would take at the minimum rate.
-    pub fn extend_deadline(&self, bytes: usize) {
+    pub(crate) fn extend_deadline(&self, bytes: usize) {
         if let Some(deadline) = &mut self.state.lock().deadline {
             let earned = Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN;
             *deadline = (*deadline + earned).min(Instant::now() + STALL_MAX);
@@ -95,7 +95,7 @@ impl Slot {
     }
 
     /// Returns the next byte without consuming it.
-    pub fn peek(&self) -> io::Result<u8> {
+    pub(crate) fn peek(&self) -> io::Result<u8> {
         let mut byte = [0];
         self.stream.set_read_timeout(self.time_left()?)?;
         self.stream.peek(&mut byte).map(|_| byte[0])

@@ -24,24 +24,24 @@ use crate::message::{Method, Request, Response};
 const STORAGE_KEY_CONTEXT: &str = "dlc 2026-12 what a browser keeps";
 
 /// Holds the valid tokens and authorizes requests.
-pub struct Authenticator {
+pub(crate) struct Authenticator {
     keyring: Keyring,
     page_token: RwLock<String>,
 }
 
 /// How a request reached the server.
 #[derive(Clone, Copy)]
-pub struct ConnectionInfo {
+pub(crate) struct ConnectionInfo {
     /// Whether the server listens on loopback only.
-    pub is_loopback_only: bool,
+    pub(crate) is_loopback_only: bool,
     /// Whether the connection is encrypted or comes from this machine.
-    pub is_confidential: bool,
+    pub(crate) is_confidential: bool,
     /// The server's port.
-    pub port: u16,
+    pub(crate) port: u16,
 }
 
 /// Formats bytes as lowercase hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -60,17 +60,17 @@ fn new_token() -> String {
 
 impl Authenticator {
     /// Accepts the API tokens derived from `keyring`, and a new random page token.
-    pub fn new(keyring: Keyring) -> Authenticator {
+    pub(crate) fn new(keyring: Keyring) -> Authenticator {
         Authenticator { keyring, page_token: RwLock::new(new_token()) }
     }
 
     /// Returns the current page token.
-    pub fn page_token(&self) -> String {
+    pub(crate) fn page_token(&self) -> String {
         self.page_token.read().clone()
     }
 
     /// Replaces the page token, which revokes all links to the page.
-    pub fn rotate_page_token(&self) {
+    pub(crate) fn rotate_page_token(&self) {
         *self.page_token.write() = new_token();
     }
 
@@ -80,14 +80,14 @@ impl Authenticator {
 
     /// Derives the key that encrypts one browser's storage, as `{"key": HEX}`. Each browser has its
     /// own `salt`, so one guest cannot obtain another's key.
-    pub fn storage_key(&self, salt: &[u8]) -> Value {
+    pub(crate) fn storage_key(&self, salt: &[u8]) -> Value {
         let material = [self.keyring.keys()[0].bytes(), salt].concat();
         json!({ "key": hex(&blake3::derive_key(STORAGE_KEY_CONTEXT, &material)) })
     }
 
     /// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
     /// the port stops an impostor from relaying the challenge to a real node on another port.
-    pub fn answer_challenge(&self, port: u16, nonce: &str) -> Response {
+    pub(crate) fn answer_challenge(&self, port: u16, nonce: &str) -> Response {
         let sign = |token: String| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
             hex(hmac::sign(&key, format!("{port} {nonce}").as_bytes()).as_ref())
@@ -100,7 +100,7 @@ impl Authenticator {
     /// # Errors
     ///
     /// Returns the response to send without calling the handler: a 401 or a 403.
-    pub fn authorize(
+    pub(crate) fn authorize(
         &self,
         request: &Request,
         connection: ConnectionInfo,

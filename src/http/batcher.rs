@@ -8,7 +8,7 @@ use crossbeam_channel::{Sender, TryRecvError, bounded};
 use parking_lot::Mutex;
 
 /// Batches inputs of type `I` by a key `K`. All requests of a batch receive the same result `R`.
-pub struct Batcher<K, I, R> {
+pub(crate) struct Batcher<K, I, R> {
     /// One queue for each key that has requests in flight.
     queues: Mutex<Vec<Weak<Queue<K, I, R>>>>,
 }
@@ -33,7 +33,7 @@ impl<I, R> Default for Batch<I, R> {
 
 impl<K: Clone + PartialEq, I, R: Clone> Batcher<K, I, R> {
     /// Creates a batcher without requests.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Batcher { queues: Mutex::default() }
     }
 
@@ -41,7 +41,12 @@ impl<K: Clone + PartialEq, I, R: Clone> Batcher<K, I, R> {
     /// request to acquire the lock calls its `run` on behalf of all queued requests.
     ///
     /// Returns `None` if another request panicked while it ran the batch.
-    pub fn submit(&self, key: &K, inputs: Vec<I>, run: impl FnOnce(Vec<I>) -> R) -> Option<R> {
+    pub(crate) fn submit(
+        &self,
+        key: &K,
+        inputs: Vec<I>,
+        run: impl FnOnce(Vec<I>) -> R,
+    ) -> Option<R> {
         let queue = self.queue_for(key);
         let (sender, receiver) = bounded(1);
         {

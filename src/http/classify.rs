@@ -35,7 +35,7 @@ impl From<ParameterError> for HttpError {
 /// # Errors
 ///
 /// Fails if a parameter or the image is invalid, or if the cluster cannot run the model.
-pub fn classify(
+pub(crate) fn classify(
     inference: &Inference,
     request: &Request,
     body: Vec<u8>,

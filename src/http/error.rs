@@ -13,7 +13,7 @@ use crate::message::Response;
 #[derive(Clone, Debug)]
 pub struct HttpError {
     /// The status code: 4xx for a fault of the request, 503 if a retry may succeed, otherwise 500.
-    pub status: u16,
+    pub(crate) status: u16,
     /// The JSON body.
     pub body: Value,
 }

@@ -13,7 +13,7 @@ const HEADERS_MAX: usize = 64;
 
 /// The supported request methods.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Method {
+pub(crate) enum Method {
     /// `GET`: read-only endpoints.
     Get,
     /// `HEAD`: like `GET`, without the response body.
@@ -25,23 +25,23 @@ pub enum Method {
 /// The parsed head of a request.
 pub struct Request {
     /// The request method.
-    pub method: Method,
+    pub(crate) method: Method,
     /// The non-empty path segments, percent-decoded.
     pub path: Vec<String>,
     /// The query parameters, decoded as form data.
     pub query: BTreeMap<String, String>,
     /// The `Host` header.
-    pub host: Option<String>,
+    pub(crate) host: Option<String>,
     /// The `Origin` header.
-    pub origin: Option<String>,
+    pub(crate) origin: Option<String>,
     /// Whether the browser sent `Sec-Fetch-Site: cross-site`.
-    pub is_cross_site: bool,
+    pub(crate) is_cross_site: bool,
     /// The query parameter `token`, or else the bearer token in the `Authorization` header.
-    pub token: Option<String>,
+    pub(crate) token: Option<String>,
     /// The `Content-Length` header, in bytes.
-    pub content_length: Option<u64>,
+    pub(crate) content_length: Option<u64>,
     /// Whether the client waits for `100 Continue` before it sends the body.
-    pub expects_continue: bool,
+    pub(crate) expects_continue: bool,
 }
 
 impl Request {
@@ -55,11 +55,11 @@ impl Request {
 #[derive(Clone)]
 pub struct Response {
     /// The status code.
-    pub status: u16,
+    pub(crate) status: u16,
     /// The `Content-Type` header.
-    pub content_type: &'static str,
+    pub(crate) content_type: &'static str,
     /// The response body.
-    pub body: Arc<[u8]>,
+    pub(crate) body: Arc<[u8]>,
     /// The hash of a page's import map, which browsers treat as an inline script.
     pub(crate) import_map_hash: Option<String>,
 }
@@ -77,12 +77,12 @@ impl Response {
     }
 
     /// Creates a UTF-8 `text/plain` response.
-    pub fn text(status: u16, text: &str) -> Response {
+    pub(crate) fn text(status: u16, text: &str) -> Response {
         Response::new(status, "text/plain; charset=utf-8", text)
     }
 
     /// Formats the status line and headers, including the terminating blank line.
-    pub fn head(&self) -> String {
+    pub(crate) fn head(&self) -> String {
         let Response { status, content_type, body, import_map_hash } = self;
         let reason = match status {
             200 => "OK",

@@ -8,19 +8,19 @@ use dlc_protocol::Counter;
 const VERSION: &str = concat!("{version=\"", env!("CARGO_PKG_VERSION"), "\"}");
 
 /// The state of a node at the time of a scrape.
-pub struct NodeSnapshot {
+pub(crate) struct NodeSnapshot {
     /// The reply to `stats`.
-    pub counters: BTreeMap<Counter, u64>,
+    pub(crate) counters: BTreeMap<Counter, u64>,
     /// Total size of the replicas on the node's disk.
-    pub stored_bytes: u64,
+    pub(crate) stored_bytes: u64,
     /// Number of members that the node considers alive.
-    pub alive_members: usize,
+    pub(crate) alive_members: usize,
     /// Number of members that it suspects.
-    pub suspect_members: usize,
+    pub(crate) suspect_members: usize,
     /// Whether it knows a coordinator.
-    pub has_coordinator: bool,
+    pub(crate) has_coordinator: bool,
     /// Whether it is the coordinator.
-    pub is_coordinator: bool,
+    pub(crate) is_coordinator: bool,
 }
 
 impl NodeSnapshot {
@@ -207,7 +207,7 @@ const METRICS: &[Metric] = &[
 ];
 
 /// Renders all metrics.
-pub fn render(node: &NodeSnapshot) -> String {
+pub(crate) fn render(node: &NodeSnapshot) -> String {
     let mut text = String::new();
     for Metric { name, kind, help, series } in METRICS {
         text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");

@@ -26,10 +26,10 @@ type CachedResponse = Arc<Mutex<Option<(Instant, Response)>>>;
 
 /// Runs the command named by a path below `/api`, and returns the status code and JSON body. The
 /// flag says whether the request has a token; without one, file names and labels are redacted.
-pub type CommandRunner = fn(&mut Client, &[String], bool) -> (u16, Value);
+pub(crate) type CommandRunner = fn(&mut Client, &[String], bool) -> (u16, Value);
 
 /// Handles `GET` and `HEAD` requests.
-pub struct Routes {
+pub(crate) struct Routes {
     run_command: CommandRunner,
     client: Client,
     cache: Mutex<HashMap<(Vec<String>, bool), CachedResponse>>,
@@ -38,12 +38,12 @@ pub struct Routes {
 
 impl Routes {
     /// Creates the routes for the node that `client` is connected to.
-    pub fn new(client: Client, run_command: CommandRunner) -> Routes {
+    pub(crate) fn new(client: Client, run_command: CommandRunner) -> Routes {
         Routes { run_command, client, cache: Mutex::default(), stored_bytes: Mutex::default() }
     }
 
     /// Returns the response for `path`, given as decoded segments.
-    pub fn respond(&self, path: &[String], has_token: bool) -> Response {
+    pub(crate) fn respond(&self, path: &[String], has_token: bool) -> Response {
         let key = (path.to_vec(), has_token);
         let segments: Vec<&str> = path.iter().map(String::as_str).collect();
         match segments[..] {

@@ -30,17 +30,17 @@ const LINGER_TIME: Duration = Duration::from_millis(500);
 const TLS_HANDSHAKE: u8 = 22;
 
 /// The request handlers.
-pub struct Handler {
+pub(crate) struct Handler {
     /// The read-only endpoints.
-    pub routes: Routes,
+    pub(crate) routes: Routes,
     /// Runs the jobs of `POST` requests.
-    pub inference: Inference,
+    pub(crate) inference: Inference,
     /// Handles all other requests.
-    pub application: Arc<dyn Application>,
+    pub(crate) application: Arc<dyn Application>,
 }
 
 /// A handle that stops the server when dropped. Requests in progress still complete.
-pub struct Listener(TcpListener);
+pub(crate) struct Listener(TcpListener);
 
 impl Drop for Listener {
     fn drop(&mut self) {
@@ -59,7 +59,7 @@ struct Server {
 
 /// Spawns the accept thread, `http`. With `tls`, remote clients must use HTTPS; local ones may
 /// still use plain HTTP on the same port.
-pub fn start(
+pub(crate) fn start(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
     auth: Arc<Authenticator>,

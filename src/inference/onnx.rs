@@ -48,12 +48,12 @@ const EMBEDDING_OUTPUT: &str = "features";
 
 /// Loads ONNX models in this process. Models with the same file share their sessions.
 #[derive(Default)]
-pub struct OrtLoader {
+pub(crate) struct OrtLoader {
     loaded: HashMap<Digest, Weak<SessionPool>>,
 }
 
 /// A model that runs on ONNX Runtime in this process.
-pub struct OrtBackend {
+pub(crate) struct OrtBackend {
     pub(super) input: InputSpec,
     pub(super) sessions: Arc<SessionPool>,
 }
@@ -79,7 +79,7 @@ pub(super) struct SessionPool {
 
 impl OrtLoader {
     /// Returns whether the file with this digest is loaded.
-    pub fn is_loaded(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_loaded(&self, digest: &Digest) -> bool {
         self.loaded.get(digest).is_some_and(|it| it.strong_count() > 0)
     }
 
@@ -88,7 +88,7 @@ impl OrtLoader {
     /// # Errors
     ///
     /// Fails if the file is invalid, or if the model's input or output is unsupported.
-    pub fn load(
+    pub(crate) fn load(
         &mut self,
         input: InputSpec,
         file: &[u8],

@@ -102,7 +102,7 @@ fn serve_text(threads: &str, models: &str) -> io::Result<()> {
 /// # Errors
 ///
 /// Fails if the model does not fit or cannot be loaded.
-pub fn dry_run_builtin(manifest: &Manifest, weights: &[u8]) -> Result<(), BackendError> {
+pub(crate) fn dry_run_builtin(manifest: &Manifest, weights: &[u8]) -> Result<(), BackendError> {
     let text = manifest.to_bytes();
     let sandbox =
         Sandbox::new(&["builtin", &compute_threads().to_string(), &text.len().to_string()]);
@@ -141,7 +141,7 @@ fn serve_builtin(threads: &str, length: &str) -> io::Result<()> {
 }
 
 /// A proxy for an untrusted ONNX model that runs in its own sandbox process.
-pub struct SandboxedBackend {
+pub(crate) struct SandboxedBackend {
     sandbox: Sandbox,
     input: InputSpec,
 }
@@ -152,7 +152,7 @@ impl SandboxedBackend {
     /// # Errors
     ///
     /// Fails if the model is invalid, or exceeds the time or memory limit during warm-up.
-    pub fn start(file: &[u8], input: InputSpec) -> Result<SandboxedBackend, BackendError> {
+    pub(crate) fn start(file: &[u8], input: InputSpec) -> Result<SandboxedBackend, BackendError> {
         let input_toml = toml::to_string(&input).expect("an input specification is a table");
         let sandbox = Sandbox::new(&["onnx", &compute_threads().to_string(), &input_toml]);
         match sandbox.request(&[file]) {

@@ -27,7 +27,7 @@ const GPU_BATCH_SIZE: u16 = 32;
 )]
 pub struct UnknownDevice {
     /// The rejected value.
-    pub name: String,
+    pub(crate) name: String,
 }
 
 /// A model architecture: a backbone followed by a linear head.

@@ -14,88 +14,88 @@ const fn millis(count: u64) -> Duration {
 
 /// Interval at which a member pings each of its successors. Lengthening it reduces traffic and
 /// delays detection by the same amount.
-pub const PROBE_PERIOD: Duration = millis(1000);
+pub(crate) const PROBE_PERIOD: Duration = millis(1000);
 /// Interval between retries of an unacknowledged ping.
-pub const RETRY_INTERVAL: Duration = millis(100);
+pub(crate) const RETRY_INTERVAL: Duration = millis(100);
 /// Time without an ack after which the monitor also requests indirect probes. Must be well above
 /// the round-trip time.
-pub const ACK_TIMEOUT: Duration = millis(300);
+pub(crate) const ACK_TIMEOUT: Duration = millis(300);
 /// Time from the first unacknowledged ping to the accusation. Long enough that a process which
 /// pauses for 1 s is not suspected, even if the pings just before the pause were lost.
-pub const PROBE_WINDOW: Duration = millis(1750);
+pub(crate) const PROBE_WINDOW: Duration = millis(1750);
 /// Interval between TCP probes of a silent target, and the delay before the first one.
-pub const CONNECT_INTERVAL: Duration = millis(600);
+pub(crate) const CONNECT_INTERVAL: Duration = millis(600);
 /// A monitor that received nothing from anyone during a probe may be the faulty one itself. It
 /// extends the probe by this long before it accuses.
-pub const ISOLATION_GRACE: Duration = millis(300);
+pub(crate) const ISOLATION_GRACE: Duration = millis(300);
 /// Each point of the local health score lengthens the probe window by this much. The score rises
 /// with each pause of this process and each probe during which it received nothing (Lifeguard,
 /// section 3.1).
-pub const LOCAL_HEALTH_STEP: Duration = millis(100);
+pub(crate) const LOCAL_HEALTH_STEP: Duration = millis(100);
 /// Maximum local health score.
-pub const LOCAL_HEALTH_MAX: u32 = 3;
+pub(crate) const LOCAL_HEALTH_MAX: u32 = 3;
 /// A suspect is removed after this time unless it refutes the suspicion. A second accusation
 /// removes it immediately.
-pub const SUSPICION_TIMEOUT: Duration = millis(1500);
+pub(crate) const SUSPICION_TIMEOUT: Duration = millis(1500);
 /// Replaces `SUSPICION_TIMEOUT` if no third member is left to confirm the suspicion, or if the
 /// suspect's host refuses connections.
-pub const SUSPICION_TIMEOUT_SHORT: Duration = millis(300);
+pub(crate) const SUSPICION_TIMEOUT_SHORT: Duration = millis(300);
 /// Number of helpers asked in each round of indirect probes.
-pub const HELPERS: usize = 3;
+pub(crate) const HELPERS: usize = 3;
 /// Helpers are chosen from this many nearest predecessors of the target. It is twice the number of
 /// monitors, so that helpers remain if a member and its three monitors fail together.
-pub const HELPER_CANDIDATES: usize = 2 * SUCCESSORS;
+pub(crate) const HELPER_CANDIDATES: usize = 2 * SUCCESSORS;
 /// A timer that fires later than this indicates that the process was paused. Acks missed during the
 /// pause are not evidence against other members.
-pub const PAUSE_TOLERANCE: Duration = millis(300);
+pub(crate) const PAUSE_TOLERANCE: Duration = millis(300);
 /// Two members whose views differ for this long perform a full state sync.
-pub const SYNC_AFTER: Duration = millis(2000);
+pub(crate) const SYNC_AFTER: Duration = millis(2000);
 /// Interval at which a member pings one removed member, to heal partitions. Five times as long once
 /// the latest removal is more than a minute old.
-pub const RECONNECT_PERIOD: Duration = millis(1000);
+pub(crate) const RECONNECT_PERIOD: Duration = millis(1000);
 /// Interval at which a member announces itself to each introducer.
-pub const ANNOUNCE_PERIOD: Duration = millis(1000);
+pub(crate) const ANNOUNCE_PERIOD: Duration = millis(1000);
 /// Backoff after the first unsuccessful round of join requests. Doubles with each round.
-pub const JOIN_BACKOFF: Duration = millis(100);
+pub(crate) const JOIN_BACKOFF: Duration = millis(100);
 /// Maximum backoff between rounds of join requests.
-pub const JOIN_BACKOFF_MAX: Duration = millis(1000);
+pub(crate) const JOIN_BACKOFF_MAX: Duration = millis(1000);
 /// A node that reaches no member of its cluster starts alone after a random time between this and
 /// twice this. That lets other machines boot after a power outage, and lets the original of a
 /// cloned data directory respond.
-pub const START_ALONE_AFTER: Duration = millis(2000);
+pub(crate) const START_ALONE_AFTER: Duration = millis(2000);
 /// Maximum number of former members not seen since startup that are saved for the next start.
-pub const FORMER_MEMBERS_SAVED_MAX: usize = 10;
+pub(crate) const FORMER_MEMBERS_SAVED_MAX: usize = 10;
 /// Number of former members that a joining node contacts in each round.
-pub const FORMER_MEMBERS_PER_ROUND: usize = 5;
+pub(crate) const FORMER_MEMBERS_PER_ROUND: usize = 5;
 /// Number of other members that try to connect to a joining node if the first one cannot.
-pub const REFERRALS_MAX: usize = 2;
+pub(crate) const REFERRALS_MAX: usize = 2;
 /// Interval at which a joining node polls a member for the result of its check.
-pub const CHECK_INTERVAL: Duration = millis(100);
+pub(crate) const CHECK_INTERVAL: Duration = millis(100);
 /// How long a member caches a reachability check, so that repeated join requests are cheap.
-pub const CHECK_LIFETIME: Duration = millis(5000);
+pub(crate) const CHECK_LIFETIME: Duration = millis(5000);
 /// Maximum number of concurrent reachability checks. Further joining nodes must retry.
-pub const CHECKS_MAX: usize = 64;
+pub(crate) const CHECKS_MAX: usize = 64;
 /// Timeout of a TCP exchange.
-pub const EXCHANGE_TIMEOUT: Duration = millis(3000);
+pub(crate) const EXCHANGE_TIMEOUT: Duration = millis(3000);
 /// Number of times that a leaving member announces its departure.
-pub const LEAVE_ROUNDS: u32 = 3;
+pub(crate) const LEAVE_ROUNDS: u32 = 3;
 /// Interval between those announcements.
-pub const LEAVE_INTERVAL: Duration = millis(100);
+pub(crate) const LEAVE_INTERVAL: Duration = millis(100);
 /// Maximum number of tombstones (records of removed members). The oldest is dropped first.
-pub const TOMBSTONES_MAX: usize = 1000;
+pub(crate) const TOMBSTONES_MAX: usize = 1000;
 /// How long a tombstone is retained.
-pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of live members. Updates about further ones are dropped and counted.
-pub const MEMBERS_MAX: usize = 4096;
+pub(crate) const MEMBERS_MAX: usize = 4096;
 /// Maximum number of concurrent indirect probes. Further requests are dropped and counted.
-pub const INDIRECT_PROBES_MAX: usize = 32;
+pub(crate) const INDIRECT_PROBES_MAX: usize = 32;
 /// Maximum number of events buffered for `Membership::take_events`. The oldest is dropped first.
-pub const EVENTS_MAX: usize = 1000;
+pub(crate) const EVENTS_MAX: usize = 1000;
 /// Number of pings and acks on which a member piggybacks each update: enough to reach each of its
 /// six ring neighbours twice.
-pub const PIGGYBACK_MAX: u32 = 4 * SUCCESSORS as u32;
+pub(crate) const PIGGYBACK_MAX: u32 = 4 * SUCCESSORS as u32;
 /// An update is dropped after this time, even if it was piggybacked fewer times.
-pub const PIGGYBACK_LIFETIME: Duration = millis(10_000);
+pub(crate) const PIGGYBACK_LIFETIME: Duration = millis(10_000);
 
 /// All live members must learn of a silent failure within this time (guarantee P1).
 const DETECTION_MAX: Duration = millis(5000);

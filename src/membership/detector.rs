@@ -41,7 +41,7 @@ const ROUND_TRIP_SAMPLES: usize = 256;
 
 /// An action for the owner of a [`Detector`] to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     /// Send a ping.
     Ping {
         /// The member to ping.
@@ -92,13 +92,13 @@ pub enum Action {
 
 /// A member that has asked this node for an indirect probe.
 #[derive(Clone, Debug)]
-pub struct Requester {
+pub(crate) struct Requester {
     /// Its name.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The address to relay the ack to.
-    pub addr: SocketAddr,
+    pub(crate) addr: SocketAddr,
     /// Sequence number of its own probe.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -157,7 +157,7 @@ pub struct ProbeStats {
 
 /// The state of all of a node's probes.
 #[derive(Clone, Debug, Default)]
-pub struct Detector {
+pub(crate) struct Detector {
     targets: BTreeMap<NodeId, ProbeTarget>,
     sequence: u64,
     /// The local health score, where 0 is healthy (see `config::LOCAL_HEALTH_STEP`).
@@ -174,12 +174,12 @@ pub struct Detector {
 
 impl Detector {
     /// Returns the actions queued since the last call, oldest first.
-    pub fn take_actions(&mut self) -> Vec<Action> {
+    pub(crate) fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }
 
     /// Returns the current counters and round-trip statistics.
-    pub fn counts(&self) -> ProbeStats {
+    pub(crate) fn counts(&self) -> ProbeStats {
         let mut sorted: Vec<Duration> = self.round_trips.iter().copied().collect();
         sorted.sort();
         ProbeStats {
@@ -190,7 +190,7 @@ impl Detector {
     }
 
     /// Returns the members that are probed periodically.
-    pub fn monitored(&self) -> impl Iterator<Item = &NodeId> {
+    pub(crate) fn monitored(&self) -> impl Iterator<Item = &NodeId> {
         let monitored = |(_, target): &(&NodeId, &ProbeTarget)| target.monitored;
         self.targets.iter().filter(monitored).map(|(node, _)| node)
     }
@@ -198,7 +198,7 @@ impl Detector {
     /// Sets the monitored members to exactly `successors`.
     ///
     /// New ones are pinged immediately, because they may have failed while they had no monitor.
-    pub fn monitor(&mut self, now: Time, successors: &[ServerId], rng: &mut Rng) {
+    pub(crate) fn monitor(&mut self, now: Time, successors: &[ServerId], rng: &mut Rng) {
         for server in successors {
             if let Some(target) = target_mut(&mut self.targets, server) {
                 if !target.monitored {
@@ -225,7 +225,7 @@ impl Detector {
     ///
     /// If `connect` is set, the probe also tries TCP right away. For an indirect probe, `requester`
     /// is the member to relay the ack to.
-    pub fn probe_now(
+    pub(crate) fn probe_now(
         &mut self,
         now: Time,
         server: &ServerId,
@@ -265,7 +265,7 @@ impl Detector {
     }
 
     /// Records a message from `node`, which shows that this node is not isolated.
-    pub fn record_heard(&mut self, now: Time, node: &NodeId) {
+    pub(crate) fn record_heard(&mut self, now: Time, node: &NodeId) {
         match &mut self.heard {
             [Some((newest, at)), _] if newest == node => *at = now,
             [first, second] => *second = first.replace((node.clone(), now)),
@@ -273,7 +273,7 @@ impl Detector {
     }
 
     /// Handles an ack from `server` for probe `sequence`: direct, relayed, or over TCP.
-    pub fn handle_ack(&mut self, now: Time, server: &ServerId, sequence: u64) {
+    pub(crate) fn handle_ack(&mut self, now: Time, server: &ServerId, sequence: u64) {
         let Some(target) = target_mut(&mut self.targets, server) else {
             return;
         };
@@ -306,7 +306,7 @@ impl Detector {
 
     /// Handles a refused TCP probe: the host of `server` refused the connection, or a different
     /// process responded. The second refusal fails the probe.
-    pub fn handle_refusal(&mut self, now: Time, server: &ServerId, sequence: u64) {
+    pub(crate) fn handle_refusal(&mut self, now: Time, server: &ServerId, sequence: u64) {
         let Some(target) = target_mut(&mut self.targets, server) else {
             return;
         };
@@ -323,30 +323,30 @@ impl Detector {
     }
 
     /// Returns when `node` last acked one of this node's probes, if that is still recorded.
-    pub fn acked_at(&self, node: &NodeId) -> Option<Time> {
+    pub(crate) fn acked_at(&self, node: &NodeId) -> Option<Time> {
         self.targets.get(node).and_then(|target| target.acked_at)
     }
 
     /// Returns whether a probe of `node` failed recently, with no ack since.
-    pub fn failed_recently(&self, now: Time, node: &NodeId) -> bool {
+    pub(crate) fn failed_recently(&self, now: Time, node: &NodeId) -> bool {
         let failed_at = self.targets.get(node).and_then(|target| target.failed_at);
         failed_at.is_some_and(|at| now.since(at) < RESULT_LIFETIME)
     }
 
     /// Returns whether the host of `node` refused connections, with no ack since.
-    pub fn was_refused(&self, node: &NodeId) -> bool {
+    pub(crate) fn was_refused(&self, node: &NodeId) -> bool {
         self.targets.get(node).is_some_and(|target| target.refused)
     }
 
     /// Returns whether an ack from `node` is overdue, or a probe of it failed recently.
-    pub fn is_unresponsive(&self, now: Time, node: &NodeId) -> bool {
+    pub(crate) fn is_unresponsive(&self, now: Time, node: &NodeId) -> bool {
         let probe = self.targets.get(node).and_then(|target| target.probe.as_ref());
         probe.is_some_and(|probe| now.since(probe.started) >= config::ACK_TIMEOUT)
             || self.failed_recently(now, node)
     }
 
     /// Restarts all running probes after a pause of this process.
-    pub fn handle_pause(&mut self, now: Time) {
+    pub(crate) fn handle_pause(&mut self, now: Time) {
         self.local_health = (self.local_health + 1).min(config::LOCAL_HEALTH_MAX);
         for target in self.targets.values_mut() {
             target.restart(now, self.local_health);
@@ -355,7 +355,7 @@ impl Detector {
 
     /// Handles a new incarnation of `server`, discarding earlier evidence against it and all state
     /// about a previous server of the same name.
-    pub fn handle_new_incarnation(&mut self, now: Time, server: &ServerId) {
+    pub(crate) fn handle_new_incarnation(&mut self, now: Time, server: &ServerId) {
         match self.targets.get_mut(&server.node) {
             Some(target) if target.server == *server => target.restart(now, self.local_health),
             _ => {
@@ -368,7 +368,7 @@ impl Detector {
     ///
     /// `has_other_members` says whether the view contains members besides this node and the target.
     /// Only then does total silence suggest that this node is isolated.
-    pub fn handle_timeout(&mut self, now: Time, has_other_members: bool) {
+    pub(crate) fn handle_timeout(&mut self, now: Time, has_other_members: bool) {
         let due: Vec<NodeId> = self
             .targets
             .iter()
@@ -382,7 +382,7 @@ impl Detector {
     }
 
     /// Returns when to call [`Detector::handle_timeout`] next, or `None` if there are no targets.
-    pub fn poll_timeout(&self) -> Option<Time> {
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
         self.targets.values().map(ProbeTarget::due).min()
     }
 

@@ -79,11 +79,11 @@ pub struct Event {
     /// The member that the event is about.
     pub member: NodeId,
     /// That member's incarnation.
-    pub incarnation: Incarnation,
+    pub(crate) incarnation: Incarnation,
     /// The member that caused or reported the event.
-    pub by: NodeId,
+    pub(crate) by: NodeId,
     /// What happened.
-    pub kind: EventKind,
+    pub(crate) kind: EventKind,
 }
 
 impl fmt::Display for Event {

@@ -22,13 +22,13 @@ struct QueuedUpdate {
 
 /// Queue of the latest update about each member, held until it has been sent often enough.
 #[derive(Clone, Debug, Default)]
-pub struct Gossip {
+pub(crate) struct Gossip {
     queue: BTreeMap<NodeId, QueuedUpdate>,
 }
 
 impl Gossip {
     /// Queues `update`, replacing any older update about the same member.
-    pub fn push(&mut self, now: Time, update: Update) {
+    pub(crate) fn push(&mut self, now: Time, update: Update) {
         let node = update.member.node.clone();
         let new = QueuedUpdate { update, since: now, sent: 0 };
         self.queue.insert(node, new);
@@ -38,12 +38,12 @@ impl Gossip {
     ///
     /// Updates only get that old when so many members join or fail at once that the datagrams have
     /// no room for them. Members that missed them catch up through the view digest.
-    pub fn expire(&mut self, since: Time) {
+    pub(crate) fn expire(&mut self, since: Time) {
         self.queue.retain(|_, queued| queued.since >= since);
     }
 
     /// Adds as many updates to `datagram` as fit, least often sent first.
-    pub fn piggyback(&mut self, datagram: &mut MemberDatagram) {
+    pub(crate) fn piggyback(&mut self, datagram: &mut MemberDatagram) {
         // One byte is the tag of `Datagram::Member`.
         let mut size = 1 + datagram_size(datagram);
         let mut waiting: Vec<&mut QueuedUpdate> = self.queue.values_mut().collect();

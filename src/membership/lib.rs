@@ -49,12 +49,12 @@ mod admission;
 mod anti_entropy;
 mod config;
 mod datagrams;
-pub mod detector;
-pub mod events;
-pub mod gossip;
-pub mod introducer;
+pub(crate) mod detector;
+pub(crate) mod events;
+pub(crate) mod gossip;
+pub(crate) mod introducer;
 mod join;
-pub mod members;
+pub(crate) mod members;
 mod probing;
 mod suspicion;
 
@@ -81,9 +81,9 @@ use self::members::{MemberTable, is_live};
 
 /// Incarnations from this value on are invalid. No node restarts or refutes that often, and an
 /// incarnation near `u64::MAX` could not be incremented.
-pub const INCARNATION_MAX: Incarnation = Incarnation(1 << 62);
+pub(crate) const INCARNATION_MAX: Incarnation = Incarnation(1 << 62);
 /// Maximum number of updates applied from one datagram or sync. The rest are dropped and counted.
-pub const UPDATES_MAX: usize = 8192;
+pub(crate) const UPDATES_MAX: usize = 8192;
 /// Maximum number of tracked members with a divergent view. Others are detected again later.
 const DIVERGENT_VIEWS_MAX: usize = 64;
 /// The view of a node that is not a member.

@@ -40,41 +40,41 @@ pub(super) fn precedence(member: &Member) -> (Incarnation, StorageId, SocketAddr
 }
 
 /// Returns whether `new` replaces `old`. Both must be about the same name.
-pub fn supersedes(old: &Member, new: &Member) -> bool {
+pub(crate) fn supersedes(old: &Member, new: &Member) -> bool {
     (precedence(new), rank(new.state)) > (precedence(old), rank(old.state))
 }
 
 /// Returns whether a member in `state` belongs to the view, that is, is alive or suspect.
-pub const fn is_live(state: MemberState) -> bool {
+pub(crate) const fn is_live(state: MemberState) -> bool {
     matches!(state, MemberState::Alive | MemberState::Suspect)
 }
 
 /// A node's latest knowledge about one member name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberRecord {
+pub(crate) struct MemberRecord {
     /// The member, with its state and incarnation.
-    pub member: Member,
+    pub(crate) member: Member,
     /// The author of the update: the member itself, or the one that accused or removed it.
-    pub by: NodeId,
+    pub(crate) by: NodeId,
     /// When this node accepted the update.
-    pub since: Time,
+    pub(crate) since: Time,
     /// The members that have accused this incarnation. Empty unless it is suspect.
-    pub accusers: BTreeSet<NodeId>,
+    pub(crate) accusers: BTreeSet<NodeId>,
     /// Whether this node ever saw the member reported as live. If not, it does not gossip the
     /// removal.
-    pub was_live: bool,
+    pub(crate) was_live: bool,
 }
 
 impl MemberRecord {
     /// Returns this record as an update for other members.
-    pub fn update(&self) -> Update {
+    pub(crate) fn update(&self) -> Update {
         Update { member: self.member.clone(), source: self.by.clone() }
     }
 }
 
 /// The records of all known members, live and removed.
 #[derive(Clone, Debug, Default)]
-pub struct MemberTable {
+pub(crate) struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
     tags: BTreeMap<SenderTag, NodeId>,
     /// The live members, ordered by ring position.
@@ -89,7 +89,7 @@ impl MemberTable {
     /// Merges `update` and returns whether anything changed.
     ///
     /// A new live member is ignored if the table is full.
-    pub fn merge(&mut self, now: Time, update: Update) -> bool {
+    pub(crate) fn merge(&mut self, now: Time, update: Update) -> bool {
         let Update { member, source: by } = update;
         if let Some(old) = self.records.get_mut(&member.node)
             && !supersedes(&old.member, &member)
@@ -152,7 +152,7 @@ impl MemberTable {
     }
 
     /// Drops tombstones that are too old or too many, oldest first.
-    pub fn expire_tombstones(&mut self, now: Time) {
+    pub(crate) fn expire_tombstones(&mut self, now: Time) {
         while let Some((since, node)) = self.tombstones.first().cloned() {
             if self.tombstones.len() <= TOMBSTONES_MAX && now.since(since) < TOMBSTONE_LIFETIME {
                 break;
@@ -167,7 +167,7 @@ impl MemberTable {
 
     /// Extends every suspicion by `span`, the length of a pause during which this process could not
     /// receive refutations.
-    pub fn postpone_suspicions(&mut self, span: Duration) {
+    pub(crate) fn postpone_suspicions(&mut self, span: Duration) {
         for node in &self.suspects {
             if let Some(record) = self.records.get_mut(node) {
                 record.since = record.since + span;
@@ -176,14 +176,14 @@ impl MemberTable {
     }
 
     /// Returns the view of the live members.
-    pub fn view(&self) -> &View {
+    pub(crate) fn view(&self) -> &View {
         &self.view
     }
 
     /// Iterates over the other live members in ring order, starting at the successor of `node`.
     ///
     /// In reverse, it starts at the predecessor. `node` itself need not be live.
-    pub fn successors_of(&self, node: &NodeId) -> impl DoubleEndedIterator<Item = &Member> {
+    pub(crate) fn successors_of(&self, node: &NodeId) -> impl DoubleEndedIterator<Item = &Member> {
         let own = (ring_position(node.as_str()), node.clone());
         let after = self.ring.range(own.clone()..);
         let all = after.chain(self.ring.range(..own.clone()));
@@ -191,32 +191,32 @@ impl MemberTable {
     }
 
     /// Returns the record of `node`, live or removed.
-    pub fn record(&self, node: &NodeId) -> Option<&MemberRecord> {
+    pub(crate) fn record(&self, node: &NodeId) -> Option<&MemberRecord> {
         self.records.get(node)
     }
 
     /// Returns the record of the member with `tag`, live or removed.
-    pub fn by_tag(&self, tag: SenderTag) -> Option<&MemberRecord> {
+    pub(crate) fn by_tag(&self, tag: SenderTag) -> Option<&MemberRecord> {
         self.tags.get(&tag).and_then(|node| self.records.get(node))
     }
 
     /// Returns the member `node` if it is alive or suspect.
-    pub fn live(&self, node: &NodeId) -> Option<&Member> {
+    pub(crate) fn live(&self, node: &NodeId) -> Option<&Member> {
         self.view.members.get(node)
     }
 
     /// Iterates over the records of all suspects.
-    pub fn suspects(&self) -> impl Iterator<Item = &MemberRecord> {
+    pub(crate) fn suspects(&self) -> impl Iterator<Item = &MemberRecord> {
         self.suspects.iter().filter_map(|node| self.records.get(node))
     }
 
     /// Returns the number of live members that are not suspect.
-    pub fn alive_count(&self) -> usize {
+    pub(crate) fn alive_count(&self) -> usize {
         self.view.members.len() - self.suspects.len()
     }
 
     /// Iterates over the removed members (failed or left) with their removal times, oldest first.
-    pub fn tombstones(&self) -> impl DoubleEndedIterator<Item = &(Time, NodeId)> {
+    pub(crate) fn tombstones(&self) -> impl DoubleEndedIterator<Item = &(Time, NodeId)> {
         self.tombstones.iter()
     }
 
@@ -224,7 +224,7 @@ impl MemberTable {
     ///
     /// Tombstones of members that this node never saw live are omitted. Each node retains a
     /// tombstone for a day after learning of it, so passing those on could keep them alive forever.
-    pub fn updates(&self) -> Vec<Update> {
+    pub(crate) fn updates(&self) -> Vec<Update> {
         let records = self.records.values().filter(|record| record.was_live);
         records.map(MemberRecord::update).collect()
     }
@@ -232,7 +232,7 @@ impl MemberTable {
     /// Returns a digest that is equal on nodes with the same live members and incarnations.
     ///
     /// It ignores suspicion, which resolves within seconds.
-    pub fn digest(&self) -> ViewDigest {
+    pub(crate) fn digest(&self) -> ViewDigest {
         self.digest.to_be_bytes()
     }
 
@@ -241,7 +241,7 @@ impl MemberTable {
     /// # Panics
     ///
     /// Panics if an invariant is violated.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let mut digest = 0_u64;
         let mut live = 0;
         for (node, record) in &self.records {

@@ -84,17 +84,22 @@ mod base64_rows {
 
     use super::{MatrixError, stack_rows};
 
-    pub fn serialize<S: Serializer>(matrix: &Array2<f32>, output: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        matrix: &Array2<f32>,
+        output: S,
+    ) -> Result<S::Ok, S::Error> {
         output.collect_seq(matrix.outer_iter().map(|row| {
             BASE64_STANDARD.encode(Vec::from_iter(row.iter().flat_map(|it| it.to_le_bytes())))
         }))
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Array2<f32>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<Array2<f32>, D::Error> {
         decode(&Vec::deserialize(input)?).map_err(D::Error::custom)
     }
 
-    pub fn decode(texts: &[String]) -> Result<Array2<f32>, MatrixError> {
+    pub(crate) fn decode(texts: &[String]) -> Result<Array2<f32>, MatrixError> {
         let rows = texts.iter().enumerate().map(|(row, text)| decode_row(row, text));
         stack_rows(&rows.collect::<Result<Vec<_>, _>>()?)
     }
@@ -271,19 +276,19 @@ mod tests {
     }
 
     #[test]
-    fn training_finds_the_discriminative_features() {
+    fn training_finds_the_discriminative_dimensions() {
         let mut rng = Rng::new(3);
         let labels: Vec<usize> = (0..300).map(|sample| sample % 3).collect();
-        // Feature 0 is constant, features 1 to 3 each indicate one class, and 4 is large noise.
+        // Feature 0 is constant, embeddings 1 to 3 each indicate one class, and 4 is large noise.
         let values = labels.iter().flat_map(|label| {
             let mut indicator = |class| f32::from(u8::from(*label == class)) + 0.5 * rng.next_f32();
-            let mut features = vec![7.0, indicator(0), indicator(1), indicator(2)];
-            features.push(100.0 * rng.next_f32());
-            features
+            let mut embeddings = vec![7.0, indicator(0), indicator(1), indicator(2)];
+            embeddings.push(100.0 * rng.next_f32());
+            embeddings
         });
-        let features = Array2::from_shape_vec((300, 5), values.collect()).unwrap();
-        let head = LinearHead::train(&features, &labels, &Array2::zeros((3, 5)));
-        for (probabilities, label) in head.probabilities(&features).iter().zip(&labels) {
+        let embeddings = Array2::from_shape_vec((300, 5), values.collect()).unwrap();
+        let head = LinearHead::train(&embeddings, &labels, &Array2::zeros((3, 5)));
+        for (probabilities, label) in head.probabilities(&embeddings).iter().zip(&labels) {
             let best = probabilities.iter().copied().fold(0.0, f32::max);
             assert_eq!(probabilities[*label], best, "{probabilities:?}");
         }

@@ -17,7 +17,7 @@ use crate::linear::LinearHead;
 use crate::postprocess::rank;
 
 /// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
-pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;
+pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 /// The abstention label, predicted when no other label matches an image.
 pub const NOT_SURE: &str = "not sure";
 /// A lower-ranked label also matches if its probability is within this factor of the top one.

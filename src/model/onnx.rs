@@ -77,7 +77,7 @@ pub struct ExternalData {
 }
 
 /// A rewritten file as a sequence of chunks, most of which borrow from the original.
-pub type Chunks<'a> = Vec<Cow<'a, [u8]>>;
+pub(crate) type Chunks<'a> = Vec<Cow<'a, [u8]>>;
 type ReadExternal<'r, E> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, E>;
 
 /// Checks that a file has no external data references.

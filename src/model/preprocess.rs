@@ -26,7 +26,7 @@ mod raw;
 
 pub use self::decode::{Format, decode};
 pub use self::orientation::tiff_value;
-pub use self::pixels::composite_on_white;
+pub(crate) use self::pixels::composite_on_white;
 use self::pixels::from_pixels;
 pub use self::raw::{extract_preview, jpeg_end, jpeg_segments};
 
@@ -36,9 +36,9 @@ pub const DECODER_VERSION: u32 = 2;
 /// Maximum size of an image file in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum width or height of an image in pixels.
-pub const SIDE_MAX: u32 = 65_535;
+pub(crate) const SIDE_MAX: u32 = 65_535;
 /// Maximum number of pixels of a decoded image.
-pub const PIXELS_MAX: u64 = 64 << 20;
+pub(crate) const PIXELS_MAX: u64 = 64 << 20;
 /// Maximum memory in bytes for a decoded image and the decoder's buffers: two copies of
 /// [`PIXELS_MAX`] pixels at 16 bytes each.
 pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
@@ -109,7 +109,7 @@ pub enum ImageError {
 
 /// Held while a large image is in memory, so that a process has only one at a time. `None` for
 /// small images.
-pub type DecodePermit = Option<MutexGuard<'static, ()>>;
+pub(crate) type DecodePermit = Option<MutexGuard<'static, ()>>;
 
 /// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
 /// decoding needs. For a large image, this blocks until no other one is in memory.
@@ -118,7 +118,10 @@ pub type DecodePermit = Option<MutexGuard<'static, ()>>;
 ///
 /// [`ImageError::TooLarge`] if a limit is exceeded, or [`ImageError::OutOfMemory`] if too little
 /// memory is free.
-pub fn check_size((width, height): (u32, u32), bytes: u64) -> Result<DecodePermit, ImageError> {
+pub(crate) fn check_size(
+    (width, height): (u32, u32),
+    bytes: u64,
+) -> Result<DecodePermit, ImageError> {
     static LARGE_IMAGE_LOCK: Mutex<()> = Mutex::new(());
     let pixels = u64::from(width) * u64::from(height);
     if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {

@@ -19,19 +19,19 @@ use crate::state::ReplicatedState;
 
 /// A client whose reply is deferred.
 #[derive(Clone, Copy, Debug)]
-pub struct WaitingClient {
+pub(crate) struct WaitingClient {
     /// Identifies its request.
-    pub token: RequestToken,
+    pub(crate) token: RequestToken,
     /// It gets its reply by this time at the latest.
-    pub deadline: Time,
+    pub(crate) deadline: Time,
 }
 
 /// The part of a node that its coordinator borrows on every call.
-pub struct Context {
+pub(crate) struct Context {
     /// This node's identity.
-    pub me: ServerId,
+    pub(crate) me: ServerId,
     /// The time of the latest event. It never goes backwards.
-    pub now: Time,
+    pub(crate) now: Time,
     /// When the node started.
     pub(super) started: Time,
     /// The same instant on the wall clock.
@@ -39,35 +39,35 @@ pub struct Context {
     /// When the last log entry was applied.
     pub(super) applied_at: Time,
     /// This node's Raft instance.
-    pub raft: Raft,
+    pub(crate) raft: Raft,
     /// The state as of the last applied entry.
-    pub state: ReplicatedState,
+    pub(crate) state: ReplicatedState,
     /// The latest membership view.
-    pub view: View,
+    pub(crate) view: View,
     /// The members that this node cannot connect to.
-    pub unreachable: BTreeSet<ServerId>,
+    pub(crate) unreachable: BTreeSet<ServerId>,
     /// During a graceful shutdown: the client that has requested it.
-    pub stopping: Option<WaitingClient>,
+    pub(crate) stopping: Option<WaitingClient>,
     /// The outputs that the driver has not polled yet.
-    pub outputs: VecDeque<Output>,
+    pub(crate) outputs: VecDeque<Output>,
     /// This node's messages to itself.
     pub(super) loopback: VecDeque<PeerMessage>,
 }
 
 impl Context {
     /// Returns the current wall-clock time, for display only.
-    pub fn wall_now(&self) -> WallTime {
+    pub(crate) fn wall_now(&self) -> WallTime {
         WallTime(self.started_wall.0 + self.now.since(self.started).as_millis() as u64)
     }
 
     /// Returns the cluster's uptime. A new leader continues from the last applied entry.
-    pub fn uptime(&self) -> Duration {
+    pub(crate) fn uptime(&self) -> Duration {
         self.state.jobs.uptime + self.now.since(self.applied_at)
     }
 
     /// Proposes a change to the log. The proposal is dropped silently if this node has just lost
     /// its leadership, which Raft reports separately.
-    pub fn propose(&mut self, request: Option<RequestId>, change: impl Into<Change>) {
+    pub(crate) fn propose(&mut self, request: Option<RequestId>, change: impl Into<Change>) {
         let command = self.encode_command(request, change.into());
         let _ = self.raft.propose(self.now, command);
     }
@@ -79,7 +79,7 @@ impl Context {
     }
 
     /// Queues a message for a member, which may be this node itself.
-    pub fn send(&mut self, to: ServerId, message: PeerMessage) {
+    pub(crate) fn send(&mut self, to: ServerId, message: PeerMessage) {
         if to == self.me {
             self.loopback.push_back(message);
         } else {
@@ -100,17 +100,17 @@ impl Context {
     }
 
     /// Returns the blob of `record` with its live holders.
-    pub fn locate_blob(&self, record: &VersionRecord) -> LocatedBlob {
+    pub(crate) fn locate_blob(&self, record: &VersionRecord) -> LocatedBlob {
         LocatedBlob::from_holders(&record.blob, &record.replicas, &self.view)
     }
 
     /// Like [`Context::locate_blob`], with the version number.
-    pub fn locate_version(&self, record: &VersionRecord) -> LocatedVersion {
+    pub(crate) fn locate_version(&self, record: &VersionRecord) -> LocatedVersion {
         LocatedVersion { version: record.version, file: self.locate_blob(record) }
     }
 
     /// Locates the files of a published model. Returns `None` if the catalog no longer has them.
-    pub fn model_files(&self, model: &Model) -> Option<ModelFiles> {
+    pub(crate) fn model_files(&self, model: &Model) -> Option<ModelFiles> {
         let located = |blob| Some(self.locate_blob(self.state.catalog.record(blob)?));
         Some(ModelFiles {
             name: model.name.clone(),
@@ -121,7 +121,7 @@ impl Context {
     }
 
     /// Locates the newest versions of a file, according to this node's state.
-    pub fn locate(&self, name: &FileName, max_versions: u64) -> Reply {
+    pub(crate) fn locate(&self, name: &FileName, max_versions: u64) -> Reply {
         let versions = self.state.catalog.versions(name, max_versions);
         if versions.is_empty() {
             return match name.job().and_then(|id| self.state.jobs.job(id)) {

@@ -45,7 +45,7 @@ impl PendingRequest {
 
 /// The requests of this node's clients that wait for the leader.
 #[derive(Clone, Debug)]
-pub struct Gateway {
+pub(crate) struct Gateway {
     last_token: u64,
     pending: BTreeMap<u64, PendingRequest>,
     leaderless_since: Option<Time>,
@@ -54,12 +54,12 @@ pub struct Gateway {
 impl Gateway {
     /// Creates a gateway that knows no leader. Tokens count up from `base`, which must be random so
     /// that replies meant for an earlier process are ignored.
-    pub fn new(base: u64, now: Time) -> Gateway {
+    pub(crate) fn new(base: u64, now: Time) -> Gateway {
         Gateway { last_token: base, pending: BTreeMap::new(), leaderless_since: Some(now) }
     }
 
     /// Queues a request. Returns false if the queue is full.
-    pub fn enqueue(&mut self, now: Time, client: RequestToken, request: Request) -> bool {
+    pub(crate) fn enqueue(&mut self, now: Time, client: RequestToken, request: Request) -> bool {
         if self.pending.len() >= PENDING_MAX {
             return false;
         }
@@ -70,7 +70,7 @@ impl Gateway {
     }
 
     /// Handles a leader change: all requests are retransmitted as soon as a leader is known.
-    pub fn handle_leader(&mut self, now: Time, has_leader: bool) {
+    pub(crate) fn handle_leader(&mut self, now: Time, has_leader: bool) {
         self.leaderless_since = if has_leader { None } else { self.leaderless_since.or(Some(now)) };
         for pending in self.pending.values_mut() {
             pending.send_at = now;
@@ -78,25 +78,25 @@ impl Gateway {
     }
 
     /// Schedules a retry, because the receiver was not the leader or was not ready.
-    pub fn handle_retry(&mut self, now: Time, token: u64) {
+    pub(crate) fn handle_retry(&mut self, now: Time, token: u64) {
         if let Some(pending) = self.pending.get_mut(&token) {
             pending.send_at = now + RETRY_DELAY;
         }
     }
 
     /// Returns the number of pending requests.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.pending.len()
     }
 
     /// Completes a request and returns its client, or `None` if it is no longer pending.
-    pub fn handle_reply(&mut self, token: u64) -> Option<RequestToken> {
+    pub(crate) fn handle_reply(&mut self, token: u64) -> Option<RequestToken> {
         self.pending.remove(&token).map(|pending| pending.client)
     }
 
     /// Returns the requests to send now, and schedules their retransmission. Call it only while a
     /// leader is known.
-    pub fn poll_due(&mut self, now: Time) -> Vec<(u64, Request)> {
+    pub(crate) fn poll_due(&mut self, now: Time) -> Vec<(u64, Request)> {
         let mut due = Vec::new();
         for (token, pending) in &mut self.pending {
             if pending.send_at <= now {
@@ -112,7 +112,7 @@ impl Gateway {
     }
 
     /// Removes the requests that have timed out, and returns their clients.
-    pub fn take_expired(&mut self, now: Time) -> Vec<RequestToken> {
+    pub(crate) fn take_expired(&mut self, now: Time) -> Vec<RequestToken> {
         let leaderless_since = self.leaderless_since;
         let is_expired =
             |_: &u64, pending: &mut PendingRequest| pending.deadline(leaderless_since) <= now;
@@ -124,7 +124,7 @@ impl Gateway {
     ///
     /// `has_leader` is Raft's current knowledge. If this node's disk hangs, Raft may lose its
     /// leader before [`Gateway::handle_leader`] is called.
-    pub fn poll_timeout(&self, has_leader: bool) -> Option<Time> {
+    pub(crate) fn poll_timeout(&self, has_leader: bool) -> Option<Time> {
         let can_send = has_leader && self.leaderless_since.is_none();
         let next = |pending: &PendingRequest| {
             let deadline = pending.deadline(self.leaderless_since);

@@ -26,7 +26,7 @@
 // No files, sockets, clocks or threads: see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-pub mod context;
+pub(crate) mod context;
 mod coordinator;
 mod gateway;
 mod health;

@@ -30,7 +30,7 @@ const OUTCOMES_MAX: usize = 100_000;
 
 /// The outcome of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ApplyOutcome {
+pub(crate) enum ApplyOutcome {
     /// The name, blob and version of each file that was put.
     Put(Vec<(FileName, BlobId, Version)>),
     /// The number of deleted versions.
@@ -61,9 +61,9 @@ impl ApplyOutcome {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedRequest {
     /// The id that the client chose.
-    pub id: RequestId,
+    pub(crate) id: RequestId,
     /// The result for the client.
-    pub outcome: ApplyOutcome,
+    pub(crate) outcome: ApplyOutcome,
 }
 
 /// The state that the log determines. A snapshot is its encoding.
@@ -147,7 +147,7 @@ impl ReplicatedState {
     }
 
     /// Returns the cached outcome of an earlier request, and the entry that executed it.
-    pub fn cached_outcome(&self, id: &RequestId) -> Option<&(Index, ApplyOutcome)> {
+    pub(crate) fn cached_outcome(&self, id: &RequestId) -> Option<&(Index, ApplyOutcome)> {
         let forgotten = failpoints::is_active(Failpoint::RequestTwice);
         self.outcomes.get(id).filter(|_| !forgotten)
     }

@@ -26,7 +26,7 @@ type LegacyField = (u32, &'static str, &'static str);
 /// The IPTC and EXIF fields that are carried over into XMP, keywords first. Programs ignore them
 /// when the XMP property exists.
 #[rustfmt::skip]
-pub const LEGACY_FIELDS: [LegacyField; 10] = [
+pub(crate) const LEGACY_FIELDS: [LegacyField; 10] = [
     (IPTC_KEYWORDS, "dc:subject", "Bag"),
     (5, "dc:title", "Alt"),
     (120, "dc:description", "Alt"),
@@ -78,7 +78,7 @@ pub enum MetadataError {
 ///
 /// Fails if the file is corrupt, the packet does not fit in a segment, or the change would break a
 /// C2PA signature or the offset of a second image.
-pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, MetadataError> {
+pub(crate) fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, MetadataError> {
     let headers = header_segments(jpeg)?;
     let find_segment = |marker, start: &[u8]| {
         let mut headers = headers.iter().filter(|it| it.0 == marker);
@@ -122,7 +122,7 @@ pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, MetadataEr
 /// # Errors
 ///
 /// Fails if a JPEG is corrupt, or the packet has an unsupported encoding or location.
-pub fn read_xmp(photo: &[u8]) -> Result<Option<String>, MetadataError> {
+pub(crate) fn read_xmp(photo: &[u8]) -> Result<Option<String>, MetadataError> {
     let data = if is_jpeg(photo) {
         let payloads = segment_payloads(photo, APP1)?;
         let data = payloads.iter().find_map(|part| part.strip_prefix(XMP_SIGNATURE));
@@ -159,7 +159,7 @@ fn segment_payloads(jpeg: &[u8], marker: u8) -> Result<Vec<&[u8]>, MetadataError
 }
 
 /// Returns the parts of a JPEG file that are not metadata. Other formats are returned whole.
-pub fn image_data(photo: &[u8]) -> Vec<&[u8]> {
+pub(crate) fn image_data(photo: &[u8]) -> Vec<&[u8]> {
     let Ok(headers) = header_segments(photo) else {
         return vec![photo];
     };
@@ -170,7 +170,7 @@ pub fn image_data(photo: &[u8]) -> Vec<&[u8]> {
 }
 
 /// Whether the bytes start with the JPEG signature.
-pub fn is_jpeg(photo: &[u8]) -> bool {
+pub(crate) fn is_jpeg(photo: &[u8]) -> bool {
     photo.starts_with(b"\xff\xd8\xff")
 }
 
@@ -198,7 +198,7 @@ fn largest_packet(file: &[u8]) -> Option<&[u8]> {
 }
 
 /// Converts the given IPTC and EXIF `fields` of a photo to an XMP packet.
-pub fn legacy_fields_to_xmp(photo: &[u8], fields: &[LegacyField]) -> String {
+pub(crate) fn legacy_fields_to_xmp(photo: &[u8], fields: &[LegacyField]) -> String {
     let (exif, iptc) = if is_jpeg(photo) {
         let payloads_with_signature = |marker, name: &[u8]| -> Vec<&[u8]> {
             let payloads = segment_payloads(photo, marker).unwrap_or_default();

@@ -45,14 +45,14 @@ pub enum KeywordTarget {
 #[error("{path} was left unchanged: {cause}")]
 pub struct KeywordError {
     /// The photo or sidecar.
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// What went wrong.
-    pub cause: UpdateError,
+    pub(crate) cause: UpdateError,
 }
 
 /// Why the keywords in a photo or sidecar could not be updated.
 #[derive(Debug, thiserror::Error)]
-pub enum UpdateError {
+pub(crate) enum UpdateError {
     /// The XMP packet cannot be edited safely.
     #[error(transparent)]
     Xmp(#[from] XmpError),

@@ -14,11 +14,11 @@ use roxmltree::{Document, Node};
 
 const RDF: &str = "http://www.w3.org/1999/02/22-rdf-syntax-ns#";
 /// The namespace of our own bookkeeping properties.
-pub const DLC_NAMESPACE: &str = "urn:dlc:classification#";
+pub(crate) const DLC_NAMESPACE: &str = "urn:dlc:classification#";
 
 /// The name of a property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PropertyName {
+pub(crate) struct PropertyName {
     namespace: &'static str,
     prefix: &'static str,
     local: &'static str,
@@ -26,7 +26,11 @@ pub struct PropertyName {
 
 impl PropertyName {
     /// Creates a name from the namespace URI, its conventional prefix, and the local name.
-    pub const fn new(namespace: &'static str, prefix: &'static str, local: &'static str) -> Self {
+    pub(crate) const fn new(
+        namespace: &'static str,
+        prefix: &'static str,
+        local: &'static str,
+    ) -> Self {
         PropertyName { namespace, prefix, local }
     }
 }
@@ -46,12 +50,12 @@ const KEYWORD_LISTS: [PropertyName; 4] = [
 const ADDED_KEYWORDS: PropertyName = PropertyName::new(DLC_NAMESPACE, "dlc", "addedKeywords");
 /// The digest of a packet that we created, computed without this property. It reveals whether
 /// someone else has edited the packet.
-pub const SEAL: PropertyName = PropertyName::new(DLC_NAMESPACE, "dlc", "seal");
+pub(crate) const SEAL: PropertyName = PropertyName::new(DLC_NAMESPACE, "dlc", "seal");
 /// The limit on properties, attributes per element, and items per list. Real photos stay below it,
 /// and the quadratic algorithms could take hours on larger input.
 const ITEMS_MAX: usize = 2000;
 /// An XMP packet without properties.
-pub const EMPTY_PACKET: &str = "<?xpacket begin=\"\u{feff}\" id=\"W5M0MpCehiHzreSzNTczkc9d\"?>\n\
+pub(crate) const EMPTY_PACKET: &str = "<?xpacket begin=\"\u{feff}\" id=\"W5M0MpCehiHzreSzNTczkc9d\"?>\n\
     <x:xmpmeta xmlns:x=\"adobe:ns:meta/\">\n\
     <rdf:RDF xmlns:rdf=\"http://www.w3.org/1999/02/22-rdf-syntax-ns#\">\n\
     </rdf:RDF>\n\
@@ -84,7 +88,7 @@ pub enum XmpError {
 ///
 /// Fails if `text` is malformed or cannot be edited safely. An edit is accepted only if it is
 /// idempotent and leaves all other properties unchanged.
-pub fn set_keywords(text: &str, keywords: &[&str]) -> Result<String, XmpError> {
+pub(crate) fn set_keywords(text: &str, keywords: &[&str]) -> Result<String, XmpError> {
     let other_properties = |text: &str| {
         let document = parse(text)?;
         let editor = PacketEditor::new(&document)?;
@@ -128,7 +132,7 @@ fn change_keywords(text: &str, keywords: &[&str]) -> Result<String, XmpError> {
 }
 
 /// Returns `text` with its [`SEAL`] property set to `seal`, or removed for `None`.
-pub fn seal(text: &str, seal: Option<String>) -> Result<String, XmpError> {
+pub(crate) fn seal(text: &str, seal: Option<String>) -> Result<String, XmpError> {
     let document = parse(text)?;
     let mut editor = PacketEditor::new(&document)?;
     let old = editor.list(SEAL)?;
@@ -138,7 +142,7 @@ pub fn seal(text: &str, seal: Option<String>) -> Result<String, XmpError> {
 
 /// Copies missing `dc:subject` keywords into the packet's other keyword lists, because programs
 /// that read a hierarchical list ignore the flat one.
-pub fn sync_keyword_lists(text: &str) -> Result<String, XmpError> {
+pub(crate) fn sync_keyword_lists(text: &str) -> Result<String, XmpError> {
     let document = parse(text)?;
     let mut editor = PacketEditor::new(&document)?;
     let flat = editor.list(SUBJECT)?.values();
@@ -163,7 +167,7 @@ pub fn sync_keyword_lists(text: &str) -> Result<String, XmpError> {
 /// # Errors
 ///
 /// Fails if a packet is malformed or unsupported, or if their namespace prefixes conflict.
-pub fn merge(text: &str, other: &str) -> Result<String, XmpError> {
+pub(crate) fn merge(text: &str, other: &str) -> Result<String, XmpError> {
     let document = parse(text)?;
     let other = parse(other)?;
     let mut editor = PacketEditor::new(&document)?;
@@ -200,7 +204,7 @@ pub fn merge(text: &str, other: &str) -> Result<String, XmpError> {
 
 /// The encoding of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encoding {
+pub(crate) enum Encoding {
     /// UTF-8, which new packets use.
     Utf8,
     /// Little-endian UTF-16.
@@ -214,7 +218,7 @@ pub enum Encoding {
 /// # Errors
 ///
 /// Fails if it is neither UTF-8 nor UTF-16.
-pub fn decode(bytes: &[u8]) -> Result<(String, Encoding), XmpError> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<(String, Encoding), XmpError> {
     let starts_with_any = |starts: [&[u8]; 2]| starts.iter().any(|it| bytes.starts_with(it));
     let (units, rest) = bytes.as_chunks::<2>();
     let (text, encoding) = if starts_with_any([b"\xff\xfe", b"<\0"]) {
@@ -237,7 +241,7 @@ pub fn decode(bytes: &[u8]) -> Result<(String, Encoding), XmpError> {
 }
 
 /// Encodes `text` in an encoding that [`decode`] detected.
-pub fn encode(text: &str, encoding: Encoding) -> Vec<u8> {
+pub(crate) fn encode(text: &str, encoding: Encoding) -> Vec<u8> {
     let units = text.encode_utf16();
     match encoding {
         Encoding::Utf8 => text.into(),
@@ -251,7 +255,7 @@ pub fn encode(text: &str, encoding: Encoding) -> Vec<u8> {
 /// # Errors
 ///
 /// Fails if the packet is malformed or unsupported.
-pub fn values(text: &str, name: PropertyName) -> Result<Vec<String>, XmpError> {
+pub(crate) fn values(text: &str, name: PropertyName) -> Result<Vec<String>, XmpError> {
     Ok(PacketEditor::new(&parse(text)?)?.list(name)?.values())
 }
 
@@ -264,7 +268,7 @@ fn parse(text: &str) -> Result<Document<'_>, XmpError> {
 }
 
 /// Escapes `text` for XML content or a double-quoted attribute value.
-pub fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     text.replace('>', "&gt;").replace('"', "&quot;")
 }

@@ -7,9 +7,8 @@ mod model_names;
 mod rng;
 mod time;
 
-pub use self::file::{
-    Blob, BlobId, Digest, FileName, FileRole, REPLICAS, Version, deserialize_file_size,
-};
+pub(crate) use self::file::deserialize_file_size;
+pub use self::file::{Blob, BlobId, Digest, FileName, FileRole, REPLICAS, Version};
 pub use self::ids::{
     ClusterId, Incarnation, Index, JobId, NodeId, RequestId, ServerId, StorageId, Term,
 };

@@ -83,9 +83,9 @@ pub const CORRUPT_LOG_ADVICE: &str = "move `log` and `format` out of this node's
 #[error("expected log entry {}, found entry {}", .expected.0, .found.0)]
 pub struct LogGap {
     /// The index after the last entry of the log.
-    pub expected: Index,
+    pub(crate) expected: Index,
     /// The index of the entry in the write.
-    pub found: Index,
+    pub(crate) found: Index,
 }
 
 /// The persistent state of a server, as read from disk at startup.
@@ -628,13 +628,14 @@ impl Raft {
     }
 
     /// Returns the index of the last entry covered by the snapshot, or 0 if there is none.
-    pub fn snapshot_index(&self) -> Index {
+    pub(crate) fn snapshot_index(&self) -> Index {
         self.log.snapshot().map_or(Index(0), |snapshot| snapshot.index)
     }
 
     /// Returns how many messages were dropped, either as invalid or because too many were waiting
     /// for a write.
-    pub fn dropped(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn dropped(&self) -> u64 {
         self.dropped
     }
 

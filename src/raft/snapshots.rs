@@ -73,7 +73,8 @@ impl Raft {
     }
 
     /// Returns the index of the last entry that was applied or covered by a restored snapshot.
-    pub fn applied(&self) -> Index {
+    #[cfg(test)]
+    pub(crate) fn applied(&self) -> Index {
         self.applied
     }
 }

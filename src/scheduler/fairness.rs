@@ -33,22 +33,22 @@ const ROUNDING_MAX: i128 = SCALE / 1_000_000;
 
 /// The stride scheduling state of one job.
 #[derive(Clone, Debug)]
-pub struct Share {
+pub(crate) struct Share {
     /// Maximum number of queries in one dispatch.
-    pub batch: u32,
+    pub(crate) batch: u32,
     /// The job's weight, at least 1. After a change, the job must [enter](Share::enter) again.
-    pub weight: u32,
+    pub(crate) weight: u32,
     /// Number of queries that are completed or in flight.
-    pub served: u64,
+    pub(crate) served: u64,
     /// The job's virtual time, in fixed point. The job with the smallest pass is served next.
-    pub pass: i128,
+    pub(crate) pass: i128,
     credit: u64,
     surplus: u64,
 }
 
 impl Share {
     /// Creates a share with `served` queries and a pass of zero.
-    pub fn new(batch: u32, weight: u32, served: u64) -> Share {
+    pub(crate) fn new(batch: u32, weight: u32, served: u64) -> Share {
         Share { batch, weight, served, pass: 0, credit: 0, surplus: 0 }
     }
 
@@ -58,7 +58,7 @@ impl Share {
     }
 
     /// Charges the job for a dispatch of at most one batch. The job must have the smallest pass.
-    pub fn record_dispatch(&mut self, queries: u64) {
+    pub(crate) fn record_dispatch(&mut self, queries: u64) {
         self.served += queries;
         self.pass += self.stride(queries);
         self.credit = self.credit.saturating_sub(queries);
@@ -67,7 +67,7 @@ impl Share {
 
     /// Corrects [`Share::served`] outside a dispatch. It falls when a task fails, and rises when
     /// the late result of a lost task arrives.
-    pub fn set_served(&mut self, served: u64) {
+    pub(crate) fn set_served(&mut self, served: u64) {
         if served < self.served {
             let fewer = self.served - served;
             self.pass -= self.stride(fewer);
@@ -82,7 +82,7 @@ impl Share {
     }
 
     /// Admits the job at the pass of `smallest`. It keeps its own pass if there is no other job.
-    pub fn enter(&mut self, smallest: Option<&Share>) {
+    pub(crate) fn enter(&mut self, smallest: Option<&Share>) {
         self.credit = 0;
         self.surplus = 0;
         if let Some(other) = smallest {
@@ -92,7 +92,7 @@ impl Share {
     }
 
     /// Returns whether this job's lead over `behind` is within the fairness bound.
-    pub fn is_within_bound(&self, behind: &Share) -> bool {
+    pub(crate) fn is_within_bound(&self, behind: &Share) -> bool {
         let allowed = self.stride(u64::from(self.batch) + self.surplus);
         self.pass - allowed <= behind.pass + behind.stride(behind.credit) + ROUNDING_MAX
     }

@@ -35,7 +35,7 @@ pub const UNFINISHED_MAX: usize = 1_000;
 pub const UNFINISHED_INPUTS_MAX: u64 = 20_000_000;
 /// Maximum number of ended jobs in the history. The oldest is evicted, but its result file stays in
 /// SDFS.
-pub const HISTORY_MAX: usize = 1_000;
+pub(crate) const HISTORY_MAX: usize = 1_000;
 /// Maximum number of published model names. Publishing under a new name is then refused.
 pub const MODELS_MAX: usize = 1_000;
 
@@ -117,24 +117,24 @@ pub struct Job {
     /// The dataset pattern, as the user typed it.
     pub dataset: String,
     /// The larger run that the job is part of, if any.
-    pub group: Option<JobGroup>,
+    pub(crate) group: Option<JobGroup>,
     /// Maximum number of inputs in one task, at least 1.
-    pub batch: u32,
+    pub(crate) batch: u32,
     /// The job's share of the cluster relative to other jobs, at least 1.
-    pub weight: u32,
+    pub(crate) weight: u32,
     /// When the job was submitted, by that leader's wall clock.
     pub submitted: WallTime,
     /// When the result file was committed.
     pub completed: Option<WallTime>,
     /// Set when the job ends, if its dataset has labels.
-    pub accuracy: Option<Accuracy>,
+    pub(crate) accuracy: Option<Accuracy>,
     /// The kind of output in the job's rows.
-    pub output_kind: OutputKind,
+    pub(crate) output_kind: OutputKind,
     /// Whether a client holds a lease on the job and reads its rows directly. An ephemeral job has
     /// private inputs and no result file. It is removed when its client cancels it or disappears.
     pub is_ephemeral: bool,
     /// Whether a user has paused the job. Rows of running tasks still count.
-    pub paused: bool,
+    pub(crate) paused: bool,
     /// Whether the job was cancelled. It then accepts no further rows.
     pub cancelled: bool,
     /// The inputs in natural order of their names; empty once the job has ended. Jobs over the
@@ -148,7 +148,7 @@ pub struct Job {
     /// Number of inputs that have a row, error rows included.
     pub row_count: u64,
     /// Number of error rows.
-    pub errors: u64,
+    pub(crate) errors: u64,
     /// [`Jobs::uptime`] at submission.
     submitted_uptime: Duration,
     /// [`Jobs::uptime`] at the newest row.
@@ -164,7 +164,7 @@ impl Job {
     }
 
     /// Returns whether every input has a row.
-    pub fn rows_complete(&self) -> bool {
+    pub(crate) fn rows_complete(&self) -> bool {
         self.row_count == self.total
     }
 
@@ -219,7 +219,7 @@ impl Job {
     }
 
     /// Returns the job's run time up to `uptime`, or up to its last row if the job is final.
-    pub fn run_time(&self, uptime: Duration) -> Duration {
+    pub(crate) fn run_time(&self, uptime: Duration) -> Duration {
         let until = if self.is_final() { self.last_row_uptime } else { uptime };
         until.saturating_sub(self.submitted_uptime)
     }
@@ -228,7 +228,7 @@ impl Job {
     ///
     /// `assigned` lists the nodes that were assigned a task of the job in the last 10 s. They are
     /// omitted once the job is final.
-    pub fn stats(&self, uptime: Duration, assigned: Vec<NodeId>) -> JobStats {
+    pub(crate) fn stats(&self, uptime: Duration, assigned: Vec<NodeId>) -> JobStats {
         let millis = |time: Duration| time.as_millis() as u64;
         let run_time = millis(self.run_time(uptime)).max(1);
         JobStats {
@@ -288,7 +288,7 @@ pub struct Jobs {
 
 impl Jobs {
     /// Returns a counter that increases with every change.
-    pub fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.revision
     }
 

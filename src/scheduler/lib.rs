@@ -35,12 +35,12 @@
 
 mod backlog;
 mod dispatch;
-pub mod fairness;
+pub(crate) mod fairness;
 pub mod jobs;
 mod latency;
-pub mod loaded_models;
+pub(crate) mod loaded_models;
 mod results;
-pub mod rows;
+pub(crate) mod rows;
 #[cfg(test)]
 mod tests;
 pub mod worker;
@@ -83,7 +83,7 @@ const DEFER_INTERVAL: Duration = Duration::from_secs(2);
 const PROPOSAL_ROWS_MAX: usize = 8_192;
 
 /// Data locality predicate: whether a node has a replica of an input.
-pub type HoldsReplica<'a> = &'a dyn Fn(&NodeId, &Blob) -> bool;
+pub(crate) type HoldsReplica<'a> = &'a dyn Fn(&NodeId, &Blob) -> bool;
 
 /// An action for the driver of a [`Scheduler`].
 #[derive(Clone, Debug, PartialEq)]

@@ -44,13 +44,13 @@ pub struct LoadedModels {
 
 impl LoadedModels {
     /// Returns the models that are ready for inference.
-    pub fn loaded(&self) -> &BTreeSet<ModelKey> {
+    pub(crate) fn loaded(&self) -> &BTreeSet<ModelKey> {
         &self.loaded
     }
 
     /// Iterates over the models that failed to load, with the reasons. A model no longer counts as
     /// failed once its backoff has elapsed.
-    pub fn failed(&self, now: Time) -> impl Iterator<Item = (&ModelKey, &LoadFailure)> {
+    pub(crate) fn failed(&self, now: Time) -> impl Iterator<Item = (&ModelKey, &LoadFailure)> {
         let failed = self.failed.iter();
         let failed = failed.filter(move |(_, failure)| now < failure.retry_at);
         failed.map(|(key, failure)| (key, &failure.cause))

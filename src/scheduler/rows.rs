@@ -26,7 +26,7 @@ enum Slot {
 
 /// The rows of one job, indexed by input.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Rows {
+pub(crate) struct Rows {
     /// Number of slots.
     count: usize,
     /// The slots up to the last one that is filled.
@@ -40,12 +40,12 @@ pub struct Rows {
 
 impl Rows {
     /// Creates `count` empty slots.
-    pub fn new(count: usize) -> Rows {
+    pub(crate) fn new(count: usize) -> Rows {
         Rows { count, ..Rows::default() }
     }
 
     /// Fills the slot of `input`. Returns `false` if it does not exist or is already filled.
-    pub fn fill(&mut self, input: u32, outcome: &Outcome) -> bool {
+    pub(crate) fn fill(&mut self, input: u32, outcome: &Outcome) -> bool {
         let index = input as usize;
         if index >= self.count || (self.has(input) && !failpoints::is_active(Failpoint::RowTwice)) {
             return false;
@@ -90,13 +90,13 @@ impl Rows {
     }
 
     /// Returns whether the slot of `input` exists and is filled.
-    pub fn has(&self, input: u32) -> bool {
+    pub(crate) fn has(&self, input: u32) -> bool {
         let slot = self.slots.get(input as usize);
         slot.is_some_and(|slot| *slot != Slot::Empty)
     }
 
     /// Returns the row of `input`, or `None` if it has none.
-    pub fn get(&self, input: u32) -> Option<Outcome> {
+    pub(crate) fn get(&self, input: u32) -> Option<Outcome> {
         match *self.slots.get(input as usize)? {
             Slot::Empty => None,
             Slot::Label(index, confidence) => {
@@ -114,7 +114,7 @@ impl Rows {
     }
 
     /// Iterates over the last `count` inputs whose slots were filled, oldest first.
-    pub fn newest(&self, count: usize) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn newest(&self, count: usize) -> impl Iterator<Item = u32> + '_ {
         let skipped = self.order.len().saturating_sub(count);
         self.order[skipped..].iter().copied()
     }

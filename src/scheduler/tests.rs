@@ -22,21 +22,21 @@ use super::worker::Worker;
 use super::{Scheduler, SchedulerOutput};
 use crate::jobs::Submission;
 
-pub fn prediction(label: &str) -> Outcome {
+pub(crate) fn prediction(label: &str) -> Outcome {
     Outcome::Label { label: label.into(), confidence: 0.25 }
 }
 
-pub fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
+pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
     FinishedTask { job: JobId(job), node: node("n0"), elapsed: elapsed.as_nanos() as u64, rows }
 }
 
 /// Records the rows of `task` at an uptime of `millis` milliseconds.
-pub fn finish(jobs: &mut Jobs, task: &FinishedTask, millis: u64) -> u64 {
+pub(crate) fn finish(jobs: &mut Jobs, task: &FinishedTask, millis: u64) -> u64 {
     jobs.uptime = Duration::from_millis(millis);
     jobs.record_rows(task)
 }
 
-pub fn one_job(count: u32, batch: u32) -> Jobs {
+pub(crate) fn one_job(count: u32, batch: u32) -> Jobs {
     let mut jobs = Jobs::default();
     jobs.publish(model("lenet"));
     submit(&mut jobs, count, batch);

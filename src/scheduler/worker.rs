@@ -26,10 +26,10 @@ use dlc_protocol::types::{Incarnation, NodeId, Term, Time};
 use crate::loaded_models::LoadedModels;
 
 /// Interval at which a worker reports its status.
-pub const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of loaded models in one status, and of failed ones. The leader does not use
 /// models beyond this limit.
-pub const STATUS_MODELS_MAX: usize = 1_024;
+pub(crate) const STATUS_MODELS_MAX: usize = 1_024;
 
 /// The bits of a token from this position upward hold the node's incarnation.
 pub(super) const INCARNATION_SHIFT: u32 = 32;

@@ -247,7 +247,7 @@ impl Catalog {
     }
 
     /// Iterates over the records in order of blob id, starting at `first`.
-    pub fn records_from(&self, first: BlobId) -> impl Iterator<Item = &VersionRecord> {
+    pub(crate) fn records_from(&self, first: BlobId) -> impl Iterator<Item = &VersionRecord> {
         self.blobs.range(first..).map(|(_, record)| record)
     }
 
@@ -297,7 +297,7 @@ impl Catalog {
     ///
     /// Returns `None` if the history does not cover that revision. The caller must then scan all
     /// blobs.
-    pub fn changed_since(&self, revision: u64) -> Option<impl Iterator<Item = BlobId> + '_> {
+    pub(crate) fn changed_since(&self, revision: u64) -> Option<impl Iterator<Item = BlobId> + '_> {
         let behind = self.revision.checked_sub(revision)?;
         let behind = usize::try_from(behind).ok()?;
         let start = self.recent_changes.len().checked_sub(behind)?;

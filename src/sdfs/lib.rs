@@ -39,7 +39,7 @@
 pub mod catalog;
 pub mod local_replicas;
 pub mod pending_uploads;
-pub mod placement;
+pub(crate) mod placement;
 pub mod planner;
 mod transfers;
 pub mod upload;
@@ -52,4 +52,4 @@ pub use self::planner::Planner;
 pub use self::upload::{Upload, UploadOutput};
 
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;

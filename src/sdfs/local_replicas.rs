@@ -23,9 +23,9 @@ use crate::catalog::Catalog;
 
 /// Maximum number of concurrent fetches. Excess pull commands are ignored, and the leader retries
 /// them. A single commit may need replicas of a thousand files.
-pub const FETCHES_MAX: usize = 4_096;
+pub(crate) const FETCHES_MAX: usize = 4_096;
 /// Maximum number of blobs in one report of missing replicas, and in one release request.
-pub const MISSING_MAX: usize = 1_000;
+pub(crate) const MISSING_MAX: usize = 1_000;
 
 /// The outcome of a batch of fetches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

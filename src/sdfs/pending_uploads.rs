@@ -17,9 +17,9 @@ use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View, 
 use crate::placement::{Candidates, Preference, Ring};
 
 /// Maximum number of pending uploads. Further ones are refused as `Busy`.
-pub const PENDING_MAX: usize = 200_000;
+pub(crate) const PENDING_MAX: usize = 200_000;
 /// Time after which an upload is abandoned. Usually the client's node reports a disconnect sooner.
-pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a member that failed to store an upload is selected last. It may be unreachable for
 /// clients, or have a slow disk.
@@ -72,7 +72,7 @@ impl PendingUploads {
 
     /// Returns the number of pending uploads.
     #[cfg(test)]
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.pending.len()
     }
 

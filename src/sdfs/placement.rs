@@ -14,9 +14,9 @@ use dlc_protocol::types::{DiskState, Member, MemberState, ServerId, View, ring_p
 /// The members that are candidates for new replicas.
 pub struct Candidates<'a> {
     /// The live members.
-    pub view: &'a View,
+    pub(crate) view: &'a View,
     /// Members that the coordinator cannot reach.
-    pub unreachable: &'a BTreeSet<ServerId>,
+    pub(crate) unreachable: &'a BTreeSet<ServerId>,
 }
 
 impl<'a> Candidates<'a> {
@@ -27,24 +27,24 @@ impl<'a> Candidates<'a> {
 
     /// Returns half of the members, rounded up. Writes require that many, so that a file never
     /// depends on the last healthy disk.
-    pub fn write_quorum(&self) -> usize {
+    pub(crate) fn write_quorum(&self) -> usize {
         self.view.members.len().div_ceil(2)
     }
 
     /// Returns whether `server` is live, is reachable, and has a disk that accepts replicas.
-    pub fn accepts_replicas(&self, server: &ServerId) -> bool {
+    pub(crate) fn accepts_replicas(&self, server: &ServerId) -> bool {
         let disk = self.view.live_member(server).map(|it| it.health.disk);
         matches!(disk, Some(DiskState::Ok | DiskState::Failing))
             && !self.unreachable.contains(server)
     }
 
     /// Returns whether placement should avoid `server`. See [`View::should_avoid`].
-    pub fn is_avoided(&self, server: &ServerId) -> bool {
+    pub(crate) fn is_avoided(&self, server: &ServerId) -> bool {
         self.view.live_member(server).is_some_and(|it| self.view.should_avoid(it))
     }
 
     /// Iterates over the members that accept replicas.
-    pub fn accepting(&self) -> impl Iterator<Item = ServerId> {
+    pub(crate) fn accepting(&self) -> impl Iterator<Item = ServerId> {
         let members = self.view.members.values().map(Member::server_id);
         members.filter(|server| self.accepts_replicas(server))
     }
@@ -67,7 +67,7 @@ pub struct Ring<'a> {
     /// Members that are selected last, like suspects and members that do not keep their replicas.
     deprioritized: &'a BTreeSet<ServerId>,
     /// The machines of the members that are not deprioritized.
-    pub machines: BTreeSet<IpAddr>,
+    pub(crate) machines: BTreeSet<IpAddr>,
 }
 
 impl<'a> Ring<'a> {
@@ -83,7 +83,10 @@ impl<'a> Ring<'a> {
     }
 
     /// Walks once around the ring, starting at the position of `name`.
-    pub fn walk_from<'b>(&'b self, name: &str) -> impl Iterator<Item = &'a Member> + use<'a, 'b> {
+    pub(crate) fn walk_from<'b>(
+        &'b self,
+        name: &str,
+    ) -> impl Iterator<Item = &'a Member> + use<'a, 'b> {
         let position = ring_position(name);
         let start = self.members.partition_point(|entry| entry.0 < position);
         let (before, after) = self.members.split_at(start);
@@ -96,7 +99,7 @@ impl<'a> Ring<'a> {
     /// do not keep their replicas are selected only if no other of the same preference is left.
     /// Among equals, the machine with the fewest replicas wins, counting those on `holders`, and
     /// then ring order.
-    pub fn select_targets<'b>(
+    pub(crate) fn select_targets<'b>(
         &self,
         name: &str,
         holders: impl IntoIterator<Item = &'b ServerId>,
@@ -122,7 +125,10 @@ impl<'a> Ring<'a> {
     }
 
     /// Returns the machine of each of `servers` that is a live member.
-    pub fn machines_of<'b>(&self, servers: impl IntoIterator<Item = &'b ServerId>) -> Vec<IpAddr> {
+    pub(crate) fn machines_of<'b>(
+        &self,
+        servers: impl IntoIterator<Item = &'b ServerId>,
+    ) -> Vec<IpAddr> {
         let members = servers.into_iter().filter_map(|it| self.view.live_member(it));
         members.map(Member::machine).collect()
     }

@@ -28,9 +28,9 @@ use crate::placement::{Candidates, Preference, Ring};
 use crate::transfers::{Load, TransferState, TransferTable};
 
 /// Maximum number of blobs in flight to one member for repair.
-pub const TARGET_BLOBS_MAX: usize = 64;
+pub(crate) const TARGET_BLOBS_MAX: usize = 64;
 /// Maximum number of bytes in flight to one member for repair. A larger blob is pulled alone.
-pub const TARGET_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const TARGET_BYTES_MAX: u64 = 64 << 20;
 /// Maximum numbers of blobs checked and dequeued per call to `plan`, which bound its latency.
 const CHECKS_PER_PLAN_MAX: usize = 1_000;
 const DEQUEUES_PER_PLAN_MAX: usize = 512;

@@ -15,15 +15,15 @@ use dlc_protocol::types::{Member, ServerId, View};
 use super::{Candidates, Preference, Ring};
 
 /// The empty set of servers.
-pub static NO_SERVERS: BTreeSet<ServerId> = BTreeSet::new();
+pub(crate) static NO_SERVERS: BTreeSet<ServerId> = BTreeSet::new();
 
 /// Returns the candidates of `view`, with every member reachable.
-pub fn candidates(view: &View) -> Candidates<'_> {
+pub(crate) fn candidates(view: &View) -> Candidates<'_> {
     Candidates::new(view, &NO_SERVERS)
 }
 
 /// Returns the targets for the first replicas of a new file.
-pub fn first_targets(name: &str, view: &View, count: usize) -> Vec<Member> {
+pub(crate) fn first_targets(name: &str, view: &View, count: usize) -> Vec<Member> {
     let ring = Ring::new(view, &NO_SERVERS);
     let targets = ring.select_targets(name, [], |_| Some(Preference::Normal), count);
     targets.into_iter().cloned().collect()

@@ -6,7 +6,7 @@ use dlc_protocol::types::{BlobId, ServerId, Time};
 
 /// The state of one blob on one server, as far as the planner knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TransferState {
+pub(crate) enum TransferState {
     /// A pull command for this many bytes is outstanding. It times out at the deadline.
     Pulling(u64),
     /// The server has stored the replica, but the catalog does not list it yet.
@@ -28,16 +28,16 @@ struct TransferEntry {
 
 /// The pulls in flight to one server.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Load {
+pub(crate) struct Load {
     /// Their number.
-    pub blobs: usize,
+    pub(crate) blobs: usize,
     /// Their total size.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// Transfer states, indexed by blob, by deadline and by server load.
 #[derive(Clone, Debug, Default)]
-pub struct TransferTable {
+pub(crate) struct TransferTable {
     table: BTreeMap<BlobId, BTreeMap<ServerId, TransferEntry>>,
     /// Index of the finite deadlines. Only [`TransferTable::set`] updates this and `loads`.
     deadlines: BTreeSet<(Time, BlobId, ServerId)>,
@@ -47,7 +47,7 @@ pub struct TransferTable {
 
 impl TransferTable {
     /// Sets an entry, or removes it if `state` is `None`. A deadline of `Time::MAX` never expires.
-    pub fn set(
+    pub(crate) fn set(
         &mut self,
         blob: BlobId,
         server: &ServerId,
@@ -79,7 +79,7 @@ impl TransferTable {
     }
 
     /// Removes the entries of `blob` that match `predicate`.
-    pub fn remove_if(
+    pub(crate) fn remove_if(
         &mut self,
         blob: BlobId,
         predicate: impl Fn(&ServerId, TransferState) -> bool,
@@ -91,12 +91,12 @@ impl TransferTable {
     }
 
     /// Iterates over the servers that have an entry for `blob`, with their states.
-    pub fn entries(&self, blob: BlobId) -> impl Iterator<Item = (&ServerId, TransferState)> {
+    pub(crate) fn entries(&self, blob: BlobId) -> impl Iterator<Item = (&ServerId, TransferState)> {
         self.table.get(&blob).into_iter().flatten().map(|(server, entry)| (server, entry.state))
     }
 
     /// Returns the servers that are pulling `blob`, or have stored it but are not listed yet.
-    pub fn incoming(&self, blob: BlobId) -> impl Iterator<Item = &ServerId> {
+    pub(crate) fn incoming(&self, blob: BlobId) -> impl Iterator<Item = &ServerId> {
         let incoming = self
             .entries(blob)
             .filter(|it| matches!(it.1, TransferState::Pulling(_) | TransferState::Stored));
@@ -104,27 +104,27 @@ impl TransferTable {
     }
 
     /// Returns the state of `blob` on `server`, if there is an entry.
-    pub fn state(&self, blob: BlobId, server: &ServerId) -> Option<TransferState> {
+    pub(crate) fn state(&self, blob: BlobId, server: &ServerId) -> Option<TransferState> {
         Some(self.table.get(&blob)?.get(server)?.state)
     }
 
     /// Returns how often `server` has failed to pull `blob`.
-    pub fn failures(&self, blob: BlobId, server: &ServerId) -> u32 {
+    pub(crate) fn failures(&self, blob: BlobId, server: &ServerId) -> u32 {
         self.table.get(&blob).and_then(|row| row.get(server)).map_or(0, |entry| entry.failures)
     }
 
     /// Iterates over the blobs that have at least one entry.
-    pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = BlobId> {
         self.table.keys().copied()
     }
 
     /// Returns the number of blobs and bytes in flight to `server`.
-    pub fn load(&self, server: &ServerId) -> Load {
+    pub(crate) fn load(&self, server: &ServerId) -> Load {
         self.loads.get(server).copied().unwrap_or_default()
     }
 
     /// Returns the entry with the earliest deadline.
-    pub fn next_deadline(&self) -> Option<&(Time, BlobId, ServerId)> {
+    pub(crate) fn next_deadline(&self) -> Option<&(Time, BlobId, ServerId)> {
         self.deadlines.first()
     }
 }

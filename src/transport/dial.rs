@@ -119,7 +119,11 @@ impl Dialer {
     /// # Errors
     ///
     /// Fails if the node is reachable neither directly nor through the relay.
-    pub fn connect(&self, addr: SocketAddr, timeout: Duration) -> Result<Channel, WireError> {
+    pub(crate) fn connect(
+        &self,
+        addr: SocketAddr,
+        timeout: Duration,
+    ) -> Result<Channel, WireError> {
         let Some(relay_addr) = self.relay_addr.filter(|relay_addr| *relay_addr != addr) else {
             return dial(addr, Purpose::Blobs, &self.keyring, CONNECT_TIMEOUT, timeout);
         };

@@ -175,7 +175,7 @@ pub enum PushEvent {
 }
 
 /// Receives every [`PushEvent`]. Returning `false` cancels the [`push`].
-pub type PushListener<'a> = dyn FnMut(PushEvent) -> bool + 'a;
+pub(crate) type PushListener<'a> = dyn FnMut(PushEvent) -> bool + 'a;
 
 /// Replicates `blobs` to `targets`, and returns the final [`Push::results`].
 ///

@@ -38,17 +38,17 @@ pub struct ClassifyArguments {
     /// Zero-shot labels, as in "rose, tulip", or a file NAME.txt with one label per line [default:
     /// 300 common labels]
     #[arg(long, conflicts_with = "model")]
-    pub labels: Option<String>,
+    pub(crate) labels: Option<String>,
     /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the
     /// 1,000 labels of ImageNet
     #[arg(long)]
-    pub model: Option<String>,
+    pub(crate) model: Option<String>,
     /// The maximum number of labels per row, from 1 to 5
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = value_parser!(u8).range(1..=RANKING_MAX as i64))]
-    pub top: u8,
+    pub(crate) top: u8,
     /// Add columns with the model's name and digest
     #[arg(long)]
-    pub provenance: bool,
+    pub(crate) provenance: bool,
     /// Write the matching labels as XMP keywords: beside the image in IMG.jpg.xmp, or inside it if
     /// it is a JPEG file. `remove` deletes the keywords of earlier runs
     #[arg(long, value_name = "PLACE", num_args = 0..=1, require_equals = true, default_missing_value = "beside")]
@@ -63,7 +63,7 @@ pub struct ClassifyArguments {
 /// # Errors
 /// [`ImagesError::ErrorRows`] if all rows were written but some are errors. It also fails if a path
 /// or the model is unavailable, there are no images, or an output cannot be written.
-pub fn classify(
+pub(crate) fn classify(
     client: &mut Client,
     arguments: &ClassifyArguments,
     caller: &mut Caller,

@@ -26,20 +26,20 @@ use crate::{Caller, CommandError, CommandOutput};
 pub struct FindArguments {
     /// Search for images similar to this one, instead of by text
     #[arg(long, value_name = "IMAGE")]
-    pub like: Option<PathBuf>,
+    pub(crate) like: Option<PathBuf>,
     /// The maximum number of results
     #[arg(long, value_name = "K", default_value_t = 20, value_parser = value_parser!(u32).range(1..))]
-    pub top: u32,
+    pub(crate) top: u32,
     /// The input paths and the output options.
     #[command(flatten)]
-    pub output: OutputOptions,
+    pub(crate) output: OutputOptions,
 }
 
 /// Runs `find`, and writes a row per match, best first.
 ///
 /// # Errors
 /// A path or the model is unavailable, inference fails, or an output cannot be written.
-pub fn find(
+pub(crate) fn find(
     client: &mut Client,
     arguments: &FindArguments,
     caller: &mut Caller,

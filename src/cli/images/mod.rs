@@ -9,6 +9,6 @@
 //! | [`train`](mod@train) | `train NAME DIRECTORY`: a linear probe for the user's own classes |
 
 pub mod classify;
-pub mod find;
-pub mod output;
-pub mod train;
+pub(crate) mod find;
+pub(crate) mod output;
+pub(crate) mod train;

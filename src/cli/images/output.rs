@@ -30,26 +30,26 @@ const SIGNATURE_BYTES_MAX: u64 = 100;
 pub struct OutputOptions {
     /// Write the rows to this file
     #[arg(long, value_name = "FILE")]
-    pub out: Option<String>,
+    pub(crate) out: Option<String>,
     /// Copy each image into a subdirectory of DIR named after its label. An earlier copy is moved
     /// if its label has changed
     #[arg(long, value_name = "DIR")]
-    pub sort_into: Option<PathBuf>,
+    pub(crate) sort_into: Option<PathBuf>,
     /// Create hard links instead of copies. They take no space, but editing an image in DIR may
     /// change the original. Across file systems they are symbolic links, which break if the
     /// originals move
     #[arg(long, requires = "sort_into")]
-    pub link: bool,
+    pub(crate) link: bool,
     /// Write an HTML report that shows the images by label
     #[arg(long, value_name = "FILE.html")]
-    pub report: Option<String>,
+    pub(crate) report: Option<String>,
     /// Image files and directories; put `--` before a path that begins with a dash
     #[arg(value_name = "PATH", required = true)]
     pub paths: Vec<PathBuf>,
 }
 
 /// The report and the sorted directory, which are written once all images have labels.
-pub struct Artifacts {
+pub(crate) struct Artifacts {
     sorted: Option<OutputFolder>,
     report: Option<AtomicFile>,
 }
@@ -59,7 +59,7 @@ impl Artifacts {
     ///
     /// # Errors
     /// A destination is not writable, or would replace a file of the user's.
-    pub fn open(output: &OutputOptions) -> Result<Artifacts, CommandError> {
+    pub(crate) fn open(output: &OutputOptions) -> Result<Artifacts, CommandError> {
         let placement = if output.link { Placement::Link } else { Placement::Copy };
         let sorted = output.sort_into.as_ref();
         let sorted =
@@ -78,7 +78,7 @@ impl Artifacts {
     ///
     /// # Errors
     /// A destination is not writable, or the user interrupts the command.
-    pub fn write(
+    pub(crate) fn write(
         self,
         model: &str,
         shown: &[ClassifiedImage],
@@ -95,17 +95,17 @@ impl Artifacts {
 }
 
 /// What a command wants from its [`RowWriter`].
-pub struct RowOptions {
+pub(crate) struct RowOptions {
     /// The maximum number of labels per row.
-    pub top: u8,
+    pub(crate) top: u8,
     /// Whether CSV rows end with the model's name and digest.
-    pub has_provenance: bool,
+    pub(crate) has_provenance: bool,
     /// Whether the command also writes keywords, which a broken pipe must not cut short.
-    pub writes_keywords: bool,
+    pub(crate) writes_keywords: bool,
 }
 
 /// Formats result rows, and writes them to standard output or to the `--out` file.
-pub struct RowWriter<'a, 'b> {
+pub(crate) struct RowWriter<'a, 'b> {
     top: usize,
     model: Model,
     has_provenance: bool,
@@ -122,7 +122,7 @@ impl<'a, 'b> RowWriter<'a, 'b> {
     ///
     /// # Errors
     /// The destination is not writable, or would replace a file of the user's.
-    pub fn new(
+    pub(crate) fn new(
         output: &OutputOptions,
         RowOptions { top, has_provenance, writes_keywords }: RowOptions,
         model: &Model,
@@ -156,7 +156,7 @@ impl<'a, 'b> RowWriter<'a, 'b> {
     }
 
     /// Formats one row as CSV or JSON, including the line terminator.
-    pub fn format_row(&self, path: &Path, row: &Prediction) -> Vec<u8> {
+    pub(crate) fn format_row(&self, path: &Path, row: &Prediction) -> Vec<u8> {
         if self.caller.wants_json {
             let file = Some(files::escape_path(path));
             format!("{}\n", row_json(file, row, self.top, &self.model)).into_bytes()
@@ -188,7 +188,7 @@ impl<'a, 'b> RowWriter<'a, 'b> {
     /// # Errors
     /// An I/O error, or [`CommandError::OutputClosed`] if the pipe is broken and no other output
     /// needs the labels.
-    pub fn write(&mut self, line: &[u8]) -> Result<(), CommandError> {
+    pub(crate) fn write(&mut self, line: &[u8]) -> Result<(), CommandError> {
         match &mut self.file {
             Some((target, file)) => {
                 Ok(file.write_all(line).map_err(|error| target.error(error))?)
@@ -209,7 +209,7 @@ impl<'a, 'b> RowWriter<'a, 'b> {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn finish(self, images: usize) -> Result<CommandOutput, CommandError> {
+    pub(crate) fn finish(self, images: usize) -> Result<CommandOutput, CommandError> {
         let Some((target, mut file)) = self.file else {
             return command_output("", json!(null));
         };

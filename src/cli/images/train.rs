@@ -27,7 +27,7 @@ use crate::{CommandError, CommandOutput, command_output};
 ///
 /// # Errors
 /// The name is invalid or taken, there are too few examples, or inference or publishing fails.
-pub fn train_probe(
+pub(crate) fn train_probe(
     client: &mut Client,
     name: &str,
     directory: &str,

@@ -33,7 +33,7 @@ const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 /// the others. A killed writer, or simultaneous appends over NFS, can damage records. Readers skip
 /// those, so the result is computed again.
 #[derive(Default)]
-pub struct AppendLog {
+pub(crate) struct AppendLog {
     /// `None` if the file is not writable.
     file: Option<File>,
     bytes: Vec<u8>,
@@ -43,7 +43,7 @@ pub struct AppendLog {
 
 impl AppendLog {
     /// Opens the cache file `name`. If that cannot be written, new records stay in memory.
-    pub fn open(name: &str) -> AppendLog {
+    pub(crate) fn open(name: &str) -> AppendLog {
         match dlc_util::dirs::user_dir("XDG_CACHE_HOME", ".cache") {
             Some(directory) => AppendLog::open_file(&directory.join("dlc/results").join(name)),
             None => {
@@ -82,12 +82,12 @@ impl AppendLog {
     }
 
     /// Returns the content of the newest record with this key.
-    pub fn get(&self, key: &Digest) -> Option<&[u8]> {
+    pub(crate) fn get(&self, key: &Digest) -> Option<&[u8]> {
         self.index.get(key).map(|range| &self.bytes[range.clone()])
     }
 
     /// Appends records with a single write. If it fails, they are kept in memory only.
-    pub fn append(&mut self, records: impl IntoIterator<Item = (Digest, Vec<u8>)>) {
+    pub(crate) fn append(&mut self, records: impl IntoIterator<Item = (Digest, Vec<u8>)>) {
         let begin = self.bytes.len();
         for (key, content) in records {
             let length = (content.len() as u32).to_le_bytes();
@@ -153,12 +153,12 @@ impl ResultCache {
     }
 
     /// Returns the digests of the images with a successful result.
-    pub fn digests(&self) -> impl Iterator<Item = Digest> {
+    pub(crate) fn digests(&self) -> impl Iterator<Item = Digest> {
         self.records.index.keys().copied()
     }
 
     /// Returns whether `image` has a result or an error.
-    pub fn contains(&self, image: &Digest) -> bool {
+    pub(crate) fn contains(&self, image: &Digest) -> bool {
         self.records.index.contains_key(image) || self.errors.contains_key(image)
     }
 
@@ -200,7 +200,7 @@ impl ResultCache {
 ///
 /// Returns `None` if the metadata cannot be read, or if the file changed so recently that another
 /// change could go unnoticed (Git's "racily clean" problem).
-pub fn fingerprint(path: &Path, now: SystemTime) -> Option<Digest> {
+pub(crate) fn fingerprint(path: &Path, now: SystemTime) -> Option<Digest> {
     let metadata = std::fs::metadata(path).ok()?;
     let changed = Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec() as u32);
     let now = now.duration_since(SystemTime::UNIX_EPOCH).ok()?;

@@ -330,7 +330,7 @@ pub fn normalized_mean(vectors: impl Iterator<Item = Vec<f32>>, norm: f32) -> Ve
 ///
 /// # Errors
 /// The node's text encoder is missing or fails, or the node is unreachable.
-pub fn embed_texts(
+pub(crate) fn embed_texts(
     client: &mut Client,
     model: &PublishedModel,
     texts: &[String],

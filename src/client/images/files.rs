@@ -64,7 +64,7 @@ pub enum InputError {
 #[derive(Clone)]
 pub struct Image {
     /// The name of the job input. It identifies the image to the user.
-    pub name: FileName,
+    pub(crate) name: FileName,
     /// The digest of `bytes`.
     pub digest: Digest,
     /// The file's content, after any conversion to JPEG.
@@ -87,7 +87,7 @@ pub struct InputFile {
     /// The path as the user knows it, starting with one of the arguments.
     pub path: PathBuf,
     /// The absolute path. Symbolic links are not resolved.
-    pub absolute: PathBuf,
+    pub(crate) absolute: PathBuf,
     /// Set if the directory walk already failed on this entry.
     problem: Option<FileContent>,
 }
@@ -168,7 +168,7 @@ pub fn is_ignored(entry: &DirEntry) -> bool {
 }
 
 /// Returns whether a walk skips this directory, for its name or as the output of `--sort-into`.
-pub fn is_ignored_directory(path: &Path) -> bool {
+pub(crate) fn is_ignored_directory(path: &Path) -> bool {
     has_ignored_name(path) || path.join(SORT_RECORD_FILE).exists()
 }
 
@@ -200,7 +200,10 @@ fn unreadable_message(error: &io::Error) -> String {
 }
 
 /// Reads the `files` with these indexes on background threads. Results arrive in any order.
-pub fn read_all(files: &Arc<[InputFile]>, indexes: Vec<usize>) -> Receiver<(usize, FileContent)> {
+pub(crate) fn read_all(
+    files: &Arc<[InputFile]>,
+    indexes: Vec<usize>,
+) -> Receiver<(usize, FileContent)> {
     let (contents, read_contents) = bounded(READ_QUEUE_MAX);
     let next = Arc::new((AtomicUsize::new(0), indexes));
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -245,7 +248,7 @@ pub fn escape_path(path: &Path) -> String {
 ///
 /// # Errors
 /// The file cannot be read.
-pub fn read_file(path: &Path) -> io::Result<FileContent> {
+pub(crate) fn read_file(path: &Path) -> io::Result<FileContent> {
     // A pipe would block, and a device may never end.
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() {

@@ -178,15 +178,15 @@ pub fn infer(
 
 /// The progress of an [`InferencePipeline`] since the previous poll.
 #[derive(Default)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// Newly read files, with their indexes.
-    pub read: Vec<(usize, FileContent<Digest>)>,
+    pub(crate) read: Vec<(usize, FileContent<Digest>)>,
     /// New outcomes, with the digests of their images.
-    pub rows: Vec<(Digest, Outcome)>,
+    pub(crate) rows: Vec<(Digest, Outcome)>,
 }
 
 /// Uploads a stream of images on a background thread, and collects their outcomes.
-pub struct InferencePipeline<'a> {
+pub(crate) struct InferencePipeline<'a> {
     client: &'a mut Client,
     spec: JobSpec,
     failover: Failover,
@@ -203,7 +203,7 @@ impl<'a> InferencePipeline<'a> {
     ///
     /// # Errors
     /// The node is unreachable, or has not joined a cluster.
-    pub fn start(
+    pub(crate) fn start(
         client: &'a mut Client,
         spec: JobSpec,
         contents: Receiver<(usize, FileContent)>,
@@ -238,7 +238,7 @@ impl<'a> InferencePipeline<'a> {
     ///
     /// # Errors
     /// An upload failed, a job was cancelled, or no node is reachable.
-    pub fn poll_progress(&mut self) -> Result<Progress, ClientError> {
+    pub(crate) fn poll_progress(&mut self) -> Result<Progress, ClientError> {
         let mut progress = Progress::default();
         let deadline = self.last_poll + POLL_PERIOD;
         loop {

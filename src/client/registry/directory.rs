@@ -14,10 +14,10 @@ use serde_json::Value;
 use crate::error::{ImportError, ModelFileError};
 
 /// Size limit of a configuration or label file, in bytes.
-pub const CONFIG_BYTES_MAX: u64 = 32 << 20;
+pub(crate) const CONFIG_BYTES_MAX: u64 = 32 << 20;
 
 /// The location of an ONNX file.
-pub struct ModelDirectory {
+pub(crate) struct ModelDirectory {
     /// The canonical path of the ONNX file.
     model_path: PathBuf,
     /// The directory of the path as given. If it is named `onnx`, as on Hugging Face, its parent
@@ -27,7 +27,7 @@ pub struct ModelDirectory {
 
 impl ModelDirectory {
     /// Resolves the path of an ONNX file.
-    pub fn locate(model_path: &Path) -> Result<ModelDirectory, ModelFileError> {
+    pub(crate) fn locate(model_path: &Path) -> Result<ModelDirectory, ModelFileError> {
         let directory = Path::new(".").join(model_path).with_file_name("").canonicalize()?;
         let parent = directory.parent().filter(|_| directory.ends_with("onnx")).map(PathBuf::from);
         let model_path = model_path.canonicalize()?;
@@ -38,7 +38,7 @@ impl ModelDirectory {
     }
 
     /// Reads the model, and inlines its external data.
-    pub fn read_model(&self) -> Result<Vec<u8>, ImportError> {
+    pub(crate) fn read_model(&self) -> Result<Vec<u8>, ImportError> {
         let mut total = 0;
         let mut add_to_total = |length: u64| {
             total = length.saturating_add(total);
@@ -87,7 +87,7 @@ impl ModelDirectory {
     }
 
     /// Reads the companion file `name` as UTF-8, if it exists.
-    pub fn read_text(&self, name: &str) -> Result<Option<String>, ImportError> {
+    pub(crate) fn read_text(&self, name: &str) -> Result<Option<String>, ImportError> {
         let mut paths = self.directories.iter().map(|directory| directory.join(name));
         let text = paths.find(|path| path.exists()).map(|path| {
             let (file, length) = self.open(&path)?;
@@ -102,7 +102,7 @@ impl ModelDirectory {
     }
 
     /// Parses the companion file `name` as JSON. Returns `Null` if it does not exist.
-    pub fn read_json(&self, name: &str) -> Result<Value, ImportError> {
+    pub(crate) fn read_json(&self, name: &str) -> Result<Value, ImportError> {
         let parsed =
             self.read_text(name)?.map_or(Ok(Value::Null), |text| serde_json::from_str(&text));
         parsed.map_err(|cause| ImportError::InvalidJson { name: name.into(), cause })

@@ -35,18 +35,18 @@ use crate::error::ImportError;
 const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
 
 /// The metadata found in and beside an ONNX file.
-pub struct ExportMetadata {
+pub(crate) struct ExportMetadata {
     /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
-    pub preprocessing: Vec<Sourced<Value>>,
+    pub(crate) preprocessing: Vec<Sourced<Value>>,
     /// The labels in output order, and their source.
-    pub labels: Option<Sourced<Vec<String>>>,
+    pub(crate) labels: Option<Sourced<Vec<String>>>,
     /// Whether the labels are independent rather than mutually exclusive.
-    pub is_multi_label: bool,
+    pub(crate) is_multi_label: bool,
 }
 
 impl ExportMetadata {
     /// Reads all sources. Fails on an invalid companion file, or a model that is not a classifier.
-    pub fn collect(
+    pub(crate) fn collect(
         model: &GraphInfo,
         directory: &ModelDirectory,
     ) -> Result<ExportMetadata, ImportError> {

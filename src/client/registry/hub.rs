@@ -35,7 +35,7 @@ const EXTERNAL_DATA_FILE: &str = "onnx/model.onnx_data";
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// `OWNER/NAME` or `OWNER/NAME@REVISION`.
-pub struct Repository<'a> {
+pub(crate) struct Repository<'a> {
     owner: &'a str,
     name: &'a str,
     revision: &'a str,
@@ -53,7 +53,7 @@ impl fmt::Display for Repository<'_> {
 
 impl<'a> Repository<'a> {
     /// Returns `None` if `text` is not a valid repository name.
-    pub fn parse(text: &'a str) -> Option<Repository<'a>> {
+    pub(crate) fn parse(text: &'a str) -> Option<Repository<'a>> {
         let (path, revision) = text.split_once('@').unwrap_or((text, "main"));
         let is_plain = |part: &str| {
             let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
@@ -70,7 +70,7 @@ impl<'a> Repository<'a> {
 
     /// Downloads the model and its companion files. Returns the temporary directory that holds them
     /// and the path of the ONNX file.
-    pub fn download(&self) -> Result<(TempDir, PathBuf), ClientError> {
+    pub(crate) fn download(&self) -> Result<(TempDir, PathBuf), ClientError> {
         let Repository { owner, name, .. } = self;
         let interruptible = Interruptible::begin();
         let io_error = |error| self.error(HubError::Write(error));

@@ -40,7 +40,7 @@ struct PreparedModel {
 /// # Errors
 /// The file or its metadata is invalid, or the model fails its warm-up. Files that this call
 /// created in SDFS are deleted again.
-pub fn import(
+pub(crate) fn import(
     client: &mut Client,
     path: &Path,
     display_name: &str,
@@ -89,7 +89,7 @@ pub fn import(
 ///
 /// # Errors
 /// As for [`import`].
-pub fn refresh_labels(
+pub(crate) fn refresh_labels(
     client: &mut Client,
     existing: PublishedModel,
 ) -> Result<PublishedModel, ClientError> {

@@ -15,7 +15,7 @@ fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
 }
 
 /// Lists the models that the node can publish. Empty if it cannot read its model directory.
-pub fn names(client: &mut Client) -> Vec<ModelName> {
+pub(crate) fn names(client: &mut Client) -> Vec<ModelName> {
     let models = list(client).unwrap_or_default().into_iter();
     let complete = models.filter(|model| model.problem.is_none());
     complete.map(|model| model.name).collect()
@@ -25,7 +25,7 @@ pub fn names(client: &mut Client) -> Vec<ModelName> {
 ///
 /// # Errors
 /// [`RegistryError::IncompleteModel`] if the manifest is invalid or the weights are missing.
-pub fn publish(
+pub(crate) fn publish(
     client: &mut Client,
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
@@ -47,7 +47,10 @@ pub fn publish(
 ///
 /// # Errors
 /// It is missing or invalid, or the request fails.
-pub fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
+pub(crate) fn read_manifest(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Manifest, ClientError> {
     let file = name.file("toml");
     let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());
     Ok(manifest.map_err(RegistryError::Manifest)?)

@@ -15,8 +15,8 @@
 mod directory;
 mod exporters;
 mod hub;
-pub mod import;
-pub mod local;
+pub(crate) mod import;
+pub(crate) mod local;
 mod preprocessor;
 pub mod probes;
 pub mod saved_probes;
@@ -177,7 +177,10 @@ pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> 
 ///
 /// # Errors
 /// It has no readable replica, or is invalid.
-pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Manifest, ClientError> {
+pub(crate) fn read_manifest(
+    client: &mut Client,
+    model: &PublishedModel,
+) -> Result<Manifest, ClientError> {
     let name = model.manifest.blob.name.as_str();
     let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
     Ok(manifest.map_err(RegistryError::Manifest)?)

@@ -16,7 +16,7 @@ const IMAGENET_MEAN: [f32; 3] = [0.485, 0.456, 0.406];
 const IMAGENET_STD: [f32; 3] = [0.229, 0.224, 0.225];
 
 /// The configuration file of a Hugging Face image processor.
-pub const HUGGING_FACE_CONFIG: &str = "preprocessor_config.json";
+pub(crate) const HUGGING_FACE_CONFIG: &str = "preprocessor_config.json";
 /// Groups of related settings. All settings of a group are taken from the same source.
 const SIZE_KEYS: [&str; 4] = ["size", "crop_size", "input_size", "crop_pct"];
 const FILTER_KEYS: [&str; 2] = ["resample", "interpolation"];
@@ -33,16 +33,16 @@ const COLOR_KEYS: [&str; 8] = [
 const FLIP_KEY: &str = "do_flip_channel_order";
 
 /// A piece of metadata, and where it was found.
-pub struct Sourced<T> {
+pub(crate) struct Sourced<T> {
     /// The metadata.
-    pub value: T,
+    pub(crate) value: T,
     /// A file name or a phrase, for the user.
-    pub source: &'static str,
+    pub(crate) source: &'static str,
 }
 
 impl<T> Sourced<T> {
     /// Returns `None` if `source` has no such metadata.
-    pub fn new(value: Option<T>, source: &'static str) -> Option<Sourced<T>> {
+    pub(crate) fn new(value: Option<T>, source: &'static str) -> Option<Sourced<T>> {
         Some(Sourced { value: value?, source })
     }
 }
@@ -53,7 +53,7 @@ static NO_SETTINGS: Sourced<Value> =
 
 /// Settings with the names of their sources, in order of precedence. For each group, the first
 /// source that has any of its settings wins.
-pub struct Preprocessor<'a>(pub &'a [Sourced<Value>]);
+pub(crate) struct Preprocessor<'a>(pub &'a [Sourced<Value>]);
 
 impl Preprocessor<'_> {
     fn find_settings(&self, keys: &[&str]) -> &Sourced<Value> {
@@ -65,7 +65,7 @@ impl Preprocessor<'_> {
     ///
     /// `graph` is the model's input shape in NCHW order, with `None` for dynamic dimensions. Fixed
     /// dimensions override the settings.
-    pub fn input(&self, graph: &[Option<u64>]) -> Result<InputSpec, ImportError> {
+    pub(crate) fn input(&self, graph: &[Option<u64>]) -> Result<InputSpec, ImportError> {
         let [_, channels, height, width] = graph else {
             return Err(ImportError::InputRank(graph.len()));
         };
@@ -134,7 +134,7 @@ impl Preprocessor<'_> {
     }
 
     /// Mean and standard deviation of each channel, for values from 0 to 1.
-    pub fn normalization(&self, channels: u32) -> [Vec<f32>; 2] {
+    pub(crate) fn normalization(&self, channels: u32) -> [Vec<f32>; 2] {
         let settings = &self.find_settings(&COLOR_KEYS).value;
         let values = |names: [&str; 2], imagenet: [f32; 3], identity: f32| {
             let found = names.iter().map(|name| &settings[*name]).find(|it| !it.is_null());
@@ -164,12 +164,12 @@ impl Preprocessor<'_> {
     }
 
     /// Returns whether the model expects the channel order BGR.
-    pub fn is_bgr(&self) -> bool {
+    pub(crate) fn is_bgr(&self) -> bool {
         self.find_settings(&COLOR_KEYS).value[FLIP_KEY] == true
     }
 
     /// Describes the preprocessing and its sources for the user.
-    pub fn describe(&self, input: &InputSpec) -> String {
+    pub(crate) fn describe(&self, input: &InputSpec) -> String {
         let InputSpec { height, width, .. } = input;
         let filter = format!("{:?}", input.filter).to_lowercase();
         let size = match input.effective_resize() {
@@ -192,7 +192,7 @@ impl Preprocessor<'_> {
 }
 
 /// Parses a scalar or an array of numbers.
-pub fn parse_floats(value: &Value) -> Vec<f64> {
+pub(crate) fn parse_floats(value: &Value) -> Vec<f64> {
     let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     all.iter().flat_map(Value::as_f64).collect()
 }

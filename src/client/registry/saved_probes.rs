@@ -26,7 +26,7 @@ fn file(name: &ModelName) -> Option<PathBuf> {
 }
 
 /// Saves the manifest of a probe. A failure only prints a notice.
-pub fn save(manifest: &Manifest) {
+pub(crate) fn save(manifest: &Manifest) {
     let name = &manifest.name;
     let write = |directory: PathBuf| {
         Ok(atomic_file::write(directory.join(name.file("toml")), &manifest.to_bytes())?)
@@ -56,7 +56,7 @@ fn writable_directory() -> Result<PathBuf, ClientError> {
 ///
 /// # Errors
 /// The file cannot be deleted.
-pub fn delete(name: &ModelName) -> Result<bool, ClientError> {
+pub(crate) fn delete(name: &ModelName) -> Result<bool, ClientError> {
     let Some(file) = file(name).filter(|file| file.exists()) else {
         return Ok(false);
     };
@@ -79,7 +79,7 @@ pub fn names() -> Vec<ModelName> {
 ///
 /// # Errors
 /// Its manifest is invalid, its backbone has changed or is missing, or publishing fails.
-pub fn publish(
+pub(crate) fn publish(
     client: &mut Client,
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {

@@ -100,7 +100,7 @@ pub fn get(
 ///
 /// # Errors
 /// No reachable node has an intact replica.
-pub fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, ClientError> {
+pub(crate) fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, ClientError> {
     let mut content = vec![Vec::new()];
     let mut puller = Puller::new(client.dialer().clone(), None);
     if puller.read(std::slice::from_ref(file), &mut content).results[0].is_ok() {

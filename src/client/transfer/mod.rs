@@ -12,8 +12,10 @@ use dlc_protocol::client::{ReadRequest, Reply};
 use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::FileName;
 
-pub use self::download::{Consistency, Downloaded, get, read, save_each};
-pub use self::upload::{Content, put, put_one, upload};
+pub(crate) use self::download::read;
+pub use self::download::{Consistency, Downloaded, get, save_each};
+pub(crate) use self::upload::upload;
+pub use self::upload::{Content, put, put_one};
 use crate::{Client, ClientError, ask};
 
 /// Returns the replica locations of up to `newest` versions of a file, newest first.

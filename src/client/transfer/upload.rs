@@ -148,7 +148,7 @@ pub fn put(
 /// # Errors
 /// A local file cannot be read or changes during the upload, too few replicas were written, the
 /// commit is refused, or the node is unreachable.
-pub fn upload(
+pub(crate) fn upload(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
     commit: Change,

@@ -25,7 +25,7 @@ use super::durable::sync_directory;
 use super::error::{DiskError, io_error};
 
 /// Uploads always leave this many bytes free, so that the log stays writable.
-pub const FREE_BYTES_MIN: u64 = 64 << 20;
+pub(crate) const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Uploads also leave this many inodes free.
 const FREE_INODES_MIN: u64 = 32;
 /// Writeback is started after every this many bytes, to keep the final fsync short.
@@ -61,7 +61,7 @@ impl BlobStore {
     /// Opens the blob store in the data directory `directory`, and returns it with the sorted ids
     /// of its blobs. Deletes unfinished uploads, which were never acknowledged, and quarantines
     /// corrupt files.
-    pub fn open(directory: &Path) -> Result<(BlobStore, Vec<BlobId>), DiskError> {
+    pub(crate) fn open(directory: &Path) -> Result<(BlobStore, Vec<BlobId>), DiskError> {
         let blobs = BlobStore {
             blobs_dir: directory.join("blobs"),
             incoming_dir: directory.join("incoming"),
@@ -135,7 +135,7 @@ impl BlobStore {
     }
 
     /// The trailers of all readable blobs in `shard`, sorted by id.
-    pub fn survey(&self, shard: u8) -> Vec<Blob> {
+    pub(crate) fn survey(&self, shard: u8) -> Vec<Blob> {
         let shard = self.blobs_dir.join(shard_name(shard.into()));
         let paths = list_directory(&shard).unwrap_or_default();
         let trailers = paths.iter().filter_map(|path| self.open_file(path).ok());
@@ -145,13 +145,13 @@ impl BlobStore {
     }
 
     /// Sets how many bytes uploads must leave free for the log.
-    pub fn set_log_reserve(&self, bytes: u64) {
+    pub(crate) fn set_log_reserve(&self, bytes: u64) {
         self.log_reserve.store(bytes, Ordering::Relaxed);
     }
 
     /// Bytes available to new uploads: the free space minus the reservations for the log and for
     /// uploads in progress.
-    pub fn free_bytes(&self) -> Result<u64, DiskError> {
+    pub(crate) fn free_bytes(&self) -> Result<u64, DiskError> {
         self.free_bytes_excluding(*self.reserved.lock())
     }
 
@@ -165,12 +165,12 @@ impl BlobStore {
     }
 
     /// Whether any blob is still being received.
-    pub fn has_pending_writes(&self) -> bool {
+    pub(crate) fn has_pending_writes(&self) -> bool {
         *self.reserved.lock() > 0
     }
 
     /// Total blob bytes written by this process.
-    pub fn bytes_written(&self) -> u64 {
+    pub(crate) fn bytes_written(&self) -> u64 {
         self.bytes_written.load(Ordering::Relaxed)
     }
 
@@ -179,7 +179,7 @@ impl BlobStore {
     /// # Errors
     ///
     /// [`DiskError::InsufficientSpace`] if fewer than `bytes` bytes are available.
-    pub fn reserve_space(&self, bytes: u64) -> Result<Reservation<'_>, DiskError> {
+    pub(crate) fn reserve_space(&self, bytes: u64) -> Result<Reservation<'_>, DiskError> {
         let mut reserved = self.reserved.lock();
         let free = self.free_bytes_excluding(*reserved)?;
         if free < bytes {
@@ -194,7 +194,7 @@ impl BlobStore {
     }
 
     /// Reserves `bytes` bytes of disk space and starts writing `blob`.
-    pub fn create(
+    pub(crate) fn create(
         &self,
         blob: BlobId,
         name: &FileName,
@@ -204,12 +204,12 @@ impl BlobStore {
     }
 
     /// Opens a blob that is being written to `temporary`, or its final path if it has been renamed.
-    pub fn open_incoming(&self, temporary: &Path, blob: BlobId) -> io::Result<File> {
+    pub(crate) fn open_incoming(&self, temporary: &Path, blob: BlobId) -> io::Result<File> {
         File::open(temporary).or_else(|_| File::open(self.path(blob)))
     }
 
     /// Starts a batch of blobs that are committed together.
-    pub fn batch(&self) -> Result<BlobBatch<'_>, DiskError> {
+    pub(crate) fn batch(&self) -> Result<BlobBatch<'_>, DiskError> {
         let opened = File::open(&self.blobs_dir);
         Ok(BlobBatch {
             blobs: self,
@@ -219,20 +219,20 @@ impl BlobStore {
     }
 
     /// Opens `blob`. Reading it to the end verifies the digest.
-    pub fn open_checked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
+    pub(crate) fn open_checked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
         let mut reader = self.open_unchecked(blob)?;
         reader.hasher = Some(blake3::Hasher::new());
         Ok(reader)
     }
 
     /// Opens `blob` without digest verification, for a receiver that does its own.
-    pub fn open_unchecked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
+    pub(crate) fn open_unchecked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
         let (file, trailer) = self.open_file(&self.path(blob))?;
         Ok(BlobReader { blobs: self, file, remaining: trailer.bytes, hasher: None, trailer })
     }
 
     /// Reads and verifies the whole content of `blob`.
-    pub fn read(&self, blob: BlobId) -> Result<Vec<u8>, DiskError> {
+    pub(crate) fn read(&self, blob: BlobId) -> Result<Vec<u8>, DiskError> {
         let mut reader = self.open_checked(blob)?;
         let mut content = vec![0; reader.remaining() as usize];
         reader.read(&mut content)?;
@@ -245,7 +245,7 @@ impl BlobStore {
     /// # Errors
     ///
     /// Those of [`BlobStore::read`], and [`DiskError::BlobNotFound`] if the content differs.
-    pub fn read_expecting(
+    pub(crate) fn read_expecting(
         &self,
         blob: BlobId,
         bytes: u64,
@@ -269,7 +269,7 @@ impl BlobStore {
 
     /// Removes these blobs, ignoring missing ones. The removals are not synced: if a crash brings a
     /// blob back, the next sweep removes it again.
-    pub fn remove(&self, blobs: &[BlobId]) -> Result<(), DiskError> {
+    pub(crate) fn remove(&self, blobs: &[BlobId]) -> Result<(), DiskError> {
         for blob in blobs {
             let path = self.path(*blob);
             match fs::remove_file(&path) {
@@ -284,7 +284,7 @@ impl BlobStore {
 
     /// Whether `blob` is durably stored with this digest. Syncs its directory, because the thread
     /// that renamed the file may not have done so yet.
-    pub fn contains_durable(&self, blob: BlobId, digest: Digest) -> bool {
+    pub(crate) fn contains_durable(&self, blob: BlobId, digest: Digest) -> bool {
         let path = self.path(blob);
         let directory = path.parent().expect("a blob path has a parent");
         self.contains(blob, digest).unwrap_or(false) && sync_directory(directory).is_ok()
@@ -456,14 +456,14 @@ impl Drop for TemporaryFile {
 
 /// Disk space reserved for an upload. Dropping it releases the unused part.
 #[derive(Debug)]
-pub struct Reservation<'a> {
+pub(crate) struct Reservation<'a> {
     blobs: &'a BlobStore,
     bytes: u64,
 }
 
 impl<'a> Reservation<'a> {
     /// Starts writing `blob`, which takes `bytes` bytes of this reservation.
-    pub fn create(
+    pub(crate) fn create(
         &mut self,
         blob: BlobId,
         name: &FileName,
@@ -521,12 +521,12 @@ pub struct BlobWriter<'a> {
 
 impl BlobWriter<'_> {
     /// The path of the temporary file.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.temporary.0
     }
 
     /// Appends `chunk` to the blob's content.
-    pub fn write(&mut self, chunk: &[u8]) -> Result<(), DiskError> {
+    pub(crate) fn write(&mut self, chunk: &[u8]) -> Result<(), DiskError> {
         self.file.write_all(chunk).map_err(io_error("write", &self.temporary.0))?;
         self.reservation.release(chunk.len() as u64);
         self.reservation.blobs.bytes_written.fetch_add(chunk.len() as u64, Ordering::Relaxed);
@@ -542,7 +542,7 @@ impl BlobWriter<'_> {
 
     /// Makes the blob durable and returns its digest.
     #[cfg(test)]
-    pub fn finish(self) -> Result<Digest, DiskError> {
+    pub(crate) fn finish(self) -> Result<Digest, DiskError> {
         let mut batch = self.reservation.blobs.batch()?;
         let digest = batch.add(self)?;
         batch.commit()?;
@@ -579,7 +579,7 @@ pub struct BlobBatch<'a> {
 impl<'a> BlobBatch<'a> {
     /// Adds a fully written blob and returns its digest. It is not durable until
     /// [`BlobBatch::commit`].
-    pub fn add(&mut self, mut writer: BlobWriter<'a>) -> Result<Digest, DiskError> {
+    pub(crate) fn add(&mut self, mut writer: BlobWriter<'a>) -> Result<Digest, DiskError> {
         let digest = Digest(*writer.hasher.finalize().as_bytes());
         let trailer = Blob { id: writer.blob, name: writer.name, bytes: writer.bytes, digest };
         let written = writer.file.write_all(&encode_trailer(&trailer));
@@ -593,7 +593,7 @@ impl<'a> BlobBatch<'a> {
     /// # Errors
     ///
     /// Fails if a sync or a rename does. None of the blobs may then be reported as stored.
-    pub fn commit(self) -> Result<(), DiskError> {
+    pub(crate) fn commit(self) -> Result<(), DiskError> {
         let is_small = |blob: &Blob| blob.bytes < WRITE_BACK_BYTES;
         let use_syncfs = self.written.iter().filter(|(_, blob)| is_small(blob)).count() > 1;
         for (TemporaryFile(path), blob) in &self.written {
@@ -629,7 +629,7 @@ impl<'a> BlobBatch<'a> {
 
 /// Reads the content of a blob.
 #[derive(Debug)]
-pub struct BlobReader<'a> {
+pub(crate) struct BlobReader<'a> {
     blobs: &'a BlobStore,
     pub(crate) file: File,
     remaining: u64,
@@ -640,18 +640,18 @@ pub struct BlobReader<'a> {
 
 impl BlobReader<'_> {
     /// The number of bytes left to read.
-    pub fn remaining(&self) -> u64 {
+    pub(crate) fn remaining(&self) -> u64 {
         self.remaining
     }
 
     /// Evicts the file from the page cache, so that later reads hit the disk. Best effort.
-    pub fn evict_from_page_cache(&self) {
+    pub(crate) fn evict_from_page_cache(&self) {
         let length = std::num::NonZeroU64::new(self.trailer.bytes);
         let _ = rustix::fs::fadvise(&self.file, 0, length, rustix::fs::Advice::DontNeed);
     }
 
     /// The blob's metadata.
-    pub fn trailer(&self) -> &Blob {
+    pub(crate) fn trailer(&self) -> &Blob {
         &self.trailer
     }
 
@@ -661,7 +661,7 @@ impl BlobReader<'_> {
     ///
     /// If the digest is verified and does not match, the final read returns
     /// [`DiskError::Corrupt`].
-    pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, DiskError> {
+    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> Result<usize, DiskError> {
         if self.remaining == 0 && self.trailer.bytes > 0 {
             return Ok(0);
         }

@@ -64,7 +64,7 @@ pub fn last_address(path: &Path) -> Option<SocketAddr> {
 /// # Errors
 ///
 /// Fails if the directory is in use, or its identity cannot be read or written.
-pub fn replace_identity(
+pub(crate) fn replace_identity(
     path: &Path,
     node: &NodeId,
     holder: SocketAddr,
@@ -145,7 +145,7 @@ impl DataDirectory {
     ///
     /// Fails if the directory is in use, belongs to another node, has another format or is corrupt,
     /// or if it is new and the disk is full.
-    pub fn open(
+    pub(crate) fn open(
         path: &Path,
         node: &NodeId,
         name_source: NameSource,
@@ -184,17 +184,17 @@ impl DataDirectory {
     }
 
     /// The directory's path.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// The current identity, including unsaved changes.
-    pub fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &Identity {
         &self.identity
     }
 
     /// Raises the incarnation. Lower values are ignored.
-    pub fn set_incarnation(&mut self, incarnation: Incarnation) {
+    pub(crate) fn set_incarnation(&mut self, incarnation: Incarnation) {
         if self.identity.incarnation < incarnation {
             self.identity.incarnation = incarnation;
             self.unsaved = true;
@@ -202,13 +202,13 @@ impl DataDirectory {
     }
 
     /// Sets the id of the cluster that this node belongs to.
-    pub fn set_cluster(&mut self, cluster: ClusterId) {
+    pub(crate) fn set_cluster(&mut self, cluster: ClusterId) {
         self.identity.cluster = Some(cluster);
         self.unsaved = true;
     }
 
     /// Sets the member addresses to contact when no introducer is up. Keeps the first 1,000.
-    pub fn set_members(&mut self, mut members: Vec<SocketAddr>) {
+    pub(crate) fn set_members(&mut self, mut members: Vec<SocketAddr>) {
         members.truncate(MEMBERS_MAX);
         if self.identity.members != members {
             self.identity.members = members;
@@ -217,24 +217,24 @@ impl DataDirectory {
     }
 
     /// Sets the address at which local clients find the node.
-    pub fn set_address(&mut self, addr: SocketAddr) {
+    pub(crate) fn set_address(&mut self, addr: SocketAddr) {
         self.address = Some(addr);
     }
 
     /// Sets the serialized event history, for [`DataDirectory::save_history`].
-    pub fn set_history(&mut self, history: String) {
+    pub(crate) fn set_history(&mut self, history: String) {
         self.history = Some(history);
     }
 
     /// Reads the saved history. Returns an empty string on failure, since nothing depends on it.
-    pub fn history(&self) -> String {
+    pub(crate) fn history(&self) -> String {
         let saved = fs::read(self.path.join(HISTORY_FILE)).unwrap_or_default();
         String::from_utf8_lossy(&saved).into()
     }
 
     /// Writes the history if it has changed. Nothing depends on it, so a failure is only logged. On
     /// a full disk, the next call tries again.
-    pub fn save_history(&mut self) {
+    pub(crate) fn save_history(&mut self) {
         let Some(history) = self.history.take() else {
             return;
         };
@@ -250,7 +250,7 @@ impl DataDirectory {
     /// # Errors
     ///
     /// Fails if a write does. The remaining changes stay pending, so the call can be retried.
-    pub fn save(&mut self) -> Result<(), DiskError> {
+    pub(crate) fn save(&mut self) -> Result<(), DiskError> {
         if self.unsaved {
             write_identity(&self.identity, &self.path)?;
             self.unsaved = false;

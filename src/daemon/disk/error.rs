@@ -166,12 +166,12 @@ pub enum LogDamage {
 
 impl DiskError {
     /// Whether the write may succeed once space has been freed.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         matches!(self, DiskError::Full { .. } | DiskError::InsufficientSpace { .. })
     }
 
     /// Whether a replica is lost, as opposed to temporarily unreadable.
-    pub fn is_data_loss(&self) -> bool {
+    pub(crate) fn is_data_loss(&self) -> bool {
         match self {
             DiskError::BlobNotFound(_) | DiskError::Corrupt { .. } => true,
             // EIO indicates a media error.

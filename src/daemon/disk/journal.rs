@@ -123,7 +123,7 @@ impl Journal {
     ///
     /// If the disk is full, the same write may be retried. After any other error all later calls
     /// fail too, because the content of the file is unknown.
-    pub fn append(&mut self, write: &LogWrite) -> Result<(), DiskError> {
+    pub(crate) fn append(&mut self, write: &LogWrite) -> Result<(), DiskError> {
         if self.poisoned {
             return Err(DiskError::LogPoisoned(self.path.clone()));
         }
@@ -172,7 +172,7 @@ impl Journal {
     ///
     /// The log grows by twice the state size before the next snapshot. Then the new log, of up to
     /// three times the state size, is written next to the old one.
-    pub fn reserved_bytes(&self) -> u64 {
+    pub(crate) fn reserved_bytes(&self) -> u64 {
         FREE_BYTES_MIN + 5 * self.state_bytes
     }
 }

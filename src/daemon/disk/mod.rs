@@ -28,9 +28,10 @@ mod error;
 mod journal;
 
 #[cfg(test)]
-pub use self::blobs::FREE_BYTES_MIN;
+pub(crate) use self::blobs::FREE_BYTES_MIN;
 pub use self::blobs::{BlobBatch, BlobStore, BlobWriter};
-pub use self::data_directory::{DataDirectory, last_address, replace_identity};
+pub(crate) use self::data_directory::replace_identity;
+pub use self::data_directory::{DataDirectory, last_address};
 pub use self::error::{DiskError, IdentityError, LogDamage};
 pub use self::journal::Journal;
 

@@ -26,11 +26,11 @@ const WEIGHTS_ADVICE: &str = "run `make models`, or copy the weights there";
 
 /// The model directory, as given by `--models`.
 #[derive(Clone, Debug)]
-pub struct LocalModels(pub PathBuf);
+pub(crate) struct LocalModels(pub PathBuf);
 
 impl LocalModels {
     /// Lists all models, including those that cannot be published, each with the reason.
-    pub fn list(&self) -> Reply {
+    pub(crate) fn list(&self) -> Reply {
         match list_models(&self.0) {
             Ok(models) => Reply::LocalModels(models),
             Err(error) => Reply::Refused(Refusal::Failed(error.to_string())),
@@ -38,7 +38,7 @@ impl LocalModels {
     }
 
     /// Reads one chunk of `file`, starting at `offset`. The reply is empty at the end of the file.
-    pub fn read(&self, file: &ModelFile, offset: u64) -> Reply {
+    pub(crate) fn read(&self, file: &ModelFile, offset: u64) -> Reply {
         let path = self.0.join(file);
         let read = || -> io::Result<Vec<u8>> {
             let mut file = File::open(&path)?;

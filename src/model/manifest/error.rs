@@ -168,9 +168,9 @@ pub enum FieldError {
 #[error("{label:?}: a label must have 1 to {bytes_max} bytes and no control characters")]
 pub struct InvalidLabel {
     /// The rejected text.
-    pub label: String,
+    pub(crate) label: String,
     /// The maximum length of a label.
-    pub bytes_max: usize,
+    pub(crate) bytes_max: usize,
 }
 
 /// Why a model's output for one image cannot be converted to labels.

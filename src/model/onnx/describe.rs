@@ -64,10 +64,10 @@ pub enum PixelRange {
 /// A graph input or output (`ValueInfoProto`).
 #[derive(Clone, Debug, Default)]
 pub(super) struct ValueInfo<'a> {
-    pub name: &'a [u8],
+    pub(crate) name: &'a [u8],
     /// The element type, or `UNDEFINED` if the value is not a tensor.
-    pub element_type: u64,
-    pub shape: Vec<Option<u64>>,
+    pub(crate) element_type: u64,
+    pub(crate) shape: Vec<Option<u64>>,
 }
 
 impl<'a> ValueInfo<'a> {

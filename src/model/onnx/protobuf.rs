@@ -9,20 +9,20 @@ use super::error::OnnxError;
 const FIELDS_MAX: usize = 1 << 20;
 
 /// A field of a message.
-pub struct Field<'a> {
+pub(crate) struct Field<'a> {
     /// The field number in the `.proto` definition.
-    pub number: u64,
+    pub(crate) number: u64,
     /// The payload.
-    pub value: Value<'a>,
+    pub(crate) value: Value<'a>,
     /// Offset of the field's tag in the message.
-    pub start: usize,
+    pub(crate) start: usize,
     /// Offset just past the field's payload.
-    pub end: usize,
+    pub(crate) end: usize,
 }
 
 /// The payload of a field.
 #[derive(Clone, Copy)]
-pub enum Value<'a> {
+pub(crate) enum Value<'a> {
     /// A variable-length integer.
     Varint(u64),
     /// A string, a nested message, a packed array or a fixed-width number.
@@ -30,13 +30,13 @@ pub enum Value<'a> {
 }
 
 /// Iterates over the fields of a message.
-pub struct Fields<'a> {
+pub(crate) struct Fields<'a> {
     message: &'a [u8],
     position: usize,
 }
 
 /// Returns an iterator over the fields of `message`. It ends after the first error.
-pub fn fields(message: &[u8]) -> Fields<'_> {
+pub(crate) fn fields(message: &[u8]) -> Fields<'_> {
     Fields { message, position: 0 }
 }
 
@@ -95,7 +95,7 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 /// Returns the payloads of all non-varint fields with this number.
-pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, OnnxError> {
+pub(crate) fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, OnnxError> {
     let mut payloads = Vec::new();
     for field in fields(message) {
         let field = field?;
@@ -111,17 +111,17 @@ pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, OnnxError
 
 /// Returns the payload of the last non-varint field with this number. An absent field yields an
 /// empty slice, which parses as an empty message.
-pub fn get_bytes(message: &[u8], number: u64) -> Result<&[u8], OnnxError> {
+pub(crate) fn get_bytes(message: &[u8], number: u64) -> Result<&[u8], OnnxError> {
     Ok(get_repeated(message, number)?.pop().unwrap_or_default())
 }
 
 /// Returns the string field with this number, replacing invalid UTF-8.
-pub fn get_string(message: &[u8], number: u64) -> Result<String, OnnxError> {
+pub(crate) fn get_string(message: &[u8], number: u64) -> Result<String, OnnxError> {
     Ok(String::from_utf8_lossy(get_bytes(message, number)?).into())
 }
 
 /// Returns the last varint field with this number, as protobuf specifies for a duplicate.
-pub fn get_integer(message: &[u8], number: u64) -> Option<u64> {
+pub(crate) fn get_integer(message: &[u8], number: u64) -> Option<u64> {
     let values = fields(message).map_while(Result::ok).filter_map(|field| match field.value {
         Value::Varint(value) if field.number == number => Some(value),
         _ => None,
@@ -140,17 +140,17 @@ fn encode_varint(mut value: u64) -> Vec<u8> {
 }
 
 /// Encodes the tag and the length prefix of a length-delimited field.
-pub fn encode_header(number: u64, length: usize) -> Vec<u8> {
+pub(crate) fn encode_header(number: u64, length: usize) -> Vec<u8> {
     [encode_varint(number << 3 | 2), encode_varint(length as u64)].concat()
 }
 
 /// Encodes a length-delimited field.
-pub fn field(number: u64, content: &[u8]) -> Vec<u8> {
+pub(crate) fn field(number: u64, content: &[u8]) -> Vec<u8> {
     [&encode_header(number, content.len()), content].concat()
 }
 
 /// Encodes a varint field.
-pub fn encode_integer(number: u64, value: u64) -> Vec<u8> {
+pub(crate) fn encode_integer(number: u64, value: u64) -> Vec<u8> {
     [encode_varint(number << 3), encode_varint(value)].concat()
 }
 

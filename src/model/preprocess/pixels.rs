@@ -7,18 +7,18 @@ use super::DecodePermit;
 
 /// A decoded image in its stored orientation.
 pub(super) struct DecodedImage {
-    pub image: DynamicImage,
+    pub(crate) image: DynamicImage,
     /// Width and height declared in the file. `image` is smaller if decoded at a reduced scale.
-    pub original_size: (u32, u32),
+    pub(crate) original_size: (u32, u32),
     /// The transform that makes the image upright.
-    pub orientation: Orientation,
+    pub(crate) orientation: Orientation,
     /// Must be held for as long as `image` is in memory.
-    pub permit: DecodePermit,
+    pub(crate) permit: DecodePermit,
 }
 
 impl DecodedImage {
     /// Wraps an image that was decoded at full resolution.
-    pub fn full_size(
+    pub(crate) fn full_size(
         image: DynamicImage,
         orientation: Orientation,
         permit: DecodePermit,
@@ -43,7 +43,7 @@ pub(super) fn from_pixels(
 }
 
 /// Composites an 8-bit image onto a white background. The alpha channel is left unchanged.
-pub fn composite_on_white(image: &mut DynamicImage) {
+pub(crate) fn composite_on_white(image: &mut DynamicImage) {
     fn blend<const N: usize>(pixels: &mut [u8]) {
         for pixel in pixels.as_chunks_mut::<N>().0 {
             let alpha = u32::from(pixel[N - 1]);

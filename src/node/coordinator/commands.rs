@@ -79,19 +79,19 @@ impl PendingRequests {
 
 impl Coordinator {
     /// Returns the number of requests that wait for a reply.
-    pub fn pending_requests(&self) -> usize {
+    pub(crate) fn pending_requests(&self) -> usize {
         self.pending.waiters().count()
     }
 
     /// Shuts down a deposed coordinator, and tells all waiting nodes to retry with its successor.
-    pub fn step_down(self, ctx: &mut Context) {
+    pub(crate) fn step_down(self, ctx: &mut Context) {
         for to in self.pending.waiters() {
             send_retry(ctx, to.clone());
         }
     }
 
     /// Handles a forwarded client request.
-    pub fn handle_request(&mut self, ctx: &mut Context, to: ForwardId, request: Request) {
+    pub(crate) fn handle_request(&mut self, ctx: &mut Context, to: ForwardId, request: Request) {
         if self.pending.is_full() || !self.is_active(ctx) {
             return send_retry(ctx, to);
         }
@@ -251,7 +251,7 @@ impl Coordinator {
     }
 
     /// Sends the replies that waited for the entries up to `index` to become durable.
-    pub fn handle_durable(&mut self, ctx: &mut Context, index: Index) {
+    pub(crate) fn handle_durable(&mut self, ctx: &mut Context, index: Index) {
         self.pending.durable = index;
         let is_due = |_: &ForwardId, (at, _): &mut (Index, Reply)| *at <= index;
         for (to, (_, reply)) in self.pending.replies.extract_if(.., is_due) {
@@ -272,7 +272,7 @@ impl Coordinator {
     }
 
     /// Serves the reads of `id`, for which the leadership has been confirmed.
-    pub fn handle_read_ready(&mut self, ctx: &mut Context, id: ReadId) {
+    pub(crate) fn handle_read_ready(&mut self, ctx: &mut Context, id: ReadId) {
         for (to, request) in self.pending.take_reads(id) {
             if let ReadRequest::Rows { job, .. } = request {
                 self.leases.renew(ctx.now, job);
@@ -283,7 +283,7 @@ impl Coordinator {
     }
 
     /// Has the reads of `id` retried, because the leadership could not be confirmed.
-    pub fn handle_read_failed(&mut self, ctx: &mut Context, id: ReadId) {
+    pub(crate) fn handle_read_failed(&mut self, ctx: &mut Context, id: ReadId) {
         for (to, _) in self.pending.take_reads(id) {
             send_retry(ctx, to);
         }

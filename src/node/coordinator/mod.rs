@@ -58,7 +58,7 @@ enum CommitOwner {
 }
 
 /// The volatile state of the leader of one term.
-pub struct Coordinator {
+pub(crate) struct Coordinator {
     term: Term,
     /// The first entry of this term is applied, so the state includes everything that earlier
     /// coordinators committed.
@@ -84,7 +84,7 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Creates the coordinator for `term`, which this node has just won.
-    pub fn new(term: Term, ctx: &mut Context) -> Coordinator {
+    pub(crate) fn new(term: Term, ctx: &mut Context) -> Coordinator {
         let mut coordinator = Coordinator {
             term,
             is_ready: false,
@@ -105,7 +105,7 @@ impl Coordinator {
     }
 
     /// Returns whether this node is no longer the leader, or leads a later term.
-    pub fn is_deposed(&self, ctx: &Context) -> bool {
+    pub(crate) fn is_deposed(&self, ctx: &Context) -> bool {
         ctx.raft.role() != Role::Leader || ctx.raft.term() != self.term
     }
 
@@ -118,7 +118,7 @@ impl Coordinator {
     }
 
     /// Runs all work that a timer or a newly applied entry has made due.
-    pub fn advance(&mut self, ctx: &mut Context) {
+    pub(crate) fn advance(&mut self, ctx: &mut Context) {
         if !self.is_active(ctx) {
             return;
         }
@@ -135,7 +135,7 @@ impl Coordinator {
     }
 
     /// Returns when to call [`Coordinator::advance`] if no event arrives earlier.
-    pub fn poll_timeout(&self, ctx: &Context) -> Option<Time> {
+    pub(crate) fn poll_timeout(&self, ctx: &Context) -> Option<Time> {
         let times = [
             self.scheduler.poll_timeout(),
             self.uploads.poll_timeout(),
@@ -149,7 +149,7 @@ impl Coordinator {
     }
 
     /// Handles a change of the membership view.
-    pub fn handle_view(&mut self, ctx: &mut Context) {
+    pub(crate) fn handle_view(&mut self, ctx: &mut Context) {
         let members = ctx.view.members.values();
         let staying = members.filter(|it| !it.health.is_leaving);
         let staying = staying.map(|it| it.node.clone()).collect();
@@ -219,7 +219,12 @@ impl Coordinator {
     }
 
     /// Handles a member's report about its replicas.
-    pub fn handle_sdfs_report(&mut self, ctx: &mut Context, from: ServerId, report: SdfsMessage) {
+    pub(crate) fn handle_sdfs_report(
+        &mut self,
+        ctx: &mut Context,
+        from: ServerId,
+        report: SdfsMessage,
+    ) {
         let catalog = &ctx.state.catalog;
         match report {
             SdfsMessage::Stored(blobs) => {
@@ -288,7 +293,7 @@ impl Coordinator {
 
     /// Returns whether the catalog lists `blob` or may list it later. Replicas of all other blobs
     /// are garbage.
-    pub fn may_list(&self, state: &ReplicatedState, blob: &BlobId) -> bool {
+    pub(crate) fn may_list(&self, state: &ReplicatedState, blob: &BlobId) -> bool {
         let is_listed = state.catalog.record(blob).is_some();
         let is_uploaded = self.uploads.contains(blob);
         // `rebuild` adopts the blobs that it finds on disk. It can still begin while the catalog
@@ -299,7 +304,12 @@ impl Coordinator {
     }
 
     /// Handles a worker's status or result.
-    pub fn handle_worker_report(&mut self, ctx: &Context, from: &ServerId, report: WorkerReport) {
+    pub(crate) fn handle_worker_report(
+        &mut self,
+        ctx: &Context,
+        from: &ServerId,
+        report: WorkerReport,
+    ) {
         if ctx.view.live_member(from).is_some() {
             let jobs = &ctx.state.jobs;
             self.scheduler.handle_report(ctx.now, jobs, &from.node, report);
@@ -307,7 +317,7 @@ impl Coordinator {
     }
 
     /// Handles an applied entry. `request` is set if a client has requested it.
-    pub fn handle_applied(
+    pub(crate) fn handle_applied(
         &mut self,
         ctx: &mut Context,
         entry: &Entry,
@@ -404,7 +414,7 @@ impl Coordinator {
     ///
     /// # Panics
     /// If an invariant is violated.
-    pub fn check_invariants(&self, state: &ReplicatedState) {
+    pub(crate) fn check_invariants(&self, state: &ReplicatedState) {
         self.scheduler.check_invariants(&state.jobs);
         self.pending.check_invariants();
     }

@@ -94,7 +94,7 @@ impl Coordinator {
     }
 
     /// Handles a finished upload of a result file, and queues the file for its commit.
-    pub fn handle_pushed(&mut self, ctx: &Context, file: UploadedFile) {
+    pub(crate) fn handle_pushed(&mut self, ctx: &Context, file: UploadedFile) {
         let is_awaited =
             |job: &JobId| self.results.get(job) == Some(&ResultStage::Storing(file.blob.id));
         if let Some(job) = file.blob.name.job().filter(is_awaited) {
@@ -124,7 +124,7 @@ impl Coordinator {
     }
 
     /// Proposes the completion of a job whose result file, if it has one, is committed.
-    pub fn end_job(&self, ctx: &mut Context, job: JobId, accuracy: Option<Accuracy>) {
+    pub(crate) fn end_job(&self, ctx: &mut Context, job: JobId, accuracy: Option<Accuracy>) {
         let at = ctx.wall_now();
         ctx.propose(None, JobCommand::Completed { job, at, accuracy });
     }

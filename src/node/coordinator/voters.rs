@@ -19,7 +19,7 @@ const VOTERS_MAX: usize = 7;
 /// can still vote. A leaving leader removes itself after them, but before any surplus voter, so
 /// that the cluster does not depend on it while it leaves. Voters are spread over machines as long
 /// as there are enough.
-pub fn next(
+pub(crate) fn next(
     voters: &BTreeSet<ServerId>,
     live: &BTreeMap<ServerId, IpAddr>,
     caught_up: &dyn Fn(&ServerId) -> bool,

@@ -10,7 +10,7 @@ use serde_json::json;
 
 /// Why a request is rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum ApiError {
+pub(crate) enum ApiError {
     #[error(
         "POST is supported only for /api/classify, examples, find, train, thumbnail and photos"
     )]

@@ -14,18 +14,18 @@ use parking_lot::Mutex;
 use super::error::ApiError;
 
 /// The maximum number of images in a training or search request, or in a directory listing.
-pub const IMAGES_MAX: usize = 100_000;
+pub(crate) const IMAGES_MAX: usize = 100_000;
 
 /// The embeddings that one model has computed. They are cached on disk, and survive a restart.
-pub struct EmbeddingIndex {
+pub(crate) struct EmbeddingIndex {
     /// The model that computes the embeddings.
-    pub model: Arc<EmbeddingModel>,
+    pub(crate) model: Arc<EmbeddingModel>,
     cache: Mutex<ResultCache>,
 }
 
 impl EmbeddingIndex {
     /// Opens the cache of `model`.
-    pub fn open(model: Arc<EmbeddingModel>) -> EmbeddingIndex {
+    pub(crate) fn open(model: Arc<EmbeddingModel>) -> EmbeddingIndex {
         let cache = Mutex::new(ResultCache::open(&model.backbone, OutputKind::Embedding));
         EmbeddingIndex { model, cache }
     }
@@ -35,7 +35,7 @@ impl EmbeddingIndex {
     /// # Errors
     ///
     /// Fails if the job fails. An image that cannot be embedded gets an error outcome instead.
-    pub fn add<'a>(
+    pub(crate) fn add<'a>(
         &self,
         inference: &Inference,
         group: Option<JobGroup>,
@@ -59,7 +59,7 @@ impl EmbeddingIndex {
     /// # Errors
     ///
     /// Fails if some are not cached.
-    pub fn embeddings<'a>(
+    pub(crate) fn embeddings<'a>(
         &self,
         images: impl IntoIterator<Item = &'a String>,
     ) -> Result<Vec<Outcome>, ApiError> {

@@ -3,7 +3,7 @@
 use dlc_http::assets;
 use dlc_http::page::Page;
 
-pub static SORTER: Page = Page {
+pub(crate) static SORTER: Page = Page {
     path: "sort",
     html: include_str!("../web/sorter/index.html"),
     assets: assets![

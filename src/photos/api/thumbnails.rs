@@ -25,11 +25,11 @@ const THUMBNAIL_SIDE: u32 = 480;
 const LARGE_SIDE: u32 = 2048;
 /// The maximum size of a thumbnail's source, in bytes. Some cameras' raw files exceed the usual
 /// limit for images.
-pub const ORIGINAL_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX;
+pub(crate) const ORIGINAL_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX;
 const JPEG_QUALITY: u8 = 90;
 
 /// The directories from which the node may serve photos.
-pub struct PhotoDirectories(
+pub(crate) struct PhotoDirectories(
     /// The paths given with `--photos`.
     pub Vec<PathBuf>,
 );
@@ -42,7 +42,7 @@ impl PhotoDirectories {
     ///
     /// Fails with 403 if `path` is missing from disk or outside the allowed directories, with 400
     /// if it cannot be decoded, and with 413 if it contains too many files.
-    pub fn respond(&self, request: &Request) -> Result<Response, HttpError> {
+    pub(crate) fn respond(&self, request: &Request) -> Result<Response, HttpError> {
         let Some(path) = request.query.get("path") else {
             return Ok(Response::json(200, &json!({ "folders": self.0 })));
         };
@@ -95,7 +95,7 @@ impl Drop for Permit {
 /// # Errors
 ///
 /// Fails if the image cannot be read or decoded.
-pub fn thumbnail_response(
+pub(crate) fn thumbnail_response(
     request: &Request,
     read: impl FnOnce() -> Result<Vec<u8>, ApiError>,
 ) -> Result<Response, HttpError> {

@@ -34,7 +34,7 @@ const OVERRIDE_PROBABILITY: f32 = 0.6;
 /// The body of `/api/train`. Images are identified by their content hashes.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TrainRequest {
+pub(crate) struct TrainRequest {
     /// Zero-shot labels, which need no examples.
     #[serde(default)]
     words: Vec<String>,
@@ -61,7 +61,7 @@ impl TrainRequest {
     ///
     /// Fails with 400 for missing or invalid labels or an invalid model name, with 413 if the
     /// request is too large, and with 409 if the model name is taken.
-    pub fn validate(&self, client: &mut Client) -> Result<(), HttpError> {
+    pub(crate) fn validate(&self, client: &mut Client) -> Result<(), HttpError> {
         if self.words.is_empty() && self.labels.len() < 2 || self.labels.values().any(Vec::is_empty)
         {
             return Err(ApiError::TooFewLabels.into());
@@ -97,7 +97,11 @@ impl TrainRequest {
     /// # Panics
     ///
     /// May panic if the request has not passed [`Self::validate`].
-    pub fn run(&self, client: &mut Client, index: &EmbeddingIndex) -> Result<Value, HttpError> {
+    pub(crate) fn run(
+        &self,
+        client: &mut Client,
+        index: &EmbeddingIndex,
+    ) -> Result<Value, HttpError> {
         let embeddings =
             index.embeddings(self.images.iter().chain(self.labels.values().flatten()))?;
         let unlabelled = &embeddings[..self.images.len()];

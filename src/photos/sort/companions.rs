@@ -15,22 +15,22 @@ const SIDECAR_EXTENSIONS: [&str; 4] = ["aae", "dop", "pp3", "xmp"];
 
 /// The files of one shot, which are sorted together.
 #[derive(Default)]
-pub struct Photo<'a> {
+pub(crate) struct Photo<'a> {
     /// The images, followed by the sidecars.
-    pub files: Vec<PathBuf>,
+    pub(crate) files: Vec<PathBuf>,
     /// The most probable prediction among its images.
     best: Option<&'a (String, f32)>,
 }
 
 impl Photo<'_> {
     /// Returns the label of the most probable prediction, or `""` if there is none.
-    pub fn label(&self) -> &str {
+    pub(crate) fn label(&self) -> &str {
         self.best.map_or("", |best| &best.0)
     }
 }
 
 /// Groups `images` and their sidecars into photos. Photos without any prediction are dropped.
-pub fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
+pub(crate) fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
     let entry = |image: &ClassifiedImage<'a>| {
         Some((canonicalize_parent(&image.file.path).ok()?, image.prediction.ok()))
     };
@@ -70,13 +70,13 @@ fn canonicalize_parent(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Whether `path` has the extension of a sidecar.
-pub fn is_sidecar(path: &Path) -> bool {
+pub(crate) fn is_sidecar(path: &Path) -> bool {
     let extension = path.extension().unwrap_or_default();
     SIDECAR_EXTENSIONS.iter().any(|it| extension.eq_ignore_ascii_case(it))
 }
 
 /// Strips image and sidecar extensions: `IMG.jpg`, `IMG.jpg.xmp` and `IMG.xmp` all become `IMG`.
-pub fn stem(path: &Path) -> PathBuf {
+pub(crate) fn stem(path: &Path) -> PathBuf {
     let image = match is_sidecar(path) {
         true => path.with_extension(""),
         false => path.into(),
@@ -88,7 +88,7 @@ pub fn stem(path: &Path) -> PathBuf {
 }
 
 /// Appends to `name` the extensions that [`stem`] strips from `file`.
-pub fn with_extensions_of(name: &Path, file: &Path) -> PathBuf {
+pub(crate) fn with_extensions_of(name: &Path, file: &Path) -> PathBuf {
     let extensions = &file.as_os_str().as_bytes()[stem(file).as_os_str().len()..];
     let mut path = name.as_os_str().to_os_string();
     path.push(OsStr::from_bytes(extensions));

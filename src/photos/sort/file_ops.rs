@@ -15,7 +15,7 @@ use crate::jpeg_metadata::image_data;
 
 /// Copies `original` to a temporary file in `folder`, as a reflink if the file system supports it.
 /// Preserves the modification time, permissions and owner where possible.
-pub fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
+pub(crate) fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
     let mut old = File::open(original)?;
     let mut new = NamedTempFile::new_in(folder)?;
     if ioctl_ficlone(&new, &old).is_err() {
@@ -33,7 +33,7 @@ pub fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
 
 /// Hard-links `original` under a temporary name in `folder`. Falls back to a symlink, for example
 /// across file systems.
-pub fn link(original: &Path, folder: &Path) -> io::Result<TempPath> {
+pub(crate) fn link(original: &Path, folder: &Path) -> io::Result<TempPath> {
     // A hard link to a symlink would link the symlink, not its target.
     let original = original.canonicalize()?;
     let link = |new: &Path| std::fs::hard_link(&original, new).or_else(|_| symlink(&original, new));
@@ -41,7 +41,7 @@ pub fn link(original: &Path, folder: &Path) -> io::Result<TempPath> {
 }
 
 /// Whether `original` can be reflinked into `folder`, so that a copy takes no space.
-pub fn can_reflink(original: &Path, folder: &Path) -> bool {
+pub(crate) fn can_reflink(original: &Path, folder: &Path) -> bool {
     let try_reflink = || {
         let probe = tempfile::tempfile_in(folder)?;
         io::Result::Ok(ioctl_ficlone(probe, File::open(original)?)?)
@@ -50,7 +50,7 @@ pub fn can_reflink(original: &Path, folder: &Path) -> bool {
 }
 
 /// Renames a file. Fails if `new` exists.
-pub fn rename_no_replace(old: &Path, new: &Path) -> io::Result<()> {
+pub(crate) fn rename_no_replace(old: &Path, new: &Path) -> io::Result<()> {
     match renameat_with(CWD, old, CWD, new, RenameFlags::NOREPLACE) {
         // Network file systems lack `RENAME_NOREPLACE`, so check and rename non-atomically.
         Err(Errno::INVAL | Errno::NOSYS) if new.symlink_metadata().is_err() => {
@@ -61,7 +61,7 @@ pub fn rename_no_replace(old: &Path, new: &Path) -> io::Result<()> {
 }
 
 /// Creates a folder if it is missing. Under `sudo`, it gets the owner of its parent.
-pub fn create_folder(folder: &Path) -> io::Result<()> {
+pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
     if !folder.exists() {
         std::fs::create_dir_all(folder)?;
         let parent = folder.canonicalize()?;
@@ -72,7 +72,7 @@ pub fn create_folder(folder: &Path) -> io::Result<()> {
 }
 
 /// Returns the file's size and modification time, as a cheap way to detect changes.
-pub fn stamp(path: &Path) -> io::Result<String> {
+pub(crate) fn stamp(path: &Path) -> io::Result<String> {
     let metadata = path.metadata()?;
     let seconds = metadata.mtime();
     let nanoseconds = metadata.mtime_nsec();
@@ -80,7 +80,7 @@ pub fn stamp(path: &Path) -> io::Result<String> {
 }
 
 /// Whether both paths resolve to the same inode.
-pub fn is_linked(a: &Path, b: &Path) -> io::Result<bool> {
+pub(crate) fn is_linked(a: &Path, b: &Path) -> io::Result<bool> {
     let a = a.metadata()?;
     let b = b.metadata()?;
     Ok((a.dev(), a.ino()) == (b.dev(), b.ino()))
@@ -88,14 +88,14 @@ pub fn is_linked(a: &Path, b: &Path) -> io::Result<bool> {
 
 /// Whether both files have the same image data, ignoring JPEG metadata that other programs may have
 /// edited.
-pub fn has_same_image_data(a: &Path, b: &Path) -> io::Result<bool> {
+pub(crate) fn has_same_image_data(a: &Path, b: &Path) -> io::Result<bool> {
     let a = read(a)?;
     let b = read(b)?;
     Ok(image_data(&a) == image_data(&b))
 }
 
 /// Whether both files have the same content.
-pub fn has_same_content(a: &Path, b: &Path) -> io::Result<bool> {
+pub(crate) fn has_same_content(a: &Path, b: &Path) -> io::Result<bool> {
     let is_same_size = a.metadata()?.len() == b.metadata()?.len();
     Ok(is_same_size && (is_linked(a, b)? || read(a)? == read(b)?))
 }

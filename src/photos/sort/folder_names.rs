@@ -10,11 +10,11 @@ const RESERVED_NAMES: [&str; 6] = ["aux", "com", "con", "lpt", "nul", "prn"];
 
 /// The folder names in use, keyed by their lowercase form.
 #[derive(Default)]
-pub struct LabelFolders(HashMap<String, String>);
+pub(crate) struct LabelFolders(HashMap<String, String>);
 
 impl LabelFolders {
     /// Registers the folder that contains `copy`.
-    pub fn add(&mut self, copy: &Path) {
+    pub(crate) fn add(&mut self, copy: &Path) {
         let folder = copy.parent().map(|it| it.display().to_string());
         let folder = folder.unwrap_or_default();
         self.0.insert(folder.to_lowercase(), folder);
@@ -23,7 +23,7 @@ impl LabelFolders {
     /// Returns the folder name for `label`, and reserves it. Labels that differ only in case (the
     /// dog `Cardigan`, the garment `cardigan`) get a numeric suffix, because they would collide on
     /// Windows and macOS.
-    pub fn folder_for(&mut self, label: &str) -> String {
+    pub(crate) fn folder_for(&mut self, label: &str) -> String {
         let name = folder_name(label);
         let names = (1..).map(|number| numbered(Path::new(&name), number));
         let mut names = names.map(|name| name.display().to_string());
@@ -36,7 +36,7 @@ impl LabelFolders {
 }
 
 /// Sanitizes a label: replaces forbidden characters, limits the length, and avoids reserved names.
-pub fn folder_name(label: &str) -> String {
+pub(crate) fn folder_name(label: &str) -> String {
     let sanitize = |c: char| match c {
         '/' | '\\' | ':' | '*' | '?' | '"' | '<' | '>' | '|' => '_',
         c if c.is_control() => '_',
@@ -54,7 +54,7 @@ pub fn folder_name(label: &str) -> String {
 }
 
 /// Appends `-number` unless `number` is 1: `IMG`, `IMG-2`, `IMG-3`.
-pub fn numbered(path: &Path, number: usize) -> PathBuf {
+pub(crate) fn numbered(path: &Path, number: usize) -> PathBuf {
     let mut path = path.as_os_str().to_os_string();
     if number > 1 {
         path.push(format!("-{number}"));
@@ -63,6 +63,6 @@ pub fn numbered(path: &Path, number: usize) -> PathBuf {
 }
 
 /// Returns a key for comparing paths case-insensitively, as Windows and macOS do.
-pub fn fold_case(path: &Path) -> String {
+pub(crate) fn fold_case(path: &Path) -> String {
     path.to_string_lossy().to_lowercase()
 }

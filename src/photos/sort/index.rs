@@ -18,21 +18,21 @@ use super::file_ops::stamp;
 
 /// The entries, by the path of the original. Where possible, that path is relative to the output
 /// folder's parent, so that originals and copies can be moved together.
-pub type Index = BTreeMap<PathBuf, IndexEntry>;
+pub(crate) type Index = BTreeMap<PathBuf, IndexEntry>;
 
 /// What the index records about one copy.
-pub struct IndexEntry {
+pub(crate) struct IndexEntry {
     /// The copy's path, relative to the output folder.
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The stamp of the original when it was copied.
-    pub original_stamp: String,
+    pub(crate) original_stamp: String,
     /// The stamp of the copy when it was created.
-    pub copy_stamp: String,
+    pub(crate) copy_stamp: String,
 }
 
 /// Reads the index. Malformed rows are skipped, so their copies count as the user's files. The
 /// result is empty if there is no index, or if none of its copies exists any more.
-pub fn read(folder: &Path) -> io::Result<Index> {
+pub(crate) fn read(folder: &Path) -> io::Result<Index> {
     let text = match std::fs::read(folder.join(SORT_RECORD_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         text => text?,
@@ -57,7 +57,7 @@ pub fn read(folder: &Path) -> io::Result<Index> {
 }
 
 /// Replaces the index atomically.
-pub fn write(folder: &Path, copies: &Index) -> io::Result<()> {
+pub(crate) fn write(folder: &Path, copies: &Index) -> io::Result<()> {
     let mut file = tempfile::Builder::new();
     let file = file.permissions(Permissions::from_mode(0o644));
     let mut writer = csv::WriterBuilder::new();
@@ -75,7 +75,7 @@ pub fn write(folder: &Path, copies: &Index) -> io::Result<()> {
 
 /// Re-keys the entries of originals that were moved to one of `files`. They are recognized by file
 /// name, size and modification time. Relative paths start at `parent`.
-pub fn track_moves<'a>(
+pub(crate) fn track_moves<'a>(
     copies: &mut Index,
     files: impl Iterator<Item = &'a PathBuf>,
     parent: &Path,

@@ -103,7 +103,7 @@ impl FromStr for FileName {
 
 impl FileName {
     /// Maximum length of a name, in bytes.
-    pub const LENGTH_MAX: usize = 1024;
+    pub(crate) const LENGTH_MAX: usize = 1024;
 
     /// Parses a name as a user types it. `7.csv` names the result file of job 7.
     ///
@@ -213,7 +213,9 @@ const FILE_BYTES_MAX: u64 = 1 << 42;
 ///
 /// # Errors
 /// The size exceeds 4 TiB.
-pub fn deserialize_file_size<'a, D: Deserializer<'a>>(deserializer: D) -> Result<u64, D::Error> {
+pub(crate) fn deserialize_file_size<'a, D: Deserializer<'a>>(
+    deserializer: D,
+) -> Result<u64, D::Error> {
     let bytes = u64::deserialize(deserializer)?;
     if bytes <= FILE_BYTES_MAX {
         Ok(bytes)

@@ -110,7 +110,7 @@ impl WallTime {
     }
 
     /// Formats the time of day as `HH:MM:SS`, in UTC.
-    pub fn format_time(self) -> String {
+    pub(crate) fn format_time(self) -> String {
         let seconds = self.0 / 1000 % 86_400;
         format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
     }

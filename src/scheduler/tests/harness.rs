@@ -20,35 +20,35 @@ use crate::{Scheduler, SchedulerOutput};
 
 /// A job that the simulation submits.
 #[derive(Clone, Debug)]
-pub struct JobSpec {
-    pub model: &'static str,
-    pub at: Duration,
-    pub inputs: u32,
-    pub batch: u32,
-    pub weight: u32,
-    pub per_query: Duration,
+pub(crate) struct JobSpec {
+    pub(crate) model: &'static str,
+    pub(crate) at: Duration,
+    pub(crate) inputs: u32,
+    pub(crate) batch: u32,
+    pub(crate) weight: u32,
+    pub(crate) per_query: Duration,
     /// Inputs that fail on every node.
-    pub bad: BTreeSet<u32>,
+    pub(crate) bad: BTreeSet<u32>,
     /// Inputs that fail only on node `n0`.
-    pub bad_on_first: BTreeSet<u32>,
+    pub(crate) bad_on_first: BTreeSet<u32>,
 }
 
 /// The parameters of a simulation.
 #[derive(Clone, Debug)]
-pub struct Scenario {
-    pub nodes: usize,
+pub(crate) struct Scenario {
+    pub(crate) nodes: usize,
     /// Slowdown factor of each node.
-    pub slowdown: Vec<u32>,
-    pub delay: (Duration, Duration),
-    pub loss_percent: u64,
-    pub duplicate_percent: u64,
-    pub jobs: Vec<JobSpec>,
+    pub(crate) slowdown: Vec<u32>,
+    pub(crate) delay: (Duration, Duration),
+    pub(crate) loss_percent: u64,
+    pub(crate) duplicate_percent: u64,
+    pub(crate) jobs: Vec<JobSpec>,
     /// User commands: the time, the job's index in `jobs`, and the command.
-    pub controls: Vec<(Duration, usize, JobControl)>,
+    pub(crate) controls: Vec<(Duration, usize, JobControl)>,
     /// Crashes, restarts and leader changes occur only before this time.
-    pub faults_until: Duration,
-    pub crashes: u64,
-    pub leader_changes: u64,
+    pub(crate) faults_until: Duration,
+    pub(crate) crashes: u64,
+    pub(crate) leader_changes: u64,
 }
 
 enum Event {
@@ -75,17 +75,17 @@ struct Machine {
     idle_since: Option<Time>,
 }
 
-pub struct Simulation {
-    pub now: Time,
-    pub jobs: Jobs,
+pub(crate) struct Simulation {
+    pub(crate) now: Time,
+    pub(crate) jobs: Jobs,
     /// The nodes that ran each input.
-    pub runs: BTreeMap<(JobId, u32), Vec<NodeId>>,
+    pub(crate) runs: BTreeMap<(JobId, u32), Vec<NodeId>>,
     /// How often each input was assigned.
-    pub dispatched: BTreeMap<(JobId, u32), u32>,
+    pub(crate) dispatched: BTreeMap<(JobId, u32), u32>,
     /// Longest idle time of a machine between two tasks while many inputs were left.
-    pub longest_idle: Duration,
+    pub(crate) longest_idle: Duration,
     /// Completed queries of a job after each log entry: `(time, job, total so far)`.
-    pub progress: Vec<(Time, JobId, u64)>,
+    pub(crate) progress: Vec<(Time, JobId, u64)>,
     events: u64,
     inputs: u64,
     /// Steps since virtual time last advanced.
@@ -103,7 +103,7 @@ pub struct Simulation {
 const MODELS: [&str; 2] = ["lenet", "resnet50"];
 
 impl Simulation {
-    pub fn new(scenario: Scenario, seed: u64) -> Simulation {
+    pub(crate) fn new(scenario: Scenario, seed: u64) -> Simulation {
         let mut sim = Simulation {
             now: Time(0),
             jobs: Jobs::default(),
@@ -176,20 +176,20 @@ impl Simulation {
         }
     }
 
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.jobs.jobs().count() == self.scenario.jobs.len()
             && self.jobs.jobs().all(|job| job.is_final())
     }
 
     /// Runs until all jobs are final. Panics if that takes longer than `limit` in virtual time.
-    pub fn run(&mut self, limit: Duration) {
+    pub(crate) fn run(&mut self, limit: Duration) {
         while !self.is_finished() {
             assert!(self.now < Time(0) + limit, "not finished at {}", self.now);
             self.step();
         }
     }
 
-    pub fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         self.events += 1;
         let due = self.queue.first_key_value().map(|(key, _)| key.0);
         let workers = self.machines.values();
@@ -451,6 +451,6 @@ impl Simulation {
 }
 
 /// Returns the expected label of an input.
-pub fn label_of(job: JobId, input: u32) -> String {
+pub(crate) fn label_of(job: JobId, input: u32) -> String {
     format!("{job}-{input}")
 }

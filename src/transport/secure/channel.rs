@@ -229,7 +229,7 @@ impl Channel {
     }
 
     /// Returns the number of bytes in the kernel's send queue that the peer has not acknowledged.
-    pub fn unacknowledged_bytes(&self) -> usize {
+    pub(crate) fn unacknowledged_bytes(&self) -> usize {
         use std::os::fd::AsRawFd;
         let mut count: libc::c_int = 0;
         // SAFETY: the descriptor is valid during the call, which writes one integer.
@@ -395,7 +395,7 @@ pub(crate) mod tests {
     }
 
     /// Performs the responder's side of the handshake.
-    pub fn accept(stream: TcpStream, keyring: &Keyring) -> Result<Channel, WireError> {
+    pub(crate) fn accept(stream: TcpStream, keyring: &Keyring) -> Result<Channel, WireError> {
         Channel::accept(&Arc::new(stream), keyring, 30 * SECOND)
     }
 

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use tempfile::NamedTempFile;
 
 /// Length of a key in bytes.
-pub const KEY_LENGTH: usize = 32;
+pub(crate) const KEY_LENGTH: usize = 32;
 const KEYS_MAX: usize = 4;
 /// Delay before rereading a key file of invalid length, which may be in the middle of a write.
 const REREAD_DELAY: Duration = Duration::from_millis(100);
@@ -213,7 +213,7 @@ impl Keyring {
     }
 
     /// Replaces the keys and returns whether they changed.
-    pub fn replace(&self, keys: Vec<Key>) -> bool {
+    pub(crate) fn replace(&self, keys: Vec<Key>) -> bool {
         let mut current = self.0.keys.write();
         let is_new = current[..] != keys[..];
         *current = keys.into();

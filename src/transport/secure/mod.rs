@@ -15,9 +15,9 @@
 //! impersonate each other. Messages name their recipient, so that an attacker without the key
 //! cannot redirect them.
 
-pub mod channel;
-pub mod datagrams;
-pub mod keyring;
+pub(crate) mod channel;
+pub(crate) mod datagrams;
+pub(crate) mod keyring;
 mod noise;
 
 pub use self::channel::Channel;

@@ -1,7 +1,7 @@
 //! A node's HTTP server: the dashboard, `/metrics`, `/healthz`, `/api` and the photo sorter page.
 //!
 //! The server is an ordinary client of its own node, which it reaches through an in-process
-//! [`RequestHandler`](dlc_protocol::client::Handle). Responses are cached for about a second, so
+//! [`RequestHandler`](dlc_protocol::client::RequestHandler). Responses are cached for about a second, so
 //! many open dashboards cost the cluster no more than one.
 //!
 //! | module | responsibility |

@@ -505,7 +505,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// A blob being written. Dropping it before [`BlobWriter::finish`] deletes the partial file.
+/// A blob being written. Dropping it before [`BlobBatch::add`] deletes the partial file.
 #[derive(Debug)]
 pub struct BlobWriter<'a> {
     file: File,

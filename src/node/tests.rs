@@ -175,15 +175,23 @@ fn a_new_node_that_receives_a_large_snapshot_does_not_advise_rebuild() {
     let mut members = view(3, &[0], &[]);
     members.failed = [server(1).node, server(2).node].into();
     cluster.handle(NodeEvent::View(members));
-    let reply = cluster.request(NodeRequest::Join { is_new: false });
-    assert!(format!("{reply:?}").contains("`rebuild`"), "{reply:?}");
+    let text = join_refusal(&mut cluster);
+    assert!(text.contains("`rebuild`"), "{text}");
+}
+
+/// Requests a join, and returns the message with which it is refused.
+fn join_refusal(cluster: &mut Cluster) -> String {
+    match cluster.request(NodeRequest::Join { is_new: false }) {
+        Reply::Refused(refusal) => refusal.to_string(),
+        reply => panic!("the join was not refused: {reply:?}"),
+    }
 }
 
 #[test]
 fn a_new_node_does_not_advise_rebuild_while_no_member_has_failed() {
     let mut cluster = Cluster::new(&[]);
     cluster.handle(NodeEvent::View(view(2, &[0, 1], &[])));
-    let text = format!("{:?}", cluster.request(NodeRequest::Join { is_new: false }));
+    let text = join_refusal(&mut cluster);
     assert!(text.contains("`list_mem`") && !text.contains("rebuild"), "{text}");
 }
 

@@ -147,7 +147,7 @@ fn entries_with_a_gap_are_an_error() {
     let write = write(None, None, vec![entry(1, 2)]);
     journal.append(&write).expect("appended");
     let error = Journal::open(dir.path()).expect_err("a gap").to_string();
-    assert!(error.contains("entry 2 where 1 was due"), "{error}");
+    assert!(error.contains("expected log entry 1, found entry 2"), "{error}");
 }
 
 #[test]

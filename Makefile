@@ -47,7 +47,7 @@ libtorch: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into th
 	@bin/scripts/libtorch.sh
 
 data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and writes data/samples; FLOWERS=DIR uses your own photographs
-	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh mnist flowers-if-there photographs axe samples
+	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh mnist flowers-optional photographs axe samples
 
 samples:
 	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh samples
@@ -99,11 +99,11 @@ bench-models: libtorch models ## inference speed, for ONNX files compared with O
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs zero-shot first-question second-question page lenet resnet50), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs zero-shot cold-cache warm-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@tests/bench/resnet18.sh
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
-bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair beside), ROUNDS=
+bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs -- $(PARTS)
 
 bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen), ROUNDS= (needs root and tc)

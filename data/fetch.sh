@@ -6,7 +6,7 @@
 #   mnist             the four IDX files of MNIST, verified against SHA256SUMS
 #   flowers           TensorFlow's flowers dataset, with one directory per class; copied from
 #                     $FLOWERS if that is set
-#   flowers-if-there  the same, but optional: the demo and the tests can use synthetic flowers
+#   flowers-optional  the same, but optional: the demo and the tests can use synthetic flowers
 #   photographs       optional: four public-domain images from scikit-image, for the demo
 #   axe               optional: axe-core, for the accessibility tests of the web pages
 #   samples           lenet*.png, resnet*.jpg and labels.csv for `upload_data`, generated from MNIST
@@ -286,13 +286,13 @@ for dataset in "${@:-}"; do
                     "Try again to resume the download, or set FLOWERS to a directory with these" \
                     "subdirectories: $FLOWERS_CLASSES"
             ;;
-        flowers-if-there) fetch_flowers ;;
+        flowers-optional) fetch_flowers ;;
         photographs) fetch_photographs ;;
         axe) fetch_axe ;;
         samples) write_samples ;;
         *)
             fail "unknown dataset '$dataset'" \
-                "usage: data/fetch.sh mnist|flowers|flowers-if-there|photographs|axe|samples..."
+                "usage: data/fetch.sh mnist|flowers|flowers-optional|photographs|axe|samples..."
             ;;
     esac
 done

@@ -1,4 +1,4 @@
-//! Lists and deletes the files of a dataset.
+//! `ls`, `ls --dataset` and `delete --dataset`: the commands that act on many files.
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{ReadRequest, Refusal, Reply, StoredVersion};

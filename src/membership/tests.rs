@@ -183,17 +183,17 @@ fn misaddressed_and_invalid_input_is_counted_and_ignored() {
     let now = Time(1);
     let mut membership = single_member(now);
     let own = membership.cluster().expect("a member");
-    let unknown = alive("stranger");
+    let unknown = alive("unknown");
     for (cluster, to) in [(ClusterId(5), "own"), (own, "other")] {
         let mut packet = bare_datagram(cluster, Some(&name(to)), Message::Gossip);
         packet.updates.push(Update::about_self(&unknown));
         membership.handle_datagram(now, addr(1), Datagram::Member(packet));
     }
     assert_eq!(membership.stats().wrong_destination, 2);
-    let too_high = member("stranger", 1, u64::MAX, MemberState::Alive);
+    let too_high = member("unknown", 1, u64::MAX, MemberState::Alive);
     send_updates(&mut membership, now, vec![Update::about_self(&too_high)]);
     assert_eq!(membership.stats().invalid, 1);
-    let reply = membership.handle_request(now, join("stranger", Some(5)));
+    let reply = membership.handle_request(now, join("unknown", Some(5)));
     let served = JoinRefusal::WrongCluster { own: ClusterId(5), served: own };
     assert_eq!(reply, MembershipReply::Refused(served));
     assert_eq!(membership.view().members.len(), 1);

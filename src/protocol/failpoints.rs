@@ -24,7 +24,7 @@ pub enum Failpoint {
     /// A server votes for a candidate whose log lacks entries (violates P3).
     VoteForShorterLog,
     /// The leader commits an entry of an earlier term by counting replicas (Raft, figure 8).
-    OldEntryByCounting,
+    CommitPriorTermEntry,
     /// A node's vote counts although it has lost the disk that made it a voter.
     WipedVoterVotes,
     /// A leader changes the voters before it knows which entries are committed, or while another
@@ -51,7 +51,7 @@ pub enum Failpoint {
     /// A file's version numbers restart at 0 after a delete (violates P4).
     VersionsRestart,
     /// A leader whose disk hangs does not step down (violates P13).
-    HangingLeaderStays,
+    NoStepDownOnDiskStall,
     /// Clients wait for disks that hang or are full (violates P13).
     WaitForBadDisks,
     /// The leader does not replace a voter that is about to leave (violates P13).
@@ -61,7 +61,7 @@ pub enum Failpoint {
     /// The leader never frees the reads that it has served.
     ReadsLeaked,
     /// The leader queues every retransmission of a request separately, without a bound.
-    WaitersPileUp,
+    UnboundedWaiters,
     /// A node retransmits a request without delay until it gets a reply.
     ResendWithoutDelay,
     /// Files retain one version fewer than the user has configured (violates P3).

@@ -448,7 +448,7 @@ impl Raft {
             // those servers should lead instead.
             let is_blocked_by_disk = self.is_disk_stalled(now)
                 && self.commit > self.log.persisted()
-                && !failpoints::is_active(Failpoint::HangingLeaderStays);
+                && !failpoints::is_active(Failpoint::NoStepDownOnDiskStall);
             if now >= self.quorum_deadline() || is_blocked_by_disk {
                 self.become_follower(now, None);
             } else if now >= self.leader_state.next_heartbeat {

@@ -225,7 +225,7 @@ impl Raft {
         let reached = quorum_value(majority(voters.len()), on_disk).unwrap_or_default();
         let is_of_this_term = self.log.term(reached) == Some(self.term);
         if reached <= self.commit
-            || !(is_of_this_term || failpoints::is_active(Failpoint::OldEntryByCounting))
+            || !(is_of_this_term || failpoints::is_active(Failpoint::CommitPriorTermEntry))
         {
             return;
         }

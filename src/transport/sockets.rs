@@ -1,4 +1,6 @@
 //! Binds a process's TCP listener and UDP socket to the same port number.
+//!
+//! Any listen address other than loopback binds all interfaces.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};

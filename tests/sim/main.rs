@@ -246,7 +246,7 @@ fn three_nodes_die_at_any_step() {
 fn failpoints_are_caught() {
     const SKIPPED: [Failpoint; 4] = [
         Failpoint::TermNotPersisted,
-        Failpoint::OldEntryByCounting,
+        Failpoint::CommitPriorTermEntry,
         Failpoint::WipedVoterVotes,
         Failpoint::PrematureVoterChange,
     ];

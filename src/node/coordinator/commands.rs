@@ -139,7 +139,7 @@ impl Coordinator {
             return self.reply_when_durable(ctx, index, to, reply);
         }
         if let Some((_, waiters)) = self.pending.changes.get_mut(&id) {
-            if !waiters.contains(&to) || failpoints::is_active(Failpoint::WaitersPileUp) {
+            if !waiters.contains(&to) || failpoints::is_active(Failpoint::UnboundedWaiters) {
                 waiters.push(to);
             } else if self.new_files.contains_key(&CommitOwner::Upload(id)) {
                 // A retransmission, so the client has waited for a second. Replicating large files

@@ -261,7 +261,7 @@ fn failpoints_are_caught() {
         Failpoint::VoteTwice,
         Failpoint::TermNotPersisted,
         Failpoint::VoteForShorterLog,
-        Failpoint::OldEntryByCounting,
+        Failpoint::CommitPriorTermEntry,
         Failpoint::PrematureVoterChange,
         Failpoint::SnapshotBeforeFsync,
         Failpoint::ReadWithoutConfirmation,

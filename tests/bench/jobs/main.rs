@@ -6,7 +6,7 @@
 //! - `lenet`, `resnet50`: jobs, compared with our own backend on one thread per core;
 //! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
 //! - `zero-shot`: zero-shot and linear probe accuracy;
-//! - `first-question`, `second-question`: latency with a cold and a warm embedding cache;
+//! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
 //! - `page`: responsiveness of the sorter page;
 //! - `many`: a million inputs, and a thousand concurrent jobs.
 //!
@@ -86,12 +86,12 @@ fn main() {
     if is_selected("zero-shot") {
         zero_shot::measure_accuracy(dir.path());
     }
-    if is_selected("first-question")
+    if is_selected("cold-cache")
         && let Some(script) = PythonBaseline::find()
     {
         zero_shot::time_cold_cache(dir.path(), &script);
     }
-    if is_selected("second-question") {
+    if is_selected("warm-cache") {
         zero_shot::time_warm_cache(dir.path());
     }
     if is_selected("page") {

@@ -1,8 +1,8 @@
 //! `make bench-sdfs`: SDFS on six nodes that share this machine's disk. The baselines are plain
 //! file operations, measured in the same run.
 //!
-//! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair` and `beside` (jobs during a
-//! repair). `ROUNDS` (default 5) is the number of repetitions, of which the median is reported. The
+//! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair` and `jobs-during-repair`.
+//! `ROUNDS` (default 5) is the number of repetitions, of which the median is reported. The
 //! times include the startup of `dlc`.
 
 mod baseline;
@@ -32,7 +32,7 @@ fn main() {
         ("small", small::measure),
         ("planner", planner::measure),
         ("repair", repair::measure),
-        ("beside", jobs_during_repair::measure),
+        ("jobs-during-repair", jobs_during_repair::measure),
     ];
     println!("benchmark                                   ours  baseline     ratio  target");
     for (name, measure) in parts {

@@ -141,7 +141,7 @@ fn a_directory_of_examples_trains_a_model() {
     write_examples("roses", 10, &at("my flowers/red"));
     std::fs::write(at("my flowers/red/notes.txt"), "smell good").unwrap();
     let taken = cluster.refused("n1", &["train", "imagenet", "my flowers"]);
-    assert!(taken.contains("choose another name"), "{taken}");
+    assert!(taken.contains("is the name of a built-in model"), "{taken}");
     let trained = cluster.json("n1", &["train", "mine", "my flowers"]);
     assert_eq!(trained["labels"], serde_json::json!(["big yellow", "red"]));
     assert_eq!(trained["images"], 20);

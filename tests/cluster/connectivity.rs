@@ -89,7 +89,7 @@ fn a_bad_link_holds_up_no_put() {
     assert_eq!(put("n1", "c"), 2);
     wait_until("`under` names the file and the slow node", TIMEOUT, || {
         let output = cluster.ok("n1", &["under"]);
-        output.contains("c_v0") && output.contains("\nn3 gets less than 1 MB")
+        output.contains("c_v0") && output.contains("\nn3 receives less than 1 MB")
     });
     namespaces::limit_to_gigabit(3);
     wait_until("the node gets its replica", TIMEOUT, || cluster.holders("n1", "c").len() == 3);

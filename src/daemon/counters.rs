@@ -48,7 +48,7 @@ mod tests {
         let counters = Counters::default();
         counters.add(Counter::ReplicasVerified, 3);
         let json = serde_json::to_value(counters.snapshot()).expect("serializable");
-        assert_eq!(json["replicas_verified"], 3);
+        assert_eq!(json["copies_checked"], 3);
         assert_eq!(json["pauses"], 0);
         assert_eq!(json.as_object().expect("an object").len(), Counter::ALL.len());
     }

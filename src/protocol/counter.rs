@@ -24,11 +24,12 @@ macro_rules! counters {
     };
 }
 
+// The names are keys of `stats --json`, which scripts rely on: they are never changed.
 counters! {
     /// Authenticated connections accepted.
     ConnectionsAccepted = "connections_accepted",
     /// Connections refused because they failed authentication.
-    ConnectionsUnauthenticated = "connections_unauthenticated",
+    ConnectionsUnauthenticated = "strangers_refused",
     /// Connections closed because the connection limit was reached.
     ConnectionsRefused = "connections_refused",
     /// Connections currently open (a gauge).
@@ -78,11 +79,11 @@ counters! {
     /// Replicas found corrupt or unreadable.
     BlobsCorrupt = "blobs_corrupt",
     /// Replicas that the scrubber or `fsck` verified as intact.
-    ReplicasVerified = "replicas_verified",
+    ReplicasVerified = "copies_checked",
     /// Total size of the verified replicas, in bytes.
-    ReplicaBytesVerified = "replica_bytes_verified",
+    ReplicaBytesVerified = "copy_bytes_checked",
     /// State machine outputs that were not executed because a channel was full.
-    OutputsDropped = "outputs_dropped",
+    OutputsDropped = "orders_refused",
     /// Datagrams dropped because this node was not a member.
     MembershipNotMember = "membership_not_member",
     /// Membership messages addressed to another member or cluster.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use dlc_model::manifest::ManifestError;
 use dlc_protocol::WireError;
 use dlc_protocol::client::Refusal;
+use dlc_protocol::scheduler::{LoadFailure, TEXT_MAX};
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, Version};
 use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
@@ -180,6 +181,11 @@ pub enum RegistryError {
     /// The model with this name has no text encoder.
     #[error("model {0} does not support zero-shot labels: use it without --labels")]
     NoZeroShot(ModelName),
+    /// A prompt for the text encoder has this many bytes, which is too long.
+    #[error(
+        "a label or query makes a prompt of {0} bytes, and the limit is {TEXT_MAX}: shorten it"
+    )]
+    PromptTooLong(usize),
     /// The default backbone of probes is not available.
     #[error(
         "cannot train {name}: this node does not have the model {backbone}: run `make models`, or \
@@ -305,11 +311,10 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::NotRebuilding
             | Refusal::JoinRefused { .. }
             | Refusal::TooManyModels { .. }
-            | Refusal::ModelReplaced { .. }
             | Refusal::JobRunning(_)
             | Refusal::JobEnded(_) => ErrorKind::Conflict,
             Refusal::ModelNotLoaded { .. }
-            | Refusal::TrialFailed(_)
+            | Refusal::TrialFailed(LoadFailure::Refused(_))
             | Refusal::ProtocolViolation
             | Refusal::Failed { .. } => ErrorKind::Internal,
             // The others describe the cluster's health: no quorum, too few replicas, a busy node.
@@ -368,7 +373,9 @@ impl RegistryError {
     fn kind(&self) -> ErrorKind {
         use RegistryError::*;
         match self {
-            NotOnnx(_) | Import { .. } | NoZeroShot(_) => ErrorKind::InvalidInput,
+            NotOnnx(_) | Import { .. } | NoZeroShot(_) | PromptTooLong(_) => {
+                ErrorKind::InvalidInput
+            }
             Download { cause, .. } => match cause {
                 HubError::NoRepository { .. } | HubError::NoModel { .. } => ErrorKind::NotFound,
                 HubError::TooLarge { .. } => ErrorKind::InvalidInput,
@@ -391,7 +398,8 @@ impl RegistryError {
 impl JobError {
     fn kind(&self) -> ErrorKind {
         match self {
-            JobError::Cancelled(_) | JobError::TimedOut(_) => ErrorKind::Unavailable,
+            JobError::Cancelled(_) => ErrorKind::Conflict,
+            JobError::TimedOut(_) => ErrorKind::Unavailable,
             JobError::ThreadFailed | JobError::InvalidRow { .. } => ErrorKind::Internal,
         }
     }

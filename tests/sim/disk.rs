@@ -5,7 +5,7 @@
 //! - **Blobs.** An unsynced blob is either lost or complete, because it is renamed into place after
 //!   being written.
 //!
-//! `count_exempt_disks` models write latency.
+//! `disk_faults` models write latency.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

@@ -12,7 +12,7 @@ use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::{Manifest, NOT_SURE};
 use dlc_model::postprocess::{dequantize_embedding, quantize_embedding};
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX};
-use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
+use dlc_protocol::scheduler::{Model, Outcome, OutputKind, TEXT_MAX};
 use dlc_protocol::types::Digest;
 use dlc_util::progress;
 use ndarray::Array2;
@@ -329,12 +329,16 @@ pub fn normalized_mean(vectors: impl Iterator<Item = Vec<f32>>, norm: f32) -> Ve
 /// They share their space with the image embeddings. Only uncached texts are sent to the node.
 ///
 /// # Errors
-/// The node's text encoder is missing or fails, or the node is unreachable.
+/// A text is too long, the node's text encoder is missing or fails, or the node is unreachable.
 pub(crate) fn embed_texts(
     client: &mut Client,
     model: &PublishedModel,
     texts: &[String],
 ) -> Result<Vec<Vec<f32>>, ClientError> {
+    let mut lengths = texts.iter().map(|text| format_prompt(text).len());
+    if let Some(bytes) = lengths.find(|bytes| *bytes > TEXT_MAX) {
+        return Err(RegistryError::PromptTooLong(bytes).into());
+    }
     let digest = &model.weights.blob.digest.to_string()[..16];
     let mut cache = AppendLog::open(&format!("text-embeddings-{digest}"));
     let key = |text: &String| Digest::of(format_prompt(text).as_bytes());

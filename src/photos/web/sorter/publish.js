@@ -21,7 +21,7 @@ async function publish({ name, replace }) {
     if (error.code === "model_exists") {
       const question = `The name ${name} is taken. Replace what has it?`;
       if (confirm(question)) await publish({ name, replace: true });
-    } else if (error.code === "invalid_model_name") {
+    } else if (["invalid_model_name", "conflict"].includes(error.code)) {
       notify(`The name ${name} cannot be used. Choose another one.`);
     } else {
       notifyError(error);

@@ -16,7 +16,7 @@ use dlc_protocol::client::{
     Reply, Role,
 };
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, FileRole};
+use dlc_protocol::types::{Blob, BlobId};
 use serde_json::json;
 
 use crate::error::RebuildError;
@@ -114,7 +114,7 @@ fn find_lost_uploads(
             let Reply::ShardBlobs(server, found) = client.request(survey)? else {
                 return Err(client.unexpected());
             };
-            let is_lost = |it: &Blob| Some(it.id) > newest && it.name.role() != FileRole::JobInput;
+            let is_lost = |it: &Blob| Some(it.id) > newest;
             for blob in found.into_iter().filter(is_lost) {
                 let upload = lost
                     .entry(blob.id)

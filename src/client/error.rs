@@ -248,7 +248,7 @@ pub enum JobError {
     )]
     TimedOut(Duration),
     /// A background thread of the pipeline panicked.
-    #[error("an image reader or uploader thread failed: report this as a bug")]
+    #[error("an image reader thread failed: report this as a bug")]
     ThreadFailed,
     /// The result file is not in the format that the coordinator writes.
     #[error(
@@ -312,6 +312,7 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::JoinRefused { .. }
             | Refusal::TooManyModels { .. }
             | Refusal::JobRunning(_)
+            | Refusal::JobEphemeral(_)
             | Refusal::JobEnded(_) => ErrorKind::Conflict,
             Refusal::ModelNotLoaded { .. }
             | Refusal::TrialFailed(LoadFailure::Refused(_))

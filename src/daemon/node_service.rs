@@ -30,7 +30,7 @@ use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
 use crate::audit;
 use crate::disk::{BlobBatch, BlobStore, DiskError};
-use crate::driver_request::{DriverRequest, call_driver};
+use crate::driver_request::{DriverRequest, call_driver, read_staged};
 use crate::history::Topic;
 use crate::net::address::external_ip;
 use crate::net::bandwidth;
@@ -173,7 +173,7 @@ impl NodeService {
                 Reply::Placements(placements) => {
                     open_uploads.extend(placements.iter().map(|it| it.blob))
                 }
-                Reply::Located(_) | Reply::Submitted(_) | Reply::Done => {
+                Reply::Located(_) | Reply::Done => {
                     open_uploads.retain(|blob| !finished_uploads.contains(blob));
                 }
                 _ => {}
@@ -358,6 +358,12 @@ impl NodeService {
                     }
                     connection.channel.flush()?;
                 }
+                BlobRequest::ReadStaged(ids) if ids.len() <= PUT_FILES_MAX => {
+                    for image in read_staged(&self.driver_requests, &ids) {
+                        write_message(&mut connection.channel, &image)?;
+                    }
+                    connection.channel.flush()?;
+                }
                 BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => {
                     self.verify_replicas(&blobs)?
                 }
@@ -365,7 +371,7 @@ impl NodeService {
                 BlobRequest::BandwidthProbe => {
                     return bandwidth::send_sample(&mut connection.channel).or(Ok(()));
                 }
-                BlobRequest::Read(_) | BlobRequest::Check(_) => {
+                BlobRequest::Read(_) | BlobRequest::ReadStaged(_) | BlobRequest::Check(_) => {
                     return Err(too_many_files());
                 }
             }

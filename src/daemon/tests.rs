@@ -17,7 +17,7 @@ use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, ModelFiles, ModelKey, Outcome, OutputKind,
+    AssignedInput, Assignment, AssignmentId, InputRef, ModelFiles, ModelKey, Outcome, OutputKind,
     PrefetchHint, TaskResult,
 };
 use dlc_protocol::sdfs::LocatedBlob;
@@ -325,7 +325,11 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
 }
 
 fn assigned(index: u32, counter: u64, content: &[u8], sources: Vec<u16>) -> AssignedInput {
-    AssignedInput { index, blob: located(counter, content, vec![]).blob, sources }
+    AssignedInput {
+        index,
+        content: InputRef::Stored(located(counter, content, vec![]).blob),
+        sources,
+    }
 }
 
 fn model_key() -> ModelKey {

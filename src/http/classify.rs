@@ -2,14 +2,13 @@
 
 use dlc_client::images::classifier::{self, Prediction};
 use dlc_client::images::files::Image;
-use dlc_client::images::pipeline::JobSpec;
 use dlc_client::registry::{self, DEFAULT_MODEL};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::scheduler::{OutputKind, RANKING_MAX};
 use dlc_protocol::types::ModelName;
 use serde_json::Value;
 
-use crate::inference::{Inference, JOB_TITLE};
+use crate::inference::Inference;
 use crate::message::Request;
 use crate::{HttpError, upload};
 
@@ -50,12 +49,7 @@ pub(crate) fn classify(
     }
     let image = upload::to_image(body)?;
     let infer = |published: &PublishedModel, output_kind, image: Image| {
-        let spec = JobSpec {
-            model: published.model.key(),
-            title: JOB_TITLE.into(),
-            group: None,
-            output_kind,
-        };
+        let spec = inference.job_spec(published, output_kind, None)?;
         inference.infer(&spec, vec![image]).map(|mut outcomes| outcomes.swap_remove(0))
     };
     let row = |prediction: &Prediction, published: &PublishedModel| {

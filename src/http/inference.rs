@@ -1,15 +1,17 @@
 //! Online inference for the `POST` endpoints: model lookup, and batched jobs.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use dlc_client::images::classifier::Classifier;
 use dlc_client::images::files::Image;
-use dlc_client::images::pipeline::{self, JobSpec};
+use dlc_client::images::pipeline;
+use dlc_client::images::session::JobSpec;
 use dlc_client::registry::{self, DEFAULT_MODEL};
 use dlc_client::{Client, ClientError};
+use dlc_model::manifest::InputSpec;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::scheduler::{JobGroup, ModelKey, Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use parking_lot::Mutex;
 
@@ -17,7 +19,7 @@ use crate::HttpError;
 use crate::batcher::Batcher;
 
 /// The title of the jobs that HTTP requests submit.
-pub const JOB_TITLE: &str = "images from HTTP";
+const JOB_TITLE: &str = "images from HTTP";
 
 /// The outcome for each image of a batch, by content hash.
 type BatchResult = Result<Arc<HashMap<Digest, Outcome>>, HttpError>;
@@ -28,6 +30,8 @@ pub struct Inference {
     /// The client for model lookups. It is locked so that only one request publishes a model.
     registry_client: Mutex<Client>,
     default_model: Mutex<Option<Arc<EmbeddingModel>>>,
+    /// The input of each model that was used, by the newest key under its name.
+    inputs: Mutex<BTreeMap<ModelKey, InputSpec>>,
     batcher: Batcher<JobSpec, Image, BatchResult>,
 }
 
@@ -60,6 +64,7 @@ impl Inference {
             registry_client: Mutex::new(client.clone()),
             client,
             default_model: Mutex::default(),
+            inputs: Mutex::default(),
             batcher: Batcher::new(),
         }
     }
@@ -87,6 +92,31 @@ impl Inference {
         }
         let classifier = Classifier::load(&mut self.client(), &backbone)?;
         Ok(cached.insert(Arc::new(EmbeddingModel { backbone, classifier })).clone())
+    }
+
+    /// Describes a job that runs `model` on uploaded images.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the model's manifest cannot be read.
+    pub fn job_spec(
+        &self,
+        model: &PublishedModel,
+        output_kind: OutputKind,
+        group: Option<JobGroup>,
+    ) -> Result<JobSpec, ClientError> {
+        let key = model.model.key();
+        let mut inputs = self.inputs.lock();
+        let input = match inputs.get(&key) {
+            Some(input) => *input,
+            None => {
+                let input = registry::read_manifest(&mut self.client(), model)?.input;
+                inputs.retain(|known, _| known.name != key.name);
+                inputs.insert(key.clone(), input);
+                input
+            }
+        };
+        Ok(JobSpec { model: key, input, title: JOB_TITLE.into(), group, output_kind })
     }
 
     /// Returns the outcome of each image, in order. Concurrent calls with the same `spec` share a

@@ -48,8 +48,8 @@ impl From<UploadError> for HttpError {
 /// Fails if nodes cannot process the file.
 pub fn to_image(file: Vec<u8>) -> Result<Image, UploadError> {
     let image = match Format::detect(&file)? {
-        Format::Heif => files::image(Format::Jpeg, heif::to_jpeg_sandboxed(&file)?, None),
-        format => files::image(format, file, None),
+        Format::Heif => files::image(Format::Jpeg, heif::to_jpeg_sandboxed(&file)?),
+        format => files::image(format, file),
     };
     image.map_err(UploadError::ErrorRow)
 }

@@ -187,6 +187,34 @@ pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<DynamicImage, ImageError>
     resize_and_crop(decoded.image, decoded.original_size, decoded.orientation, input)
 }
 
+/// Returns the bytes of [`crop`] without alpha: `[height, width, channels]`, with 1 or 3 channels.
+///
+/// [`normalize_pixels`] turns them into exactly the tensor of [`preprocess_image`], so the two
+/// steps can run on different machines.
+///
+/// # Errors
+///
+/// As for [`preprocess_image`].
+pub fn crop_pixels(bytes: &[u8], input: &InputSpec) -> Result<Vec<u8>, ImageError> {
+    let image = crop(bytes, input)?;
+    Ok(if image.color().has_color() {
+        image.into_rgb8().into_raw()
+    } else {
+        image.into_luma8().into_raw()
+    })
+}
+
+/// Converts the result of [`crop_pixels`] to the input tensor that `manifest` describes. Returns
+/// `None` if `pixels` has another size than the model's input.
+pub fn normalize_pixels(pixels: &[u8], manifest: &Manifest) -> Option<Vec<f32>> {
+    let Manifest { input, mean, std, .. } = manifest;
+    let area = input.height as usize * input.width as usize;
+    let channels = [1, 3].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
+    let mut tensor = Vec::with_capacity(input.len());
+    append_planes(pixels, channels, mean, std, &mut tensor);
+    Some(tensor)
+}
+
 /// Appends one normalized plane per element of `mean`.
 ///
 /// Alpha, the last of 2 or 4 channels, is dropped. A grayscale image is replicated to all planes.

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use dlc_protocol::client::Reply;
-use dlc_protocol::types::{DiskState, Time};
+use dlc_protocol::types::{DiskState, REPLICAS, Time};
 
 use crate::Node;
 use crate::io::{Output, RequestToken};
@@ -144,9 +144,7 @@ impl Node {
             };
             let is_sole_replica = others().all(|it| it.health.disk == DiskState::Hanging);
             needed.sole_replicas += usize::from(is_sole_replica);
-            if others().filter(|it| it.retains_replicas()).count()
-                < record.blob.name.role().replication_factor().min(staying)
-            {
+            if others().filter(|it| it.retains_replicas()).count() < REPLICAS.min(staying) {
                 needed.under_replicated += 1;
                 needed.bytes += record.blob.bytes;
             }

@@ -13,6 +13,7 @@
 //! | `gateway` | forwards requests to the coordinator, with retries and timeouts |
 //! | `coordinator` | everything that only the leader does |
 //! | `replicas` | executes the coordinator's replication commands |
+//! | `staging` | holds the images of this node's clients for the workers |
 //! | `salvage` | salvages the files of a log that `rebuild` has replaced |
 //! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
 //! | `health` | reports this node's disk and link health, and tracks unreachable members |
@@ -37,6 +38,7 @@ mod replicas;
 mod requests;
 mod salvage;
 mod shutdown;
+mod staging;
 pub mod state;
 #[cfg(test)]
 mod tests;
@@ -49,6 +51,7 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedVersion;
+use dlc_protocol::staging::{StagedId, StagedImage};
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };
@@ -61,6 +64,7 @@ use self::gateway::Gateway;
 use self::io::{NodeEvent, Output, RequestToken, StartupState};
 use self::joining::Joining;
 use self::leaving::Leaving;
+use self::staging::Staging;
 use self::state::ReplicatedState;
 use crate::coordinator::Coordinator;
 
@@ -75,6 +79,7 @@ pub struct Node {
     rebuild_waiters: Vec<RequestToken>,
     worker: Worker,
     gateway: Gateway,
+    staging: Staging,
     replicas: LocalReplicas,
     /// When to next report missing and unlisted replicas to the leader.
     report_at: Time,
@@ -141,6 +146,7 @@ impl Node {
             rebuild_waiters: Vec::new(),
             worker: Worker::new(start.parallelism),
             gateway: Gateway::new(seeds.next_u64(), now),
+            staging: Staging::default(),
             replicas,
             report_at: now,
             report_id: seeds.next_u64(),
@@ -249,6 +255,7 @@ impl Node {
             disk_deadline.filter(|deadline| *deadline > self.ctx.now),
             self.worker.poll_timeout(),
             self.gateway.poll_timeout(raft.leader().is_some()),
+            self.staging.poll_timeout(),
             self.joining.poll_timeout(),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
             self.ctx.stopping.map(|client| client.deadline),
@@ -266,6 +273,16 @@ impl Node {
     /// Returns the Raft instance, for invariant checkers and metrics.
     pub fn raft(&self) -> &Raft {
         &self.ctx.raft
+    }
+
+    /// Returns an image that a client has staged on this node.
+    pub fn staged_image(&self, id: StagedId) -> Option<&StagedImage> {
+        self.staging.get(id)
+    }
+
+    /// Returns whether this node holds anything for an ephemeral job, for invariant checkers.
+    pub fn has_staged_jobs(&self) -> bool {
+        !self.staging.is_empty()
     }
 
     /// Returns the number of client requests pending here, in the gateway and in the coordinator.
@@ -334,6 +351,7 @@ impl Node {
         }
         self.announce_health();
         self.forward_requests();
+        self.staging.prune(self.ctx.now, &self.ctx.state.jobs);
         self.report_replicas();
         self.load_next_model();
         self.advance_join();

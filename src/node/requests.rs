@@ -43,17 +43,27 @@ impl Node {
             Request::Node(NodeRequest::ShardReplicas(shard)) => {
                 Reply::ShardReplicas(self.shard_replicas(shard))
             }
+            Request::Node(NodeRequest::ReadStaged(ids)) => {
+                Reply::Staged(ids.into_iter().map(|id| self.staged_image(id).cloned()).collect())
+            }
+            Request::Exchange(exchange) => match self.staging.add(self.ctx.now, exchange) {
+                Ok(without_images) => return self.forward(token, without_images.into()),
+                Err(refusal) => Reply::Refused(refusal),
+            },
             Request::Upload(_) | Request::Read(_) | Request::Change(..) => {
-                // The gateway forwards it at the end of this iteration.
-                if self.gateway.enqueue(self.ctx.now, token, request) {
-                    return;
-                }
-                Reply::Refused(Refusal::Busy)
+                return self.forward(token, request);
             }
             // Never reached: the connection's thread serves these.
             Request::Connection(_) => Reply::Refused(Refusal::ProtocolViolation),
         };
         self.ctx.reply(token, reply);
+    }
+
+    /// Queues a request for the coordinator. The gateway sends it at the end of this iteration.
+    fn forward(&mut self, token: RequestToken, request: Request) {
+        if !self.gateway.enqueue(self.ctx.now, token, request) {
+            self.ctx.reply(token, Reply::Refused(Refusal::Busy));
+        }
     }
 
     fn members(&self) -> Vec<MemberInfo> {

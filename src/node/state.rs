@@ -10,7 +10,7 @@ use std::sync::Arc;
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::scheduler::{JobCommand, JobControl, Model};
+use dlc_protocol::scheduler::{JobCommand, JobControl, Model, ModelKey};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{
     Blob, BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version,
@@ -219,30 +219,38 @@ impl ReplicatedState {
                     model,
                     dataset,
                     group: None,
-                    batch,
+                    expected_inputs: 0,
+                    batch: Some(batch),
                     weight,
                     at,
                     inputs,
                 });
                 return Ok(ApplyOutcome::Submitted(job));
             }
-            JobCommand::SubmitEphemeral { model, output_kind, title, group, inputs, batch, at } => {
-                let published = self.model_for_job(&model.name)?;
-                if published.digest != model.digest {
-                    return Err(Refusal::ModelReplaced(published.name));
-                }
+            JobCommand::SubmitEphemeral {
+                model,
+                output_kind,
+                title,
+                group,
+                expected_inputs,
+                at,
+            } => {
+                let model = self.exact_model(&model)?;
                 let kind = JobKind::Ephemeral(output_kind);
-                self.check_capacity(kind, inputs.len())?;
-                let inputs = self.catalog.put_inputs(&inputs).into();
+                self.check_capacity(kind, 0)?;
                 let job = self.jobs.submit(Submission {
                     kind,
                     dataset: title,
                     group,
-                    batch,
+                    expected_inputs,
+                    batch: None,
                     at,
-                    ..Submission::new(published, inputs)
+                    ..Submission::new(model, Arc::default())
                 });
                 return Ok(ApplyOutcome::Submitted(job));
+            }
+            JobCommand::AddInputs { job, holder, total } => {
+                self.jobs.add_inputs(job, &holder, total)
             }
             JobCommand::TasksFinished(tasks) => {
                 for task in &tasks {
@@ -309,6 +317,19 @@ impl ReplicatedState {
     fn model_for_job(&self, model: &ModelName) -> Result<Model, Refusal> {
         let published = self.jobs.model(model).ok_or_else(|| self.unknown_model(model))?;
         Ok(published.model.clone())
+    }
+
+    /// Finds one version of a model. It need not be published if a job still uses it, so that a run
+    /// can continue in a new job after its model was replaced.
+    fn exact_model(&self, key: &ModelKey) -> Result<Model, Refusal> {
+        if let Some(job) = self.jobs.unfinished().find(|job| job.model.key() == *key) {
+            return Ok(job.model.clone());
+        }
+        let published = self.model_for_job(&key.name)?;
+        if published.digest != key.digest {
+            return Err(Refusal::ModelReplaced(published.name));
+        }
+        Ok(published)
     }
 
     fn check_capacity(&self, kind: JobKind, inputs: usize) -> Result<(), Refusal> {

@@ -17,6 +17,7 @@ use crate::counter::Counter;
 use crate::log::Change;
 use crate::scheduler::{Accuracy, JobGroup, Model, ModelFiles, Outcome};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
+use crate::staging::{Delivery, Exchange, StagedId, StagedImage};
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
     ModelFile, ModelName, NodeId, RequestId, ServerId, Term, Version,
@@ -27,7 +28,7 @@ pub type RequestHandler = Arc<dyn Fn(Request) -> Reply + Send + Sync>;
 
 /// A request to a node.
 ///
-/// The node forwards `Upload`, `Read` and `Change` to the coordinator, and retransmits them every
+/// The node forwards all but `Connection` and `Node` to the coordinator, and retransmits them every
 /// second until it gets a reply.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
@@ -42,6 +43,8 @@ pub enum Request {
     /// A write. The coordinator adds its timestamp, appends the change to the log, and replies once
     /// it is durable. A retry has the same id and is not executed twice.
     Change(RequestId, Change),
+    /// Images for an ephemeral job, in return for its rows. The coordinator replies immediately.
+    Exchange(Exchange),
 }
 
 impl Request {
@@ -124,6 +127,8 @@ pub enum NodeRequest {
     TryModel(Box<ModelFiles>),
     /// Lists the replicas in one of the [`BLOB_SHARDS`] shards, according to the state machine.
     ShardReplicas(u8),
+    /// Returns these images, if this node holds them.
+    ReadStaged(Vec<StagedId>),
     /// Prepares a graceful shutdown. The reply is `Done` once the cluster no longer needs this
     /// node's vote, or after 3 s.
     PrepareStop,
@@ -175,8 +180,7 @@ pub enum ReadRequest {
     Jobs,
     /// Lists the nodes that make no progress on a job.
     Stragglers,
-    /// Returns result rows of a job in input order, skipping inputs that have no row yet. Renews
-    /// the lease of an ephemeral job.
+    /// Returns result rows of a job in input order, skipping inputs that have no row yet.
     Rows {
         /// The job.
         job: JobId,
@@ -210,7 +214,8 @@ impl_from_groups!(
     Connection(ConnectionRequest),
     Node(NodeRequest),
     Upload(UploadRequest),
-    Read(ReadRequest)
+    Read(ReadRequest),
+    Exchange(Exchange)
 );
 
 /// Maximum number of rows in one reply.
@@ -223,11 +228,11 @@ pub const TEXTS_MAX: usize = 16;
 pub const BLOB_SHARDS: u16 = 256;
 /// Maximum number of files in the reply to `LocateDataset`.
 pub const LOCATED_MAX: usize = 1_000;
-/// Maximum number of files in one `PutBegin`, `Put`, `SubmitEphemeral` or `Adopt`.
+/// Maximum number of files in one `PutBegin`, `Put` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
 
-/// An ephemeral job is cancelled if its client has not polled for rows for this long. The client
-/// polls several times a second, but may have to fail over to another node first.
+/// An ephemeral job is cancelled if its client has sent no [`Exchange`] for this long. The client
+/// sends several a second, but may have to fail over to another node first.
 pub const LEASE_TTL: Duration = Duration::from_secs(15);
 
 /// A row of `list_mem`.
@@ -611,8 +616,8 @@ pub enum Reply {
     },
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
-    /// Send the request again. To `Put` and `SubmitEphemeral`: replication is still in progress. To
-    /// `TryModel`: the model is still loading.
+    /// Send the request again. To `Put`: replication is still in progress. To `TryModel`: the model
+    /// is still loading.
     Pending,
     /// To `Delete`: the number of deleted versions.
     Deleted(u64),
@@ -634,6 +639,10 @@ pub enum Reply {
     Rows(Vec<Row>),
     /// To `Rows` and `Tail` for a job that has ended: read its result file instead.
     RowsInResultFile,
+    /// To `Exchange`.
+    Delivery(Delivery),
+    /// To `ReadStaged`, in the order of the request.
+    Staged(Vec<Option<StagedImage>>),
     /// The request failed.
     Refused(Refusal),
 }

@@ -5,7 +5,7 @@
 //! that is `false` at compile time, so release executables contain none of them. A test activates
 //! one failpoint for its own thread, as does `make sim SEEDS=2000 FAILPOINT=vote-twice`.
 
-/// A bug that can be injected. P1 to P17 are the guarantees in `bin/deploy/README.md`.
+/// A bug that can be injected. P1 to P18 are the guarantees in `bin/deploy/README.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "failpoints", derive(clap::ValueEnum))]
 pub enum Failpoint {
@@ -68,6 +68,12 @@ pub enum Failpoint {
     RetentionOffByOne,
     /// An ephemeral job keeps running after its lease has expired.
     LeaseNeverExpires,
+    /// A row of an ephemeral job is done before its client has it, so that a takeover loses it
+    /// (violates P7).
+    DoneBeforeDelivery,
+    /// A coordinator takes a cursor of its predecessor for an acknowledgement of its own rows
+    /// (violates P7).
+    CursorSurvivesTakeover,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,

@@ -10,6 +10,7 @@
 //! | [`raft`] | Raft messages and log entries |
 //! | [`sdfs`] | catalog commands and replication messages |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
+//! | [`staging`] | the images and rows of ephemeral jobs |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`result_csv`] | the format of result files |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
@@ -38,6 +39,7 @@ pub mod raft;
 pub mod result_csv;
 pub mod scheduler;
 pub mod sdfs;
+pub mod staging;
 mod text;
 pub mod types;
 

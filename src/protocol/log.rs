@@ -49,20 +49,9 @@ impl Change {
     /// Returns the uploaded files that this change commits.
     pub fn uploads(&self) -> &[UploadedFile] {
         match self {
-            Change::Catalog(CatalogCommand::Put(files))
-            | Change::Job(JobCommand::SubmitEphemeral { inputs: files, .. }) => files,
+            Change::Catalog(CatalogCommand::Put(files)) => files,
             _ => &[],
         }
-    }
-
-    /// Replaces the files that [`Change::uploads`] returns. Other changes are returned as they are.
-    pub fn with_uploads(mut self, uploads: Vec<UploadedFile>) -> Change {
-        if let Change::Catalog(CatalogCommand::Put(files))
-        | Change::Job(JobCommand::SubmitEphemeral { inputs: files, .. }) = &mut self
-        {
-            *files = uploads;
-        }
-        self
     }
 }
 

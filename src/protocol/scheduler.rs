@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::sdfs::{LocatedBlob, UploadedFile};
+use crate::sdfs::LocatedBlob;
+use crate::staging::StagedId;
 use crate::types::{
-    Blob, BlobId, Digest, FileName, JobId, Member, ModelName, NodeId, Term, WallTime,
+    Blob, BlobId, Digest, FileName, JobId, Member, ModelName, ServerId, Term, WallTime,
 };
 
 /// Identifies one version of a model.
@@ -160,28 +161,52 @@ impl Outcome {
             Outcome::Error(reason) | Outcome::Unavailable(reason) => Err(reason),
         }
     }
+}
 
-    /// Returns an upper bound on its size, in units of [`TEXT_MAX`] bytes.
-    pub fn size_in_units(&self) -> usize {
-        match self {
-            Outcome::Ranking(labels) => labels.len(),
-            Outcome::Embedding(bytes) => bytes.len().div_ceil(TEXT_MAX),
-            Outcome::Label { .. } | Outcome::Error(_) | Outcome::Unavailable(_) => 1,
+/// What the log records of a row. Its size does not depend on the model's output.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum LoggedRow {
+    /// A top-1 prediction with a label that an earlier entry has recorded.
+    Label {
+        /// Counts the distinct labels of the job, in the order of their first rows.
+        label: u32,
+        /// Its softmax probability, from 0 to 1.
+        confidence: f32,
+    },
+    /// A top-1 prediction with a label that may be new to the job.
+    NewLabel {
+        /// The predicted label.
+        label: String,
+        /// Its softmax probability, from 0 to 1.
+        confidence: f32,
+    },
+    /// Inference failed, for this reason.
+    Error(String),
+    /// The job's client has acknowledged the row, and the cluster does not keep it.
+    Delivered {
+        /// Whether it was an error row.
+        is_error: bool,
+    },
+}
+
+impl From<&Outcome> for LoggedRow {
+    fn from(outcome: &Outcome) -> LoggedRow {
+        match outcome.label() {
+            Ok((label, confidence)) => LoggedRow::NewLabel { label: label.into(), confidence },
+            Err(reason) => LoggedRow::Error(reason.into()),
         }
     }
 }
 
-/// The rows of a finished task.
+/// The log's record of a finished task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FinishedTask {
     /// The job that the task belongs to.
     pub job: JobId,
-    /// The node that ran the task.
-    pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
-    /// The outcomes by input index. A row for an input that already has one is ignored.
-    pub rows: Vec<(u32, Outcome)>,
+    /// The rows by input index. A row for an input that already has one is ignored.
+    pub rows: Vec<(u32, LoggedRow)>,
 }
 
 /// A change to the jobs or the published models. Every member applies it in log order.
@@ -228,8 +253,8 @@ pub enum JobCommand {
         /// The job's accuracy; `None` if the dataset has no labels.
         accuracy: Option<Accuracy>,
     },
-    /// Starts an ephemeral job: its client holds a lease on it by polling for rows, and its inputs
-    /// are deleted with it.
+    /// Starts an ephemeral job without inputs. Its client supplies them, and takes the rows: see
+    /// [`staging`](crate::staging).
     SubmitEphemeral {
         /// Includes the digest, because all of a client's rows must come from the same model.
         model: ModelKey,
@@ -239,12 +264,19 @@ pub enum JobCommand {
         title: String,
         /// The larger run that the job is part of, if any.
         group: Option<JobGroup>,
-        /// The inputs, which were uploaded for this job alone.
-        inputs: Vec<UploadedFile>,
-        /// The batch size. The coordinator chooses it.
-        batch: u32,
+        /// How many inputs the client expects to supply, for progress displays.
+        expected_inputs: u32,
         /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
+    },
+    /// Records that a client has staged more inputs. Only the coordinator proposes it.
+    AddInputs {
+        /// The ephemeral job.
+        job: JobId,
+        /// The node that holds its inputs. The first one to be recorded stays.
+        holder: ServerId,
+        /// The number of all its inputs so far.
+        total: u32,
     },
     /// Ends an ephemeral job, because its client is done or its lease has expired.
     Release(JobId),
@@ -290,15 +322,24 @@ pub struct AssignmentId {
     pub counter: u64,
 }
 
+/// The content of an input.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InputRef {
+    /// A version of an SDFS file.
+    Stored(Blob),
+    /// An image in the memory of one node.
+    Staged(StagedId),
+}
+
 /// One input of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignedInput {
     /// The index of the input in its job.
     pub index: u32,
     /// The input's content.
-    pub blob: Blob,
-    /// The live members that hold the blob, as indices into [`Assignment::holders`]. The worker
-    /// prefers its own disk.
+    pub content: InputRef,
+    /// The live members that hold it, as indices into [`Assignment::holders`]. The worker prefers
+    /// its own copy.
     pub sources: Vec<u16>,
 }
 

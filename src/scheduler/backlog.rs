@@ -3,17 +3,18 @@
 //! A node receives inputs in this order of priority:
 //!
 //! 1. failed inputs, one per task;
-//! 2. requeued inputs;
+//! 2. inputs that are reserved for it, then requeued ones;
 //! 3. fresh inputs that it was told to prefetch;
 //! 4. fresh inputs of which it has a replica;
 //! 5. other fresh inputs;
 //! 6. fresh inputs that another node was told to prefetch;
 //! 7. quarantined inputs, one per task.
 //!
-//! A fresh input is overtaken by at most [`REORDER_MAX`] later ones, or by 16 batches if that is
-//! more, so none starves. It uses no memory until it enters the sliding window.
+//! Fresh inputs are chosen from a sliding window, and use no memory before they enter it. The
+//! window grows with the cluster, so that each node finds enough inputs of which it has a replica.
+//! An input is overtaken by at most [`REORDER_WINDOWS`] windows of later ones, so none starves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::failpoints;
@@ -26,10 +27,12 @@ use crate::jobs::Job;
 /// Prefetch depth per node and job, in tasks. With more than one, a core that has finished its part
 /// of the running task still has work.
 const PREFETCH_TASKS: usize = 2;
-/// Number of fresh inputs that are considered for one task.
-const WINDOW: usize = 256;
-/// A fresh input is assigned only if the oldest waiting one is at most this far behind it.
-const REORDER_MAX: u32 = 1_024;
+/// The window holds this many tasks for each node, within the following limits.
+const WINDOW_TASKS: usize = 4;
+const WINDOW_MIN: usize = 256;
+const WINDOW_MAX: usize = 32_768;
+/// A fresh input is assigned only if the oldest waiting one is at most this many windows behind it.
+const REORDER_WINDOWS: usize = 4;
 /// Number of node crashes after which an input gets an error row. Three is too few: on a bad
 /// network they can be unrelated to the input (one simulator seed in 800). After the first crash
 /// the input runs alone, so that the rest of its batch is not blamed.
@@ -52,12 +55,19 @@ enum InputState {
     Failed(NodeId),
     /// No replica was readable. The input waits for [`Backlog::retry_deferred`].
     Deferred,
+    /// Deferred before, and now left to this node until the next [`Backlog::retry_deferred`].
+    Reserved(NodeId),
     /// Part of this many tasks that are on time.
     Running(u32),
-    /// Its row is proposed, or queued for a proposal, but not yet applied.
-    Proposed,
+    /// Its row is accepted but not yet applied: it is buffered for the client, or on its way
+    /// through the log.
+    Computed,
 }
 use InputState::*;
+
+fn is_deferred(state: &InputState) -> bool {
+    matches!(state, Deferred | Reserved(_))
+}
 
 /// The failure history of an input.
 #[derive(Clone, Debug, Default)]
@@ -70,10 +80,16 @@ struct FailureHistory {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Backlog {
+    /// See [`Job::total`].
+    total: u32,
     /// The first input that has never been in the window.
     window_end: u32,
-    /// See [`REORDER_MAX`].
-    reorder_max: u32,
+    /// The number of fresh inputs in a full window.
+    window: usize,
+    /// For each node, the inputs before `indexed_end` that it holds, in ascending order. Those that
+    /// are no longer fresh are removed lazily.
+    local: BTreeMap<NodeId, VecDeque<u32>>,
+    indexed_end: u32,
     states: BTreeMap<u32, InputState>,
     /// Inverse index of `states`. Only [`Backlog::set`] modifies either.
     by_state: BTreeMap<InputState, BTreeSet<u32>>,
@@ -82,9 +98,8 @@ pub(super) struct Backlog {
 
 impl Backlog {
     pub(super) fn new(job: &Job) -> Backlog {
-        let mut backlog =
-            Backlog { reorder_max: REORDER_MAX.max(16 * job.batch), ..Backlog::default() };
-        backlog.fill_window(job);
+        let mut backlog = Backlog { window: WINDOW_MIN, ..Backlog::default() };
+        backlog.handle_applied(job, 0);
         backlog
     }
 
@@ -119,38 +134,74 @@ impl Backlog {
         self.sets(predicate).map(BTreeSet::len).sum()
     }
 
-    /// Returns the number of inputs that are running or proposed.
+    fn count_of(&self, state: &InputState) -> usize {
+        self.by_state.get(state).map_or(0, BTreeSet::len)
+    }
+
+    /// Returns the number of inputs that are running or computed.
     pub(super) fn served(&self) -> u64 {
-        self.count(|state| matches!(state, Running(_) | Proposed)) as u64
+        self.count(|state| matches!(state, Running(_) | Computed)) as u64
     }
 
-    /// Returns whether `job` will have all rows once the proposed ones are applied.
-    pub(super) fn is_complete(&self, job: &Job) -> bool {
-        job.row_count + self.count(|state| *state == Proposed) as u64 == job.total
+    /// Returns the number of inputs that are waiting or running, given the job's applied rows.
+    pub(super) fn uncomputed(&self, row_count: u64) -> u64 {
+        u64::from(self.total) - row_count - self.count_of(&Computed) as u64
     }
 
-    /// Stops tracking the inputs that now have a row.
-    pub(super) fn remove_finished(&mut self, job: &Job) {
-        let inputs = self.states.keys().copied();
-        for input in inputs.filter(|it| job.has_row(*it)).collect::<Vec<_>>() {
-            self.set(input, None);
-            self.failures.remove(&input);
+    /// Estimates the number of inputs that have not been assigned yet.
+    pub(super) fn waiting(&self) -> usize {
+        let unseen = (self.total - self.window_end) as usize;
+        unseen + self.count(|state| matches!(state, Fresh | Hinted(_) | Requeued))
+    }
+
+    /// Catches up with the log, which has added `new_rows` rows to `job`, and maybe inputs.
+    pub(super) fn handle_applied(&mut self, job: &Job, new_rows: u64) {
+        if new_rows > 0 {
+            let has_row = |input: &u32| job.has_row(*input);
+            let mut finished: Vec<u32> = self.inputs(&Computed).filter(has_row).collect();
+            if finished.len() as u64 != new_rows {
+                // Some rows come from an earlier leader.
+                finished = self.states.keys().copied().filter(has_row).collect();
+            }
+            for input in finished {
+                self.set(input, None);
+                self.failures.remove(&input);
+            }
         }
+        self.total = job.total as u32;
         self.fill_window(job);
     }
 
     /// Refills the window. Must follow every change that takes fresh inputs, so that the window is
     /// empty only at the end of the job.
     fn fill_window(&mut self, job: &Job) {
-        let capacity = WINDOW.max(2 * job.batch as usize);
-        while u64::from(self.window_end) < job.total
-            && self.count(|state| *state == Fresh) < capacity
-        {
+        while self.window_end < self.total && self.count_of(&Fresh) < self.window {
             if !self.states.contains_key(&self.window_end) && !job.has_row(self.window_end) {
                 self.set(self.window_end, Some(Fresh));
             }
             self.window_end += 1;
         }
+    }
+
+    /// Prepares a selection. `round` is the number of inputs in one task for each node, and
+    /// `holders` returns the nodes that hold an input.
+    pub(super) fn prepare(
+        &mut self,
+        job: &Job,
+        round: usize,
+        holders: impl Fn(u32) -> Vec<NodeId>,
+    ) {
+        self.window = (WINDOW_TASKS * round).clamp(self.window, WINDOW_MAX);
+        self.fill_window(job);
+        let is_fresh = |input: &u32| self.states.get(input) == Some(&Fresh);
+        for input in (self.indexed_end..self.window_end).filter(is_fresh) {
+            for holder in holders(input) {
+                let local = self.local.entry(holder).or_default();
+                while local.pop_front_if(|input| !is_fresh(input)).is_some() {}
+                local.push_back(input);
+            }
+        }
+        self.indexed_end = self.window_end;
     }
 
     /// Returns whether an input is waiting that any node may take.
@@ -160,32 +211,38 @@ impl Backlog {
         self.by_state.keys().any(is_waiting)
     }
 
-    /// Iterates over the failed inputs that `node` may retry. It retries its own failures only if
-    /// it is the only node with the job's model.
-    pub(super) fn retries(&self, node: &NodeId, is_only_node: bool) -> impl Iterator<Item = u32> {
-        let may_retry =
-            move |state: &InputState| matches!(state, Failed(on) if on != node || is_only_node);
-        self.sets(may_retry).flatten().copied()
+    /// Returns whether an input is waiting that `node` may take.
+    pub(super) fn has_work_for(&self, node: &NodeId, is_only_node: impl Fn() -> bool) -> bool {
+        self.has_work()
+            || self.by_state.contains_key(&Reserved(node.clone()))
+            || self.next_retry(node, is_only_node).is_some()
     }
 
-    /// Selects up to `count` inputs for `node`, in ascending order. `holds` says whether the node
-    /// has a replica of an input.
+    /// Returns a failed input that `node` may retry. It retries its own failures only if it is the
+    /// only node with the job's model.
+    fn next_retry(&self, node: &NodeId, is_only_node: impl Fn() -> bool) -> Option<u32> {
+        let may_retry =
+            |state: &InputState| matches!(state, Failed(on) if on != node || is_only_node());
+        self.sets(may_retry).flatten().copied().next()
+    }
+
+    /// Selects up to `count` inputs for `node`, in ascending order.
     pub(super) fn select(
         &self,
         node: &NodeId,
-        is_only_node: bool,
+        is_only_node: impl Fn() -> bool,
         count: usize,
-        holds: &dyn Fn(u32) -> bool,
     ) -> Vec<u32> {
         // Retry it alone, because another input of its batch may have caused the error.
-        if let Some(failed) = self.retries(node, is_only_node).next() {
+        if let Some(failed) = self.next_retry(node, is_only_node) {
             return vec![failed];
         }
         let is_foreign = |state: &InputState| matches!(state, Hinted(other) if other != node);
         let foreign = self.states.iter().filter(|(_, state)| is_foreign(state));
-        let order = (self.inputs(&Requeued))
+        let order = (self.inputs(&Reserved(node.clone())))
+            .chain(self.inputs(&Requeued))
             .chain(self.inputs(&Hinted(node.clone())))
-            .chain(self.fresh(holds))
+            .chain(self.fresh(node))
             .chain(foreign.map(|(input, _)| *input));
         let mut chosen: Vec<u32> = order.take(count).collect();
         if chosen.is_empty() {
@@ -195,14 +252,18 @@ impl Backlog {
         chosen
     }
 
-    /// Iterates over the fresh inputs that may be assigned now, local ones first.
-    fn fresh(&self, holds: &dyn Fn(u32) -> bool) -> impl Iterator<Item = u32> {
+    /// Iterates over the fresh inputs that may be assigned now, first those that `node` holds.
+    fn fresh(&self, node: &NodeId) -> impl Iterator<Item = u32> {
+        static NONE: VecDeque<u32> = VecDeque::new();
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_)));
         let oldest = waiting.filter_map(BTreeSet::first).min().map_or(0, |it| *it);
-        let horizon = oldest + self.reorder_max;
-        let near = move || self.inputs(&Fresh).take_while(move |it| *it < horizon);
-        let held = near().filter(|it| holds(*it));
-        held.chain(near().filter(|it| !holds(*it)))
+        let horizon = oldest.saturating_add((REORDER_WINDOWS * self.window) as u32);
+        let is_near = move |input: &u32| *input < horizon;
+        let local = self.local.get(node).unwrap_or(&NONE);
+        let held = local.iter().copied().take_while(is_near);
+        let held = held.filter(|input| self.states.get(input) == Some(&Fresh));
+        let others = self.inputs(&Fresh).take_while(is_near);
+        held.chain(others.filter(|input| local.binary_search(input).is_err()))
     }
 
     /// Selects fresh inputs for `node` to prefetch, in a cluster of `node_count` nodes.
@@ -215,16 +276,14 @@ impl Backlog {
         node: &NodeId,
         node_count: usize,
         size: usize,
-        holds: &dyn Fn(u32) -> bool,
     ) -> Vec<u32> {
-        let unseen = job.total as usize - self.window_end as usize;
-        let waiting = unseen + self.count(|state| matches!(state, Fresh | Hinted(_)));
+        let waiting = self.waiting() - self.count_of(&Requeued);
         // Every other node will probably get a task before this one gets its next.
         let remaining_per_node = waiting.saturating_sub((node_count - 1) * size) / node_count;
         let hinted = Hinted(node.clone());
-        let already_hinted = self.count(|state| *state == hinted);
+        let already_hinted = self.count_of(&hinted);
         let missing = remaining_per_node.min(PREFETCH_TASKS * size).saturating_sub(already_hinted);
-        let mut chosen: Vec<u32> = self.fresh(holds).take(missing).collect();
+        let mut chosen: Vec<u32> = self.fresh(node).take(missing).collect();
         chosen.sort_unstable();
         for input in &chosen {
             self.set(*input, Some(hinted.clone()));
@@ -280,13 +339,19 @@ impl Backlog {
         }
     }
 
+    /// Returns whether [`Backlog::retry_deferred`] must be called again.
     pub(super) fn has_deferred(&self) -> bool {
-        self.by_state.contains_key(&Deferred)
+        self.by_state.keys().any(is_deferred)
     }
 
-    pub(super) fn retry_deferred(&mut self) {
-        for input in self.inputs(&Deferred).collect::<Vec<_>>() {
-            self.set(input, Some(self.waiting_state(input)));
+    /// Lets the deferred inputs run again: on `reserved_for`, or else on any node.
+    pub(super) fn retry_deferred(&mut self, reserved_for: Option<&NodeId>) {
+        for input in self.sets(is_deferred).flatten().copied().collect::<Vec<_>>() {
+            let state = match (self.waiting_state(input), reserved_for) {
+                (Requeued, Some(node)) => Reserved(node.clone()),
+                (state, _) => state,
+            };
+            self.set(input, Some(state));
         }
     }
 
@@ -297,7 +362,7 @@ impl Backlog {
     }
 
     fn needs_row(&self, job: &Job, input: u32) -> bool {
-        let unfinished = !job.has_row(input) && self.states.get(&input) != Some(&Proposed);
+        let unfinished = !job.has_row(input) && self.states.get(&input) != Some(&Computed);
         u64::from(input) < job.total && unfinished
     }
 
@@ -328,7 +393,7 @@ impl Backlog {
             _ => true,
         };
         if becomes_row {
-            self.set(input, Some(Proposed));
+            self.set(input, Some(Computed));
         }
         becomes_row
     }
@@ -343,7 +408,7 @@ impl Backlog {
         history.crashes += 1;
         let becomes_row = history.crashes >= CRASHES_MAX;
         if becomes_row {
-            self.set(input, Some(Proposed));
+            self.set(input, Some(Computed));
         }
         becomes_row
     }

@@ -12,22 +12,25 @@
 //! taken [twice as long](SPECULATION_FACTOR) as this node would need. A task runs on at most two
 //! nodes, and the first result wins.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchHint};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::Share;
-use crate::jobs::{Job, Jobs};
+use crate::jobs::{BATCH_MAX, Job, Jobs};
 use crate::{
-    ASSIGN_RESEND_INTERVAL, ActiveJob, HoldsReplica, Scheduler, SchedulerOutput, Task, WorkerRecord,
+    ASSIGN_RESEND_INTERVAL, ActiveJob, Holders, Scheduler, SchedulerOutput, Task, WorkerRecord,
 };
 
 /// Maximum number of jobs for which a node gets prefetch hints in one assignment.
 const PREFETCH_JOBS_MAX: usize = 4;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
+/// Without a batch size, a task has at most this many images per compute thread. The threads wait
+/// for each other at the end of a task, which more rounds would amortize only a little better.
+const AUTOMATIC_ROUNDS_MAX: usize = 4;
 /// A node duplicates a task that has taken this multiple of the node's own estimate. With a smaller
 /// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
 const SPECULATION_FACTOR: u32 = 2;
@@ -40,23 +43,39 @@ impl Scheduler {
         &mut self,
         now: Time,
         jobs: &Jobs,
-        holds: HoldsReplica,
+        holders: Holders,
     ) -> Option<SchedulerOutput> {
         self.update_competition(now, jobs);
         let found = self
             .free_nodes()
             .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)));
         let Some((node, id)) = found else {
-            return self.speculate(now, jobs, holds);
+            return self.speculate(now, jobs, holders);
         };
+        let count = self.prepare_selection(jobs.job(id)?, &node, holders)?;
         let active = &self.jobs[&id];
-        let job = jobs.job(id)?;
-        let held = |input: u32| holds(&node, &job.inputs[input as usize]);
-        let count = active.task_size(&node, &self.nodes[&node]);
-        let inputs =
-            active.backlog.select(&node, self.is_only_node_with_model(&node, active), count, &held);
+        let is_only_node = || self.is_only_node_with_model(&node, active);
+        let inputs = active.backlog.select(&node, is_only_node, count);
         self.jobs.get_mut(&id)?.share.record_dispatch(inputs.len() as u64);
-        self.assign(now, jobs, node, id, inputs, holds)
+        self.assign(now, jobs, node, id, inputs, holders)
+    }
+
+    /// Prepares the backlog of `job` for a selection on behalf of `node`, and returns its task size.
+    fn prepare_selection(&mut self, job: &Job, node: &NodeId, holders: Holders) -> Option<usize> {
+        let active = self.jobs.get_mut(&job.id)?;
+        let size = active.task_size(node, &self.nodes[node], self.nodes.len());
+        let holders_of = |input: u32| match &job.holder {
+            Some(holder) => vec![holder.node.clone()],
+            None => holders(&job.inputs[input as usize]),
+        };
+        active.backlog.prepare(job, size * self.nodes.len(), holders_of);
+        Some(size)
+    }
+
+    /// Returns the largest task that a job without a batch size currently gets.
+    pub fn automatic_batch(&self) -> u32 {
+        let parallelism = self.statuses().map(|(_, status)| status.parallelism).max();
+        (AUTOMATIC_ROUNDS_MAX as u32 * u32::from(parallelism.unwrap_or(1))).min(BATCH_MAX)
     }
 
     fn free_nodes(&self) -> impl Iterator<Item = (&NodeId, &WorkerRecord)> {
@@ -70,16 +89,14 @@ impl Scheduler {
     }
 
     /// Starts the speculative task that is due first, or sets the timer if it is not due yet.
-    fn speculate(
-        &mut self,
-        now: Time,
-        jobs: &Jobs,
-        holds: HoldsReplica,
-    ) -> Option<SchedulerOutput> {
-        let pairs =
-            self.free_nodes().flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
-        let due = pairs.filter_map(|((name, node), task)| {
-            Some((self.speculation_due(name, node, task)?, name, task))
+    fn speculate(&mut self, now: Time, jobs: &Jobs, holders: Holders) -> Option<SchedulerOutput> {
+        let running: BTreeSet<JobId> = self.tasks().map(|(_, task)| task.job).collect();
+        let fastest =
+            running.into_iter().filter_map(|job| Some((job, self.fastest_free_node(job)?)));
+        let fastest: BTreeMap<JobId, (Duration, &NodeId)> = fastest.collect();
+        let due = self.tasks().filter_map(|(_, task)| {
+            let (query_time, node) = *fastest.get(&task.job)?;
+            Some((self.speculation_due(task, query_time)?, node, task))
         });
         let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
         if now < due {
@@ -88,18 +105,23 @@ impl Scheduler {
         }
         let backlog = &self.jobs[&task.job].backlog;
         let inputs = task.inputs.iter().copied().filter(|it| backlog.may_speculate(*it));
-        self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holds)
+        self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holders)
     }
 
-    /// Returns when this free node may duplicate `task`, or `None` if it may not.
-    fn speculation_due(&self, name: &NodeId, node: &WorkerRecord, task: &Task) -> Option<Time> {
-        let active = self.jobs.get(&task.job)?;
-        let is_eligible =
-            !task.late && task.inputs.iter().any(|it| active.backlog.may_speculate(*it));
-        if !is_eligible || active.paused || !node.has_loaded(&active.model) {
+    /// Returns the free node that would run a task of `job` the fastest, with its time per query.
+    fn fastest_free_node(&self, job: JobId) -> Option<(Duration, &NodeId)> {
+        let active = self.jobs.get(&job).filter(|active| !active.paused)?;
+        let capable = self.free_nodes().filter(|(_, node)| node.has_loaded(&active.model));
+        capable.filter_map(|(name, _)| Some((active.query_time(name)?, name))).min()
+    }
+
+    /// Returns when a free node with this `query_time` may duplicate `task`, if ever.
+    fn speculation_due(&self, task: &Task, query_time: Duration) -> Option<Time> {
+        let backlog = &self.jobs.get(&task.job)?.backlog;
+        if task.late || !task.inputs.iter().any(|input| backlog.may_speculate(*input)) {
             return None;
         }
-        let estimate = active.query_time(name)? * task.inputs.len() as u32;
+        let estimate = query_time * task.inputs.len() as u32;
         Some(task.dispatched + SPECULATION_DELAY_MIN.max(SPECULATION_FACTOR * estimate))
     }
 
@@ -156,12 +178,11 @@ impl Scheduler {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
-            let retry =
-                || active.backlog.retries(name, self.is_only_node_with_model(name, active)).next();
+            let is_only_node = || self.is_only_node_with_model(name, active);
             if better
                 && !active.paused
                 && node.has_loaded(&active.model)
-                && (active.backlog.has_work() || retry().is_some())
+                && active.backlog.has_work_for(name, is_only_node)
             {
                 best = Some((*id, active));
             }
@@ -176,7 +197,7 @@ impl Scheduler {
         node: NodeId,
         job: JobId,
         inputs: Vec<u32>,
-        holds: HoldsReplica,
+        holders: Holders,
     ) -> Option<SchedulerOutput> {
         let token = self.nodes[&node].status.as_ref()?.token;
         let job_record = jobs.job(job)?;
@@ -193,7 +214,7 @@ impl Scheduler {
             model: job_record.model.key(),
             output_kind: job_record.output_kind,
             inputs: assigned_inputs(&inputs, job_record),
-            hints: self.prefetch_hints(jobs, &node, holds),
+            hints: self.prefetch_hints(jobs, &node, holders),
             holders: Vec::new(),
         };
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
@@ -216,7 +237,7 @@ impl Scheduler {
         &mut self,
         jobs: &Jobs,
         node: &NodeId,
-        holds: HoldsReplica,
+        holders: Holders,
     ) -> Vec<PrefetchHint> {
         let record = &self.nodes[node];
         let mut next: Vec<(i128, JobId)> = Vec::with_capacity(PREFETCH_JOBS_MAX + 1);
@@ -229,11 +250,10 @@ impl Scheduler {
             }
         }
         let hint = |(_, id): (i128, JobId)| {
-            let active = self.jobs.get_mut(&id)?;
             let job = jobs.job(id)?;
-            let held = |input: u32| holds(node, &job.inputs[input as usize]);
-            let size = active.task_size(node, record);
-            let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size, &held);
+            let size = self.prepare_selection(job, node, holders)?;
+            let active = self.jobs.get_mut(&id)?;
+            let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size);
             let model = active.model.clone();
             let inputs = assigned_inputs(&inputs, job);
             (!inputs.is_empty()).then_some(PrefetchHint { model, inputs })
@@ -243,26 +263,28 @@ impl Scheduler {
 }
 
 impl ActiveJob {
-    /// Returns the task size for `node`: one batch, or what it processes in [`TASK_DURATION_MAX`]
-    /// if that is less. Until a task of the job has been timed, and for a slow model, this is the
-    /// number of images that the node processes in parallel.
-    fn task_size(&self, node: &NodeId, record: &WorkerRecord) -> usize {
-        let parallelism = u128::from(record.status.as_ref().map_or(1, |it| it.parallelism.max(1)));
+    /// Returns the task size for `node`, one of `nodes`: a batch, or what it processes in
+    /// [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been timed, and for a slow
+    /// model, this is the number of images that the node processes in parallel.
+    fn task_size(&self, node: &NodeId, record: &WorkerRecord, nodes: usize) -> usize {
+        let parallelism = usize::from(record.status.as_ref().map_or(1, |it| it.parallelism.max(1)));
         let query = self.query_time(node);
         let queries_in_time =
-            query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1));
+            query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
+        let waiting = self.backlog.waiting();
         // Use whole rounds, so that no compute thread is idle during the last one.
-        let rounds = (queries_in_time / parallelism).max(1);
-        (rounds * parallelism).min(self.share.batch.into()) as usize
+        let mut rounds = queries_in_time.min(waiting) / parallelism;
+        if self.batch.is_none() {
+            // Guided self-scheduling: when few inputs are left, every node gets some.
+            rounds = rounds.min(1 + waiting / (2 * parallelism * nodes)).min(AUTOMATIC_ROUNDS_MAX);
+        }
+        (rounds.max(1) * parallelism).min(self.share.batch as usize)
     }
 }
 
 /// Builds the assigned inputs with these indexes. Their sources are left empty.
 fn assigned_inputs(indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
-    let to_input = |&index: &u32| AssignedInput {
-        index,
-        blob: job.inputs[index as usize].clone(),
-        sources: Vec::new(),
-    };
+    let to_input =
+        |&index: &u32| AssignedInput { index, content: job.input(index), sources: Vec::new() };
     indexes.iter().map(to_input).collect()
 }

@@ -6,7 +6,8 @@
 //! and the caller resolves datasets and stores `JOB.csv`.
 //!
 //! An unfinished job uses 88 bytes per input, shared by all jobs over the same files, and 16 bytes
-//! per row. Both are freed when the job ends.
+//! per row. Both are freed when the job ends. An ephemeral job has neither: it records only how
+//! many inputs exist, and the ranges of those whose rows were delivered.
 
 mod snapshot;
 
@@ -15,9 +16,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Row};
-use dlc_protocol::result_csv;
-use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, JobGroup, Model, OutputKind};
-use dlc_protocol::types::{Blob, BlobId, JobId, ModelName, NodeId, SlidingWindowRate, WallTime};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::scheduler::{
+    Accuracy, FinishedTask, InputRef, JobControl, JobGroup, LoggedRow, Model, OutputKind,
+};
+use dlc_protocol::staging::StagedId;
+use dlc_protocol::types::{
+    Blob, BlobId, JobId, ModelName, NodeId, ServerId, SlidingWindowRate, WallTime,
+};
+use dlc_protocol::{failpoints, result_csv};
+use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::latency::LatencyHistogram;
@@ -81,8 +89,10 @@ pub struct Submission {
     pub dataset: String,
     /// The larger run that the job is part of, if any.
     pub group: Option<JobGroup>,
-    /// The batch size.
-    pub batch: u32,
+    /// The number of inputs that a client expects to supply.
+    pub expected_inputs: u32,
+    /// The batch size, unless the scheduler chooses it.
+    pub batch: Option<u32>,
     /// The fair-share weight.
     pub weight: u32,
     /// The submission time.
@@ -99,7 +109,8 @@ impl Submission {
             model,
             dataset: String::new(),
             group: None,
-            batch: 1,
+            expected_inputs: 0,
+            batch: Some(1),
             weight: 1,
             at: WallTime(0),
             inputs,
@@ -118,8 +129,8 @@ pub struct Job {
     pub dataset: String,
     /// The larger run that the job is part of, if any.
     pub(crate) group: Option<JobGroup>,
-    /// Maximum number of inputs in one task, at least 1.
-    pub(crate) batch: u32,
+    /// Maximum number of inputs in one task, at least 1. If `None`, the scheduler chooses.
+    pub(crate) batch: Option<u32>,
     /// The job's share of the cluster relative to other jobs, at least 1.
     pub(crate) weight: u32,
     /// When the job was submitted, by that leader's wall clock.
@@ -130,21 +141,27 @@ pub struct Job {
     pub(crate) accuracy: Option<Accuracy>,
     /// The kind of output in the job's rows.
     pub(crate) output_kind: OutputKind,
-    /// Whether a client holds a lease on the job and reads its rows directly. An ephemeral job has
-    /// private inputs and no result file. It is removed when its client cancels it or disappears.
+    /// Whether a client holds a lease on the job, supplies its inputs and takes its rows. An
+    /// ephemeral job has no result file. It is removed when its client releases it or disappears.
     pub is_ephemeral: bool,
+    /// The node that holds the inputs of an ephemeral job, once there are any.
+    pub holder: Option<ServerId>,
+    /// The number of inputs that the client of an ephemeral job expects to supply.
+    expected_inputs: u32,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
     /// Whether the job was cancelled. It then accepts no further rows.
     pub cancelled: bool,
-    /// The inputs in natural order of their names; empty once the job has ended. Jobs over the
+    /// The files in natural order of their names; empty once the job has ended. Jobs over the
     /// same files share one list, so snapshots store the lists separately.
     #[serde(skip)]
     pub inputs: Arc<[Blob]>,
-    /// Number of inputs.
+    /// Number of inputs. It grows while an ephemeral job runs.
     pub total: u64,
-    /// Empty once the job has ended, because the rows are then in the result file.
-    rows: Rows,
+    /// The inputs that have a row, logged or delivered. Empty once the job has ended.
+    done: RangeSet<u32>,
+    /// The logged rows. Empty once the job has ended, because they are then in the result file.
+    pub(crate) rows: Rows,
     /// Number of inputs that have a row, error rows included.
     pub row_count: u64,
     /// Number of error rows.
@@ -160,12 +177,24 @@ pub struct Job {
 impl Job {
     /// Returns whether the input with this index exists and has a row.
     pub fn has_row(&self, input: u32) -> bool {
-        self.rows.has(input)
+        self.done.contains(&input)
     }
 
-    /// Returns whether every input has a row.
+    /// Returns the content of an input.
+    ///
+    /// # Panics
+    /// If a job over files has no such input.
+    pub(crate) fn input(&self, index: u32) -> InputRef {
+        if self.is_ephemeral {
+            InputRef::Staged(StagedId { job: self.id, index })
+        } else {
+            InputRef::Stored(self.inputs[index as usize].clone())
+        }
+    }
+
+    /// Returns whether every input has a row, and no more can come.
     pub(crate) fn rows_complete(&self) -> bool {
-        self.row_count == self.total
+        self.row_count == self.total && !self.is_ephemeral
     }
 
     /// Returns whether the job accepts no more rows, because it is complete or was cancelled.
@@ -193,15 +222,21 @@ impl Job {
 
     /// Records the rows of inputs that have none yet, and returns their number.
     fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
-        if self.cancelled {
+        if self.cancelled || self.completed.is_some() {
             return 0;
         }
         let mut added = 0;
-        for (input, outcome) in &task.rows {
-            if self.rows.fill(*input, outcome) {
-                self.errors += u64::from(outcome.label().is_err());
-                added += 1;
+        for (input, row) in &task.rows {
+            let is_repeated = self.has_row(*input) && !failpoints::is_active(Failpoint::RowTwice);
+            if is_repeated || u64::from(*input) >= self.total {
+                continue;
             }
+            self.done.insert(*input..*input + 1);
+            self.rows.fill(*input, row);
+            let is_error =
+                matches!(row, LoggedRow::Error(_) | LoggedRow::Delivered { is_error: true });
+            self.errors += u64::from(is_error);
+            added += 1;
         }
         self.row_count += added;
         if added > 0 {
@@ -234,7 +269,7 @@ impl Job {
         JobStats {
             job: self.id,
             count: self.row_count,
-            total: self.total,
+            total: self.total.max(self.expected_inputs.into()),
             served: self.row_count,
             errors: self.errors,
             mean: self.latency.mean(),
@@ -351,7 +386,8 @@ impl Jobs {
 
     /// Starts a job, and returns its id.
     pub fn submit(&mut self, submission: Submission) -> JobId {
-        let Submission { kind, model, dataset, group, batch, weight, at, inputs } = submission;
+        let Submission { kind, model, dataset, group, expected_inputs, batch, weight, at, inputs } =
+            submission;
         let id = JobId(self.next_id);
         self.next_id += 1;
         self.revision += 1;
@@ -360,15 +396,18 @@ impl Jobs {
             model,
             dataset,
             group,
-            batch: batch.clamp(1, BATCH_MAX),
+            batch: batch.map(|batch| batch.clamp(1, BATCH_MAX)),
             weight: weight.clamp(1, WEIGHT_MAX),
             submitted: at,
             completed: None,
             accuracy: None,
             output_kind: kind.output_kind(),
             is_ephemeral: kind.is_ephemeral(),
+            holder: None,
+            expected_inputs,
             paused: false,
             cancelled: false,
+            done: RangeSet::new(),
             rows: Rows::new(inputs.len()),
             total: inputs.len() as u64,
             inputs,
@@ -382,6 +421,22 @@ impl Jobs {
         self.jobs.insert(id, job);
         self.unfinished.insert(id);
         id
+    }
+
+    /// Raises the number of inputs of an ephemeral job to `total`. Does nothing if another node
+    /// than `holder` has its earlier inputs.
+    pub fn add_inputs(&mut self, job: JobId, holder: &ServerId, total: u32) {
+        if let Some(job) = self.jobs.get_mut(&job).filter(|job| job.is_ephemeral)
+            && job.holder.get_or_insert_with(|| holder.clone()) == holder
+        {
+            job.total = job.total.max(total.into());
+            self.revision += 1;
+        }
+    }
+
+    /// Returns whether `job` was cancelled or has ended, as opposed to running or not yet known.
+    pub fn is_over(&self, job: JobId) -> bool {
+        job.0 < self.next_id && self.jobs.get(&job).is_none_or(Job::is_final)
     }
 
     /// Returns the input list of an unfinished job over exactly these blobs, for a new job to
@@ -413,13 +468,12 @@ impl Jobs {
     /// # Errors
     ///
     /// - [`Refusal::UnknownJob`] if the job does not exist.
-    /// - [`Refusal::JobEnded`] if the job was cancelled, or has all rows and is not ephemeral.
+    /// - [`Refusal::JobEnded`] if the job was cancelled, or has all its rows.
     ///   Cancelling twice is not an error.
     pub fn control(&mut self, job: JobId, control: JobControl) -> Result<JobStatus, Refusal> {
         let record = self.jobs.get_mut(&job).ok_or(Refusal::UnknownJob(job))?;
-        let is_over = record.cancelled || (record.rows_complete() && !record.is_ephemeral);
         let is_repeated_cancel = record.cancelled && control == JobControl::Cancel;
-        if is_over && !is_repeated_cancel {
+        if record.is_final() && !is_repeated_cancel {
             return Err(Refusal::JobEnded(job));
         }
         match control {
@@ -453,6 +507,7 @@ impl Jobs {
         }
         // The inputs and rows are in the result file, so the history need not keep them.
         record.inputs = Arc::default();
+        record.done.clear();
         record.rows = Rows::default();
         self.history.push_back(job);
         if self.history.len() > HISTORY_MAX
@@ -478,24 +533,26 @@ impl Jobs {
         self.unfinished.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// Admission control: returns whether a job with `count` inputs may start.
+    /// Admission control: returns whether a job over `count` files may start.
     ///
     /// The limits apply separately to ephemeral jobs, so that a long batch queue cannot lock out
     /// interactive requests.
     pub fn has_room(&self, kind: JobKind, count: u64) -> bool {
         let others = || self.unfinished().filter(|job| job.is_ephemeral == kind.is_ephemeral());
         others().count() < UNFINISHED_MAX
-            && others().map(|job| job.total).sum::<u64>() + count <= UNFINISHED_INPUTS_MAX
+            && others().map(|job| job.inputs.len() as u64).sum::<u64>() + count
+                <= UNFINISHED_INPUTS_MAX
     }
 
-    /// Returns the rows of `job_info`. See [`Job::status`] for `started`.
-    pub fn infos(&self, started: &dyn Fn(JobId) -> bool) -> Vec<JobInfo> {
+    /// Returns the rows of `job_info`. See [`Job::status`] for `started`. `automatic_batch` is
+    /// shown for the jobs whose batch size the scheduler chooses.
+    pub fn infos(&self, started: &dyn Fn(JobId) -> bool, automatic_batch: u32) -> Vec<JobInfo> {
         let info = |job: &Job| JobInfo {
             job: job.id,
             model: job.model.name.clone(),
             digest: job.model.digest,
             status: job.status(started(job.id)),
-            batch: job.batch,
+            batch: job.batch.unwrap_or(automatic_batch),
             weight: job.weight,
             dataset: job.dataset.clone(),
             group: job.group,

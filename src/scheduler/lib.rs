@@ -20,7 +20,8 @@
 //!   assignment consumes the token from the node's last report, and a worker accepts it only while
 //!   idle. A node whose task is late stays busy until that task ends.
 //! - **One row per input (guarantee P7).** An input without a row is waiting, in a task that is on
-//!   time, or proposed to the log. Only the first committed row of an input counts.
+//!   time, buffered for its client, or proposed to the log. Only the first committed row of an
+//!   input counts.
 //! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
 //!   [`fairness`]. Two jobs compete if both have inputs that any node may take, and every node that
 //!   works on such jobs has loaded both models.
@@ -34,6 +35,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod backlog;
+mod delivery;
 mod dispatch;
 pub(crate) mod fairness;
 pub mod jobs;
@@ -55,14 +57,16 @@ use dlc_protocol::scheduler::{
 use dlc_protocol::types::{Blob, JobId, NodeId, Term, Time};
 
 use self::backlog::Backlog;
+use self::delivery::RowBuffer;
 use self::fairness::Share;
-use self::jobs::{Job, Jobs};
+use self::jobs::{BATCH_MAX, Job, Jobs};
 
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
-/// How long finished tasks are batched, so that one log entry carries several.
-const PROPOSAL_DELAY: Duration = Duration::from_millis(10);
+/// How long finished tasks are batched, so that they share the overhead of a log entry. A takeover
+/// repeats at most this much finished work.
+const PROPOSAL_DELAY: Duration = Duration::from_millis(200);
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
 const REPORT_GRACE: Duration = Duration::from_millis(200);
@@ -78,12 +82,11 @@ const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
 const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
 /// Retry interval of inputs without a readable replica.
 const DEFER_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum total [size](dlc_protocol::scheduler::Outcome::size_in_units) of the rows in one
-/// proposal. The remaining rows follow immediately in further proposals.
+/// Maximum number of rows in one proposal. The others follow immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
 
-/// Data locality predicate: whether a node has a replica of an input.
-pub(crate) type HoldsReplica<'a> = &'a dyn Fn(&NodeId, &Blob) -> bool;
+/// Returns the live nodes that have a replica of a file.
+pub(crate) type Holders<'a> = &'a dyn Fn(&Blob) -> Vec<NodeId>;
 
 /// An action for the driver of a [`Scheduler`].
 #[derive(Clone, Debug, PartialEq)]
@@ -93,15 +96,6 @@ pub enum SchedulerOutput {
     Assign(NodeId, Assignment),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
-}
-
-/// How much work the cluster can do at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Capacity {
-    /// The number of nodes that take tasks.
-    pub nodes: usize,
-    /// The most images that any of them processes in parallel.
-    pub parallelism: u16,
 }
 
 #[derive(Clone, Debug)]
@@ -154,7 +148,10 @@ struct NodeStats {
 struct ActiveJob {
     model: ModelKey,
     share: Share,
+    /// See [`Job::batch`].
+    batch: Option<u32>,
     backlog: Backlog,
+    buffer: RowBuffer,
     row_count: u64,
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
@@ -171,8 +168,10 @@ impl ActiveJob {
     fn new(job: &Job) -> ActiveJob {
         ActiveJob {
             model: job.model.key(),
-            share: Share::new(job.batch, job.weight, job.row_count),
+            share: Share::new(job.batch.unwrap_or(BATCH_MAX), job.weight, job.row_count),
+            batch: job.batch,
             backlog: Backlog::new(job),
+            buffer: RowBuffer::default(),
             row_count: job.row_count,
             slowest_query: None,
             node_stats: BTreeMap::new(),
@@ -316,12 +315,6 @@ impl Scheduler {
         failures.collect()
     }
 
-    /// Returns how much work the live nodes can do at once.
-    pub fn capacity(&self) -> Capacity {
-        let images = self.statuses().map(|(_, status)| status.parallelism);
-        Capacity { nodes: self.nodes.len(), parallelism: images.max().unwrap_or(1) }
-    }
-
     /// Handles a membership change. `staying` holds the live members that are not leaving.
     ///
     /// Every other node loses its task. `has_failed` distinguishes a crash, which the task's inputs
@@ -363,13 +356,29 @@ impl Scheduler {
             self.wake();
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
-            self.jobs.values_mut().for_each(|it| it.backlog.retry_deferred());
-            self.competition_stale = true;
-            self.wake();
+            self.retry_deferred(now, jobs);
         }
         if self.speculate_at.is_some_and(|at| at <= now) {
             self.wake();
         }
+    }
+
+    /// Retries the inputs that could not be read. Staged ones go to their holder if it works,
+    /// because it needs no link to read them.
+    fn retry_deferred(&mut self, now: Time, jobs: &Jobs) {
+        for (id, active) in &mut self.jobs {
+            let can_work = |node: &WorkerRecord| {
+                node.has_loaded(&active.model) && node.task.as_ref().is_none_or(|task| !task.late)
+            };
+            let holder = jobs.job(*id).and_then(|job| Some(&job.holder.as_ref()?.node));
+            let holder = holder.filter(|holder| self.nodes.get(*holder).is_some_and(can_work));
+            active.backlog.retry_deferred(holder);
+            if active.backlog.has_deferred() {
+                self.retry_at = Some(now + DEFER_INTERVAL);
+            }
+        }
+        self.competition_stale = true;
+        self.wake();
     }
 
     /// Returns when `task` becomes late, or `None` if it already is.
@@ -388,14 +397,14 @@ impl Scheduler {
         &mut self,
         now: Time,
         jobs: &Jobs,
-        holds: HoldsReplica,
+        holders: Holders,
     ) -> Option<SchedulerOutput> {
         self.handle_applied(jobs);
         if let Some(tasks) = self.next_proposal(now) {
             return Some(SchedulerOutput::Propose(tasks));
         }
         if !self.nothing_to_assign && self.grace_end().is_none_or(|end| end <= now) {
-            if let Some(output) = self.assign_next(now, jobs, holds) {
+            if let Some(output) = self.assign_next(now, jobs, holders) {
                 return Some(output);
             }
             self.nothing_to_assign = true;
@@ -500,10 +509,8 @@ impl Scheduler {
                 active.runnable = false;
                 active.competing = false;
             }
-            if active.row_count != job.row_count {
-                active.row_count = job.row_count;
-                active.backlog.remove_finished(job);
-            }
+            active.backlog.handle_applied(job, job.row_count.saturating_sub(active.row_count));
+            active.row_count = job.row_count;
             competition_stale |= active.sync_share();
         }
         self.competition_stale |= competition_stale;

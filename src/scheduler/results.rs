@@ -1,7 +1,7 @@
 //! Handling of worker reports on the leader.
 //!
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
-//! finished tasks into log entries.
+//! finished tasks into log entries. The rows of ephemeral jobs go through `delivery` first.
 
 use dlc_protocol::scheduler::{
     EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, RunningTask, TEXT_MAX, TaskResult,
@@ -10,6 +10,7 @@ use dlc_protocol::scheduler::{
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::backlog::CRASHES_MAX;
+use crate::delivery::TaskRows;
 use crate::jobs::{Job, Jobs};
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{DEFER_INTERVAL, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord};
@@ -87,7 +88,7 @@ impl Scheduler {
             stats.elapsed += elapsed;
             stats.waited = stats.waited.saturating_add(result.waited);
         }
-        self.end_task(now, job, node, &task, rows);
+        self.end_task(now, job, &task, rows);
     }
 
     /// Ends the task of `node` without a result.
@@ -107,34 +108,34 @@ impl Scheduler {
         );
         let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_crash(job, **it));
         let rows = blamed.map(|input| (*input, Outcome::Error(reason.clone()))).collect();
-        self.end_task(now, job, node, &task, rows);
+        self.end_task(now, job, &task, rows);
     }
 
-    /// Queues the rows of a task for the log, and requeues its other inputs.
-    fn end_task(
-        &mut self,
-        now: Time,
-        job: &Job,
-        node: &NodeId,
-        task: &Task,
-        rows: Vec<(u32, Outcome)>,
-    ) {
+    /// Queues the rows of a task for the log or the client, and requeues its other inputs.
+    fn end_task(&mut self, now: Time, job: &Job, task: &Task, rows: Vec<(u32, Outcome)>) {
         // The inputs of a late task were released at its deadline.
         self.release(now, task.job, if task.late { &[] } else { &task.inputs });
         if rows.is_empty() {
             return;
         }
-        if self.jobs[&job.id].backlog.is_complete(job) {
+        let rows = TaskRows { elapsed: now.since(task.dispatched), rows };
+        let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
+        if job.is_ephemeral {
+            return active.buffer.push(rows);
+        }
+        let is_complete = active.backlog.uncomputed(job.row_count) == 0;
+        self.queue_for_log(now, rows.record(job.id, |outcome| job.rows.encode(outcome)));
+        if is_complete {
             self.propose_at = now;
-        } else if self.finished.is_empty() {
+        }
+    }
+
+    /// Adds `task` to the next proposal.
+    pub(super) fn queue_for_log(&mut self, now: Time, task: FinishedTask) {
+        if self.finished.is_empty() {
             self.propose_at = now + PROPOSAL_DELAY;
         }
-        self.finished.push_back(FinishedTask {
-            job: task.job,
-            node: node.clone(),
-            elapsed: now.since(task.dispatched).as_nanos() as u64,
-            rows,
-        });
+        self.finished.push_back(task);
     }
 
     /// Releases the inputs of a task that has ended or is late.
@@ -158,7 +159,7 @@ impl Scheduler {
         self.proposal_due().filter(|at| *at <= now)?;
         let mut size = 0;
         let fitting = self.finished.iter().take_while(|task| {
-            size += task.rows.iter().map(|(_, it)| it.size_in_units()).sum::<usize>();
+            size += task.rows.len();
             size <= PROPOSAL_ROWS_MAX
         });
         let count = fitting.count().max(1);

@@ -1,27 +1,20 @@
-//! Compact storage for the rows of one job, with one write-once slot per input.
+//! Compact storage for the logged rows of one job, with one slot per input.
 //!
 //! A filled slot takes 16 bytes, and labels are interned. Slots are allocated lazily, so a queued
 //! job uses no memory for them.
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::scheduler::{LoggedRow, Outcome};
 use serde::{Deserialize, Serialize};
-use serde_bytes::ByteBuf;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 enum Slot {
     Empty,
     /// The label's index in `labels`, and its confidence.
     Label(u32, f32),
-    /// The payload is the error message.
+    /// The message is in `errors`.
     Error,
-    /// The payload is the labels with their confidences, as JSON.
-    Ranking,
-    /// The payload is the embedding in its wire format.
-    Embedding,
 }
 
 /// The rows of one job, indexed by input.
@@ -35,7 +28,7 @@ pub(crate) struct Rows {
     order: Vec<u32>,
     labels: Vec<String>,
     label_indexes: BTreeMap<String, u32>,
-    payloads: BTreeMap<u32, ByteBuf>,
+    errors: BTreeMap<u32, String>,
 }
 
 impl Rows {
@@ -44,39 +37,38 @@ impl Rows {
         Rows { count, ..Rows::default() }
     }
 
-    /// Fills the slot of `input`. Returns `false` if it does not exist or is already filled.
-    pub(crate) fn fill(&mut self, input: u32, outcome: &Outcome) -> bool {
-        let index = input as usize;
-        if index >= self.count || (self.has(input) && !failpoints::is_active(Failpoint::RowTwice)) {
-            return false;
+    /// Returns the shortest record of `outcome`. It stays valid, because labels are only added.
+    pub(crate) fn encode(&self, outcome: &Outcome) -> LoggedRow {
+        match outcome.label() {
+            Ok((label, confidence)) if let Some(&label) = self.label_indexes.get(label) => {
+                LoggedRow::Label { label, confidence }
+            }
+            _ => outcome.into(),
         }
+    }
+
+    /// Stores the row of `input`, unless it was delivered to a client.
+    pub(crate) fn fill(&mut self, input: u32, row: &LoggedRow) {
+        let slot = match row {
+            LoggedRow::Label { label, confidence } => Slot::Label(*label, *confidence),
+            LoggedRow::NewLabel { label, confidence } => {
+                Slot::Label(self.label_index(label), *confidence)
+            }
+            LoggedRow::Error(reason) => {
+                self.errors.insert(input, reason.clone());
+                Slot::Error
+            }
+            LoggedRow::Delivered { .. } => return,
+        };
+        let index = input as usize;
         if index >= self.slots.len() {
             reserve(&mut self.slots, index + 1, self.count);
             self.slots.resize(index + 1, Slot::Empty);
         }
-        let filled = match outcome {
-            Outcome::Label { label, confidence } => {
-                Slot::Label(self.label_index(label), *confidence)
-            }
-            Outcome::Error(reason) | Outcome::Unavailable(reason) => {
-                self.payloads.insert(input, ByteBuf::from(reason.clone()));
-                Slot::Error
-            }
-            Outcome::Ranking(labels) => {
-                let json = serde_json::to_vec(labels).expect("strings and floats serialize");
-                self.payloads.insert(input, json.into());
-                Slot::Ranking
-            }
-            Outcome::Embedding(embedding) => {
-                self.payloads.insert(input, embedding.clone().into());
-                Slot::Embedding
-            }
-        };
-        self.slots[index] = filled;
+        self.slots[index] = slot;
         let filled = self.order.len();
         reserve(&mut self.order, filled + 1, self.count);
         self.order.push(input);
-        true
     }
 
     fn label_index(&mut self, label: &str) -> u32 {
@@ -89,27 +81,15 @@ impl Rows {
         index
     }
 
-    /// Returns whether the slot of `input` exists and is filled.
-    pub(crate) fn has(&self, input: u32) -> bool {
-        let slot = self.slots.get(input as usize);
-        slot.is_some_and(|slot| *slot != Slot::Empty)
-    }
-
     /// Returns the row of `input`, or `None` if it has none.
     pub(crate) fn get(&self, input: u32) -> Option<Outcome> {
         match *self.slots.get(input as usize)? {
             Slot::Empty => None,
             Slot::Label(index, confidence) => {
-                let label = self.labels[index as usize].clone();
+                let label = self.labels.get(index as usize)?.clone();
                 Some(Outcome::Label { label, confidence })
             }
-            Slot::Error => {
-                Some(Outcome::Error(String::from_utf8_lossy(self.payloads.get(&input)?).into()))
-            }
-            Slot::Ranking => {
-                serde_json::from_slice(self.payloads.get(&input)?).ok().map(Outcome::Ranking)
-            }
-            Slot::Embedding => Some(Outcome::Embedding(self.payloads.get(&input)?.to_vec())),
+            Slot::Error => self.errors.get(&input).cloned().map(Outcome::Error),
         }
     }
 

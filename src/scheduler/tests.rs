@@ -1,6 +1,7 @@
 //! Message-level unit tests of the scheduler, the worker and the fairness bound.
 
 mod cluster;
+mod ephemeral;
 mod harness;
 mod jobs;
 
@@ -9,13 +10,14 @@ use std::time::Duration;
 
 use dlc_protocol::client::JobStats;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, OutputKind,
-    RunningTask, TaskResult, WorkerReport, WorkerStatus,
+    AssignedInput, Assignment, AssignmentId, FinishedTask, InputRef, LoadFailure, LoggedRow,
+    Outcome, OutputKind, RunningTask, TaskResult, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time};
+use dlc_protocol::types::{Blob, JobId, NodeId, Rng, Term, Time};
 use test_fixtures::{inputs, model, node};
 
 use super::backlog::CRASHES_MAX;
+use super::delivery::TaskRows;
 use super::fairness::Share;
 use super::jobs::Jobs;
 use super::worker::Worker;
@@ -27,7 +29,7 @@ pub(crate) fn prediction(label: &str) -> Outcome {
 }
 
 pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
-    FinishedTask { job: JobId(job), node: node("n0"), elapsed: elapsed.as_nanos() as u64, rows }
+    TaskRows { elapsed, rows }.record(JobId(job), |outcome| outcome.into())
 }
 
 /// Records the rows of `task` at an uptime of `millis` milliseconds.
@@ -45,7 +47,7 @@ pub(crate) fn one_job(count: u32, batch: u32) -> Jobs {
 
 fn submit(jobs: &mut Jobs, count: u32, batch: u32) -> JobId {
     let inputs = inputs(count).into();
-    jobs.submit(Submission { batch, ..Submission::new(model("lenet"), inputs) })
+    jobs.submit(Submission { batch: Some(batch), ..Submission::new(model("lenet"), inputs) })
 }
 
 // Fairness.
@@ -118,7 +120,8 @@ fn the_bound_is_one_batch_without_failures() {
 // The worker.
 
 fn assignment(term: u64, token: u64) -> Assignment {
-    let input = AssignedInput { index: 4, blob: inputs(1).remove(0), sources: Vec::new() };
+    let content = InputRef::Stored(inputs(1).remove(0));
+    let input = AssignedInput { index: 4, content, sources: Vec::new() };
     Assignment {
         id: AssignmentId { term: Term(term), counter: 1 },
         token,
@@ -280,9 +283,11 @@ impl Leader {
     }
 
     fn drain(&mut self) {
-        let holds =
-            |_: &NodeId, input: &dlc_protocol::types::Blob| input.id.counter >= self.held_from;
-        while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holds) {
+        let nodes: Vec<NodeId> = self.scheduler.nodes.keys().cloned().collect();
+        let holders = |file: &Blob| {
+            if file.id.counter >= self.held_from { nodes.clone() } else { Vec::new() }
+        };
+        while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holders) {
             match output {
                 SchedulerOutput::Assign(to, task) => {
                     self.tasks.insert(to, task);
@@ -304,7 +309,7 @@ impl Leader {
         hints.flat_map(|it| &it.inputs).map(|it| it.index).collect()
     }
 
-    fn rows(&self) -> Vec<(u32, Outcome)> {
+    fn rows(&self) -> Vec<(u32, LoggedRow)> {
         let tasks = self.proposals.iter().flatten();
         tasks.flat_map(|task| task.rows.clone()).collect()
     }
@@ -374,16 +379,16 @@ fn assignment_is_resent_until_confirmed() {
 #[test]
 fn results_are_batched_and_the_last_are_proposed_immediately() {
     let mut leader = Leader::new(5, 2, "a");
-    leader.wait(3);
+    leader.wait(30);
     assert_eq!(leader.succeed('a'), [2, 3]);
-    leader.wait(4);
+    leader.wait(40);
     assert_eq!(leader.succeed('a'), [4]);
-    leader.wait(6);
+    leader.wait(160);
     leader.succeed('a');
     let millis =
         |tasks: &Vec<FinishedTask>| tasks.iter().map(|it| it.elapsed / 1_000_000).collect();
     let proposed: Vec<Vec<u64>> = leader.proposals.iter().map(millis).collect();
-    assert_eq!(proposed, [vec![3, 4], vec![6]]);
+    assert_eq!(proposed, [vec![30, 40], vec![160]]);
 }
 
 #[test]
@@ -476,9 +481,9 @@ fn poison_input_is_quarantined_and_gets_an_error_row() {
         // Both inputs of `a` are quarantined, but only the first one crashes further nodes.
         assert_eq!(leader.succeed(name), [u32::from(dead == usize::from(CRASHES_MAX))]);
     }
-    leader.wait(10);
+    leader.wait(200);
     let row = leader.rows().into_iter().find(|(input, _)| *input == 0);
-    assert!(matches!(row, Some((_, Outcome::Error(reason))) if reason.contains("nodes failed")));
+    assert!(matches!(row, Some((_, LoggedRow::Error(reason))) if reason.contains("nodes failed")));
 }
 
 #[test]
@@ -489,7 +494,7 @@ fn failed_input_is_retried_once_preferably_on_another_node() {
         leader.finish_task('a', error.clone());
         assert_eq!(leader.rows(), []);
         leader.finish_task(second, error.clone());
-        assert_eq!(leader.rows(), [(0, error.clone())]);
+        assert_eq!(leader.rows(), [(0, LoggedRow::from(&error))]);
     }
 }
 
@@ -524,7 +529,7 @@ fn unreadable_input_is_retried_for_a_minute() {
         assert_eq!(leader.rows().len(), 1);
         assert_eq!(leader.finish_task('a', unread.clone()), NO_INPUTS);
     }
-    assert_eq!(leader.rows()[1], (0, Outcome::Error("no replica".into())));
+    assert_eq!(leader.rows()[1], (0, LoggedRow::Error("no replica".into())));
 }
 
 #[test]
@@ -571,5 +576,5 @@ fn one_free_node_speculatively_runs_a_straggling_task() {
     leader.finish_task('b', prediction("first"));
     leader.finish_task('a', prediction("second"));
     leader.wait(10);
-    assert_eq!(leader.rows()[2..], [(0, prediction("first"))]);
+    assert_eq!(leader.rows()[2..], [(0, LoggedRow::from(&prediction("first")))]);
 }

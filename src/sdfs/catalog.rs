@@ -350,20 +350,7 @@ impl Catalog {
         version
     }
 
-    /// Adds the private inputs of an ephemeral job, pinned once, and returns them.
-    ///
-    /// They are not reachable by name, so they are removed as soon as the job unpins them.
-    pub fn put_inputs(&mut self, uploads: &[UploadedFile]) -> Vec<Blob> {
-        let add = |upload| {
-            let record = self.add_record(upload, Version(0));
-            record.deleted = true;
-            record.pins = 1;
-            record.blob.clone()
-        };
-        uploads.iter().map(add).collect()
-    }
-
-    fn add_record(&mut self, upload: &UploadedFile, version: Version) -> &mut VersionRecord {
+    fn add_record(&mut self, upload: &UploadedFile, version: Version) {
         let replicas = upload.replicas.iter().map(|server| self.intern(server));
         let mut replicas: Vec<ServerId> = replicas.collect();
         replicas.sort_unstable();
@@ -372,9 +359,8 @@ impl Catalog {
         self.record_change(upload.blob.id);
         let record =
             VersionRecord { blob: upload.blob.clone(), version, replicas, deleted: false, pins: 0 };
-        self.remove_record(record.blob.id);
         self.bytes += record.blob.bytes;
-        self.blobs.entry(record.blob.id).or_insert(record)
+        self.blobs.insert(record.blob.id, record);
     }
 
     /// Drops the versions of `name` that exceed the retention limit.

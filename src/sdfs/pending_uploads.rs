@@ -12,7 +12,9 @@ use std::time::Duration;
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal};
 use dlc_protocol::peer::ForwardId;
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View, WallTime};
+use dlc_protocol::types::{
+    BlobId, FileName, Member, REPLICAS, ServerId, Term, Time, View, WallTime,
+};
 
 use crate::placement::{Candidates, Preference, Ring};
 
@@ -89,7 +91,7 @@ impl PendingUploads {
 
     /// Begins an upload for each of `names`, and returns its blob id and targets.
     ///
-    /// Each file gets up to its replication factor of targets, plus a spare. Targets that `failed`
+    /// Each file gets up to [`REPLICAS`] targets, plus a spare. Targets that `failed`
     /// in an earlier attempt are selected last.
     ///
     /// A retried request gets the cached reply. If the retry arrives after one of its uploads has
@@ -137,14 +139,9 @@ impl PendingUploads {
             let blob = BlobId { term: self.term, counter: self.counter };
             self.counter += 1;
             let preference = |server: &ServerId| is_target(server).then_some(Preference::Normal);
-            let targets = ring.select_targets(
-                name.as_str(),
-                [],
-                preference,
-                name.role().replication_factor() + SPARES,
-            );
+            let targets = ring.select_targets(name.as_str(), [], preference, REPLICAS + SPARES);
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
-            let replica_count = name.role().replication_factor().min(targets.len());
+            let replica_count = REPLICAS.min(targets.len());
             // The client sends to the first target of the chain, so put its own node first.
             targets[..replica_count].sort_by_key(|target| target.server_id() != begin_id.server);
             let pending = PendingUpload {

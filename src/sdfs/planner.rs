@@ -20,7 +20,7 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::sdfs::{LocatedBlob, ReplicaChange, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, DiskState, Health, Member, ServerId, SlidingWindowRate, Time, View,
+    Blob, BlobId, DiskState, Health, Member, REPLICAS, ServerId, SlidingWindowRate, Time, View,
 };
 
 use crate::catalog::{Catalog, VersionRecord};
@@ -330,11 +330,8 @@ impl Planner {
             eligible.partition(|it| state(it).is_none());
         let replica_count = located.sources.len();
         let eligible = unused.len() + pulling.len();
-        let replication_factor = if failpoints::is_active(Failpoint::CommitUnderReplicated) {
-            1
-        } else {
-            blob.name.role().replication_factor()
-        };
+        let replication_factor =
+            if failpoints::is_active(Failpoint::CommitUnderReplicated) { 1 } else { REPLICAS };
         let count_preferred =
             |servers: &[ServerId]| servers.iter().filter(|it| !members.is_avoided(it)).count();
         let minimum = members.write_quorum().max((replica_count + eligible).min(2));
@@ -464,29 +461,24 @@ impl Planner {
         };
         let add = servers_in(TransferState::Stored);
         let lost = servers_in(TransferState::Lost);
-        let replication_factor = record.blob.name.role().replication_factor();
         let counted: Vec<&ServerId> = self.counted_holders(record, view).collect();
         let remove: Vec<ServerId> = if !add.is_empty() {
             self.repair_throughput.add(now.millis(), record.blob.bytes * add.len() as u64);
             self.transfers.remove_if(blob, |_, state| state == TransferState::Stored);
             // New replicas replace those of dead members.
             let dead = record.replicas.iter().filter(|it| view.live_member(it).is_none());
-            dead.take(
-                (record.replicas.len() + add.len())
-                    .saturating_sub(replication_factor)
-                    .min(add.len()),
-            )
-            .cloned()
-            .collect()
+            dead.take((record.replicas.len() + add.len()).saturating_sub(REPLICAS).min(add.len()))
+                .cloned()
+                .collect()
         } else if !lost.is_empty() && self.readable_holders(record, view).next().is_some() {
             lost
-        } else if counted.len() > replication_factor {
+        } else if counted.len() > REPLICAS {
             // Keep the replicas that placement would select for a new file.
             let retained = ring.select_targets(
                 record.blob.name.as_str(),
                 [],
                 |it| counted.contains(&it).then_some(Preference::Normal),
-                replication_factor,
+                REPLICAS,
             );
             counted
                 .into_iter()
@@ -564,7 +556,7 @@ impl Planner {
             .collect();
         // With enough replicas this is a move, which only helps if the target machine has none.
         let used = ring.machines_of(holders.iter().copied());
-        let is_move = used.len() >= desired_replicas(record, members.view);
+        let is_move = used.len() >= desired_replicas(members.view);
         let is_on_unused_machine =
             |server: &ServerId| ring.machines_of([server]).iter().all(|it| !used.contains(it));
         let allowed = |it: &ServerId| {
@@ -590,10 +582,8 @@ impl Planner {
         let mut used = ring.machines_of(
             self.counted_holders(record, view).chain(self.transfers.incoming(record.blob.id)),
         );
-        let desired = self
-            .readable_holders(record, view)
-            .next()
-            .map_or(0, |_| desired_replicas(record, view));
+        let desired =
+            self.readable_holders(record, view).next().map_or(0, |_| desired_replicas(view));
         if used.len() < desired {
             return desired - used.len();
         }
@@ -618,7 +608,7 @@ impl Planner {
     /// Returns the replica counts of a version if it is under-replicated.
     pub fn shortage(&self, record: &VersionRecord, view: &View) -> Option<Shortage> {
         let replicas = self.counted_holders(record, view).count();
-        let target = desired_replicas(record, view);
+        let target = desired_replicas(view);
         (replicas < target).then_some(Shortage { replicas, target })
     }
 
@@ -645,11 +635,7 @@ impl Planner {
     }
 }
 
-/// Returns the replication factor of the file, capped at the number of members that keep replicas.
-fn desired_replicas(record: &VersionRecord, view: &View) -> usize {
-    view.members
-        .values()
-        .filter(|it| it.retains_replicas())
-        .take(record.blob.name.role().replication_factor())
-        .count()
+/// Returns the replication factor, capped at the number of members that keep replicas.
+fn desired_replicas(view: &View) -> usize {
+    view.members.values().filter(|it| it.retains_replicas()).take(REPLICAS).count()
 }

@@ -15,9 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::log::Change;
 use dlc_protocol::peer::TargetAck;
-use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, ServerId, Time};
 
 /// Maximum number of attempts per upload, each with its own request id. An upload restarts when the
@@ -66,8 +65,6 @@ enum Step {
 #[derive(Clone, Debug)]
 pub struct Upload {
     request: RequestId,
-    /// The change to commit. The files are attached to it once they are stored.
-    commit: Change,
     attempt: u64,
     /// The name of each file, and its size in bytes before it was read.
     files: Vec<(FileName, u64)>,
@@ -92,10 +89,9 @@ impl Upload {
     /// Starts uploading at most [`PUT_FILES_MAX`] files, given by name and size in bytes.
     ///
     /// The upload may use [`ATTEMPTS_MAX`] consecutive request ids, starting at `request`.
-    pub fn new(files: Vec<(FileName, u64)>, commit: Change, request: RequestId) -> Upload {
+    pub fn new(files: Vec<(FileName, u64)>, request: RequestId) -> Upload {
         let mut upload = Upload {
             request,
-            commit,
             attempt: 0,
             files,
             blobs: Vec::new(),
@@ -140,9 +136,7 @@ impl Upload {
                 self.start_transfers(placements);
             }
             (Step::Commit, Reply::Pending) => {}
-            (Step::Commit, reply @ (Reply::Located(_) | Reply::Submitted(_))) => {
-                self.finish(Ok(reply))
-            }
+            (Step::Commit, reply @ Reply::Located(_)) => self.finish(Ok(reply)),
             (step, Reply::Refused(refusal)) => self.handle_refusal(now, step, refusal),
             _ => self.fail(Refusal::ProtocolViolation),
         }
@@ -246,7 +240,7 @@ impl Upload {
                     sequence: self.request.sequence + self.attempt,
                 };
                 let files = self.stored.values().cloned().collect();
-                Request::Change(id, self.commit.clone().with_uploads(files))
+                Request::Change(id, CatalogCommand::Put(files).into())
             }
         };
         self.outputs.push_back(UploadOutput::Request(request));

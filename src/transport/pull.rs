@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use dlc_protocol::peer::{BlobReply, BlobRequest};
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::staging::{StagedId, StagedImage};
 use dlc_protocol::types::{Member, MemberState, ServerId};
 use dlc_protocol::{Frame, WireError, read_frame, read_message, send_message};
 
@@ -201,13 +202,40 @@ impl Puller {
             }
             group = &group[batch.len()..];
             if is_usable {
-                if self.connections.len() == CONNECTIONS_MAX {
-                    self.connections.remove(0);
-                }
-                self.connections.push((addr, channel));
+                self.keep(addr, channel);
             }
         }
         Ok(())
+    }
+
+    /// Reads staged images from the node at `addr`. An image is `None` if that node lacks it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection does.
+    pub fn read_staged(
+        &mut self,
+        addr: SocketAddr,
+        ids: &[StagedId],
+    ) -> Result<Vec<Option<StagedImage>>, WireError> {
+        let mut channel = self.connect(addr)?;
+        let mut images = Vec::with_capacity(ids.len());
+        for ids in ids.chunks(BLOBS_PER_REQUEST_MAX) {
+            send_message(&mut channel, &BlobRequest::ReadStaged(ids.to_vec()))?;
+            for _ in ids {
+                images.push(read_message(&mut channel)?);
+            }
+        }
+        self.keep(addr, channel);
+        Ok(images)
+    }
+
+    /// Caches an idle connection.
+    fn keep(&mut self, addr: SocketAddr, channel: Channel) {
+        if self.connections.len() == CONNECTIONS_MAX {
+            self.connections.remove(0);
+        }
+        self.connections.push((addr, channel));
     }
 
     fn connect(&mut self, addr: SocketAddr) -> Result<Channel, WireError> {

@@ -37,6 +37,8 @@ pub struct Clients {
     pub highest_counts: BTreeMap<JobId, u64>,
     /// Number of ephemeral jobs started.
     pub ephemeral_jobs: u64,
+    /// Number of `classify` clients that are still waiting for rows.
+    pub classifying: u64,
     request_count: u64,
 }
 

@@ -93,6 +93,14 @@ impl Sim {
         if let Some(id) = (0..self.node_count).find(has_pending) {
             return Some(("bounds", format!("requests are still pending on node-{id}")));
         }
+        if self.clients.classifying > 0 {
+            return Some(("P7", "a client of `classify` is still waiting for rows".into()));
+        }
+        let has_staged =
+            |id: &HostId| self.hosts[*id].process().is_some_and(|it| it.node.has_staged_jobs());
+        if let Some(id) = (0..self.node_count).find(has_staged) {
+            return Some(("bounds", format!("node-{id} still holds staged images")));
+        }
         self.find_log_mismatch(leader)
             .or_else(|| self.find_wrong_replica_count(leader))
             .or_else(|| self.find_colocated_replicas(leader))

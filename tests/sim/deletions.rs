@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::sdfs::SdfsMessage;
-use dlc_protocol::types::{BlobId, Index, ServerId, StorageId};
+use dlc_protocol::types::{BlobId, Index, REPLICAS, ServerId, StorageId};
 use dlc_raft::Role;
 
 use crate::event_loop::{BootId, Sim};
@@ -82,9 +82,8 @@ impl Sim {
                         it.storage == holder.storage && it.has_intact_replica(blob.id, blob.digest)
                     })
             };
-            let needed = live
-                .min(blob.name.role().replication_factor())
-                .saturating_sub(record.replicas.iter().filter(is_gone).count());
+            let needed =
+                live.min(REPLICAS).saturating_sub(record.replicas.iter().filter(is_gone).count());
             let permits = deletions.permits.entry(blob.id).or_default();
             // If the cluster has shrunk, this permit may overtake an earlier one.
             permits.values_mut().for_each(|earlier| *earlier = needed.min(*earlier));

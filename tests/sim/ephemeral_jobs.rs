@@ -1,41 +1,64 @@
-//! The client side of `classify`: uploads images as the inputs of an ephemeral job, polls for the
-//! rows, and releases the job.
+//! The client side of `classify`: stages images for an ephemeral job, takes the rows, and releases
+//! the job. Like the real client, it starts a new job if the cluster loses the old one.
 //!
-//! Some clients crash midway. `convergence` checks that their jobs are cleaned up.
+//! Some clients crash midway. `convergence` checks that their jobs are cleaned up, and that all
+//! other clients finish.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::scheduler::{JobCommand, ModelKey, OutputKind};
-use dlc_protocol::types::{FileName, JobId, ModelName, WallTime};
+use dlc_protocol::client::{Refusal, Reply, Request};
+use dlc_protocol::scheduler::{JobCommand, ModelKey, Outcome, OutputKind};
+use dlc_protocol::staging::{Delivery, Exchange, ImageEncoding, RowCursor, StagedImage};
+use dlc_protocol::types::{JobId, ModelName, WallTime};
 
-use crate::clients::{FileContent, model_digest};
+use crate::clients::model_digest;
 use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::node_io::expected_outcome;
 
-/// How often a client polls for rows.
+/// How often a client exchanges images for rows.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// A client stages its images in about this many exchanges.
+const EXCHANGES: usize = 6;
 
 struct Client {
-    job: JobId,
-    files: Vec<FileContent>,
-    /// Number of polls until the client crashes.
+    host: HostId,
+    /// The images without a row, by their index in the current job.
+    pending: BTreeMap<u32, StagedImage>,
+    images_per_exchange: usize,
+    staged: u32,
+    cursor: RowCursor,
+    /// Number of exchanges until the client crashes.
     polls_left: u64,
 }
 
 impl Sim {
-    /// Classifies `count` images. The client crashes after `polls_left` polls.
+    /// Classifies `count` images. The client crashes after `polls_left` exchanges.
     pub fn classify(&mut self, host: HostId, count: u64, polls_left: u64) {
         self.count_started("classify");
         self.clients.ephemeral_jobs += 1;
-        let name = |index| FileName::for_job_input(&format!("{index}.png")).expect("valid name");
-        let files: Vec<FileContent> =
-            (0..count).map(|n| self.generate_content(name(n), 100)).collect();
+        self.clients.classifying += 1;
+        let rng = &mut self.streams.workload;
+        let image =
+            |index| (index, StagedImage::new(ImageEncoding::File, &rng.next_u64().to_le_bytes()));
+        let pending = (0..count as u32).map(image).collect();
+        self.submit_ephemeral(Client {
+            host,
+            pending,
+            images_per_exchange: (count as usize).div_ceil(EXCHANGES),
+            staged: 0,
+            cursor: RowCursor::default(),
+            polls_left,
+        });
+    }
+
+    /// Starts a job for the client's images that have no row.
+    fn submit_ephemeral(&mut self, mut client: Client) {
+        client.pending = (0..).zip(client.pending.into_values()).collect();
+        client.staged = 0;
+        client.cursor = RowCursor::default();
         let submit = JobCommand::SubmitEphemeral {
-            inputs: Vec::new(),
-            batch: 0,
-            at: WallTime(0),
             model: ModelKey {
                 name: ModelName::new("lenet").expect("valid name"),
                 digest: model_digest("lenet"),
@@ -43,50 +66,87 @@ impl Sim {
             output_kind: OutputKind::Ranking,
             title: "photographs".into(),
             group: None,
+            expected_inputs: 0,
+            at: WallTime(0),
         };
-        let uploaded = files.clone();
-        let done = Box::new(move |sim: &mut Sim, _: &[_], result| {
-            if let Ok(Reply::Submitted(job)) = result {
-                let files = uploaded;
-                sim.poll_rows(Client { job, files, polls_left });
+        let request = Request::Change(self.next_request_id(), submit.into());
+        self.send_request(client.host, request, move |sim, reply| match reply {
+            Some(Reply::Submitted(job)) => sim.exchange_images(client, job),
+            _ => {
+                client.host = sim.random_member().unwrap_or(client.host);
+                sim.after(POLL_INTERVAL, |sim| sim.submit_ephemeral(client))
             }
         });
-        self.upload(host, files, submit.into(), done);
     }
 
-    fn poll_rows(&mut self, mut client: Client) {
+    fn exchange_images(&mut self, mut client: Client, job: JobId) {
         if client.polls_left == 0 {
+            self.clients.classifying -= 1;
             return self.count("clients crashed before their job ended");
         }
         client.polls_left -= 1;
-        let Some(host) = self.random_member() else {
-            return self.after(POLL_INTERVAL, |sim| sim.poll_rows(client));
-        };
-        let job = client.job;
-        let from = 0;
-        let count = client.files.len() as u32;
-        let request = ReadRequest::Rows { job, from, count };
-        self.send_request(host, request, move |sim, reply| match reply {
-            Some(Reply::Rows(rows)) if rows.len() == client.files.len() => {
-                for (row, file) in rows.iter().zip(&client.files) {
-                    let expected = expected_outcome(file.digest);
-                    let is_error = row.outcome.label().is_err();
-                    if row.file != file.name || (row.outcome != expected && !is_error) {
-                        return sim.report_violation(
-                            "P7",
-                            format!("job {job} has {row:?}, not {expected:?}"),
-                        );
+        self.check_done_rows_arrived(&client, job);
+        let next = client.pending.range(client.staged..).take(client.images_per_exchange);
+        let images: Vec<StagedImage> = next.map(|(_, image)| image.clone()).collect();
+        let count = images.len() as u32;
+        let request = Exchange { job, staged: client.staged, images, cursor: client.cursor };
+        self.send_request(client.host, request, move |sim, reply| {
+            match reply {
+                Some(Reply::Delivery(delivery)) => {
+                    client.staged += count;
+                    sim.take_rows(&mut client, job, delivery);
+                    if client.pending.is_empty() {
+                        sim.clients.classifying -= 1;
+                        sim.count_succeeded("classify");
+                        return sim.release_job(job);
                     }
                 }
-                sim.release_job(job);
+                Some(Reply::Refused(Refusal::UnknownJob(_) | Refusal::InputsLost(_))) => {
+                    sim.count("ephemeral jobs restarted");
+                    sim.release_job(job);
+                    return sim.submit_ephemeral(client);
+                }
+                _ => client.host = sim.random_member().unwrap_or(client.host),
             }
-            // The job's lease has expired.
-            Some(Reply::Refused(Refusal::UnknownJob(_))) => {}
-            _ => sim.after(POLL_INTERVAL, |sim| sim.poll_rows(client)),
+            sim.after(POLL_INTERVAL, move |sim| sim.exchange_images(client, job));
         });
     }
 
-    /// Releases the job once the client has all rows. Retries until that is answered.
+    /// P7: each row is the right one for its image.
+    fn take_rows(&mut self, client: &mut Client, job: JobId, delivery: Delivery) {
+        if client.cursor != RowCursor::default() && client.cursor.term != delivery.cursor.term {
+            self.count("takeovers during an ephemeral job");
+        }
+        client.cursor = delivery.cursor;
+        for (index, outcome) in delivery.rows {
+            let Some(image) = client.pending.remove(&index) else {
+                self.count("rows delivered again");
+                continue;
+            };
+            client.staged = client.staged.max(index + 1);
+            let expected = expected_outcome(image.digest);
+            let is_blamed = matches!(&outcome, Outcome::Error(it) if it.contains("nodes failed"));
+            if outcome != expected && !is_blamed {
+                let message =
+                    format!("input {index} of job {job} has {outcome:?}, not {expected:?}");
+                self.report_violation("P7", message);
+            }
+        }
+    }
+
+    /// P7: the log never says that a row is done which the client lacks, because nothing would
+    /// compute it again.
+    fn check_done_rows_arrived(&mut self, client: &Client, job: JobId) {
+        let state = self.leader().and_then(|id| Some(self.hosts[id].process()?.node.state()));
+        let record = state.and_then(|state| state.jobs.job(job));
+        let lost = record.and_then(|it| client.pending.keys().find(|index| it.has_row(**index)));
+        if let Some(index) = lost {
+            let message = format!("input {index} of job {job} is done, but its client has no row");
+            self.report_violation("P7", message);
+        }
+    }
+
+    /// Releases a job. Retries until that is answered.
     fn release_job(&mut self, job: JobId) {
         let retry = move |sim: &mut Sim| sim.after(POLL_INTERVAL, move |sim| sim.release_job(job));
         let Some(host) = self.random_member() else {
@@ -94,9 +154,7 @@ impl Sim {
         };
         let request = Request::Change(self.next_request_id(), JobCommand::Release(job).into());
         self.send_request(host, request, move |sim, reply| match reply {
-            Some(Reply::Done | Reply::Refused(Refusal::UnknownJob(_))) => {
-                sim.count_succeeded("classify");
-            }
+            Some(Reply::Done | Reply::Refused(Refusal::UnknownJob(_))) => {}
             _ => retry(sim),
         });
     }

@@ -759,7 +759,7 @@ impl Sim {
             if *runs == 2 {
                 self.count("inputs re-executed");
             }
-            let has_failed = self.devices.failed_inputs.contains_key(&input.blob.id);
+            let has_failed = self.devices.failed_inputs.contains_key(&input_of_job);
             if is_surplus && !has_failed && !self.checker.had_faults {
                 let message = format!(
                     "input {} of job {} ran a third time, on node-{id}, without any fault",

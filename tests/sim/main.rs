@@ -8,11 +8,11 @@
 //! configures it through the environment:
 //! - `SEED=7` replays one seed and prints its trace; `QUIET=1` suppresses the trace. `SEED=0
 //!   STEP=n` replays one step of [`three_nodes_die_at_any_step`].
-//! - `SEEDS=n` runs n seeds, starting at `WINDOW_START` (default 0). `ONCE=1` runs each only once,
+//! - `SEEDS=n` runs n seeds, starting at `FROM` (default 0). `ONCE=1` runs each only once,
 //!   for long sweeps. `ALL=1` continues after a violation.
 //! - `FAILPOINT=name` activates a failpoint, which an invariant check must catch.
 //!
-//! `SHOW=1` prints the traces of the scripted scenarios, such as those in `count_exempt_disks`.
+//! `SHOW=1` prints the traces of the scripted scenarios, such as those in `disk_faults`.
 
 mod availability;
 mod chain_replication;
@@ -241,7 +241,7 @@ fn three_nodes_die_at_any_step() {
 /// Mutation test of the invariant checks: each failpoint must cause a violation.
 ///
 /// Some Raft failpoints need more elections than a simulated cluster goes through, and are covered
-/// by the randomized tests of `dlc-raft`. `count_exempt_disks` covers those that need disk faults.
+/// by the randomized tests of `dlc-raft`. `disk_faults` covers those that need disk faults.
 #[test]
 fn failpoints_are_caught() {
     const SKIPPED: [Failpoint; 4] = [

@@ -1,6 +1,6 @@
 //! A node's slow operations: log writes, blob transfers, model loading and inference.
 //!
-//! This module models their latency and failures. `count_exempt_disks` does the same for disks, and
+//! This module models their latency and failures. `disk_faults` does the same for disks, and
 //! `disk` decides what survives a crash. The simulated models derive a label from the input's
 //! digest, so that `convergence` can verify every result row.
 
@@ -12,10 +12,10 @@ use std::time::Duration;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::Placement;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, TaskResult,
+    AssignedInput, Assignment, InputRef, LoadFailure, ModelFiles, ModelKey, Outcome, TaskResult,
 };
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, NodeId};
+use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, NodeId};
 use dlc_raft::LogWrite;
 use dlc_scheduler::jobs::Job;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
@@ -37,7 +37,7 @@ const FETCHES_MAX: usize = 64;
 #[derive(Default)]
 pub struct Devices {
     /// For each input, the nodes that failed to read it.
-    pub failed_inputs: BTreeMap<BlobId, BTreeSet<NodeId>>,
+    pub failed_inputs: BTreeMap<(JobId, u32), BTreeSet<NodeId>>,
 }
 
 /// The correct prediction for an input.
@@ -216,6 +216,44 @@ impl Sim {
         );
     }
 
+    /// Reads the inputs of a task for node `id`, as [`Sim::read_blobs`] does.
+    fn read_inputs(
+        &mut self,
+        id: HostId,
+        assignment: &Assignment,
+    ) -> (Duration, Vec<Option<Arc<[u8]>>>) {
+        let mut stored = Vec::new();
+        let mut staged = Vec::new();
+        let mut sources = Vec::new();
+        for AssignedInput { content, sources: indexes, .. } in &assignment.inputs {
+            sources =
+                indexes.iter().map(|it| assignment.holders[usize::from(*it)].clone()).collect();
+            match content {
+                InputRef::Stored(blob) => {
+                    stored.push(LocatedBlob { blob: blob.clone(), sources: sources.clone() })
+                }
+                InputRef::Staged(image) => staged.push(*image),
+            }
+        }
+        // A job has only one kind of input, and staged ones have only one holder.
+        if staged.is_empty() {
+            return self.read_blobs(id, &stored);
+        }
+        let holder = sources.first().and_then(|holder| self.host_at(holder.addr));
+        let is_reachable = |holder: &HostId| {
+            self.network.can_connect(id, *holder)
+                && self.hosts[*holder].remaining_pause(self.now) < PROGRESS_TIMEOUT
+        };
+        let Some(holder) = holder.filter(|holder| *holder == id || is_reachable(holder)) else {
+            return (PROGRESS_TIMEOUT, vec![None; staged.len()]);
+        };
+        let node = self.hosts[holder].process().map(|process| &process.node);
+        let read = |image| Some(node?.staged_image(image)?.bytes.clone());
+        let found = staged.into_iter().map(read).collect();
+        let round_trip = self.network.segment_delay() + self.network.segment_delay();
+        (self.hosts[holder].remaining_pause(self.now) + round_trip, found)
+    }
+
     /// Models the infer thread: reads a task's inputs and classifies them.
     pub fn run_task(&mut self, id: HostId, assignment: Assignment) {
         self.trace.host_event(self.now, id, "run", || format!("{assignment:?}"));
@@ -229,13 +267,7 @@ impl Sim {
         let is_loaded = process.loaded_models.contains(&assignment.model);
         self.check_task(id, &assignment);
         self.count("tasks");
-        let source = |index: &u16| assignment.holders[usize::from(*index)].clone();
-        let locate = |input: &AssignedInput| LocatedBlob {
-            blob: input.blob.clone(),
-            sources: input.sources.iter().map(source).collect(),
-        };
-        let requested: Vec<LocatedBlob> = assignment.inputs.iter().map(locate).collect();
-        let (mut elapsed, found) = self.read_blobs(id, &requested);
+        let (mut elapsed, found) = self.read_inputs(id, &assignment);
         let mut rows = Vec::new();
         for (input, bytes) in assignment.inputs.iter().zip(found) {
             let outcome = match bytes {
@@ -243,7 +275,11 @@ impl Sim {
                 Some(bytes) => expected_outcome(Digest::of(&bytes)),
                 None => {
                     let node = self.hosts[id].name.clone();
-                    self.devices.failed_inputs.entry(input.blob.id).or_default().insert(node);
+                    self.devices
+                        .failed_inputs
+                        .entry((assignment.job, input.index))
+                        .or_default()
+                        .insert(node);
                     Outcome::Unavailable("no replica could be read".into())
                 }
             };

@@ -10,8 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::log::Change;
-use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob, LocatedVersion};
+use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use dlc_sdfs::upload::{Upload, UploadOutput};
 use dlc_transport::push::Targets;
@@ -79,19 +78,13 @@ impl Sim {
         let put = PendingPut { host, files: files.clone(), history };
         let on_done: UploadHandler =
             Box::new(move |sim, blobs, result| sim.end_put(put, blobs, result, done));
-        self.upload(host, files, CatalogCommand::Put(Vec::new()).into(), on_done);
+        self.upload(host, files, on_done);
     }
 
-    pub fn upload(
-        &mut self,
-        host: HostId,
-        files: Vec<FileContent>,
-        commit: Change,
-        done: UploadHandler,
-    ) {
+    fn upload(&mut self, host: HostId, files: Vec<FileContent>, done: UploadHandler) {
         let sizes = files.iter().map(|file| (file.name.clone(), file.bytes.len() as u64));
         let id = self.next_request_id();
-        let upload = Upload::new(sizes.collect(), commit, id);
+        let upload = Upload::new(sizes.collect(), id);
         let running =
             RunningUpload { upload, host, files, blobs: Vec::new(), timer: None, done: Some(done) };
         self.drain_upload(&Rc::new(RefCell::new(running)));

@@ -139,12 +139,8 @@ impl Plan {
         };
         let faults = Fault::generate(faults, nodes, introducers);
         operations.extend(Plan::leader_bursts(rng, &faults));
-        if rng.chance(30) {
-            for _ in 0..1 + rng.below(3) {
-                let at = rng.duration_between(Duration::from_secs(11), HEAL_AT);
-                let polls_left = if rng.chance(30) { rng.below(10) } else { 1_000 };
-                operations.push((at, Operation::Classify(1 + rng.below(30), polls_left)));
-            }
+        if rng.chance(40) {
+            operations.extend(Plan::classify_commands(rng, &faults));
         }
         operations.sort_by_key(|(at, _)| *at);
         let disk_slowness = [1, 1, 1, 5, 30][rng.below(5) as usize];
@@ -158,6 +154,28 @@ impl Plan {
             disk_latency_factor: disk_slowness,
             crash_step: None,
         }
+    }
+
+    /// Generates one to three `classify` commands. Half of them begin just before a fault, which
+    /// then hits a running job.
+    fn classify_commands(
+        rng: &mut Rng,
+        faults: &[(Duration, Fault)],
+    ) -> Vec<(Duration, Operation)> {
+        let earliest = Duration::from_secs(11);
+        let mut operations = Vec::new();
+        for _ in 0..1 + rng.below(3) {
+            let (fault_at, _) = faults[rng.below(faults.len() as u64) as usize];
+            let at = if rng.chance(50) {
+                let lead = rng.duration_between(Duration::ZERO, Duration::from_secs(2));
+                fault_at.saturating_sub(lead).max(earliest)
+            } else {
+                rng.duration_between(earliest, HEAL_AT)
+            };
+            let polls_left = if rng.chance(30) { rng.below(10) } else { u64::MAX };
+            operations.push((at, Operation::Classify(1 + rng.below(60), polls_left)));
+        }
+        operations
     }
 
     /// Generates bursts of puts and gets on one file while a deposed leader may still believe that

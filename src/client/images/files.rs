@@ -15,9 +15,12 @@ use crossbeam_channel::{Receiver, bounded};
 use dlc_model::heif;
 use dlc_model::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
 use dlc_model::manifest::InputSpec;
-use dlc_model::preprocess::{FILE_BYTES_MAX, Format, ImageError, crop, decode, extract_preview};
+use dlc_model::preprocess::{
+    FILE_BYTES_MAX, Format, ImageError, crop, crop_pixels, decode, extract_preview,
+};
 use dlc_protocol::patterns::compare_natural;
-use dlc_protocol::types::{Digest, FileName};
+use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
+use dlc_protocol::types::Digest;
 use dlc_util::terminal::notice;
 use parking_lot::Mutex;
 use walkdir::{DirEntry, WalkDir};
@@ -29,9 +32,8 @@ const HEADER_BYTES: u64 = 64;
 /// Size limit of a local file in bytes, enough for 64 megapixels in any format. Files between
 /// [`FILE_BYTES_MAX`] and this limit are converted to JPEG.
 pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
-const READERS_MAX: usize = 8;
-/// Capacity of the queue between the reader threads and the uploader.
-const READ_QUEUE_MAX: usize = 8;
+/// Capacity of the queue behind the reader threads. It bridges one exchange with the cluster.
+const READ_QUEUE_MAX: usize = 64;
 /// Held while a large file is in memory.
 static LARGE_FILE_LOCK: Mutex<()> = Mutex::new(());
 
@@ -60,15 +62,37 @@ pub enum InputError {
     EmptyDirectory(PathBuf),
 }
 
-/// An encoded image that is ready for upload.
+/// An image file in a format that nodes can decode.
 #[derive(Clone)]
 pub struct Image {
-    /// The name of the job input. It identifies the image to the user.
-    pub(crate) name: FileName,
     /// The digest of `bytes`.
     pub digest: Digest,
     /// The file's content, after any conversion to JPEG.
     pub bytes: Arc<Vec<u8>>,
+}
+
+impl Image {
+    /// Returns what a model with this input needs of the image: the crop, or the file if that is
+    /// smaller. Both give the same result.
+    ///
+    /// # Errors
+    /// The image cannot be decoded.
+    pub(crate) fn for_model(&self, input: &InputSpec) -> Result<StagedImage, ImageError> {
+        let file = || Ok(StagedImage::new(ImageEncoding::File, &self.bytes));
+        if self.bytes.len() <= 3 * input.height as usize * input.width as usize {
+            return file();
+        }
+        match crop_pixels(&self.bytes, input) {
+            Ok(pixels) => Ok(StagedImage::new(ImageEncoding::Pixels, &pixels)),
+            // This machine's fault, which a node may not have.
+            Err(ImageError::NoDecoder(_) | ImageError::OutOfMemory(_))
+                if self.bytes.len() <= EXCHANGE_BYTES_MAX =>
+            {
+                file()
+            }
+            Err(error) => Err(error),
+        }
+    }
 }
 
 /// The result of reading a file. Once an image is queued for upload, `I` is just its [`Digest`].
@@ -80,6 +104,17 @@ pub enum FileContent<I = Image> {
     Invalid(String),
     /// Not an image, with the reason. It is skipped.
     NotImage(String),
+}
+
+impl<I> FileContent<I> {
+    /// Converts the image, if there is one.
+    pub(crate) fn map<J>(self, convert: impl FnOnce(I) -> J) -> FileContent<J> {
+        match self {
+            FileContent::Image(image) => FileContent::Image(convert(image)),
+            FileContent::Invalid(reason) => FileContent::Invalid(reason),
+            FileContent::NotImage(reason) => FileContent::NotImage(reason),
+        }
+    }
 }
 
 /// A file under the user's paths.
@@ -199,24 +234,29 @@ fn unreadable_message(error: &io::Error) -> String {
     format!("the file cannot be read: {error}")
 }
 
-/// Reads the `files` with these indexes on background threads. Results arrive in any order.
-pub(crate) fn read_all(
+/// Reads the `files` with these indexes on one background thread per core, and passes each image
+/// through `prepare` there. Results arrive in any order.
+pub(crate) fn read_all<I: Send + 'static>(
     files: &Arc<[InputFile]>,
     indexes: Vec<usize>,
-) -> Receiver<(usize, FileContent)> {
+    prepare: impl Fn(Image) -> I + Send + Sync + 'static,
+) -> Receiver<(usize, FileContent<I>)> {
+    let prepare = Arc::new(prepare);
     let (contents, read_contents) = bounded(READ_QUEUE_MAX);
     let next = Arc::new((AtomicUsize::new(0), indexes));
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
-    for _ in 0..threads.min(READERS_MAX) {
+    for _ in 0..threads {
         let files = files.clone();
         let contents = contents.clone();
         let next = next.clone();
+        let prepare = prepare.clone();
         std::thread::spawn(move || {
             let (next, indexes) = &*next;
             // Sending fails if the command has ended early.
             while let Some(index) = indexes.get(next.fetch_add(1, Ordering::Relaxed))
-                && contents.send((*index, read(&files[*index]))).is_ok()
-            {}
+                && contents.send((*index, read(&files[*index]).map(&*prepare))).is_ok()
+            {
+            }
         });
     }
     read_contents
@@ -276,7 +316,7 @@ pub(crate) fn read_file(path: &Path) -> io::Result<FileContent> {
     }
     bytes.reserve_exact(metadata.len().saturating_sub(HEADER_BYTES) as usize);
     file.take(UNCONVERTED_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(image(format, bytes, path.to_str()).map_or_else(FileContent::Invalid, FileContent::Image))
+    Ok(image(format, bytes).map_or_else(FileContent::Invalid, FileContent::Image))
 }
 
 fn too_large_message(bytes: u64) -> String {
@@ -284,21 +324,16 @@ fn too_large_message(bytes: u64) -> String {
     format!("the file is too large ({megabytes} MiB): convert it to JPEG")
 }
 
-/// Prepares the content of an image file for upload.
-///
-/// If `name` is missing or is not a valid input name, the digest is used instead.
+/// Prepares the content of an image file for the nodes.
 ///
 /// # Errors
 /// The image cannot be converted, or is too large. The message is meant for its error row.
-pub fn image(format: Format, bytes: Vec<u8>, name: Option<&str>) -> Result<Image, String> {
+pub fn image(format: Format, bytes: Vec<u8>) -> Result<Image, String> {
     let bytes = convert(format, &bytes)?.unwrap_or(bytes);
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(too_large_message(bytes.len() as u64));
     }
-    let digest = Digest::of(&bytes);
-    let named = |name: &str| FileName::for_job_input(name).ok();
-    let name = name.and_then(named).or_else(|| named(&digest.to_string()));
-    Ok(Image { name: name.expect("a digest is a valid name"), digest, bytes: bytes.into() })
+    Ok(Image { digest: Digest::of(&bytes), bytes: bytes.into() })
 }
 
 /// Converts an image to JPEG if nodes cannot decode it, or if that makes it much smaller. Returns

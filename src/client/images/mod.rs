@@ -7,10 +7,12 @@
 //! | [`run`] | runs a model over local files, skipping cached results |
 //! | [`files`] | finds, reads and converts image files |
 //! | [`cache`] | the on-disk result cache |
-//! | [`pipeline`] | submits images as jobs, and polls for their rows |
+//! | [`pipeline`] | feeds images from memory or from files into a session |
+//! | [`session`] | stages images for a job, and takes their rows |
 
 pub mod cache;
 pub mod classifier;
 pub mod files;
 pub mod pipeline;
 pub mod run;
+pub mod session;

@@ -10,19 +10,20 @@ use dlc_protocol::types::Digest;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use indicatif::ProgressBar;
+use parking_lot::Mutex;
 use rayon::prelude::*;
 
 use super::cache::{AppendLog, ResultCache, fingerprint};
-use super::files::{FileContent, InputFile};
-use super::pipeline::InferencePipeline;
-use super::{files, pipeline};
-use crate::{Client, ClientError};
+use super::files::{self, FileContent, Image, InputFile};
+use super::pipeline::{InferencePipeline, PreparedImage};
+use super::session::JobSpec;
+use crate::{Client, ClientError, registry};
 
 /// What became of a finished file.
 pub enum FileOutcome<'a> {
     /// The image was submitted, or its result was cached.
     Image {
-        /// The digest of the image as it was uploaded.
+        /// The digest of the image after any conversion to JPEG.
         digest: Digest,
         /// The model's output, or the node's error.
         outcome: Outcome,
@@ -106,11 +107,19 @@ impl<'a> CachedRun<'a> {
         let pipeline = if uncached.is_empty() {
             None
         } else {
-            let spec =
-                pipeline::JobSpec { model: model.model.key(), title, group: None, output_kind };
-            let contents = files::read_all(&files, uncached);
-            let images: HashSet<Digest> = cache.digests().collect();
-            Some(InferencePipeline::start(client, spec, contents, images)?)
+            let input = registry::read_manifest(client, model)?.input;
+            let spec = JobSpec { model: model.model.key(), input, title, group: None, output_kind };
+            let seen: Mutex<HashSet<Digest>> = Mutex::new(cache.digests().collect());
+            let prepare = move |image: Image| {
+                let is_new = seen.lock().insert(image.digest);
+                PreparedImage {
+                    digest: image.digest,
+                    input: is_new.then(|| image.for_model(&input)),
+                }
+            };
+            let count = uncached.len();
+            let contents = files::read_all(&files, uncached, prepare);
+            Some(InferencePipeline::start(client, spec, contents, count)?)
         };
         Ok(CachedRun {
             files,
@@ -128,7 +137,7 @@ impl<'a> CachedRun<'a> {
     /// Blocks for up to one poll interval, and records the new results.
     ///
     /// # Errors
-    /// The user interrupted the run, an upload failed, a job was cancelled, or no node is
+    /// The user interrupted the run, the job was refused or cancelled, or no node is
     /// reachable.
     pub fn poll(&mut self) -> Result<(), ClientError> {
         self.interruptible.check()?;

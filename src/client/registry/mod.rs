@@ -177,10 +177,7 @@ pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> 
 ///
 /// # Errors
 /// It has no readable replica, or is invalid.
-pub(crate) fn read_manifest(
-    client: &mut Client,
-    model: &PublishedModel,
-) -> Result<Manifest, ClientError> {
+pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Manifest, ClientError> {
     let name = model.manifest.blob.name.as_str();
     let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
     Ok(manifest.map_err(RegistryError::Manifest)?)

@@ -14,7 +14,6 @@ use dlc_protocol::types::FileName;
 
 pub(crate) use self::download::read;
 pub use self::download::{Consistency, Downloaded, get, save_each};
-pub(crate) use self::upload::upload;
 pub use self::upload::{Content, put, put_one};
 use crate::{Client, ClientError, ask};
 

@@ -15,9 +15,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Sender, bounded};
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{Refusal, Reply, UploadRequest};
-use dlc_protocol::log::Change;
 use dlc_protocol::peer::{BlobHeader, TargetAck};
-use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
+use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::{BlobId, Digest, FileName, Time};
 use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
 use dlc_transport::Dialer;
@@ -114,7 +113,7 @@ impl Content {
 /// Uploads one file as the next version of `name`, with a progress bar if it is large.
 ///
 /// # Errors
-/// As for [`upload`].
+/// As for [`put`].
 pub fn put_one(
     client: &mut Client,
     content: Content,
@@ -130,34 +129,29 @@ pub fn put_one(
 /// Uploads up to [`dlc_protocol::client::PUT_FILES_MAX`] files, and returns their new versions.
 ///
 /// # Errors
-/// As for [`upload`].
+/// A local file cannot be read or changes during the upload, too few replicas were written, the
+/// commit is refused, or the node is unreachable.
 pub fn put(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
     bar: &ProgressBar,
 ) -> Result<Vec<LocatedVersion>, ClientError> {
-    let commit = CatalogCommand::Put(Vec::new()).into();
-    let Reply::Located(versions) = upload(client, files, commit, bar)? else {
+    let Reply::Located(versions) = upload(client, files, bar)? else {
         return Err(client.unexpected());
     };
     Ok(versions)
 }
 
-/// Uploads `files`, proposes `commit` with the uploaded blobs filled in, and returns its reply.
-///
-/// # Errors
-/// A local file cannot be read or changes during the upload, too few replicas were written, the
-/// commit is refused, or the node is unreachable.
-pub(crate) fn upload(
+/// Drives an [`Upload`], and returns the reply to its commit.
+fn upload(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
-    commit: Change,
     bar: &ProgressBar,
 ) -> Result<Reply, ClientError> {
     let started = Instant::now();
     let now = || Time(started.elapsed().as_nanos() as u64);
     let sizes = files.iter().map(|(name, content)| (name.clone(), content.bytes()));
-    let mut upload = Upload::new(sizes.collect(), commit, client.next_request_id());
+    let mut upload = Upload::new(sizes.collect(), client.next_request_id());
     let mut local_error = None;
     let mut target_error = None;
     let files: Arc<[(FileName, Content)]> = files.into();

@@ -2,6 +2,7 @@
 
 pub(crate) mod accuracy;
 pub(crate) mod infer;
+pub(crate) mod inputs;
 pub(crate) mod load;
 pub(crate) mod local_models;
 pub(crate) mod prefetch;

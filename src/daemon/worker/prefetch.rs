@@ -7,11 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{BlobId, Digest, Member, Time};
+use dlc_protocol::types::{Digest, Time};
 
-/// Cache capacity, in bytes. The batch being decoded may exceed it.
-const DECODED_BYTES_MAX: usize = 64 << 20;
+use super::inputs::{InputId, InputTensor, LocatedInput};
+
+/// Cache capacity in bytes: at least this much, and this much per compute thread. The batch being
+/// decoded may exceed it.
+const DECODED_BYTES_MIN: usize = 64 << 20;
+const DECODED_BYTES_PER_THREAD: usize = 8 << 20;
 /// Maximum number of queued inputs. Further hints are ignored.
 const PENDING_MAX: usize = 8_192;
 /// Limits on one prefetch batch, in inputs and in bytes, to bound memory use. A batch may always
@@ -22,17 +25,14 @@ const BATCH_BYTES_MAX: u64 = 64 << 20;
 /// nodes have processed them.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// A preprocessed image: the model's input tensor.
-pub(crate) type InputTensor = Vec<f32>;
-
 #[derive(Default)]
 pub(crate) struct Prefetcher {
-    /// Keyed by blob, model digest and sequence number, with the time at which decoding started.
+    /// Keyed by content, model digest and sequence number, with the time at which decoding started.
     /// An input hinted by two jobs with the same model is decoded and stored twice.
-    decoded: BTreeMap<(BlobId, Digest, u64), (Time, InputTensor)>,
+    decoded: BTreeMap<(InputId, Digest, u64), (Time, InputTensor)>,
     next_sequence: u64,
     decoded_bytes: usize,
-    pending: VecDeque<(ModelKey, LocatedBlob)>,
+    pending: VecDeque<(ModelKey, LocatedInput)>,
 }
 
 impl Prefetcher {
@@ -48,8 +48,8 @@ impl Prefetcher {
                 if self.pending.len() >= PENDING_MAX {
                     return;
                 }
-                let file = locate(input, &assignment.holders);
-                self.pending.push_back((hint.model.clone(), file));
+                let input = LocatedInput::new(input, &assignment.holders);
+                self.pending.push_back((hint.model.clone(), input));
             }
         }
     }
@@ -63,20 +63,20 @@ impl Prefetcher {
     ) -> Vec<Option<InputTensor>> {
         let mut missing = BTreeSet::new();
         let take = |input: &AssignedInput| {
-            let key_range =
-                (input.blob.id, model.digest, 0)..=(input.blob.id, model.digest, u64::MAX);
+            let id = InputId::from(&input.content);
+            let key_range = (id, model.digest, 0)..=(id, model.digest, u64::MAX);
             let first_key = self.decoded.range(key_range).next().map(|(key, _)| *key);
             let decoded = first_key.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);
             match &decoded {
                 Some(decoded) => self.decoded_bytes -= size_of_val(&decoded[..]),
-                None => drop(missing.insert(input.blob.id)),
+                None => drop(missing.insert(id)),
             }
             decoded
         };
         let taken = inputs.iter().map(take).collect();
-        let is_missing = |key: &ModelKey, blob| missing.contains(&blob) && key == model;
-        self.pending.retain(|(model, file)| !is_missing(model, file.blob.id));
+        let is_missing = |key: &ModelKey, id| missing.contains(&id) && key == model;
+        self.pending.retain(|(model, input)| !is_missing(model, input.id()));
         taken
     }
 
@@ -86,71 +86,67 @@ impl Prefetcher {
         &mut self,
         now: Time,
         compute_threads: usize,
-    ) -> Option<(ModelKey, Vec<LocatedBlob>)> {
-        if self.decoded_bytes >= DECODED_BYTES_MAX {
+    ) -> Option<(ModelKey, Vec<LocatedInput>)> {
+        let capacity = DECODED_BYTES_MIN.max(DECODED_BYTES_PER_THREAD * compute_threads);
+        if self.decoded_bytes >= capacity {
             let is_stale =
                 |_: &_, (started, _): &mut (Time, InputTensor)| *started + STALE_AFTER <= now;
             let stale = self.decoded.extract_if(.., is_stale);
             let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded[..]));
             self.decoded_bytes -= bytes.sum::<usize>();
         }
-        if self.decoded_bytes >= DECODED_BYTES_MAX {
+        if self.decoded_bytes >= capacity {
             self.pending.clear();
         }
         let model = self.pending.front()?.0.clone();
         let mut bytes = 0;
-        let fits_batch = |(index, (key, file)): &(usize, &(ModelKey, LocatedBlob))| {
-            bytes += file.blob.bytes;
+        let fits_batch = |(index, (key, input)): &(usize, &(ModelKey, LocatedInput))| {
+            // A staged image is smaller than its tensor.
+            if let LocatedInput::Stored(file) = input {
+                bytes += file.blob.bytes;
+            }
             let fits =
                 *index < compute_threads || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX);
             fits && *key == model
         };
         let pending = self.pending.iter().enumerate();
         let count = pending.take_while(fits_batch).count();
-        let files = self.pending.drain(..count).map(|(_, file)| file);
-        Some((model, files.collect()))
+        let inputs = self.pending.drain(..count).map(|(_, input)| input);
+        Some((model, inputs.collect()))
     }
 
-    /// Returns the unprocessed tail of a batch to the front of the queue.
-    pub(crate) fn requeue(&mut self, model: &ModelKey, files: Vec<LocatedBlob>) {
-        let files = files.into_iter().rev();
-        files.for_each(|file| self.pending.push_front((model.clone(), file)));
+    /// Returns the unprocessed inputs of a batch to the front of the queue.
+    pub(crate) fn requeue(&mut self, model: &ModelKey, inputs: Vec<LocatedInput>) {
+        for input in inputs.into_iter().rev() {
+            self.pending.push_front((model.clone(), input));
+        }
     }
 
     pub(crate) fn add_decoded(
         &mut self,
         model: &ModelKey,
-        blob: BlobId,
+        id: InputId,
         started: Time,
         decoded: InputTensor,
     ) {
         self.decoded_bytes += size_of_val(&decoded[..]);
-        self.decoded.insert((blob, model.digest, self.next_sequence), (started, decoded));
+        self.decoded.insert((id, model.digest, self.next_sequence), (started, decoded));
         self.next_sequence += 1;
-    }
-}
-
-/// Pairs an input's blob with its holders. `input.sources` contains indices into `holders`.
-pub(crate) fn locate(input: &AssignedInput, holders: &[Member]) -> LocatedBlob {
-    let source = |index: &u16| holders.get(usize::from(*index)).cloned();
-    LocatedBlob {
-        blob: input.blob.clone(),
-        sources: input.sources.iter().filter_map(source).collect(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::scheduler::{AssignmentId, OutputKind, PrefetchHint};
+    use dlc_protocol::scheduler::{AssignmentId, InputRef, OutputKind, PrefetchHint};
+    use dlc_protocol::staging::StagedId;
     use dlc_protocol::types::{JobId, Term};
-    use test_fixtures::inputs;
 
     use super::*;
 
     fn input(counter: u64) -> AssignedInput {
         AssignedInput {
             index: counter as u32,
-            blob: inputs(counter as u32 + 1).remove(counter as usize),
+            content: InputRef::Staged(StagedId { job: JobId(0), index: counter as u32 }),
             sources: Vec::new(),
         }
     }
@@ -173,12 +169,12 @@ mod tests {
         Time(0) + Duration::from_secs(n)
     }
 
-    /// Decodes each input of the next batch to `count` copies of its blob counter.
+    /// Decodes each input of the next batch to `count` copies of its index.
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
-        let (model, files) = prefetcher.next_batch(now, 1).expect("pending");
-        for file in files {
-            let decoded = vec![file.blob.id.counter as f32; count];
-            prefetcher.add_decoded(&model, file.blob.id, now, decoded);
+        let (model, inputs) = prefetcher.next_batch(now, 1).expect("pending");
+        for input in inputs {
+            let InputId::Staged(StagedId { index, .. }) = input.id() else { panic!("not staged") };
+            prefetcher.add_decoded(&model, input.id(), now, vec![index as f32; count]);
         }
     }
 
@@ -234,7 +230,7 @@ mod tests {
         let mut prefetcher = Prefetcher::default();
         prefetcher.add_hints(&mut assignment(0..PENDING_MAX as u64 + 9));
         assert_eq!(prefetcher.pending.len(), PENDING_MAX);
-        decode(&mut prefetcher, second(0), DECODED_BYTES_MAX / 4 / BATCH_INPUTS_MAX);
+        decode(&mut prefetcher, second(0), DECODED_BYTES_MIN / 4 / BATCH_INPUTS_MAX);
         assert!(prefetcher.next_batch(second(29), 1).is_none() && prefetcher.is_idle());
         prefetcher.add_hints(&mut assignment(9_000..9_003));
         assert_eq!(prefetcher.next_batch(second(30), 1).expect("room").1.len(), 3);

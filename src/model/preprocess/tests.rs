@@ -510,3 +510,25 @@ fn raw_files_use_their_largest_preview() {
         assert_eq!(decode(&file), Ok(expected.clone()));
     }
 }
+
+#[test]
+fn cropping_elsewhere_yields_exactly_the_same_tensor() {
+    let color = DynamicImage::from(textured(300, 200));
+    let translucent = RgbaImage::from_fn(90, 120, |x, y| Rgba([x as u8, y as u8, 9, 2 * x as u8]));
+    let files = [
+        jpeg(&color),
+        jpeg_with_orientation(&color, 6),
+        jpeg(&color.to_luma8().into()),
+        png(color.to_rgb16()),
+        png(DynamicImage::from(translucent.clone()).to_luma_alpha8()),
+        png(translucent),
+    ];
+    for (index, file) in files.iter().enumerate() {
+        for manifest in [manifest(3, 24, 20, 32), manifest(1, 24, 20, 32)] {
+            let pixels = crop_pixels(file, &manifest.input).expect("cropped");
+            let direct = preprocess_image(file, &manifest).expect("decoded");
+            assert_eq!(normalize_pixels(&pixels, &manifest), Some(direct), "file {index}");
+            assert_eq!(normalize_pixels(&pixels[1..], &manifest), None);
+        }
+    }
+}

@@ -17,7 +17,6 @@ use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;
-use dlc_scheduler::Capacity;
 use dlc_scheduler::jobs::{BATCH_MAX, WEIGHT_MAX};
 use dlc_sdfs::Candidates;
 
@@ -102,6 +101,10 @@ impl Coordinator {
                 send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             }
             Request::Read(request) => self.pending.new_reads.push((to, request)),
+            Request::Exchange(exchange) => {
+                let reply = self.exchange(ctx, &to.server, exchange);
+                send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
+            }
             Request::Change(id, request) => self.handle_change(ctx, to, id, request),
             // Nodes serve these themselves.
             Request::Connection(_) | Request::Node(_) => {
@@ -121,7 +124,7 @@ impl Coordinator {
         match request {
             UploadRequest::PutBegin { .. } if ctx.state.is_rebuilding => Err(Refusal::Rebuilding),
             UploadRequest::PutBegin { names, failed } => {
-                check_roles(&names, &[FileRole::User, FileRole::JobInput])?;
+                check_not_reserved(&names)?;
                 let members = Candidates::new(&ctx.view, &self.unreachable);
                 self.uploads.begin(ctx.now, names, failed, from, &members).map(Reply::Placements)
             }
@@ -150,7 +153,7 @@ impl Coordinator {
             return;
         }
         let accepted = self.validate_change(ctx, &request).map(|()| match request.uploads() {
-            [] => self.propose_change(ctx, id, request.clone()),
+            [] => propose_change(ctx, id, request.clone()),
             files => drop(
                 self.new_files.insert(CommitOwner::Upload(id), self.planner.add_new_files(files)),
             ),
@@ -168,22 +171,9 @@ impl Coordinator {
         id: RequestId,
         files: Vec<UploadedFile>,
     ) {
-        if let Some((change, _)) = self.pending.changes.get(&id) {
-            self.propose_change(ctx, id, change.clone().with_uploads(files));
+        if self.pending.changes.contains_key(&id) {
+            ctx.propose(Some(id), CatalogCommand::Put(files));
         }
-    }
-
-    /// Proposes a change after filling in what only the coordinator knows: time and batch size.
-    fn propose_change(&self, ctx: &mut Context, id: RequestId, mut change: Change) {
-        match &mut change {
-            Change::Job(JobCommand::Submit { at, .. }) => *at = ctx.wall_now(),
-            Change::Job(JobCommand::SubmitEphemeral { inputs, batch, at, .. }) => {
-                *batch = choose_batch_size(inputs.len(), self.scheduler.capacity());
-                *at = ctx.wall_now();
-            }
-            _ => {}
-        }
-        ctx.propose(Some(id), change);
     }
 
     /// Validates the arguments, and whatever depends on this coordinator's volatile state.
@@ -196,12 +186,8 @@ impl Coordinator {
         check_encoding(change)?;
         match change {
             Change::Catalog(Put(files)) => {
-                check_roles(files.iter().map(|file| &file.blob.name), &[FileRole::User])?;
+                check_not_reserved(files.iter().map(|file| &file.blob.name))?;
                 self.uploads.commit(ctx.now, files)
-            }
-            Change::Job(SubmitEphemeral { inputs, .. }) => {
-                check_roles(inputs.iter().map(|file| &file.blob.name), &[FileRole::JobInput])?;
-                self.uploads.commit(ctx.now, inputs)
             }
             Change::Catalog(Delete(names)) => check_file_count(names.len(), DELETE_FILES_MAX),
             Change::Catalog(Adopt(_) | EndRebuild) if !ctx.state.is_rebuilding => {
@@ -216,10 +202,17 @@ impl Coordinator {
                 check_batch_size(*batch).and(check_weight(*weight))
             }
             Change::Catalog(ChangeReplicas(_) | BeginRebuild)
-            | Change::Job(TasksFinished(_) | Completed { .. }) => Err(Refusal::CoordinatorOnly),
+            | Change::Job(TasksFinished(_) | AddInputs { .. } | Completed { .. }) => {
+                Err(Refusal::CoordinatorOnly)
+            }
             Change::Catalog(EndRebuild | SetRetention(_))
             | Change::Job(
-                Publish { .. } | RemoveModel(_) | Control { .. } | Release(_) | CancelAll,
+                Publish { .. }
+                | RemoveModel(_)
+                | SubmitEphemeral { .. }
+                | Control { .. }
+                | Release(_)
+                | CancelAll,
             ) => Ok(()),
         }
     }
@@ -274,9 +267,6 @@ impl Coordinator {
     /// Serves the reads of `id`, for which the leadership has been confirmed.
     pub(crate) fn handle_read_ready(&mut self, ctx: &mut Context, id: ReadId) {
         for (to, request) in self.pending.take_reads(id) {
-            if let ReadRequest::Rows { job, .. } = request {
-                self.leases.renew(ctx.now, job);
-            }
             let reply = self.read(ctx, &request);
             send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
         }
@@ -300,12 +290,14 @@ fn send_retry(ctx: &mut Context, ForwardId { server, token }: ForwardId) {
     ctx.send(server, PeerMessage::Retry { token });
 }
 
-/// Chooses the batch size of an ephemeral job: up to four times a node's `parallelism`, because
-/// compute threads wait for each other at the end of a task. It is smaller if the job would not
-/// keep all `nodes` busy otherwise.
-fn choose_batch_size(images: usize, Capacity { nodes, parallelism }: Capacity) -> u32 {
-    let rounds = 1 + images / (2 * usize::from(parallelism) * nodes).max(1);
-    (rounds.min(4) as u32 * u32::from(parallelism)).clamp(1, BATCH_MAX)
+/// Proposes a client's change. A job gets its submission time from the coordinator's clock.
+fn propose_change(ctx: &mut Context, id: RequestId, mut change: Change) {
+    if let Change::Job(JobCommand::Submit { at, .. } | JobCommand::SubmitEphemeral { at, .. }) =
+        &mut change
+    {
+        *at = ctx.wall_now();
+    }
+    ctx.propose(Some(id), change);
 }
 
 /// Refuses a change whose log entry could not be replicated or decoded: once committed, it would
@@ -324,11 +316,8 @@ fn check_file_count(files: usize, limit: usize) -> Result<(), Refusal> {
     if files <= limit { Ok(()) } else { Err(Refusal::TooManyFiles { files, limit }) }
 }
 
-fn check_roles<'a>(
-    names: impl IntoIterator<Item = &'a FileName>,
-    allowed: &[FileRole],
-) -> Result<(), Refusal> {
-    match names.into_iter().find(|name| !allowed.contains(&name.role())) {
+fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Result<(), Refusal> {
+    match names.into_iter().find(|name| name.role() != FileRole::User) {
         Some(name) => Err(Refusal::Reserved(name.clone())),
         None => Ok(()),
     }
@@ -357,14 +346,5 @@ mod tests {
         };
         assert!(!is_full(PENDING_MAX - 1));
         assert!(is_full(PENDING_MAX));
-    }
-
-    #[test]
-    fn small_jobs_get_smaller_batches() {
-        let batch =
-            |images, nodes, parallelism| choose_batch_size(images, Capacity { nodes, parallelism });
-        assert_eq!([batch(23, 6, 2), batch(24, 6, 2), batch(999, 6, 2)], [2, 4, 8]);
-        assert_eq!(batch(5, 0, 0), 1);
-        assert_eq!(batch(1 << 20, 1, 60_000), BATCH_MAX);
     }
 }

@@ -8,7 +8,7 @@
 //! | this one | drives scheduling, uploads, repair and voter changes |
 //! | [`commands`] | validates and proposes client requests, and replies once that is safe |
 //! | [`reads`] | builds replies from the replicated state |
-//! | [`leases`] | cancels ephemeral jobs whose clients are gone |
+//! | [`ephemeral_jobs`] | serves the clients of ephemeral jobs, and tracks their leases |
 //! | [`result_files`] | stores the result file of a finished job, and ends the job |
 //! | [`voters`] | chooses the voters |
 //!
@@ -17,7 +17,7 @@
 //! sends through it.
 
 mod commands;
-mod leases;
+mod ephemeral_jobs;
 mod reads;
 mod result_files;
 mod voters;
@@ -28,7 +28,7 @@ use std::time::Duration;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Assignment, JobCommand, SchedulerMessage, WorkerReport};
+use dlc_protocol::scheduler::{Assignment, InputRef, JobCommand, SchedulerMessage, WorkerReport};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion, SdfsMessage, UploadedFile};
 use dlc_protocol::types::{
     Blob, BlobId, Index, JobId, Member, NodeId, RequestId, ServerId, Term, Time, View,
@@ -40,7 +40,7 @@ use dlc_sdfs::planner::{NewFiles, Planner, PullCommands};
 use dlc_sdfs::{Candidates, Ring};
 
 use self::commands::PendingRequests;
-use self::leases::Leases;
+use self::ephemeral_jobs::Leases;
 use self::result_files::ResultStage;
 use crate::context::Context;
 use crate::state::{AppliedRequest, ApplyOutcome, ReplicatedState};
@@ -336,13 +336,12 @@ impl Coordinator {
         let now = ctx.now;
         self.scheduler.handle_timeout(now, &ctx.state.jobs);
         loop {
-            let holds = |node: &NodeId, input: &Blob| {
-                let record = ctx.state.catalog.record(&input.id);
-                let mut replicas = record.into_iter().flat_map(|record| &record.replicas);
-                replicas
-                    .any(|server| server.node == *node && ctx.view.live_member(server).is_some())
+            let holders = |file: &Blob| {
+                let live = stored_holders(&ctx.state, file).iter();
+                let live = live.filter(|server| ctx.view.live_member(server).is_some());
+                live.map(|server| server.node.clone()).collect()
             };
-            let output = self.scheduler.poll_output(now, &ctx.state.jobs, &holds);
+            let output = self.scheduler.poll_output(now, &ctx.state.jobs, &holders);
             match output {
                 Some(SchedulerOutput::Assign(to, mut assignment)) => {
                     add_sources(&mut assignment, &ctx.state, &ctx.view);
@@ -420,14 +419,22 @@ impl Coordinator {
     }
 }
 
+fn stored_holders<'a>(state: &'a ReplicatedState, file: &Blob) -> &'a [ServerId] {
+    state.catalog.record(&file.id).map_or(&[], |record| &record.replicas)
+}
+
 /// Fills in the live holders of a task's inputs and of its prefetch hints.
 fn add_sources(assignment: &mut Assignment, state: &ReplicatedState, view: &View) {
     let holders = &mut assignment.holders;
     let hinted = assignment.hints.iter_mut().flat_map(|hint| &mut hint.inputs);
     for input in assignment.inputs.iter_mut().chain(hinted) {
-        let record = state.catalog.record(&input.blob.id);
-        let replicas = record.into_iter().flat_map(|record| &record.replicas);
-        for member in replicas.filter_map(|server| view.live_member(server)) {
+        let servers = match &input.content {
+            InputRef::Stored(file) => stored_holders(state, file),
+            InputRef::Staged(id) => {
+                state.jobs.job(id.job).map_or(&[][..], |it| it.holder.as_slice())
+            }
+        };
+        for member in servers.iter().filter_map(|server| view.live_member(server)) {
             let is_member = |holder: &Member| holder.node == member.node;
             let known = holders.iter().position(is_member);
             let position = known.unwrap_or_else(|| {

@@ -23,6 +23,7 @@ impl Coordinator {
         let jobs = &ctx.state.jobs;
         let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
         let rows = |job: &Job, rows: Option<Vec<Row>>| match job.completed {
+            _ if job.is_ephemeral => Reply::Refused(Refusal::JobEphemeral(job.id)),
             Some(_) => Reply::RowsInResultFile,
             None => Reply::Rows(rows.unwrap_or_default()),
         };
@@ -74,7 +75,7 @@ impl Coordinator {
     }
 
     /// Fails if a job is stuck because every live node has rejected its model.
-    fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
+    pub(super) fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
         let status = job.status(self.scheduler.has_started(job.id));
         let is_waiting = matches!(status, JobStatus::Queued | JobStatus::InProgress)
             && job.row_count < job.total;
@@ -134,7 +135,8 @@ impl Coordinator {
             let stats = self.scheduler.stats(jobs.job(info.job)?, ctx.now, ctx.uptime());
             Some(JobSummary { info, stats })
         };
-        let infos = jobs.infos(&|job| self.scheduler.has_started(job)).into_iter();
+        let has_started = |job| self.scheduler.has_started(job);
+        let infos = jobs.infos(&has_started, self.scheduler.automatic_batch()).into_iter();
         let infos = infos.filter(|info| only.is_none_or(|job| job == info.job));
         Reply::Jobs(infos.filter_map(describe).collect())
     }

@@ -10,7 +10,6 @@ use dlc_protocol::peer::ForwardId;
 use dlc_protocol::scheduler::{Accuracy, JobCommand};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, FileName, JobId, Time};
-use dlc_scheduler::jobs::Job;
 use dlc_sdfs::Candidates;
 
 use super::{CommitOwner, Coordinator};
@@ -44,10 +43,8 @@ impl ResultStage {
 impl Coordinator {
     /// Advances every job that has all its rows by one step.
     pub(super) fn publish_results(&mut self, ctx: &mut Context) {
-        // An ephemeral job lasts until its client has read the rows and released it.
-        let is_over = |job: &&Job| job.is_final() && (job.cancelled || !job.is_ephemeral);
         let complete =
-            ctx.state.jobs.unfinished().filter(|job| is_over(job) && !ctx.state.is_rebuilding);
+            ctx.state.jobs.unfinished().filter(|job| job.is_final() && !ctx.state.is_rebuilding);
         let complete: Vec<(JobId, bool)> = complete.map(|job| (job.id, job.is_ephemeral)).collect();
         self.results.retain(|job, _| complete.binary_search_by_key(job, |it| it.0).is_ok());
         for (job, is_ephemeral) in complete {

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use dlc_client::images::cache::ResultCache;
 use dlc_client::images::files::Image;
-use dlc_client::images::pipeline::JobSpec;
 use dlc_http::HttpError;
-use dlc_http::inference::{EmbeddingModel, Inference, JOB_TITLE};
+use dlc_http::inference::{EmbeddingModel, Inference};
 use dlc_protocol::scheduler::{JobGroup, Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use parking_lot::Mutex;
@@ -46,9 +45,7 @@ impl EmbeddingIndex {
         };
         let uncached: Vec<Image> = images.filter(is_uncached).cloned().collect();
         let digests: Vec<Digest> = uncached.iter().map(|image| image.digest).collect();
-        let model = self.model.backbone.model.key();
-        let spec =
-            JobSpec { model, title: JOB_TITLE.into(), group, output_kind: OutputKind::Embedding };
+        let spec = inference.job_spec(&self.model.backbone, OutputKind::Embedding, group)?;
         let outcomes = inference.infer(&spec, uncached)?;
         self.cache.lock().insert(digests.into_iter().zip(outcomes).collect());
         Ok(())

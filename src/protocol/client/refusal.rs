@@ -75,10 +75,7 @@ pub enum Refusal {
         holders: Vec<NodeId>,
     },
     /// Only jobs may write a file with this name.
-    #[error(
-        "{0:?} is reserved for jobs: use a name that does not have the form NUMBER.csv and does \
-         not start with `job-input/`"
-    )]
+    #[error("{0:?} is reserved for jobs: use a name that does not have the form NUMBER.csv")]
     Reserved(FileName),
     /// The coordinator has changed, or has abandoned the upload.
     #[error(
@@ -198,6 +195,12 @@ pub enum Refusal {
     /// The job has all its rows, or was cancelled.
     #[error("job {0} has ended: its rows are final")]
     JobEnded(JobId),
+    /// The rows of an ephemeral job were requested by someone other than its client.
+    #[error("the rows of job {0} go only to the command that started it")]
+    JobEphemeral(JobId),
+    /// This node does not hold the images of an ephemeral job. The client must start a new job.
+    #[error("the node that held the images of job {0} has failed: run the same command again")]
+    InputsLost(JobId),
     /// The request names too many files. Retrying it cannot succeed.
     #[error("the request names {files} files, but the limit is {limit}: split it into several")]
     TooManyFiles {
@@ -257,6 +260,6 @@ mod tests {
     #[test]
     fn the_last_refusal_keeps_its_on_disk_discriminant() {
         let bytes = crate::encode(&Refusal::Failed(String::new()));
-        assert_eq!(bytes[..4], 36u32.to_le_bytes());
+        assert_eq!(bytes[..4], 38u32.to_le_bytes());
     }
 }

@@ -12,26 +12,16 @@ use super::{JobId, NameError, Term};
 /// The replication factor of SDFS. Files have fewer replicas only while fewer members are live.
 pub const REPLICAS: usize = 4;
 
-/// The replication factor of an ephemeral job's inputs, which are of no use once the job has ended.
-const INPUT_REPLICAS: usize = 2;
-
-/// Distinguishes the inputs of ephemeral jobs from users' files where both are displayed.
-const INPUT_PREFIX: &str = "job-input/";
-
-/// What a file is for. It determines who may write the file, and how many replicas it gets.
+/// What a file is for. It determines who may write the file.
 ///
 /// Model files and dataset labels are ordinary user files: users may list, replace and delete them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileRole {
     /// A versioned file that clients put.
     User,
     /// The result file of this job, `JOB.csv`. The coordinator writes it once.
     JobResult(JobId),
-    /// A temporary input of an ephemeral job. It cannot be looked up by name, and is deleted with
-    /// the job. Only [`FileName::for_job_input`] creates such a name.
-    JobInput,
-    /// No file may have this name, because it could be mistaken for one of a job: `007.csv`, or
-    /// `job-input/x` as typed by a user.
+    /// No file may have this name, because it could be mistaken for a result file: `007.csv`.
     Reserved,
 }
 
@@ -45,24 +35,14 @@ impl FileRole {
                 Ok(job) if job.to_string() == number => FileRole::JobResult(job),
                 _ => FileRole::Reserved,
             },
-            None if text.starts_with(INPUT_PREFIX) => FileRole::Reserved,
             None => FileRole::User,
-        }
-    }
-
-    /// Returns the target number of replicas, provided that enough members are live.
-    pub fn replication_factor(self) -> usize {
-        match self {
-            FileRole::JobInput => INPUT_REPLICAS,
-            FileRole::User | FileRole::JobResult(_) | FileRole::Reserved => REPLICAS,
         }
     }
 }
 
-/// Identifies a file in SDFS by its [`FileRole`] and its text: 1 to 1,024 bytes of UTF-8 without
-/// control characters.
+/// Identifies a file in SDFS: 1 to 1,024 bytes of UTF-8 without control characters.
 ///
-/// Names are ordered bytewise by their text. In JSON, a name is only its text.
+/// Names are ordered bytewise by their text, and only the text is serialized.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileName {
     text: Arc<str>,
@@ -71,25 +51,13 @@ pub struct FileName {
 
 impl Serialize for FileName {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() {
-            self.text.serialize(serializer)
-        } else {
-            (&self.text, self.role).serialize(serializer)
-        }
+        self.text.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for FileName {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<FileName, D::Error> {
-        if deserializer.is_human_readable() {
-            return FileName::new(&String::deserialize(deserializer)?).map_err(D::Error::custom);
-        }
-        let (text, role) = <(Arc<str>, FileRole)>::deserialize(deserializer)?;
-        // Otherwise a client could create two files that users cannot tell apart.
-        if role != FileRole::JobInput && role != FileRole::of_user_input(&text) {
-            return Err(D::Error::custom("a file's role contradicts its name"));
-        }
-        FileName::with_role(text, role).map_err(D::Error::custom)
+        FileName::new(&String::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 
@@ -110,14 +78,10 @@ impl FileName {
     /// # Errors
     /// `name` is empty, is too long, or contains a control character.
     pub fn new(name: &str) -> Result<FileName, NameError> {
-        FileName::with_role(name.into(), FileRole::of_user_input(name))
-    }
-
-    fn with_role(text: Arc<str>, role: FileRole) -> Result<FileName, NameError> {
-        if text.is_empty() || text.len() > Self::LENGTH_MAX || text.chars().any(char::is_control) {
-            return Err(NameError::File(text.to_string()));
+        if name.is_empty() || name.len() > Self::LENGTH_MAX || name.chars().any(char::is_control) {
+            return Err(NameError::File(name.into()));
         }
-        Ok(FileName { text, role })
+        Ok(FileName { text: name.into(), role: FileRole::of_user_input(name) })
     }
 
     /// Returns the name of the result file of `job`. Only jobs may write files with such names.
@@ -132,14 +96,6 @@ impl FileName {
     /// The result is not a valid name, for example because it is too long.
     pub fn for_labels(dataset: &str) -> Result<FileName, NameError> {
         FileName::new(&format!("labels/{dataset}.csv"))
-    }
-
-    /// Returns the name of an ephemeral job's input. `name` identifies the input to the user.
-    ///
-    /// # Errors
-    /// The result is not a valid name, for example because it is too long.
-    pub fn for_job_input(name: &str) -> Result<FileName, NameError> {
-        FileName::with_role(format!("{INPUT_PREFIX}{name}").into(), FileRole::JobInput)
     }
 
     /// Returns what the file is for.
@@ -192,7 +148,7 @@ impl fmt::Debug for BlobId {
     }
 }
 
-/// Describes the immutable content of one file version or job input.
+/// Describes the immutable content of one file version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
     /// The id that the coordinator assigned to the upload.
@@ -265,10 +221,10 @@ mod tests {
     use crate::{decode, encode};
 
     #[test]
-    fn users_can_name_result_files_but_not_job_inputs() {
+    fn names_of_result_files_are_reserved() {
         let role = |text| FileName::new(text).unwrap().role();
         assert_eq!(FileName::new("7.csv"), Ok(FileName::for_job_results(JobId(7))));
-        for text in ["007.csv", "99999999999999999999.csv", "job-input/a.png"] {
+        for text in ["007.csv", "99999999999999999999.csv"] {
             assert_eq!(role(text), FileRole::Reserved, "{text}");
         }
         for text in ["a.csv", ".csv", "+7.csv", "7.csv.gz", "labels/7.csv"] {
@@ -277,20 +233,9 @@ mod tests {
     }
 
     #[test]
-    fn the_role_survives_encoding() {
-        let input = FileName::for_job_input("7.csv").unwrap();
-        assert_eq!(input.role(), FileRole::JobInput);
-        for name in [input, FileName::for_job_results(JobId(7)), FileName::new("a").unwrap()] {
-            assert_eq!(decode::<FileName>(&encode(&name)).unwrap(), name);
-        }
-    }
-
-    #[test]
-    fn text_and_role_are_validated_when_decoded() {
-        let decodes = |text: &str, role| decode::<FileName>(&encode(&(text, role))).is_ok();
-        assert!(decodes("a b", FileRole::User));
-        assert!(!decodes("\u{1b}[2J", FileRole::User));
-        assert!(!decodes("7.csv", FileRole::User));
-        assert!(!decodes("7.csv", FileRole::JobResult(JobId(8))));
+    fn names_are_validated_when_decoded() {
+        let decoded = |text: &str| decode::<FileName>(&encode(&text)).ok();
+        assert_eq!(decoded("7.csv"), Some(FileName::for_job_results(JobId(7))));
+        assert_eq!(decoded("\u{1b}[2J"), None);
     }
 }

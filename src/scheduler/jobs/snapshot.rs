@@ -75,7 +75,7 @@ impl<'de> Deserialize<'de> for Jobs {
             let mut job = job.into_owned();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
-                let list = list.filter(|list| list.len() as u64 == job.total);
+                let list = list.filter(|list| job.is_ephemeral || list.len() as u64 == job.total);
                 let message = || format!("the snapshot lacks the input list of job {}", job.id);
                 job.inputs = Arc::clone(list.ok_or_else(|| D::Error::custom(message()))?);
                 jobs.unfinished.insert(job.id);

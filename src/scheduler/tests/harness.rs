@@ -292,7 +292,12 @@ impl Simulation {
         let at = WallTime(self.now.0 / 1_000_000);
         let blobs = inputs(spec.inputs);
         let submission = Submission::new(model(spec.model), blobs.into());
-        self.jobs.submit(Submission { batch: spec.batch, weight: spec.weight, at, ..submission });
+        self.jobs.submit(Submission {
+            batch: Some(spec.batch),
+            weight: spec.weight,
+            at,
+            ..submission
+        });
     }
 
     /// Jobs are submitted in the order of their specs, so a job's id is its index.
@@ -400,11 +405,11 @@ impl Simulation {
         let (_, scheduler) = self.leaders.get_mut(name)?;
         let nodes = self.scenario.nodes as u64;
         // Each input has replicas on four nodes, selected by its index.
-        let holds = |node: &NodeId, input: &Blob| {
-            let number: u64 = node.as_str()[1..].parse().unwrap_or(0);
-            (number + nodes - input.id.counter % nodes) % nodes < 4
+        let holders = |file: &Blob| {
+            let holder = |replica| node(&format!("n{}", (file.id.counter + replica) % nodes));
+            (0..nodes.min(4)).map(holder).collect()
         };
-        scheduler.poll_output(self.now, &self.jobs, &holds)
+        scheduler.poll_output(self.now, &self.jobs, &holders)
     }
 
     fn compute(&mut self, name: &NodeId, task: Assignment) {
@@ -445,7 +450,7 @@ impl Simulation {
         self.jobs.jobs().any(|job| {
             let all = (job.id, 0)..=(job.id, u32::MAX);
             let run = self.runs.range(all).count();
-            run + self.scenario.nodes * job.batch as usize * 2 < job.inputs.len()
+            run + self.scenario.nodes * self.spec(job.id).batch as usize * 2 < job.inputs.len()
         })
     }
 }

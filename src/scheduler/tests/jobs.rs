@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStats, JobStatus, Refusal};
-use dlc_protocol::scheduler::{JobControl, Outcome};
+use dlc_protocol::scheduler::{FinishedTask, JobControl, Outcome};
 use dlc_protocol::types::{FileName, JobId, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 
@@ -37,6 +37,20 @@ fn first_applied_row_of_an_input_wins() {
     assert_eq!(labels, [prediction("a"), prediction("b"), prediction("d")]);
     assert!(jobs.job(JobId(0)).unwrap().rows_complete());
     assert_eq!(stats(&jobs, 9_000).count, 3);
+}
+
+#[test]
+fn a_label_is_logged_as_text_only_until_the_job_knows_it() {
+    let mut jobs = one_job(3, 1);
+    let long = prediction(&"tench, Tinca tinca".repeat(9));
+    let mut sizes = Vec::new();
+    for (input, outcome) in (0..).zip([prediction("other"), long.clone(), long.clone()]) {
+        let row = jobs.job(JobId(0)).unwrap().rows.encode(&outcome);
+        sizes.push(dlc_protocol::encode(&row).len());
+        jobs.record_rows(&FinishedTask { job: JobId(0), elapsed: 0, rows: vec![(input, row)] });
+    }
+    assert!(sizes[1] > 100 && sizes[2] == 12, "{sizes:?}");
+    assert_eq!(jobs.rows(JobId(0), 2, 1).unwrap()[0].outcome, long);
 }
 
 #[test]
@@ -129,7 +143,7 @@ fn latency_histogram_stays_small_and_accurate() {
 #[test]
 fn a_job_is_queued_then_in_progress_then_completed() {
     let mut jobs = one_job(1, 1);
-    let status = |jobs: &Jobs, started: bool| jobs.infos(&|_| started)[0].status;
+    let status = |jobs: &Jobs, started: bool| jobs.infos(&|_| started, 1)[0].status;
     assert_eq!(status(&jobs, false), JobStatus::Queued);
     assert_eq!(status(&jobs, true), JobStatus::InProgress);
     assert!(!jobs.complete(JobId(0), WallTime(1), None), "a row is missing");

@@ -2,7 +2,6 @@
 
 use dlc_protocol::client::{Placement, Refusal, Reply, Request};
 use dlc_protocol::peer::TargetAck;
-use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, MemberState, RequestId, Time};
 use test_fixtures::{blob, member, name};
 
@@ -14,8 +13,7 @@ const ID: RequestId = RequestId { client: 5, sequence: 10 };
 /// Uploads `files` files, and returns a transcript of the outputs. Requests get `replies` until
 /// these run out. `stores` says whether the targets store the files.
 fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
-    let mut upload =
-        Upload::new(vec![(name("a"), 1); files], CatalogCommand::Put(Vec::new()).into(), ID);
+    let mut upload = Upload::new(vec![(name("a"), 1); files], ID);
     let mut now = Time(0);
     let mut replies = replies.into_iter();
     let mut events = Vec::new();

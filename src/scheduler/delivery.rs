@@ -1,0 +1,109 @@
+//! Delivers the rows of an ephemeral job to its client, without putting them into the log.
+//!
+//! Rows wait in a buffer on the leader. Only when the client has acknowledged them are their inputs
+//! logged as done. A new leader therefore computes again whatever the client may lack (guarantee
+//! P7). The buffer holds at most one row per staged image, and those are bounded.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::scheduler::{FinishedTask, LoggedRow, Outcome};
+use dlc_protocol::staging::{Delivery, RowCursor};
+use dlc_protocol::types::{JobId, Time};
+
+use crate::Scheduler;
+use crate::jobs::Jobs;
+
+/// A reply takes no further task once it has this many rows.
+const DELIVERY_ROWS: usize = 1_024;
+
+/// The accepted rows of one task.
+#[derive(Clone, Debug)]
+pub(crate) struct TaskRows {
+    /// The time from dispatch to result.
+    pub(crate) elapsed: Duration,
+    pub(crate) rows: Vec<(u32, Outcome)>,
+}
+
+impl TaskRows {
+    /// Returns the log's record of the task, with each row as `encode` returns it.
+    pub(crate) fn record(
+        &self,
+        job: JobId,
+        encode: impl Fn(&Outcome) -> LoggedRow,
+    ) -> FinishedTask {
+        let rows = self.rows.iter().map(|(input, outcome)| (*input, encode(outcome)));
+        FinishedTask { job, elapsed: self.elapsed.as_nanos() as u64, rows: rows.collect() }
+    }
+}
+
+/// The rows that the client has not acknowledged, in order of arrival.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RowBuffer {
+    /// The number of tasks that have left the buffer.
+    acknowledged: u64,
+    tasks: VecDeque<TaskRows>,
+}
+
+impl RowBuffer {
+    pub(crate) fn push(&mut self, task: TaskRows) {
+        self.tasks.push_back(task);
+    }
+
+    /// Removes the tasks before `position`.
+    fn acknowledge(&mut self, position: u64) -> Vec<TaskRows> {
+        let count = position.saturating_sub(self.acknowledged).min(self.tasks.len() as u64);
+        self.acknowledged += count;
+        self.tasks.drain(..count as usize).collect()
+    }
+
+    /// Returns the oldest rows, and the position after them.
+    fn peek(&self) -> (Vec<(u32, Outcome)>, u64) {
+        let mut rows = Vec::new();
+        let mut position = self.acknowledged;
+        for task in &self.tasks {
+            if rows.len() >= DELIVERY_ROWS {
+                break;
+            }
+            rows.extend_from_slice(&task.rows);
+            position += 1;
+        }
+        (rows, position)
+    }
+}
+
+impl Scheduler {
+    /// Queues the rows before `cursor` for the log as delivered, and returns those after it.
+    /// Returns `None` if `job` is not running.
+    pub fn deliver(
+        &mut self,
+        now: Time,
+        jobs: &Jobs,
+        job: JobId,
+        cursor: RowCursor,
+    ) -> Option<Delivery> {
+        self.handle_applied(jobs);
+        let buffer = &mut self.jobs.get_mut(&job)?.buffer;
+        let is_own_cursor =
+            cursor.term == self.term || failpoints::is_active(Failpoint::CursorSurvivesTakeover);
+        let mut delivered = buffer.acknowledge(if is_own_cursor { cursor.tasks } else { 0 });
+        let (rows, tasks) = buffer.peek();
+        if failpoints::is_active(Failpoint::DoneBeforeDelivery) {
+            delivered.extend(buffer.acknowledge(tasks));
+        }
+        let encode =
+            |outcome: &Outcome| LoggedRow::Delivered { is_error: outcome.label().is_err() };
+        for task in delivered {
+            self.queue_for_log(now, task.record(job, encode));
+        }
+        let parallelism = self.statuses().map(|(_, status)| u32::from(status.parallelism)).sum();
+        Some(Delivery { rows, cursor: RowCursor { term: self.term, tasks }, parallelism })
+    }
+
+    /// Returns the number of inputs of `job` that are waiting or running.
+    pub fn uncomputed(&self, job: JobId) -> u64 {
+        self.jobs.get(&job).map_or(0, |active| active.backlog.uncomputed(active.row_count))
+    }
+}

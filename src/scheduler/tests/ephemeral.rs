@@ -1,0 +1,95 @@
+//! Tests of ephemeral jobs: growing inputs, the delivery of rows, and task sizes.
+
+use std::sync::Arc;
+
+use dlc_protocol::scheduler::{LoggedRow, Outcome, OutputKind};
+use dlc_protocol::staging::{Delivery, RowCursor};
+use dlc_protocol::types::{JobId, ServerId, StorageId, Term};
+use test_fixtures::model;
+
+use super::{Leader, NO_INPUTS, node_id};
+use crate::jobs::{JobKind, Jobs, Submission};
+
+const JOB: JobId = JobId(0);
+
+/// Returns a leader of `nodes` with an ephemeral job that has no inputs yet.
+fn leader(nodes: &str, parallelism: u16) -> Leader {
+    let mut jobs = Jobs::default();
+    let kind = JobKind::Ephemeral(OutputKind::Embedding);
+    jobs.submit(Submission {
+        kind,
+        batch: None,
+        ..Submission::new(model("lenet"), Arc::default())
+    });
+    let mut leader = Leader::elected(jobs, nodes);
+    leader.parallelism = parallelism;
+    for name in nodes.chars() {
+        leader.report(name, leader.status(0), None);
+    }
+    leader
+}
+
+impl Leader {
+    fn add_inputs(&mut self, holder: char, total: u32) {
+        let holder = ServerId { node: node_id(holder), storage: StorageId(0) };
+        self.jobs.add_inputs(JOB, &holder, total);
+        self.drain();
+    }
+
+    fn deliver(&mut self, cursor: RowCursor) -> Delivery {
+        self.scheduler.deliver(self.now, &self.jobs, JOB, cursor).expect("the job runs")
+    }
+}
+
+fn embedding() -> Outcome {
+    Outcome::Embedding(vec![7; 1_536])
+}
+
+#[test]
+fn rows_are_delivered_until_acknowledged_and_only_then_logged() {
+    let mut leader = leader("a", 1);
+    leader.add_inputs('a', 2);
+    leader.finish_task('a', embedding());
+    let first = leader.deliver(RowCursor::default());
+    assert_eq!(first.rows, [(0, embedding())]);
+    assert_eq!(leader.deliver(RowCursor::default()), first, "the reply was lost");
+    assert_eq!(leader.deliver(RowCursor { term: Term(0), tasks: 9 }), first, "an earlier leader's");
+    leader.wait(1_000);
+    assert_eq!(leader.rows(), []);
+    leader.finish_task('a', embedding());
+    assert_eq!(leader.deliver(first.cursor).rows, [(1, embedding())]);
+    leader.wait(1_000);
+    assert_eq!(leader.rows(), [(0, LoggedRow::Delivered { is_error: false })]);
+}
+
+#[test]
+fn inputs_can_be_added_but_only_by_their_holder() {
+    let mut leader = leader("a", 2);
+    assert_eq!(leader.inputs('a'), NO_INPUTS);
+    leader.add_inputs('a', 1);
+    assert_eq!(leader.finish_task('a', embedding()), NO_INPUTS);
+    leader.add_inputs('b', 9);
+    assert_eq!(leader.inputs('a'), NO_INPUTS);
+    leader.add_inputs('a', 3);
+    assert_eq!(leader.inputs('a'), [1, 2]);
+}
+
+#[test]
+fn tasks_shrink_when_few_inputs_are_left() {
+    for (inputs, size) in [(1_000, 32), (40, 8), (70, 16)] {
+        let mut leader = leader("ab", 8);
+        leader.add_inputs('a', inputs);
+        leader.wait(10);
+        assert_eq!(leader.finish_task('a', embedding()).len(), size, "{inputs} inputs");
+    }
+}
+
+#[test]
+fn an_input_that_a_node_cannot_read_is_left_to_its_holder() {
+    let mut leader = leader("ab", 1);
+    leader.add_inputs('b', 2);
+    leader.finish_task('a', Outcome::Unavailable("no route".into()));
+    leader.wait(2_000);
+    assert_eq!(leader.inputs('a'), NO_INPUTS, "it would fail again");
+    assert_eq!(leader.finish_task('b', embedding()), [0]);
+}

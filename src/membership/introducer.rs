@@ -22,6 +22,9 @@ use dlc_protocol::types::{Rng, ServerId, Time};
 
 /// Grace period after startup for existing members to announce themselves.
 const STARTUP_WAIT: Duration = Duration::from_secs(3);
+/// Unreadable datagrams postpone a new cluster until this long after startup at most, because
+/// anyone can send them. It covers five handshakes of a member that gets no resets.
+const STARTUP_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A member that has not announced itself for this long is no longer considered live.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a node is authorized to bootstrap a cluster, no other node is for this long. By then, it
@@ -47,6 +50,8 @@ struct Announcement {
 #[derive(Clone, Debug)]
 pub struct Introducer {
     started: Time,
+    /// Until then, members may exist whose announcements cannot be decrypted yet.
+    bootstrap_from: Time,
     members: BTreeMap<SocketAddr, Announcement>,
     /// The node authorized to bootstrap a cluster, and when that authorization expires.
     bootstrapping: Option<(ServerId, Time)>,
@@ -59,6 +64,7 @@ impl Introducer {
     pub fn new(seed: u64, now: Time) -> Introducer {
         Introducer {
             started: now,
+            bootstrap_from: now,
             members: BTreeMap::new(),
             bootstrapping: None,
             rng: Rng::new(seed),
@@ -101,6 +107,15 @@ impl Introducer {
             // These are for members.
             _ => {}
         }
+    }
+
+    /// Handles a datagram that held no message, such as a handshake or data that cannot be
+    /// decrypted.
+    ///
+    /// After a restart, that is all that arrives from a member until it has a new session, which
+    /// packet loss or a flood can delay. Nothing arrives at a first start.
+    pub fn handle_unreadable_datagram(&mut self, now: Time) {
+        self.bootstrap_from = (now + SILENCE_TIMEOUT).min(self.started + STARTUP_WAIT_MAX);
     }
 
     /// Handles a join request and returns the reply. Any other request gets `Absent`.
@@ -181,6 +196,8 @@ impl Introducer {
         };
         if let Some((last, _)) = last {
             Some(WaitReason::MembersSilent { last: *last })
+        } else if now < self.bootstrap_from {
+            Some(WaitReason::Starting)
         } else if !request.is_first_introducer || !is_local {
             Some(WaitReason::NoMembers)
         } else {

@@ -290,6 +290,22 @@ fn an_introducer_lets_only_one_node_on_its_machine_form_a_cluster() {
     }
 }
 
+#[test]
+fn unreadable_datagrams_postpone_a_new_cluster_for_a_bounded_time() {
+    // One datagram arrives per second, from 1 s to `last`.
+    for (last, first_bootstrap) in [(0, 3), (1, 6), (12, 17), (60, 30)] {
+        let mut introducer = Introducer::new(1, Time(0));
+        let bootstrap = (1..60).find(|second| {
+            let now = Time(0) + secs(*second);
+            if *second <= last {
+                introducer.handle_unreadable_datagram(now);
+            }
+            introducer.handle_request(now, join("new", None), true) == MembershipReply::Bootstrap
+        });
+        assert_eq!(bootstrap, Some(first_bootstrap), "datagrams for {last} s");
+    }
+}
+
 /// Delivers a message from a member of `cluster` to the introducer, one second after its start.
 fn send_to_introducer(introducer: &mut Introducer, cluster: u128, message: Message) {
     let datagram = Datagram::Member(bare_datagram(ClusterId(cluster), None, message));

@@ -30,6 +30,10 @@ impl MembershipHandler for Introducer {
         Introducer::handle_datagram(self, now, from, datagram);
     }
 
+    fn handle_unreadable_datagram(&mut self, now: Time) {
+        Introducer::handle_unreadable_datagram(self, now);
+    }
+
     fn handle_command(&mut self, now: Time, command: PingCommand) {
         let PingCommand::Request { request, is_local, reply } = command else {
             return;

@@ -42,6 +42,8 @@ pub(crate) enum Step {
 /// A membership state machine, together with the code that handles its outputs.
 pub(crate) trait MembershipHandler: Send {
     fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram);
+    /// Called for each datagram that holds no message.
+    fn handle_unreadable_datagram(&mut self, _now: Time) {}
     fn handle_command(&mut self, now: Time, command: PingCommand);
     fn handle_timeout(&mut self, _now: Time) {}
     fn poll_timeout(&self) -> Option<Time> {
@@ -115,7 +117,11 @@ impl<C: MembershipHandler> PingThread<C> {
             counters.increment(Counter::DatagramsReceived);
             counters.add(Counter::DatagramBytesReceived, length as u64);
             let now = self.shared.clock.now();
-            match self.sessions.open(now, from, &buffer[..length]) {
+            let outcome = self.sessions.open(now, from, &buffer[..length]);
+            if !matches!(outcome, OpenOutcome::Message(_)) {
+                self.handler.handle_unreadable_datagram(now);
+            }
+            match outcome {
                 OpenOutcome::Message(message) => match decode_datagram(&message) {
                     Ok(datagram) => self.handler.handle_datagram(now, from, datagram),
                     Err(error) => {

@@ -58,6 +58,9 @@ impl Sim {
         let opened = self.hosts[id].sessions.open(now, addr, bytes);
         self.flush_datagrams(id);
         let OpenOutcome::Message(message) = opened else {
+            if let HostProcess::Introducer(introducer) = &mut self.hosts[id].process {
+                introducer.handle_unreadable_datagram(now);
+            }
             return;
         };
         let datagram = match decode_datagram(&message) {

@@ -18,6 +18,12 @@
 //! of the datagram that caused it, and is all that a sender ever gets without the cluster key or a
 //! recorded initiation. No reply to such a sender is longer than its datagram.
 //!
+//! A handshake proves that the responder has the cluster key, not which process it is: behind a
+//! forwarded port or on several interfaces, a process does not know the address that was dialled.
+//! An eavesdropper can therefore forge a reset, relay the initiation to a third process, and return
+//! its response ahead of the real one. Messages are then lost until the real peer's reset starts
+//! another handshake. The third process drops them, because each names its recipient.
+//!
 //! [`DatagramSessions`] is a sans-IO state machine. It has no timers: lost handshake datagrams are
 //! retransmitted along with the caller's next message.
 
@@ -71,8 +77,9 @@ pub struct DatagramSessions {
     /// Only own messages and completed handshakes add a peer, so an attacker cannot.
     peers: BTreeMap<SocketAddr, Peer>,
     offers: Offers,
-    /// Limits the key exchanges for initiations, which may be replayed.
-    key_exchanges: RateLimiter,
+    /// Limits the answers to initiations, which may be replayed. Each offer may cost a key exchange
+    /// and evict another offer.
+    new_offers: RateLimiter,
     /// Limits the replies to unreadable data, whose source address may be forged.
     resets: RateLimiter,
 }
@@ -87,7 +94,7 @@ impl DatagramSessions {
             endpoint: Endpoint { keyring, rng: SecretRng::new(seed), outputs: VecDeque::new() },
             peers: BTreeMap::new(),
             offers: Offers::default(),
-            key_exchanges: RateLimiter::new(),
+            new_offers: RateLimiter::new(),
             resets: RateLimiter::new(),
         }
     }
@@ -150,14 +157,18 @@ impl DatagramSessions {
         if initiation.version != PROTOCOL_VERSION {
             return Some(OpenOutcome::VersionMismatch(initiation.version));
         }
-        let offer = self.offers.find(datagram).or_else(|| {
-            // Answering a reflected initiation would give this process a session with itself.
-            let is_reflected = self.peers.values().any(|peer| peer.has_initiated(datagram));
-            if is_reflected || !self.key_exchanges.allow(now, from) {
-                return None;
-            }
-            handshake::respond(datagram, key, &mut self.endpoint.rng).map(Into::into)
-        })?;
+        let cached = self.offers.find(datagram);
+        if let Some(offer) = cached.as_ref().filter(|offer| self.offers.contains(from, offer)) {
+            self.endpoint.outputs.push_back((from, offer.response.clone()));
+            return Some(OpenOutcome::Consumed);
+        }
+        // Answering a reflected initiation would give this process a session with itself.
+        let is_reflected = self.peers.values().any(|peer| peer.has_initiated(datagram));
+        if is_reflected || !self.new_offers.allow(now, from) {
+            return None;
+        }
+        let rng = &mut self.endpoint.rng;
+        let offer = cached.or_else(|| handshake::respond(datagram, key, rng).map(Into::into))?;
         self.endpoint.outputs.push_back((from, offer.response.clone()));
         self.offers.insert(from, offer);
         Some(OpenOutcome::Consumed)

@@ -10,7 +10,8 @@ use super::session::Session;
 use super::wire::Data;
 use crate::secure::keyring::Keyring;
 
-/// Maximum number of offers. A new one evicts the oldest.
+/// Maximum number of offers. A new one evicts the oldest. At its rate limit, one host needs three
+/// seconds to replace them all, which is longer than a handshake takes.
 pub(super) const OFFERS_MAX: usize = 1024;
 /// The same for one address. Unreadable data from there is tried with each of them.
 pub(super) const OFFERS_PER_ADDRESS_MAX: usize = 4;
@@ -33,12 +34,14 @@ impl Offers {
         Some(entry.offer.clone())
     }
 
-    /// Records that `offer` was made to `to`.
+    /// Returns whether `offer` was made to `to`.
+    pub(super) fn contains(&self, to: SocketAddr, offer: &Arc<Offer>) -> bool {
+        self.0.iter().any(|entry| entry.to == to && Arc::ptr_eq(&entry.offer, offer))
+    }
+
+    /// Records that `offer` was made to `to` for the first time.
     pub(super) fn insert(&mut self, to: SocketAddr, offer: Arc<Offer>) {
         let same_address: Vec<usize> = (0..self.0.len()).filter(|i| self.0[*i].to == to).collect();
-        if same_address.iter().any(|index| Arc::ptr_eq(&self.0[*index].offer, &offer)) {
-            return;
-        }
         if same_address.len() >= OFFERS_PER_ADDRESS_MAX {
             self.0.remove(same_address[0]);
         } else if self.0.len() >= OFFERS_MAX {

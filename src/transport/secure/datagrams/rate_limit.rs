@@ -1,7 +1,7 @@
 //! A fixed-window rate limiter for work that an attacker can cause.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use dlc_protocol::types::Time;
@@ -9,36 +9,46 @@ use dlc_protocol::types::Time;
 const WINDOW: Duration = Duration::from_secs(1);
 /// Maximum events per window. This many key exchanges take roughly a tenth of a core.
 pub(super) const TOTAL_MAX: usize = 1000;
-/// Maximum events per window for one address, so that it cannot starve the others.
+/// Maximum events per window for one IP address, so that a host cannot starve the others by using
+/// many ports. It is large because one host may run many nodes.
+pub(super) const PER_HOST_MAX: usize = 250;
+/// Maximum events per window for one port, so that it cannot starve the others on its host.
 pub(super) const PER_ADDRESS_MAX: usize = 10;
 
-/// Counts events in total and per source address.
+/// Counts events in total, per source host and per source address.
 pub(super) struct RateLimiter {
     window_start: Time,
     total: usize,
+    /// Has at most [`TOTAL_MAX`] entries.
+    per_host: BTreeMap<IpAddr, usize>,
     /// Has at most [`TOTAL_MAX`] entries.
     per_address: BTreeMap<SocketAddr, usize>,
 }
 
 impl RateLimiter {
     pub(super) fn new() -> RateLimiter {
-        RateLimiter { window_start: Time(0), total: 0, per_address: BTreeMap::new() }
+        RateLimiter {
+            window_start: Time(0),
+            total: 0,
+            per_host: BTreeMap::new(),
+            per_address: BTreeMap::new(),
+        }
     }
 
-    /// Returns whether an event for `addr` is within both limits, and counts it if so.
+    /// Returns whether an event for `addr` is within all limits, and counts it if so.
     pub(super) fn allow(&mut self, now: Time, addr: SocketAddr) -> bool {
         if now.since(self.window_start) >= WINDOW {
             *self = RateLimiter { window_start: now, ..RateLimiter::new() };
         }
-        if self.total == TOTAL_MAX {
+        if self.total == TOTAL_MAX
+            || self.per_host.get(&addr.ip()) == Some(&PER_HOST_MAX)
+            || self.per_address.get(&addr) == Some(&PER_ADDRESS_MAX)
+        {
             return false;
         }
-        let count = self.per_address.entry(addr).or_default();
-        if *count == PER_ADDRESS_MAX {
-            return false;
-        }
-        *count += 1;
         self.total += 1;
+        *self.per_host.entry(addr.ip()).or_default() += 1;
+        *self.per_address.entry(addr).or_default() += 1;
         true
     }
 }

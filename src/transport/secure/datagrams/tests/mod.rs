@@ -1,3 +1,5 @@
+mod floods;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
@@ -8,10 +10,8 @@ use snow::params::{CipherChoice, DHChoice, HashChoice};
 use snow::resolvers::{CryptoResolver, DefaultResolver, FallbackResolver};
 use snow::types::{Cipher, Dh, Hash, Random};
 
-use super::offers::{OFFERS_MAX, OFFERS_PER_ADDRESS_MAX};
 use super::peer::QUEUED_MAX;
 use super::random::SeededResolver;
-use super::rate_limit::{PER_ADDRESS_MAX, TOTAL_MAX};
 use super::replay::ReplayWindow;
 use super::session::Session;
 use super::wire::{DATA, INITIATION, RESET, RESPONSE};
@@ -27,8 +27,11 @@ fn keyring(keys: &[u8]) -> Keyring {
     Keyring::new(Path::new("test"), keys.iter().copied().map(key).collect())
 }
 
+/// Each process has a host of its own, and its index as the port.
 fn addr(process: usize) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, 1], process as u16))
+    let port = process as u16;
+    let [high, low] = port.to_be_bytes();
+    SocketAddr::from(([10, 0, high, low], port))
 }
 
 fn drain(process: &mut DatagramSessions) -> Vec<Vec<u8>> {
@@ -115,6 +118,13 @@ impl Network {
             self.delivered.push(Packet { from, to, bytes: message.clone() });
         }
         outcome
+    }
+
+    /// Hands process 1 a datagram from `port` of an attacker's host. Returns the number of replies.
+    fn attack(&mut self, port: usize, bytes: &[u8]) -> usize {
+        let from = SocketAddr::from(([10, 66, 0, 1], port as u16));
+        self.processes[1].open(self.now, from, bytes);
+        drain(&mut self.processes[1]).len()
     }
 
     fn take_outputs(&mut self) -> Vec<Packet> {
@@ -384,6 +394,26 @@ fn forged_resets_lose_no_message_and_cause_few_handshakes() {
     assert_eq!(network.sent_of_kind(INITIATION).len(), 11);
 }
 
+/// The known limit that the module's documentation describes.
+#[test]
+fn a_diverted_handshake_costs_one_message() {
+    let mut network = Network::new(3);
+    network.exchange(0, 1, "first");
+    network.advance(200);
+    let tag = *network.sent_of_kind(DATA)[0].last_chunk().unwrap();
+    network.deliver(1, 0, &wire::encode_reset(&tag));
+    let initiation = network.take_outputs().remove(0).bytes;
+    network.deliver(0, 2, &initiation);
+    let response = network.take_outputs().remove(0).bytes;
+    network.deliver(1, 0, &response);
+    // The confirmation is lost, so the next message is the first to cause a reset.
+    network.take_outputs();
+    network.exchange(1, 0, "still received");
+    network.exchange(0, 1, "lost");
+    network.exchange(0, 1, "found");
+    assert_eq!(network.texts(), ["first", "still received", "found"]);
+}
+
 #[test]
 fn a_restart_costs_at_most_one_message() {
     let mut network = Network::connected();
@@ -532,55 +562,6 @@ fn any_of_four_keys_is_accepted_until_it_is_removed() {
     network.exchange(0, 1, "rejected");
     network.exchange(1, 0, "rejected");
     assert_eq!(network.texts(), ["accepted"]);
-}
-
-#[test]
-fn replaying_one_initiation_from_many_addresses_costs_one_key_exchange() {
-    let mut network = Network::new(2);
-    network.send(0, 1, "text");
-    let initiation = network.take_outputs().remove(0).bytes;
-    for from in (0..2 * OFFERS_MAX).rev() {
-        assert_eq!(network.deliver(from, 1, &initiation), OpenOutcome::Consumed);
-    }
-    assert_eq!(network.processes[1].offers.len(), OFFERS_MAX);
-    let responses = BTreeSet::from_iter(drain(&mut network.processes[1]));
-    assert_eq!(responses.len(), 1);
-    network.deliver(1, 0, responses.first().unwrap());
-    network.run();
-    // The session belongs to the address that confirmed it, and to no other.
-    let data = network.sent_of_kind(DATA)[0].to_vec();
-    assert_eq!(network.deliver(5, 1, &data), OpenOutcome::Unreadable);
-    assert_eq!(network.texts(), ["text"]);
-}
-
-#[test]
-fn a_flood_from_one_address_does_not_starve_the_others() {
-    let mut network = Network::new(2);
-    for initiation in recorded_initiations(100) {
-        network.deliver(9, 1, &initiation);
-        network.deliver(9, 1, &[DATA; 40]);
-    }
-    assert_eq!(network.processes[1].offers.len(), OFFERS_PER_ADDRESS_MAX);
-    assert_eq!(drain(&mut network.processes[1]).len(), 2 * PER_ADDRESS_MAX);
-    network.exchange(0, 1, "text");
-    assert_eq!(network.texts(), ["text"]);
-}
-
-#[test]
-fn a_flood_from_many_addresses_costs_bounded_work_and_spares_sessions() {
-    let mut network = Network::connected();
-    network.advance(1000);
-    for (from, initiation) in (2..).zip(recorded_initiations(TOTAL_MAX + 100)) {
-        network.deliver(from, 1, &initiation);
-        network.deliver(from, 1, &[DATA; 40]);
-    }
-    let replies = drain(&mut network.processes[1]);
-    for kind in [RESPONSE, RESET] {
-        assert_eq!(replies.iter().filter(|reply| reply[0] == kind).count(), TOTAL_MAX);
-    }
-    assert_eq!(network.processes[1].peers.len(), 1);
-    network.exchange(0, 1, "text");
-    assert_eq!(network.texts(), ["first", "text"]);
 }
 
 #[test]

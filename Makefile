@@ -20,7 +20,7 @@ export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist libtorch data data-flowers samples resnet50-weights models \
 	test cluster-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
-	bench bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership
+	bench bench-models bench-jobs bench-sdfs bench-network bench-scale bench-takeover bench-membership
 
 help: ## lists the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -92,7 +92,7 @@ train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist
 train-resnet50: build data-flowers resnet50-weights ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
 	@models/train-resnet50.sh $(BIN)
 
-bench: bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership ## runs all benchmarks
+bench: bench-models bench-jobs bench-sdfs bench-network bench-scale bench-takeover bench-membership ## runs all benchmarks
 
 bench-models: libtorch models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); MODEL=lenet
 	@tests/bench/resnet18.sh
@@ -109,6 +109,9 @@ bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sp
 bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen), ROUNDS= (needs root and tc)
 	@tests/bench/resnet18.sh
 	@$(CARGO) run --quiet $(FLAGS) --example bench-network
+
+bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera busy locality traffic), SLOWDOWN= (needs root, tc and cc)
+	@$(CARGO) run --quiet $(FLAGS) --example bench-scale
 
 bench-takeover: build models data ## time to recover after the coordinator of seven nodes fails while jobs run; ROUNDS=, KINDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-takeover

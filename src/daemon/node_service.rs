@@ -22,8 +22,8 @@ use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMes
 use dlc_protocol::scheduler::TEXT_MAX;
 use dlc_protocol::types::{BlobId, ServerId};
 use dlc_protocol::{
-    CHUNK_MAX, Counter, Frame, WireError, decode, read_frame, read_message, write_chunk,
-    write_message,
+    CHUNK_MAX, Counter, Frame, WireError, decode, frame_size, read_frame, read_message,
+    write_chunk, write_message,
 };
 use dlc_transport::push::{PushEvent, Targets, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
@@ -178,6 +178,7 @@ impl NodeService {
                 }
                 _ => {}
             }
+            self.shared.counters.add(Counter::ReplyBytesSent, frame_size(&reply) as u64);
             send_reply(connection, &reply)?;
         }
         Ok(())

@@ -56,6 +56,11 @@ counters! {
     MessagesLost = "messages_lost",
     /// Peer messages sent.
     MessagesSent = "messages_sent",
+    /// Bytes of Raft messages sent, as whole frames before encryption.
+    RaftBytesSent = "raft_bytes_sent",
+    /// Bytes of replies sent to clients over TCP, as whole frames before encryption. File contents
+    /// are in `BlobBytesRead`.
+    ReplyBytesSent = "reply_bytes_sent",
     /// Client requests refused because of overload.
     RequestsRefused = "requests_refused",
     /// Writes to the Raft log, with one sync each.

@@ -117,12 +117,20 @@ pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     }
 }
 
+fn encoded_size(value: &impl Serialize, codec: impl Config) -> usize {
+    let mut size = bincode::enc::write::SizeWriter::default();
+    bincode::serde::encode_into_writer(value, &mut size, codec).expect("counting cannot fail");
+    size.bytes_written
+}
+
+/// Returns the number of bytes that [`write_message`] writes for `message`.
+pub fn frame_size(message: &impl Serialize) -> usize {
+    HEADER_BYTES + encoded_size(message, codec())
+}
+
 /// Returns the number of bytes that `part` occupies in a datagram.
 pub fn datagram_size(part: &impl Serialize) -> usize {
-    let mut size = bincode::enc::write::SizeWriter::default();
-    let compact = bincode::config::standard();
-    bincode::serde::encode_into_writer(part, &mut size, compact).expect("counting cannot fail");
-    size.bytes_written
+    encoded_size(part, bincode::config::standard())
 }
 
 /// Encodes a datagram, with variable-length integers.
@@ -239,6 +247,14 @@ pub fn read_message<T: DeserializeOwned>(reader: &mut impl Read) -> Result<T, Wi
 mod tests {
     use super::*;
     use crate::types::NodeId;
+
+    #[test]
+    fn frame_size_is_what_is_written() {
+        let message = (7u64, "text", vec![1u32, 2]);
+        let mut written = Vec::new();
+        write_message(&mut written, &message).expect("in memory");
+        assert_eq!(frame_size(&message), written.len());
+    }
 
     #[test]
     fn names_are_validated_when_decoded() {

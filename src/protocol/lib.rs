@@ -46,7 +46,7 @@ pub mod types;
 pub use self::counter::Counter;
 pub use self::frame::{
     CHUNK_MAX, FRAME_MAX, Frame, PROTOCOL_VERSION, WireError, datagram_size, decode,
-    decode_datagram, decode_large, encode, encode_datagram, read_frame, read_frame_into,
-    read_message, send_message, write_chunk, write_message,
+    decode_datagram, decode_large, encode, encode_datagram, frame_size, read_frame,
+    read_frame_into, read_message, send_message, write_chunk, write_message,
 };
 pub use self::membership::DATAGRAM_MAX;

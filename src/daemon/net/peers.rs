@@ -14,7 +14,7 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::peer::{PeerMessage, Purpose};
 use dlc_protocol::types::{ClusterId, ServerId};
-use dlc_protocol::{Counter, WireError, write_message};
+use dlc_protocol::{Counter, WireError, frame_size, write_message};
 use dlc_transport::dial;
 use dlc_transport::secure::Channel;
 
@@ -182,7 +182,10 @@ impl PeerThread {
             loop {
                 match self.messages.try_recv() {
                     Ok(message) => match write_message(channel, &message) {
-                        Ok(()) => sent += 1,
+                        Ok(()) => {
+                            sent += 1;
+                            self.count_raft_bytes(&message);
+                        }
                         Err(error) => {
                             self.shared.counters.increment(Counter::MessagesLost);
                             if !matches!(error, WireError::TooLarge(..)) {
@@ -206,6 +209,12 @@ impl PeerThread {
                 Ok(false) => {}
                 Ok(true) | Err(_) => return CloseReason::Closed,
             }
+        }
+    }
+
+    fn count_raft_bytes(&self, message: &PeerMessage) {
+        if matches!(message, PeerMessage::Raft(_)) {
+            self.shared.counters.add(Counter::RaftBytesSent, frame_size(message) as u64);
         }
     }
 

@@ -1,0 +1,210 @@
+/* Gives the processes of one simulated machine $SCALE_CORES cores, which cost no real CPU time.
+ *
+ * The library is preloaded, and is also what `dlopen` finds for ONNX Runtime and libjpeg. It passes
+ * all calls on to the real ones, but first sleeps until the simulated cores have done the work:
+ * $SCALE_IMAGE_SECONDS per image in `Run`, and $SCALE_BYTE_SECONDS per byte of a JPEG file.
+ *
+ * The sleeping threads of all processes register in the file $SCALE_MACHINE, and advance by
+ * weighted processor sharing: an ideal version of Linux's scheduler within one control group. */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <math.h>
+#include <pthread.h>
+#include <sched.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/file.h>
+#include <sys/mman.h>
+#include <sys/resource.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { CALLS_MAX = 64 };
+/* Limits of one sleep, in seconds. The upper one keeps `Machine.used` up to date. */
+static const double SLEEP_MIN = 0.0002, SLEEP_MAX = 0.05;
+
+typedef enum { INFERENCE, DECODING, KINDS } Kind;
+
+/* A call that is in progress. */
+typedef struct {
+    int threads; /* 0 if the slot is free. */
+    Kind kind;
+    double weight;    /* Of each thread. */
+    double remaining; /* Core-seconds. */
+} Call;
+
+/* The shared file, which starts as zeros. */
+typedef struct {
+    double used[KINDS]; /* Core-seconds. `cores.rs` reads them. */
+    double time;        /* Up to when the calls have advanced. */
+    Call calls[CALLS_MAX];
+} Machine;
+
+static Machine *machine;
+static int machine_file;
+/* `flock` excludes other processes, but not the threads of this one. */
+static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
+
+static void require(bool condition, const char *action) {
+    if (condition) return;
+    fprintf(stderr, "the simulated cores cannot %s\n", action);
+    abort();
+}
+
+static const char *setting(const char *name) {
+    require(getenv(name), "find their environment variables");
+    return getenv(name);
+}
+
+static int cores(void) { return atoi(setting("SCALE_CORES")); }
+
+/* Computes how many cores each call gets: in proportion to its weight, but one per thread at most
+ * (water filling). */
+static void share(double rates[CALLS_MAX]) {
+    bool is_capped[CALLS_MAX] = {0};
+    for (bool has_changed = true; has_changed;) {
+        double spare = cores(), weights = 0;
+        for (int i = 0; i < CALLS_MAX; i++) {
+            Call *call = &machine->calls[i];
+            if (is_capped[i]) spare -= call->threads;
+            else if (call->remaining > 0) weights += call->threads * call->weight;
+        }
+        has_changed = false;
+        for (int i = 0; i < CALLS_MAX; i++) {
+            Call *call = &machine->calls[i];
+            if (is_capped[i]) continue;
+            double per_thread = call->remaining > 0 ? spare * call->weight / weights : 0;
+            rates[i] = call->threads * fmin(per_thread, 1);
+            if (per_thread >= 1) is_capped[i] = has_changed = true;
+        }
+    }
+}
+
+/* Advances all calls to `now`. A call frees its cores when it is done, not when it wakes up. */
+static void advance(double now) {
+    while (machine->time < now) {
+        double rates[CALLS_MAX], rest = now - machine->time, step = rest;
+        share(rates);
+        for (int i = 0; i < CALLS_MAX; i++)
+            if (rates[i] > 0) step = fmin(step, machine->calls[i].remaining / rates[i]);
+        for (int i = 0; i < CALLS_MAX; i++) {
+            Call *call = &machine->calls[i];
+            if (rates[i] <= 0) continue;
+            double work = call->remaining / rates[i] <= step ? call->remaining : step * rates[i];
+            call->remaining -= work;
+            machine->used[call->kind] += work;
+        }
+        machine->time = step < rest ? machine->time + step : now;
+    }
+}
+
+/* Locks the machine, and brings it up to date. */
+static void lock(void) {
+    pthread_mutex_lock(&mutex);
+    if (!machine) {
+        machine_file = open(setting("SCALE_MACHINE"), O_RDWR | O_CLOEXEC);
+        require(ftruncate(machine_file, sizeof(Machine)) == 0, "open their file");
+        machine = mmap(NULL, sizeof(Machine), PROT_READ | PROT_WRITE, MAP_SHARED, machine_file, 0);
+        require(machine != MAP_FAILED, "map their file");
+    }
+    require(flock(machine_file, LOCK_EX) == 0, "lock their file");
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    advance(now.tv_sec + now.tv_nsec / 1e9);
+}
+
+static void unlock(void) {
+    flock(machine_file, LOCK_UN);
+    pthread_mutex_unlock(&mutex);
+}
+
+/* Blocks until `threads` threads with the caller's nice value have had `seconds` in total. */
+static void compute(Kind kind, int threads, double seconds) {
+    /* Linux's `sched_prio_to_weight`: 1,024 for nice 0, and 15 for nice 19. */
+    double weight = 1024 / pow(1.25, getpriority(PRIO_PROCESS, 0));
+    lock();
+    Call *call = machine->calls;
+    while (call->threads) require(++call < machine->calls + CALLS_MAX, "take more calls");
+    *call = (Call){threads, kind, weight, seconds};
+    while (call->remaining > 0) {
+        /* It cannot be done sooner, so nobody has to wake it. */
+        double soonest = call->remaining / threads;
+        unlock();
+        usleep(1e6 * fmin(fmax(soonest, SLEEP_MIN), SLEEP_MAX));
+        lock();
+    }
+    call->threads = 0;
+    unlock();
+}
+
+int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
+    (void)pid;
+    CPU_ZERO_S(size, set);
+    for (int core = 0; core < cores(); core++) CPU_SET_S(core, size, set);
+    return 0;
+}
+
+/* libjpeg's other functions are found in the real library, on which this one depends. */
+void jpeg_mem_src(void *state, const unsigned char *file, unsigned long bytes) {
+    compute(DECODING, 1, bytes * atof(setting("SCALE_BYTE_SECONDS")));
+    ((__typeof__(&jpeg_mem_src))dlsym(RTLD_NEXT, "jpeg_mem_src"))(state, file, bytes);
+}
+
+/* The start of ONNX Runtime's `OrtApi`, a table of functions that is only ever appended to. */
+typedef struct {
+    void *functions_0_to_8[9];
+    void *(*run)(void *, void *, void *, void **, size_t, void *, size_t, void *);
+    void *functions_10_to_61[52];
+    void *(*get_dimensions)(void *, int64_t *, size_t);
+    void *functions_63_to_64[2];
+    void *(*get_shape)(void *, void **);
+    void *functions_66_to_98[33];
+    void (*release_shape)(void *);
+    void *later_functions[412];
+} Api;
+
+typedef struct {
+    const Api *(*get_api)(uint32_t);
+    const char *(*get_version)(void);
+} ApiBase;
+
+static const ApiBase *real_base;
+static const Api *real_api;
+
+static void *run(void *session, void *options, void *input_names, void **inputs, size_t input_count,
+                 void *output_names, size_t output_count, void *outputs) {
+    void *shape;
+    int64_t images;
+    real_api->get_shape(inputs[0], &shape);
+    real_api->get_dimensions(shape, &images, 1);
+    real_api->release_shape(shape);
+    /* Each compute thread has a single-threaded session. Any other thread uses the session that has
+     * all cores, for a batch that is too small to split. */
+    char name[16] = "";
+    pthread_getname_np(pthread_self(), name, sizeof name);
+    int threads = strncmp(name, "compute-", strlen("compute-")) == 0 ? 1 : cores();
+    compute(INFERENCE, threads, images * atof(setting("SCALE_IMAGE_SECONDS")));
+    return real_api->run(session, options, input_names, inputs, input_count, output_names,
+                         output_count, outputs);
+}
+
+static const Api *get_api(uint32_t version) {
+    static Api api;
+    if (!(real_api = real_base->get_api(version))) return NULL;
+    api = *real_api;
+    api.run = run;
+    return &api;
+}
+
+const ApiBase *OrtGetApiBase(void) {
+    static ApiBase base;
+    void *library = dlopen(setting("SCALE_ONNXRUNTIME"), RTLD_NOW | RTLD_DEEPBIND);
+    require(library, "load ONNX Runtime");
+    real_base = ((__typeof__(&OrtGetApiBase))dlsym(library, "OrtGetApiBase"))();
+    base = (ApiBase){get_api, real_base->get_version};
+    return &base;
+}

@@ -1,0 +1,62 @@
+//! `make bench-scale`: whether more machines are faster. It runs the real `node` and `dlc` on up to
+//! 30 simulated machines.
+//!
+//! `PARTS` selects from `camera`, `busy`, `locality` and `traffic`. They are in [`parts`], and the
+//! other modules are the rig.
+
+mod cores;
+mod parts;
+mod rig;
+mod stand_ins;
+mod timeline;
+
+use test_support::namespaces::{is_in_hub, run_in_hub};
+
+use self::cores::{CORES, DECODING_SECONDS_PER_BYTE, INFERENCE_SECONDS};
+
+const PARTS: [(&str, fn()); 4] = [
+    ("camera", parts::camera),
+    ("busy", parts::busy),
+    ("locality", parts::locality),
+    ("traffic", parts::traffic),
+];
+
+fn main() {
+    let selected = std::env::var("PARTS").unwrap_or_default();
+    let selected: Vec<&str> = selected.split_whitespace().collect();
+    let names = PARTS.map(|(name, _)| name);
+    if let Some(unknown) = selected.iter().find(|name| !names.contains(name)) {
+        eprintln!("error: there is no part `{unknown}`: choose from {}", names.join(", "));
+        std::process::exit(2);
+    }
+    if !is_in_hub() {
+        return run_in_hub("simulated machines", "scale-inside-the-hub", parts::MACHINES_MAX);
+    }
+    print_what_is_simulated();
+    for (name, measure) in PARTS {
+        if selected.is_empty() || selected.contains(&name) {
+            println!();
+            measure();
+        }
+    }
+}
+
+fn print_what_is_simulated() {
+    let inference = 1e3 * INFERENCE_SECONDS;
+    let decoding = 1e3 * 4e6 * DECODING_SECONDS_PER_BYTE;
+    println!(
+        "\
+REAL: the programs `node` and `dlc`, TCP and encryption. The client runs on the last machine.
+SIMULATED:
+- Machines are network namespaces on this one. `tc` limits their links, which have no latency.
+- Each has {CORES} cores that sleep instead of computing. Its node and the client share them by
+  nice value. Only inference and decoding use them; everything else runs on the real cores.
+- The model takes 224 x 224 pixels, returns 768 numbers, and costs {inference:.0} ms of a core per
+  image. A batch of fewer than {CORES} images uses all cores without loss. Every node has loaded
+  the model before the measurement.
+- Photographs are small JPEG files, padded to their size. Decoding costs {decoding:.0} ms of a core
+  per 4 MB, wherever it runs.
+- Disks are in memory.
+Work that is done twice does not count towards throughput or busy cores."
+    );
+}

@@ -1,0 +1,145 @@
+//! The measurements, and their targets.
+
+use dlc_client::registry::EMBEDDING_DIM;
+use dlc_model::postprocess::quantize_embedding;
+use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::{Counter, encode};
+use serde_json::Value;
+use test_support::measurements::verdict;
+
+use crate::cores::{CORES, INFERENCE_SECONDS, Work};
+use crate::rig::{BATCH, Counters, Hardware, Rig};
+use crate::stand_ins::{EMBEDDER, Photographs, RANKER};
+
+/// The most machines that any part uses.
+pub const MACHINES_MAX: usize = 30;
+const CAMERA_BYTES: u64 = 4_000_000;
+const WEB_BYTES: u64 = 100_000;
+
+fn at_least(description: &str, value: f64, target: f64) {
+    println!("    {description:<60} {value:>7.2}  at least {target}: {}", verdict(value >= target));
+}
+
+fn at_most(description: &str, value: f64, target: f64) {
+    println!("    {description:<60} {value:>7.2}  at most {target}: {}", verdict(value <= target));
+}
+
+/// Throughput in images/s.
+struct Rates {
+    steady: f64,
+    /// From the command to the table.
+    overall: f64,
+}
+
+/// Checks that more machines are faster although the originals would saturate the client's link.
+pub fn camera() {
+    println!("`classify` on photographs of 4 MB");
+    let one = camera_rates(1);
+    for (machines, target) in [(2, 1.8), (4, 3.3)] {
+        let rates = camera_rates(machines);
+        at_least("speedup in the steady state", rates.steady / one.steady, target);
+        at_least("speedup from the command to the table", rates.overall / one.overall, target);
+    }
+    // More machines than the client can decode for.
+    let nodes = camera_rates(6).steady * INFERENCE_SECONDS / CORES as f64;
+    println!("    one client of {CORES} cores feeds {nodes:.1} nodes");
+}
+
+fn camera_rates(machines: usize) -> Rates {
+    let rig = Rig::start(Hardware { machines, gigabits: 1.0, slowdown: 1.0 });
+    rig.warm_up(EMBEDDER);
+    // Each run takes about the same time.
+    let count = 500 * machines.min(4);
+    let timeline = rig.classify(EMBEDDER, &rig.photographs("photos", count, CAMERA_BYTES)).timeline;
+    let image_seconds = Work::for_photographs(1, CAMERA_BYTES).total();
+    let steady = timeline.steady_cores() / image_seconds;
+    let overall = timeline.overall_cores() / image_seconds;
+    println!("    {count} images: {timeline}");
+    println!("    {steady:.1} images/s in the steady state, {overall:.1} overall");
+    Rates { steady, overall }
+}
+
+/// Checks that one client keeps a large cluster busy.
+pub fn busy() {
+    const MACHINES: usize = 20;
+    const IMAGES: usize = 12_000;
+    println!("`classify` on photographs of 100 KB");
+    let rig = Rig::start(Hardware { machines: MACHINES, gigabits: 10.0, slowdown: 2.0 });
+    rig.warm_up(EMBEDDER);
+    let photographs = rig.photographs("photos", IMAGES, WEB_BYTES);
+    let before = rig.counters();
+    let timeline = rig.classify(EMBEDDER, &photographs).timeline;
+    let tasks = rig.counters().since(&before, Counter::Tasks);
+    let percent = |cores: f64| 100.0 * cores / (MACHINES * CORES) as f64;
+    println!("    {IMAGES} images: {timeline}");
+    println!("    {:.1} images per task", IMAGES as f64 / tasks);
+    at_least("busy cores in the steady state, in %", percent(timeline.steady_cores()), 85.0);
+    at_least("the same from the command to the table", percent(timeline.overall_cores()), 85.0);
+}
+
+/// Checks that most inputs run on a node that holds a replica. The nodes have loaded the model
+/// before, so its bytes are not counted.
+pub fn locality() {
+    const IMAGES: usize = 12_000;
+    println!("`infer` on stored photographs of 10 KB");
+    let rig = Rig::start(Hardware { machines: MACHINES_MAX, gigabits: 10.0, slowdown: 2.0 });
+    rig.warm_up(RANKER);
+    let photographs = rig.photographs("photos", IMAGES, Photographs::BYTES_MIN);
+    rig.upload(&photographs);
+    let before = rig.counters();
+    let timeline = rig.infer(RANKER, &photographs);
+    let reads = rig.counters().since(&before, Counter::BlobBytesRead) / photographs.bytes as f64;
+    println!("    {IMAGES} images in batches of up to {BATCH}: {timeline}");
+    at_most("remote reads per input", reads / IMAGES as f64, 0.3);
+}
+
+/// Checks that the log carries no bulk data, and that each row reaches the client once.
+pub fn traffic() {
+    const MACHINES: usize = 8;
+    const IMAGES: usize = 4_000;
+    println!("Traffic of {IMAGES} images, in frames without encryption and TCP/IP headers");
+    println!("  log: all Raft messages in both directions, heartbeats included");
+    println!("  client: all replies of its node, relative to each row encoded once");
+    let rig = Rig::start(Hardware { machines: MACHINES, gigabits: 1.0, slowdown: 1.0 });
+    let photographs = rig.photographs("photos", IMAGES, Photographs::BYTES_MIN);
+    let report_log = |output: &str, before: &Counters, after: &Counters| {
+        // The coordinator sends nothing to itself.
+        let bytes = after.since(before, Counter::RaftBytesSent) / (IMAGES * (MACHINES - 1)) as f64;
+        at_most(&format!("{output}: log bytes per image and member"), bytes, 64.0);
+    };
+    let report_classify = |output: &str, model: &str, outcome_of: fn(&Value) -> Outcome| {
+        rig.warm_up(model);
+        let before = rig.counters();
+        let rows = rig.classify(model, &photographs).rows;
+        let after = rig.counters();
+        report_log(output, &before, &after);
+        // A row is an input's index and its outcome.
+        let row_bytes: usize = rows.iter().map(|row| encode(&(0u32, outcome_of(row))).len()).sum();
+        let ratio = after.since(&before, Counter::ReplyBytesSent) / row_bytes as f64;
+        let size = row_bytes / IMAGES;
+        at_most(
+            &format!("{output}: bytes to the client per byte of rows ({size} each)"),
+            ratio,
+            1.2,
+        );
+    };
+    report_classify("embeddings", EMBEDDER, embedding);
+    report_classify("rankings", RANKER, ranking);
+    // The rows of `infer` go into a result file instead of to a client.
+    rig.upload(&photographs);
+    let before = rig.counters();
+    rig.infer(RANKER, &photographs);
+    report_log("labels", &before, &rig.counters());
+}
+
+/// Returns an outcome of the same size as the one that became `_row`.
+fn embedding(_row: &Value) -> Outcome {
+    Outcome::Embedding(quantize_embedding(&[1.0; EMBEDDING_DIM]))
+}
+
+/// Returns an outcome of the same size as the one that became `row`.
+fn ranking(row: &Value) -> Outcome {
+    let labels = row["top"].as_array().expect("a list of labels").iter();
+    let label = |entry: &Value| (entry["label"].as_str().expect("a label").into(), 0.0);
+    Outcome::Ranking(labels.map(label).collect())
+}

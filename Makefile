@@ -103,7 +103,7 @@ bench-jobs: build models data ## jobs on one node, compared with the same work w
 	@tests/bench/resnet18.sh
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
-bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair), ROUNDS=
+bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs -- $(PARTS)
 
 bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen), ROUNDS= (needs root and tc)

@@ -392,9 +392,9 @@ fn a_peer_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn excess_connections_are_refused_until_others_close() {
+fn excess_clients_are_refused_and_do_not_lock_members_out() {
     with_node(|addr, _| {
-        let mut clients: Vec<Channel> = (0..192).map(|_| dial(addr, Purpose::Client)).collect();
+        let mut clients: Vec<Channel> = (0..256).map(|_| dial(addr, Purpose::Client)).collect();
         // The gauge lags slightly behind connects and disconnects.
         let wait_for_open = |client: &mut Channel, count| {
             wait_until(&format!("{count} connections are open"), TIMEOUT, || {
@@ -402,19 +402,18 @@ fn excess_connections_are_refused_until_others_close() {
                 matches!(reply, Reply::Stats(stats) if stats[&Counter::ConnectionsOpen] == count)
             });
         };
-        wait_for_open(&mut clients[0], 192);
-        // Clients may use 192 of the 256 connections. The rest are reserved for members.
+        wait_for_open(&mut clients[0], 256);
         let mut excess_client = dial(addr, Purpose::Client);
         let reply: Reply = read_message(&mut excess_client).expect("answered");
         assert_eq!(reply, Reply::Refused(Refusal::Busy));
-        drop(excess_client);
-        wait_for_open(&mut clients[0], 192);
-        let silent: Vec<Channel> = (0..64).map(|_| dial(addr, Purpose::Membership)).collect();
-        wait_for_open(&mut clients[0], 256);
-        assert_closed(dial(addr, Purpose::Membership));
-        drop((silent, clients.split_off(1)));
+        assert_closed(dial(addr, Purpose::Blobs));
+        let mut member = dial(addr, Purpose::MemberBlobs);
+        write_message(&mut member, &BlobRequest::Read(vec![blob(1)])).expect("sent");
+        let reply: BlobReply = read_message(&mut member).expect("answered");
+        assert!(matches!(reply, BlobReply::Refused(_)), "{reply:?}");
+        drop((member, clients.split_off(1)));
         wait_for_open(&mut clients[0], 1);
-        assert!(stats(addr)[&Counter::ConnectionsRefused] >= 1);
+        assert_eq!(stats(addr)[&Counter::ConnectionsRefused], 2);
     });
 }
 

@@ -94,7 +94,7 @@ impl Client {
         getrandom::fill(&mut id).expect("the kernel provides random bytes");
         Client {
             addr,
-            dialer: Dialer::new(keyring, Some(addr)),
+            dialer: Dialer::for_client(keyring, addr),
             channel: None,
             handle: None,
             fallback: None,

@@ -15,7 +15,7 @@
 //! | `node` | owns the node state machine: Raft, SDFS, jobs, coordinator | `node_driver` |
 //! | `log` | appends to the write-ahead log and syncs it | `storage::writers` |
 //! | `disk` | saves identity and history, removes blobs, monitors space | `storage::writers` |
-//! | `connections` | accepts TCP connections, limits pending handshakes | `net::connections` |
+//! | `connections` | accepts TCP connections, enforces their limits | `net::connections` |
 //! | `connection-N` | authenticates and serves one connection | `node_service` |
 //! | `forward`, `sync` | forward an upload to other nodes, and sync it locally | `node_service` |
 //! | `peer-N` | sends this node's messages to one member | `net::peers` |
@@ -24,7 +24,7 @@
 //! | `results` | uploads the result files of jobs | `storage::result_files` |
 //! | `dns` | re-resolves the configured host names | `net::dns` |
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
-//! | `scrub` | periodically verifies all local replicas | `storage::scrub` |
+//! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
 //! | `load` | loads models, computes the accuracy of jobs | `worker::load` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | runs the models, one task at a time | `worker::infer` |
@@ -62,7 +62,7 @@
 //! | `node` | `results` | finished jobs | 1 | `node` queues locally |
 //! | `node`, `disk`, `dial-N`, `peer-N`, `connection-N`, `dns` | `ping` | ping commands | 256 | `node` queues locally, `peer-N` drops, the others block |
 //! | `connection-N`, `bandwidth` | `node` | peer messages, slow-link events | 256 | the sender blocks |
-//! | `connection-N`, `bandwidth`, `scrub`, `compute-N`, `load` | `node` | driver requests | 256 | after 1 s a client gets `Busy`, and a lost-replica report is dropped |
+//! | `connection-N`, `bandwidth`, `scrub`, `compute-N`, `load` | `node` | driver requests | 256 | after 1 s a client gets `Busy`, and a lost-replica report is dropped, except in the check after the start |
 //! | `node`, `ping` | `connection-N` | the reply to a request | 1 | never full |
 //! | `forward`, `sync` | `connection-N` | upload acknowledgements | 9 | never full |
 //! | `node` | `peer-N` | messages | 256 | dropped; the state machine retransmits as needed |

@@ -36,13 +36,15 @@ use crate::net::address::external_ip;
 use crate::net::bandwidth;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
 use crate::ping_handle::{PingCommand, PingHandle};
-use crate::shared::{CONNECTIONS_MAX, Shared};
+use crate::shared::Shared;
 use crate::storage::incoming::{ActiveUploads, IncomingUpload, StoreError};
 use crate::storage::scrub::Scrubber;
 use crate::worker::local_models::LocalModels;
 
-/// Connection slots reserved for members, so that clients cannot starve them.
-const RESERVED_MEMBER_CONNECTIONS: usize = 64;
+/// A blob connection is closed after this long without a request, because readers cache theirs
+/// indefinitely. Connections for client requests have no such limit: a client may be silent for as
+/// long as its job takes.
+const BLOBS_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of downstream nodes in an upload request.
 const TARGETS_MAX: usize = 8;
 /// Interval of the keepalives sent to an uploader while downstream nodes have not responded.
@@ -68,7 +70,6 @@ pub(crate) struct NodeService {
 
 impl Service for NodeService {
     fn serve(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), WireError> {
-        let is_reserved_slot = connection.slot >= CONNECTIONS_MAX - RESERVED_MEMBER_CONNECTIONS;
         match purpose {
             Purpose::Peer { cluster, from, to } => {
                 let local_cluster = *self.shared.cluster.read();
@@ -86,16 +87,8 @@ impl Service for NodeService {
                 Some(reply) => send_reply(connection, &reply),
                 None => Ok(()),
             },
-            Purpose::Client if is_reserved_slot => {
-                self.shared.counters.increment(Counter::RequestsRefused);
-                send_reply(connection, &Reply::Refused(Refusal::Busy))
-            }
             Purpose::Client => self.serve_client(connection),
-            Purpose::Blobs | Purpose::Relay(_) if is_reserved_slot => {
-                self.shared.counters.increment(Counter::RequestsRefused);
-                Ok(())
-            }
-            Purpose::Blobs => self.serve_blobs(connection),
+            Purpose::Blobs | Purpose::MemberBlobs => self.serve_blobs(connection),
             Purpose::Relay(addr) => self.relay(connection, addr),
         }
     }
@@ -347,7 +340,7 @@ impl NodeService {
     }
 
     fn serve_blobs(&self, connection: &mut Connection) -> Result<(), WireError> {
-        while connection.channel.wait_readable(None)? {
+        while connection.channel.wait_readable(Some(BLOBS_IDLE_MAX))? {
             match read_message(&mut connection.channel)? {
                 BlobRequest::Store { blobs, downstream, replicas } => {
                     let downstream = Targets { addresses: &downstream, replicas: replicas.into() };
@@ -445,7 +438,7 @@ impl NodeService {
             }
             !incoming.is_closed()
         };
-        let dialer = Dialer::new(self.shared.keyring.clone(), None);
+        let dialer = Dialer::for_member(self.shared.keyring.clone());
         // Ends early only if the upload is incomplete. The sender then contacts the others itself.
         let _ = push(&dialer, headers, targets, incoming, &mut on_event);
     }

@@ -12,7 +12,7 @@ use dlc_node::io::{NodeEvent, RequestToken, StartupState};
 use dlc_protocol::client::NodeRequest;
 use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{BlobId, NodeId, ServerId, StorageId};
+use dlc_protocol::types::{BlobId, NodeId, Rng, ServerId, StorageId};
 use dlc_raft::{LogWrite, PersistentState};
 use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
@@ -78,6 +78,7 @@ pub fn start(
     let seed = u64::from_le_bytes(random_bytes()?);
     // Must precede any use of Rayon, which would create a default pool with one thread per core.
     start_compute_pool(arguments.compute_threads());
+    let unchecked_blobs = local_blobs.clone();
     let node = new_node(arguments, &shared, recovered, local_blobs, seed, loader.parallelism());
     let clock = shared.clock;
     let membership = Membership::new(identity, addr, !seed, clock.now(), clock.wall());
@@ -86,12 +87,12 @@ pub fn start(
     let (stop, stopped) = bounded(0);
     let (to_node, inputs) = node_driver::input_channels(stopped.clone());
     let wiring = Wiring { arguments, shared, blobs: Arc::new(blobs), ping, to_node, stop: stopped };
-    let outputs = wiring.start_executors(journal, directory, loader, bound.addr)?;
+    let outputs = wiring.start_executors(journal, directory, loader)?;
     let driver = wiring.membership_driver(membership, bound.listen, &inputs, &outputs);
     wiring.start_ping(driver, bound.socket, ping_commands)?;
     start_key_reloader(&wiring.shared, Some(arguments.token_file()), wiring.stop.clone())?;
     wiring.start_dns()?;
-    wiring.start_scrub()?;
+    wiring.start_scrub(unchecked_blobs)?;
     let driver = NodeDriver::new(node, wiring.shared.clone(), inputs, outputs);
     wiring.shared.supervisor.spawn_fallible("node", move || driver.run())?;
     let service = wiring.start_service(bound.listener)?;
@@ -208,18 +209,16 @@ struct Wiring<'a> {
 }
 
 impl Wiring<'_> {
-    /// Starts the threads that execute the outputs of the node state machine. `local_addr` is the
-    /// address at which local clients reach this process.
+    /// Starts the threads that execute the outputs of the node state machine.
     fn start_executors(
         &self,
         journal: Journal,
         directory: DataDirectory,
         loader: Box<dyn BackendLoader>,
-        local_addr: SocketAddr,
     ) -> Result<OutputChannels, SystemError> {
         let models = ModelCache::default();
         Ok(OutputChannels {
-            result_files: self.start_results(local_addr)?,
+            result_files: self.start_results()?,
             log: self.start_log(journal)?,
             disk: self.start_disk(directory)?,
             fetch: self.start_fetchers(0, self.arguments.repair_share)?,
@@ -231,9 +230,9 @@ impl Wiring<'_> {
         })
     }
 
-    fn start_results(&self, local_addr: SocketAddr) -> Result<Sender<ResultUpload>, SystemError> {
+    fn start_results(&self) -> Result<Sender<ResultUpload>, SystemError> {
         let (sender, uploads) = bounded(1);
-        let dialer = Dialer::new(self.shared.keyring.clone(), Some(local_addr));
+        let dialer = Dialer::for_member(self.shared.keyring.clone());
         let results = self.to_node.results.clone();
         let run = move || result_files::run(uploads, &dialer, results);
         self.shared.supervisor.spawn("results", run)?;
@@ -376,14 +375,19 @@ impl Wiring<'_> {
         self.shared.supervisor.spawn("dns", move || dns::run(&arguments, &stop, &ping))
     }
 
-    /// Starts the `scrub` thread, unless scrubbing is disabled.
-    fn start_scrub(&self) -> Result<(), SystemError> {
-        let Some(period) = self.arguments.scrub_period() else {
-            return Ok(());
-        };
+    /// Starts the `scrub` thread. If scrubbing is disabled, it only checks the trailers of the
+    /// blobs that were `listed` at startup.
+    fn start_scrub(&self, listed: Vec<BlobId>) -> Result<(), SystemError> {
+        let period = self.arguments.scrub_period();
         let [first_shard] = random_bytes()?;
         let scrubber = self.scrubber();
-        self.shared.supervisor.spawn("scrub", move || scrubber.run(period, first_shard))
+        self.shared.supervisor.spawn_temporary("scrub", move || {
+            Priority::Background.apply();
+            scrubber.check_trailers(listed);
+            if let Some(period) = period {
+                scrubber.run(period, first_shard);
+            }
+        })
     }
 
     /// Starts the `bandwidth` thread, and begins to serve connections.
@@ -397,7 +401,8 @@ impl Wiring<'_> {
             driver_requests: self.to_node.requests.clone(),
         };
         let stop = self.stop.clone();
-        self.shared.supervisor.spawn("bandwidth", move || monitor.run(&stop))?;
+        let rng = Rng::new(u64::from_le_bytes(random_bytes()?));
+        self.shared.supervisor.spawn("bandwidth", move || monitor.run(rng, &stop))?;
         let service = Arc::new(NodeService {
             shared: self.shared.clone(),
             ping: self.ping.clone(),

@@ -41,8 +41,10 @@ pub enum Purpose {
     Membership,
     /// [`Request`] frames, and a [`Reply`] to each.
     Client,
-    /// [`BlobRequest`] frames, their replies, and blob data.
+    /// A client's [`BlobRequest`] frames, their replies, and blob data.
     Blobs,
+    /// The same from a member. These connections do not count against the limit for clients.
+    MemberBlobs,
     /// The node connects to the member at this address, replies with `()`, and then proxies all
     /// bytes unchanged. For clients that can reach only one node.
     Relay(SocketAddr),
@@ -109,7 +111,7 @@ pub struct ForwardId {
     pub token: u64,
 }
 
-/// A request on a [`Purpose::Blobs`] connection.
+/// A request on a [`Purpose::Blobs`] or [`Purpose::MemberBlobs`] connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobRequest {
     /// Stores blobs on the receiver, which pipelines them to further nodes (chain replication).
@@ -134,7 +136,7 @@ pub enum BlobRequest {
     /// Asks the receiver to verify its replicas of these blobs, which arrived with a wrong digest.
     /// There is no reply.
     Check(Vec<BlobId>),
-    /// Asks for chunks of filler bytes, so that the sender can measure its inbound bandwidth.
+    /// Asks for one full chunk of filler bytes, so that the sender can measure its inbound bandwidth.
     BandwidthProbe,
 }
 
@@ -159,7 +161,7 @@ pub struct TargetAck {
     pub has_stored: bool,
 }
 
-/// A reply on a [`Purpose::Blobs`] connection.
+/// A reply to a [`BlobRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobReply {
     /// The blobs are on the disk of one node of the chain.

@@ -102,16 +102,21 @@ fn handshake(
 pub struct Dialer {
     /// The cluster keys for the handshake.
     pub keyring: Keyring,
-    /// The node that a client is attached to.
+    /// The node that a client is attached to. `None` for a member.
     relay_addr: Option<SocketAddr>,
     /// The nodes that were reachable only through the relay, and when that was detected.
     relayed_since: Arc<Mutex<BTreeMap<SocketAddr, Instant>>>,
 }
 
 impl Dialer {
-    /// Creates a dialer that falls back to the node at `relay_addr`, if one is given.
-    pub fn new(keyring: Keyring, relay_addr: Option<SocketAddr>) -> Dialer {
-        Dialer { keyring, relay_addr, relayed_since: Arc::default() }
+    /// Creates the dialer of a client, which falls back to the node at `relay_addr`.
+    pub fn for_client(keyring: Keyring, relay_addr: SocketAddr) -> Dialer {
+        Dialer { keyring, relay_addr: Some(relay_addr), relayed_since: Arc::default() }
+    }
+
+    /// Creates the dialer of a member, which connects only directly.
+    pub fn for_member(keyring: Keyring) -> Dialer {
+        Dialer { keyring, relay_addr: None, relayed_since: Arc::default() }
     }
 
     /// Opens a blob transfer connection to `addr`. `timeout` applies to each later read and write.
@@ -124,9 +129,12 @@ impl Dialer {
         addr: SocketAddr,
         timeout: Duration,
     ) -> Result<Channel, WireError> {
-        let Some(relay_addr) = self.relay_addr.filter(|relay_addr| *relay_addr != addr) else {
-            return dial(addr, Purpose::Blobs, &self.keyring, CONNECT_TIMEOUT, timeout);
+        let Some(relay_addr) = self.relay_addr else {
+            return dial(addr, Purpose::MemberBlobs, &self.keyring, CONNECT_TIMEOUT, timeout);
         };
+        if relay_addr == addr {
+            return dial(addr, Purpose::Blobs, &self.keyring, CONNECT_TIMEOUT, timeout);
+        }
         let since = self.relayed_since.lock().get(&addr).copied();
         if since.is_some_and(|at| at.elapsed() < DIRECT_RETRY_INTERVAL) {
             return self.connect_via(relay_addr, addr, timeout);

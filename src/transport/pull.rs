@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -184,10 +185,9 @@ impl Puller {
         results: &mut [Result<(), PullError>],
     ) -> Result<(), Interruption<S::Error>> {
         while !group.is_empty() {
-            let mut channel = self.connect(addr)?;
             let batch = &group[..group.len().min(BLOBS_PER_REQUEST_MAX)];
             let ids = batch.iter().map(|index| blobs[*index].blob.id);
-            send_message(&mut channel, &BlobRequest::Read(ids.collect()))?;
+            let mut channel = self.send_request(addr, &BlobRequest::Read(ids.collect()))?;
             let mut is_usable = true;
             for index in batch {
                 results[*index] = match receive(&mut channel, &blobs[*index], *index, sink)? {
@@ -218,15 +218,14 @@ impl Puller {
         addr: SocketAddr,
         ids: &[StagedId],
     ) -> Result<Vec<Option<StagedImage>>, WireError> {
-        let mut channel = self.connect(addr)?;
         let mut images = Vec::with_capacity(ids.len());
         for ids in ids.chunks(BLOBS_PER_REQUEST_MAX) {
-            send_message(&mut channel, &BlobRequest::ReadStaged(ids.to_vec()))?;
+            let mut channel = self.send_request(addr, &BlobRequest::ReadStaged(ids.to_vec()))?;
             for _ in ids {
                 images.push(read_message(&mut channel)?);
             }
+            self.keep(addr, channel);
         }
-        self.keep(addr, channel);
         Ok(images)
     }
 
@@ -238,14 +237,29 @@ impl Puller {
         self.connections.push((addr, channel));
     }
 
-    fn connect(&mut self, addr: SocketAddr) -> Result<Channel, WireError> {
+    /// Sends `request`, and returns the connection on which its reply arrives.
+    ///
+    /// A node closes idle connections, possibly just as the request is sent on a cached one. The
+    /// request is then repeated on a new connection.
+    fn send_request(
+        &mut self,
+        addr: SocketAddr,
+        request: &BlobRequest,
+    ) -> Result<Channel, WireError> {
         let position = self.connections.iter().position(|(other, _)| *other == addr);
         let cached = position.map(|position| self.connections.remove(position).1);
-        let keyring = &self.dialer.keyring;
-        match cached.filter(|it| keyring.contains(it.key()) && !it.is_closed()) {
-            Some(channel) => Ok(channel),
-            None => self.dialer.connect(addr, READ_TIMEOUT),
+        if let Some(mut channel) = cached.filter(|it| self.dialer.keyring.contains(it.key()))
+            && send_message(&mut channel, request).is_ok()
+        {
+            match channel.wait_readable(Some(READ_TIMEOUT)) {
+                Ok(true) => return Ok(channel),
+                Err(error) if error.kind() == ErrorKind::TimedOut => return Err(error.into()),
+                Ok(false) | Err(_) => {}
+            }
         }
+        let mut channel = self.dialer.connect(addr, READ_TIMEOUT)?;
+        send_message(&mut channel, request)?;
+        Ok(channel)
     }
 }
 

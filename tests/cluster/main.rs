@@ -5,6 +5,7 @@ mod addresses;
 mod archive;
 mod bad_input;
 mod classify;
+mod connections;
 mod connectivity;
 mod console;
 mod custom_models;

@@ -118,6 +118,26 @@ fn the_scrubber_finds_a_corrupt_replica_in_the_background() {
     assert!(dir.join("n2/corrupt").join(file.file_name().unwrap()).exists());
 }
 
+/// Nothing reads the file and scrubbing is off, so only the check after the start can find it.
+#[test]
+fn a_replica_that_was_truncated_while_its_node_was_down_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut cluster = cluster(dir, 2, &["--scrub", "0"]);
+    std::fs::write(dir.join("local.bin"), vec![9; 300_000]).unwrap();
+    cluster.ok("n1", &["put", "local.bin", "a"]);
+    cluster.wait_for_replicas(2);
+    cluster.kill("n2");
+    let file = cluster.blobs("n2").remove(0);
+    let intact = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &intact[..4096]).unwrap();
+    cluster.start_with("n2", &["--join", "--scrub", "0"]).unwrap();
+    wait_until("the replica is replaced", TIMEOUT, || {
+        std::fs::read(&file).is_ok_and(|content| content == intact)
+    });
+    assert_eq!(cluster.json("n2", &["stats"])["blobs_corrupt"], 1);
+}
+
 #[test]
 fn keep_versions_bounds_the_versions_of_every_file() {
     let dir = tempfile::tempdir().unwrap();

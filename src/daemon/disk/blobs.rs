@@ -5,11 +5,14 @@
 //! ```
 //!
 //! The trailer holds the blob id, the SDFS name, and the length and BLAKE3 digest of the content,
-//! so the catalog can be rebuilt from the files alone. A node holds a blob if its file has the
-//! final name and a valid trailer. Reading the whole content verifies the digest.
+//! so the catalog can be rebuilt from the files alone. A file gets its final name only after it is
+//! synced, so the names alone tell a starting node which blobs it holds. Opening a blob validates
+//! its trailer, and reading the whole content verifies the digest.
 //!
 //! The store also reserves disk space for uploads and quarantines corrupt replicas. SDFS decides
 //! which blobs to keep, and repairs lost ones.
+
+mod listing;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -59,8 +62,7 @@ pub struct BlobStore {
 
 impl BlobStore {
     /// Opens the blob store in the data directory `directory`, and returns it with the sorted ids
-    /// of its blobs. Deletes unfinished uploads, which were never acknowledged, and quarantines
-    /// corrupt files.
+    /// of its blobs. Deletes unfinished uploads, which were never acknowledged. No blob is opened.
     pub(crate) fn open(directory: &Path) -> Result<(BlobStore, Vec<BlobId>), DiskError> {
         let blobs = BlobStore {
             blobs_dir: directory.join("blobs"),
@@ -83,7 +85,7 @@ impl BlobStore {
             fs::remove_file(&entry).map_err(io_error("remove", &entry))?;
         }
         blobs.restore_unreadable()?;
-        let ids = blobs.scan()?;
+        let ids = blobs.list()?;
         Ok((blobs, ids))
     }
 
@@ -102,36 +104,6 @@ impl BlobStore {
             moved.map_err(io_error("restore or remove", &file))?;
         }
         Ok(())
-    }
-
-    fn scan(&self) -> Result<Vec<BlobId>, DiskError> {
-        let mut ids = Vec::new();
-        for directory in list_directory(&self.blobs_dir)? {
-            if !directory.is_dir() {
-                log::warn!(
-                    "ignoring {}: it is not a blob directory, and can be removed",
-                    directory.display()
-                );
-                continue;
-            }
-            for path in list_directory(&directory)? {
-                match self.open_file(&path) {
-                    Ok((_, trailer)) => ids.push(trailer.id),
-                    Err(DiskError::Io { .. }) if path.is_dir() => {
-                        log::warn!(
-                            "ignoring {}: it is not a blob, and can be removed",
-                            path.display()
-                        );
-                    }
-                    Err(error @ DiskError::Io { .. }) if !error.is_data_loss() => {
-                        return Err(error);
-                    }
-                    Err(error) => log::error!("{error}"),
-                }
-            }
-        }
-        ids.sort();
-        Ok(ids)
     }
 
     /// The trailers of all readable blobs in `shard`, sorted by id.

@@ -133,20 +133,20 @@ fn an_abandoned_upload_leaves_no_file() {
 }
 
 #[test]
-fn startup_deletes_unfinished_uploads_and_quarantines_corrupt_files() {
+fn startup_deletes_unfinished_uploads_and_quarantines_stray_files() {
     let dir = temp_dir();
     drop(blobs(dir.path()));
     fs::write(dir.path().join("incoming/17"), b"half").expect("written");
     fs::create_dir(dir.path().join("blobs/05")).expect("made");
-    fs::write(dir.path().join("blobs/05/3-5"), b"no trailer").expect("written");
+    fs::write(dir.path().join("blobs/05/3-6"), b"in the wrong shard").expect("written");
     let (_, ids) = blobs(dir.path());
     assert_eq!(ids, []);
     assert_eq!(count_entries(dir.path().join("incoming")), 0);
     assert_eq!(count_entries(dir.path().join("blobs/05")), 0);
     assert_eq!(count_entries(dir.path().join("corrupt")), 1);
     for index in 0..200 {
-        let damaged = dir.path().join(format!("blobs/05/3-{index}"));
-        fs::write(damaged, b"no trailer").expect("written");
+        let stray = dir.path().join(format!("blobs/05/stray-{index}"));
+        fs::write(stray, b"not a blob").expect("written");
     }
     drop(blobs(dir.path()));
     assert_eq!(count_entries(dir.path().join("corrupt")), 100, "the quarantine is bounded");
@@ -164,11 +164,13 @@ fn truncated_blob_is_rejected() {
     for length in 0..original.len() {
         fs::write(&path, &original[..length]).expect("written");
         let (blobs, ids) = blobs(dir.path());
-        assert_eq!(ids, [], "truncated at {length} of {}", original.len());
+        assert_eq!(ids, [blob(5)], "the start opens no file");
+        let opened = blobs.open_unchecked(blob(5));
+        assert!(matches!(opened, Err(DiskError::Corrupt { .. })), "truncated at {length}");
         assert!(matches!(blobs.read(blob(5)), Err(DiskError::BlobNotFound(_))));
     }
     fs::write(&path, &original).expect("written");
-    assert_eq!(blobs(dir.path()).1, [blob(5)]);
+    assert_eq!(blobs(dir.path()).0.read(blob(5)).expect("read"), b"0123456789");
 }
 
 #[test]
@@ -220,16 +222,11 @@ fn unreadable_replica_can_be_replaced_and_is_retried_after_restart() {
 #[test]
 fn misnamed_blob_file_is_rejected() {
     let dir = temp_dir();
-    {
-        let (blobs, _) = blobs(dir.path());
-        store(&blobs, blob(5), b"0123456789");
-        fs::create_dir(dir.path().join("blobs/06")).expect("made");
-        fs::rename(only_file(dir.path()), dir.path().join("blobs/06/3-6")).expect("renamed");
-        assert!(matches!(blobs.read(blob(6)), Err(DiskError::Corrupt { .. })));
-        store(&blobs, blob(5), b"0123456789");
-        fs::rename(only_file(dir.path()), dir.path().join("blobs/06/3-6")).expect("renamed");
-    }
-    assert_eq!(blobs(dir.path()).1, []);
+    let (blobs, _) = blobs(dir.path());
+    store(&blobs, blob(5), b"0123456789");
+    fs::create_dir(dir.path().join("blobs/06")).expect("made");
+    fs::rename(only_file(dir.path()), dir.path().join("blobs/06/3-6")).expect("renamed");
+    assert!(matches!(blobs.read(blob(6)), Err(DiskError::Corrupt { .. })));
 }
 
 #[test]

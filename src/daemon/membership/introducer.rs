@@ -69,7 +69,7 @@ impl Service for IntroducerService {
                 let reason = "an introducer does not accept commands: use the address of a node";
                 send_reply(connection, &Reply::Refused(Refusal::Failed(reason.into())))
             }
-            Purpose::Peer { .. } | Purpose::Blobs | Purpose::Relay(_) => {
+            Purpose::Peer { .. } | Purpose::Blobs | Purpose::MemberBlobs | Purpose::Relay(_) => {
                 self.shared.counters.increment(Counter::PeersRefused);
                 Ok(())
             }

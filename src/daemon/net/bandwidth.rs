@@ -2,9 +2,16 @@
 //!
 //! A slow transfer does not reveal which end is the bottleneck, and a node that receives no files
 //! would never notice that its link has recovered. The node therefore probes actively, downloading
-//! samples from several machines in parallel. It does so only during sustained transfers, or while
-//! it is marked slow.
+//! samples from several random machines in parallel. It does so only while it keeps receiving
+//! blobs, or while it is marked slow.
+//!
+//! A busy processor must not look like a slow link, at either end:
+//!
+//! - The sender hands the whole sample to its kernel in one write, and the measurement starts with
+//!   the first byte. From then on the sending process need not run.
+//! - The receiver waits in short ticks, and counts a late wakeup as only one tick.
 
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +20,24 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{NodeRequest, Reply};
 use dlc_protocol::peer::{BlobRequest, Purpose};
-use dlc_protocol::types::Time;
-use dlc_protocol::{Frame, WireError, read_frame, send_message, write_chunk};
+use dlc_protocol::types::{Rng, Time};
+use dlc_protocol::{CHUNK_MAX, WireError, send_message, write_chunk};
 use dlc_transport::dial;
 use dlc_transport::secure::Channel;
+use socket2::SockRef;
 
 use crate::disk::BlobStore;
 use crate::driver_request::{DriverRequest, call_driver};
 use crate::shared::Shared;
 use crate::storage::incoming::ActiveUploads;
 
-/// A link is slow if fewer bytes than this arrive within [`SAMPLE_TIME`].
-const SAMPLE_BYTES: usize = 512 << 10;
+/// A link is slow if it delivers fewer bytes per second than this.
+const RATE_MIN: f64 = (1 << 20) as f64;
+/// A [`Channel`] sends this much in one system call.
+const SAMPLE_BYTES: usize = CHUNK_MAX;
+/// The receiver abandons a sample after it has waited this long for it.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
-const SAMPLE_CHUNK: usize = 16 << 10;
+const TICK: Duration = Duration::from_millis(25);
 const SENDERS_MAX: usize = 3;
 /// Generous, because queueing on a saturated link delays packets by seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +57,7 @@ pub(crate) struct BandwidthMonitor {
 
 impl BandwidthMonitor {
     /// Runs until `stop` is closed.
-    pub(crate) fn run(&self, stop: &Receiver<()>) {
+    pub(crate) fn run(&self, mut rng: Rng, stop: &Receiver<()>) {
         let mut is_slow = false;
         let mut is_busy = false;
         let mut next_measurement = Time(0);
@@ -61,17 +72,14 @@ impl BandwidthMonitor {
             let written = blobs.bytes_written();
             next_measurement =
                 started + if is_slow { 3 * MEASUREMENT_INTERVAL } else { MEASUREMENT_INTERVAL };
-            let Some(sampled) = self.measure() else { continue };
+            let Some(mut rate) = self.measure(&mut rng) else { continue };
             // File transfers compete with the samples, so their bytes count too. A slow node
             // ignores them, because they may come from its own machine.
-            let window_fraction =
-                SAMPLE_TIME.div_duration_f64(clock.now().since(started).max(SAMPLE_TIME));
-            let file_bytes = if is_slow {
-                0.0
-            } else {
-                (blobs.bytes_written() - written) as f64 * window_fraction
-            };
-            if is_slow != (sampled + (file_bytes as usize) < SAMPLE_BYTES) {
+            if !is_slow {
+                let elapsed = clock.now().since(started).max(SAMPLE_TIME);
+                rate += (blobs.bytes_written() - written) as f64 / elapsed.as_secs_f64();
+            }
+            if is_slow != (rate < RATE_MIN) {
                 is_slow = !is_slow;
                 // Fails only during shutdown.
                 let _ = self.messages.send(NodeEvent::SlowLink(is_slow));
@@ -83,8 +91,9 @@ impl BandwidthMonitor {
         }
     }
 
-    /// The total bytes received from other machines in [`SAMPLE_TIME`], or `None` if none responds.
-    fn measure(&self) -> Option<usize> {
+    /// The total rate of samples from other machines, in bytes per second, or `None` if none
+    /// responds.
+    fn measure(&self, rng: &mut Rng) -> Option<f64> {
         let request = NodeRequest::Members.into();
         let request = |reply| DriverRequest::Request { request, reply };
         let Reply::Members(mut members) = call_driver(&self.driver_requests, request)? else {
@@ -93,7 +102,8 @@ impl BandwidthMonitor {
         let local_ip = self.shared.advertised_addr.read().ip();
         members
             .retain(|it| it.reachable && it.addr.ip() != local_ip && !it.addr.ip().is_loopback());
-        members.sort_by_key(|it| it.slow);
+        // A random choice spreads the load, and does not depend on the same few members each time.
+        members.sort_by_cached_key(|it| (it.slow, rng.next_u64()));
         std::thread::scope(|scope| {
             let start = |addr| {
                 std::thread::Builder::new()
@@ -106,25 +116,86 @@ impl BandwidthMonitor {
     }
 }
 
-fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<usize, WireError> {
-    let mut channel = dial(from, Purpose::Blobs, &shared.keyring, CONNECT_TIMEOUT, SAMPLE_TIME)?;
+/// Requests a sample, and returns the rate at which it arrives, in bytes per second.
+fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<f64, WireError> {
+    let keyring = &shared.keyring;
+    let mut channel = dial(from, Purpose::MemberBlobs, keyring, CONNECT_TIMEOUT, CONNECT_TIMEOUT)?;
     send_message(&mut channel, &BlobRequest::BandwidthProbe)?;
-    let deadline = shared.clock.now() + SAMPLE_TIME;
+    // Count the ciphertext, because a whole record may take longer than the measurement.
+    let stream = &**channel.stream();
+    // Wait for the first byte.
+    stream.peek(&mut [0])?;
+    stream.set_read_timeout(Some(TICK))?;
+    Ok(measure_rate(stream, || shared.clock.now())?)
+}
+
+/// Reads a sample from `stream`, whose reads time out after [`TICK`], and returns its rate in bytes
+/// per second.
+fn measure_rate(mut stream: impl Read, now: impl Fn() -> Time) -> io::Result<f64> {
+    let mut buffer = vec![0; SAMPLE_BYTES];
     let mut bytes = 0;
-    while bytes < SAMPLE_BYTES && shared.clock.now() < deadline {
-        match read_frame(&mut channel) {
-            Ok(Frame::Chunk(chunk)) => bytes += chunk.len(),
-            Err(error) if shared.clock.now() < deadline => return Err(error),
-            _ => break,
+    let mut waited = Duration::ZERO;
+    while bytes < SAMPLE_BYTES && waited < SAMPLE_TIME {
+        let started = now();
+        match stream.read(&mut buffer) {
+            Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+            Ok(count) => bytes += count,
+            Err(error)
+                if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+            Err(error) => return Err(error),
         }
+        waited += now().since(started).min(TICK);
     }
-    Ok(bytes)
+    Ok(bytes as f64 / waited.as_secs_f64())
 }
 
 /// Serves a [`BlobRequest::BandwidthProbe`].
 pub(crate) fn send_sample(channel: &mut Channel) -> Result<(), WireError> {
-    for _ in 0..SAMPLE_BYTES / SAMPLE_CHUNK {
-        write_chunk(channel, &[0; SAMPLE_CHUNK])?;
+    // Linux caps this value, by default at 208 KiB, and then doubles it.
+    SockRef::from(&**channel.stream()).set_send_buffer_size(SAMPLE_BYTES)?;
+    write_chunk(channel, &vec![0; SAMPLE_BYTES])?;
+    Ok(channel.flush()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// A socket whose reads all take the same time, and return the same number of bytes.
+    struct SteadySocket<'a> {
+        now: &'a Cell<Time>,
+        read_time: Duration,
+        read_bytes: usize,
     }
-    Ok(std::io::Write::flush(channel)?)
+
+    impl Read for SteadySocket<'_> {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            self.now.set(self.now.get() + self.read_time);
+            match self.read_bytes {
+                0 => Err(ErrorKind::WouldBlock.into()),
+                count => Ok(count),
+            }
+        }
+    }
+
+    fn is_slow(read_bytes: usize, read_time: Duration) -> bool {
+        let now = Cell::new(Time(0));
+        let socket = SteadySocket { now: &now, read_time, read_bytes };
+        measure_rate(socket, || now.get()).expect("the socket stays open") < RATE_MIN
+    }
+
+    #[test]
+    fn a_link_is_slow_below_one_mebibyte_per_second() {
+        let millisecond = Duration::from_millis(1);
+        assert!(!is_slow(1_100, millisecond));
+        assert!(is_slow(1_000, millisecond));
+        assert!(is_slow(0, TICK));
+    }
+
+    #[test]
+    fn a_receiver_that_wakes_up_late_to_a_full_window_is_not_slow() {
+        assert!(!is_slow(64 << 10, Duration::from_secs(1)));
+    }
 }

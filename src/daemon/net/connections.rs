@@ -1,20 +1,21 @@
 //! The TCP accept loop (`connections` thread), with one `connection-N` thread per connection.
 //!
-//! This module authenticates connections, and enforces the connection limit and I/O timeouts. A
+//! This module authenticates connections, and enforces the connection limits and I/O timeouts. A
 //! [`Service`] implements the application protocol.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{Hello, Purpose};
 use dlc_protocol::{Counter, PROTOCOL_VERSION, WireError, read_message, send_message};
-use dlc_transport::secure::{Channel, Key};
+use dlc_transport::secure::Channel;
 use dlc_transport::{canonical, set_tcp_options};
 
 use crate::ping_handle::{PingCommand, PingHandle};
-use crate::shared::Shared;
+use crate::shared::{ConnectionId, Pool, PoolFull, Shared};
 use crate::system::SystemError;
 
 /// Deadline for the whole handshake.
@@ -36,8 +37,6 @@ pub(crate) struct Connection {
     pub(crate) from: SocketAddr,
     /// The local address.
     pub(crate) to: SocketAddr,
-    /// The lowest slot that was free when the connection was accepted.
-    pub(crate) slot: usize,
 }
 
 impl Connection {
@@ -71,22 +70,21 @@ fn log_refusal(from: SocketAddr, reason: &str) {
 /// Unregisters a connection when its thread exits or panics.
 struct ConnectionGuard {
     shared: Arc<Shared>,
-    slot: usize,
+    id: ConnectionId,
 }
 
 impl ConnectionGuard {
-    /// Returns `None` at the connection limit.
-    fn new(shared: &Arc<Shared>, stream: &Arc<TcpStream>, key: &Key) -> Option<ConnectionGuard> {
-        let slot = shared.connections.add(stream, key)?;
+    fn new(shared: &Arc<Shared>, pool: Pool, channel: &Channel) -> Result<Self, PoolFull> {
+        let id = shared.connections.add(pool, channel.stream(), channel.key())?;
         shared.counters.increment(Counter::ConnectionsAccepted);
         shared.counters.increment(Counter::ConnectionsOpen);
-        Some(ConnectionGuard { shared: shared.clone(), slot })
+        Ok(ConnectionGuard { shared: shared.clone(), id })
     }
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.shared.connections.remove(self.slot);
+        self.shared.connections.remove(self.id);
         self.shared.counters.decrement(Counter::ConnectionsOpen);
     }
 }
@@ -173,22 +171,23 @@ fn serve(
     service: &impl Service,
 ) -> Result<(), WireError> {
     let purpose = read_hello(&mut channel, shared)?;
-    let Some(guard) = ConnectionGuard::new(shared, channel.stream(), channel.key()) else {
-        shared.counters.increment(Counter::ConnectionsRefused);
-        let reason = "too many connections are open: close some clients";
-        log_refusal(from, reason);
-        return Ok(());
+    let _guard = match ConnectionGuard::new(shared, Pool::of(&purpose), &channel) {
+        Ok(guard) => guard,
+        Err(full) => {
+            shared.counters.increment(Counter::ConnectionsRefused);
+            log_refusal(from, &full.to_string());
+            return match purpose {
+                Purpose::Client => send_message(&mut channel, &Reply::Refused(Refusal::Busy)),
+                _ => Ok(()),
+            };
+        }
     };
     // A concurrent shutdown or key revocation may have missed this connection.
     if shared.supervisor.is_stopping() || !shared.keyring.contains(channel.key()) {
         return Ok(());
     }
-    let mut connection = Connection {
-        from,
-        to: canonical(channel.stream().local_addr()?),
-        channel,
-        slot: guard.slot,
-    };
+    let to = canonical(channel.stream().local_addr()?);
+    let mut connection = Connection { channel, from, to };
     service.serve(&mut connection, purpose)
 }
 

@@ -1,42 +1,126 @@
-//! The registry of inbound connections, through which other threads close them on shutdown or when
-//! their key is revoked.
+//! The registry of inbound connections. It enforces their limits, and lets other threads close them
+//! on shutdown or when their key is revoked.
+//!
+//! Each [`Pool`] has its own limit, so that none can starve another. The limits shrink with
+//! `RLIMIT_NOFILE`, because a node that cannot open its log must stop: each pool gets about a
+//! quarter of the descriptors, pending handshakes get an eighth, and the rest is for files.
 
 use std::collections::BTreeMap;
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 
+use dlc_protocol::peer::Purpose;
 use dlc_transport::secure::{Key, Keyring};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 
 use super::handshakes::PendingHandshakes;
 
-/// Maximum number of authenticated connections. Further ones are closed.
-pub(crate) const CONNECTIONS_MAX: usize = 256;
+const HANDSHAKES_MAX: usize = 1_024;
+const CLIENT_CONNECTIONS_MAX: usize = 256;
+/// Two for each member of the largest cluster.
+const MEMBER_CONNECTIONS_MAX: usize = 8_192;
 
-#[derive(Debug, Default)]
+/// The connections that share a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pool {
+    /// The requests and transfers of clients.
+    Clients,
+    /// The message streams of members, and membership requests.
+    Peers,
+    /// Members' reads of blobs and staged images, and the uploads that they forward.
+    MemberTransfers,
+}
+
+impl Pool {
+    pub(crate) fn of(purpose: &Purpose) -> Pool {
+        match purpose {
+            Purpose::Client | Purpose::Blobs | Purpose::Relay(_) => Pool::Clients,
+            Purpose::Peer { .. } | Purpose::Membership => Pool::Peers,
+            Purpose::MemberBlobs => Pool::MemberTransfers,
+        }
+    }
+
+    /// The limit in a process that may open `descriptors` files.
+    fn limit(self, descriptors: usize) -> usize {
+        let share = descriptors / 4;
+        match self {
+            // An upload also holds a file, a directory, and a connection to the next node.
+            Pool::Clients => (share / 4).min(CLIENT_CONNECTIONS_MAX),
+            // Each member also costs an outbound connection and an eventfd.
+            Pool::Peers => (share / 3).min(MEMBER_CONNECTIONS_MAX),
+            // Most are reads, which hold at most one file.
+            Pool::MemberTransfers => (share / 2).min(MEMBER_CONNECTIONS_MAX),
+        }
+    }
+}
+
+/// A connection was refused, because its pool is at its limit.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PoolFull {
+    #[error("{0} connections of clients are open: close some clients")]
+    Clients(usize),
+    #[error("{0} connections of members are open: raise the open file limit (`ulimit -Hn`)")]
+    Members(usize),
+}
+
+/// Identifies an open connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ConnectionId(u64);
+
+#[derive(Debug)]
+struct OpenConnection {
+    stream: Arc<TcpStream>,
+    /// The key that authenticated it.
+    key: Key,
+    pool: Pool,
+}
+
+#[derive(Debug)]
 pub(crate) struct Connections {
     pub(crate) handshakes: PendingHandshakes,
-    /// Authenticated connections by slot, each with the key that it used.
-    open: Mutex<BTreeMap<usize, (Arc<TcpStream>, Key)>>,
+    /// How many files the process may open.
+    descriptors: usize,
+    /// The authenticated connections.
+    open: Mutex<BTreeMap<ConnectionId, OpenConnection>>,
 }
 
 impl Connections {
-    /// Returns the new connection's slot, or `None` at the connection limit.
-    pub(crate) fn add(&self, stream: &Arc<TcpStream>, key: &Key) -> Option<usize> {
-        let mut open = self.open.lock();
-        let slot = (0..CONNECTIONS_MAX).find(|slot| !open.contains_key(slot))?;
-        open.insert(slot, (stream.clone(), key.clone()));
-        Some(slot)
+    /// Creates a registry with the limits that the current `RLIMIT_NOFILE` allows.
+    pub(crate) fn new() -> Connections {
+        let descriptors = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |it| it as usize);
+        let handshakes = PendingHandshakes::new((descriptors / 8).min(HANDSHAKES_MAX));
+        Connections { handshakes, descriptors, open: Mutex::default() }
     }
 
-    /// Frees the slot of a connection that has ended.
-    pub(crate) fn remove(&self, slot: usize) {
-        self.open.lock().remove(&slot);
+    /// Registers a connection, unless `pool` is full.
+    pub(crate) fn add(
+        &self,
+        pool: Pool,
+        stream: &Arc<TcpStream>,
+        key: &Key,
+    ) -> Result<ConnectionId, PoolFull> {
+        let mut open = self.open.lock();
+        let count = open.values().filter(|it| it.pool == pool).count();
+        if count >= pool.limit(self.descriptors) {
+            return Err(match pool {
+                Pool::Clients => PoolFull::Clients(count),
+                Pool::Peers | Pool::MemberTransfers => PoolFull::Members(count),
+            });
+        }
+        let id = ConnectionId(open.last_key_value().map_or(0, |(last, _)| last.0 + 1));
+        open.insert(id, OpenConnection { stream: stream.clone(), key: key.clone(), pool });
+        Ok(id)
+    }
+
+    /// Unregisters a connection that has ended.
+    pub(crate) fn remove(&self, id: ConnectionId) {
+        self.open.lock().remove(&id);
     }
 
     /// Closes the connections whose key has been removed from the key file.
     pub(crate) fn close_revoked(&self, keyring: &Keyring) {
-        for (stream, key) in self.open.lock().values() {
+        for OpenConnection { stream, key, .. } in self.open.lock().values() {
             if !keyring.contains(key) {
                 let _ = stream.shutdown(Shutdown::Both);
             }
@@ -45,13 +129,13 @@ impl Connections {
 
     /// Shuts down the read half of all connections. Replies can still be written.
     pub(crate) fn shutdown_reads(&self) {
-        for (stream, _) in self.open.lock().values() {
+        for OpenConnection { stream, .. } in self.open.lock().values() {
             let _ = stream.shutdown(Shutdown::Read);
         }
     }
 
     pub(crate) fn close_all(&self) {
-        for (stream, _) in self.open.lock().values() {
+        for OpenConnection { stream, .. } in self.open.lock().values() {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }

@@ -9,18 +9,22 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// At this limit, a new handshake evicts a pending one.
-const HANDSHAKES_MAX: usize = 1_024;
-
-/// Pending handshakes, oldest first.
-#[derive(Debug, Default)]
-pub(crate) struct PendingHandshakes(Mutex<VecDeque<(IpAddr, Arc<TcpStream>)>>);
+#[derive(Debug)]
+pub(crate) struct PendingHandshakes {
+    limit: usize,
+    /// Oldest first.
+    pending: Mutex<VecDeque<(IpAddr, Arc<TcpStream>)>>,
+}
 
 impl PendingHandshakes {
+    pub(super) fn new(limit: usize) -> PendingHandshakes {
+        PendingHandshakes { limit, pending: Mutex::default() }
+    }
+
     /// Registers a handshake. At the limit, evicts the oldest one of the host that has the most.
     pub(crate) fn add(&self, from: IpAddr, stream: &Arc<TcpStream>) {
-        let mut pending = self.0.lock();
-        if pending.len() >= HANDSHAKES_MAX {
+        let mut pending = self.pending.lock();
+        if pending.len() >= self.limit {
             let mut hosts: BTreeMap<IpAddr, (usize, usize)> = BTreeMap::new();
             for (index, (host, _)) in pending.iter().enumerate() {
                 hosts.entry(*host).or_insert((0, index)).0 += 1;
@@ -34,11 +38,11 @@ impl PendingHandshakes {
     }
 
     pub(crate) fn remove(&self, stream: &Arc<TcpStream>) {
-        self.0.lock().retain(|(_, it)| !Arc::ptr_eq(it, stream));
+        self.pending.lock().retain(|(_, it)| !Arc::ptr_eq(it, stream));
     }
 
     pub(crate) fn close_all(&self) {
-        for (_, stream) in self.0.lock().drain(..) {
+        for (_, stream) in self.pending.lock().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -51,11 +55,13 @@ mod tests {
 
     use super::*;
 
+    const LIMIT: usize = 16;
+
     #[test]
     fn evicts_oldest_handshake_of_busiest_host() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let addr = listener.local_addr().expect("bound");
-        let handshakes = PendingHandshakes::default();
+        let handshakes = PendingHandshakes::new(LIMIT);
         let connect = |host: u8, times: usize| {
             let client = TcpStream::connect(addr).expect("it listens");
             client.set_read_timeout(Some(test_support::TIMEOUT)).expect("open");
@@ -65,9 +71,9 @@ mod tests {
         };
         let (_, member) = connect(1, 1);
         let (mut attacker, _accepted) = connect(2, 1);
-        connect(2, HANDSHAKES_MAX - 1);
+        connect(2, LIMIT - 1);
         assert_eq!(attacker.read(&mut [0]).expect("closed"), 0);
-        let remaining = handshakes.0.lock();
-        assert!(remaining.len() == HANDSHAKES_MAX && Arc::ptr_eq(&remaining[0].1, &member));
+        let remaining = handshakes.pending.lock();
+        assert!(remaining.len() == LIMIT && Arc::ptr_eq(&remaining[0].1, &member));
     }
 }

@@ -15,8 +15,8 @@ use dlc_protocol::types::{ClusterId, ServerId};
 use dlc_transport::secure::Keyring;
 use parking_lot::RwLock;
 
-pub(crate) use self::connections::CONNECTIONS_MAX;
 use self::connections::Connections;
+pub(crate) use self::connections::{ConnectionId, Pool, PoolFull};
 use self::inference_activity::InferenceActivity;
 use crate::clock::Clock;
 use crate::counters::Counters;
@@ -63,7 +63,7 @@ impl Shared {
             counters: Counters::default(),
             history: History::default(),
             inference: InferenceActivity::default(),
-            connections: Connections::default(),
+            connections: Connections::new(),
             me,
             advertised_addr: RwLock::new(advertised_addr),
             cluster: RwLock::new(cluster),

@@ -71,7 +71,7 @@ fn fetch_blobs(
         writer: None,
         batch,
     };
-    let dialer = Dialer::new(shared.keyring.clone(), None);
+    let dialer = Dialer::for_member(shared.keyring.clone());
     let pulled = Puller::new(dialer, Some(shared.me.clone())).read(missing, &mut sink);
     if let Some(error) = pulled.sink_error {
         log::warn!("cannot store a fetched replica: {error}");

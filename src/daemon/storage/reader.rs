@@ -56,7 +56,7 @@ impl ReplicaReader {
         let me = scrubber.shared.me.clone();
         ReplicaReader {
             scrubber: scrubber.clone(),
-            puller: Puller::new(Dialer::new(keyring, None), Some(me)),
+            puller: Puller::new(Dialer::for_member(keyring), Some(me)),
             last_remote_read: Default::default(),
         }
     }

@@ -1,8 +1,10 @@
 //! Scrubbing: verifies local replicas, and reports lost ones to the state machine for repair.
 //!
-//! The `scrub` thread verifies every replica once per period, spreading the reads evenly over it.
+//! A node starts without opening its replicas, so the `scrub` thread first checks all their
+//! trailers. It then verifies every replica once per period, spreading the reads evenly over it.
 //! The `fsck` command verifies them all at full speed.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +15,6 @@ use dlc_protocol::{CHUNK_MAX, Counter};
 
 use crate::disk::{BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver};
-use crate::priority::Priority;
 use crate::shared::Shared;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,11 +89,7 @@ impl Scrubber {
     /// Notifies the state machine if `error` means that the replica is lost. Returns `error`.
     pub(crate) fn report_if_lost(&self, blob: BlobId, error: DiskError) -> DiskError {
         if error.is_data_loss() {
-            // A missing blob has usually just been deleted, which is not an error.
-            if !matches!(error, DiskError::BlobNotFound(_)) {
-                self.shared.counters.increment(Counter::BlobsCorrupt);
-                log::error!("{error}");
-            }
+            self.record_damage(&error);
             // Fails only under overload or during shutdown. The next check reports it again.
             let report = DriverRequest::Corrupt(blob);
             let _ = self.driver_requests.send_timeout(report, SEND_TIMEOUT);
@@ -100,12 +97,48 @@ impl Scrubber {
         error
     }
 
-    /// Runs the `scrub` thread, which verifies every replica once per `period` until shutdown.
+    fn record_damage(&self, error: &DiskError) {
+        // A missing blob has usually just been deleted, which is not an error.
+        if !matches!(error, DiskError::BlobNotFound(_)) {
+            self.shared.counters.increment(Counter::BlobsCorrupt);
+            log::error!("{error}");
+        }
+    }
+
+    /// Opens the replicas that were `listed` at startup, and reports those that are truncated or
+    /// cannot be opened. The newest come first, because a crash is most likely to have hit them.
+    pub(crate) fn check_trailers(&self, listed: Vec<BlobId>) {
+        let count = listed.len();
+        for blob in listed.into_iter().rev() {
+            if self.shared.supervisor.is_stopping() {
+                return;
+            }
+            let Err(error) = self.blobs.open_unchecked(blob) else {
+                continue;
+            };
+            let is_forbidden = matches!(
+                &error,
+                DiskError::Io { cause, .. } if cause.kind() == ErrorKind::PermissionDenied
+            );
+            if error.is_data_loss() || is_forbidden {
+                self.record_damage(&error);
+                // No timeout: the node may still be replaying its log, and with scrubbing disabled
+                // there is no later check. Fails only during shutdown.
+                let _ = self.driver_requests.send(DriverRequest::Corrupt(blob));
+            } else {
+                log::warn!("scrub: {error}");
+            }
+        }
+        if count > 0 {
+            log::info!("checked the trailers of {count} replicas");
+        }
+    }
+
+    /// Verifies every replica once per `period`, until shutdown.
     ///
     /// The caller picks `first_shard` at random, so that a node that restarts often still covers
     /// all shards.
     pub(crate) fn run(self, period: Duration, first_shard: u8) {
-        Priority::Background.apply();
         let slot = period / u32::from(BLOB_SHARDS);
         let mut shard = first_shard;
         let mut started = self.shared.clock.now();

@@ -1,15 +1,16 @@
 //! `make bench-sdfs`: SDFS on six nodes that share this machine's disk. The baselines are plain
 //! file operations, measured in the same run.
 //!
-//! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair` and `jobs-during-repair`.
-//! `ROUNDS` (default 5) is the number of repetitions, of which the median is reported. The
-//! times include the startup of `dlc`.
+//! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair`, `jobs-during-repair` and
+//! `restart`. `ROUNDS` (default 5) is the number of repetitions, of which the median is reported.
+//! The times include the startup of `dlc`.
 
 mod baseline;
 mod files;
 mod jobs_during_repair;
 mod planner;
 mod repair;
+mod restart;
 mod small;
 mod sparse;
 
@@ -26,13 +27,14 @@ const GROWTH_MAX: u64 = 64;
 fn main() {
     let selected: Vec<String> = std::env::args().skip(1).collect();
     type Measure = fn(&Path);
-    let parts: [(&str, Measure); 6] = [
+    let parts: [(&str, Measure); 7] = [
         ("files", files::measure),
         ("sparse", sparse::measure),
         ("small", small::measure),
         ("planner", planner::measure),
         ("repair", repair::measure),
         ("jobs-during-repair", jobs_during_repair::measure),
+        ("restart", restart::measure),
     ];
     println!("benchmark                                   ours  baseline     ratio  target");
     for (name, measure) in parts {

@@ -107,6 +107,12 @@ pub enum ImagesError {
     /// Two outputs have the same path.
     #[error("{0} is given for both --out and --report: name two files")]
     SameOutput(PathBuf),
+    /// The output is a pipe, a device or a socket.
+    #[error(
+        "{0} is not a regular file, so it cannot be replaced atomically: name a file, or omit \
+         --out and redirect the rows from standard output"
+    )]
+    SpecialOutput(PathBuf),
     /// An earlier output file was edited since.
     #[error("{0} has changed since `classify` or `find` wrote it: name another file, or remove it")]
     OutputEdited(PathBuf),

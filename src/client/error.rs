@@ -14,6 +14,7 @@ use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
 pub use self::import::{HubError, ImportError, ModelFileError};
+use crate::images::files::InputError;
 
 mod import;
 
@@ -76,6 +77,9 @@ pub enum ClientError {
     /// A local file could not be written.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The local files of a run are no longer available.
+    #[error(transparent)]
+    Input(#[from] InputError),
     /// An upload or download failed.
     #[error(transparent)]
     Transfer(#[from] TransferError),
@@ -186,6 +190,9 @@ pub enum RegistryError {
         "a label or query makes a prompt of {0} bytes, and the limit is {TEXT_MAX}: shorten it"
     )]
     PromptTooLong(usize),
+    /// The node's text encoder changed between two requests.
+    #[error("the node's text encoder was replaced while it embedded the labels: try again")]
+    TextEncoderReplaced,
     /// The default backbone of probes is not available.
     #[error(
         "cannot train {name}: this node does not have the model {backbone}: run `make models`, or \
@@ -334,7 +341,7 @@ impl ClientError {
             | ClientError::Interrupted => ErrorKind::Unavailable,
             ClientError::Refused(refusal) => refusal.into(),
             ClientError::UnexpectedReply { .. } | ClientError::Write(_) => ErrorKind::Internal,
-            ClientError::Name(_) => ErrorKind::InvalidInput,
+            ClientError::Name(_) | ClientError::Input(_) => ErrorKind::InvalidInput,
             ClientError::Transfer(error) => error.kind(),
             ClientError::Registry(error) => error.kind(),
             ClientError::Job(error) => error.kind(),
@@ -386,7 +393,7 @@ impl RegistryError {
             NotInModelDirectory(_) | NothingToRemove(_) | NoDefaultBackbone { .. } => {
                 ErrorKind::NotFound
             }
-            NameTaken(_) | BackboneChanged(_) => ErrorKind::Conflict,
+            NameTaken(_) | BackboneChanged(_) | TextEncoderReplaced => ErrorKind::Conflict,
             Manifest(_)
             | IncompleteModel { .. }
             | NoDataDirectory

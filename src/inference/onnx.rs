@@ -196,6 +196,7 @@ impl SessionPool {
         let (first, second) = images.split_at(input.len());
         let batched_scores = match batch_dimension {
             BatchDimension::One => None,
+            BatchDimension::Dynamic if description.depends_on_batch => None,
             BatchDimension::Dynamic => run(&images).ok(),
         };
         let batch_size = if batched_scores.is_some() { BATCH_SIZE_MAX } else { 1 };

@@ -11,20 +11,24 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytemuck::{cast_slice, pod_collect_to_vec};
 use dlc_model::backend::{Backend, BackendError, ModelOutput, TextEncoderFn};
 use dlc_model::heif;
 use dlc_model::manifest::{InputSpec, Manifest};
+use dlc_protocol::client::TextEmbeddings;
+use dlc_protocol::types::Digest;
 use dlc_util::memory::available_memory;
 use dlc_util::sandbox::{CpuTimeLimit, SANDBOX_FLAG, Sandbox, SandboxError, limit_memory, serve};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tch::Device;
 
 use crate::ModelLoader;
 use crate::onnx::{OrtBackend, SessionPool};
-use crate::text_encoder::TextEncoder;
+use crate::text_encoder::{self, TextEncoder};
 use crate::torch::compute_threads;
 
 /// CPU time limit for loading and warming up a model. It grows by one second for every
@@ -75,16 +79,42 @@ fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(
     })
 }
 
+/// The sandbox of one version of the text encoder's files.
+struct TextSandbox {
+    stamps: Vec<i64>,
+    digest: Digest,
+    sandbox: Sandbox,
+}
+
+impl TextSandbox {
+    fn embed(&self, texts: &[String]) -> Result<TextEmbeddings, BackendError> {
+        let embed = |text: &String| {
+            let response = self.sandbox.request::<BackendError>(&[text.as_bytes()]);
+            response.map(|bytes| pod_collect_to_vec(&bytes))
+        };
+        let embeddings = texts.iter().map(embed).collect::<Result<_, _>>()?;
+        Ok(TextEmbeddings { encoder: self.digest, embeddings })
+    }
+}
+
 /// Returns a function that embeds texts in a sandbox, using the text encoder in the directory
-/// `models`.
+/// `models`. The sandbox is replaced when the files change, so that the digest is that of the
+/// encoder which runs.
 pub fn text_encoder(models: &Path) -> TextEncoderFn {
-    let sandbox =
-        Sandbox::new(&["text", &compute_threads().to_string(), &models.to_string_lossy()]);
-    let encode = move |text: &String| {
-        let response = sandbox.request::<BackendError>(&[text.as_bytes()]);
-        response.map(|bytes| pod_collect_to_vec(&bytes))
+    let models = models.to_path_buf();
+    let threads = compute_threads().to_string();
+    let current: Mutex<Option<Arc<TextSandbox>>> = Mutex::default();
+    let sandbox = move || -> Result<Arc<TextSandbox>, BackendError> {
+        let stamps = text_encoder::file_stamps(&models)?;
+        let mut current = current.lock();
+        if let Some(known) = current.as_ref().filter(|it| it.stamps == stamps) {
+            return Ok(known.clone());
+        }
+        let digest = text_encoder::digest(&models)?;
+        let sandbox = Sandbox::new(&["text", &threads, &models.to_string_lossy()]);
+        Ok(current.insert(Arc::new(TextSandbox { stamps, digest, sandbox })).clone())
     };
-    Box::new(move |texts| texts.iter().map(&encode).collect())
+    Box::new(move |texts| sandbox()?.embed(texts))
 }
 
 fn serve_text(threads: &str, models: &str) -> io::Result<()> {

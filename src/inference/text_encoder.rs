@@ -1,9 +1,13 @@
 //! SigLIP's text encoder, which maps text into the same embedding space as images.
 
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_model::backend::BackendError;
 use dlc_model::tokenizer::{SEQUENCE_LENGTH, Tokenizer};
+use dlc_protocol::types::Digest;
 use ort::session::Session;
 use ort::value::TensorRef;
 use parking_lot::Mutex;
@@ -11,6 +15,9 @@ use parking_lot::Mutex;
 use crate::error::ort_error;
 use crate::onnx::start_session;
 use crate::torch::compute_threads;
+
+const VOCABULARY_FILE: &str = "siglip-text.tokens";
+const WEIGHTS_FILE: &str = "siglip-text.onnx";
 
 /// A tokenizer and text model, both loaded on first use.
 pub struct TextEncoder {
@@ -44,16 +51,37 @@ impl TextEncoder {
 }
 
 fn load(models: &Path) -> Result<(Tokenizer, Session), BackendError> {
-    let path = models.join("siglip-text.tokens");
+    let path = models.join(VOCABULARY_FILE);
     let vocabulary = read(&path)?;
     let tokenizer = str::from_utf8(&vocabulary).ok().and_then(Tokenizer::parse);
     let tokenizer = tokenizer.ok_or(BackendError::CorruptVocabulary(path))?;
-    Ok((tokenizer, start_session(&read(&models.join("siglip-text.onnx"))?, compute_threads())?))
+    Ok((tokenizer, start_session(&read(&models.join(WEIGHTS_FILE))?, compute_threads())?))
+}
+
+/// Returns numbers that change whenever the encoder's files in `models` do.
+pub(crate) fn file_stamps(models: &Path) -> Result<Vec<i64>, BackendError> {
+    let mut stamps = Vec::new();
+    for path in [VOCABULARY_FILE, WEIGHTS_FILE].map(|name| models.join(name)) {
+        let file = path.metadata().map_err(|error| unreadable(&path, error))?;
+        stamps.extend([file.ino() as i64, file.len() as i64, file.ctime(), file.ctime_nsec()]);
+    }
+    Ok(stamps)
+}
+
+/// Hashes the encoder's files in `models`.
+pub(crate) fn digest(models: &Path) -> Result<Digest, BackendError> {
+    let mut hasher = blake3::Hasher::new();
+    for path in [VOCABULARY_FILE, WEIGHTS_FILE].map(|name| models.join(name)) {
+        let hashed = File::open(&path).and_then(|file| hasher.update_reader(file).map(drop));
+        hashed.map_err(|error| unreadable(&path, error))?;
+    }
+    Ok(Digest(hasher.finalize().into()))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, BackendError> {
-    std::fs::read(path).map_err(|error| BackendError::TextEncoderUnreadable {
-        path: path.into(),
-        reason: error.to_string(),
-    })
+    std::fs::read(path).map_err(|error| unreadable(path, error))
+}
+
+fn unreadable(path: &Path, error: io::Error) -> BackendError {
+    BackendError::TextEncoderUnreadable { path: path.into(), reason: error.to_string() }
 }

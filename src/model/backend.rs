@@ -5,6 +5,8 @@
 
 mod error;
 
+use dlc_protocol::client::TextEmbeddings;
+
 pub use self::error::{BackendError, SignatureError, WeightsError};
 use crate::manifest::Manifest;
 
@@ -65,4 +67,4 @@ pub trait Backend: Send + Sync {
 
 /// Embeds texts in the image embedding space, one vector per text.
 pub type TextEncoderFn =
-    Box<dyn Fn(&[String]) -> Result<Vec<Vec<f32>>, BackendError> + Send + Sync>;
+    Box<dyn Fn(&[String]) -> Result<TextEmbeddings, BackendError> + Send + Sync>;

@@ -230,6 +230,19 @@ mod tests {
     }
 
     #[test]
+    fn dynamic_quantization_is_found_in_subgraphs() {
+        let depends_on_batch = |operator| {
+            let body = graph(&[node(operator, &["x"], &["y"], &[])], &[], &[], &[]);
+            let branch = node("If", &["c"], &["y"], &[subgraph("then_branch", body)]);
+            let input = value("x", 1, &[-1, 3, 9, 9]);
+            let file = file(graph(&[branch], &[], &[input], &[value("y", 1, &[-1, 2])]));
+            describe(&file).expect("valid").depends_on_batch
+        };
+        assert!(depends_on_batch("DynamicQuantizeLinear"));
+        assert!(!depends_on_batch("QuantizeLinear"));
+    }
+
+    #[test]
     fn external_data_is_inlined_in_subgraphs() {
         let inner = |tensor: Vec<u8>| {
             let body = graph(&[], &[tensor], &[], &[]);

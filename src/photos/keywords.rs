@@ -98,6 +98,15 @@ pub struct KeywordWriter {
     allowed_paths: Vec<PathBuf>,
 }
 
+/// The digests of a photo whose embedded keywords were changed. Its pixels are the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rewrite {
+    /// Of the file that was read.
+    pub before: Digest,
+    /// Of the file that replaced it.
+    pub after: Digest,
+}
+
 impl KeywordWriter {
     /// Creates a writer that is confined to `paths` and, for a file, to its directory.
     pub fn new(target: KeywordTarget, paths: &[PathBuf]) -> KeywordWriter {
@@ -110,12 +119,13 @@ impl KeywordWriter {
     }
 
     /// Replaces the keywords that earlier runs gave the photo at `path` with `keywords`. Returns
-    /// the photo's new digest if the photo itself was modified.
+    /// the photo's digests if the photo itself was modified.
     ///
     /// # Errors
     ///
     /// The error names the file that was left unchanged, and the reason.
-    pub fn write(&self, path: &Path, keywords: &[&str]) -> Result<Option<Digest>, KeywordError> {
+    pub fn write(&self, path: &Path, keywords: &[&str]) -> Result<Option<Rewrite>, KeywordError> {
+        let _watch = progress::watch(path);
         let mut name = OsString::from(path);
         name.push(".xmp");
         let sidecar = Path::new(&name);
@@ -161,7 +171,7 @@ impl KeywordWriter {
         &self,
         path: &Path,
         keywords: &[&str],
-    ) -> Result<Option<Digest>, UpdateError> {
+    ) -> Result<Option<Rewrite>, UpdateError> {
         let jpeg = self.read(path, UNCONVERTED_BYTES_MAX)?;
         let jpeg = jpeg.ok_or(UpdateError::PhotoMissing)?;
         let mut old = jpeg_metadata::read_xmp(&jpeg)?;
@@ -189,7 +199,7 @@ impl KeywordWriter {
             return Err(UpdateError::NotVerified);
         }
         save(path, &changed, path)?;
-        Ok(Some(Digest::of(&changed)))
+        Ok(Some(Rewrite { before: Digest::of(&jpeg), after: Digest::of(&changed) }))
     }
 
     /// Collects the metadata of a photo that has no sidecar yet into one XMP packet: embedded XMP,

@@ -5,7 +5,7 @@ use std::io::{BufWriter, Write as _};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_client::images::files;
-use dlc_client::images::files::{FileContent, InputFile};
+use dlc_client::images::files::{FileContent, InputError, InputFile};
 use dlc_http::page::{ASSETS_PLACEHOLDER, BASE_STYLE};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::progress;
@@ -40,7 +40,8 @@ pub struct ClassifiedImage<'a> {
 ///
 /// # Errors
 ///
-/// Fails if the file cannot be written, or if the user interrupts the command.
+/// Fails if the file cannot be written, an input directory is lost, or the user interrupts the
+/// command.
 pub fn write(
     target: &AtomicFile,
     model: &str,
@@ -66,16 +67,20 @@ pub fn write(
     for (index, chunk) in images.chunks(CHUNK_IMAGES).enumerate() {
         interruptible.check()?;
         let describe = |image| {
-            let text = to_script_json(&describe(image));
+            let text = describe(image).map(|json| to_script_json(&json));
             bar.inc(1);
             text
         };
-        let texts: Vec<String> = chunk.par_iter().with_max_len(1).map(describe).collect();
+        let texts = chunk.par_iter().with_max_len(1).map(describe);
+        let texts: Vec<String> = texts.collect::<Result<_, _>>()?;
+        let _watch = progress::watch(target.display_path.as_ref());
         let comma = if index > 0 { "," } else { "" };
         write!(file, "{comma}{}", texts.join(",")).map_err(write_error)?;
     }
     write!(file, "]}}{end}").map_err(write_error)?;
-    file.flush().map_err(write_error)?;
+    let _watch = progress::watch(target.display_path.as_ref());
+    // A network file system may report a full disk only now.
+    file.flush().and_then(|()| file.get_ref().sync_all()).map_err(write_error)?;
     Ok(target.commit()?)
 }
 
@@ -84,21 +89,29 @@ fn to_script_json(json: &Value) -> String {
     json.to_string().replace('<', "\\u003c")
 }
 
-fn describe(image: &ClassifiedImage) -> Value {
+/// Fails only if the image's directory is lost.
+fn describe(image: &ClassifiedImage) -> Result<Value, InputError> {
     let path = files::escape_path(&image.file.path);
-    match image.prediction {
-        Ok((label, probability)) => json!({
-            "file": path, "label": label, "confidence": probability, "thumbnail": thumbnail(image.file),
-        }),
-        Err(reason) => json!({ "file": path, "error": reason }),
+    let (label, probability) = match image.prediction {
+        Ok(best) => best,
+        Err(reason) => return Ok(json!({ "file": path, "error": reason })),
+    };
+    match thumbnail(image.file) {
+        Ok(thumbnail) => Ok(json!({
+            "file": path, "label": label, "confidence": probability, "thumbnail": thumbnail,
+        })),
+        Err(lost @ InputError::Lost { .. }) => Err(lost),
+        Err(error) => Ok(json!({ "file": path, "error": error.to_string() })),
     }
 }
 
-/// Returns a Base64-encoded JPEG thumbnail, or `None` if the file can no longer be decoded.
-fn thumbnail(file: &InputFile) -> Option<String> {
-    let FileContent::Image(image) = files::read(file) else {
-        return None;
+/// Returns a Base64-encoded JPEG thumbnail, or `None` if the file cannot be decoded here.
+fn thumbnail(file: &InputFile) -> Result<Option<String>, InputError> {
+    let content = files::read(file, |_| {})?;
+    file.check_unchanged()?;
+    let FileContent::Image(image) = content else {
+        return Ok(None);
     };
-    let jpeg = files::square_thumbnail(&image.bytes, THUMBNAIL_SIDE, JPEG_QUALITY).ok()?;
-    Some(BASE64_STANDARD.encode(jpeg))
+    let jpeg = files::square_thumbnail(&image.bytes, THUMBNAIL_SIDE, JPEG_QUALITY);
+    Ok(jpeg.ok().map(|jpeg| BASE64_STANDARD.encode(jpeg)))
 }

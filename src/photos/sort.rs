@@ -24,6 +24,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use dlc_client::images::files::InputError;
 use dlc_util::file_lock::FileLock;
 use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
@@ -132,8 +133,8 @@ impl OutputFolder {
     ///
     /// # Errors
     ///
-    /// Fails if the disk is too small, the index cannot be written, or the user interrupts the
-    /// command.
+    /// Fails if the disk is too small, the index cannot be written, an input directory is lost, or
+    /// the user interrupts the command.
     pub fn sort(
         mut self,
         images: &[ClassifiedImage],
@@ -181,18 +182,11 @@ impl OutputFolder {
         let mut saved = Instant::now();
         for photo in photos {
             interruptible.check()?;
-            if let Err(error) = self.add(photo) {
-                if let ErrorKind::StorageFull | ErrorKind::QuotaExceeded = error.kind() {
-                    return Err(PhotoError::DiskFull {
-                        path: self.display_path.clone(),
-                        cause: error,
-                    });
-                }
+            if let Some(problem) = self.add_if_unchanged(photo)? {
                 failed += 1;
                 if failed <= REPORTED_FAILURES_MAX {
                     let file = self.original_path(&photo.files[0]);
-                    let text = format!("{}: cannot be sorted: {error}", file.display());
-                    bar.suspend(|| terminal::notice(&text));
+                    progress::notice(&format!("{}: cannot be sorted: {problem}", file.display()));
                 }
             }
             if saved.elapsed() > SAVE_INTERVAL {
@@ -202,6 +196,25 @@ impl OutputFolder {
             bar.inc(1);
         }
         Ok(failed)
+    }
+
+    /// Adds a photo if it is still the one that was classified. Returns why it was not added, or
+    /// an error if no other photo can be added either.
+    fn add_if_unchanged(&mut self, photo: &Photo) -> Result<Option<String>, PhotoError> {
+        match photo.classified.iter().try_for_each(|file| file.check_unchanged()) {
+            Ok(()) => {}
+            Err(lost @ InputError::Lost { .. }) => return Err(lost.into()),
+            Err(error) => return Ok(Some(error.to_string())),
+        }
+        let _watch = progress::watch(&self.original_path(&photo.files[0]));
+        match self.add(photo) {
+            Err(cause)
+                if matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
+            {
+                Err(PhotoError::DiskFull { path: self.display_path.clone(), cause })
+            }
+            result => Ok(result.err().map(|error| error.to_string())),
+        }
     }
 
     /// Places all files of a photo in its label's folder, unless the user has touched its copies.

@@ -85,7 +85,8 @@ pub enum ConnectionRequest {
         offset: u64,
     },
     /// Computes text embeddings in the image embedding space. Takes at most [`TEXTS_MAX`] texts of
-    /// at most [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes each.
+    /// at most [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes each. Without texts, it only
+    /// identifies the encoder.
     EmbedTexts(Vec<String>),
     /// Lists the blobs in one of the [`BLOB_SHARDS`] shard directories on this node's disk.
     ListShard(u8),
@@ -222,6 +223,15 @@ impl_from_groups!(
 pub const ROWS_MAX: u32 = 10_000;
 /// Maximum number of files in the reply to `UnderReplicated`.
 pub const UNDER_REPLICATED_MAX: usize = 10_000;
+/// The output of a node's text encoder.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TextEmbeddings {
+    /// Identifies the encoder's weights and vocabulary.
+    pub encoder: Digest,
+    /// One embedding per text.
+    pub embeddings: Vec<Vec<f32>>,
+}
+
 /// Maximum number of texts in one `EmbedTexts`.
 pub const TEXTS_MAX: usize = 16;
 /// The number of shard directories that the blobs on a node's disk are spread over.
@@ -602,8 +612,8 @@ pub enum Reply {
     Retention(Option<u64>),
     /// To `ReadLocalModel`: the bytes from the offset on; empty at the end of the file.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// To `EmbedTexts`: one embedding per text.
-    Embeddings(Vec<Vec<f32>>),
+    /// To `EmbedTexts`.
+    Embeddings(TextEmbeddings),
     /// To `Locate` and `LocateStale`: newest first. To `LocateDataset`: empty after the last file.
     /// To `Replicas`: the newest version. To `Put`: in the order of the files.
     Located(Vec<LocatedVersion>),

@@ -1,5 +1,8 @@
 //! The user's directories, following the XDG Base Directory Specification.
 
+use std::fs::{DirBuilder, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// Returns the directory named by the environment variable `variable`, or else `default` under the
@@ -11,4 +14,30 @@ pub fn user_dir(variable: &str, default: &str) -> Option<PathBuf> {
         Some(directory) if directory.is_absolute() => Some(directory),
         _ => Some(Path::new(&non_empty_var("HOME")?).join(default)),
     }
+}
+
+/// Returns the path of this program's cache directory `name`, if the user has a home.
+pub fn cache_dir(name: &str) -> Option<PathBuf> {
+    Some(user_dir("XDG_CACHE_HOME", ".cache")?.join("dlc").join(name))
+}
+
+/// Makes sure that `directory` exists, and that no other user can enter it.
+///
+/// # Errors
+///
+/// Fails if it cannot be created, or if it belongs to another user, who could read and forge its
+/// files.
+pub fn create_private(directory: &Path) -> io::Result<()> {
+    let parent = directory.parent().unwrap_or(directory);
+    std::fs::create_dir_all(parent)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let metadata = directory.metadata()?;
+    if metadata.uid() != rustix::process::geteuid().as_raw() {
+        return Err(io::Error::new(ErrorKind::PermissionDenied, "it belongs to another user"));
+    }
+    if metadata.mode() & 0o077 != 0 {
+        // A read-only file system refuses this, but its files are still useful.
+        let _ = std::fs::set_permissions(directory, Permissions::from_mode(0o700));
+    }
+    Ok(())
 }

@@ -1,31 +1,115 @@
-//! Progress bars on stderr, shown only if it is a terminal.
+//! Progress on stderr: a bar on a terminal, and otherwise a line every 30 seconds.
 
-use indicatif::{HumanDuration, ProgressBar, ProgressFinish, ProgressState, ProgressStyle};
+mod watchdog;
+
+use std::fmt::Write;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use indicatif::{
+    HumanBytes, HumanDuration, ProgressBar, ProgressFinish, ProgressState, ProgressStyle,
+};
+
+pub use self::watchdog::{WatchGuard, notice, suspend, watch};
 
 const LARGE_FILE_BYTES: u64 = 8 << 20;
 
-fn bar(length: u64, action: &'static str, template: &str) -> ProgressBar {
-    // Clear the bar even if the command ends early.
-    let bar = ProgressBar::new(length).with_finish(ProgressFinish::AndClear);
-    let style = ProgressStyle::with_template(template).expect("a valid template");
-    let style = style.with_key("rate", write_rate);
-    let style = style.with_key("left", write_eta);
-    bar.with_message(action).with_style(style)
+/// What a bar counts.
+#[derive(Clone)]
+enum Unit {
+    Files {
+        /// Files that needed no work. They are in neither the bar's position nor its length.
+        skipped: Arc<AtomicU64>,
+    },
+    Steps,
+    Bytes,
 }
 
-/// Formats the rate with at most one decimal, whereas `indicatif` prints four.
-fn write_rate(state: &ProgressState, text: &mut dyn std::fmt::Write) {
-    let _ = match state.per_sec() {
-        rate if rate < 10.0 => write!(text, "{rate:.1} files/s"),
-        rate => write!(text, "{rate:.0} files/s"),
-    };
+/// The state of a bar at one moment.
+struct Reading {
+    position: u64,
+    length: Option<u64>,
+    per_second: f64,
+    time_left: Duration,
 }
 
-/// Formats the estimated remaining time, or nothing until a rate is known.
-fn write_eta(state: &ProgressState, text: &mut dyn std::fmt::Write) {
-    if state.per_sec() > 0.0 {
-        let _ = write!(text, ", {} left", HumanDuration(state.eta()));
+impl From<&ProgressState> for Reading {
+    fn from(state: &ProgressState) -> Reading {
+        Reading {
+            position: state.pos(),
+            length: state.len(),
+            per_second: state.per_sec(),
+            time_left: state.eta(),
+        }
     }
+}
+
+impl From<&ProgressBar> for Reading {
+    fn from(bar: &ProgressBar) -> Reading {
+        Reading {
+            position: bar.position(),
+            length: bar.length(),
+            per_second: bar.per_sec(),
+            time_left: bar.eta(),
+        }
+    }
+}
+
+impl Unit {
+    fn skipped(&self) -> u64 {
+        match self {
+            Unit::Files { skipped } => skipped.load(Ordering::Relaxed),
+            Unit::Steps | Unit::Bytes => 0,
+        }
+    }
+
+    /// Formats how much is done.
+    fn amount(&self, reading: &Reading) -> String {
+        let skipped = self.skipped();
+        let done = reading.position + skipped;
+        let Some(total) = reading.length.map(|length| length + skipped) else {
+            return format!("{done} files");
+        };
+        match self {
+            Unit::Files { .. } => format!("{done}/{total} files"),
+            Unit::Steps => format!("{} %", 100 * done / total.max(1)),
+            Unit::Bytes => format!("{}/{}", HumanBytes(done), HumanBytes(total)),
+        }
+    }
+
+    /// Formats the rate and, once that is known, the remaining time. Each follows a comma.
+    fn pace(&self, reading: &Reading) -> String {
+        let rate = reading.per_second;
+        let mut text = match self {
+            Unit::Files { .. } if rate < 10.0 => format!(", {rate:.1} files/s"),
+            Unit::Files { .. } => format!(", {rate:.0} files/s"),
+            Unit::Steps => String::new(),
+            Unit::Bytes => format!(", {}/s", HumanBytes(rate as u64)),
+        };
+        if rate > 0.0 && reading.length.is_some() {
+            text += &format!(", {} left", HumanDuration(reading.time_left));
+        }
+        text
+    }
+}
+
+fn start(bar: ProgressBar, action: &'static str, unit: Unit) -> ProgressBar {
+    let template = match bar.length() {
+        Some(_) => "{msg} {wide_bar} {status}",
+        None => "{msg} {status}",
+    };
+    let shown = unit.clone();
+    let write_status = move |state: &ProgressState, text: &mut dyn Write| {
+        let reading = Reading::from(state);
+        let _ = write!(text, "{}{}", shown.amount(&reading), shown.pace(&reading));
+    };
+    let style = ProgressStyle::with_template(template).expect("a valid template");
+    let style = style.with_key("status", write_status);
+    // Clear the bar even if the command ends early.
+    let bar = bar.with_finish(ProgressFinish::AndClear).with_message(action).with_style(style);
+    watchdog::register(&bar, unit);
+    bar
 }
 
 /// Starts `bar` at `position`, so that work done earlier does not distort the rate and the ETA.
@@ -37,18 +121,22 @@ pub fn resume_at(bar: &ProgressBar, position: u64) {
 
 /// Returns a bar that counts files, labelled with `action`.
 pub fn files(count: u64, action: &'static str) -> ProgressBar {
-    bar(count, action, "{msg} {wide_bar} {pos}/{len} files, {rate}{left}")
+    SkippingBar::new(count, action).bar
+}
+
+/// Like [`files`], for an unknown number of files.
+pub fn file_counter(action: &'static str) -> ProgressBar {
+    start(ProgressBar::no_length(), action, Unit::Files { skipped: Arc::default() })
 }
 
 /// Returns a bar that shows only a percentage, for steps that mean nothing to the user.
 pub fn steps(count: u64, action: &'static str) -> ProgressBar {
-    bar(count, action, "{msg} {wide_bar} {percent} %{left}")
+    start(ProgressBar::new(count), action, Unit::Steps)
 }
 
 /// Returns a bar that counts bytes, labelled with `action`.
 pub fn bytes(length: u64, action: &'static str) -> ProgressBar {
-    let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec}{left}";
-    bar(length, action, template)
+    start(ProgressBar::new(length), action, Unit::Bytes)
 }
 
 /// Like [`bytes`], but hidden for a file below 8 MiB, which is too quick to need a bar.
@@ -56,5 +144,50 @@ pub fn large_file(length: u64, action: &'static str) -> ProgressBar {
     match length {
         ..LARGE_FILE_BYTES => ProgressBar::hidden(),
         _ => bytes(length, action),
+    }
+}
+
+/// A bar over files of which some turn out to need no work. Those count as done, but not towards
+/// the rate.
+pub struct SkippingBar {
+    /// Counts the files that needed work.
+    pub bar: ProgressBar,
+    skipped: Arc<AtomicU64>,
+}
+
+impl SkippingBar {
+    /// Starts a bar over `count` files, labelled with `action`.
+    pub fn new(count: u64, action: &'static str) -> SkippingBar {
+        let skipped = Arc::new(AtomicU64::new(0));
+        let unit = Unit::Files { skipped: skipped.clone() };
+        SkippingBar { bar: start(ProgressBar::new(count), action, unit), skipped }
+    }
+
+    /// Counts files that need no work.
+    pub fn skip(&self, count: u64) {
+        self.skipped.fetch_add(count, Ordering::Relaxed);
+        self.bar.dec_length(count);
+    }
+
+    /// Takes back one skipped file, which needs work after all.
+    pub fn unskip(&self) {
+        self.skipped.fetch_sub(1, Ordering::Relaxed);
+        self.bar.inc_length(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_files_are_done_but_give_no_rate() {
+        let files = SkippingBar::new(100, "inference");
+        files.skip(91);
+        files.unskip();
+        let unit = Unit::Files { skipped: files.skipped.clone() };
+        let reading = Reading::from(&files.bar);
+        assert_eq!(unit.amount(&reading), "90/100 files");
+        assert_eq!(unit.pace(&reading), ", 0.0 files/s");
     }
 }

@@ -9,6 +9,8 @@ use std::process::Stdio;
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until, write_examples};
 
+use crate::long_runs::wait_for_fingerprint;
+
 fn inferences(cluster: &Cluster) -> u64 {
     cluster.json("n1", &["stats"])["images_classified"].as_u64().unwrap()
 }
@@ -171,12 +173,8 @@ fn many_rows_may_wait_for_one_image() {
     let last = dir.path().join("digit1.png");
     std::fs::rename(directory.join("digit1.png"), &last).unwrap();
     let classify = ["classify", "--model", "lenet", "--out", "rows.csv"];
-    let is_cached = || {
-        cluster.ok("n1", &[&classify[..], &["digits"]].concat());
-        let cache_file = std::fs::metadata(dir.path().join("cache/dlc/results/files"));
-        cache_file.unwrap().len() > 64 * LINKS as u64
-    };
-    wait_until("the files are old enough for their digests to be cached", TIMEOUT, is_cached);
+    wait_for_fingerprint(&first);
+    cluster.ok("n1", &[&classify[..], &["digits"]].concat());
     cluster.ok("n1", &[&classify[..], &["digit1.png", "digits"]].concat());
     let rows = std::fs::read_to_string(dir.path().join("rows.csv")).unwrap();
     assert_eq!(rows.lines().count(), LINKS + 3);

@@ -15,6 +15,7 @@ mod exporters;
 mod failures;
 mod files;
 mod jobs;
+mod long_runs;
 mod malicious_models;
 mod manual_start;
 mod operations;

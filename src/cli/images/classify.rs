@@ -1,27 +1,26 @@
 //! `classify`: streams one result row per image, in the order of the user's paths.
 
 use clap::value_parser;
-use dlc_client::images::classifier::{Classifier, Prediction};
-use dlc_client::images::run::{CachedRun, FileOutcome};
+use dlc_client::images::classifier::Classifier;
+use dlc_client::images::files::{InputError, InputFile};
+use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
 use dlc_client::images::{classifier, files};
 use dlc_client::registry::{DEFAULT_MODEL, IMAGENET};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_photos::keywords;
-use dlc_photos::keywords::{KeywordTarget, KeywordWriter};
+use dlc_photos::keywords::{KeywordTarget, KeywordWriter, Rewrite};
 use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::{Outcome, RANKING_MAX};
-use dlc_util::terminal;
+use dlc_util::{progress, terminal};
 
-use super::output::{Artifacts, OutputOptions, RowOptions, RowWriter};
+use super::output::{Artifacts, Destinations, OutputOptions, RowOptions, RowWriter};
 use crate::error::ImagesError;
 use crate::{Caller, CommandError, CommandOutput};
 
 /// Maximum number of notices about skipped files. The rest are only counted.
 const SKIPPED_MAX: usize = 10;
-/// Maximum number of rows that are ranked and printed at once.
-const PRINT_BATCH_MAX: usize = 4096;
 
 /// Predictions count as collapsed if there are at least this many, all with the same label.
 const COLLAPSE_IMAGES_MIN: usize = 5;
@@ -74,22 +73,22 @@ pub(crate) fn classify(
     }
     let prompts = arguments.labels.as_deref().map(classifier::parse_labels);
     let prompts = prompts.transpose()?;
-    let artifacts = Artifacts::open(&arguments.output)?;
+    let Destinations { rows, artifacts } = Destinations::open(&arguments.output)?;
     let files = files::find(paths)?;
     let model = find_model(client, arguments)?;
     let mut classifier = Classifier::load(client, &model)?;
     if let Some(prompts) = prompts {
         classifier = classifier.zero_shot(client, &model, prompts, 0.0)?;
     }
-    let inference =
-        CachedRun::start(client, &model, classifier.output_kind(), files, files::title(paths))?;
+    let spec = classifier.job_spec(&model.model, files::title(paths));
+    let inference = CachedRun::start(client, &model.model, spec, files)?;
     // The header is written only now, when the run can already fail over to other nodes.
     let options = RowOptions {
         top: arguments.top,
         has_provenance: arguments.provenance,
         writes_keywords: arguments.keywords.is_some(),
     };
-    let rows = RowWriter::new(&arguments.output, options, &model.model, caller)?;
+    let rows = RowWriter::new(rows, &arguments.output, options, &model.model, caller)?;
     let mut run = ClassifyRun {
         inference,
         classifier,
@@ -99,10 +98,8 @@ pub(crate) fn classify(
         rows,
         keywords: arguments.keywords.map(|target| KeywordWriter::new(target, paths)),
     };
-    run.write_finished()?;
-    while run.predictions.len() < run.inference.files.len() {
-        run.inference.poll()?;
-        run.write_finished()?;
+    while let Some(batch) = run.inference.next_batch()? {
+        run.write_batch(batch)?;
     }
     run.finish(artifacts, model.model.name.as_str(), arguments)
 }
@@ -140,12 +137,20 @@ fn predictions_collapsed(shown: &[ClassifiedImage]) -> bool {
         && variance.sqrt() < COLLAPSE_STD_MAX
 }
 
+/// What the summary, the report and sorting need of a row.
+struct TopPrediction {
+    /// The index of the file.
+    index: usize,
+    /// The best label with its probability, or the error.
+    best: Result<(String, f32), String>,
+}
+
 /// The state of a `classify` command.
 struct ClassifyRun<'a, 'b, 'c> {
     inference: CachedRun<'a>,
     classifier: Classifier,
-    /// The predictions for the files processed so far. `None` if a file is not an image.
-    predictions: Vec<Option<Prediction>>,
+    /// One for each image so far.
+    predictions: Vec<TopPrediction>,
     /// Number of files that are not images.
     skipped: usize,
     /// Number of images whose keywords could not be written.
@@ -155,67 +160,64 @@ struct ClassifyRun<'a, 'b, 'c> {
 }
 
 impl ClassifyRun<'_, '_, '_> {
-    /// Writes the rows and keywords of the finished files that are next in order.
-    fn write_finished(&mut self) -> Result<(), CommandError> {
-        let begin = self.predictions.len();
-        let next = (begin..self.inference.files.len()).take(PRINT_BATCH_MAX);
-        let finished = next.take_while(|index| self.inference.is_finished(*index));
-        let mut digests = Vec::new();
+    /// Writes the rows and keywords of finished files.
+    fn write_batch(&mut self, batch: Vec<FinishedFile>) -> Result<(), CommandError> {
+        let files = self.inference.files.clone();
+        let mut indexes = Vec::new();
         let mut outcomes = Vec::new();
-        let mut notices = Vec::new();
-        for index in finished {
-            match self.inference.outcome(index) {
-                FileOutcome::Image { digest, outcome } => {
-                    digests.push(Some(Some(digest)));
-                    outcomes.push(outcome);
-                }
-                FileOutcome::Invalid(reason) => {
-                    digests.push(Some(None));
-                    outcomes.push(Outcome::Error(reason.into()));
-                }
+        for FinishedFile { index, outcome } in batch {
+            outcomes.push(match outcome {
+                FileOutcome::Image { outcome, .. } => outcome,
+                FileOutcome::Invalid(reason) => Outcome::Error(reason),
                 FileOutcome::NotImage(reason) => {
-                    digests.push(None);
-                    let path = self.inference.files[index].path.display();
-                    notices.push(format!("skipped {path}: {reason}"));
-                }
-            }
-        }
-        let shown = SKIPPED_MAX.saturating_sub(self.skipped);
-        self.skipped += notices.len();
-        notices.truncate(shown);
-        let mut lines = Vec::new();
-        let mut predictions = self.classifier.rank(outcomes).into_iter();
-        // Embedding keywords changes an image's digest. Cache its result under the new digest too.
-        let mut changed = Vec::new();
-        for (index, image) in (begin..).zip(digests) {
-            let path = &self.inference.files[index].path;
-            let row = image.and_then(|_| predictions.next());
-            if let (Some(keywords), Some(Ok(labels))) = (&self.keywords, &row) {
-                match keywords.write(path, &self.classifier.keywords(labels)) {
-                    Ok(new) => changed.extend(new.zip(image.flatten())),
-                    Err(error) => {
-                        self.failed += 1;
-                        if self.failed <= SKIPPED_MAX {
-                            notices.push(error.to_string());
-                        }
+                    self.skipped += 1;
+                    if self.skipped <= SKIPPED_MAX {
+                        let path = files[index].path.display();
+                        progress::notice(&format!("skipped {path}: {reason}"));
                     }
+                    continue;
                 }
-            }
-            if let Some(row) = &row {
-                lines.extend(self.rows.format_row(path, row));
-            }
-            self.predictions.push(row);
+            });
+            indexes.push(index);
         }
-        let cache = &mut self.inference.cache;
-        let changed = changed.into_iter().filter_map(|(new, old)| Some((new, cache.get(&old)?)));
-        let changed = changed.collect();
-        cache.insert(changed);
-        if !notices.is_empty() {
-            let notices = notices.join("\n");
-            self.inference.bar.suspend(|| terminal::notice(&notices));
+        let mut lines = Vec::new();
+        for (index, row) in indexes.into_iter().zip(self.classifier.rank(outcomes)) {
+            if let Ok(labels) = &row {
+                self.write_keywords(&files[index], labels)?;
+            }
+            lines.extend(self.rows.format_row(&files[index].path, &row));
+            let best = row.map(|mut labels| labels.swap_remove(0));
+            self.predictions.push(TopPrediction { index, best });
         }
-        if !lines.is_empty() {
-            self.inference.bar.suspend(|| self.rows.write(&lines))?;
+        self.rows.write(&lines)
+    }
+
+    /// Reports and counts the failure of a single file. Only a lost directory is an error.
+    fn write_keywords(
+        &mut self,
+        file: &InputFile,
+        labels: &[(String, f32)],
+    ) -> Result<(), InputError> {
+        let Some(writer) = &self.keywords else {
+            return Ok(());
+        };
+        let keywords = self.classifier.keywords(labels);
+        let problem = match file.check_unchanged().map(|()| writer.write(&file.path, &keywords)) {
+            Ok(Ok(None)) => return Ok(()),
+            Ok(Ok(Some(Rewrite { before, after }))) => {
+                let results = &self.inference.results;
+                if let Some(outcome) = results.get_one(before) {
+                    results.insert(&after, &outcome);
+                }
+                return Ok(());
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(lost @ InputError::Lost { .. }) => return Err(lost),
+            Err(error) => error.to_string(),
+        };
+        self.failed += 1;
+        if self.failed <= SKIPPED_MAX {
+            progress::notice(&problem);
         }
         Ok(())
     }
@@ -226,15 +228,12 @@ impl ClassifyRun<'_, '_, '_> {
         model: &str,
         arguments: &ClassifyArguments,
     ) -> Result<CommandOutput, CommandError> {
-        self.inference.bar.finish_and_clear();
         if let more @ 1.. = self.skipped.saturating_sub(SKIPPED_MAX) {
             terminal::notice(&format!("skipped {more} more files that are not images"));
         }
-        let files = self.inference.files.iter().zip(&self.predictions);
-        let shown = files.filter_map(|(file, row)| {
-            let best = row.as_ref()?.as_ref().map(|labels| &labels[0]);
-            let best = best.map_err(String::as_str);
-            Some(ClassifiedImage { file, prediction: best })
+        let shown = self.predictions.iter().map(|TopPrediction { index, best }| ClassifiedImage {
+            file: &self.inference.files[*index],
+            prediction: best.as_ref().map_err(String::as_str),
         });
         let shown: Vec<ClassifiedImage> = shown.collect();
         if shown.is_empty() {

@@ -1,21 +1,20 @@
 //! `find`: ranks images by the similarity of their embeddings to a text or to an example image.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::value_parser;
 use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
-use dlc_client::images::files;
-use dlc_client::images::run::{CachedRun, FileOutcome};
+use dlc_client::images::files::{self, InputFile};
+use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
 use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::{Client, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_photos::report::ClassifiedImage;
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, OutputKind};
+use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
 use dlc_util::terminal;
 
-use super::output::{Artifacts, OutputOptions, RowOptions, RowWriter};
+use super::output::{Destinations, OutputOptions, RowOptions, RowWriter};
 use crate::error::ImagesError;
 use crate::{Caller, CommandError, CommandOutput};
 
@@ -52,52 +51,35 @@ pub(crate) fn find(
     if output.paths.is_empty() {
         return Err(ImagesError::NoSearchPath.into());
     }
-    let artifacts = Artifacts::open(&output)?;
-    let files = files::find(&output.paths)?;
+    let Destinations { rows, artifacts } = Destinations::open(&output)?;
+    // The example is the first file of the same run, so that one model embeds all images.
+    let mut inputs = arguments.like.as_deref().map_or(Ok(Vec::new()), find_example)?;
+    inputs.extend(files::find(&output.paths)?);
     let model = registry::find(client, DEFAULT_MODEL)?;
-    let classifier = Classifier::load(client, &model)?;
-    let (classifier, query_digest) = match &arguments.like {
-        Some(image) => {
-            let (digest, embedding) = embed_image(client, &model, image)?;
-            (classifier.similar_to(text.clone(), &embedding), Some(digest))
-        }
-        None => {
-            let prompts = vec![LabelPrompts::new(&text)];
-            (classifier.zero_shot(client, &model, prompts, SEARCH_MARGIN)?, None)
-        }
-    };
-    let mut run = CachedRun::start(client, &model, OutputKind::Embedding, files, text.clone())?;
-    run.finish()?;
-    let images = (0..run.files.len()).filter_map(|index| match run.outcome(index) {
-        FileOutcome::Image { digest, .. } if Some(digest) == query_digest => None,
-        FileOutcome::Image { outcome, .. } => Some((index, outcome)),
-        FileOutcome::Invalid(reason) => Some((index, Outcome::Error(reason.into()))),
-        FileOutcome::NotImage(_) => None,
-    });
-    let (indexes, outcomes): (Vec<usize>, Vec<Outcome>) = images.unzip();
-    let is_error = |outcome: &&Outcome| !matches!(outcome, Outcome::Embedding(_));
-    if let errors @ 1.. = outcomes.iter().filter(is_error).count() {
-        terminal::notice(&format!(
-            "{errors} images could not be searched: run `classify` to see why"
-        ));
+    let mut classifier = Classifier::load(client, &model)?;
+    if arguments.like.is_none() {
+        let prompts = vec![LabelPrompts::new(&text)];
+        classifier = classifier.zero_shot(client, &model, prompts, SEARCH_MARGIN)?;
     }
-    let predictions = classifier.rank(outcomes).into_iter().zip(indexes);
-    let matches = predictions.filter_map(|(predictions, index)| {
-        let best = predictions.ok()?.swap_remove(0);
-        (best.0 != NOT_SURE).then_some((best, index))
-    });
-    let mut matches: Vec<_> = matches.collect();
-    matches.sort_by(|a, b| b.0.1.total_cmp(&a.0.1));
-    matches.truncate(arguments.top as usize);
+    let spec = classifier.job_spec(&model.model, text.clone());
+    let mut run = CachedRun::start(client, &model.model, spec, inputs)?;
+    let mut search = Search::new(classifier, arguments.top as usize);
+    while let Some(mut batch) = run.next_batch()? {
+        if let Some(path) = arguments.like.as_deref().filter(|_| search.example.is_none()) {
+            search.set_example(path, &batch.remove(0).outcome)?;
+        }
+        search.add(batch);
+    }
+    let matches = search.finish(&output.paths)?;
     let options = RowOptions { top: 1, has_provenance: false, writes_keywords: false };
-    let mut rows = RowWriter::new(&output, options, &model.model, caller)?;
-    for (best, index) in &matches {
+    let mut rows = RowWriter::new(rows, &output, options, &model.model, caller)?;
+    for Match { index, best } in &matches {
         let line = rows.format_row(&run.files[*index].path, &Ok(vec![best.clone()]));
         rows.write(&line)?;
     }
     let shown = matches
         .iter()
-        .map(|(best, index)| ClassifiedImage { file: &run.files[*index], prediction: Ok(best) });
+        .map(|it| ClassifiedImage { file: &run.files[it.index], prediction: Ok(&it.best) });
     let shown: Vec<ClassifiedImage> = shown.collect();
     if shown.is_empty() {
         terminal::notice(&match arguments.like {
@@ -112,23 +94,81 @@ pub(crate) fn find(
     }
 }
 
-/// Returns the digest and the quantized embedding of one image.
-fn embed_image(
-    client: &mut Client,
-    model: &PublishedModel,
-    image: &PathBuf,
-) -> Result<(Digest, Vec<u8>), CommandError> {
-    let title = files::escape_path(image);
+fn find_example(image: &Path) -> Result<Vec<InputFile>, CommandError> {
     if image.is_dir() {
-        return Err(ImagesError::ExampleIsDirectory(image.clone()).into());
+        return Err(ImagesError::ExampleIsDirectory(image.into()).into());
     }
-    let files = files::find(std::slice::from_ref(image))?;
-    let mut run = CachedRun::start(client, model, OutputKind::Embedding, files, title)?;
-    run.finish()?;
-    match run.outcome(0).embedding() {
-        Ok((digest, embedding)) => Ok((digest, embedding.into())),
-        Err(reason) => {
-            Err(ImagesError::UnusableExample { path: image.clone(), reason: reason.into() }.into())
+    Ok(files::find(&[image.into()])?)
+}
+
+struct Match {
+    /// The index of the file.
+    index: usize,
+    /// The query and its probability.
+    best: (String, f32),
+}
+
+/// Keeps the best matches in a stream of embeddings.
+struct Search {
+    classifier: Classifier,
+    /// The digest of the image of `--like`, whose copies do not count as matches.
+    example: Option<Digest>,
+    matches_max: usize,
+    /// Best first.
+    matches: Vec<Match>,
+    images: usize,
+    errors: usize,
+}
+
+impl Search {
+    fn new(classifier: Classifier, matches_max: usize) -> Search {
+        Search { classifier, example: None, matches_max, matches: Vec::new(), images: 0, errors: 0 }
+    }
+
+    /// Searches for images like the one at `path` from now on.
+    fn set_example(&mut self, path: &Path, outcome: &FileOutcome) -> Result<(), ImagesError> {
+        let (digest, embedding) = outcome.embedding().map_err(|reason| {
+            ImagesError::UnusableExample { path: path.into(), reason: reason.into() }
+        })?;
+        self.classifier = self.classifier.similar_to(files::escape_path(path), embedding);
+        self.example = Some(digest);
+        Ok(())
+    }
+
+    fn add(&mut self, batch: Vec<FinishedFile>) {
+        let mut indexes = Vec::new();
+        let mut embeddings = Vec::new();
+        for FinishedFile { index, outcome } in batch {
+            match outcome {
+                FileOutcome::NotImage(_) => continue,
+                FileOutcome::Image { digest, .. } if Some(digest) == self.example => {}
+                FileOutcome::Image { outcome: outcome @ Outcome::Embedding(_), .. } => {
+                    indexes.push(index);
+                    embeddings.push(outcome);
+                }
+                FileOutcome::Image { .. } | FileOutcome::Invalid(_) => self.errors += 1,
+            }
+            self.images += 1;
         }
+        let predictions = indexes.into_iter().zip(self.classifier.rank(embeddings));
+        self.matches.extend(predictions.filter_map(|(index, prediction)| {
+            let best = prediction.ok()?.swap_remove(0);
+            (best.0 != NOT_SURE).then_some(Match { index, best })
+        }));
+        self.matches.sort_by(|a, b| b.best.1.total_cmp(&a.best.1));
+        self.matches.truncate(self.matches_max);
+    }
+
+    /// Returns the matches. Fails if `paths` had no images, which is not the same as no match.
+    fn finish(self, paths: &[PathBuf]) -> Result<Vec<Match>, ImagesError> {
+        if self.images == 0 {
+            return Err(ImagesError::NoImages(files::title(paths)));
+        }
+        if let errors @ 1.. = self.errors {
+            terminal::notice(&format!(
+                "{errors} images could not be searched: run `classify` to see why"
+            ));
+        }
+        Ok(self.matches)
     }
 }

@@ -16,7 +16,7 @@ use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::signals::Interruptible;
-use dlc_util::{atomic_file, terminal};
+use dlc_util::{atomic_file, dirs, progress, terminal};
 use serde_json::json;
 
 use crate::error::ImagesError;
@@ -48,6 +48,38 @@ pub struct OutputOptions {
     pub paths: Vec<PathBuf>,
 }
 
+/// The validated destinations of a command. Nothing is replaced until the results are complete.
+pub(crate) struct Destinations {
+    /// The `--out` file, for a [`RowWriter`].
+    pub(crate) rows: Option<AtomicFile>,
+    pub(crate) artifacts: Artifacts,
+}
+
+impl Destinations {
+    /// Validates the destinations, so that the command fails before any inference.
+    ///
+    /// # Errors
+    /// A destination is not writable, or would replace a file of the user's.
+    pub(crate) fn open(output: &OutputOptions) -> Result<Destinations, CommandError> {
+        let report = output.report.as_deref();
+        if let Some(path) = report
+            && output.out.as_deref() == report
+        {
+            return Err(ImagesError::SameOutput(path.into()).into());
+        }
+        let rows = output.out.as_deref().map(|path| open_output(path, &["file,", "{\""]));
+        let rows = rows.transpose()?;
+        let report = report.map(|path| open_output(path, &[report::SIGNATURE])).transpose()?;
+        let placement = if output.link { Placement::Link } else { Placement::Copy };
+        let open_folder = |directory: &PathBuf| {
+            let _watch = progress::watch(directory);
+            OutputFolder::open(directory, &output.paths, placement)
+        };
+        let sorted = output.sort_into.as_ref().map(open_folder).transpose()?;
+        Ok(Destinations { rows, artifacts: Artifacts { sorted, report } })
+    }
+}
+
 /// The report and the sorted directory, which are written once all images have labels.
 pub(crate) struct Artifacts {
     sorted: Option<OutputFolder>,
@@ -55,29 +87,11 @@ pub(crate) struct Artifacts {
 }
 
 impl Artifacts {
-    /// Validates the destinations, so that the command fails before any inference.
-    ///
-    /// # Errors
-    /// A destination is not writable, or would replace a file of the user's.
-    pub(crate) fn open(output: &OutputOptions) -> Result<Artifacts, CommandError> {
-        let placement = if output.link { Placement::Link } else { Placement::Copy };
-        let sorted = output.sort_into.as_ref();
-        let sorted =
-            sorted.map(|directory| OutputFolder::open(directory, &output.paths, placement));
-        let report = output.report.as_deref();
-        if let Some(path) = report
-            && output.out.as_deref() == report
-        {
-            return Err(ImagesError::SameOutput(path.into()).into());
-        }
-        let report = report.map(|path| open_output(path, &[report::SIGNATURE]));
-        Ok(Artifacts { sorted: sorted.transpose()?, report: report.transpose()? })
-    }
-
     /// Writes the report and sorts the images. Returns how many could not be sorted.
     ///
     /// # Errors
-    /// A destination is not writable, or the user interrupts the command.
+    /// A destination is not writable, an input directory is lost, or the user interrupts the
+    /// command.
     pub(crate) fn write(
         self,
         model: &str,
@@ -118,19 +132,18 @@ pub(crate) struct RowWriter<'a, 'b> {
 }
 
 impl<'a, 'b> RowWriter<'a, 'b> {
-    /// Opens the destination and writes any CSV header.
+    /// Opens `target`, or else standard output, and writes any CSV header.
     ///
     /// # Errors
-    /// The destination is not writable, or would replace a file of the user's.
+    /// The destination is not writable.
     pub(crate) fn new(
+        target: Option<AtomicFile>,
         output: &OutputOptions,
         RowOptions { top, has_provenance, writes_keywords }: RowOptions,
         model: &Model,
         caller: &'a mut Caller<'b>,
     ) -> Result<RowWriter<'a, 'b>, CommandError> {
-        let target = output.out.as_deref();
-        let target = target.map(|path| open_output(path, &["file,", "{\""]));
-        let file = target.transpose()?.map(|target| {
+        let file = target.map(|target| {
             let file = std::io::BufWriter::new(target.create()?);
             Ok::<_, CommandError>((target, file))
         });
@@ -191,10 +204,11 @@ impl<'a, 'b> RowWriter<'a, 'b> {
     pub(crate) fn write(&mut self, line: &[u8]) -> Result<(), CommandError> {
         match &mut self.file {
             Some((target, file)) => {
+                let _watch = progress::watch(target.display_path.as_ref());
                 Ok(file.write_all(line).map_err(|error| target.error(error))?)
             }
             None if self.is_pipe_closed => Ok(()),
-            None => match (self.caller.print)(line) {
+            None => match progress::suspend(|| (self.caller.print)(line)) {
                 // As with `| head`.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => {
                     self.is_pipe_closed = true;
@@ -213,7 +227,10 @@ impl<'a, 'b> RowWriter<'a, 'b> {
         let Some((target, mut file)) = self.file else {
             return command_output("", json!(null));
         };
-        file.flush().map_err(|error| target.error(error))?;
+        let _watch = progress::watch(target.display_path.as_ref());
+        // A network file system may report a full disk only now.
+        let written = file.flush().and_then(|()| file.get_ref().sync_all());
+        written.map_err(|error| target.error(error))?;
         target.commit()?;
         record_digest(&target.display_path);
         let text = format!("{images} images: the rows are in {}", target.display_path);
@@ -225,26 +242,34 @@ impl<'a, 'b> RowWriter<'a, 'b> {
 fn record_path(result: &str) -> Option<PathBuf> {
     let path = std::path::absolute(result).ok()?;
     let name = Digest::of(path.as_os_str().as_bytes()).to_string();
-    let directory = dlc_util::dirs::user_dir("XDG_CACHE_HOME", ".cache")?;
-    Some(directory.join("dlc/outputs").join(name))
+    let directory = dirs::cache_dir("outputs")?;
+    dirs::create_private(&directory).ok()?;
+    Some(directory.join(name))
 }
 
 fn digest(result: &str) -> Option<String> {
-    Some(Digest::of(&std::fs::read(result).ok()?).to_string())
+    let mut hasher = blake3::Hasher::new();
+    Some(hasher.update_reader(File::open(result).ok()?).ok()?.finalize().to_string())
 }
 
 /// Records the digest of an output file, so that a later run does not overwrite the user's edits.
 fn record_digest(result: &str) {
-    if let (Some(record_file), Some(digest)) = (record_path(result), digest(result)) {
-        // Best effort: without a record, the file is not protected.
-        let _ = std::fs::create_dir_all(record_file.with_file_name(""));
-        let _ = atomic_file::write(record_file, digest.as_bytes());
+    if let (Some(record_file), Some(digest)) = (record_path(result), digest(result))
+        && atomic_file::write(&record_file, digest.as_bytes()).is_err()
+    {
+        // Without a record, the file is not protected. With a stale one, it would look edited.
+        let _ = std::fs::remove_file(record_file);
     }
 }
 
 /// Opens an output file. An existing file is replaced only if it is empty, or is unmodified earlier
 /// output that begins with one of `signatures`. Otherwise `--out *.jpg` would destroy an image.
 fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, CommandError> {
+    let _watch = progress::watch(path.as_ref());
+    // Reading a pipe would block.
+    if std::fs::metadata(path).is_ok_and(|it| !it.is_file() && !it.is_dir()) {
+        return Err(ImagesError::SpecialOutput(path.into()).into());
+    }
     let mut start = Vec::new();
     // `AtomicFile` reports what cannot be replaced at all.
     let _ =
@@ -255,10 +280,9 @@ fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, CommandErr
         record_path(path).and_then(|record_file| std::fs::read_to_string(record_file).ok());
     let is_changed = recorded.is_some() && recorded != digest(path);
     if start.is_empty() || is_earlier_output && !is_changed {
-        // Create it now, to detect a missing directory early.
-        let target = AtomicFile::new(path)?;
-        target.create()?;
-        return Ok(target);
+        // Detect a missing directory early, but leave nothing for the scan of the inputs to find.
+        AtomicFile::new(path)?.create()?;
+        return Ok(AtomicFile::new(path)?);
     }
     let error =
         if is_earlier_output { ImagesError::OutputEdited } else { ImagesError::ForeignOutput };

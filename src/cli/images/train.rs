@@ -7,17 +7,19 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Instant;
 
-use dlc_client::Client;
-use dlc_client::images::run::CachedRun;
+use dlc_client::images::classifier::Classifier;
+use dlc_client::images::run::{CachedRun, FinishedFile};
+use dlc_client::images::session::JobSpec;
 use dlc_client::probe::evaluation::{Evaluation, LabeledImage};
 use dlc_client::probe::examples::{Assignment, Examples, Split};
 use dlc_client::probe::{embed_class_names, examples};
 use dlc_client::registry::probes::{find_backbone, publish};
+use dlc_client::{Client, ClientError};
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::postprocess::dequantize_embedding;
 use dlc_protocol::scheduler::OutputKind;
 use dlc_protocol::types::ModelName;
-use dlc_util::terminal;
+use dlc_util::progress;
 use ndarray::{Array2, Axis};
 use serde_json::json;
 
@@ -38,10 +40,10 @@ pub(crate) fn train_probe(
     let Examples { classes, files, assignments } = examples::find(Path::new(directory))?;
     let backbone_model = find_backbone(client, name, backbone)?;
     let title = format!("classes of {name}");
-    let mut run = CachedRun::start(client, &backbone_model, OutputKind::Embedding, files, title)?;
-    run.finish()?;
-    let (images, embeddings) = collect_embeddings(&run, &assignments, &classes);
-    drop(run);
+    let spec = Classifier::load(client, &backbone_model)?.job_spec(&backbone_model.model, title);
+    let spec = JobSpec { output_kind: OutputKind::Embedding, ..spec };
+    let run = CachedRun::start(client, &backbone_model.model, spec, files)?;
+    let (images, embeddings) = collect_embeddings(run, &assignments, &classes)?;
     let assignments: Vec<Assignment> = images.iter().map(|image| image.assignment).collect();
     examples::check_counts(Path::new(directory), &classes, &assignments)?;
     let text_embeddings = embed_class_names(client, &backbone_model, &classes, embeddings.ncols());
@@ -78,30 +80,32 @@ fn fit_head(
 /// Returns the usable images and their embeddings. `assignments` has one entry per file. An image
 /// that occurs in several classes counts only for the first.
 fn collect_embeddings(
-    run: &CachedRun,
+    mut run: CachedRun,
     assignments: &[Assignment],
     classes: &[String],
-) -> (Vec<LabeledImage>, Array2<f32>) {
+) -> Result<(Vec<LabeledImage>, Array2<f32>), ClientError> {
     let mut class_of = HashMap::new();
     let mut images = Vec::new();
     let mut rows = Vec::new();
-    for (index, assignment) in assignments.iter().copied().enumerate() {
-        let path = &run.files[index].path;
-        let reason = match run.outcome(index).embedding() {
-            Ok((image, embedding)) => {
-                let class = *class_of.entry(image).or_insert(assignment.class);
-                if class == assignment.class {
-                    rows.push(dequantize_embedding(embedding).collect());
-                    let path = path.clone();
-                    images.push(LabeledImage { path, assignment });
-                    continue;
+    while let Some(batch) = run.next_batch()? {
+        for FinishedFile { index, outcome } in batch {
+            let path = &run.files[index].path;
+            let assignment = assignments[index];
+            let reason = match outcome.embedding() {
+                Ok((image, embedding)) => {
+                    let class = *class_of.entry(image).or_insert(assignment.class);
+                    if class == assignment.class {
+                        rows.push(dequantize_embedding(embedding).collect());
+                        images.push(LabeledImage { path: path.clone(), assignment });
+                        continue;
+                    }
+                    format!("the same image is in {}", classes[class])
                 }
-                format!("the same image is in {}", classes[class])
-            }
-            Err(reason) => reason.into(),
-        };
-        terminal::notice(&format!("skipped {}: {reason}", path.display()));
+                Err(reason) => reason.into(),
+            };
+            progress::notice(&format!("skipped {}: {reason}", path.display()));
+        }
     }
     let embeddings = stack_rows(&rows).expect("all embeddings have the same dimension");
-    (images, embeddings)
+    Ok((images, embeddings))
 }

@@ -1,304 +1,204 @@
-//! The on-disk cache of inference results.
+//! The on-disk cache of inference results, which all processes of a user share.
 //!
-//! Results are keyed by content digest, so copied and renamed images are cache hits. A fingerprint
-//! of a file's metadata maps it to that digest without reading it again.
+//! | entry | key | value |
+//! |---|---|---|
+//! | an image's result | its content, and the model's weights and preprocessing | the output |
+//! | a file | its fingerprint, and the same model | its content digest |
+//! | a text's embedding | the text encoder, and the prompt | the embedding |
+//!
+//! Copied and renamed images are thus cache hits, and unchanged files are not read again.
+//!
+//! No operation fails. An entry that is damaged, evicted or out of reach is a miss, and the user
+//! gets a notice if the cache cannot be used.
 
-use std::collections::HashMap;
-use std::fs::File;
-use std::io::Write;
-use std::ops::Range;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::Path;
-use std::sync::Once;
+mod database;
+mod store;
+
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
 use dlc_model::preprocess::DECODER_VERSION;
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, OutputKind};
+use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
 use dlc_protocol::types::Digest;
-use dlc_util::terminal::notice;
+use dlc_util::progress;
+use parking_lot::Mutex;
 
-/// Starts each record, so that a reader can resynchronize after corrupt bytes.
-const MAGIC: [u8; 4] = *b"\xffdlc";
-/// Length of a record's header in bytes: magic, checksum, key and content length.
-const HEADER_BYTES: usize = 44;
+use self::database::{Entry, Table};
+use self::store::{Store, TRANSACTION_ENTRIES_MAX};
+
+/// The environment variable with the size limit of the cache, in MiB.
+const LIMIT_VARIABLE: &str = "DLC_CACHE_MIB";
+/// Enough for the SigLIP embeddings of 2.4 million images.
+const DEFAULT_LIMIT_MIB: u32 = 4096;
 /// The coarsest file timestamp resolution. A file that changed more recently may change again
 /// without getting a new timestamp.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
-/// An append-only file of keyed records, shared by all processes with the same cache directory.
-///
-/// A record is [`MAGIC`], the CRC-32 of the rest, the key, the content's length, and the content.
-/// There are no locks: not all network file systems have them, and a stopped process would block
-/// the others. A killed writer, or simultaneous appends over NFS, can damage records. Readers skip
-/// those, so the result is computed again.
-#[derive(Default)]
-pub(crate) struct AppendLog {
-    /// `None` if the file is not writable.
-    file: Option<File>,
-    bytes: Vec<u8>,
-    /// The range in `bytes` of each record's content.
-    index: HashMap<Digest, Range<usize>>,
-}
+/// A handle to a cache. New entries are visible at once, and reach the disk with a commit.
+#[derive(Clone)]
+pub struct Cache(Arc<Mutex<Store>>);
 
-impl AppendLog {
-    /// Opens the cache file `name`. If that cannot be written, new records stay in memory.
-    pub(crate) fn open(name: &str) -> AppendLog {
-        match dlc_util::dirs::user_dir("XDG_CACHE_HOME", ".cache") {
-            Some(directory) => AppendLog::open_file(&directory.join("dlc/results").join(name)),
-            None => {
-                warn_uncached("neither HOME nor XDG_CACHE_HOME is set");
-                AppendLog::default()
-            }
-        }
+impl Cache {
+    /// Returns the cache in the user's cache directory. All calls share one connection.
+    pub fn of_user() -> Cache {
+        static CACHE: LazyLock<Cache> = LazyLock::new(|| {
+            let store = Store::new(dlc_util::dirs::cache_dir("results"), configured_limit());
+            Cache(Arc::new(Mutex::new(store)))
+        });
+        CACHE.clone()
     }
 
-    fn open_file(path: &Path) -> AppendLog {
-        let directory = path.with_file_name("");
-        let file = std::fs::create_dir_all(&directory)
-            .and_then(|()| File::options().create(true).append(true).mode(0o600).open(path))
-            .inspect_err(|error| {
-                warn_uncached(&format!("cannot write to {}: {error}", directory.display()))
-            });
-        // A read-only cache is still useful.
-        let bytes = std::fs::read(path).unwrap_or_default();
-        let mut records = AppendLog { file: file.ok(), bytes, index: HashMap::new() };
-        records.index_from(0);
-        records
+    /// Returns the cache in `directory`, which evicts its oldest entries beyond `bytes_max`.
+    pub fn in_directory(directory: PathBuf, bytes_max: u64) -> Cache {
+        Cache(Arc::new(Mutex::new(Store::new(Some(directory), bytes_max))))
     }
 
-    /// Indexes the intact records from `offset` on.
-    fn index_from(&mut self, mut offset: usize) {
-        while offset < self.bytes.len() {
-            match parse_record(&self.bytes[offset..]) {
-                Some((key, length)) => {
-                    let begin = offset + HEADER_BYTES;
-                    offset = begin + length;
-                    self.index.insert(key, begin..offset);
-                }
-                None => offset += 1,
-            }
-        }
-    }
-
-    /// Returns the content of the newest record with this key.
-    pub(crate) fn get(&self, key: &Digest) -> Option<&[u8]> {
-        self.index.get(key).map(|range| &self.bytes[range.clone()])
-    }
-
-    /// Appends records with a single write. If it fails, they are kept in memory only.
-    pub(crate) fn append(&mut self, records: impl IntoIterator<Item = (Digest, Vec<u8>)>) {
-        let begin = self.bytes.len();
-        for (key, content) in records {
-            let length = (content.len() as u32).to_le_bytes();
-            let checked = [&key.0[..], &length, &content].concat();
-            self.bytes.extend(MAGIC);
-            self.bytes.extend(crc32fast::hash(&checked).to_le_bytes());
-            self.bytes.extend(checked);
-        }
-        self.index_from(begin);
-        if let Some(file) = &mut self.file
-            && let Err(error) = file.write_all(&self.bytes[begin..])
-        {
-            warn_uncached(&format!("cannot write to the cache: {error}"));
-            self.file = None;
-        }
-    }
-}
-
-/// The key and the content's length, if `bytes` start with an intact record.
-fn parse_record(bytes: &[u8]) -> Option<(Digest, usize)> {
-    let (checksum, checked) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
-    let (key, rest) = checked.split_first_chunk()?;
-    let (length, rest) = rest.split_first_chunk()?;
-    let length = u32::from_le_bytes(*length) as usize;
-    let following = rest.len().checked_sub(length)?;
-    let actual = crc32fast::hash(&checked[..checked.len() - following]);
-    (actual == u32::from_le_bytes(*checksum)).then_some((Digest(*key), length))
-}
-
-/// Prints one notice per process, although a command opens several cache files.
-fn warn_uncached(cause: &str) {
-    static WARNED: Once = Once::new();
-    WARNED.call_once(|| {
-        notice(&format!(
-            "results are not cached ({cause}): set XDG_CACHE_HOME to a writable directory to \
-             reuse them in the next run"
-        ));
-    });
-}
-
-/// The cached outputs of one model, keyed by image digest.
-pub struct ResultCache {
-    output_kind: OutputKind,
-    records: AppendLog,
-    /// Errors may be transient, so they are not persisted.
-    errors: HashMap<Digest, String>,
-}
-
-impl ResultCache {
-    /// Opens the cache for this model and output kind. Models with the same embedding digest share
-    /// their embeddings.
-    pub fn open(published: &PublishedModel, output_kind: OutputKind) -> ResultCache {
-        let (kind, digest) = match output_kind {
-            OutputKind::Embedding => ("embeddings", published.model.embedding_digest),
-            OutputKind::Ranking | OutputKind::Label => ("labels", published.model.digest),
+    /// Returns the part of the cache for this model and output kind. Models with the same embedding
+    /// digest share their embeddings.
+    pub fn results(&self, model: &Model, output_kind: OutputKind) -> ResultCache {
+        let name = match output_kind {
+            OutputKind::Embedding => format!("embeddings {}", model.embedding_digest),
+            OutputKind::Ranking | OutputKind::Label => format!("labels {}", model.digest),
         };
-        let digest = &digest.to_string()[..16];
-        ResultCache {
-            output_kind,
-            records: AppendLog::open(&format!("{kind}-{digest}-{DECODER_VERSION}")),
-            errors: HashMap::new(),
-        }
+        ResultCache { output_kind, entries: self.namespace(&format!("{name} {DECODER_VERSION}")) }
     }
 
-    /// Returns the digests of the images with a successful result.
-    pub(crate) fn digests(&self) -> impl Iterator<Item = Digest> {
-        self.records.index.keys().copied()
+    /// Returns the part of the cache for the text encoder with this digest.
+    pub(crate) fn texts(&self, encoder: Digest) -> TextCache {
+        TextCache(self.namespace(&format!("texts {encoder}")))
     }
 
-    /// Returns whether `image` has a result or an error.
-    pub(crate) fn contains(&self, image: &Digest) -> bool {
-        self.records.index.contains_key(image) || self.errors.contains_key(image)
+    /// Writes the new entries to disk.
+    pub fn commit(&self) {
+        self.0.lock().commit();
     }
 
-    /// Returns the outcome for `image`, or `None` if it is missing or cannot be decoded.
-    pub fn get(&self, image: &Digest) -> Option<Outcome> {
-        if let Some(reason) = self.errors.get(image) {
-            return Some(Outcome::Error(reason.clone()));
-        }
-        let content = self.records.get(image)?;
-        Some(match self.output_kind {
-            OutputKind::Embedding => Outcome::Embedding(content.to_vec()),
-            _ => Outcome::Ranking(serde_json::from_slice(content).ok()?),
+    /// Like [`Cache::commit`], but at most once a second.
+    pub(crate) fn commit_if_due(&self) {
+        self.0.lock().commit_if_due();
+    }
+
+    fn namespace(&self, name: &str) -> Namespace {
+        Namespace { cache: self.clone(), id: Digest::of(name.as_bytes()) }
+    }
+}
+
+fn configured_limit() -> u64 {
+    let text = std::env::var(LIMIT_VARIABLE).ok().filter(|text| !text.is_empty());
+    let mebibytes = text.map_or(Ok(DEFAULT_LIMIT_MIB), |text| text.parse()).unwrap_or_else(|_| {
+        progress::notice(&format!(
+            "{LIMIT_VARIABLE} is not a number of MiB: the cache is limited to {DEFAULT_LIMIT_MIB}"
+        ));
+        DEFAULT_LIMIT_MIB
+    });
+    u64::from(mebibytes) << 20
+}
+
+/// The entries of one model.
+#[derive(Clone)]
+struct Namespace {
+    cache: Cache,
+    id: Digest,
+}
+
+impl Namespace {
+    fn key(&self, item: &Digest) -> Digest {
+        Digest::of([self.id.0, item.0].as_flattened())
+    }
+
+    fn get(&self, table: Table, items: &[Digest]) -> impl Iterator<Item = Option<Vec<u8>>> {
+        items.chunks(TRANSACTION_ENTRIES_MAX).flat_map(move |items| {
+            let keys: Vec<Digest> = items.iter().map(|item| self.key(item)).collect();
+            self.cache.0.lock().get(table, &keys)
         })
     }
 
-    /// Stores outcomes. Errors last only as long as this value.
-    pub fn insert(&mut self, outcomes: Vec<(Digest, Outcome)>) {
-        let mut records = Vec::new();
-        for (image, outcome) in outcomes {
-            // An earlier error may have been transient, such as a lack of memory.
-            self.errors.remove(&image);
-            match outcome {
-                Outcome::Embedding(embedding) => records.push((image, embedding)),
-                Outcome::Ranking(labels) => {
-                    let text = serde_json::to_vec(&labels).expect("a ranking is serializable");
-                    records.push((image, text));
-                }
-                other => {
-                    let reason = other.label().err().unwrap_or("the model returned no labels");
-                    self.errors.insert(image, reason.into());
-                }
-            }
-        }
-        self.records.append(records);
+    fn insert(&self, table: Table, item: &Digest, value: Vec<u8>) {
+        let key = self.key(item);
+        self.cache.0.lock().insert(Entry { table, key, value });
     }
 }
 
-/// Hashes the absolute `path` with the file's size, inode number, mtime and ctime.
+/// The cached outputs of one model, keyed by image digest.
+#[derive(Clone)]
+pub struct ResultCache {
+    output_kind: OutputKind,
+    entries: Namespace,
+}
+
+impl ResultCache {
+    /// Returns the outcome of each image that has one.
+    pub fn get(&self, images: &[Digest]) -> Vec<Option<Outcome>> {
+        let decode = |value: Vec<u8>| match self.output_kind {
+            OutputKind::Embedding => Some(Outcome::Embedding(value)),
+            _ => serde_json::from_slice(&value).ok().map(Outcome::Ranking),
+        };
+        self.entries.get(Table::Results, images).map(|value| decode(value?)).collect()
+    }
+
+    /// Like [`ResultCache::get`], for one image.
+    pub fn get_one(&self, image: Digest) -> Option<Outcome> {
+        self.get(&[image]).pop().flatten()
+    }
+
+    /// Stores the outcome for `image`, unless it is an error. That may be transient, such as a lack
+    /// of memory on one node.
+    pub fn insert(&self, image: &Digest, outcome: &Outcome) {
+        let value = match outcome {
+            Outcome::Embedding(embedding) => embedding.clone(),
+            Outcome::Ranking(labels) if !labels.is_empty() => {
+                serde_json::to_vec(labels).expect("a ranking is serializable")
+            }
+            _ => return,
+        };
+        self.entries.insert(Table::Results, image, value);
+    }
+
+    /// Returns the image digest of each file that had a result in an earlier run.
+    pub(crate) fn get_files(&self, fingerprints: &[Digest]) -> Vec<Option<Digest>> {
+        let values = self.entries.get(Table::Files, fingerprints);
+        values.map(|value| value?.try_into().ok().map(Digest)).collect()
+    }
+
+    /// Records that the file with this fingerprint holds `image`, which has a result.
+    pub fn insert_file(&self, fingerprint: &Digest, image: &Digest) {
+        self.entries.insert(Table::Files, fingerprint, image.0.into());
+    }
+}
+
+/// The cached embeddings of one text encoder, keyed by prompt.
+pub(crate) struct TextCache(Namespace);
+
+impl TextCache {
+    /// Returns the quantized embedding of each prompt that has one.
+    pub(crate) fn get(&self, prompts: &[String]) -> Vec<Option<Vec<u8>>> {
+        let digests: Vec<Digest> = prompts.iter().map(|it| Digest::of(it.as_bytes())).collect();
+        self.0.get(Table::Results, &digests).collect()
+    }
+
+    pub(crate) fn insert(&self, prompt: &str, embedding: Vec<u8>) {
+        self.0.insert(Table::Results, &Digest::of(prompt.as_bytes()), embedding);
+    }
+}
+
+/// Hashes a file's absolute `path` with its size, inode number, mtime and ctime. `now` must not be
+/// later than the moment of `metadata`.
 ///
-/// Returns `None` if the metadata cannot be read, or if the file changed so recently that another
-/// change could go unnoticed (Git's "racily clean" problem).
-pub(crate) fn fingerprint(path: &Path, now: SystemTime) -> Option<Digest> {
-    let metadata = std::fs::metadata(path).ok()?;
+/// Returns `None` if the file changed so recently that another change could go unnoticed (Git's
+/// "racily clean" problem).
+pub(crate) fn fingerprint(path: &Path, metadata: &Metadata, now: SystemTime) -> Option<Digest> {
     let changed = Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec() as u32);
     let now = now.duration_since(SystemTime::UNIX_EPOCH).ok()?;
     now.checked_sub(changed + TIMESTAMP_RESOLUTION)?;
-    let timestamps =
-        [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
-    let fields = [metadata.len(), metadata.ino()].into_iter().chain(timestamps.map(|it| it as u64));
-    let bytes = fields.flat_map(u64::to_le_bytes);
-    let name = path.as_os_str().as_encoded_bytes().iter().copied();
-    Some(Digest::of(&bytes.chain(name).collect::<Vec<u8>>()))
+    let identity = [metadata.len(), metadata.ino()].map(u64::to_le_bytes);
+    let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    let times = times.map(i64::to_le_bytes);
+    let name = path.as_os_str().as_encoded_bytes();
+    Some(Digest::of(&[identity.as_flattened(), times.as_flattened(), name].concat()))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_later_result_replaces_an_error() {
-        let records = AppendLog::default();
-        let mut cache =
-            ResultCache { output_kind: OutputKind::Embedding, records, errors: HashMap::new() };
-        let image = Digest::of(b"image");
-        for outcome in [Outcome::Error("not enough memory".into()), Outcome::Embedding(vec![1, 2])]
-        {
-            cache.insert(vec![(image, outcome.clone())]);
-            assert_eq!(cache.get(&image), Some(outcome));
-        }
-    }
-
-    #[test]
-    fn truncation_loses_only_the_last_record() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("new/records");
-        let key = |number: u8| Digest::of(&[number]);
-        let contents = [vec![1, 2, 3], Vec::new(), vec![7; 99]];
-        let records = (0..).map(key).zip(contents.clone());
-        AppendLog::open_file(&path).append(records);
-        let original = std::fs::read(&path).unwrap();
-        for cut in original.len() - HEADER_BYTES - contents[2].len()..original.len() {
-            std::fs::write(&path, &original[..cut]).unwrap();
-            // The second time, another record follows.
-            for number in 3..5 {
-                let mut records = AppendLog::open_file(&path);
-                assert_eq!(records.get(&key(0)), Some(&contents[0][..]));
-                assert_eq!(records.get(&key(1)), Some(&contents[1][..]));
-                assert_eq!(records.get(&key(2)), None, "cut at {cut}");
-                records.append([(key(number), vec![number])]);
-                assert_eq!(records.get(&key(3)), Some(&[3][..]));
-            }
-        }
-    }
-
-    #[test]
-    fn a_torn_record_is_not_completed_by_the_next_append() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("records");
-        let torn = Digest::of(b"torn");
-        let intact = Digest::of(b"intact");
-        let mut survivor = AppendLog::open_file(&path);
-        AppendLog::open_file(&path).append([(torn, vec![1; 100])]);
-        File::options().write(true).open(&path).unwrap().set_len(HEADER_BYTES as u64 + 50).unwrap();
-        survivor.append([(intact, vec![2; 100])]);
-        let records = AppendLog::open_file(&path);
-        assert_eq!(records.get(&torn), None);
-        assert_eq!(records.get(&intact), Some(&[2; 100][..]));
-    }
-
-    #[test]
-    fn a_corrupt_byte_loses_only_its_own_record() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("records");
-        let key = |number: u8| Digest::of(&[number]);
-        AppendLog::open_file(&path).append((0..3).map(|number| (key(number), vec![number; 8])));
-        let original = std::fs::read(&path).unwrap();
-        for offset in original.len() / 3..2 * original.len() / 3 {
-            let mut damaged = original.clone();
-            damaged[offset] ^= 1;
-            std::fs::write(&path, damaged).unwrap();
-            let records = AppendLog::open_file(&path);
-            let found = [0, 1, 2].map(|number| records.get(&key(number)));
-            assert_eq!(found, [Some(&[0; 8][..]), None, Some(&[2; 8][..])], "byte {offset}");
-        }
-    }
-
-    #[test]
-    fn a_modified_file_has_a_new_fingerprint() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("a");
-        let now = SystemTime::now();
-        let fingerprint = || fingerprint(&path, now + 2 * TIMESTAMP_RESOLUTION);
-        std::fs::write(&path, "one").unwrap();
-        // Too recent: another write could get the same timestamp.
-        assert_eq!(super::fingerprint(&path, now), None);
-        let old = fingerprint().expect("the file is old enough");
-        assert_eq!(fingerprint(), Some(old));
-        // Some programs restore the mtime after writing.
-        let file = File::options().write(true).open(&path).unwrap();
-        file.set_modified(now - TIMESTAMP_RESOLUTION).unwrap();
-        assert_ne!(fingerprint(), Some(old));
-    }
-}
+mod tests;

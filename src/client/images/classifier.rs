@@ -11,15 +11,15 @@ use std::path::{Path, PathBuf};
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::{Manifest, NOT_SURE};
 use dlc_model::postprocess::{dequantize_embedding, quantize_embedding};
-use dlc_protocol::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX};
+use dlc_protocol::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX, TextEmbeddings};
 use dlc_protocol::scheduler::{Model, Outcome, OutputKind, TEXT_MAX};
-use dlc_protocol::types::Digest;
 use dlc_util::progress;
 use ndarray::Array2;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 
-use super::cache::AppendLog;
+use super::cache::Cache;
+use super::session::JobSpec;
 use crate::error::RegistryError;
 use crate::{Client, ClientError, ask, registry};
 
@@ -182,7 +182,7 @@ impl Classifier {
         let mut prompts = merge_duplicates(prompts);
         prompts.push(LabelPrompts { label: NOT_SURE.into(), ..LabelPrompts::new("") });
         let texts: Vec<String> = prompts.iter().flat_map(|entry| entry.prompts.clone()).collect();
-        let mut texts = embed_texts(client, model, &texts)?.into_iter();
+        let mut texts = embed_texts(client, &texts)?.into_iter();
         let rows = prompts.into_iter().map(|entry| {
             let row = normalized_mean(texts.by_ref().take(entry.prompts.len()), scale);
             (entry.label, row)
@@ -230,12 +230,13 @@ impl Classifier {
         !self.0.is_builtin()
     }
 
-    /// Returns the output that the cluster must compute for each image.
-    pub fn output_kind(&self) -> OutputKind {
-        match self.0.head {
+    /// Describes the job that computes this classifier's inputs with `model`.
+    pub fn job_spec(&self, model: &Model, title: String) -> JobSpec {
+        let output_kind = match self.0.head {
             Some(_) => OutputKind::Embedding,
             None => OutputKind::Ranking,
-        }
+        };
+        JobSpec { model: model.key(), input: self.0.input, title, group: None, output_kind }
     }
 
     /// Converts the cluster's outcomes to ranked labels, in the same order.
@@ -332,34 +333,42 @@ pub fn normalized_mean(vectors: impl Iterator<Item = Vec<f32>>, norm: f32) -> Ve
 /// A text is too long, the node's text encoder is missing or fails, or the node is unreachable.
 pub(crate) fn embed_texts(
     client: &mut Client,
-    model: &PublishedModel,
     texts: &[String],
 ) -> Result<Vec<Vec<f32>>, ClientError> {
-    let mut lengths = texts.iter().map(|text| format_prompt(text).len());
-    if let Some(bytes) = lengths.find(|bytes| *bytes > TEXT_MAX) {
-        return Err(RegistryError::PromptTooLong(bytes).into());
+    let prompts: Vec<String> = texts.iter().map(|text| format_prompt(text)).collect();
+    if let Some(prompt) = prompts.iter().find(|prompt| prompt.len() > TEXT_MAX) {
+        return Err(RegistryError::PromptTooLong(prompt.len()).into());
     }
-    let digest = &model.weights.blob.digest.to_string()[..16];
-    let mut cache = AppendLog::open(&format!("text-embeddings-{digest}"));
-    let key = |text: &String| Digest::of(format_prompt(text).as_bytes());
-    let is_uncached = |text: &&String| cache.get(&key(text)).is_none();
-    let uncached: Vec<String> = texts.iter().filter(is_uncached).cloned().collect();
+    let encoder = request_embeddings(client, Vec::new())?.encoder;
+    let cache = Cache::of_user();
+    let cached = cache.texts(encoder);
+    let mut embeddings = cached.get(&prompts);
+    let uncached: Vec<usize> = (0..prompts.len()).filter(|it| embeddings[*it].is_none()).collect();
     let bar = progress::steps(uncached.len() as u64, "embed labels");
     // Each text takes about 0.1 s, and longer on a busy machine.
     for chunk in uncached.chunks(TEXTS_MAX) {
-        let prompts = chunk.iter().map(|text| format_prompt(text)).collect();
-        let request = ConnectionRequest::EmbedTexts(prompts);
-        let encoded = ask!(client.request(request), Reply::Embeddings)?;
-        if encoded.len() != chunk.len() {
-            return Err(client.unexpected());
+        let chunk_prompts = chunk.iter().map(|index| prompts[*index].clone()).collect();
+        let reply = request_embeddings(client, chunk_prompts)?;
+        if reply.encoder != encoder {
+            return Err(RegistryError::TextEncoderReplaced.into());
         }
-        cache.append(
-            chunk.iter().zip(encoded).map(|(text, it)| (key(text), quantize_embedding(&it))),
-        );
+        for (index, embedding) in chunk.iter().zip(reply.embeddings) {
+            let quantized = embeddings[*index].insert(quantize_embedding(&embedding));
+            cached.insert(&prompts[*index], quantized.clone());
+        }
+        cache.commit();
         bar.inc(chunk.len() as u64);
     }
-    let embeddings = texts.iter().map(|text| cache.get(&key(text)).unwrap_or_default());
-    Ok(embeddings.map(|it| dequantize_embedding(it).collect()).collect())
+    Ok(embeddings.iter().flatten().map(|it| dequantize_embedding(it).collect()).collect())
+}
+
+fn request_embeddings(
+    client: &mut Client,
+    prompts: Vec<String>,
+) -> Result<TextEmbeddings, ClientError> {
+    let count = prompts.len();
+    let reply = ask!(client.request(ConnectionRequest::EmbedTexts(prompts)), Reply::Embeddings)?;
+    if reply.embeddings.len() == count { Ok(reply) } else { Err(client.unexpected()) }
 }
 
 #[cfg(test)]

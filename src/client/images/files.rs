@@ -1,66 +1,36 @@
-//! Finds the image files under the user's paths, reads them in parallel, and converts those that
-//! nodes cannot decode to JPEG.
+//! Finds the image files under the user's paths, reads them, and converts those that nodes cannot
+//! decode to JPEG.
 
-use std::borrow::Cow;
-use std::collections::HashSet;
-use std::ffi::OsStr;
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
-use std::num::NonZero;
+mod input;
+mod walk;
+
+use std::fs::{File, Metadata};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crossbeam_channel::{Receiver, bounded};
 use dlc_model::heif;
 use dlc_model::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
 use dlc_model::manifest::InputSpec;
 use dlc_model::preprocess::{
     FILE_BYTES_MAX, Format, ImageError, crop, crop_pixels, decode, extract_preview,
 };
-use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
 use dlc_protocol::types::Digest;
-use dlc_util::terminal::notice;
+use dlc_util::progress;
 use parking_lot::Mutex;
-use walkdir::{DirEntry, WalkDir};
 
-/// The file in a `--sort-into` directory that records the origin of each copy.
-pub const SORT_RECORD_FILE: &str = ".dlc-sorted.csv";
+pub use self::input::{InputError, InputFile};
+pub(crate) use self::walk::find_each;
+pub use self::walk::{SORT_RECORD_FILE, find, is_ignored_directory, is_ignored_name};
+
 /// Bytes needed to detect a file's format.
 const HEADER_BYTES: u64 = 64;
 /// Size limit of a local file in bytes, enough for 64 megapixels in any format. Files between
 /// [`FILE_BYTES_MAX`] and this limit are converted to JPEG.
 pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
-/// Capacity of the queue behind the reader threads. It bridges one exchange with the cluster.
-const READ_QUEUE_MAX: usize = 64;
 /// Held while a large file is in memory.
 static LARGE_FILE_LOCK: Mutex<()> = Mutex::new(());
-
-/// Why a path does not yield input files.
-#[derive(Debug, thiserror::Error)]
-pub enum InputError {
-    /// The only path does not exist.
-    #[error("cannot read {0}: no such file or directory")]
-    NotFound(PathBuf),
-    /// One of several paths does not exist. The shell may have split an argument.
-    #[error(
-        "cannot read {0}: no such file or directory. Put quotes around an argument that has \
-         spaces"
-    )]
-    NotFoundAmongSeveral(PathBuf),
-    /// The path is not accessible.
-    #[error("cannot read {path}: {cause}")]
-    Unreadable {
-        /// The file or directory.
-        path: PathBuf,
-        /// The underlying error.
-        cause: io::Error,
-    },
-    /// The directory has no files, or only ignored ones.
-    #[error("the directory {0} has no files: is its disk mounted?")]
-    EmptyDirectory(PathBuf),
-}
 
 /// An image file in a format that nodes can decode.
 #[derive(Clone)]
@@ -117,158 +87,25 @@ impl<I> FileContent<I> {
     }
 }
 
-/// A file under the user's paths.
-pub struct InputFile {
-    /// The path as the user knows it, starting with one of the arguments.
-    pub path: PathBuf,
-    /// The absolute path. Symbolic links are not resolved.
-    pub(crate) absolute: PathBuf,
-    /// Set if the directory walk already failed on this entry.
-    problem: Option<FileContent>,
-}
-
-/// Lists the files under `paths` recursively, without duplicates, each directory in natural order.
-///
-/// Skips XMP sidecars, and prints a notice if it skips hidden files or ignored directories.
-///
-/// # Errors
-/// One of the paths does not exist, or is a directory without files.
-pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, InputError> {
-    let mut seen = HashSet::new();
-    let mut found = Vec::new();
-    let mut ignored = 0;
-    for start in paths {
-        std::fs::metadata(start).map_err(|cause| match cause.kind() {
-            ErrorKind::NotFound if paths.len() > 1 => {
-                InputError::NotFoundAmongSeveral(start.clone())
-            }
-            ErrorKind::NotFound => InputError::NotFound(start.clone()),
-            _ => InputError::Unreadable { path: start.clone(), cause },
-        })?;
-        let walk = WalkDir::new(start).follow_links(true);
-        let walk = walk.sort_by(|a, b| compare_natural(&name(a), &name(b)));
-        let walk = walk.into_iter().filter_entry(|entry| {
-            let is_sidecar = entry.path().extension() == Some(OsStr::new("xmp"));
-            if entry.depth() > 0 && (is_sidecar || entry.file_name() == SORT_RECORD_FILE) {
-                // Metadata about the neighboring images.
-                return false;
-            }
-            let is_included = entry.depth() == 0 || !is_ignored(entry);
-            ignored += usize::from(!is_included);
-            is_included
-        });
-        let mut is_empty = true;
-        let root = std::path::absolute(start).unwrap_or(start.into());
-        for entry in walk {
-            let (path, problem) = match entry {
-                Ok(entry) if entry.file_type().is_dir() => continue,
-                Ok(entry) => (entry.into_path(), None),
-                Err(error) => {
-                    (error.path().unwrap_or(Path::new("")).into(), Some(walk_error_content(&error)))
-                }
-            };
-            is_empty = false;
-            // Overlapping arguments can reach the same file more than once.
-            let absolute = match path.strip_prefix(start) {
-                Ok(rest) if rest != Path::new("") => root.join(rest),
-                _ => root.clone(),
-            };
-            if paths.len() == 1 || seen.insert(absolute.clone()) {
-                found.push(InputFile { path, absolute, problem });
-            }
-        }
-        if is_empty {
-            return Err(InputError::EmptyDirectory(start.clone()));
-        }
-    }
-    if ignored > 0 {
-        notice(&format!(
-            "skipped {ignored} hidden or sorted files and directories: name them explicitly to \
-             include them"
-        ));
-    }
-    Ok(found)
-}
-
-/// Like [`DirEntry::file_name`], which is too slow for sorting large directories.
-fn name(entry: &DirEntry) -> Cow<'_, str> {
-    let mut parts = entry.path().as_os_str().as_encoded_bytes().rsplit(|byte| *byte == b'/');
-    String::from_utf8_lossy(parts.next().unwrap_or_default())
-}
-
-/// Returns whether a walk skips this file or directory.
-pub fn is_ignored(entry: &DirEntry) -> bool {
-    let path = entry.path();
-    if entry.file_type().is_dir() { is_ignored_directory(path) } else { has_ignored_name(path) }
-}
-
-/// Returns whether a walk skips this directory, for its name or as the output of `--sort-into`.
-pub(crate) fn is_ignored_directory(path: &Path) -> bool {
-    has_ignored_name(path) || path.join(SORT_RECORD_FILE).exists()
-}
-
-/// Returns whether `path` is hidden, or is a thumbnail cache, a trash or a snapshot directory.
-fn has_ignored_name(path: &Path) -> bool {
-    const NAMES: [&str; 6] =
-        ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
-    let name = path.file_name().unwrap_or_default();
-    let is_known = NAMES.iter().any(|known| name == *known);
-    let is_hidden = name.as_encoded_bytes().starts_with(b".");
-    is_known || is_hidden
-}
-
-fn walk_error_content(error: &walkdir::Error) -> FileContent {
-    match (error.loop_ancestor(), error.io_error()) {
-        (Some(ancestor), _) => {
-            FileContent::NotImage(format!("symbolic link loop to {}", ancestor.display()))
-        }
-        (_, Some(error)) if error.kind() == ErrorKind::NotFound => {
-            FileContent::NotImage("broken symbolic link".into())
-        }
-        (_, Some(error)) => FileContent::Invalid(unreadable_message(error)),
-        _ => FileContent::Invalid(error.to_string()),
-    }
-}
-
 fn unreadable_message(error: &io::Error) -> String {
     format!("the file cannot be read: {error}")
 }
 
-/// Reads the `files` with these indexes on one background thread per core, and passes each image
-/// through `prepare` there. Results arrive in any order.
-pub(crate) fn read_all<I: Send + 'static>(
-    files: &Arc<[InputFile]>,
-    indexes: Vec<usize>,
-    prepare: impl Fn(Image) -> I + Send + Sync + 'static,
-) -> Receiver<(usize, FileContent<I>)> {
-    let prepare = Arc::new(prepare);
-    let (contents, read_contents) = bounded(READ_QUEUE_MAX);
-    let next = Arc::new((AtomicUsize::new(0), indexes));
-    let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
-    for _ in 0..threads {
-        let files = files.clone();
-        let contents = contents.clone();
-        let next = next.clone();
-        let prepare = prepare.clone();
-        std::thread::spawn(move || {
-            let (next, indexes) = &*next;
-            // Sending fails if the command has ended early.
-            while let Some(index) = indexes.get(next.fetch_add(1, Ordering::Relaxed))
-                && contents.send((*index, read(&files[*index]).map(&*prepare))).is_ok()
-            {
-            }
-        });
+/// Reads one file, and shows `inspect` the metadata of the file that it has opened. An I/O error of
+/// this file alone becomes [`FileContent::Invalid`].
+///
+/// # Errors
+/// [`InputError::Lost`] if its directory is no longer available.
+pub fn read(file: &InputFile, inspect: impl FnOnce(&Metadata)) -> Result<FileContent, InputError> {
+    if let Some(problem) = &file.problem {
+        return Ok(FileContent::clone(problem));
     }
-    read_contents
-}
-
-/// Reads one file. An I/O error becomes [`FileContent::Invalid`].
-pub fn read(file: &InputFile) -> FileContent {
-    let read = || {
-        read_file(&file.path)
-            .unwrap_or_else(|error| FileContent::Invalid(unreadable_message(&error)))
-    };
-    file.problem.clone().unwrap_or_else(read)
+    match read_file(&file.path, inspect).map_err(|cause| file.error(cause)) {
+        Err(InputError::Unreadable { cause, .. }) => {
+            Ok(FileContent::Invalid(unreadable_message(&cause)))
+        }
+        content => content,
+    }
 }
 
 /// Joins `paths` into a title for jobs and messages.
@@ -285,18 +122,19 @@ pub fn escape_path(path: &Path) -> String {
 }
 
 /// Reads the file at `path`, detects its format from its content, and converts it if necessary.
-///
-/// # Errors
-/// The file cannot be read.
-pub(crate) fn read_file(path: &Path) -> io::Result<FileContent> {
+fn read_file(path: &Path, inspect: impl FnOnce(&Metadata)) -> io::Result<FileContent> {
+    let watch = progress::watch(path);
     // A pipe would block, and a device may never end.
-    let metadata = std::fs::metadata(path)?;
-    if !metadata.is_file() {
+    if !path.metadata()?.is_file() {
         return Ok(FileContent::NotImage("not a regular file".into()));
     }
     let mut file = File::open(path)?;
+    // The path may lead to another file by now.
+    let metadata = file.metadata()?;
+    inspect(&metadata);
     let mut bytes = Vec::new();
     file.by_ref().take(HEADER_BYTES).read_to_end(&mut bytes)?;
+    drop(watch);
     let format = match Format::detect(&bytes) {
         Ok(format) => format,
         Err(ImageError::NotAnImage) if has_image_extension(path) => {
@@ -315,7 +153,9 @@ pub(crate) fn read_file(path: &Path) -> io::Result<FileContent> {
         return Ok(FileContent::Invalid(too_large_message(metadata.len())));
     }
     bytes.reserve_exact(metadata.len().saturating_sub(HEADER_BYTES) as usize);
+    let watch = progress::watch(path);
     file.take(UNCONVERTED_BYTES_MAX).read_to_end(&mut bytes)?;
+    drop(watch);
     Ok(image(format, bytes).map_or_else(FileContent::Invalid, FileContent::Image))
 }
 
@@ -422,7 +262,6 @@ mod tests {
             ("a10.png", true),
             ("b/c", true),
             ("b/ü x/d", true),
-            ("broken", false),
             ("link", true),
             ("loop", false),
         ];
@@ -445,12 +284,52 @@ mod tests {
     }
 
     #[test]
+    fn linked_directories_are_entered_once_under_their_real_names() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
+        let sites = ["in/0", "in/1", "in/2", "outside"];
+        for site in sites {
+            std::fs::create_dir_all(at(site)).unwrap();
+            std::fs::write(at(site).join("photo"), "x").unwrap();
+            for (number, other) in sites.into_iter().enumerate() {
+                symlink(at(other), at(site).join(format!("see{number}"))).unwrap();
+            }
+        }
+        let found = find(&[at("in")]).unwrap().into_iter().filter(|it| it.problem.is_none());
+        let expected = ["in/0/photo", "in/0/see3/photo", "in/1/photo", "in/2/photo"];
+        assert_eq!(found.map(|it| it.path).collect::<Vec<_>>(), expected.map(at));
+    }
+
+    #[test]
+    fn a_lost_directory_is_told_from_a_lost_or_changed_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
+        std::fs::create_dir(at("share")).unwrap();
+        for name in ["share/a", "share/b"] {
+            std::fs::write(at(name), "x").unwrap();
+        }
+        let files = find(&[at("share")]).unwrap();
+        std::fs::remove_file(at("share/a")).unwrap();
+        assert!(matches!(read(&files[0], |_| {}), Ok(FileContent::Invalid(_))));
+        files[1].identify(&at("share/b").metadata().unwrap(), std::time::SystemTime::now());
+        assert!(files[1].check_unchanged().is_ok());
+        File::open(at("share/b")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(matches!(files[1].check_unchanged(), Err(InputError::Changed(_))));
+        // As after unmounting, if the mount point is not empty.
+        std::fs::rename(at("share"), at("away")).unwrap();
+        std::fs::create_dir(at("share")).unwrap();
+        std::fs::write(at("share/not mounted"), "").unwrap();
+        assert!(matches!(read(&files[1], |_| {}), Err(InputError::Lost { .. })));
+        assert!(matches!(files[1].check_unchanged(), Err(InputError::Lost { .. })));
+    }
+
+    #[test]
     fn every_image_gets_a_row_and_other_files_do_not() {
         let directory = tempfile::tempdir().unwrap();
         let content = |name: &str, bytes: &[u8]| {
             let path = directory.path().join(name);
             std::fs::write(&path, bytes).unwrap();
-            read_file(&path).unwrap()
+            read_file(&path, |_| {}).unwrap()
         };
         assert!(matches!(content("notes.txt", b"BMW and VW"), FileContent::NotImage(_)));
         assert!(matches!(content("nothing", b""), FileContent::NotImage(_)));

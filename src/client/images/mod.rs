@@ -7,6 +7,7 @@
 //! | [`run`] | runs a model over local files, skipping cached results |
 //! | [`files`] | finds, reads and converts image files |
 //! | [`cache`] | the on-disk result cache |
+//! | `readers` | the threads that read and crop the files of a run |
 //! | [`pipeline`] | feeds images from memory or from files into a session |
 //! | [`session`] | stages images for a job, and takes their rows |
 
@@ -14,5 +15,6 @@ pub mod cache;
 pub mod classifier;
 pub mod files;
 pub mod pipeline;
+mod readers;
 pub mod run;
 pub mod session;

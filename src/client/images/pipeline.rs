@@ -4,13 +4,12 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError};
-use dlc_model::preprocess::ImageError;
+use crossbeam_channel::RecvTimeoutError;
 use dlc_protocol::scheduler::Outcome;
-use dlc_protocol::staging::StagedImage;
 use dlc_protocol::types::Digest;
 
 use super::files::{FileContent, Image};
+use super::readers::{ReadFile, Readers};
 use super::session::{JobSpec, Session};
 use crate::error::JobError;
 use crate::failover::Failover;
@@ -18,7 +17,9 @@ use crate::{Client, ClientError};
 
 /// Interval between exchanges with the cluster.
 const POLL_PERIOD: Duration = Duration::from_millis(40);
-/// The same for [`infer`], whose caller waits for few images.
+/// How long a poll waits for the readers if its caller has other work.
+const BUSY_POLL_TIME: Duration = Duration::from_millis(2);
+/// Interval between the exchanges of [`infer`], whose caller waits for few images.
 const INFER_POLL_PERIOD: Duration = Duration::from_millis(10);
 /// Deadline for [`infer`]. It includes the time to load the model.
 const INFER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -63,18 +64,13 @@ pub fn infer(
     }
 }
 
-/// An image that a reader thread has prepared.
-pub(crate) struct PreparedImage {
-    pub(crate) digest: Digest,
-    /// What to send. `None` if the image is cached, or a duplicate of one that is sent.
-    pub(crate) input: Option<Result<StagedImage, ImageError>>,
-}
-
 /// The progress of an [`InferencePipeline`] since the previous poll.
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// Newly read files, with their indexes.
-    pub(crate) read: Vec<(usize, FileContent<Digest>)>,
+    /// Newly read files.
+    pub(crate) read: Vec<ReadFile>,
+    /// How many of them went to the cluster.
+    pub(crate) submitted: u64,
     /// New outcomes, with the digests of their images.
     pub(crate) rows: Vec<(Digest, Outcome)>,
 }
@@ -83,32 +79,66 @@ pub(crate) struct Progress {
 /// outcomes.
 pub(crate) struct InferencePipeline<'a> {
     session: Session<'a>,
-    contents: Receiver<(usize, FileContent<PreparedImage>)>,
-    /// The number of files that are still to come from `contents`.
+    readers: Readers,
+    /// The number of files that are still to come from `readers`.
     unread: usize,
+    last_exchange: Instant,
 }
 
 impl<'a> InferencePipeline<'a> {
-    /// Starts consuming `count` files from `contents`.
+    /// Prepares a job of about `count` images from `readers`.
     ///
     /// # Errors
     /// The node is unreachable, or has not joined a cluster.
-    pub(crate) fn start(
+    pub(crate) fn new(
         client: &'a mut Client,
         spec: JobSpec,
-        contents: Receiver<(usize, FileContent<PreparedImage>)>,
+        readers: Readers,
         count: usize,
     ) -> Result<InferencePipeline<'a>, ClientError> {
         let failover = Failover::discover(client)?;
         let session = Session::new(client, failover, spec, count);
-        Ok(InferencePipeline { session, contents, unread: count })
+        Ok(InferencePipeline { session, readers, unread: 0, last_exchange: Instant::now() })
+    }
+
+    /// See [`Session::begin`].
+    pub(crate) fn begin_job(&mut self) -> Result<(), ClientError> {
+        self.session.begin()
+    }
+
+    /// Ends the job if every requested file has been read and has its row.
+    pub(crate) fn end_job_if_idle(&mut self) {
+        if self.unread == 0 && self.session.is_idle() {
+            self.session.end();
+        }
+    }
+
+    /// Has the file with this index read, and computed if necessary.
+    pub(crate) fn request(&mut self, index: usize) {
+        self.unread += 1;
+        // If the readers are gone, the next poll reports that.
+        let _ = self.readers.requests.send(index);
+    }
+
+    /// Keeps the job going while the caller has other work: polls briefly if a poll interval has
+    /// passed.
+    ///
+    /// # Errors
+    /// As for [`InferencePipeline::poll_progress`].
+    pub(crate) fn poll_if_due(&mut self) -> Result<Progress, ClientError> {
+        let mut progress = Progress::default();
+        if self.last_exchange.elapsed() >= POLL_PERIOD {
+            self.receive_until(Instant::now() + BUSY_POLL_TIME, &mut progress)?;
+            self.exchange(&mut progress)?;
+        }
+        Ok(progress)
     }
 
     /// Blocks for about one poll interval, and returns the files read and the rows received since
     /// the last call.
     ///
     /// # Errors
-    /// The job was refused or cancelled, or no node is reachable.
+    /// An input directory was lost, the job was refused or cancelled, or no node is reachable.
     pub(crate) fn poll_progress(&mut self) -> Result<Progress, ClientError> {
         let mut progress = Progress::default();
         let next_poll = Instant::now() + POLL_PERIOD;
@@ -119,8 +149,14 @@ impl<'a> InferencePipeline<'a> {
                 sleep_until(next_poll);
             }
         }
-        progress.rows.extend(self.session.exchange()?);
+        self.exchange(&mut progress)?;
         Ok(progress)
+    }
+
+    fn exchange(&mut self, progress: &mut Progress) -> Result<(), ClientError> {
+        progress.rows.extend(self.session.exchange()?);
+        self.last_exchange = Instant::now();
+        Ok(())
     }
 
     /// Takes files from the readers until `deadline`, or until the cluster has enough images.
@@ -128,25 +164,19 @@ impl<'a> InferencePipeline<'a> {
         &mut self,
         deadline: Instant,
         progress: &mut Progress,
-    ) -> Result<(), JobError> {
+    ) -> Result<(), ClientError> {
         while self.unread > 0 && self.session.has_room() && Instant::now() < deadline {
-            let (index, content) = match self.contents.recv_deadline(deadline) {
-                Ok(read) => read,
+            let mut file = match self.readers.read.recv_deadline(deadline) {
+                Ok(file) => file?,
                 Err(RecvTimeoutError::Timeout) => break,
-                Err(RecvTimeoutError::Disconnected) => return Err(JobError::ThreadFailed),
+                Err(RecvTimeoutError::Disconnected) => return Err(JobError::ThreadFailed.into()),
             };
             self.unread -= 1;
-            let content = content.map(|PreparedImage { digest, input }| {
-                match input {
-                    Some(Ok(image)) => self.session.push(digest, image),
-                    Some(Err(error)) => {
-                        progress.rows.push((digest, Outcome::Error(error.to_string())))
-                    }
-                    None => {}
-                }
-                digest
-            });
-            progress.read.push((index, content));
+            if let (FileContent::Image(digest), Some(image)) = (&file.content, file.input.take()) {
+                self.session.push(*digest, image);
+                progress.submitted += 1;
+            }
+            progress.read.push(file);
         }
         Ok(())
     }

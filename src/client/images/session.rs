@@ -135,6 +135,25 @@ impl<'a> Session<'a> {
         self.next_index += 1;
     }
 
+    /// Submits the job before its first image. From then on, its model stays available.
+    ///
+    /// # Errors
+    /// The job is refused, or no node is reachable.
+    pub(crate) fn begin(&mut self) -> Result<(), ClientError> {
+        self.job = Some(self.submit()?);
+        Ok(())
+    }
+
+    /// Ends the job, and drops its images. A later image starts a new one.
+    pub(crate) fn end(&mut self) {
+        self.pending.clear();
+        self.pending_bytes = 0;
+        self.next_index = 0;
+        if let Some(job) = self.job.take() {
+            self.release(job.id);
+        }
+    }
+
     /// Sends queued images, and returns the new rows. Call it several times a second.
     ///
     /// # Errors
@@ -226,7 +245,8 @@ impl<'a> Session<'a> {
 
     /// Replaces the job `lost` with a new one for the images that have no row.
     fn restart(&mut self, lost: JobId) -> Result<(), ClientError> {
-        self.restarts += 1;
+        // A job without images cannot have a row.
+        self.restarts += u32::from(!self.is_idle());
         if self.restarts > RESTARTS_MAX {
             return Err(Refusal::InputsLost(lost).into());
         }
@@ -246,9 +266,7 @@ impl<'a> Session<'a> {
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        if let Some(job) = self.job.take() {
-            self.release(job.id);
-        }
+        self.end();
     }
 }
 

@@ -4,15 +4,16 @@
 //! `train/daisy` and `test/daisy`; the probe is then trained on one split and evaluated on the
 //! others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dlc_util::progress;
 use dlc_util::terminal::notice;
 use unicode_normalization::UnicodeNormalization as _;
 
 use crate::images::files;
-use crate::images::files::{InputFile, is_ignored_directory};
+use crate::images::files::{InputError, InputFile, is_ignored_directory};
 
 /// Minimum number of training images per class.
 const IMAGES_MIN: usize = 5;
@@ -21,13 +22,8 @@ const IMAGES_MIN: usize = 5;
 #[derive(Debug, thiserror::Error)]
 pub enum ExamplesError {
     /// A directory cannot be listed.
-    #[error("cannot read {path}: {cause}")]
-    Unreadable {
-        /// The file or directory.
-        path: PathBuf,
-        /// The underlying error.
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Input(#[from] InputError),
     /// A class directory's name is not a valid label.
     #[error("{0:?} has a line break or another control character in its name: rename it")]
     ControlCharacter(PathBuf),
@@ -93,26 +89,31 @@ pub enum Split {
 /// character, or a class has too few training images.
 pub fn find(directory: &Path) -> Result<Examples, ExamplesError> {
     let mut classes: BTreeMap<String, (String, Vec<(InputFile, Split)>)> = BTreeMap::new();
-    let directories = class_directories(directory)?.into_iter();
-    let directories = directories.flat_map(|(path, split)| {
-        let classes = expand_nested(path.clone(), name_of(&path)).into_iter();
-        classes.map(move |(path, name)| (path, name, split))
-    });
-    for (path, name, split) in directories {
+    let mut paths = Vec::new();
+    let mut names = Vec::new();
+    let directories = class_directories(directory)?;
+    let mut seen = directories.iter().flat_map(|(path, _)| path.canonicalize()).collect();
+    for (path, split) in directories {
+        for (path, name) in expand_nested(path.clone(), name_of(&path), &mut seen) {
+            paths.push(path);
+            names.push((name, split));
+        }
+    }
+    // One walk for all, so that a link into another class does not relabel its images.
+    let lists = files::find_each(&paths)?;
+    for ((path, (name, split)), found) in paths.into_iter().zip(names).zip(lists) {
         // macOS and Linux use different Unicode normalization forms for the same name.
         let name: String = name.nfc().collect();
         let key = name.to_lowercase();
         if name.contains(char::is_control) {
             return Err(ExamplesError::ControlCharacter(path));
         }
-        match files::find(&[path]) {
-            Ok(found) => {
-                let found = found.into_iter().map(|file| (file, split));
-                let class = classes.entry(key).or_insert_with(|| (name, Vec::new()));
-                class.1.extend(found);
-            }
-            Err(error) => notice(&format!("skipped a class: {error}")),
+        if found.is_empty() {
+            notice(&format!("skipped a class: {} has no files of its own", path.display()));
+            continue;
         }
+        let class = classes.entry(key).or_insert_with(|| (name, Vec::new()));
+        class.1.extend(found.into_iter().map(|file| (file, split)));
     }
     if classes.len() < 2 {
         return Err(ExamplesError::TooFewClasses { path: directory.into(), count: classes.len() });
@@ -160,7 +161,11 @@ pub fn check_counts(
 fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, Split)>, ExamplesError> {
     let mut children = subdirectories(directory)?;
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    if let stray @ 1.. = entries.filter(|entry| entry.path().is_file()).count() {
+    let paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    for link in paths.iter().filter(|path| !path.exists()) {
+        notice(&format!("skipped a class: {} is a broken symbolic link", link.display()));
+    }
+    if let stray @ 1.. = paths.iter().filter(|path| path.is_file()).count() {
         let directory = directory.display();
         notice(&format!(
             "{directory}: {stray} files outside the class subdirectories are not used"
@@ -195,16 +200,27 @@ fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, Split)>, Examples
 }
 
 /// Expands a directory that contains only subdirectories into classes such as `Rosa/canina`.
-fn expand_nested(path: PathBuf, name: String) -> Vec<(PathBuf, String)> {
+/// `seen` holds the canonical paths of the directories so far, to which links are not followed.
+fn expand_nested(
+    path: PathBuf,
+    name: String,
+    seen: &mut HashSet<PathBuf>,
+) -> Vec<(PathBuf, String)> {
+    let watch = progress::watch(&path);
     let mut entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
     let has_files = entries.any(|entry| entry.path().is_file());
-    let directories = subdirectories(&path).unwrap_or_default();
+    drop(watch);
+    let mut directories = subdirectories(&path).unwrap_or_default();
     if has_files || directories.is_empty() {
         return vec![(path, name)];
     }
+    directories.retain(|it| {
+        let is_new = it.canonicalize().is_ok_and(|canonical| seen.insert(canonical));
+        is_new || !it.is_symlink()
+    });
     let children = directories.into_iter().flat_map(|directory| {
         let name = format!("{name}/{}", name_of(&directory));
-        expand_nested(directory, name)
+        expand_nested(directory, name, seen)
     });
     children.collect()
 }
@@ -225,11 +241,12 @@ fn split_by_name(path: &Path) -> Option<Split> {
 
 /// Returns the sorted subdirectories, without hidden and system directories.
 fn subdirectories(directory: &Path) -> Result<Vec<PathBuf>, ExamplesError> {
-    let entries = std::fs::read_dir(directory)
-        .map_err(|cause| ExamplesError::Unreadable { path: directory.into(), cause })?;
-    let paths = entries.flatten().map(|entry| entry.path());
+    let _watch = progress::watch(directory);
+    let list = || directory.read_dir()?.map(|entry| Ok(entry?.path())).collect();
+    let paths: io::Result<Vec<PathBuf>> = list();
+    let paths = paths.map_err(|cause| InputError::Unreadable { path: directory.into(), cause })?;
     let is_included = |path: &PathBuf| path.is_dir() && !is_ignored_directory(path);
-    let mut paths: Vec<PathBuf> = paths.filter(is_included).collect();
+    let mut paths: Vec<PathBuf> = paths.into_iter().filter(is_included).collect();
     paths.sort();
     Ok(paths)
 }
@@ -278,6 +295,25 @@ mod tests {
         let found = classes(&["caf\u{e9}", "cafe\u{301}", "bar"]);
         let expected = vec![("bar".into(), 5, 0), ("caf\u{e9}".into(), 10, 0)];
         assert_eq!(found, Ok(expected));
+    }
+
+    #[test]
+    fn a_link_into_another_class_does_not_relabel_its_images() {
+        let directory = tempfile::tempdir().expect("created");
+        let at = |name: &str| directory.path().join(name);
+        for class in ["a", "b/c"] {
+            std::fs::create_dir_all(at(class)).expect("created");
+            for file in 0..IMAGES_MIN {
+                std::fs::write(at(&format!("{class}/{file}.jpg")), "").expect("written");
+            }
+        }
+        for (target, link) in [("b/c", "a/see"), ("b", "b/loop")] {
+            std::os::unix::fs::symlink(at(target), at(link)).expect("linked");
+        }
+        let examples = find(directory.path()).expect("valid");
+        assert_eq!(examples.classes, ["a", "b/c"]);
+        let images = examples.files.iter().filter(|it| files::has_image_extension(&it.path));
+        assert_eq!(images.count(), 2 * IMAGES_MIN);
     }
 
     #[test]

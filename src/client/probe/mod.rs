@@ -24,7 +24,7 @@ pub fn embed_class_names(
         return matrix;
     }
     let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
-    match embed_texts(client, backbone, &texts) {
+    match embed_texts(client, &texts) {
         Ok(rows) => {
             for (mut row, embedding) in matrix.outer_iter_mut().zip(rows) {
                 row.iter_mut().zip(embedding).for_each(|(slot, value)| *slot = value);

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::error::OnnxError;
-use super::protobuf::{get_bytes, get_integer, get_repeated, get_string};
+use super::protobuf::{Value, fields, get_bytes, get_integer, get_repeated, get_string};
 use super::schema::{
     attribute_proto, data_type, dimension_proto, entry_proto, graph_proto, model_proto, node_proto,
     shape_proto, tensor_proto, tensor_type_proto, type_proto, value_info_proto,
 };
+use super::{DEPTH_MAX, MessageType};
 
 const FLOAT_TYPES: [u64; 3] = [data_type::FLOAT, data_type::FLOAT16, data_type::DOUBLE];
 /// Operators that preserve values, apart from rounding.
@@ -22,6 +23,15 @@ const PASS_THROUGH_OPERATORS: [&str; 10] = [
     "Slice",
     "QuantizeLinear",
     "DequantizeLinear",
+];
+/// Operators of dynamic quantization, which computes one scale for the whole batch. The last two
+/// also reveal it where the scale comes from ordinary operators, as before opset 11.
+const DYNAMIC_QUANTIZATION_OPERATORS: [&str; 5] = [
+    "DynamicQuantizeLinear",
+    "DynamicQuantizeMatMul",
+    "DynamicQuantizeLSTM",
+    "ConvInteger",
+    "MatMulInteger",
 ];
 /// Number of leading operators that are searched for built-in normalization.
 const NORMALIZATION_DEPTH_MAX: usize = 8;
@@ -40,6 +50,9 @@ pub struct GraphInfo<'a> {
     pub output_count: Option<u64>,
     /// Whether the outputs are probabilities rather than logits.
     pub outputs_probabilities: bool,
+    /// Whether the model quantizes dynamically, which makes the output for an image depend on the
+    /// other images of its batch.
+    pub depends_on_batch: bool,
     /// The class names, if the output is a map (`ZipMap`).
     pub class_names: Vec<String>,
     /// The `producer_name`: the tool that exported the file.
@@ -154,6 +167,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
             _ => score_output.shape.get(1).copied().flatten(),
         },
         outputs_probabilities: outputs_probabilities(&nodes, score_output.name),
+        depends_on_batch: quantizes_dynamically(file, MessageType::Model, DEPTH_MAX)?,
         class_names,
         producer: get_string(file, model_proto::PRODUCER_NAME)?,
         metadata: get_repeated(file, model_proto::METADATA_PROPS)?
@@ -167,6 +181,34 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
         image_input,
         score_output,
     })
+}
+
+/// Searches all nodes in `message`, including those of subgraphs and functions.
+fn quantizes_dynamically(
+    message: &[u8],
+    message_type: MessageType,
+    depth: usize,
+) -> Result<bool, OnnxError> {
+    match message_type {
+        MessageType::Tensor => return Ok(false),
+        MessageType::Node
+            if DYNAMIC_QUANTIZATION_OPERATORS.contains(&Node::parse(message)?.operator) =>
+        {
+            return Ok(true);
+        }
+        _ => {}
+    }
+    let depth = depth.checked_sub(1).ok_or(OnnxError::TooDeep(DEPTH_MAX))?;
+    for field in fields(message) {
+        let field = field?;
+        if let Some(inner) = message_type.field_type(field.number)
+            && let Value::Bytes(bytes) = field.value
+            && quantizes_dynamically(bytes, inner, depth)?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the graph's initializers and the values of its `Constant` nodes, as tensors by name.

@@ -13,7 +13,6 @@ mod thumbnails;
 mod train;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use dlc_client::images::classifier::{LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::Image;
@@ -24,7 +23,7 @@ use dlc_http::upload::{self, UploadError};
 use dlc_http::{Application, HttpError};
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::FILE_BYTES_MAX;
-use dlc_protocol::scheduler::JobGroup;
+use dlc_protocol::scheduler::{JobGroup, Outcome};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -39,7 +38,6 @@ const JSON_BYTES_MAX: u64 = 16 << 20;
 
 /// The photo sorter, as an application of the node's web server.
 pub struct ImageApi {
-    index: Mutex<Option<Arc<EmbeddingIndex>>>,
     directories: PhotoDirectories,
     /// Serializes training requests.
     training: Mutex<()>,
@@ -88,11 +86,7 @@ impl Application for ImageApi {
 impl ImageApi {
     /// Creates the application. Its page may read the photos below `directories`.
     pub fn new(directories: Vec<PathBuf>) -> ImageApi {
-        ImageApi {
-            index: Mutex::default(),
-            directories: PhotoDirectories(directories),
-            training: Mutex::default(),
-        }
+        ImageApi { directories: PhotoDirectories(directories), training: Mutex::default() }
     }
 
     /// Embeds an image. Returns its content hash, which `train` and `find` take, and its best
@@ -109,16 +103,20 @@ impl ImageApi {
         let group = request.parameter("page").and_then(parse_group);
         let Some(sizes) = request.parameter("sizes") else {
             let image = upload::to_image(body)?;
-            let index = self.index(inference)?;
-            index.add(inference, group, [&image].into_iter())?;
-            return describe(&index, &image);
+            let index = EmbeddingIndex::open(inference)?;
+            let outcome = index.add(inference, group, &[&image])?.swap_remove(0);
+            return describe(&index, &image, outcome);
         };
         let files = split_body(&body, sizes).ok_or(ApiError::SizesMismatch)?;
         let images: Vec<_> = files.into_iter().map(upload::to_image).collect();
-        let index = self.index(inference)?;
-        index.add(inference, group, images.iter().flatten())?;
+        let index = EmbeddingIndex::open(inference)?;
+        let valid: Vec<&Image> = images.iter().flatten().collect();
+        let mut outcomes = index.add(inference, group, &valid)?.into_iter();
+        let mut describe_next = |image: Image| {
+            describe(&index, &image, outcomes.next().expect("each image has an outcome"))
+        };
         let rows = images.into_iter().map(|image| {
-            let row = image.map_err(HttpError::from).and_then(|image| describe(&index, &image));
+            let row = image.map_err(HttpError::from).and_then(&mut describe_next);
             row.unwrap_or_else(|error| error.body)
         });
         Ok(json!({ "images": rows.collect::<Vec<Value>>() }))
@@ -131,8 +129,8 @@ impl ImageApi {
         if images.len() > IMAGES_MAX {
             return Err(ApiError::TooManyImages.into());
         }
-        let index = self.index(inference)?;
-        let outcomes = index.embeddings(&images)?;
+        let index = EmbeddingIndex::open(inference)?;
+        let outcomes = index.embeddings(images.iter())?;
         let classifier = index.model.classifier.zero_shot(
             &mut inference.client(),
             &index.model.backbone,
@@ -157,24 +155,14 @@ impl ImageApi {
         let request: TrainRequest = serde_json::from_slice(body).map_err(ApiError::from)?;
         let mut client = inference.client();
         request.validate(&mut client)?;
-        request.run(&mut client, &*self.index(inference)?)
-    }
-
-    /// Returns the index of the published default model. It is reopened if the model has changed.
-    fn index(&self, inference: &Inference) -> Result<Arc<EmbeddingIndex>, HttpError> {
-        let model = inference.default_model()?;
-        let mut cached = self.index.lock();
-        if let Some(index) = cached.as_ref().filter(|it| Arc::ptr_eq(&it.model, &model)) {
-            return Ok(index.clone());
-        }
-        Ok(cached.insert(Arc::new(EmbeddingIndex::open(model))).clone())
+        request.run(&mut client, &EmbeddingIndex::open(inference)?)
     }
 }
 
-/// Returns the row of `/api/examples` for an image that was added to `index`.
-fn describe(index: &EmbeddingIndex, image: &Image) -> Result<Value, HttpError> {
+/// Returns the row of `/api/examples` for an image and its outcome.
+fn describe(index: &EmbeddingIndex, image: &Image, outcome: Outcome) -> Result<Value, HttpError> {
     let digest = image.digest.to_string();
-    let prediction = index.model.classifier.rank(index.embeddings([&digest])?).swap_remove(0);
+    let prediction = index.model.classifier.rank(vec![outcome]).swap_remove(0);
     let (label, probability) = prediction.map_err(UploadError::ErrorRow)?.swap_remove(0);
     Ok(json!({ "image": digest, "label": label, "confidence": probability }))
 }

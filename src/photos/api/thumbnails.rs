@@ -2,17 +2,19 @@
 //! `POST /api/photos` lists and serves photos on the node's disk, below the directories given with
 //! `--photos`.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::UNIX_EPOCH;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::images::files;
-use dlc_client::images::files::{has_image_extension, is_ignored};
+use dlc_client::images::files::{has_image_extension, is_ignored_directory, is_ignored_name};
 use dlc_http::HttpError;
 use dlc_http::message::{Request, Response};
 use dlc_http::upload::{self, UploadError};
 use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_util::progress;
 use serde_json::{Value, json};
 use walkdir::{DirEntry, WalkDir};
 
@@ -61,6 +63,7 @@ impl PhotoDirectories {
 }
 
 fn read_original(path: &Path) -> Result<Vec<u8>, ApiError> {
+    let _watch = progress::watch(path);
     let read_error = |source| ApiError::Read { path: path.into(), source };
     let metadata = path.metadata().map_err(read_error)?;
     if !metadata.is_file() || metadata.len() > ORIGINAL_BYTES_MAX {
@@ -110,7 +113,10 @@ pub(crate) fn thumbnail_response(
 /// Lists up to `limit` photos below `directory`. Symlinks are skipped, because they may lead
 /// outside it.
 fn list_photos(directory: &Path, limit: usize) -> Result<Value, ApiError> {
-    let is_visible = |entry: &DirEntry| entry.depth() == 0 || !is_ignored(entry);
+    let is_visible = |entry: &DirEntry| match entry.file_type().is_dir() {
+        true => entry.depth() == 0 || !is_ignored_directory(entry.path()),
+        false => !is_ignored_name(entry.file_name()),
+    };
     let describe = |file: DirEntry| {
         let path = file.path().to_str().filter(|_| has_image_extension(file.path()))?;
         let metadata = file.metadata().ok().filter(|it| it.is_file())?;
@@ -118,10 +124,23 @@ fn list_photos(directory: &Path, limit: usize) -> Result<Value, ApiError> {
         Some(json!({ "file": path, "bytes": metadata.len(), "modified": modified.as_secs() }))
     };
     let walk = WalkDir::new(directory).sort_by_file_name().into_iter();
-    let entries = walk.filter_entry(is_visible).flatten();
-    let photos: Vec<Value> = entries.filter_map(describe).take(limit + 1).collect();
-    if photos.len() > limit {
-        return Err(ApiError::TooManyFiles(directory.into()));
+    let mut photos = Vec::new();
+    for entry in walk.filter_entry(is_visible) {
+        match entry {
+            Ok(file) => photos.extend(describe(file)),
+            Err(error) => {
+                // A share that fails must not look like one with fewer photos.
+                let path = error.path().unwrap_or(directory).into();
+                let is_forbidden = error.depth() > 0
+                    && error.io_error().is_some_and(|it| it.kind() == ErrorKind::PermissionDenied);
+                if !is_forbidden {
+                    return Err(ApiError::Read { path, source: error.into() });
+                }
+            }
+        }
+        if photos.len() > limit {
+            return Err(ApiError::TooManyFiles(directory.into()));
+        }
     }
     Ok(json!({ "photographs": photos }))
 }

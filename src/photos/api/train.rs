@@ -7,15 +7,16 @@
 
 use std::collections::BTreeMap;
 
-use dlc_client::Client;
 use dlc_client::images::classifier;
 use dlc_client::images::classifier::{Classifier, LABELS_MAX, LabelPrompts, Prediction};
 use dlc_client::probe::embed_class_names;
 use dlc_client::registry::{EMBEDDING_DIM, probes};
+use dlc_client::{Client, ClientError};
 use dlc_http::HttpError;
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest;
 use dlc_model::manifest::NOT_SURE;
+use dlc_protocol::client::Refusal;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::ModelName;
 use serde::Deserialize;
@@ -144,6 +145,10 @@ impl TrainRequest {
         let response = json!({ "labels": labels, "proposals": proposals, "model": self.name });
         if let Some(name) = &self.model_name()? {
             let backbone = probes::find_backbone(client, name, None)?;
+            // The head fits only the embeddings that it was trained on.
+            if backbone.model.embedding_digest != index.model.backbone.model.embedding_digest {
+                return Err(ClientError::from(Refusal::ModelReplaced(backbone.model.name)).into());
+            }
             probes::publish(client, name, "a page", backbone, labels, head)?;
         }
         Ok(response)

@@ -120,7 +120,9 @@ impl TestPhoto {
         keywords: &[&str],
     ) -> Result<Option<Digest>, KeywordError> {
         let folder = self.folder.path().to_path_buf();
-        KeywordWriter::new(target, &[folder]).write(&self.path, keywords)
+        KeywordWriter::new(target, &[folder])
+            .write(&self.path, keywords)
+            .map(|rewrite| rewrite.map(|it| it.after))
     }
 
     /// Returns the values of a property in the sidecar.

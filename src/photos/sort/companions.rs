@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
-use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_client::images::files::{has_image_extension, has_raw_extension};
+use dlc_client::images::files::{InputFile, has_image_extension, has_raw_extension};
+use dlc_util::progress;
 
 use crate::report::ClassifiedImage;
 
@@ -18,6 +18,8 @@ const SIDECAR_EXTENSIONS: [&str; 4] = ["aae", "dop", "pp3", "xmp"];
 pub(crate) struct Photo<'a> {
     /// The images, followed by the sidecars.
     pub(crate) files: Vec<PathBuf>,
+    /// The images that have a prediction.
+    pub(crate) classified: Vec<&'a InputFile>,
     /// The most probable prediction among its images.
     best: Option<&'a (String, f32)>,
 }
@@ -31,14 +33,15 @@ impl Photo<'_> {
 
 /// Groups `images` and their sidecars into photos. Photos without any prediction are dropped.
 pub(crate) fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
-    let entry = |image: &ClassifiedImage<'a>| {
-        Some((canonicalize_parent(&image.file.path).ok()?, image.prediction.ok()))
-    };
-    let images: BTreeMap<PathBuf, _> = images.iter().filter_map(entry).collect();
+    let images: BTreeMap<PathBuf, &ClassifiedImage> =
+        images.iter().map(|image| (image.file.canonical_path(), image)).collect();
     let folders: BTreeSet<&Path> = images.keys().filter_map(|path| path.parent()).collect();
-    let siblings = folders.into_iter().flat_map(std::fs::read_dir).flatten();
-    let siblings = siblings.flatten().map(|entry| entry.path());
-    let files = images.keys().cloned().chain(siblings.filter(|it| is_sidecar(it)));
+    let list_sidecars = |folder: &Path| {
+        let _watch = progress::watch(folder);
+        let siblings = folder.read_dir().into_iter().flatten().flatten().map(|it| it.path());
+        siblings.filter(|it| is_sidecar(it)).collect::<Vec<_>>()
+    };
+    let files = images.keys().cloned().chain(folders.into_iter().flat_map(list_sidecars));
     let files: Vec<PathBuf> = files.collect();
     // `cat.jpg` and `cat.png` are separate photos, unless there is also a `cat.nef` or `cat.xmp`.
     let joins = |file: &&PathBuf| {
@@ -53,20 +56,15 @@ pub(crate) fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
             _ => file.clone(),
         };
         let photo = photos.entry(key).or_default();
-        let best = images.get(&file).copied().flatten();
+        let image = images.get(&file).filter(|image| image.prediction.is_ok());
+        photo.classified.extend(image.map(|image| image.file));
+        let best = image.and_then(|image| image.prediction.ok());
         let is_better = |best: &&(String, f32)| photo.best.is_none_or(|it| it.1 < best.1);
         photo.best = best.filter(is_better).or(photo.best);
         photo.files.push(file);
     }
     let photos = photos.into_values();
     photos.filter(|it| it.best.is_some()).collect()
-}
-
-/// Canonicalizes the parent directory only. If the file itself is a symlink, it keeps its own name.
-fn canonicalize_parent(path: &Path) -> io::Result<PathBuf> {
-    let path = std::path::absolute(path)?;
-    let folder = path.parent().unwrap_or(&path).canonicalize()?;
-    Ok(folder.join(path.file_name().unwrap_or_default()))
 }
 
 /// Whether `path` has the extension of a sidecar.

@@ -7,6 +7,7 @@
 //! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
 //! - `zero-shot`: zero-shot and linear probe accuracy;
 //! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
+//! - `large-cache`: one new photograph beside a million cached ones;
 //! - `page`: responsiveness of the sorter page;
 //! - `many`: a million inputs, and a thousand concurrent jobs.
 //!
@@ -15,6 +16,7 @@
 //! reported.
 
 mod baseline;
+mod cache;
 mod many;
 mod photographs;
 mod zero_shot;
@@ -92,7 +94,10 @@ fn main() {
         zero_shot::time_cold_cache(dir.path(), &script);
     }
     if is_selected("warm-cache") {
-        zero_shot::time_warm_cache(dir.path());
+        cache::time_warm_cache(dir.path());
+    }
+    if is_selected("large-cache") {
+        cache::time_large_cache(dir.path());
     }
     if is_selected("page") {
         zero_shot::time_page(dir.path());

@@ -1,16 +1,16 @@
 //! Zero-shot and few-shot classification: accuracy on the flowers dataset, and latency with a cold
-//! and a warm embedding cache.
+//! embedding cache and in the sorter page.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use dlc_protocol::types::{Digest, Rng};
+use dlc_protocol::types::Rng;
 use test_support::measurements::{env_number, median, memory_kib, verdict};
 use test_support::{Browser, Cluster, executable, flowers_dir, root, sample_images};
 
+use crate::cache::seed_cache;
 use crate::photographs::PythonBaseline;
 
 /// The directory and the label of each class in the flowers dataset.
@@ -138,43 +138,6 @@ pub fn time_cold_cache(dir: &Path, script: &PythonBaseline) {
     );
 }
 
-/// Measures the latency of commands over images whose embeddings are cached.
-pub fn time_warm_cache(dir: &Path) {
-    let cluster = Cluster::with_nodes(&dir.join("second"), 1);
-    let cache = cluster.dir.join("cache");
-    if classify(&cluster, &["--labels", "rose"], &sample_images(1)).is_empty() {
-        return;
-    }
-    for (count, limits) in [(10_000, [1.0, 4.0]), (100_000, [1.5, 5.0])] {
-        let image_dir = cluster.dir.join(count.to_string());
-        seed_cache(&cache, &image_dir, count);
-        for command in
-            [&["classify"][..], &["classify", "--labels", "ROUND, tulip"], &["find", "ROUND"]]
-        {
-            let time_command = |round: usize, is_running: bool| {
-                // Use a new prompt each time, so that its embedding is not cached.
-                let prompt = format!("rose {count} {round} {is_running} {}", command.len());
-                let args: Vec<String> =
-                    command.iter().map(|it| it.replace("ROUND", &prompt)).collect();
-                let args: Vec<&str> = args.iter().map(String::as_str).collect();
-                let path = image_dir.display().to_string();
-                seconds(|| match is_running {
-                    true => drop(cluster.ok("n1", &[&args[..], &[&path]].concat())),
-                    false => run_standalone(&cache, &args, &image_dir),
-                })
-            };
-            let times = [true, false].map(|is_running| {
-                median((0..5).map(|round| time_command(round, is_running)).collect())
-            });
-            let is_met = verdict(times[0] < limits[0] && times[1] < limits[1]);
-            println!(
-                "{count} cached, {command:?}: {:.2} s, {:.2} s without a running node {is_met}",
-                times[0], times[1]
-            );
-        }
-    }
-}
-
 /// Measures reloading, scrolling and searching the sorter page with 10,000 cached images.
 pub fn time_page(dir: &Path) {
     let mut cluster = Cluster::new(&dir.join("page"));
@@ -185,7 +148,7 @@ pub fn time_page(dir: &Path) {
     if classify(&cluster, &[], &photograph).is_empty() {
         return;
     }
-    let images = seed_cache(&cluster.dir.join("cache"), &cluster.dir.join("made-up"), 10_000);
+    let images = seed_cache(&cluster, &cluster.dir.join("made-up"), 10_000);
     let address = cluster.json("n1", &["page", "off"])["here"].take();
     let Some(mut page) = Browser::open(address.as_str().expect("an address"), 1600) else {
         return test_support::skipped("chromium is not installed");
@@ -243,41 +206,16 @@ pub fn time_page(dir: &Path) {
     println!("searches: {times:.2?} s {}", verdict(times[1..].iter().all(|it| *it < 0.3)));
 }
 
-/// Writes `count` distinct fake images and caches the embedding of one real image for each, because
-/// computing them would take hours. Returns their digests.
-fn seed_cache(cache: &Path, image_dir: &Path, count: usize) -> Vec<String> {
-    let is_embedding_cache = |path: &PathBuf| path.to_string_lossy().contains("/embeddings-");
-    let cache_file = files_in(&cache.join("dlc/results"))
-        .into_iter()
-        .find(is_embedding_cache)
-        .expect("an embedding cache file");
-    let record = std::fs::read(&cache_file).expect("read the file")[32..36 + 2 * 768].to_vec();
-    let mut cache_file = std::fs::File::options()
-        .append(true)
-        .open(cache_file)
-        .expect("open the file for appending");
-    let write = |number| {
-        let bytes = [b"\xff\xd8\xff\xe0", format!("{count} {number:64}").as_bytes()].concat();
-        let album = image_dir.join(format!("album {}", number / 500));
-        std::fs::create_dir_all(&album).expect("create the directory");
-        std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("write the file");
-        cache_file
-            .write_all(&[&Digest::of(&bytes).0[..], &record].concat())
-            .expect("write the file");
-        Digest::of(&bytes).to_string()
-    };
-    (0..count).map(write).collect()
-}
-
 /// Runs `dlc` without a running node, so that it starts a temporary one.
-fn run_standalone(cache: &Path, args: &[&str], image_dir: &Path) {
+pub fn run_standalone(cache: &Path, args: &[&str], image_dir: &Path) {
     let mut command = Command::new(executable("dlc"));
     command.args(args).arg(image_dir).current_dir(cache);
     let output = command.env("XDG_CACHE_HOME", cache).env("XDG_CONFIG_HOME", cache).output();
     assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
 }
 
-fn classify(cluster: &Cluster, options: &[&str], paths: &[PathBuf]) -> Vec<String> {
+/// Runs `classify`, and returns the label of each row.
+pub fn classify(cluster: &Cluster, options: &[&str], paths: &[PathBuf]) -> Vec<String> {
     let paths = paths.iter().map(|path| path.to_str().expect("UTF-8"));
     let args: Vec<&str> = ["classify"].iter().chain(options).copied().chain(paths).collect();
     let rows = cluster.ok("n1", &args);
@@ -300,7 +238,8 @@ fn percent<T>(all: &[T], predicate: impl Fn(&T) -> bool) -> f64 {
     100.0 * all.iter().filter(|it| predicate(it)).count() as f64 / all.len() as f64
 }
 
-fn seconds(work: impl FnOnce()) -> f64 {
+/// Returns how long `work` takes.
+pub fn seconds(work: impl FnOnce()) -> f64 {
     let start = Instant::now();
     work();
     start.elapsed().as_secs_f64()

@@ -1,0 +1,169 @@
+//! A background thread that reports what a busy or blocked command cannot: its progress, if there
+//! is no terminal to draw a bar on, and file accesses that do not return.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Once;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, WeakProgressBar};
+use parking_lot::Mutex;
+
+use super::{Reading, Unit};
+use crate::terminal;
+
+const TICK: Duration = Duration::from_secs(1);
+/// Interval between progress lines.
+const LINE_PERIOD: Duration = Duration::from_secs(30);
+/// A file is first named after this time.
+const STALL_TIME: Duration = Duration::from_secs(5);
+/// It is named again whenever the wait has grown by this factor.
+const STALL_BACKOFF: u32 = 4;
+
+/// The bars on the terminal, oldest first.
+static DRAWN: Mutex<Vec<WeakProgressBar>> = Mutex::new(Vec::new());
+static LOGGED: Mutex<Vec<LoggedBar>> = Mutex::new(Vec::new());
+/// The file accesses in progress, by [`WatchGuard`].
+static ACCESSES: Mutex<BTreeMap<u64, Access>> = Mutex::new(BTreeMap::new());
+
+/// A bar without a terminal.
+struct LoggedBar {
+    bar: WeakProgressBar,
+    unit: Unit,
+    next_line: Instant,
+    /// The amount done at the previous line.
+    done: u64,
+}
+
+impl LoggedBar {
+    fn new(bar: &ProgressBar, unit: Unit, now: Instant) -> LoggedBar {
+        LoggedBar { bar: bar.downgrade(), unit, next_line: now + LINE_PERIOD, done: 0 }
+    }
+
+    fn due_line(&mut self, now: Instant) -> Option<String> {
+        let bar = self.bar.upgrade().filter(|bar| now >= self.next_line && !bar.is_finished())?;
+        self.next_line = now + LINE_PERIOD;
+        let reading = Reading::from(&bar);
+        let done = reading.position + self.unit.skipped();
+        // The smoothed rate would still promise an end.
+        let pace = match std::mem::replace(&mut self.done, done) == done {
+            true => format!(", no progress for {} s", LINE_PERIOD.as_secs()),
+            false => self.unit.pace(&reading),
+        };
+        Some(format!("{}: {}{pace}", bar.message(), self.unit.amount(&reading)))
+    }
+}
+
+struct Access {
+    path: PathBuf,
+    started: Instant,
+    /// The wait after which the file is named next.
+    patience: Duration,
+}
+
+impl Access {
+    fn due_line(&mut self, now: Instant) -> Option<String> {
+        let waited = now.saturating_duration_since(self.started);
+        if waited < self.patience {
+            return None;
+        }
+        self.patience = waited * STALL_BACKOFF;
+        Some(format!(
+            "still waiting for {} after {} s: check that its disk or network share responds",
+            self.path.display(),
+            waited.as_secs()
+        ))
+    }
+}
+
+/// Ends a [`watch`] when it is dropped.
+#[must_use]
+pub struct WatchGuard(u64);
+
+impl Drop for WatchGuard {
+    fn drop(&mut self) {
+        ACCESSES.lock().remove(&self.0);
+    }
+}
+
+/// Names `path` on stderr if the guard is still alive after five seconds. Hold it during system
+/// calls that block for as long as a network share hangs.
+pub fn watch(path: &Path) -> WatchGuard {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+    start();
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    let access = Access { path: path.into(), started: Instant::now(), patience: STALL_TIME };
+    ACCESSES.lock().insert(id, access);
+    WatchGuard(id)
+}
+
+/// Removes the current bar from the terminal while `print` runs. Calls must not be nested.
+pub fn suspend<T>(print: impl FnOnce() -> T) -> T {
+    let bar = DRAWN.lock().iter().rev().find_map(WeakProgressBar::upgrade);
+    match bar {
+        Some(bar) => bar.suspend(print),
+        None => print(),
+    }
+}
+
+/// Like [`terminal::notice`], but does not garble a bar.
+pub fn notice(text: &str) {
+    suspend(|| terminal::notice(text));
+}
+
+pub(super) fn register(bar: &ProgressBar, unit: Unit) {
+    if bar.is_hidden() {
+        start();
+        LOGGED.lock().push(LoggedBar::new(bar, unit, Instant::now()));
+    } else {
+        let mut drawn = DRAWN.lock();
+        drawn.retain(|bar| bar.upgrade().is_some());
+        drawn.push(bar.downgrade());
+    }
+}
+
+fn start() {
+    static STARTED: Once = Once::new();
+    let run = || {
+        loop {
+            std::thread::sleep(TICK);
+            due_lines(Instant::now()).iter().for_each(|line| notice(line));
+        }
+    };
+    // A command works without these messages.
+    STARTED.call_once(|| drop(std::thread::Builder::new().name("progress".into()).spawn(run)));
+}
+
+fn due_lines(now: Instant) -> Vec<String> {
+    let mut lines: Vec<String> =
+        ACCESSES.lock().values_mut().filter_map(|access| access.due_line(now)).collect();
+    let mut logged = LOGGED.lock();
+    logged.retain(|it| it.bar.upgrade().is_some());
+    lines.extend(logged.iter_mut().filter_map(|bar| bar.due_line(now)));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use indicatif::ProgressDrawTarget;
+
+    use super::*;
+
+    #[test]
+    fn a_bar_without_a_terminal_prints_a_line_per_period_until_it_finishes() {
+        let bar = ProgressBar::with_draw_target(Some(8), ProgressDrawTarget::hidden());
+        bar.set_message("inference");
+        let start = Instant::now();
+        let mut logged = LoggedBar::new(&bar, Unit::Files { skipped: Default::default() }, start);
+        let mut line = |seconds| logged.due_line(start + Duration::from_secs(seconds));
+        bar.inc(3);
+        assert_eq!(line(29), None);
+        let first = line(30).unwrap();
+        assert!(first.starts_with("inference: 3/8 files, ") && first.contains("/s"), "{first}");
+        assert_eq!(line(59), None);
+        assert_eq!(line(60).unwrap(), "inference: 3/8 files, no progress for 30 s");
+        bar.finish_and_clear();
+        assert_eq!(line(90), None);
+    }
+}

@@ -154,7 +154,9 @@ pub fn encode_datagram(datagram: &Datagram) -> Result<Vec<u8>, WireError> {
 /// [`WireError::Malformed`] unless `bytes` is exactly one datagram.
 pub fn decode_datagram(bytes: &[u8]) -> Result<Datagram, WireError> {
     let compact = bincode::config::standard();
-    decode_with(bytes, compact.with_limit::<DATAGRAM_PAYLOAD_MAX>())
+    // bincode counts each integer at its full width, even if it was encoded in one byte.
+    const DECODED_BYTES_MAX: usize = size_of::<u128>() * DATAGRAM_PAYLOAD_MAX;
+    decode_with(bytes, compact.with_limit::<DECODED_BYTES_MAX>())
 }
 
 fn write_frame(writer: &mut impl Write, kind: u8, payload: &[u8]) -> Result<(), WireError> {

@@ -131,12 +131,19 @@ impl Sim {
     /// Creates the cluster for `seed`. With a `step`, the random plan is replaced by the scenario
     /// in `crash_points`, and three nodes crash at that step.
     pub fn new(seed: u64, step: Option<u64>, verbose: bool) -> Sim {
+        Sim::with_plan(seed, verbose, |plan| {
+            if step.is_some() {
+                crate::crash_points::apply_scenario(plan);
+                plan.crash_step = step;
+            }
+        })
+    }
+
+    /// Creates the cluster for `seed`, after `edit` has changed its random plan.
+    pub fn with_plan(seed: u64, verbose: bool, edit: impl FnOnce(&mut Plan)) -> Sim {
         let mut streams = RngStreams::new(seed);
         let mut plan = Plan::generate(&mut streams.workload, &mut streams.faults);
-        if step.is_some() {
-            crate::crash_points::apply_scenario(&mut plan);
-            plan.crash_step = step;
-        }
+        edit(&mut plan);
         let count = plan.node_count + plan.introducer_count;
         let mut hosts = Vec::new();
         let mut by_addr = BTreeMap::new();

@@ -329,6 +329,11 @@ impl InvariantChecker {
         partitions.any(|partition| partition.overlaps(from, now) && partition.involves(id))
     }
 
+    /// How many nodes have run a task.
+    pub fn hosts_with_tasks(&self) -> usize {
+        BTreeSet::from_iter(self.task_hosts.values()).len()
+    }
+
     /// How many tasks included this input of `job`.
     pub fn times_assigned(&self, job: JobId, input: &Blob) -> u32 {
         let lists = self.inputs.iter().filter(|((id, _), _)| *id == job);

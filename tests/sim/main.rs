@@ -32,6 +32,7 @@ mod history;
 mod host;
 mod invariants;
 mod job_controls;
+mod large_cluster;
 mod linearizability;
 mod network;
 mod node_io;

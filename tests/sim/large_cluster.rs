@@ -1,0 +1,50 @@
+//! A scripted scenario with 200 members, which the random seeds are too small to show.
+
+use std::time::Duration;
+
+use crate::event_loop::Sim;
+use crate::faults::Fault;
+use crate::workload::{Operation, Plan};
+
+const MEMBERS: usize = 200;
+const FILES: u64 = 1_000;
+/// Each machine runs one node with this seed.
+const SEED: u64 = 1;
+
+/// A job over stored files and a `classify` run while workers, and then the coordinator, crash, and
+/// five members are cut off.
+fn apply_scenario(plan: &mut Plan) {
+    let seconds = Duration::from_secs;
+    plan.node_count = MEMBERS;
+    plan.start_times = (0..MEMBERS as u32).map(|id| Duration::from_millis(20) * id).collect();
+    plan.service_time = Duration::from_millis(900);
+    plan.disk_latency_factor = 1;
+    plan.operations = vec![
+        (seconds(10), Operation::Upload("set0.png".into(), FILES)),
+        (seconds(16), Operation::Infer("set0.png".into(), 2, 1)),
+        (seconds(16), Operation::Classify(FILES, u64::MAX)),
+        (seconds(26), Operation::JobStats),
+    ];
+    plan.faults = vec![
+        (seconds(18), Fault::CrashMany(vec![50, 51, 120], seconds(9))),
+        (seconds(20), Fault::CrashLeader(seconds(9))),
+        (seconds(22), Fault::Partition((150..155).collect(), seconds(8))),
+    ];
+}
+
+#[test]
+fn two_hundred_members_finish_their_jobs_under_faults() {
+    let mut sim = Sim::with_plan(SEED, std::env::var_os("SHOW").is_some(), apply_scenario);
+    sim.schedule_plan();
+    sim.run();
+    if let Some(violation) = &sim.violation {
+        panic!("{violation}");
+    }
+    // The run has checked every row. Check that there were rows, and that the faults hit them.
+    for command in ["infer", "classify"] {
+        assert_eq!(sim.checker.counters.get(&("succeeded", command)), Some(&1), "{command}");
+    }
+    assert!(sim.counter("takeovers during an ephemeral job") > 0);
+    assert!(sim.counter("inputs re-executed") > 0);
+    assert_eq!(sim.checker.hosts_with_tasks(), MEMBERS);
+}

@@ -162,8 +162,8 @@ fn serve_builtin(threads: &str, length: &str) -> io::Result<()> {
             .map_err(|_| SandboxError::MalformedMessage)?;
         let backend = ModelLoader::on_device(Device::Cpu).load_backend(&manifest, weights)?;
         drop(request);
-        // The task size that `classify` uses.
-        let batch_size = 4 * compute_threads();
+        // The largest task that `classify` uses.
+        let batch_size = 8 * compute_threads();
         let pixels = vec![0.5; batch_size * manifest.input.len()];
         backend.run(&pixels, ModelOutput::for_labels(&manifest))?;
         Ok(Vec::new())

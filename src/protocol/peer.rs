@@ -136,7 +136,7 @@ pub enum BlobRequest {
     /// Asks the receiver to verify its replicas of these blobs, which arrived with a wrong digest.
     /// There is no reply.
     Check(Vec<BlobId>),
-    /// Asks for one full chunk of filler bytes, so that the sender can measure its inbound bandwidth.
+    /// Asks for one full chunk of filler bytes, with which the sender measures its bandwidth.
     BandwidthProbe,
 }
 

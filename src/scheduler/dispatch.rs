@@ -29,8 +29,8 @@ const PREFETCH_JOBS_MAX: usize = 4;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
 /// Without a batch size, a task has at most this many images per compute thread. The threads wait
-/// for each other at the end of a task, which more rounds would amortize only a little better.
-const AUTOMATIC_ROUNDS_MAX: usize = 4;
+/// for each other at the end of a task, which then costs 3 % on two cores. More would need memory.
+const AUTOMATIC_ROUNDS_MAX: usize = 8;
 /// A node duplicates a task that has taken this multiple of the node's own estimate. With a smaller
 /// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
 const SPECULATION_FACTOR: u32 = 2;

@@ -21,8 +21,8 @@ use crate::{Client, ClientError, ask};
 
 /// Images in flight per core of the cluster: a running task, the next one, and those on the way.
 const IMAGES_PER_CORE: usize = 12;
-/// The window also holds the rows of about this many exchanges, which matters for a fast model.
-const RATE_EXCHANGES: usize = 10;
+/// A fast model gets a larger window: as many images as this many exchanges have returned rows.
+const RATE_EXCHANGES: f32 = 50.0;
 /// Limits of the images in flight. They are in memory both here and on the node.
 const WINDOW_IMAGES_MAX: usize = 20_000;
 const WINDOW_BYTES_MAX: usize = 512 << 20;
@@ -83,7 +83,7 @@ pub(crate) struct Session<'a> {
     /// See [`Delivery::parallelism`].
     parallelism: usize,
     /// The rows of the last [`RATE_EXCHANGES`] exchanges, as an exponential moving sum.
-    recent_rows: usize,
+    recent_rows: f32,
     restarts: u32,
 }
 
@@ -106,15 +106,15 @@ impl<'a> Session<'a> {
             expected_rows,
             exchange_bytes: FIRST_EXCHANGE_BYTES,
             parallelism: 1,
-            recent_rows: 0,
+            recent_rows: 0.0,
             restarts: 0,
         }
     }
 
     /// Returns whether the cluster needs more images to stay busy.
     pub(crate) fn has_room(&self) -> bool {
-        let window = (IMAGES_PER_CORE * self.parallelism + self.recent_rows).min(WINDOW_IMAGES_MAX);
-        self.pending.len() < window && self.pending_bytes < WINDOW_BYTES_MAX
+        let window = (IMAGES_PER_CORE * self.parallelism).max(self.recent_rows as usize);
+        self.pending.len() < window.min(WINDOW_IMAGES_MAX) && self.pending_bytes < WINDOW_BYTES_MAX
     }
 
     /// Returns whether every image has its row.
@@ -207,7 +207,7 @@ impl<'a> Session<'a> {
                 new.push((key, outcome));
             }
         }
-        self.recent_rows = self.recent_rows * (RATE_EXCHANGES - 1) / RATE_EXCHANGES + new.len();
+        self.recent_rows += new.len() as f32 - self.recent_rows / RATE_EXCHANGES;
         self.expected_rows = self.expected_rows.saturating_sub(new.len());
         Ok(new)
     }

@@ -14,7 +14,7 @@ use super::inputs::{InputId, InputTensor, LocatedInput};
 /// Cache capacity in bytes: at least this much, and this much per compute thread. The batch being
 /// decoded may exceed it.
 const DECODED_BYTES_MIN: usize = 64 << 20;
-const DECODED_BYTES_PER_THREAD: usize = 8 << 20;
+const DECODED_BYTES_PER_THREAD: usize = 10 << 20;
 /// Maximum number of queued inputs. Further hints are ignored.
 const PENDING_MAX: usize = 8_192;
 /// Limits on one prefetch batch, in inputs and in bytes, to bound memory use. A batch may always

@@ -76,7 +76,7 @@ fn inputs_can_be_added_but_only_by_their_holder() {
 
 #[test]
 fn tasks_shrink_when_few_inputs_are_left() {
-    for (inputs, size) in [(1_000, 32), (40, 8), (70, 16)] {
+    for (inputs, size) in [(1_000, 64), (40, 8), (70, 16)] {
         let mut leader = leader("ab", 8);
         leader.add_inputs('a', inputs);
         leader.wait(10);

@@ -99,7 +99,7 @@ bench-models: libtorch models ## inference speed, for ONNX files compared with O
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs zero-shot cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs peers zero-shot cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@tests/bench/resnet18.sh
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Creates a cached virtual environment with ONNX Runtime and OpenVINO, the baselines of
+# Creates a cached virtual environment with ONNX Runtime, OpenVINO and Daft, the baselines of
 # `make bench-models` and `make bench-jobs`. Prints the path of its Python interpreter, or nothing
 # if the installation fails.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-REQUIREMENTS="onnxruntime==1.32.0 openvino==2026.4.1 numpy pillow"
+REQUIREMENTS="onnxruntime==1.32.0 openvino==2026.4.1 daft==0.7.26 numpy pillow"
 VENV=$(cache_dir)/peers
 STAMP=$VENV/installed
 

@@ -10,19 +10,17 @@ from multiprocessing import Pool
 import numpy
 
 
-def load_session(model):
-    global session
+def start_session(model):
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
-    session = onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+    return onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
 
 
-def classify(arguments):
+def preprocess(file, crop_size, shorter_side):
     from PIL import Image
 
-    file, crop_size, shorter_side = arguments
     image = Image.open(file)
     image.draft("RGB", (2 * shorter_side, 2 * shorter_side))
     image = image.convert("RGB")
@@ -34,8 +32,20 @@ def classify(arguments):
     image = image.crop((left, top, left + crop_size, top + crop_size))
     pixels = numpy.asarray(image, numpy.float32) / 255
     pixels = (pixels - numpy.float32([0.485, 0.456, 0.406])) / numpy.float32([0.229, 0.224, 0.225])
-    batch = {session.get_inputs()[0].name: pixels.transpose(2, 0, 1)[None]}
-    return file, int(session.run(None, batch)[0].argmax())
+    return pixels.transpose(2, 0, 1)
+
+
+def predict(session, batch):
+    return session.run(None, {session.get_inputs()[0].name: batch})[0].argmax(1)
+
+
+def load_session(model):
+    global session
+    session = start_session(model)
+
+
+def classify(arguments):
+    return arguments[0], int(predict(session, preprocess(*arguments)[None])[0])
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@
 //!
 //! - `lenet`, `resnet50`: jobs, compared with our own backend on one thread per core;
 //! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
+//! - `peers`: the same from a cold start, and compared with Daft too;
 //! - `zero-shot`: zero-shot and linear probe accuracy;
 //! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
 //! - `large-cache`: one new photograph beside a million cached ones;
@@ -18,6 +19,7 @@
 mod baseline;
 mod cache;
 mod many;
+mod peers;
 mod photographs;
 mod zero_shot;
 
@@ -84,6 +86,11 @@ fn main() {
         && let Some(script) = PythonBaseline::find()
     {
         photographs::measure(dir.path(), &script);
+    }
+    if is_selected("peers")
+        && let Some(python) = PythonBaseline::find()
+    {
+        peers::measure(dir.path(), &python);
     }
     if is_selected("zero-shot") {
         zero_shot::measure_accuracy(dir.path());

@@ -227,7 +227,7 @@ fn files_in(image_dir: &Path) -> Vec<PathBuf> {
     BTreeSet::from_iter(entries.map(|entry| entry.path())).into_iter().collect()
 }
 
-fn copy_files(files: &[PathBuf], image_dir: &Path) {
+pub fn copy_files(files: &[PathBuf], image_dir: &Path) {
     std::fs::create_dir_all(image_dir).expect("create the directory");
     for (number, file) in files.iter().enumerate() {
         std::fs::copy(file, image_dir.join(format!("{number}.jpg"))).expect("copy the file");

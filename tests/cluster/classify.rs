@@ -85,6 +85,46 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     assert_eq!(jobs["jobs"], serde_json::json!([]), "no job is left behind");
 }
 
+/// `classify` crops large images in the client, and `infer` on the nodes.
+#[test]
+fn large_images_reach_other_nodes_without_a_disk_and_get_the_same_rows() {
+    const IMAGES: usize = 20;
+    let dir = tempfile::tempdir().unwrap();
+    let digits = dir.path().join("digits");
+    if write_digits(&digits, Split::Test, IMAGES).is_none() {
+        return;
+    }
+    std::fs::create_dir(dir.path().join("large")).unwrap();
+    for number in 0..IMAGES {
+        let digit = image::open(digits.join(format!("digit{number}.png"))).unwrap();
+        let large = digit.resize_exact(400, 300, image::imageops::FilterType::Triangle).to_rgb8();
+        large.save(dir.path().join(format!("large/digit{number}.bmp"))).unwrap();
+    }
+    let cluster = Cluster::with_nodes(dir.path(), 2);
+    cluster.ok("n1", &["upload_data", "large/digit.bmp", &IMAGES.to_string()]);
+    cluster.ok("n1", &["infer", "lenet", "digit.bmp", "4"]);
+    cluster.wait_for_jobs("n1", TIMEOUT);
+    cluster.ok("n1", &["get", "0.csv", "stored.csv"]);
+    let stored = std::fs::read_to_string(dir.path().join("stored.csv")).unwrap();
+    let blobs = cluster.blobs("n2");
+    let before = inferences(&cluster);
+    // The client's own node may do all the work before the other one has loaded the model.
+    wait_until("n1 has classified images that n2 holds", TIMEOUT, || {
+        let _ = std::fs::remove_dir_all(dir.path().join("cache"));
+        let rows = cluster.ok("n2", &["classify", "--model", "lenet", "large"]);
+        assert_eq!(rows.lines().count(), 1 + IMAGES);
+        for (row, expected) in rows.lines().zip(stored.lines()).skip(1) {
+            let [row, expected] = [row, expected].map(|it| Vec::from_iter(it.split(',')));
+            assert_eq!(row[1], expected[1]);
+            // The size of a task affects the rounding.
+            let [confidence, expected] = [row[2], expected[2]].map(|it| it.parse::<f32>().unwrap());
+            assert!((confidence - expected).abs() < 1e-5, "{row:?}: {expected}");
+        }
+        inferences(&cluster) > before
+    });
+    assert_eq!(cluster.blobs("n2").len(), blobs.len());
+}
+
 /// Lists the files in these directories, recursively.
 fn list_files(directories: &[PathBuf]) -> Vec<PathBuf> {
     let entries = directories.iter().flat_map(|directory| std::fs::read_dir(directory).unwrap());

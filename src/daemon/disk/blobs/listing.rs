@@ -59,7 +59,8 @@ impl BlobStore {
         }
         let blob = parse_blob_id(&path).filter(|blob| self.path(*blob) == path);
         if blob.is_none() {
-            log::error!("{}", self.quarantine(&path));
+            let error = self.quarantine(&path);
+            log::error!("{error}");
         }
         blob
     }

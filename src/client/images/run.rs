@@ -2,8 +2,8 @@
 //!
 //! A run is a stream of outcomes in the order of the files, and holds only a window of them in
 //! memory. It first looks up the fingerprint of every file, to learn which ones must be read. The
-//! results of the others are loaded shortly before their turn. One that is missing or damaged by then
-//! is read and computed like the rest.
+//! results of the others are loaded shortly before their turn. One that is missing or damaged by
+//! then is read and computed like the rest.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

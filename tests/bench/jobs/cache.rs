@@ -98,7 +98,7 @@ pub fn time_large_cache(dir: &Path) {
     let slowest_empty = empty.iter().copied().fold(0.0, f64::max);
     let large = median(large);
     println!(
-        "one photograph: {large:.3} s; with an empty cache {:.3} s, at most {slowest_empty:.3} s {}",
+        "one photograph: {large:.3} s; empty cache: {:.3} s, at most {slowest_empty:.3} s {}",
         median(empty),
         verdict(large <= slowest_empty)
     );

@@ -64,9 +64,11 @@ use self::jobs::{BATCH_MAX, Job, Jobs};
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
-/// How long finished tasks are batched, so that they share the overhead of a log entry. A takeover
-/// repeats at most this much finished work.
-const PROPOSAL_DELAY: Duration = Duration::from_millis(200);
+/// How long finished tasks are batched, so that they share the overhead of a log entry. The counts
+/// and rates of jobs lag by this much.
+const PROPOSAL_DELAY: Duration = Duration::from_millis(10);
+/// The same for tasks whose rows the client already has, so that nobody waits for the entry.
+const DELIVERED_PROPOSAL_DELAY: Duration = Duration::from_millis(200);
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
 const REPORT_GRACE: Duration = Duration::from_millis(200);

@@ -124,17 +124,13 @@ impl Scheduler {
             return active.buffer.push(rows);
         }
         let is_complete = active.backlog.uncomputed(job.row_count) == 0;
-        self.queue_for_log(now, rows.record(job.id, |outcome| job.rows.encode(outcome)));
-        if is_complete {
-            self.propose_at = now;
-        }
+        let due = if is_complete { now } else { now + PROPOSAL_DELAY };
+        self.queue_for_log(due, rows.record(job.id, |outcome| job.rows.encode(outcome)));
     }
 
-    /// Adds `task` to the next proposal.
-    pub(super) fn queue_for_log(&mut self, now: Time, task: FinishedTask) {
-        if self.finished.is_empty() {
-            self.propose_at = now + PROPOSAL_DELAY;
-        }
+    /// Adds `task` to the next proposal, which is made no later than `due`.
+    pub(super) fn queue_for_log(&mut self, due: Time, task: FinishedTask) {
+        self.propose_at = self.proposal_due().map_or(due, |earlier| earlier.min(due));
         self.finished.push_back(task);
     }
 

@@ -379,16 +379,16 @@ fn assignment_is_resent_until_confirmed() {
 #[test]
 fn results_are_batched_and_the_last_are_proposed_immediately() {
     let mut leader = Leader::new(5, 2, "a");
-    leader.wait(30);
+    leader.wait(3);
     assert_eq!(leader.succeed('a'), [2, 3]);
-    leader.wait(40);
+    leader.wait(4);
     assert_eq!(leader.succeed('a'), [4]);
-    leader.wait(160);
+    leader.wait(6);
     leader.succeed('a');
     let millis =
         |tasks: &Vec<FinishedTask>| tasks.iter().map(|it| it.elapsed / 1_000_000).collect();
     let proposed: Vec<Vec<u64>> = leader.proposals.iter().map(millis).collect();
-    assert_eq!(proposed, [vec![30, 40], vec![160]]);
+    assert_eq!(proposed, [vec![3, 4], vec![6]]);
 }
 
 #[test]
@@ -481,7 +481,7 @@ fn poison_input_is_quarantined_and_gets_an_error_row() {
         // Both inputs of `a` are quarantined, but only the first one crashes further nodes.
         assert_eq!(leader.succeed(name), [u32::from(dead == usize::from(CRASHES_MAX))]);
     }
-    leader.wait(200);
+    leader.wait(10);
     let row = leader.rows().into_iter().find(|(input, _)| *input == 0);
     assert!(matches!(row, Some((_, LoggedRow::Error(reason))) if reason.contains("nodes failed")));
 }

@@ -54,6 +54,7 @@ impl Content {
     /// `path` is not a readable regular file.
     pub fn file(path: &Path) -> Result<Content, ClientError> {
         let read_error = |cause| TransferError::Read { path: path.into(), cause };
+        let _watch = progress::watch(path);
         let metadata = std::fs::metadata(path).map_err(read_error)?;
         if metadata.is_dir() {
             return Err(TransferError::IsDirectory(path.into()).into());
@@ -86,11 +87,16 @@ impl Content {
         };
         let read_error =
             |cause| StreamError::Source(TransferError::Read { path: path.clone(), cause });
+        let watch = progress::watch(path);
         let mut file = File::open(path).map_err(read_error)?.take(length);
+        drop(watch);
         let mut buffer = vec![0; CHUNK_MAX.min(length as usize + 1)];
         let mut hasher = blake3::Hasher::new();
         while hasher.count() < length {
+            // A slow `sink` is not the file's fault.
+            let watch = progress::watch(path);
             let count = file.read(&mut buffer).map_err(read_error)?;
+            drop(watch);
             if count == 0 {
                 return Err(StreamError::Source(TransferError::Truncated(path.clone())));
             }

@@ -48,7 +48,7 @@ pub mod probe;
 pub mod registry;
 pub mod transfer;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -61,6 +61,7 @@ use dlc_sdfs::upload::ATTEMPTS_MAX;
 use dlc_transport::secure::Channel;
 pub use dlc_transport::secure::Keyring;
 use dlc_transport::{Dialer, dial};
+use dlc_util::progress;
 
 pub use self::error::{ClientError, ErrorKind};
 
@@ -277,7 +278,7 @@ macro_rules! ask {
     };
 }
 
-/// Blocks until the first bytes of a reply arrive. Prints periodic notices if stderr is a terminal.
+/// Blocks until the first bytes of a reply arrive. Prints periodic notices meanwhile.
 fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireError> {
     let started = Instant::now();
     loop {
@@ -287,14 +288,12 @@ fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireErr
         match channel.wait_readable(Some(timeout)) {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::TimedOut && remaining > NOTICE_PERIOD => {
-                if std::io::stderr().is_terminal() {
-                    eprintln!(
-                        "no reply from {addr} for {} of at most {} s: the node may be starting, \
-                         hung, or without a coordinator",
-                        started.elapsed().as_secs(),
-                        REPLY_TIMEOUT.as_secs()
-                    );
-                }
+                progress::notice(&format!(
+                    "no reply from {addr} for {} of at most {} s: the node may be starting, hung, \
+                     or without a coordinator",
+                    started.elapsed().as_secs(),
+                    REPLY_TIMEOUT.as_secs()
+                ));
             }
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                 let reason = format!(

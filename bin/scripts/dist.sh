@@ -48,7 +48,7 @@ echo "$archive" >"$root/archive"
 cp "$BIN"/{introducer,node,dlc} "$root/bin"
 cp "$libtorch"/lib/*.so.* "$libtorch"/lib/lib{torch_cpu,c10}.so "$root/lib"
 cp "$onnxruntime/lib/libonnxruntime.so" "$libjpeg/lib/libjpeg.so.62" "$root/lib"
-(shopt -s nullglob && cp models/*.{toml,safetensors,onnx,tokens,md} "$root/models")
+(shopt -s nullglob && cp models/*.{toml,safetensors,onnx,tokens,md,txt} "$root/models")
 
 programs=("$root"/bin/{introducer,node,dlc})
 strip --strip-unneeded "${programs[@]}" "$root"/lib/*

@@ -2,7 +2,9 @@
 //!
 //! clap parses them for both `dlc` and the node console, and [`crate::run`] executes them.
 
-use clap::{ArgAction, CommandFactory as _, Parser, value_parser};
+use std::str::FromStr;
+
+use clap::{ArgAction, CommandFactory as _, Parser};
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::images::{classify, find};
@@ -59,7 +61,7 @@ pub enum Command {
         /// The file's name in SDFS
         sdfs: FileName,
         /// The number of versions
-        #[arg(value_name = "N", value_parser = value_parser!(u64).range(1..))]
+        #[arg(value_name = "N", value_parser = positive::<u64>)]
         count: u64,
         /// The local file name; each version gets _vK before the extension
         local: String,
@@ -122,10 +124,10 @@ pub enum Command {
         #[arg(value_parser = dataset)]
         dataset: String,
         /// The maximum number of images per task
-        #[arg(value_parser = value_parser!(u32).range(1..))]
+        #[arg(value_parser = positive::<u32>)]
         batch: u32,
         /// The job's share of the cluster relative to other jobs
-        #[arg(long, value_name = "W", default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
+        #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
         weight: u32,
     },
     /// Classify the images under the paths, one row per image
@@ -146,7 +148,7 @@ pub enum Command {
         #[arg(value_name = "[DIR/]DATASET", value_parser = dataset)]
         dataset: String,
         /// The number of files
-        #[arg(value_parser = value_parser!(u64).range(1..))]
+        #[arg(value_parser = positive::<u64>)]
         count: u64,
     },
     /// Download the newest version of every file of a dataset
@@ -163,7 +165,7 @@ pub enum Command {
         /// The job id
         job: JobId,
         /// The number of rows
-        #[arg(value_name = "N", value_parser = value_parser!(u32).range(1..))]
+        #[arg(value_name = "N", value_parser = positive::<u32>)]
         rows: u32,
     },
     /// Show a job's progress until it has ended
@@ -191,7 +193,7 @@ pub enum Command {
         /// The job id
         job: JobId,
         /// The new weight
-        #[arg(value_name = "W", value_parser = value_parser!(u32).range(1..))]
+        #[arg(value_name = "W", value_parser = positive::<u32>)]
         weight: u32,
     },
     /// Recover from the permanent loss of quorum; asks first
@@ -212,7 +214,7 @@ pub enum Command {
     /// Serve the photo sorter page, and print its address
     #[command(after_help = "Example: page off")]
     Page {
-        /// Close the page to other machines
+        /// Revoke the page's address for other machines
         #[arg(value_parser = ["off"])]
         off: Option<String>,
     },
@@ -287,6 +289,11 @@ pub enum ModelsCommand {
 /// The number of versions to keep per file. `None` means all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention(pub Option<u64>);
+
+/// Parses a count. Clap's own range check would print Rust's range syntax.
+pub(crate) fn positive<T: FromStr + From<u8> + PartialOrd>(word: &str) -> Result<T, &'static str> {
+    word.parse().ok().filter(|number| *number >= T::from(1)).ok_or("expected a positive integer")
+}
 
 fn retention(word: &str) -> Result<Retention, &'static str> {
     match word.parse() {

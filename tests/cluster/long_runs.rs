@@ -117,7 +117,7 @@ fn a_run_that_loses_its_directory_fails_and_keeps_the_earlier_table() {
     drop(stall);
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("lost the directory share"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("directory share disappeared"));
     assert_eq!(std::fs::read(lab.at("table.csv")).unwrap(), table);
 }
 

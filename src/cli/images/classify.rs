@@ -1,6 +1,5 @@
 //! `classify`: streams one result row per image, in the order of the user's paths.
 
-use clap::value_parser;
 use dlc_client::images::classifier::Classifier;
 use dlc_client::images::files::{InputError, InputFile};
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
@@ -43,7 +42,7 @@ pub struct ClassifyArguments {
     #[arg(long)]
     pub(crate) model: Option<String>,
     /// The maximum number of labels per row, from 1 to 5
-    #[arg(long, value_name = "K", default_value_t = 1, value_parser = value_parser!(u8).range(1..=RANKING_MAX as i64))]
+    #[arg(long, value_name = "K", default_value_t = 1, value_parser = ranking_length)]
     pub(crate) top: u8,
     /// Add columns with the model's name and digest
     #[arg(long)]
@@ -55,6 +54,11 @@ pub struct ClassifyArguments {
     /// The input paths and the output options.
     #[command(flatten)]
     pub output: OutputOptions,
+}
+
+fn ranking_length(word: &str) -> Result<u8, String> {
+    let length = word.parse().ok().filter(|it| (1..=RANKING_MAX).contains(&usize::from(*it)));
+    length.ok_or_else(|| format!("expected an integer from 1 to {RANKING_MAX}"))
 }
 
 /// Runs `classify`.
@@ -251,7 +255,7 @@ impl ClassifyRun<'_, '_, '_> {
         let unsure = shown.iter().filter(|it| it.prediction.is_ok_and(|best| best.0 == NOT_SURE));
         if let unsure @ 1.. = unsure.count() {
             terminal::notice(&format!(
-                "{unsure} of {} images are `{NOT_SURE}`: name what they show, as in --labels \
+                "{unsure} of {} images are `{NOT_SURE}`: specify labels, as in --labels \
                  \"rose, tulip\", or give ten examples per class to `train NAME FOLDER`",
                 shown.len()
             ));

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::value_parser;
 use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::{self, InputFile};
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
@@ -15,6 +14,7 @@ use dlc_protocol::types::Digest;
 use dlc_util::terminal;
 
 use super::output::{Destinations, OutputOptions, RowOptions, RowWriter};
+use crate::command::positive;
 use crate::error::ImagesError;
 use crate::{Caller, CommandError, CommandOutput};
 
@@ -27,7 +27,7 @@ pub struct FindArguments {
     #[arg(long, value_name = "IMAGE")]
     pub(crate) like: Option<PathBuf>,
     /// The maximum number of results
-    #[arg(long, value_name = "K", default_value_t = 20, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "K", default_value_t = 20, value_parser = positive::<u32>)]
     pub(crate) top: u32,
     /// The input paths and the output options.
     #[command(flatten)]

@@ -233,7 +233,8 @@ impl<'a, 'b> RowWriter<'a, 'b> {
         written.map_err(|error| target.error(error))?;
         target.commit()?;
         record_digest(&target.display_path);
-        let text = format!("{images} images: the rows are in {}", target.display_path);
+        let noun = if images == 1 { "row" } else { "rows" };
+        let text = format!("wrote {images} {noun} to {}", target.display_path);
         command_output(text, json!({ "images": images, "out": target.display_path }))
     }
 }

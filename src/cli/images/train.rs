@@ -1,4 +1,4 @@
-//! `train NAME DIRECTORY`: a linear probe with one class for each subdirectory of FOLDER.
+//! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
 //!
 //! The cluster computes the backbone's embeddings of all images. The client then fits a linear head
 //! to them, which takes seconds, and publishes it with the backbone's weights.

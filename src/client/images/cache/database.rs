@@ -44,7 +44,7 @@ pub(super) enum CacheError {
     NoHome,
     #[error("cannot use {path} ({cause}): set XDG_CACHE_HOME to a writable directory of your own")]
     Io { path: PathBuf, cause: io::Error },
-    #[error("another process keeps {0} locked: end that process if it is stopped")]
+    #[error("{0} is locked by another process: end that process if it hangs")]
     Locked(PathBuf),
     #[error("{path} is corrupt ({cause}): delete it")]
     Corrupt { path: PathBuf, cause: Box<rusqlite::Error> },

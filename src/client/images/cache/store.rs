@@ -74,7 +74,7 @@ impl LazyDatabase {
         let result = match self.attempt(&action) {
             Err(CacheError::Corrupt { path, cause }) if std::fs::remove_file(&path).is_ok() => {
                 let path = path.display();
-                progress::notice(&format!("the cache {path} was corrupt ({cause}): starting anew"));
+                progress::notice(&format!("replacing the corrupt cache {path} ({cause})"));
                 self.attempt(&action)
             }
             result => result,

@@ -39,8 +39,8 @@ pub enum InputError {
     EmptyDirectory(PathBuf),
     /// A directory vanished, was emptied or was replaced after it was listed.
     #[error(
-        "lost the directory {path} during the run ({cause}): check that its disk is mounted, and \
-         run the same command again to continue"
+        "the directory {path} disappeared during the run ({cause}): check that its disk is \
+         mounted, and run the same command again to continue"
     )]
     Lost {
         /// The directory.

@@ -258,8 +258,7 @@ impl Walk {
         name_paths(self.broken_links, "broken symbolic link");
         if self.ignored > 0 {
             notice(&format!(
-                "skipped {} hidden or sorted files and directories: name them explicitly to \
-                 include them",
+                "hidden or generated paths are skipped unless you name them: {} here",
                 self.ignored
             ));
         }
@@ -270,7 +269,10 @@ impl Walk {
 fn name_paths(mut paths: Vec<PathBuf>, kind: &str) {
     paths.sort_by_cached_key(|path| path.components().count());
     for path in paths.iter().take(NAMED_MAX) {
-        notice(&format!("skipped {}: {kind}. Is a disk not mounted?", path.display()));
+        notice(&format!(
+            "skipped {}: {kind}. If it is a share, check that it is mounted",
+            path.display()
+        ));
     }
     if let more @ 1.. = paths.len().saturating_sub(NAMED_MAX) {
         notice(&format!("skipped {more} more paths for the same reason"));

@@ -14,7 +14,7 @@ use dlc_protocol::staging::{Delivery, RowCursor};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::jobs::Jobs;
-use crate::{DELIVERED_PROPOSAL_DELAY, Scheduler};
+use crate::{PROPOSAL_DELAY_MAX, Scheduler};
 
 /// A reply takes no further task once it has this many rows.
 const DELIVERY_ROWS: usize = 1_024;
@@ -96,7 +96,7 @@ impl Scheduler {
         let encode =
             |outcome: &Outcome| LoggedRow::Delivered { is_error: outcome.label().is_err() };
         for task in delivered {
-            self.queue_for_log(now + DELIVERED_PROPOSAL_DELAY, task.record(job, encode));
+            self.queue_for_log(now + PROPOSAL_DELAY_MAX, task.record(job, encode));
         }
         let parallelism = self.statuses().map(|(_, status)| u32::from(status.parallelism)).sum();
         Some(Delivery { rows, cursor: RowCursor { term: self.term, tasks }, parallelism })

@@ -66,9 +66,11 @@ use self::jobs::{BATCH_MAX, Job, Jobs};
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
 /// How long finished tasks are batched, so that they share the overhead of a log entry. The counts
 /// and rates of jobs lag by this much.
-const PROPOSAL_DELAY: Duration = Duration::from_millis(10);
-/// The same for tasks whose rows the client already has, so that nobody waits for the entry.
-const DELIVERED_PROPOSAL_DELAY: Duration = Duration::from_millis(200);
+const PROPOSAL_DELAY_MIN: Duration = Duration::from_millis(10);
+/// Every node receives every entry, so the delay grows with the cluster.
+const PROPOSAL_DELAY_PER_NODE: Duration = Duration::from_millis(1);
+/// The longest delay. It also applies to tasks whose rows the client already has.
+const PROPOSAL_DELAY_MAX: Duration = Duration::from_millis(200);
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
 const REPORT_GRACE: Duration = Duration::from_millis(200);

@@ -13,7 +13,10 @@ use crate::backlog::CRASHES_MAX;
 use crate::delivery::TaskRows;
 use crate::jobs::{Job, Jobs};
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
-use crate::{DEFER_INTERVAL, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord};
+use crate::{
+    DEFER_INTERVAL, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_PER_NODE,
+    PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
+};
 
 impl Scheduler {
     /// Handles a report from the worker on `node`, which the caller identifies by its connection.
@@ -124,7 +127,9 @@ impl Scheduler {
             return active.buffer.push(rows);
         }
         let is_complete = active.backlog.uncomputed(job.row_count) == 0;
-        let due = if is_complete { now } else { now + PROPOSAL_DELAY };
+        let delay = PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32;
+        let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
+        let due = if is_complete { now } else { now + delay };
         self.queue_for_log(due, rows.record(job.id, |outcome| job.rows.encode(outcome)));
     }
 

@@ -40,20 +40,22 @@ pub(crate) fn next(
     };
     let healthy = voters.iter().filter(stays).count();
     let departed = voters.iter().find(|server| !stays(server) && *server != me);
-    let candidate = live.keys().filter(stays);
-    let candidate = candidate.filter(|server| !voters.contains(*server) && caught_up(server));
-    let candidate = candidate.min_by_key(|server| colocated_voters(server));
+    // Lazy, because it visits every member, and this function runs after every event.
+    let candidate = || {
+        let non_voters = live.keys().filter(stays).filter(|server| !voters.contains(*server));
+        non_voters.filter(|server| caught_up(server)).min_by_key(|server| colocated_voters(server))
+    };
     let others = || voters.iter().filter(|server| *server != me);
     let improves_spread = || {
-        let is_on_own_machine = candidate.is_some_and(|candidate| colocated_voters(candidate) == 0);
-        is_on_own_machine && others().any(|server| colocated_voters(server) > 0)
+        others().any(|server| colocated_voters(server) > 0)
+            && candidate().is_some_and(|candidate| colocated_voters(candidate) == 0)
     };
     let mut changed = voters.clone();
     // Add before removing, so that the log stays on as many disks as before.
     if healthy < target
         || (healthy == target && departed.is_none() && !leaving.contains(me) && improves_spread())
     {
-        changed.insert(candidate?.clone());
+        changed.insert(candidate()?.clone());
         return Some(changed);
     }
     let leaving_leader = (leaving.contains(me) && voters.contains(me)).then_some(me);

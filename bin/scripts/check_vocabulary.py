@@ -36,6 +36,8 @@ BANNED_NEAR_MODELS = {
     "networks": "models",
 }
 MODEL_CODE = ("src/client/", "src/daemon/worker/", "src/inference/", "src/model/", "src/photos/")
+# Names from the standard library.
+ALLOWED = {"NetworkDown", "NetworkUnreachable"}
 
 COMMENT = r"//[^\n]*|/\*.*?\*/"
 STRING = r'"(?:\\.|[^"\\])*"'
@@ -66,7 +68,7 @@ def violations(path):
         banned.update(BANNED_NEAR_MODELS)
     for line, name in [(1, path.name), *identifiers(path)]:
         for word in words(name):
-            if word in banned:
+            if word in banned and name not in ALLOWED:
                 yield f'{path}:{line}: `{name}` contains "{word}": use {banned[word]}'
 
 

@@ -12,10 +12,9 @@ os.environ["DO_NOT_TRACK"] = "1"
 # Daft's worker processes import `baseline` too.
 os.environ["PYTHONPATH"] = os.path.dirname(os.path.abspath(__file__))
 
+import baseline
 import daft
 import numpy
-
-import baseline
 
 
 @daft.cls(max_concurrency=len(os.sched_getaffinity(0)), use_process=True)

@@ -40,7 +40,7 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     let classify = ["classify", "--model", "lenet", "my digits"];
     let first = cluster.dlc("n1", &classify);
     assert_eq!(first.status, 3, "{first:?}");
-    for skipped in ["notes.txt: not an image", "skipped 1 hidden", "loop"] {
+    for skipped in ["notes.txt: not an image", "unless you name them: 1 here", "loop"] {
         assert!(first.stderr.contains(skipped), "{skipped}: {first:?}");
     }
     let rows: Vec<&str> = first.stdout.lines().collect();

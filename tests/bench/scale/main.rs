@@ -51,9 +51,9 @@ SIMULATED:
 - Machines are network namespaces on this one. `tc` limits their links, which have no latency.
 - Each has {CORES} cores that sleep instead of computing. Its node and the client share them by
   nice value. Only inference and decoding use them; everything else runs on the real cores.
-- The model takes 224 x 224 pixels, returns 768 numbers, and costs {inference:.0} ms of a core per
-  image. A batch of fewer than {CORES} images uses all cores without loss. Every node has loaded
-  the model before the measurement.
+- The model takes 224 x 224 pixels, returns a 768-dimensional embedding, and costs
+  {inference:.0} ms of a core per image. A batch of fewer than {CORES} images uses all cores
+  without loss. Every node has loaded the model before the measurement.
 - Photographs are small JPEG files, padded to their size. Decoding costs {decoding:.0} ms of a core
   per 4 MB, wherever it runs.
 - Disks are in memory.

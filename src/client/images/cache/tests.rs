@@ -11,7 +11,7 @@ use super::*;
 
 const PAGE_BYTES: usize = 8192;
 
-/// A cache directory. Each method opens it anew, as another process would.
+/// A cache directory. Each method reopens it, as another process would.
 struct Home(TempDir);
 
 impl Home {

@@ -82,6 +82,14 @@ fn fcntl(file: &File, command: i32, argument: i32) -> i32 {
     unsafe { libc::fcntl(file.as_raw_fd(), command, argument) }
 }
 
+/// Returns the file and the label of each row. Two runs may differ in the last digit of a
+/// confidence, because libtorch's rounding depends on the batch size.
+fn labels(output: &Output) -> Vec<Vec<String>> {
+    assert_eq!(output.stdout.lines().count(), 1 + IMAGES, "{output:?}");
+    let file_and_label = |row: &str| row.split(',').take(2).map(String::from).collect();
+    output.stdout.lines().map(file_and_label).collect()
+}
+
 /// Waits until `path` is old enough for `classify` to trust its timestamps.
 pub fn wait_for_fingerprint(path: &Path) {
     let changed = path.metadata().unwrap().ctime() as u64;
@@ -129,7 +137,7 @@ fn a_swapped_directory_does_not_poison_the_cache() {
         let other = lab.at(&format!("other/digit{number}.png"));
         std::fs::copy(lab.at("share/digit1.png"), other).unwrap();
     }
-    let expected = lab.classify(&[]).stdout;
+    let expected = labels(&lab.classify(&[]));
     std::fs::remove_dir_all(lab.at("cache")).unwrap();
     wait_for_fingerprint(&lab.at("other"));
     let (child, stall) = lab.start_stalled(&[]);
@@ -139,7 +147,7 @@ fn a_swapped_directory_does_not_poison_the_cache() {
     child.wait_with_output().unwrap();
     lab.rename("share", "other");
     lab.rename("first", "share");
-    assert_eq!(lab.classify(&[]).stdout, expected);
+    assert_eq!(labels(&lab.classify(&[])), expected);
 }
 
 #[test]
@@ -147,7 +155,7 @@ fn only_a_damaged_result_is_computed_again() {
     let Some(lab) = Lab::new() else { return };
     let computed = || lab.cluster.json("n1", &["stats"])["images_classified"].take();
     wait_for_fingerprint(&lab.at("share"));
-    let expected = lab.classify(&[]).stdout;
+    let expected = labels(&lab.classify(&[]));
     let path = lab.at("cache/dlc/results/cache.sqlite");
     let mut bytes = std::fs::read(&path).unwrap();
     // Turn the best label of the last 7 into a 9.
@@ -156,7 +164,7 @@ fn only_a_damaged_result_is_computed_again() {
     std::fs::write(&path, bytes).unwrap();
     for is_damaged in [true, false] {
         let output = lab.classify(&[]);
-        assert_eq!(output.stdout, expected);
+        assert_eq!(labels(&output), expected);
         assert_eq!(output.stderr.contains("damaged"), is_damaged, "{output:?}");
         assert_eq!(computed(), IMAGES + 1);
     }

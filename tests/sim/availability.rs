@@ -137,7 +137,13 @@ impl Sim {
     ) {
         // Each new leader may need the full time again.
         let leaders = 1 + self.checker.elections_since(started);
-        if is_answered && self.now <= started + LATENCY_MAX * leaders {
+        let mut deadline = started + LATENCY_MAX * leaders;
+        // P3 makes a put wait for a member until its failure is detected. If the member is cut off
+        // while the put already waits for another fault, that takes the full time again.
+        if let Some(cut_off) = self.checker.last_partition_begin().filter(|_| command == "put") {
+            deadline = deadline.max(cut_off + LATENCY_MAX);
+        }
+        if is_answered && self.now <= deadline {
             return;
         }
         self.sample_health();

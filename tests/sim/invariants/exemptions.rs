@@ -66,6 +66,11 @@ impl InvariantChecker {
         (without_entry.count(), without_replica.count())
     }
 
+    /// When the most recent partition began.
+    pub fn last_partition_begin(&self) -> Option<Time> {
+        self.partitions.iter().map(|partition| partition.begin).max()
+    }
+
     /// The start of `partition`, or of an earlier one on the same links that it directly followed.
     fn effective_start(&self, partition: &Partition) -> Time {
         let earlier = self.partitions.iter().filter(|it| {

@@ -170,16 +170,16 @@ impl BackendLoader for BrightnessLoader {
 pub(crate) struct BrightnessBackend(pub(crate) usize);
 
 impl Backend for BrightnessBackend {
-    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
+    fn run(&self, images: &[Vec<f32>], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
         assert_eq!(output, ModelOutput::Probabilities, "the stub model has no embeddings");
-        assert_eq!(pixels.len() % self.0, 0);
+        assert!(images.iter().all(|image| image.len() == self.0));
         // A grey image yields NaN.
-        let probabilities = |input: &[f32]| match input[0] {
+        let probabilities = |input: &Vec<f32>| match input[0] {
             0.2..0.4 => vec![f32::NAN, 0.5],
             0.5.. => vec![0.25, 0.75],
             _ => vec![0.75, 0.25],
         };
-        Ok(pixels.chunks(self.0).map(probabilities).collect())
+        Ok(images.iter().map(probabilities).collect())
     }
 }
 
@@ -439,9 +439,9 @@ fn hinted_inputs_are_prefetched() {
         assigned(1, 11, &png(80), vec![]),
     ];
     assert!(preprocessor.preprocess(assignment(inputs, vec![]), Time(0)));
-    let DecodedTask { indices, pixels, result, .. } = tasks.try_iter().last().expect("a task");
-    assert_eq!((&indices[..], pixels.len()), (&[2, 1][..], 8));
-    assert!(pixels[0] > pixels[4], "{pixels:?}");
+    let DecodedTask { indices, images, result, .. } = tasks.try_iter().last().expect("a task");
+    assert_eq!((&indices[..], images.len()), (&[2, 1][..], 2));
+    assert!(images[0][0] > images[1][0], "{images:?}");
     assert!(matches!(&result.rows[..], [(3, Outcome::Unavailable(_))]));
 }
 

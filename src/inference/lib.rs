@@ -77,7 +77,7 @@ impl ModelLoader {
 /// Runs a model on one blank image, and checks its output against the manifest.
 fn warm_up(backend: &dyn Backend, manifest: &Manifest) -> Result<(), BackendError> {
     let image = vec![0.0; manifest.input.len()];
-    let values = backend.run(&image, ModelOutput::for_labels(manifest))?.concat();
+    let values = backend.run(&[image], ModelOutput::for_labels(manifest))?.concat();
     if !values.iter().all(|value| value.is_finite()) {
         return Err(SignatureError::NotFinite.into());
     }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use dlc_model::backend::{Backend, BackendError, ModelOutput, SignatureError};
+use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput, SignatureError};
 use dlc_model::manifest::{InputSpec, LABELS_MAX};
 use dlc_model::onnx;
 use dlc_model::postprocess::softmax;
@@ -69,7 +69,7 @@ pub(super) struct SessionPool {
     outputs_probabilities: bool,
     /// Memory per session, excluding activations.
     session_bytes: u64,
-    /// Memory per image during warm-up.
+    /// Memory per image during warm-up, including its input tensor.
     image_bytes: u64,
     /// CPU time per image during warm-up, summed over all threads.
     image_time: Duration,
@@ -112,47 +112,79 @@ impl OrtLoader {
 }
 
 impl Backend for OrtBackend {
-    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
-        let mut rows = self.compute(pixels, output)?;
+    fn run(
+        &self,
+        images: &[InputTensor],
+        output: ModelOutput,
+    ) -> Result<Vec<Vec<f32>>, BackendError> {
+        self.run_streamed(images.len(), copy_from(images), output)
+    }
+}
+
+/// Fills its argument with the next image of a batch.
+pub(super) trait ReadImage: FnMut(&mut [f32]) -> Result<(), BackendError> + Send {}
+
+impl<F: FnMut(&mut [f32]) -> Result<(), BackendError> + Send> ReadImage for F {}
+
+fn copy_from(images: &[InputTensor]) -> impl ReadImage {
+    let mut images = images.iter();
+    move |image: &mut [f32]| {
+        image.copy_from_slice(images.next().expect("no more reads than images"));
+        Ok(())
+    }
+}
+
+impl OrtBackend {
+    /// Like [`Backend::run`], but reads each of the `count` images only when a session is free for
+    /// it. Their transfer then overlaps with inference, and the batch is never in memory as a whole.
+    pub(super) fn run_streamed(
+        &self,
+        count: usize,
+        read: impl ReadImage,
+        output: ModelOutput,
+    ) -> Result<Vec<Vec<f32>>, BackendError> {
+        let mut rows = self.compute(count, read, output)?;
         if output == ModelOutput::Probabilities && !self.sessions.outputs_probabilities {
             rows.iter_mut().for_each(|logits| softmax(logits));
         }
         Ok(rows)
     }
-}
 
-impl OrtBackend {
     /// Splits a batch across the sessions. Returns the graph's raw output, which may be logits.
-    fn compute(&self, batch: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
-        let image_length = self.input.len();
-        let count = batch.len() / image_length;
-        let per_thread = &self.sessions.per_thread;
-        if per_thread.is_empty() || count < per_thread.len() {
-            let mut session = self.sessions.shared.lock();
-            let chunks = batch.chunks(self.sessions.batch_size * image_length);
-            let values = chunks.map(|images| self.run_chunk(&mut session, images, output));
-            return Ok(values.collect::<Result<Vec<_>, BackendError>>()?.concat());
-        }
+    fn compute(
+        &self,
+        count: usize,
+        read: impl ReadImage,
+        output: ModelOutput,
+    ) -> Result<Vec<Vec<f32>>, BackendError> {
+        let SessionPool { shared, per_thread, batch_size, .. } = &*self.sessions;
+        let is_parallel = !per_thread.is_empty() && count >= per_thread.len();
+        let sessions = if is_parallel { per_thread } else { std::slice::from_ref(shared) };
         // Guided self-scheduling: chunks shrink, so that all threads finish at about the same time.
-        let next = Mutex::new(0..count);
-        let take = || {
-            let mut rest = next.lock();
-            let chunk_size =
-                (rest.len() / (2 * per_thread.len())).clamp(1, self.sessions.batch_size);
-            let chunk = rest.start..count.min(rest.start + chunk_size);
-            rest.start = chunk.end;
-            (!chunk.is_empty()).then_some(chunk)
+        let shares = if is_parallel { 2 * sessions.len() } else { 1 };
+        let unread = Mutex::new((0..count, read));
+        let read_chunk = |pixels: &mut Vec<f32>| -> Result<Option<usize>, BackendError> {
+            let (rest, read) = &mut *unread.lock();
+            let Some(first) = rest.clone().next() else {
+                return Ok(None);
+            };
+            let chunk_size = (rest.len() / shares).clamp(1, *batch_size);
+            rest.start += chunk_size;
+            pixels.resize(chunk_size * self.input.len(), 0.0);
+            pixels.chunks_mut(self.input.len()).try_for_each(read)?;
+            Ok(Some(first))
         };
-        let compute = |index: usize| {
-            let mut session = per_thread[index].lock();
-            let chunks = std::iter::from_fn(take).map(|chunk| {
-                let images = &batch[chunk.start * image_length..chunk.end * image_length];
-                Ok((chunk.start, self.run_chunk(&mut session, images, output)?))
-            });
-            chunks.collect::<Result<Vec<_>, BackendError>>()
+        let compute = |session: &Mutex<Session>| {
+            let mut session = session.lock();
+            let mut pixels = Vec::new();
+            let mut chunks = Vec::new();
+            while let Some(first) = read_chunk(&mut pixels)? {
+                chunks.push((first, self.run_chunk(&mut session, &pixels, output)?));
+            }
+            Ok(chunks)
         };
-        let indices = (0..per_thread.len()).into_par_iter().with_max_len(1);
-        let mut chunks = indices.map(compute).collect::<Result<Vec<_>, BackendError>>()?.concat();
+        let chunks = sessions.par_iter().with_max_len(1).map(compute);
+        let mut chunks = chunks.collect::<Result<Vec<_>, BackendError>>()?.concat();
         chunks.sort_by_key(|(first, _)| *first);
         Ok(chunks.into_iter().flat_map(|(_, values)| values).collect())
     }
@@ -207,7 +239,8 @@ impl SessionPool {
                 scores => scores,
             },
         };
-        let image_bytes = process_memory("VmData:").saturating_sub(bytes).max(IMAGE_BYTES_MIN);
+        let activation_bytes = process_memory("VmData:").saturating_sub(bytes);
+        let image_bytes = activation_bytes.max(IMAGE_BYTES_MIN) + size_of_val(first) as u64;
         let image_time = (process_cpu_time() - time) / scores.len() as u32;
         let outputs_probabilities =
             description.outputs_probabilities || scores.iter().all(|it| is_distribution(it));

@@ -9,19 +9,21 @@
 //!
 //! Each model has its own process, so that a crash does not affect other models.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytemuck::{cast_slice, pod_collect_to_vec};
-use dlc_model::backend::{Backend, BackendError, ModelOutput, TextEncoderFn};
+use bytemuck::{cast_slice, cast_slice_mut, pod_collect_to_vec};
+use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput, TextEncoderFn};
 use dlc_model::heif;
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_protocol::client::TextEmbeddings;
 use dlc_protocol::types::Digest;
 use dlc_util::memory::available_memory;
-use dlc_util::sandbox::{CpuTimeLimit, SANDBOX_FLAG, Sandbox, SandboxError, limit_memory, serve};
+use dlc_util::sandbox::{
+    CpuTimeLimit, Request, SANDBOX_FLAG, Sandbox, SandboxError, limit_memory, read_all, serve,
+};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tch::Device;
@@ -43,8 +45,8 @@ const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(2);
 /// Limits for the `text` and `heif` workloads, enough for an image of 64 megapixels.
 const FIXED_TIME: Duration = Duration::from_secs(60);
 const FIXED_BYTES: u64 = 2 << 30;
-/// Batches are split into requests of about this size at most.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
+/// Added to the memory limit of an ONNX model, for its outputs and the allocator's overhead.
+const MEMORY_SLACK: u64 = 256 << 20;
 
 /// If this process was started as a sandbox, runs its workload and exits. Otherwise returns
 /// immediately. `main` must call this first.
@@ -75,7 +77,7 @@ fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(
     limit_memory(Some(FIXED_BYTES + stacks));
     serve(|request| {
         let _limit = CpuTimeLimit::for_process(FIXED_TIME)?;
-        handle(request)
+        handle(read_all(request)?)
     })
 }
 
@@ -156,6 +158,7 @@ fn serve_builtin(threads: &str, length: &str) -> io::Result<()> {
     })?;
     let length = length.parse().map_err(io::Error::other)?;
     serve::<BackendError>(|request| {
+        let request = read_all(request)?;
         let (manifest, weights) =
             request.split_at_checked(length).ok_or(SandboxError::MalformedMessage)?;
         let manifest = Manifest::parse(manifest, "the manifest")
@@ -164,8 +167,8 @@ fn serve_builtin(threads: &str, length: &str) -> io::Result<()> {
         drop(request);
         // The largest task that `classify` uses.
         let batch_size = 8 * compute_threads();
-        let pixels = vec![0.5; batch_size * manifest.input.len()];
-        backend.run(&pixels, ModelOutput::for_labels(&manifest))?;
+        let images = vec![vec![0.5; manifest.input.len()]; batch_size];
+        backend.run(&images, ModelOutput::for_labels(&manifest))?;
         Ok(Vec::new())
     })
 }
@@ -173,7 +176,6 @@ fn serve_builtin(threads: &str, length: &str) -> io::Result<()> {
 /// A proxy for an untrusted ONNX model that runs in its own sandbox process.
 pub(crate) struct SandboxedBackend {
     sandbox: Sandbox,
-    input: InputSpec,
 }
 
 impl SandboxedBackend {
@@ -186,7 +188,7 @@ impl SandboxedBackend {
         let input_toml = toml::to_string(&input).expect("an input specification is a table");
         let sandbox = Sandbox::new(&["onnx", &compute_threads().to_string(), &input_toml]);
         match sandbox.request(&[file]) {
-            Ok(_) => Ok(SandboxedBackend { sandbox, input }),
+            Ok(_) => Ok(SandboxedBackend { sandbox }),
             Err(BackendError::Sandbox(error)) if error.is_death() => {
                 Err(BackendError::DiedInWarmUp(error))
             }
@@ -196,19 +198,20 @@ impl SandboxedBackend {
 }
 
 impl Backend for SandboxedBackend {
-    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
-        let image_length = self.input.len();
-        let mut rows = Vec::new();
-        let images_per_request = (REQUEST_BYTES_MAX / size_of::<f32>() / image_length).max(1);
-        for chunk in pixels.chunks(images_per_request * image_length) {
-            let response = self.sandbox.request(&[cast_slice(chunk), &[output as u8]]);
-            let response =
-                response.map_err(|error| BackendError::FailedAfterWarmUp(Box::new(error)))?;
-            let values: Vec<f32> = pod_collect_to_vec(&response);
-            let length = values.len() / (chunk.len() / image_length);
-            rows.extend(values.chunks(length.max(1)).map(<[f32]>::to_vec));
-        }
-        Ok(rows)
+    fn run(
+        &self,
+        images: &[InputTensor],
+        output: ModelOutput,
+    ) -> Result<Vec<Vec<f32>>, BackendError> {
+        let tag = [output as u8];
+        let mut parts = vec![&tag[..]];
+        parts.extend(images.iter().map(|image| cast_slice::<f32, u8>(image)));
+        let response = self.sandbox.request(&parts);
+        let response =
+            response.map_err(|error| BackendError::FailedAfterWarmUp(Box::new(error)))?;
+        let values: Vec<f32> = pod_collect_to_vec(&response);
+        let length = values.len() / images.len().max(1);
+        Ok(values.chunks(length.max(1)).map(<[f32]>::to_vec).collect())
     }
 
     fn has_exited(&self) -> bool {
@@ -220,19 +223,28 @@ fn serve_onnx(threads: &str, input: &str) -> io::Result<()> {
     start_compute_threads(threads)?;
     let input: InputSpec = toml::from_str(input).map_err(io::Error::other)?;
     let mut loaded = None;
-    serve::<BackendError>(|mut request| {
-        let Some(backend): &Option<OrtBackend> = &loaded else {
-            loaded = Some(load_with_limits(&request, input)?);
-            return Ok(Vec::new());
-        };
-        let output = match request.pop() {
-            Some(tag) if tag == ModelOutput::Probabilities as u8 => ModelOutput::Probabilities,
-            Some(tag) if tag == ModelOutput::Embeddings as u8 => ModelOutput::Embeddings,
-            _ => return Err(SandboxError::MalformedMessage.into()),
-        };
-        let pixels: Vec<f32> = pod_collect_to_vec(&request);
-        Ok(cast_slice(&backend.run(&pixels, output)?.concat()).into())
+    serve::<BackendError>(|request| match &loaded {
+        Some(backend) => run_batch(backend, request),
+        None => {
+            loaded = Some(load_with_limits(&read_all(request)?, input)?);
+            Ok(Vec::new())
+        }
     })
+}
+
+/// Serves a batch. The request is one byte for the [`ModelOutput`], followed by the images.
+fn run_batch(backend: &OrtBackend, request: &mut Request) -> Result<Vec<u8>, BackendError> {
+    let malformed = |_| BackendError::from(SandboxError::MalformedMessage);
+    let mut tag = [0];
+    request.read_exact(&mut tag).map_err(malformed)?;
+    let output = match tag {
+        [tag] if tag == ModelOutput::Probabilities as u8 => ModelOutput::Probabilities,
+        [tag] if tag == ModelOutput::Embeddings as u8 => ModelOutput::Embeddings,
+        _ => return Err(SandboxError::MalformedMessage.into()),
+    };
+    let count = request.limit() as usize / size_of::<f32>() / backend.input.len();
+    let read = |image: &mut [f32]| request.read_exact(cast_slice_mut(image)).map_err(malformed);
+    Ok(cast_slice(&backend.run_streamed(count, read, output)?.concat()).into())
 }
 
 /// Loads and warms up a model under generous limits, then tightens them based on the measurements.
@@ -246,7 +258,7 @@ fn load_with_limits(file: &[u8], input: InputSpec) -> Result<OrtBackend, Backend
     // The other sessions only repeat what the first has done, so they need no limit.
     limit_memory(None);
     sessions.add_sessions(file)?;
-    let required = sessions.enable_limits() + 4 * REQUEST_BYTES_MAX as u64;
+    let required = sessions.enable_limits() + MEMORY_SLACK;
     limit_memory(Some(
         memory_budget().map_or(required, |memory_budget| memory_budget.min(required)),
     ));

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-use dlc_model::backend::{Backend, BackendError, ModelOutput};
+use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput};
 use dlc_model::manifest::{Architecture, InputSpec, Manifest};
 use dlc_util::process::LIBRARY_ENV;
 use rayon::prelude::*;
@@ -99,36 +99,36 @@ impl TorchBackend {
     /// back to the latter if there are fewer images than threads.
     fn compute_parallel(
         &self,
-        pixels: &[f32],
+        images: &[InputTensor],
         output: ModelOutput,
     ) -> Result<Vec<Vec<f32>>, TchError> {
-        let count = pixels.len() / self.input.len();
+        let count = images.len();
         let threads = compute_threads();
         let (_, device) = self.target;
         if count < threads || device.is_cuda() {
-            return self.compute(pixels, threads, output);
+            return self.compute(images, threads, output);
         }
         // Give each thread the same number of near-equal chunks, so that all finish together.
         let chunks = count.div_ceil(self.module.batch_size_max()).next_multiple_of(threads);
-        let start = |chunk: usize| chunk * count / chunks * self.input.len();
+        let start = |chunk: usize| chunk * count / chunks;
         // One Rayon job per chunk, so that idle threads can steal work from a slow core.
         let chunks = (0..chunks).into_par_iter().with_max_len(1);
         let outputs =
-            chunks.map(|chunk| self.compute(&pixels[start(chunk)..start(chunk + 1)], 1, output));
+            chunks.map(|chunk| self.compute(&images[start(chunk)..start(chunk + 1)], 1, output));
         Ok(outputs.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// Runs a batch on the calling thread, with up to `threads` intra-op threads.
     fn compute(
         &self,
-        pixels: &[f32],
+        images: &[InputTensor],
         threads: usize,
         output: ModelOutput,
     ) -> Result<Vec<Vec<f32>>, TchError> {
         set_intra_op_threads(threads);
         let InputSpec { channels, height, width, .. } = self.input;
         let shape = [-1, channels.into(), height.into(), width.into()];
-        let images = Tensor::f_from_slice(pixels)?.f_view(shape)?;
+        let images = Tensor::f_from_slice(&images.concat())?.f_view(shape)?;
         let images = images.f_to_dtype_layout(self.target, false, false)?;
         let rows = match output {
             ModelOutput::Probabilities => {
@@ -141,8 +141,12 @@ impl TorchBackend {
 }
 
 impl Backend for TorchBackend {
-    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
-        self.compute_parallel(pixels, output).map_err(torch_error)
+    fn run(
+        &self,
+        images: &[InputTensor],
+        output: ModelOutput,
+    ) -> Result<Vec<Vec<f32>>, BackendError> {
+        self.compute_parallel(images, output).map_err(torch_error)
     }
 }
 

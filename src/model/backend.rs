@@ -30,6 +30,9 @@ pub trait BackendLoader: Send {
     fn parallelism(&self) -> u16;
 }
 
+/// A preprocessed image, as a model takes it.
+pub type InputTensor = Vec<f32>;
+
 /// What a [`Backend`] computes for each image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ModelOutput {
@@ -51,13 +54,17 @@ impl ModelOutput {
 pub trait Backend: Send + Sync {
     /// Runs the model on a batch, and returns one vector per image.
     ///
-    /// `pixels` has the shape `[images, channels, height, width]`.
+    /// Each image has the shape `[channels, height, width]`.
     ///
     /// # Errors
     ///
     /// Fails for the whole batch if the runtime reports an error, or if a sandboxed model exceeds
     /// its time or memory limit.
-    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError>;
+    fn run(
+        &self,
+        images: &[InputTensor],
+        output: ModelOutput,
+    ) -> Result<Vec<Vec<f32>>, BackendError>;
 
     /// Returns whether the model's sandbox process has exited, in which case it must be reloaded.
     fn has_exited(&self) -> bool {

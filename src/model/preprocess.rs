@@ -153,26 +153,12 @@ fn corrupt(format: &'static str, message: &str) -> ImageError {
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn preprocess_image(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError> {
-    let mut tensor = Vec::with_capacity(manifest.input.len());
-    preprocess_into(bytes, manifest, &mut tensor)?;
-    Ok(tensor)
-}
-
-/// Like [`preprocess_image`], but appends to `tensor`.
-///
-/// # Errors
-///
-/// As for [`preprocess_image`]. On error, `tensor` is unchanged.
-pub fn preprocess_into(
-    bytes: &[u8],
-    manifest: &Manifest,
-    tensor: &mut Vec<f32>,
-) -> Result<(), ImageError> {
     let image = crop(bytes, &manifest.input)?;
     let channels = image.color().channel_count();
     let Manifest { mean, std, .. } = manifest;
-    append_planes(image.as_bytes(), channels, mean, std, tensor);
-    Ok(())
+    let mut tensor = Vec::with_capacity(manifest.input.len());
+    append_planes(image.as_bytes(), channels, mean, std, &mut tensor);
+    Ok(tensor)
 }
 
 /// Returns the image as the model sees it: upright, resized and cropped, but not normalized.

@@ -36,6 +36,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 const SUCCESS: u8 = 1;
 const FAILURE: u8 = 0;
 
+/// The unread bytes of a request. A workload may start on them while they are still arriving.
+pub type Request<'a> = io::Take<&'a UnixStream>;
+
 /// A failure of the sandbox itself, as opposed to an error that its workload returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SandboxError {
@@ -150,14 +153,31 @@ fn send(mut socket: &UnixStream, parts: &[&[u8]]) -> io::Result<()> {
     parts.iter().try_for_each(|part| socket.write_all(part))
 }
 
-fn receive(mut socket: &UnixStream) -> io::Result<Vec<u8>> {
+/// Reads the length of the next message, and returns a reader of its bytes.
+fn begin_message(mut socket: &UnixStream) -> io::Result<Request<'_>> {
     let mut length = [0; size_of::<usize>()];
     socket.read_exact(&mut length)?;
-    let length = usize::from_le_bytes(length);
+    Ok(socket.take(usize::from_le_bytes(length) as u64))
+}
+
+fn read_rest(message: &mut Request) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    bytes.try_reserve_exact(length)?;
-    socket.take(length as u64).read_to_end(&mut bytes)?;
-    if bytes.len() == length { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
+    bytes.try_reserve_exact(message.limit() as usize)?;
+    message.read_to_end(&mut bytes)?;
+    if message.limit() == 0 { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
+}
+
+fn receive(socket: &UnixStream) -> io::Result<Vec<u8>> {
+    read_rest(&mut begin_message(socket)?)
+}
+
+/// Reads a whole request into memory.
+///
+/// # Errors
+///
+/// Fails if it is cut off, or does not fit within the memory limit.
+pub fn read_all(request: &mut Request) -> Result<Vec<u8>, SandboxError> {
+    read_rest(request).map_err(|_| SandboxError::MalformedMessage)
 }
 
 fn send_response<E: Serialize>(socket: &UnixStream, result: Result<Vec<u8>, E>) -> io::Result<()> {
@@ -182,13 +202,19 @@ where
 /// # Errors
 ///
 /// Returns only with an error, normally because the parent has closed the socket.
-pub fn serve<E: Serialize>(mut work: impl FnMut(Vec<u8>) -> Result<Vec<u8>, E>) -> io::Result<()> {
+pub fn serve<E: Serialize>(
+    mut work: impl FnMut(&mut Request) -> Result<Vec<u8>, E>,
+) -> io::Result<()> {
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     // Make this process the OOM killer's first choice.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
-        send_response(&socket, work(receive(&socket)?))?;
+        let mut request = begin_message(&socket)?;
+        let result = work(&mut request);
+        // Work that fails may not have read its whole request.
+        io::copy(&mut request, &mut io::sink())?;
+        send_response(&socket, result)?;
     }
 }
 

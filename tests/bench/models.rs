@@ -50,7 +50,8 @@ fn ours(backend: Box<dyn Backend>, manifest: &Manifest) -> Runner {
     let manifest = manifest.clone();
     Box::new(move |count, seconds| {
         let batch = batch(count, &manifest);
-        let classify = || backend.run(&batch, ModelOutput::Probabilities).map(drop);
+        let images: Vec<Vec<f32>> = batch.chunks(manifest.input.len()).map(Vec::from).collect();
+        let classify = || backend.run(&images, ModelOutput::Probabilities).map(drop);
         time(count, seconds, || Ok(classify()?))
     })
 }

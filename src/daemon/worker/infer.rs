@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{Backend, BackendError, ModelOutput};
+use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput};
 use dlc_model::linear::stack_rows;
 use dlc_model::postprocess::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
@@ -25,10 +25,9 @@ pub(crate) struct DecodedTask {
     pub(crate) model: ModelKey,
     pub(crate) loaded: Arc<LoadedModel>,
     pub(crate) output_kind: OutputKind,
-    /// For each input in `pixels`, its index in the job.
+    /// For each input in `images`, its index in the job.
     pub(crate) indices: Vec<u32>,
-    /// The input tensors, concatenated.
-    pub(crate) pixels: Vec<f32>,
+    pub(crate) images: Vec<InputTensor>,
     /// When this node received the task.
     pub(crate) assigned_at: Time,
 }
@@ -51,7 +50,7 @@ pub(crate) fn run(
     Priority::Compute.apply();
     for task in tasks {
         shared.inference.begin_batch();
-        let outcomes = classify(&task.loaded, &task.pixels, task.output_kind);
+        let outcomes = classify(&task.loaded, &task.images, task.output_kind);
         let finished = shared.clock.now();
         shared.inference.end_batch(finished);
         let counters = &shared.counters;
@@ -80,25 +79,25 @@ pub(crate) fn run(
 
 fn classify(
     loaded: &LoadedModel,
-    pixels: &[f32],
+    images: &[InputTensor],
     output_kind: OutputKind,
 ) -> Result<Vec<Outcome>, TaskError> {
     let LoadedModel { backend, manifest } = loaded;
-    if pixels.is_empty() {
+    if images.is_empty() {
         // No input of the task could be decoded, and a linear head cannot take an empty matrix.
         return Ok(Vec::new());
     }
     if output_kind == OutputKind::Embedding {
-        let embeddings = embed(backend.as_ref(), pixels)?;
+        let embeddings = embed(backend.as_ref(), images)?;
         return Ok(embeddings.iter().map(|embedding| embedding_outcome(embedding)).collect());
     }
     let outputs = match &manifest.head {
         Some(head) => {
-            let embeddings = embed(backend.as_ref(), pixels)?;
+            let embeddings = embed(backend.as_ref(), images)?;
             let batch = stack_rows(&embeddings).map_err(|_| TaskError::RaggedEmbeddings)?;
             head.probabilities(&batch)
         }
-        None => backend.run(pixels, ModelOutput::Probabilities)?,
+        None => backend.run(images, ModelOutput::Probabilities)?,
     };
     let outcomes = outputs.iter().map(|output| {
         let labels = manifest.rank(output);
@@ -115,8 +114,8 @@ fn classify(
 }
 
 /// Computes L2-normalized embeddings.
-fn embed(model: &dyn Backend, pixels: &[f32]) -> Result<Vec<Vec<f32>>, BackendError> {
-    let mut embeddings = model.run(pixels, ModelOutput::Embeddings)?;
+fn embed(model: &dyn Backend, images: &[InputTensor]) -> Result<Vec<Vec<f32>>, BackendError> {
+    let mut embeddings = model.run(images, ModelOutput::Embeddings)?;
     embeddings.iter_mut().for_each(|embedding| normalize(embedding));
     Ok(embeddings)
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use dlc_model::backend::InputTensor;
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::{FILE_BYTES_MAX, normalize_pixels, preprocess_image};
 use dlc_protocol::scheduler::{AssignedInput, InputRef, Outcome};
@@ -13,8 +14,6 @@ use rayon::prelude::*;
 
 use crate::storage::reader::{ReadError, ReplicaReader, read_local};
 
-/// A preprocessed image: the model's input tensor.
-pub(crate) type InputTensor = Vec<f32>;
 /// The tensor of an input, or else the outcome to report for it.
 type Decoded = Result<InputTensor, Outcome>;
 

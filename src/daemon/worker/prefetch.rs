@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use dlc_model::backend::InputTensor;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey};
 use dlc_protocol::types::{Digest, Time};
 
-use super::inputs::{InputId, InputTensor, LocatedInput};
+use super::inputs::{InputId, LocatedInput};
 
 /// Cache capacity in bytes: at least this much, and this much per compute thread. The batch being
 /// decoded may exceed it.

@@ -82,13 +82,13 @@ impl PreprocessThread {
         let mut decoded = decoded.into_values();
         result.waited = self.reader.waited_since(assigned_at);
         let mut indices = Vec::new();
-        let mut pixels = Vec::with_capacity(inputs.len() * loaded.manifest.input.len());
+        let mut images = Vec::new();
         for (input, prefetched) in inputs.iter().zip(prefetched) {
             let mut next = || decoded.next().expect("one for each missing input");
             match prefetched.map_or_else(&mut next, Ok) {
                 Ok(decoded) => {
                     indices.push(input.index);
-                    pixels.extend(decoded);
+                    images.push(decoded);
                 }
                 Err(outcome) => result.rows.push((input.index, outcome)),
             }
@@ -102,7 +102,7 @@ impl PreprocessThread {
             loaded,
             output_kind: assignment.output_kind,
             indices,
-            pixels,
+            images,
             assigned_at,
         };
         self.infer.send(task).is_ok()

@@ -21,9 +21,9 @@ fn load(input: InputSpec, file: &[u8]) -> Result<OrtBackend, BackendError> {
 fn outputs_keep_input_order_with_any_thread_count() {
     let side = 4;
     let count = 7;
-    let mut images = vec![0.0; count * 3 * side * side];
-    for image in 0..count {
-        images[image * 3 * side * side + image % side] = 100.0;
+    let mut images = vec![vec![0.0; 3 * side * side]; count];
+    for (index, image) in images.iter_mut().enumerate() {
+        image[index % side] = 100.0;
     }
     for threads in [1, 3] {
         let threads = rayon::ThreadPoolBuilder::new().num_threads(threads).build();
@@ -31,7 +31,7 @@ fn outputs_keep_input_order_with_any_thread_count() {
             let model = load(input(3, 4), &columns(3, 4)).expect("valid");
             (1..=count)
                 .map(|count| {
-                    let images = &images[..count * 3 * side * side];
+                    let images = &images[..count];
                     model.run(images, ModelOutput::Probabilities).expect("probabilities")
                 })
                 .collect::<Vec<_>>()
@@ -58,7 +58,7 @@ fn softmax_is_applied_only_to_logits() {
         let output = value(&last.len().to_string(), 1, &[1, 2]);
         file(graph(&nodes, &[], &[value("x", 1, &[1, 3, 2, 2])], &[output]))
     };
-    let images = [0.0, 2.0].repeat(6);
+    let images = [[0.0, 2.0].repeat(6)];
     for (last, expected) in [
         (&["Relu"][..], [0.119, 0.881]),
         (&["Softmax"], [0.119, 0.881]),
@@ -158,7 +158,9 @@ fn logits_match_onnx_runtime_in_python() {
         let expected = read_floats(path.with_extension("logits"));
         let side = (images.len() / 9).isqrt() as u32;
         let model = load(input(3, side), &file).expect("usable");
-        let actual = model.compute(&images, ModelOutput::Probabilities).expect("logits").concat();
+        let images: Vec<InputTensor> = images.chunks(images.len() / 3).map(Vec::from).collect();
+        let actual = model.compute(images.len(), copy_from(&images), ModelOutput::Probabilities);
+        let actual = actual.expect("logits").concat();
         assert!(actual.iter().all(|logit| logit.is_finite()));
         let pairs = actual.iter().zip(&expected);
         let difference = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));

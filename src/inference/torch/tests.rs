@@ -40,7 +40,7 @@ pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) 
     let (manifest, weights) = read_model(models, name);
     let backend = load(&manifest, &weights).expect("valid");
     let pixels =
-        images.iter().flat_map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
+        images.iter().map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
     let pixels = Vec::from_iter(pixels);
     let outputs: Vec<Vec<f32>> = match &manifest.head {
         Some(head) => {
@@ -124,11 +124,12 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
         let images = Tensor::from_slice(&pixels).view(shape);
         let expected = tch::no_grad(|| reference.forward_t(&images, false)).log_softmax(1, None);
         let check = |backend: &TorchBackend, threads: usize, count: u32, tolerance: f64| {
-            let pixels = &pixels[..count as usize * manifest.input.len()];
+            let images = pixels.chunks(manifest.input.len()).take(count as usize);
+            let images: Vec<InputTensor> = images.map(<[f32]>::to_vec).collect();
             let threads = rayon::ThreadPoolBuilder::new().num_threads(threads).build();
             let actual = threads
                 .expect("started")
-                .install(|| backend.run(pixels, ModelOutput::Probabilities));
+                .install(|| backend.run(&images, ModelOutput::Probabilities));
             let actual = Tensor::from_slice2(&actual.expect("probabilities")).log();
             let difference = (actual - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);

@@ -343,16 +343,6 @@ fn corrupt_jpeg_is_rejected_instead_of_padded() {
 }
 
 #[test]
-fn preprocess_into_appends_and_changes_nothing_on_error() {
-    let manifest = manifest(3, 8, 8, 8);
-    let mut tensor = vec![7.0];
-    preprocess_into(&png(gradient(20, 10)), &manifest, &mut tensor).expect("accepted");
-    assert_eq!((tensor[0], tensor.len()), (7.0, 193));
-    preprocess_into(b"no image", &manifest, &mut tensor).expect_err("rejected");
-    assert_eq!(tensor.len(), 193);
-}
-
-#[test]
 fn jpeg_and_its_decoded_pixels_yield_the_same_tensor() {
     for (width, height) in [(45, 37), (64, 48), (15, 90)] {
         let file = jpeg(&textured(width, height).into());

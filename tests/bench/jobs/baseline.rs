@@ -9,7 +9,7 @@ use dlc_inference::ModelLoader;
 use dlc_model::backend::{Backend, ModelOutput};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::rank;
-use dlc_model::preprocess::preprocess_into;
+use dlc_model::preprocess::preprocess_image;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use test_support::models;
 
@@ -66,12 +66,12 @@ impl Baseline {
 
     /// Returns the CSV rows of one batch.
     fn classify(&self, backend: &dyn Backend, dir: &Path, names: &[String]) -> String {
-        let mut input = Vec::with_capacity(names.len() * self.manifest.input.len());
-        for name in names {
+        let preprocess = |name| {
             let bytes = std::fs::read(dir.join(name)).expect("read the file");
-            preprocess_into(&bytes, &self.manifest, &mut input).expect("an image");
-        }
-        let outputs = backend.run(&input, ModelOutput::Probabilities).expect("run inference");
+            preprocess_image(&bytes, &self.manifest).expect("an image")
+        };
+        let images: Vec<_> = names.iter().map(preprocess).collect();
+        let outputs = backend.run(&images, ModelOutput::Probabilities).expect("run inference");
         let mut rows = String::new();
         for (name, logits) in names.iter().zip(outputs) {
             let (label, confidence) = rank(&logits).expect("finite logits")[0];

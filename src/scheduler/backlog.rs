@@ -138,6 +138,11 @@ impl Backlog {
         self.by_state.get(state).map_or(0, BTreeSet::len)
     }
 
+    /// Returns the number of inputs that the job had at the last [`Backlog::handle_applied`].
+    pub(super) fn total(&self) -> u32 {
+        self.total
+    }
+
     /// Returns the number of inputs that are running or computed.
     pub(super) fn served(&self) -> u64 {
         self.count(|state| matches!(state, Running(_) | Computed)) as u64

@@ -497,15 +497,14 @@ impl Scheduler {
         self.jobs.retain(|id, _| unfinished.contains(id));
         let mut competition_stale = self.jobs.len() < count_before;
         for job in active_jobs() {
-            if !self.jobs.contains_key(&job.id) {
-                let mut active = ActiveJob::new(job);
-                // A worker may report a task before a new leader has applied its job.
-                for task in self.tasks_on_time(job.id) {
-                    active.backlog.start(job, &task.inputs);
-                }
-                self.jobs.insert(job.id, active);
+            // A worker may report a task before a new leader has applied its job, or its inputs.
+            let known = self.jobs.get(&job.id).map_or(0, |active| active.backlog.total());
+            let mut running: Vec<u32> = Vec::new();
+            if u64::from(known) < job.total {
+                let inputs = self.tasks_on_time(job.id).flat_map(|task| &task.inputs);
+                running.extend(inputs.filter(|input| **input >= known));
             }
-            let active = self.jobs.get_mut(&job.id).expect("the job was inserted above");
+            let active = self.jobs.entry(job.id).or_insert_with(|| ActiveJob::new(job));
             active.paused = job.paused;
             if active.share.weight != job.weight {
                 // Re-admit the job, so that it does not carry over its old lead or lag.
@@ -514,6 +513,7 @@ impl Scheduler {
                 active.competing = false;
             }
             active.backlog.handle_applied(job, job.row_count.saturating_sub(active.row_count));
+            active.backlog.start(job, &running);
             active.row_count = job.row_count;
             competition_stale |= active.sync_share();
         }

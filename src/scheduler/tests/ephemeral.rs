@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use dlc_protocol::scheduler::{LoggedRow, Outcome, OutputKind};
+use dlc_protocol::scheduler::{
+    AssignmentId, LoggedRow, Outcome, OutputKind, RunningTask, WorkerStatus,
+};
 use dlc_protocol::staging::{Delivery, RowCursor};
 use dlc_protocol::types::{JobId, ServerId, StorageId, Term};
 use test_fixtures::model;
@@ -72,6 +74,17 @@ fn inputs_can_be_added_but_only_by_their_holder() {
     assert_eq!(leader.inputs('a'), NO_INPUTS);
     leader.add_inputs('a', 3);
     assert_eq!(leader.inputs('a'), [1, 2]);
+}
+
+/// Seed 1508 of the simulator.
+#[test]
+fn a_task_may_be_reported_before_a_new_leader_has_applied_its_inputs() {
+    let mut leader = leader("ab", 1);
+    let id = AssignmentId { term: Term(0), counter: 1 };
+    let running = Some(RunningTask { id, job: JOB, inputs: vec![0] });
+    leader.report('a', WorkerStatus { running, ..leader.status(0) }, None);
+    leader.add_inputs('a', 2);
+    assert_eq!(leader.inputs('b'), [1]);
 }
 
 #[test]

@@ -11,8 +11,10 @@
 //! | [`sdfs`] | catalog commands and replication messages |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`staging`] | the images and rows of ephemeral jobs |
+//! | [`listing`] | inputs that nodes read in place, from a shared directory |
+//! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`patterns`] | dataset patterns and natural sort order |
-//! | [`result_csv`] | the format of result files |
+//! | [`result_csv`] | the CSV format of rows |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
 //! Messages are encoded with bincode. Sockets and encryption are in the crate `dlc-transport`.
@@ -31,12 +33,14 @@ pub mod client;
 mod counter;
 pub mod failpoints;
 mod frame;
+pub mod listing;
 pub mod log;
 pub mod membership;
 pub mod patterns;
 pub mod peer;
 pub mod raft;
 pub mod result_csv;
+pub mod results;
 pub mod scheduler;
 pub mod sdfs;
 pub mod staging;

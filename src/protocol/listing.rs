@@ -1,0 +1,163 @@
+//! Inputs that nodes read in place, from a directory that their owners have shared.
+//!
+//! ```text
+//!               List { after }             page
+//! coordinator ─────────────────► a node ─────────► coordinator ──► SDFS, and one log entry
+//! ```
+//!
+//! A node with the share lists the directory in a fixed order, one page at a time. The log names
+//! each page with its cursor, from which any other node can resume. Tasks carry [`SharedFile`]s, so
+//! no image passes the client or SDFS.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Digest, JobId};
+
+/// Maximum number of inputs in one page.
+pub const PAGE_INPUTS_MAX: usize = 10_000;
+/// A page takes no further file once its paths, labels and errors have this many bytes.
+pub const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of [`Witness`]es of a job.
+pub const WITNESSES_MAX: usize = 5;
+
+/// A path below a job's root, with `/` between its components. It need not be UTF-8.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RelativePath(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
+
+impl fmt::Display for RelativePath {
+    /// Invalid UTF-8 is escaped, as in `\xe9`, so that such names stay distinguishable.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut chunks = self.0.utf8_chunks();
+        chunks.try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
+    }
+}
+
+impl fmt::Debug for RelativePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.to_string())
+    }
+}
+
+/// What a change of a file alters, and all mounts of its file system agree on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileStamp {
+    /// The size in bytes.
+    pub bytes: u64,
+    /// The modification time, in milliseconds since 1970.
+    pub modified_ms: i64,
+}
+
+/// One input of a page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedFile {
+    /// The name of its row.
+    pub path: RelativePath,
+    /// Its ground-truth label, if the dataset has one for it.
+    pub truth: Option<String>,
+    /// The file as it was listed, or the message of its error row if it could not be examined.
+    pub stamp: Result<FileStamp, String>,
+}
+
+/// A file of the first page, by which other nodes recognize that they have the same directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Witness {
+    /// The file.
+    pub path: RelativePath,
+    /// Its size and time when it was hashed.
+    pub stamp: FileStamp,
+    /// The digest of its content.
+    pub digest: Digest,
+}
+
+/// The directory of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// An absolute path without `.`, `..` or a trailing slash.
+    pub root: Arc<str>,
+    /// `None` until the first page is committed. Empty if none of its files could be read.
+    pub witnesses: Option<Vec<Witness>>,
+}
+
+/// Whether a node can read a [`Source`]. Each reason is a phrase that follows the node's name, as
+/// in "cannot open /data: permission denied".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Access {
+    /// The node has the directory that the witnesses describe.
+    Ready,
+    /// The root is a readable directory with entries, and there are no witnesses yet.
+    Listable,
+    /// The root is not below one of the node's shares.
+    NotShared,
+    /// The root is missing, unreadable or empty, or is another directory than the listed one.
+    Unusable(String),
+    /// The mount does not respond, or the node lacks something that the files need.
+    Unavailable(String),
+}
+
+/// Asks a node for the next page of a job's inputs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListRequest {
+    /// The job.
+    pub job: JobId,
+    /// See [`Source::root`].
+    pub root: Arc<str>,
+    /// The cursor: the last file of the previous page, if there is one.
+    pub after: Option<RelativePath>,
+}
+
+/// The reply to a [`ListRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedPage {
+    /// The files after the cursor, in order. Empty only if this is the last page.
+    pub files: Vec<ListedFile>,
+    /// Whether no file follows.
+    pub is_last: bool,
+    /// Some of `files` if this is the first page, and otherwise none.
+    pub witnesses: Vec<Witness>,
+}
+
+/// An input that the worker reads in place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedFile {
+    /// The job whose [`Source`] the path is relative to.
+    pub job: JobId,
+    /// The file.
+    pub path: RelativePath,
+    /// See [`ListedFile::stamp`]. A file with another stamp gets an error row.
+    pub stamp: Result<FileStamp, String>,
+}
+
+/// Returns whether `path` is the directory `share` or lies below it. Both must be normalized like
+/// [`Source::root`].
+pub fn is_below(path: &str, share: &str) -> bool {
+    let rest = path.strip_prefix(share.trim_end_matches('/'));
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Normalizes `path` like [`Source::root`]. Returns `None` if it is relative or contains `..`.
+pub fn normalize_root(path: &str) -> Option<String> {
+    let components = path.strip_prefix('/')?.split('/').filter(|it| !matches!(*it, "" | "."));
+    let components: Vec<&str> = components.collect();
+    (!components.contains(&"..")).then(|| format!("/{}", components.join("/")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_match_whole_components() {
+        assert!(is_below("/data", "/data") && is_below("/data/a", "/data") && is_below("/a", "/"));
+        assert!(!is_below("/data2", "/data") && !is_below("/", "/data"));
+    }
+
+    #[test]
+    fn roots_are_absolute_and_never_go_up() {
+        assert_eq!(normalize_root("//data/./a/").as_deref(), Some("/data/a"));
+        assert_eq!(normalize_root("data"), None);
+        assert_eq!(normalize_root("/data/../etc"), None);
+    }
+}

@@ -1,0 +1,55 @@
+//! How the results of a job are stored in SDFS.
+//!
+//! The rows are in immutable *segments*. Each covers some of the inputs of one page, and is named
+//! after that page and its first input. The file `JOB.csv` holds the [`ResultSummary`], and is
+//! written last. A client streams the table from the segments, one page at a time.
+
+use serde::{Deserialize, Serialize};
+
+use crate::scheduler::{ModelKey, Outcome, OutputKind};
+use crate::types::JobId;
+
+/// A result row.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Row {
+    /// The index of the input in its job.
+    pub index: u32,
+    /// The input's path, relative to the dataset's directory or prefix.
+    pub file: String,
+    /// Its ground-truth label when the job began, if it had one.
+    pub truth: Option<String>,
+    /// The prediction or error for it.
+    pub outcome: Outcome,
+}
+
+/// Where the files of a job's rows were.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileLocation {
+    /// In SDFS, under this prefix followed by [`Row::file`]. The prefix may be empty.
+    Stored(String),
+    /// Below this shared directory.
+    Shared(String),
+}
+
+/// Describes the rows of an ended job. It outlives the job's model, dataset and history entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResultSummary {
+    /// The job.
+    pub job: JobId,
+    /// The model that computed the rows.
+    pub model: ModelKey,
+    /// The labels in its manifest.
+    pub labels: Vec<String>,
+    /// The dataset, as the user typed it.
+    pub dataset: String,
+    /// Where its files were.
+    pub location: FileLocation,
+    /// What was computed for each input.
+    pub output_kind: OutputKind,
+    /// The number of labels per row that the user asked for, at least 1.
+    pub top: u8,
+    /// The number of rows in all segments.
+    pub rows: u64,
+    /// Whether every input has a row, as opposed to a job that was cancelled or has failed.
+    pub is_complete: bool,
+}

@@ -31,7 +31,8 @@ impl fmt::Display for RelativePath {
     /// Invalid UTF-8 is escaped, as in `\xe9`, so that such names stay distinguishable.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut chunks = self.0.utf8_chunks();
-        chunks.try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
+        chunks
+            .try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
     }
 }
 

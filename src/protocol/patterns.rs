@@ -6,9 +6,9 @@ use std::cmp::Ordering;
 ///
 /// Runs of ASCII digits compare as numbers of any length, and everything else compares bytewise.
 /// The order is total: names that differ only in leading zeros fall back to byte order.
-pub fn compare_natural(left: &str, right: &str) -> Ordering {
-    let mut a = left.as_bytes();
-    let mut b = right.as_bytes();
+pub fn compare_natural(left: impl AsRef<[u8]>, right: impl AsRef<[u8]>) -> Ordering {
+    let mut a = left.as_ref();
+    let mut b = right.as_ref();
     while let (Some(&x), Some(&y)) = (a.first(), b.first()) {
         let order = if x.is_ascii_digit() && y.is_ascii_digit() {
             let (first, rest_a) = split_number(a);
@@ -27,7 +27,7 @@ pub fn compare_natural(left: &str, right: &str) -> Ordering {
             return order;
         }
     }
-    (a.len().cmp(&b.len())).then_with(|| left.cmp(right))
+    (a.len().cmp(&b.len())).then_with(|| left.as_ref().cmp(right.as_ref()))
 }
 
 /// Splits `text` into its leading digits, stripped of leading zeros, and the remainder.

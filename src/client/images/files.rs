@@ -17,12 +17,15 @@ use dlc_model::preprocess::{
 };
 use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
 use dlc_protocol::types::Digest;
+pub use dlc_source::names::{
+    SORT_RECORD_FILE, has_image_extension, has_raw_extension, is_ignored_directory, is_ignored_name,
+};
 use dlc_util::progress;
 use parking_lot::Mutex;
 
 pub use self::input::{InputError, InputFile};
+pub use self::walk::find;
 pub(crate) use self::walk::find_each;
-pub use self::walk::{SORT_RECORD_FILE, find, is_ignored_directory, is_ignored_name};
 
 /// Bytes needed to detect a file's format.
 const HEADER_BYTES: u64 = 64;
@@ -213,25 +216,6 @@ pub fn thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageE
         image = image.thumbnail(side, side);
     }
     Ok(to_jpeg(image, quality))
-}
-
-/// Returns whether `path` has the extension of an image format, supported or not.
-pub fn has_image_extension(path: &Path) -> bool {
-    const EXTENSIONS: &str =
-        " jpg jpeg jpe jfif png webp gif bmp tif tiff heic heif hif avif jxl jp2 psd ";
-    has_raw_extension(path) || has_extension(path, EXTENSIONS)
-}
-
-/// Returns whether `path` has the extension of a camera raw format.
-pub fn has_raw_extension(path: &Path) -> bool {
-    const EXTENSIONS: &str = " 3fr arw cr2 cr3 crw dcr dng erf fff iiq kdc mef mos mrw nef nrw \
-                              orf pef raf raw rw2 rwl sr2 srf srw x3f ";
-    has_extension(path, EXTENSIONS)
-}
-
-fn has_extension(path: &Path, extensions: &str) -> bool {
-    let extension = path.extension().unwrap_or_default().to_string_lossy();
-    extensions.contains(&format!(" {} ", extension.to_lowercase()))
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ proptest! {
 
     #[test]
     fn plain_numbers_compare_by_value(a: u64, b: u64) {
-        let order = compare_natural(&format!("x{a}y"), &format!("x{b}y"));
+        let order = compare_natural(format!("x{a}y"), format!("x{b}y"));
         prop_assert_eq!(order, a.cmp(&b));
     }
 }

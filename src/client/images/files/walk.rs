@@ -5,13 +5,15 @@
 //! apart by their canonical paths, because some network file systems repeat inode numbers.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::{DirEntry, FileType};
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dlc_protocol::patterns::compare_natural;
+use dlc_source::names::{is_ignored_directory, is_ignored_name, is_metadata};
 use dlc_util::progress;
 use dlc_util::terminal::notice;
 use indicatif::ProgressBar;
@@ -19,8 +21,6 @@ use indicatif::ProgressBar;
 use super::input::{Directory, InputError, InputFile};
 use super::{FileContent, unreadable_message};
 
-/// The file in a `--sort-into` directory that records the origin of each copy.
-pub const SORT_RECORD_FILE: &str = ".dlc-sorted.csv";
 /// Maximum number of empty directories, and of broken links, that are named. The rest are counted.
 const NAMED_MAX: usize = 20;
 
@@ -86,7 +86,6 @@ enum Entry {
 /// An item of a directory listing.
 struct Child {
     name: OsString,
-    sort_key: String,
     file_type: FileType,
 }
 
@@ -161,7 +160,7 @@ impl Walk {
             self.empty_directories.push(path.into());
         }
         self.bar.inc(children.iter().filter(|child| !child.file_type.is_dir()).count() as u64);
-        children.sort_by(|a, b| compare_natural(&a.sort_key, &b.sort_key));
+        children.sort_by(|a, b| compare_natural(a.name.as_bytes(), b.name.as_bytes()));
         for child in children {
             let file = InputFile::new(path.join(child.name), &directory);
             self.visit(file, child.file_type, entries)?;
@@ -282,26 +281,7 @@ fn name_paths(mut paths: Vec<PathBuf>, kind: &str) {
 fn list(directory: &Path) -> io::Result<Vec<Child>> {
     let child = |entry: io::Result<DirEntry>| {
         let entry = entry?;
-        let name = entry.file_name();
-        Ok(Child { sort_key: name.to_string_lossy().into(), name, file_type: entry.file_type()? })
+        Ok(Child { name: entry.file_name(), file_type: entry.file_type()? })
     };
     directory.read_dir()?.map(child).collect()
-}
-
-/// Returns whether a file with this name describes the neighboring images.
-fn is_metadata(name: &OsStr) -> bool {
-    name.as_encoded_bytes().ends_with(b".xmp") || name == SORT_RECORD_FILE
-}
-
-/// Returns whether a walk skips this directory, for its name or as the output of `--sort-into`.
-pub fn is_ignored_directory(path: &Path) -> bool {
-    is_ignored_name(path.file_name().unwrap_or_default()) || path.join(SORT_RECORD_FILE).exists()
-}
-
-/// Returns whether `name` is hidden, or is that of a thumbnail cache, a trash or a snapshot
-/// directory.
-pub fn is_ignored_name(name: &OsStr) -> bool {
-    const NAMES: [&str; 6] =
-        ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
-    name.as_encoded_bytes().starts_with(b".") || NAMES.iter().any(|known| name == *known)
 }

@@ -1,0 +1,157 @@
+//! The faults of a file, and those of this machine's access to a directory.
+
+use std::path::PathBuf;
+
+use dlc_protocol::listing::Access;
+use rustix::io::Errno;
+
+use crate::shares::ShareError;
+use crate::threads::STALL_TIME;
+
+/// Why one file or subdirectory cannot be an input. The message is meant for its error row.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FileError {
+    /// Nothing is at the path, or at the end of its symbolic links.
+    #[error("the file was deleted, or is a broken symbolic link")]
+    Missing,
+    /// It exists, but cannot be opened or read.
+    #[error("the file or directory cannot be read: {0}")]
+    Unreadable(Errno),
+    /// It is a pipe, a device or a directory.
+    #[error("not a regular file")]
+    NotRegular,
+    /// Its real path is outside all shares.
+    #[error("this symbolic link leaves the shared directories: share its target too")]
+    LeavesShares,
+    /// See [`Walk`](crate::Walk).
+    #[error(
+        "this link to a directory is inside another linked directory, and is not followed: link to \
+         its target directly"
+    )]
+    NestedLink,
+    /// Its size or time differs from the listed one, or changed while it was read.
+    #[error("the file has changed since it was listed: run the same command again")]
+    Changed,
+}
+
+/// Why this machine cannot use a directory. Each message can follow the name of a node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RootError {
+    /// The path, or its real path, is outside all shares.
+    #[error("cannot read {0}, which is not below a shared directory: add it with --share")]
+    NotShared(PathBuf),
+    /// The share has come to contain the node's own files since the start.
+    #[error(transparent)]
+    Share(#[from] ShareError),
+    /// The directory is missing or unreadable.
+    #[error("cannot open {path}: {cause}")]
+    Open {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: Errno,
+    },
+    /// The directory has no entries, like a mount point without its file system.
+    #[error("cannot list {0}, which is empty: is its disk mounted?")]
+    Empty(PathBuf),
+    /// The path leads to another directory than before.
+    #[error("cannot read {0}, which was replaced by another directory: is its disk mounted?")]
+    Replaced(PathBuf),
+    /// The witnesses show that the path leads to another directory than on the node that listed it.
+    #[error(
+        "cannot use {path}, which is not the listed directory ({file} {reason}): check its mount"
+    )]
+    Different {
+        /// The directory.
+        path: PathBuf,
+        /// A witness that does not match.
+        file: String,
+        /// How it differs.
+        reason: &'static str,
+    },
+    /// The file system is disconnected, or this process is out of a resource.
+    #[error("cannot read {path}: {cause}")]
+    Unavailable {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: Errno,
+    },
+    /// An access to the share has not returned.
+    #[error(
+        "cannot read {0}, which has not responded for {seconds} s: check its disk or network share",
+        seconds = STALL_TIME.as_secs()
+    )]
+    Stalled(PathBuf),
+    /// The kernel or a seccomp filter refuses `openat2`.
+    #[error(
+        "cannot read shares without the system call openat2: use Linux 5.6, and allow the call"
+    )]
+    NoOpenat2,
+}
+
+impl RootError {
+    /// Returns the fault of this machine that `cause` shows, if it cannot be that of one file.
+    pub(crate) fn of_machine(path: impl Into<PathBuf>, cause: Errno) -> Option<RootError> {
+        const CAUSES: [Errno; 18] = [
+            Errno::NOTCONN,
+            Errno::STALE,
+            Errno::TIMEDOUT,
+            Errno::CONNABORTED,
+            Errno::CONNREFUSED,
+            Errno::CONNRESET,
+            Errno::HOSTDOWN,
+            Errno::HOSTUNREACH,
+            Errno::NETDOWN,
+            Errno::NETUNREACH,
+            Errno::NOLINK,
+            Errno::SHUTDOWN,
+            Errno::NODEV,
+            Errno::NOKEY,
+            Errno::KEYEXPIRED,
+            Errno::MFILE,
+            Errno::NFILE,
+            Errno::NOMEM,
+        ];
+        if cause == Errno::NOSYS {
+            return Some(RootError::NoOpenat2);
+        }
+        CAUSES.contains(&cause).then(|| RootError::Unavailable { path: path.into(), cause })
+    }
+
+    /// Classifies the failure to open or list the directory `path` itself.
+    pub(crate) fn of_directory(path: impl Into<PathBuf>, cause: Errno) -> RootError {
+        let path = path.into();
+        match cause {
+            Errno::XDEV => RootError::NotShared(path),
+            Errno::IO => RootError::Unavailable { path, cause },
+            _ => RootError::of_machine(&path, cause).unwrap_or(RootError::Open { path, cause }),
+        }
+    }
+
+    /// Returns what a node with this error reports to the coordinator.
+    pub fn access(&self) -> Access {
+        match self {
+            RootError::NotShared(_) => Access::NotShared,
+            RootError::Share(_)
+            | RootError::Open { .. }
+            | RootError::Empty(_)
+            | RootError::Replaced(_)
+            | RootError::Different { .. } => Access::Unusable(self.to_string()),
+            RootError::Unavailable { .. } | RootError::Stalled(_) | RootError::NoOpenat2 => {
+                Access::Unavailable(self.to_string())
+            }
+        }
+    }
+}
+
+/// Why a file was not read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SourceError {
+    /// The file's fault.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// This machine's fault.
+    #[error(transparent)]
+    Root(#[from] RootError),
+}

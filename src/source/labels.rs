@@ -1,0 +1,151 @@
+//! The ground-truth labels of the files in a directory.
+
+use std::collections::HashMap;
+use std::io::Read;
+
+use dlc_protocol::listing::RelativePath;
+use dlc_protocol::scheduler::TEXT_MAX;
+use dlc_protocol::types::Digest;
+
+use crate::error::{FileError, SourceError};
+use crate::open;
+use crate::root::Root;
+
+/// The table of labels in a root, with the columns `file` and `label`.
+pub const LABELS_FILE: &str = "labels.csv";
+
+/// Why a [`LABELS_FILE`] cannot be used. The dataset then has no labels.
+#[derive(Debug, thiserror::Error)]
+pub enum LabelsError {
+    /// The file exists but cannot be read, or the root has failed.
+    #[error("cannot use {LABELS_FILE}: {0}")]
+    Unreadable(#[from] SourceError),
+    /// It is not valid CSV.
+    #[error("cannot use {LABELS_FILE}: {0}")]
+    Malformed(#[from] csv::Error),
+    /// Its header lacks this column.
+    #[error("cannot use {LABELS_FILE}, which has no column {0:?}: its header must be file,label")]
+    MissingColumn(&'static str),
+    /// The label on this line is not UTF-8, or is too long.
+    #[error(
+        "cannot use {LABELS_FILE}: the label on line {0} must be UTF-8 of at most {TEXT_MAX} bytes"
+    )]
+    InvalidLabel(u64),
+    /// A file has two different labels.
+    #[error(
+        "cannot use {LABELS_FILE}: line {line} gives {file} a second label: remove one of them"
+    )]
+    Contradictory {
+        /// The line of the second label.
+        line: u64,
+        /// The file.
+        file: String,
+    },
+}
+
+/// The labels of a dataset. The default is none.
+#[derive(Debug, Default)]
+pub struct Labels(Origin);
+
+#[derive(Debug, Default)]
+enum Origin {
+    #[default]
+    Nowhere,
+    Subdirectories,
+    Table {
+        /// Indexes into `labels`.
+        files: HashMap<PathKey, u32>,
+        labels: Vec<String>,
+    },
+}
+
+/// The start of a path's digest. For ten million files, the paths themselves would take a gigabyte.
+type PathKey = [u8; 16];
+
+fn path_key(path: &[u8]) -> PathKey {
+    let digest = Digest::of(path);
+    std::array::from_fn(|index| digest.0[index])
+}
+
+impl Labels {
+    /// Reads the [`LABELS_FILE`] in `root`. Without one, the label of a file is the subdirectory of
+    /// the root that it is below.
+    ///
+    /// # Errors
+    /// The file is unusable. Callers report that, and continue with [`Labels::default`].
+    pub fn load(root: &Root) -> Result<Labels, LabelsError> {
+        let mut file = match root.open_file(&RelativePath(LABELS_FILE.as_bytes().into())) {
+            Err(SourceError::File(FileError::Missing)) => {
+                return Ok(Labels(Origin::Subdirectories));
+            }
+            file => file?,
+        };
+        let labels = Labels::parse(&mut file);
+        if let Err(LabelsError::Malformed(error)) = &labels
+            && let csv::ErrorKind::Io(error) = error.kind()
+        {
+            return Err(root.blame(open::errno(error)).into());
+        }
+        file.check_unchanged()?;
+        labels
+    }
+
+    /// Parses the content of a [`LABELS_FILE`]. Other columns are ignored, and an empty cell is no
+    /// label.
+    ///
+    /// # Errors
+    /// It is malformed, lacks a column, or contradicts itself.
+    pub fn parse(table: impl Read) -> Result<Labels, LabelsError> {
+        let mut reader = csv::Reader::from_reader(table);
+        let header = reader.byte_headers()?;
+        let column = |name: &'static str| {
+            let is_it = |cell: &[u8]| cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes());
+            header.iter().position(is_it).ok_or(LabelsError::MissingColumn(name))
+        };
+        let file_column = column("file")?;
+        let label_column = column("label")?;
+        let mut files = HashMap::new();
+        let mut labels: Vec<String> = Vec::new();
+        let mut indexes: HashMap<String, u32> = HashMap::new();
+        let mut record = csv::ByteRecord::new();
+        while reader.read_byte_record(&mut record)? {
+            let line = record.position().map_or(0, csv::Position::line);
+            let file = &record[file_column];
+            let label = str::from_utf8(&record[label_column]).ok().map(str::trim);
+            let label = label.filter(|label| label.len() <= TEXT_MAX);
+            let label = label.ok_or(LabelsError::InvalidLabel(line))?;
+            if label.is_empty() || file.is_empty() {
+                continue;
+            }
+            let index = *indexes.entry(label.into()).or_insert_with(|| {
+                labels.push(label.into());
+                labels.len() as u32 - 1
+            });
+            if files.insert(path_key(&normalize(file)), index).is_some_and(|old| old != index) {
+                let file = String::from_utf8_lossy(file).into();
+                return Err(LabelsError::Contradictory { line, file });
+            }
+        }
+        Ok(Labels(Origin::Table { files, labels }))
+    }
+
+    /// Returns the label of a file, if it has one.
+    pub fn get(&self, file: &RelativePath) -> Option<String> {
+        match &self.0 {
+            Origin::Nowhere => None,
+            Origin::Subdirectories => {
+                let end = file.0.iter().position(|byte| *byte == b'/')?;
+                Some(RelativePath(file.0[..end].into()).to_string())
+            }
+            Origin::Table { files, labels } => {
+                files.get(&path_key(&file.0)).map(|index| labels[*index as usize].clone())
+            }
+        }
+    }
+}
+
+/// Removes `./` and repeated slashes.
+fn normalize(path: &[u8]) -> Vec<u8> {
+    let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
+    names.collect::<Vec<_>>().join(&b'/')
+}

@@ -1,0 +1,48 @@
+//! What the name of a file says: whether it is an image, and whether a walk skips it.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+/// The file in a `--sort-into` directory that records the origin of each copy.
+pub const SORT_RECORD_FILE: &str = ".dlc-sorted.csv";
+
+/// Returns whether a file with this name describes the neighboring images.
+pub fn is_metadata(name: &OsStr) -> bool {
+    name.as_encoded_bytes().ends_with(b".xmp") || name == SORT_RECORD_FILE
+}
+
+/// Returns whether a walk skips this directory, for its name or as the output of `--sort-into`.
+pub fn is_ignored_directory(path: &Path) -> bool {
+    is_ignored_name(path.file_name().unwrap_or_default()) || path.join(SORT_RECORD_FILE).exists()
+}
+
+/// Returns whether `name` is hidden, or is that of a thumbnail cache, a trash or a snapshot
+/// directory.
+pub fn is_ignored_name(name: &OsStr) -> bool {
+    const NAMES: [&str; 6] =
+        ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
+    name.as_encoded_bytes().starts_with(b".") || NAMES.iter().any(|known| name == *known)
+}
+
+/// Returns whether `path` has the extension of an image format, supported or not.
+pub fn has_image_extension(path: &Path) -> bool {
+    const EXTENSIONS: [&str; 17] = [
+        "jpg", "jpeg", "png", "jpe", "jfif", "webp", "gif", "bmp", "tif", "tiff", "heic", "heif",
+        "hif", "avif", "jxl", "jp2", "psd",
+    ];
+    has_extension(path, &EXTENSIONS) || has_raw_extension(path)
+}
+
+/// Returns whether `path` has the extension of a camera raw format.
+pub fn has_raw_extension(path: &Path) -> bool {
+    const EXTENSIONS: [&str; 26] = [
+        "3fr", "arw", "cr2", "cr3", "crw", "dcr", "dng", "erf", "fff", "iiq", "kdc", "mef", "mos",
+        "mrw", "nef", "nrw", "orf", "pef", "raf", "raw", "rw2", "rwl", "sr2", "srf", "srw", "x3f",
+    ];
+    has_extension(path, &EXTENSIONS)
+}
+
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    let extension = path.extension().unwrap_or_default();
+    extensions.iter().any(|known| extension.eq_ignore_ascii_case(known))
+}

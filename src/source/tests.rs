@@ -1,0 +1,241 @@
+//! Walks, labels, confinement and witnesses, on real directories.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use dlc_protocol::listing::{PAGE_INPUTS_MAX, RelativePath};
+use rustix::fs::{CWD, FileType, Mode};
+use tempfile::TempDir;
+
+use super::*;
+
+const PNG: &[u8] = b"\x89PNG\r\n\x1a\n";
+
+/// A directory of which `share` and `second` are shared.
+struct Tree(TempDir);
+
+impl Tree {
+    fn with_images(paths: &[&str]) -> Tree {
+        let tree = Tree(tempfile::tempdir().unwrap());
+        paths.iter().for_each(|path| tree.write(path, PNG));
+        tree
+    }
+
+    fn at(&self, path: &str) -> PathBuf {
+        self.0.path().join(path)
+    }
+
+    fn write(&self, path: &str, content: &[u8]) {
+        fs::create_dir_all(self.at(path).parent().unwrap()).unwrap();
+        fs::write(self.at(path), content).unwrap();
+    }
+
+    /// Creates a link with an absolute target.
+    fn link(&self, path: &str, target: &str) {
+        symlink(self.at(target), self.at(path)).unwrap();
+    }
+
+    fn shares(&self) -> Shares {
+        Shares::new(&[self.at("share"), self.at("second")], &[]).unwrap()
+    }
+
+    fn root(&self, path: &str) -> Root {
+        Root::shared(&self.shares(), &self.at(path)).unwrap()
+    }
+}
+
+fn relative(path: &str) -> RelativePath {
+    RelativePath(path.as_bytes().into())
+}
+
+/// Returns each entry's path, followed by its error if it has one.
+fn walk(root: Root, after: Option<&str>) -> Vec<String> {
+    let describe = |entry: Result<Entry, RootError>| match entry.unwrap() {
+        Entry { path, stamp: Ok(_) } => path.to_string(),
+        Entry { path, stamp: Err(error) } => format!("{path} {error:?}"),
+    };
+    Walk::new(root, after.map(relative).as_ref()).unwrap().map(describe).collect()
+}
+
+fn read(root: &Root, path: &str) -> Result<Vec<u8>, SourceError> {
+    root.open_file(&relative(path))?.read_up_to(u64::MAX)
+}
+
+#[test]
+fn a_walk_has_one_order_and_resumes_after_any_path() {
+    let expected = ["a2/x.png", "a2/y/1.png", "a2.png", "a10.png", "b/no extension", "c.NEF"];
+    let tree = Tree::with_images(&["share/.hidden.png", "share/@eaDir/a.png", "share/s/a.png"]);
+    expected.iter().for_each(|path| tree.write(&format!("share/{path}"), PNG));
+    for path in ["share/notes", "share/s/.dlc-sorted.csv", "share/c.NEF"] {
+        tree.write(path, b"text");
+    }
+    assert_eq!(walk(tree.root("share"), None), expected);
+    for (index, after) in expected.into_iter().enumerate() {
+        assert_eq!(walk(tree.root("share"), Some(after)), expected[index + 1..]);
+    }
+    assert_eq!(walk(tree.root("share"), Some("a2/xx deleted/a.png")), expected[1..]);
+    assert_eq!(walk(tree.root("share"), Some("a2")), expected[2..], "an unreadable directory");
+}
+
+#[test]
+fn links_are_followed_once_and_never_silently_lost() {
+    let tree = Tree::with_images(&[
+        "share/root/real/a.png",
+        "share/root/.store/h.png",
+        "share/other/b.png",
+        "second/c.png",
+        "secret/d.png",
+    ]);
+    for (path, target) in [
+        ("root/alias", "share/root/real"),
+        ("root/broken", "nowhere"),
+        ("root/broken.png", "nowhere"),
+        ("root/escape", "secret"),
+        ("root/file.png", "second/c.png"),
+        ("root/hidden", "share/root/.store"),
+        ("root/one", "share/other"),
+        ("root/two", "share/other"),
+        ("root/up", "share"),
+        ("other/nested", "second"),
+        ("other/self", "share/other"),
+    ] {
+        tree.link(&format!("share/{path}"), target);
+    }
+    let mut expected = [
+        "broken.png Missing",
+        "escape LeavesShares",
+        "file.png",
+        "hidden/h.png",
+        "one/b.png",
+        "one/nested NestedLink",
+        "real/a.png",
+        "two/b.png",
+        "two/nested NestedLink",
+    ];
+    assert_eq!(walk(tree.root("share/root"), None), expected);
+    assert_eq!(walk(tree.root("share/root"), Some("one/b.png")), expected[5..]);
+    expected[1] = "escape/d.png";
+    assert_eq!(walk(Root::local(&tree.at("share/root")).unwrap(), None), expected);
+}
+
+#[test]
+fn only_regular_files_below_a_share_are_read() {
+    let tree = Tree::with_images(&["share/a.png", "share/root/b.png", "second/c.png", "out/d.png"]);
+    tree.link("share/root/absolute", "share/a.png");
+    tree.link("share/root/second", "second");
+    tree.link("share/root/out", "out");
+    symlink("../a.png", tree.at("share/root/relative")).unwrap();
+    rustix::fs::mknodat(CWD, tree.at("share/root/pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let root = tree.root("share/root");
+    for path in ["b.png", "absolute", "relative", "second/c.png"] {
+        assert_eq!(read(&root, path).as_deref(), Ok(PNG), "{path}");
+    }
+    for path in ["out/d.png", "../../out/d.png", tree.at("out/d.png").to_str().unwrap()] {
+        assert_eq!(read(&root, path), Err(FileError::LeavesShares.into()), "{path}");
+    }
+    assert_eq!(read(&root, "pipe"), Err(FileError::NotRegular.into()));
+    for path in ["out", "share/root/out", "share/.."] {
+        let error = Root::shared(&tree.shares(), &tree.at(path)).err();
+        assert!(matches!(error, Some(RootError::NotShared(_))), "{path}: {error:?}");
+    }
+}
+
+#[test]
+fn a_lost_root_is_told_from_a_lost_or_changed_file() {
+    let tree = Tree::with_images(&["share/a.png", "share/b/c.png"]);
+    let root = tree.root("share");
+    assert_eq!(read(&root, "none.png"), Err(FileError::Missing.into()));
+    let file = root.open_file(&relative("a.png")).unwrap();
+    fs::File::open(tree.at("share/a.png")).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    assert_eq!(file.read_up_to(u64::MAX), Err(FileError::Changed.into()));
+    let mut walk = Walk::new(tree.root("share"), None).unwrap();
+    assert!(walk.next().unwrap().is_ok());
+    fs::remove_dir_all(tree.at("share")).unwrap();
+    tree.write("share/not mounted", b"");
+    let replaced = RootError::Replaced(tree.at("share"));
+    assert_eq!(read(&root, "a.png"), Err(replaced.clone().into()));
+    assert_eq!(walk.collect::<Vec<_>>(), [Err(replaced)]);
+}
+
+#[test]
+fn a_share_never_contains_a_private_path() {
+    let tree = Tree::with_images(&["home/keys/key", "home/photos/a.png"]);
+    tree.link("alias", "home");
+    let private = [tree.at("alias/keys/key"), tree.at("run/not yet")];
+    let share = |path: &Path| Shares::new(&[path.into()], &private);
+    for path in ["home", "alias", "home/keys", "run", "home/photos/..", "/"] {
+        assert!(matches!(share(&tree.at(path)), Err(ShareError::Private { .. })), "{path}");
+    }
+    assert_eq!(share(&tree.at("alias/photos")).unwrap().paths().len(), 2, "with its real path");
+    let shares = share(&tree.at("later")).unwrap();
+    tree.link("later", "home");
+    assert!(matches!(Root::shared(&shares, &tree.at("later/photos")), Err(RootError::Share(_))));
+}
+
+#[test]
+fn labels_come_from_the_table_or_else_from_subdirectories() {
+    let tree = Tree::with_images(&["share/cat/x/a.png"]);
+    let labels = |paths: [&str; 3]| {
+        let labels = Labels::load(&tree.root("share")).unwrap();
+        paths.map(|path| labels.get(&relative(path)).unwrap_or_else(|| "none".into()))
+    };
+    assert_eq!(labels(["cat/x/a.png", "dog/b.png", "c.png"]), ["cat", "dog", "none"]);
+    let table = "\u{feff}label,size,file\r\n tiger ,1,./cat/x/a.png\r\n,2,dog/b.png\r\nx,3,\"c,\"";
+    tree.write("share/labels.csv", table.as_bytes());
+    assert_eq!(labels(["cat/x/a.png", "dog/b.png", "c,"]), ["tiger", "none", "x"]);
+    let error = |table: &[u8]| Labels::parse(table).unwrap_err();
+    assert!(matches!(error(b"name,label\n"), LabelsError::MissingColumn("file")));
+    assert!(matches!(error(b"file,label\na\n"), LabelsError::Malformed(_)));
+    assert!(matches!(error(b"file,label\na,\xe9\n"), LabelsError::InvalidLabel(2)));
+    let twice = error(b"file,label\na,x\na,x\n./a,y\n");
+    assert!(matches!(twice, LabelsError::Contradictory { line: 4, .. }), "{twice}");
+}
+
+#[test]
+fn pages_cover_each_input_once() {
+    let tree = Tree::with_images(&[]);
+    (0..101).for_each(|number| tree.write(&format!("second/{number}.png"), PNG));
+    fs::create_dir(tree.at("share")).unwrap();
+    (0..100).for_each(|number| tree.link(&format!("share/{number}"), "second"));
+    let mut listing = Listing::new(tree.root("share"), None).unwrap();
+    let mut files = Vec::new();
+    loop {
+        let page = listing.next_page().unwrap();
+        assert!(page.files.len() <= PAGE_INPUTS_MAX);
+        assert_eq!(page.witnesses.is_empty(), !files.is_empty());
+        files.extend(page.files);
+        if page.is_last {
+            break;
+        }
+        listing = Listing::new(tree.root("share"), listing.cursor().cloned()).unwrap();
+    }
+    let names = files.iter().map(|file| (file.path.to_string(), file.truth.clone().unwrap()));
+    let directory = |it| (0..101).map(move |file| (format!("{it}/{file}.png"), format!("{it}")));
+    assert!(names.eq((0..100).flat_map(directory)));
+}
+
+#[test]
+fn witnesses_tolerate_changed_files_but_not_another_directory() {
+    let tree = Tree::with_images(&[]);
+    let write = |path: &str, content: &[u8]| {
+        tree.write(path, content);
+        fs::File::open(tree.at(path)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    };
+    write("share/a.png", b"a");
+    write("share/b.png", b"b");
+    let root = tree.root("share");
+    let listed = Listing::new(tree.root("share"), None).unwrap().next_page().unwrap().witnesses;
+    let reason = || match witnesses::verify(&root, &listed) {
+        Ok(()) => "matches",
+        Err(RootError::Different { reason, .. }) => reason,
+        Err(error) => panic!("{error}"),
+    };
+    write("share/b.png", b"x");
+    assert_eq!(reason(), "has another content");
+    write("share/b.png", b"longer");
+    assert_eq!(reason(), "matches");
+    fs::remove_file(tree.at("share/a.png")).unwrap();
+    assert_eq!(reason(), "is missing");
+}

@@ -1,0 +1,125 @@
+//! Threads for accesses that may never return.
+//!
+//! A system call on a network mount cannot be interrupted, so its caller waits elsewhere, and gives
+//! up when the share has *stalled*: when one of its threads has made no progress for
+//! [`STALL_TIME`]. The functions of this crate record their progress, so a large file on a slow link
+//! is no stall.
+
+use std::cell::OnceCell;
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use rustix::io::Errno;
+
+use crate::error::RootError;
+
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
+/// A thread ends after this long without work.
+const IDLE_TIME: Duration = Duration::from_secs(60);
+
+type Operation = Box<dyn FnOnce() + Send>;
+/// When a thread last made progress, or `None` while it is idle.
+type Heartbeat = Arc<Mutex<Option<Instant>>>;
+
+thread_local! {
+    /// Set on the threads of [`IoThreads`].
+    static HEARTBEAT: OnceCell<Heartbeat> = const { OnceCell::new() };
+}
+
+/// Records that the calling thread is not stuck.
+pub(crate) fn record_progress() {
+    HEARTBEAT.with(|heartbeat| {
+        if let Some(heartbeat) = heartbeat.get() {
+            *heartbeat.lock() = Some(Instant::now());
+        }
+    });
+}
+
+/// The threads of one share. They start on demand, and nobody joins them. Clones are cheap.
+#[derive(Clone)]
+pub struct IoThreads(Arc<Pool>);
+
+struct Pool {
+    share: PathBuf,
+    state: Mutex<State>,
+    has_work: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    queue: VecDeque<Operation>,
+    /// One per thread.
+    heartbeats: Vec<Heartbeat>,
+    idle: usize,
+}
+
+impl IoThreads {
+    /// Maximum number of threads of a share, including those that are stuck.
+    pub const COUNT_MAX: usize = 16;
+
+    pub(crate) fn new(share: PathBuf) -> IoThreads {
+        IoThreads(Arc::new(Pool { share, state: Mutex::default(), has_work: Condvar::new() }))
+    }
+
+    /// Queues `operation`, without blocking. Either it completes, or [`IoThreads::check`] fails
+    /// until it does. The caller bounds the number of its operations.
+    ///
+    /// # Errors
+    /// The share has stalled, or no thread can be started.
+    pub fn submit(&self, operation: impl FnOnce() + Send + 'static) -> Result<(), RootError> {
+        self.check()?;
+        let mut state = self.0.state.lock();
+        if state.idle <= state.queue.len() && state.heartbeats.len() < IoThreads::COUNT_MAX {
+            let heartbeat = Heartbeat::default();
+            let pool = self.0.clone();
+            let own = heartbeat.clone();
+            let builder = std::thread::Builder::new().name("share".into());
+            state.heartbeats.extend(builder.spawn(move || pool.work(own)).map(|_| heartbeat));
+        }
+        if state.heartbeats.is_empty() {
+            return Err(RootError::Unavailable { path: self.0.share.clone(), cause: Errno::AGAIN });
+        }
+        state.queue.push_back(Box::new(operation));
+        drop(state);
+        self.0.has_work.notify_one();
+        Ok(())
+    }
+
+    /// Checks that the share responds, as far as its running operations show.
+    ///
+    /// # Errors
+    /// [`RootError::Stalled`], for as long as a thread is stuck.
+    pub fn check(&self) -> Result<(), RootError> {
+        let now = Instant::now();
+        let is_stuck = |heartbeat: &Heartbeat| {
+            heartbeat.lock().is_some_and(|last| now.saturating_duration_since(last) >= STALL_TIME)
+        };
+        if self.0.state.lock().heartbeats.iter().any(is_stuck) {
+            return Err(RootError::Stalled(self.0.share.clone()));
+        }
+        Ok(())
+    }
+}
+
+impl Pool {
+    fn work(&self, heartbeat: Heartbeat) {
+        HEARTBEAT.with(|own| drop(own.set(heartbeat.clone())));
+        let mut state = self.state.lock();
+        loop {
+            while let Some(operation) = state.queue.pop_front() {
+                record_progress();
+                MutexGuard::unlocked(&mut state, operation);
+            }
+            *heartbeat.lock() = None;
+            state.idle += 1;
+            let has_timed_out = self.has_work.wait_for(&mut state, IDLE_TIME).timed_out();
+            state.idle -= 1;
+            if has_timed_out && state.queue.is_empty() {
+                return state.heartbeats.retain(|other| !Arc::ptr_eq(other, &heartbeat));
+            }
+        }
+    }
+}

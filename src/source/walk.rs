@@ -1,0 +1,269 @@
+//! Finds the inputs below a root.
+
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use dlc_model::preprocess::{Format, ImageError};
+use dlc_protocol::listing::{FileStamp, RelativePath};
+use dlc_protocol::patterns::compare_natural;
+use rustix::fs::{AtFlags, Dir, FileType, OFlags, Stat};
+use rustix::io::Errno;
+
+use crate::error::{FileError, RootError, SourceError};
+use crate::names::{SORT_RECORD_FILE, has_image_extension, is_ignored_name, is_metadata};
+use crate::open;
+use crate::root::{Root, as_path, stamp_of};
+use crate::threads::record_progress;
+
+/// Bytes needed to detect a file's format.
+const HEADER_BYTES: u64 = 64;
+/// The longest path that the kernel opens.
+const PATH_BYTES_MAX: usize = 4095;
+
+/// An input that a [`Walk`] has found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Its path below the root.
+    pub path: RelativePath,
+    /// Its size and time, or why it gets an error row. It may then be a directory.
+    pub stamp: Result<FileStamp, FileError>,
+}
+
+/// Iterates over the inputs below a root: depth first, and each directory in natural order. The
+/// position is just the last path, so another node can resume from it.
+///
+/// - A file is an input if it has the extension or the first bytes of an image.
+/// - Hidden and generated paths are skipped: see [`names`](crate::names).
+/// - A link to a file is an input under its own name.
+/// - A link to a directory is followed, unless its target is listed under its real name, or is an
+///   ancestor. Inside a linked directory no further such link is followed, so the number of inputs
+///   cannot grow exponentially.
+/// - What cannot be examined is an entry with an error. A broken link is one only if it has the
+///   extension of an image.
+///
+/// An item is an error if the root fails, vanishes or is replaced, and is then the last one.
+pub struct Walk {
+    root: Root,
+    /// The root's path without symbolic links.
+    real: PathBuf,
+    /// The directories from the root down to the current one.
+    frames: Vec<Frame>,
+}
+
+/// A directory that is being walked.
+struct Frame {
+    directory: OwnedFd,
+    /// Its path below the root with a trailing slash. Empty for the root.
+    prefix: Vec<u8>,
+    /// Those that are still to visit, the next one last.
+    children: Vec<Child>,
+    /// The real path of the linked directory that this one is, or is below.
+    link_target: Option<PathBuf>,
+}
+
+struct Child {
+    name: Box<[u8]>,
+    /// Some file systems report every type as unknown.
+    file_type: FileType,
+}
+
+enum Visit {
+    Skip,
+    File(FileStamp),
+    Directory(Frame),
+}
+
+impl Walk {
+    /// Starts at the beginning, or after the entry `after`, which need not exist any more.
+    ///
+    /// # Errors
+    /// The root is unreadable or empty.
+    pub fn new(root: Root, after: Option<&RelativePath>) -> Result<Walk, RootError> {
+        root.check()?;
+        let failed = |cause| RootError::of_directory(root.path(), cause);
+        let real = open::real_path(&root.handle).map_err(failed)?;
+        let directory = root.open_at(&root.handle, Path::new("."), open::LIST).map_err(failed)?;
+        let children = in_order(list(&directory).map_err(failed)?);
+        let frames = vec![Frame { directory, prefix: Vec::new(), children, link_target: None }];
+        let mut walk = Walk { root, real, frames };
+        if let Some(after) = after {
+            walk.skip_through(after)?;
+        }
+        Ok(walk)
+    }
+
+    /// Returns the directory that is walked.
+    pub fn root(&self) -> &Root {
+        &self.root
+    }
+
+    fn skip_through(&mut self, cursor: &RelativePath) -> Result<(), RootError> {
+        let mut names = cursor.0.split(|byte| *byte == b'/').peekable();
+        while let Some(name) = names.next() {
+            let depth = self.frames.len() - 1;
+            let children = &mut self.frames[depth].children;
+            let later = children.partition_point(|it| compare_natural(&it.name, name).is_gt());
+            let child = children.drain(later..).next();
+            let Some(child) = child.filter(|it| *it.name == *name && names.peek().is_some()) else {
+                break;
+            };
+            match self.visit(&self.frames[depth], &child) {
+                Ok(Visit::Directory(frame)) => self.frames.push(frame),
+                Err(SourceError::Root(error)) => return Err(error),
+                // The rest of the directory is lost, which the next entry reports.
+                _ => {
+                    self.frames[depth].children.push(child);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn next_entry(&mut self) -> Result<Option<Entry>, RootError> {
+        while let Some(depth) = self.frames.len().checked_sub(1) {
+            let Some(child) = self.frames[depth].children.pop() else {
+                self.frames.pop();
+                if depth == 0 {
+                    // The directories of a root that has vanished are empty.
+                    self.root.check()?;
+                }
+                continue;
+            };
+            record_progress();
+            let frame = &self.frames[depth];
+            let stamp = match self.visit(frame, &child) {
+                Ok(Visit::Skip) => continue,
+                Ok(Visit::Directory(frame)) => {
+                    self.frames.push(frame);
+                    continue;
+                }
+                Ok(Visit::File(stamp)) => Ok(stamp),
+                Err(SourceError::File(FileError::Missing | FileError::NotRegular))
+                    if child.file_type != FileType::Directory
+                        && !has_image_extension(as_path(&child.name)) =>
+                {
+                    continue;
+                }
+                Err(SourceError::File(error)) => Err(error),
+                Err(SourceError::Root(error)) => return Err(error),
+            };
+            let path = RelativePath([&frame.prefix[..], &child.name].concat().into());
+            return Ok(Some(Entry { path, stamp }));
+        }
+        Ok(None)
+    }
+
+    fn visit(&self, parent: &Frame, child: &Child) -> Result<Visit, SourceError> {
+        let name = as_path(&child.name);
+        if child.file_type == FileType::Symlink {
+            return self.visit_link(parent, name);
+        }
+        let stat = rustix::fs::statat(&parent.directory, name, AtFlags::SYMLINK_NOFOLLOW);
+        let stat = stat.map_err(|cause| self.root.blame(cause))?;
+        match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Symlink => self.visit_link(parent, name),
+            FileType::Directory => {
+                self.enter(parent, name, open::LIST | OFlags::NOFOLLOW, parent.link_target.clone())
+            }
+            _ => self.visit_file(parent, name, &stat),
+        }
+    }
+
+    fn visit_link(&self, parent: &Frame, name: &Path) -> Result<Visit, SourceError> {
+        let failed = |cause| self.root.blame(cause);
+        let handle = open::anywhere(&parent.directory, name, open::HANDLE).map_err(failed)?;
+        let target = open::real_path(&handle).map_err(failed)?;
+        if !self.root.allows(&target) {
+            return Err(FileError::LeavesShares.into());
+        }
+        let stat = rustix::fs::fstat(&handle).map_err(failed)?;
+        if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
+            return self.visit_file(parent, name, &stat);
+        }
+        let mut walked = std::iter::once(&self.real).chain(&parent.link_target);
+        if walked.any(|walked| walked.starts_with(&target) || is_listed_below(&target, walked)) {
+            return Ok(Visit::Skip);
+        }
+        if parent.link_target.is_some() {
+            return Err(FileError::NestedLink.into());
+        }
+        self.enter(parent, name, open::LIST, Some(target))
+    }
+
+    fn visit_file(&self, parent: &Frame, name: &Path, stat: &Stat) -> Result<Visit, SourceError> {
+        if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+            return Err(FileError::NotRegular.into());
+        }
+        if !has_image_extension(name) {
+            let file = self.root.open_file_at(&parent.directory, name)?;
+            let header = file.read_up_to(HEADER_BYTES)?;
+            if let Err(ImageError::NotAnImage | ImageError::Empty) = Format::detect(&header) {
+                return Ok(Visit::Skip);
+            }
+        }
+        Ok(Visit::File(stamp_of(stat)))
+    }
+
+    fn enter(
+        &self,
+        parent: &Frame,
+        name: &Path,
+        flags: OFlags,
+        link_target: Option<PathBuf>,
+    ) -> Result<Visit, SourceError> {
+        let prefix = [&parent.prefix[..], name.as_os_str().as_encoded_bytes(), b"/"].concat();
+        if prefix.len() >= PATH_BYTES_MAX {
+            return Err(FileError::Unreadable(Errno::NAMETOOLONG).into());
+        }
+        let failed = |cause| self.root.blame(cause);
+        let directory = self.root.open_at(&parent.directory, name, flags).map_err(failed)?;
+        let children = list(&directory).map_err(failed)?;
+        if children.iter().any(|child| *child.name == *SORT_RECORD_FILE.as_bytes()) {
+            return Ok(Visit::Skip);
+        }
+        Ok(Visit::Directory(Frame { directory, prefix, children: in_order(children), link_target }))
+    }
+}
+
+impl Iterator for Walk {
+    type Item = Result<Entry, RootError>;
+
+    fn next(&mut self) -> Option<Result<Entry, RootError>> {
+        self.next_entry().inspect_err(|_| self.frames.clear()).transpose()
+    }
+}
+
+/// Returns whether a walk of the directory `walked` comes to `target`. Both are real paths.
+fn is_listed_below(target: &Path, walked: &Path) -> bool {
+    target.strip_prefix(walked).is_ok_and(|rest| !rest.iter().any(is_ignored_name))
+}
+
+fn list(directory: &OwnedFd) -> Result<Vec<Child>, Errno> {
+    let child = |entry: Result<rustix::fs::DirEntry, Errno>| {
+        let entry = entry?;
+        record_progress();
+        Ok(Child { name: entry.file_name().to_bytes().into(), file_type: entry.file_type() })
+    };
+    Dir::new(rustix::io::fcntl_dupfd_cloexec(directory, 0)?)?.map(child).collect()
+}
+
+/// Drops the ignored children, which include `.` and `..`, and sorts the others for [`Frame`].
+fn in_order(mut children: Vec<Child>) -> Vec<Child> {
+    children.retain(|child| {
+        let name = as_path(&child.name).as_os_str();
+        !is_ignored_name(name) && !is_metadata(name)
+    });
+    let mut comparisons = 0_u16;
+    children.sort_unstable_by(|a, b| {
+        // Sorting ten million names takes as long as a stall.
+        comparisons = comparisons.wrapping_add(1);
+        if comparisons == 0 {
+            record_progress();
+        }
+        compare_natural(&b.name, &a.name)
+    });
+    // A directory that changes while it is read may report a name twice.
+    children.dedup_by(|a, b| a.name == b.name);
+    children
+}

@@ -120,12 +120,13 @@ pub enum Command {
     Infer {
         /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face
         model: String,
-        /// cat.jpg means the SDFS files cat*.jpg
+        /// An absolute directory below a share, an uploaded dataset, or a pattern: cat.jpg means
+        /// the SDFS files cat*.jpg
         #[arg(value_parser = dataset)]
         dataset: String,
-        /// The maximum number of images per task
+        /// The maximum number of images per task [default: chosen for each node]
         #[arg(value_parser = positive::<u32>)]
-        batch: u32,
+        batch: Option<u32>,
         /// The job's share of the cluster relative to other jobs
         #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
         weight: u32,

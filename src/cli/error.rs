@@ -58,16 +58,27 @@ pub enum CommandError {
          join before any new node, which would otherwise start a new cluster"
     )]
     SoleReplicas(u64),
-    /// `get-versions` named the result file of an unfinished job.
-    #[error(
-        "{name} has no version yet, because job {job} has not completed: `get` downloads the rows \
-         so far"
-    )]
-    NoVersionYet {
-        /// The result file.
-        name: FileName,
+    /// The job of `wait` has failed.
+    #[error("job {job} has failed: {reason}")]
+    JobFailed {
         /// The job.
         job: JobId,
+        /// What went wrong, and what to do.
+        reason: String,
+    },
+    /// The job of `wait` has completed, but some of its rows are errors.
+    #[error(
+        "job {job} has completed, with errors in {} of its {} rows: `results {job} FILE` writes \
+         them with their reasons",
+        HumanCount(*.errors), HumanCount(*.rows)
+    )]
+    JobErrorRows {
+        /// The job.
+        job: JobId,
+        /// The number of error rows.
+        errors: u64,
+        /// The number of all rows.
+        rows: u64,
     },
     /// The job of `wait` was cancelled.
     #[error(
@@ -233,7 +244,7 @@ impl CommandError {
     pub fn exit_status(&self) -> u8 {
         match self {
             Self::Client(ClientError::NoNode { .. } | ClientError::KeyRefused { .. }) => 2,
-            Self::Images(ImagesError::ErrorRows { .. }) => 3,
+            Self::Images(ImagesError::ErrorRows { .. }) | Self::JobErrorRows { .. } => 3,
             Self::Client(ClientError::Interrupted) | Self::Photos(PhotoError::Interrupted) => 130,
             _ => 1,
         }
@@ -251,7 +262,8 @@ impl CommandError {
             | Self::Dataset(_) => ErrorKind::InvalidInput,
             Self::Rebuild(_)
             | Self::SoleReplicas(_)
-            | Self::NoVersionYet { .. }
+            | Self::JobFailed { .. }
+            | Self::JobErrorRows { .. }
             | Self::JobCancelled { .. } => ErrorKind::Conflict,
             Self::Write(_) | Self::Photos(_) | Self::OutputClosed | Self::Stdout(_) => {
                 ErrorKind::Internal

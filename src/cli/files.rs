@@ -1,7 +1,7 @@
 //! The commands for individual SDFS files and their replication. [`dlc_client::transfer`] moves
 //! the data.
 
-use dlc_client::transfer::{Consistency, Downloaded};
+use dlc_client::transfer::Consistency;
 use dlc_client::{Client, ask, transfer};
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, StoredVersion, UnderReplicated};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
@@ -41,29 +41,23 @@ pub(crate) fn describe_versions(versions: &[StoredVersion]) -> Vec<Value> {
     versions.iter().map(row).collect()
 }
 
-/// `get`: downloads the newest version of a file, or the rows so far of a running job.
+/// `get`: downloads the newest version of a file, or the rows of a job.
 pub(crate) fn get(
     client: &mut Client,
     name: &FileName,
     local: &str,
     consistency: Consistency,
 ) -> Result<CommandOutput, CommandError> {
-    match transfer::get(client, name, 1, consistency, |_| local.into())? {
-        Downloaded::Versions(versions) => {
-            let LocatedVersion { version, file } =
-                versions.first().ok_or_else(|| client.unexpected())?;
-            let mut text = "File downloaded successfully".to_string();
-            if consistency == Consistency::Stale {
-                text += " (a newer version may exist)";
-            }
-            command_output(text, describe_transfer(*version, &file.blob))
-        }
-        Downloaded::Job { job, inputs } => {
-            let rows = jobs::download_rows(client, name, job, inputs, local)?;
-            // `None` means that the job has just ended, so its result file exists now.
-            rows.map_or_else(|| get(client, name, local, consistency), Ok)
-        }
+    if let Some(job) = name.job() {
+        return jobs::download_csv(client, job, local);
     }
+    let versions = transfer::get(client, name, 1, consistency, |_| local.into())?;
+    let LocatedVersion { version, file } = versions.first().ok_or_else(|| client.unexpected())?;
+    let mut text = "File downloaded successfully".to_string();
+    if consistency == Consistency::Stale {
+        text += " (a newer version may exist)";
+    }
+    command_output(text, describe_transfer(*version, &file.blob))
 }
 
 /// `get-versions`: downloads up to `newest` versions, each to `local` with a `_vK` suffix.
@@ -74,12 +68,10 @@ pub(crate) fn get_versions(
     local: &str,
 ) -> Result<CommandOutput, CommandError> {
     let path = |version| tables::versioned(local, version);
-    let versions = match transfer::get(client, name, newest, Consistency::Linearizable, path)? {
-        Downloaded::Versions(versions) => versions,
-        Downloaded::Job { job, .. } => {
-            return Err(CommandError::NoVersionYet { name: name.clone(), job });
-        }
-    };
+    if let Some(job) = name.job() {
+        return jobs::download_csv_version(client, job, &path(Version(0)));
+    }
+    let versions = transfer::get(client, name, newest, Consistency::Linearizable, path)?;
     let mut text = "File downloaded successfully".to_string();
     let mut rows = Vec::new();
     for LocatedVersion { version, file: located } in &versions {

@@ -1,18 +1,16 @@
 //! The commands that submit, control and inspect inference jobs.
-//!
-//! The coordinator holds the result rows of a running job. Once the job has ended, they are read
-//! from its result file in SDFS.
 
-use std::collections::VecDeque;
-use std::io::IsTerminal;
+use std::io::{BufWriter, IsTerminal, Write as _};
 
+use dlc_client::error::JobError;
 use dlc_client::jobs::{self, JobRequest};
 use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ROWS_MAX, ReadRequest, Reply, Row};
+use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ReadRequest, Reply};
 use dlc_protocol::result_csv;
+use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
-use dlc_protocol::types::{Digest, FileName, JobId};
-use dlc_util::atomic_file;
+use dlc_protocol::types::{FileName, JobId};
+use dlc_util::atomic_file::AtomicFile;
 use serde_json::{Value, json};
 
 use crate::{CommandError, CommandOutput, command_output, tables};
@@ -78,7 +76,7 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
     let describe = |JobSummary { info: job, .. }: &JobSummary| {
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
-            "dataset": job.dataset, "digest": job.digest.to_string(),
+            "dataset": job.dataset, "digest": job.digest.to_string(), "problem": job.problem,
             "accuracy": job.accuracy.map(Accuracy::ratio), "labelled": job.accuracy.map(|it| it.labelled),
         })
     };
@@ -102,75 +100,72 @@ pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandErr
     command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
 }
 
-/// Writes the current rows of a running job to the file `local`. Returns `None` if the job has
-/// ended, in which case its result file exists.
-pub(crate) fn download_rows(
+/// `get JOB.csv`: writes the rows of a job, or those so far if it is running.
+pub(crate) fn download_csv(
     client: &mut Client,
-    name: &FileName,
     job: JobId,
-    inputs: u32,
     local: &str,
-) -> Result<Option<CommandOutput>, CommandError> {
-    let mut text = String::from(result_csv::HEADER);
-    for from in (0..inputs).step_by(ROWS_MAX as usize) {
-        let count = ROWS_MAX;
-        match client.request(ReadRequest::Rows { job, from, count })? {
-            Reply::Rows(rows) => {
-                rows.iter().for_each(|row| text.push_str(&result_csv::format_row(row)))
-            }
-            Reply::RowsInResultFile => return Ok(None),
-            _ => return Err(client.unexpected().into()),
+) -> Result<CommandOutput, CommandError> {
+    let mut text = "File downloaded successfully".to_string();
+    let mut json = match jobs::results(client, job) {
+        Err(ClientError::Job(JobError::NotEnded(_))) => {
+            text += &format!(" (the rows of job {job} so far)");
+            write_csv(jobs::rows_so_far(client, job)?, None, local)?
         }
-    }
-    let digest = Digest::of(text.as_bytes());
-    atomic_file::write(local, text.as_bytes())?;
-    let json = json!({
-        "file": name, "version": null, "bytes": text.len(), "digest": digest.to_string(),
-    });
-    let text = format!("File downloaded successfully (the rows of job {job} so far)");
-    command_output(text, json).map(Some)
+        results => write_csv(results?, Some(0), local)?,
+    };
+    json["file"] = json!(FileName::for_job_results(job));
+    command_output(text, json)
 }
 
-/// `tail`: shows the newest `count` rows, but at most [`ROWS_MAX`] of a running job.
+/// `get-versions JOB.csv`: an ended job has one version.
+pub(crate) fn download_csv_version(
+    client: &mut Client,
+    job: JobId,
+    path: &str,
+) -> Result<CommandOutput, CommandError> {
+    let mut version = write_csv(jobs::results(client, job)?, Some(0), path)?;
+    version["path"] = json!(path);
+    let json = json!({ "file": FileName::for_job_results(job), "versions": [version] });
+    command_output(format!("File downloaded successfully\nversion 0: {path}"), json)
+}
+
+/// Writes `rows` to the file `local`, and describes it as `get` does.
+fn write_csv(
+    rows: impl Iterator<Item = Result<Row, ClientError>>,
+    version: Option<u64>,
+    local: &str,
+) -> Result<Value, CommandError> {
+    let target = AtomicFile::new(local)?;
+    let mut file = BufWriter::new(target.create()?);
+    let mut hasher = blake3::Hasher::new();
+    let lines = rows.map(|row| row.map(|row| result_csv::format_row(&row)));
+    for line in std::iter::once(Ok(result_csv::HEADER.into())).chain(lines) {
+        let line = line?;
+        hasher.update(line.as_bytes());
+        file.write_all(line.as_bytes()).map_err(|error| target.error(error))?;
+    }
+    file.flush().map_err(|error| target.error(error))?;
+    target.commit()?;
+    let digest = hasher.finalize().to_string();
+    Ok(json!({ "version": version, "bytes": hasher.count(), "digest": digest }))
+}
+
+/// `tail`: shows the last `count` rows so far, in input order.
 pub(crate) fn tail(
     client: &mut Client,
     job: JobId,
     count: u32,
 ) -> Result<CommandOutput, CommandError> {
-    let (rows, may_lack_rows) = match client.request(ReadRequest::Tail { job, count })? {
-        Reply::Rows(rows) => {
-            let is_full = rows.len() == ROWS_MAX as usize;
-            (rows, is_full && count > ROWS_MAX)
-        }
-        Reply::RowsInResultFile => (read_last_rows(client, job, count as usize)?, false),
-        _ => return Err(client.unexpected().into()),
-    };
+    let rows = jobs::rows_so_far(client, job)?.last_rows(count as usize)?;
     let mut text: String = rows.iter().map(result_csv::format_row).collect();
     if rows.is_empty() {
         text = format!("job {job} has no rows yet");
-    } else if may_lack_rows {
-        text += &format!(
-            "These are only the newest {ROWS_MAX} rows: `get {job}.csv LOCAL` fetches all rows so \
-             far"
-        );
     }
-    let describe = |Row { file, outcome }: &Row| {
+    let describe = |Row { file, outcome, .. }: &Row| {
         let (label, confidence) = outcome.label().ok().unzip();
         json!({ "file": file, "label": label, "confidence": confidence, "error": outcome.label().err() })
     };
     let rows: Vec<Value> = rows.iter().map(describe).collect();
-    let json = json!({ "rows": rows, "may_lack_rows": may_lack_rows });
-    command_output(text.trim_end(), json)
-}
-
-/// Returns the last `count` rows of the job's result file.
-fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<Row>, ClientError> {
-    let mut rows = VecDeque::new();
-    for row in jobs::results(client, job)? {
-        rows.push_back(row?);
-        if rows.len() > count {
-            rows.pop_front();
-        }
-    }
-    Ok(rows.into())
+    command_output(text.trim_end(), json!({ "rows": rows, "may_lack_rows": false }))
 }

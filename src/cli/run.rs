@@ -73,9 +73,10 @@ pub fn run(
         Command::Models { remove: Some(ModelsCommand::Remove { name }) } => {
             models::remove(client, name)
         }
-        Command::Infer { model, dataset, batch, weight } => {
-            jobs::infer(client, JobRequest { model, dataset, batch_size: *batch, weight: *weight })
-        }
+        Command::Infer { model, dataset, batch, weight } => jobs::infer(
+            client,
+            JobRequest { batch_size: *batch, weight: *weight, ..JobRequest::new(model, dataset) },
+        ),
         Command::Classify(arguments) => classify(client, arguments, caller),
         Command::Find(arguments) => find(client, arguments, caller),
         Command::JobInfo => jobs::job_info(client),

@@ -108,6 +108,7 @@ impl Snapshot {
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
                 "eta_s": seconds_left(info, stats), "assigned_nodes": stats.assigned_nodes,
+                "listing": info.is_listing, "problem": info.problem,
             })
         });
         let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
@@ -128,6 +129,7 @@ impl Snapshot {
                 cluster.describe_late_nodes(),
                 cluster.describe_files(),
                 cluster.describe_jobs(),
+                cluster.describe_problems(),
             ]),
             None => parts.push(
                 "No coordinator is known: files and jobs must wait for a majority of the nodes"
@@ -155,6 +157,20 @@ impl CoordinatorView {
         let describe = |node: &Straggler| format!("{} {}", node.name, node.reason);
         let lines: Vec<String> = self.late.iter().map(describe).collect();
         lines.join("\n")
+    }
+
+    /// Says why jobs wait, and why recent ones have failed.
+    fn describe_problems(&self) -> String {
+        let recent = self.jobs.len().saturating_sub(ENDED_PRINTED);
+        let describe = |(position, JobSummary { info, .. }): (usize, &JobSummary)| {
+            let problem = info.problem.as_ref()?;
+            if info.status.has_ended() {
+                return (position >= recent)
+                    .then(|| format!("job {} has failed: {problem}", info.job));
+            }
+            Some(format!("job {} waits: {problem}", info.job))
+        };
+        Vec::from_iter(self.jobs.iter().enumerate().filter_map(describe)).join("\n")
     }
 
     fn describe_files(&self) -> String {
@@ -221,7 +237,8 @@ fn merge_groups(jobs: Vec<JobSummary>) -> Vec<JobSummary> {
 
 /// Estimates the remaining time of a running job from its throughput over the last 10 s.
 fn seconds_left(info: &JobInfo, stats: &JobStats) -> Option<u64> {
-    let is_running = info.status == JobStatus::InProgress && stats.rate_10s > 0.0;
+    let is_running =
+        info.status == JobStatus::InProgress && !info.is_listing && stats.rate_10s > 0.0;
     is_running
         .then(|| (stats.total.saturating_sub(stats.count) as f64 / stats.rate_10s).ceil() as u64)
 }

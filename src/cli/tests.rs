@@ -5,17 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_client::{Client, transfer};
-use dlc_protocol::client::{ConnectionRequest, ROWS_MAX, Reply, Request, Row};
+use dlc_protocol::client::{ConnectionRequest, Reply, Request};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, Purpose};
-use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
-use dlc_protocol::types::{Blob, Digest, FileName, JobId, Member, MemberState, Version};
+use dlc_protocol::types::{Blob, Digest, FileName, Member, MemberState, Version};
 use dlc_protocol::{WireError, read_message, write_chunk, write_message};
 use dlc_transport::secure::{Key, Keyring};
 use test_fixtures::{blob, member};
 use test_support::accept;
-
-use super::jobs;
 
 /// The content of every blob.
 const CONTENT: &[u8] = b"content";
@@ -98,7 +95,7 @@ fn versions_appear_together_or_not_at_all() {
         (downloaded, directory)
     };
     let (downloaded, directory) = get(Digest::of(CONTENT));
-    assert!(matches!(downloaded, Ok(transfer::Downloaded::Versions(_))));
+    assert_eq!(downloaded.unwrap().len() as u64, VERSIONS);
     for version in 0..VERSIONS {
         let path = directory.path().join(version.to_string());
         assert_eq!(std::fs::read(path).unwrap(), CONTENT);
@@ -107,22 +104,4 @@ fn versions_appear_together_or_not_at_all() {
     let error = downloaded.unwrap_err().to_string();
     assert!(error.contains("version 0 is corrupt"), "{error}");
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
-}
-
-#[test]
-fn tail_reports_truncation() {
-    let row =
-        Row { file: FileName::new("a.png").unwrap(), outcome: Outcome::Error("no image".into()) };
-    let rows = vec![row; ROWS_MAX as usize];
-    let tail = |count| {
-        let rows = rows.clone();
-        let mut client = client(move |_| vec![Reply::Rows(rows.clone())]);
-        jobs::tail(&mut client, JobId(0), count).unwrap()
-    };
-    let complete = tail(ROWS_MAX);
-    let truncated = tail(ROWS_MAX + 1);
-    assert_eq!(complete.text.lines().count(), ROWS_MAX as usize);
-    let last = truncated.text.lines().last().unwrap();
-    assert!(last.contains("`get 0.csv LOCAL`"), "{last}");
-    assert_eq!(truncated.json["may_lack_rows"], true);
 }

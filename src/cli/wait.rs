@@ -1,8 +1,8 @@
 //! `wait`: shows a job's progress until it ends.
 
 use dlc_client::{Client, jobs};
-use dlc_protocol::client::{JobStats, JobStatus, JobSummary};
-use dlc_protocol::types::{FileName, JobId};
+use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
+use dlc_protocol::types::JobId;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::notice;
@@ -11,27 +11,31 @@ use serde_json::json;
 
 use crate::{CommandError, CommandOutput, command_output};
 
-/// Blocks until the result file of `job` is complete.
+/// Blocks until `job` has ended.
 ///
 /// # Errors
-/// The job is cancelled, no node can run its model, or no node is reachable.
+/// The job has error rows, is cancelled or has failed, no node can run its model, or no node is
+/// reachable.
 pub(crate) fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, CommandError> {
     let interruptible = Interruptible::begin();
-    let mut was_paused = false;
+    let mut last_notice = None;
     let mut bar = None;
     let ended = jobs::watch(client, job, |latest| {
         if let Some(JobSummary { info, stats }) = latest {
+            // Large rows count only once they are sealed, which would make the bar jump.
             let bar = bar.get_or_insert_with(|| {
                 let bar = progress::files(stats.total, "classifying");
-                progress::resume_at(&bar, stats.count);
+                progress::resume_at(&bar, stats.served);
                 bar
             });
-            bar.set_message("classifying");
-            bar.set_position(stats.count);
-            if info.status == JobStatus::Paused && !std::mem::replace(&mut was_paused, true) {
-                let text = format!("job {job} is paused: `resume {job}` continues it");
-                bar.suspend(|| notice(&text));
+            bar.set_message(if info.is_listing { "listing, classifying" } else { "classifying" });
+            bar.set_length(stats.total);
+            bar.set_position(stats.served);
+            let text = explain_wait(info);
+            if let Some(text) = text.as_ref().filter(|_| text != last_notice) {
+                bar.suspend(|| notice(text));
             }
+            last_notice = text;
         } else if let Some(bar) = &bar {
             bar.set_message("no coordinator");
         }
@@ -40,23 +44,31 @@ pub(crate) fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, Com
     if let Some(bar) = bar {
         bar.finish_and_clear();
     }
-    summarize(ended.info.status, &ended.stats)
+    summarize(ended)
 }
 
-fn summarize(status: JobStatus, stats: &JobStats) -> Result<CommandOutput, CommandError> {
-    let job = stats.job;
-    let count = HumanCount(stats.count);
-    let file = FileName::for_job_results(job);
-    if status == JobStatus::Cancelled {
-        return Err(CommandError::JobCancelled { job, rows: stats.count, inputs: stats.total });
+fn explain_wait(info: &JobInfo) -> Option<String> {
+    let job = info.job;
+    if info.status == JobStatus::Paused {
+        return Some(format!("job {job} is paused: `resume {job}` continues it"));
     }
-    let errors = match stats.errors {
-        0 => String::new(),
-        errors => format!(", {} of them errors", HumanCount(errors)),
-    };
-    let text =
-        format!("Job {job} has ended: `get {file} LOCAL` downloads its {count} rows{errors}");
-    let json =
-        json!({ "job": job, "status": status, "count": stats.count, "errors": stats.errors });
+    info.problem.as_ref().map(|problem| format!("job {job} waits: {problem}"))
+}
+
+fn summarize(JobSummary { info, stats }: JobSummary) -> Result<CommandOutput, CommandError> {
+    let JobStats { job, count: rows, errors, total: inputs, .. } = stats;
+    match (info.status, info.problem) {
+        (JobStatus::Failed, Some(reason)) => return Err(CommandError::JobFailed { job, reason }),
+        (JobStatus::Cancelled, _) => return Err(CommandError::JobCancelled { job, rows, inputs }),
+        _ if errors > 0 => return Err(CommandError::JobErrorRows { job, errors, rows }),
+        _ => {}
+    }
+    let noun = if rows == 1 { "row" } else { "rows" };
+    let count = HumanCount(rows);
+    let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count} {noun}");
+    if info.accuracy.is_some() {
+        text += &format!(", and `evaluate {job}` compares the labels with the true ones");
+    }
+    let json = json!({ "job": job, "status": info.status, "count": rows, "errors": errors });
     command_output(text, json)
 }

@@ -257,16 +257,33 @@ pub enum JobError {
     /// A background thread of the pipeline panicked.
     #[error("an image reader thread failed: report this as a bug")]
     ThreadFailed,
-    /// The result file is not in the format that the coordinator writes.
+    /// The job is still running.
     #[error(
-        "row {row} of the result file {name} is invalid: download the file with `get`, and \
-         inspect it"
+        "job {0} has not ended: `wait {0}` waits for it, and `get {0}.csv LOCAL` has its rows so far"
     )]
-    InvalidRow {
-        /// The SDFS file.
-        name: FileName,
-        /// Counted from 1, without the header.
-        row: usize,
+    NotEnded(JobId),
+    /// The job never existed, or its results were deleted.
+    #[error("no job {0} has results: `job_info` lists the jobs, and `ls` their result files")]
+    NoResults(JobId),
+    /// The coordinator cannot store the job's last rows, or read their names.
+    #[error(
+        "the rows of job {0} are not available yet: `status` shows full disks and missing nodes"
+    )]
+    ResultsUnavailable(JobId),
+    /// A file of a job cannot be decoded.
+    #[error("{0} was written by another version of this program: run the job again")]
+    InvalidFile(FileName),
+    /// The segments of a job do not add up.
+    #[error(
+        "SDFS has {found} of the {expected} rows of job {job}: the others were deleted or lost"
+    )]
+    RowsMissing {
+        /// The job.
+        job: JobId,
+        /// The number of rows in its segments.
+        found: u64,
+        /// The number that it had when it ended.
+        expected: u64,
     },
 }
 
@@ -302,7 +319,6 @@ impl From<&Refusal> for ErrorKind {
     fn from(refusal: &Refusal) -> ErrorKind {
         match refusal {
             Refusal::Reserved(_)
-            | Refusal::DatasetTooLarge { .. }
             | Refusal::InvalidBatchSize { .. }
             | Refusal::InvalidWeight { .. }
             | Refusal::ZeroRetention
@@ -313,6 +329,7 @@ impl From<&Refusal> for ErrorKind {
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }
             | Refusal::EmptyDataset { .. }
+            | Refusal::NotShared(_)
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum
             | Refusal::NotRebuilding
@@ -406,9 +423,12 @@ impl RegistryError {
 impl JobError {
     fn kind(&self) -> ErrorKind {
         match self {
-            JobError::Cancelled(_) => ErrorKind::Conflict,
-            JobError::TimedOut(_) => ErrorKind::Unavailable,
-            JobError::ThreadFailed | JobError::InvalidRow { .. } => ErrorKind::Internal,
+            JobError::Cancelled(_) | JobError::NotEnded(_) => ErrorKind::Conflict,
+            JobError::NoResults(_) => ErrorKind::NotFound,
+            JobError::TimedOut(_) | JobError::ResultsUnavailable(_) => ErrorKind::Unavailable,
+            JobError::ThreadFailed | JobError::InvalidFile(_) | JobError::RowsMissing { .. } => {
+                ErrorKind::Internal
+            }
         }
     }
 }

@@ -1,31 +1,54 @@
-//! Submits inference jobs over SDFS datasets, waits for them, and reads their results.
+//! Submits inference jobs, waits for them, and reads their results.
 
-use std::io::Cursor;
+mod results;
+
 use std::time::Duration;
 
-use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply, Row};
-use dlc_protocol::scheduler::{JobCommand, Outcome};
-use dlc_protocol::types::{FileName, JobId, WallTime};
+use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
+use dlc_protocol::scheduler::{BatchJob, FileRef, JobCommand, OutputKind};
+use dlc_protocol::types::JobId;
 
-use crate::error::JobError;
+pub use self::results::{JobResults, Rows, results, rows_so_far};
 use crate::failover::Failover;
-use crate::{Client, ClientError, ask, registry, transfer};
+use crate::{Client, ClientError, ask, registry};
 
 /// Interval between polls for a job's progress.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 
 /// The parameters of a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobRequest<'a> {
     /// Anything that [`registry::find`] accepts: a model's name, a file `NAME.onnx`, or a
     /// repository on Hugging Face.
     pub model: &'a str,
-    /// The inputs in SDFS. `lenet.png` means all files `lenet*.png`.
+    /// A directory below a share, an uploaded dataset, or a pattern over SDFS files: `lenet.png`
+    /// means all files `lenet*.png`.
     pub dataset: &'a str,
-    /// The maximum number of inputs per task.
-    pub batch_size: u32,
+    /// The maximum number of inputs per task. If `None`, the scheduler chooses.
+    pub batch_size: Option<u32>,
     /// The job's share of the cluster relative to other jobs, at least 1.
     pub weight: u32,
+    /// What to compute for each input.
+    pub output_kind: OutputKind,
+    /// The number of labels per row that the job's tables show.
+    pub top: u8,
+    /// A stored manifest that replaces the model's own for this job.
+    pub manifest: Option<FileRef>,
+}
+
+impl<'a> JobRequest<'a> {
+    /// Describes a job with one label per input, weight 1, and an automatic batch size.
+    pub fn new(model: &'a str, dataset: &'a str) -> JobRequest<'a> {
+        JobRequest {
+            model,
+            dataset,
+            batch_size: None,
+            weight: 1,
+            output_kind: OutputKind::Label,
+            top: 1,
+            manifest: None,
+        }
+    }
 }
 
 /// Submits a job, and publishes its model first if necessary.
@@ -34,13 +57,10 @@ pub struct JobRequest<'a> {
 /// The model is not available, the dataset is empty, a parameter is out of range, or the request
 /// fails.
 pub fn submit(client: &mut Client, request: JobRequest) -> Result<JobId, ClientError> {
-    let submit = JobCommand::Submit {
-        model: registry::find(client, request.model)?.model.name,
-        dataset: request.dataset.into(),
-        batch: request.batch_size,
-        weight: request.weight,
-        at: WallTime(0),
-    };
+    let JobRequest { model, dataset, batch_size: batch, weight, output_kind, top, manifest } =
+        request;
+    let job = BatchJob::new(registry::find(client, model)?.model.name, dataset);
+    let submit = JobCommand::Submit(BatchJob { manifest, batch, weight, output_kind, top, ..job });
     ask!(client.change(submit), Reply::Submitted)
 }
 
@@ -53,7 +73,7 @@ pub fn progress(client: &mut Client, job: JobId) -> Result<JobSummary, ClientErr
     jobs.pop().ok_or_else(|| client.unexpected())
 }
 
-/// Blocks until a job has completed or is cancelled, and returns its final state.
+/// Blocks until a job has completed, is cancelled or has failed, and returns its final state.
 ///
 /// Fails over to another node if necessary, and keeps waiting through a change of coordinator.
 ///
@@ -87,37 +107,4 @@ pub fn watch(
             result => Some(result?),
         };
     }
-}
-
-/// Downloads the result file of an ended job, and iterates over its rows.
-///
-/// # Errors
-/// The file does not exist or has no readable replica. The iterator yields
-/// [`JobError::InvalidRow`] for a row that cannot be parsed.
-pub fn results(
-    client: &mut Client,
-    job: JobId,
-) -> Result<impl Iterator<Item = Result<Row, ClientError>> + use<>, ClientError> {
-    let name = FileName::for_job_results(job);
-    let newest = transfer::locate(client, &name, 1)?.pop();
-    let file = newest.ok_or_else(|| client.unexpected())?.file;
-    let content = transfer::read(client, &file)?;
-    let records = csv::Reader::from_reader(Cursor::new(content)).into_records();
-    Ok(records.zip(1..).map(move |(record, row)| {
-        let parsed = record.ok().as_ref().and_then(parse_row);
-        parsed.ok_or_else(|| JobError::InvalidRow { name: name.clone(), row }.into())
-    }))
-}
-
-fn parse_row(record: &csv::StringRecord) -> Option<Row> {
-    let file = FileName::new(record.get(0)?).ok()?;
-    let label = record.get(1)?;
-    let confidence = record.get(2)?;
-    let error = record.get(3)?;
-    let outcome = if confidence.is_empty() {
-        Outcome::Error(error.into())
-    } else {
-        Outcome::Label { label: label.into(), confidence: confidence.parse().ok()? }
-    };
-    Some(Row { file, outcome })
 }

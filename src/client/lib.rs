@@ -24,8 +24,7 @@
 //! let keyring = Keyring::load("cluster.key".as_ref())?;
 //! let mut client = Client::new("127.0.0.1:7001".parse()?, keyring);
 //!
-//! let request = JobRequest { model: "lenet", dataset: "lenet.png", batch_size: 16, weight: 1 };
-//! let job = jobs::submit(&mut client, request)?;
+//! let job = jobs::submit(&mut client, JobRequest::new("lenet", "lenet.png"))?;
 //! let stats = jobs::wait(&mut client, job)?.stats;
 //! println!("job {job} has {} rows for {} inputs", stats.count, stats.total);
 //!

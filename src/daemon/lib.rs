@@ -21,11 +21,11 @@
 //! | `peer-N` | sends this node's messages to one member | `net::peers` |
 //! | `fetch-N` | fetches replicas from other nodes | `storage::fetch` |
 //! | `bandwidth` | detects whether this machine is behind a slow link | `net::bandwidth` |
-//! | `results` | uploads the result files of jobs | `storage::result_files` |
+//! | `job-files` | stores the pages and results of jobs, and reads pages | `storage::job_files` |
 //! | `dns` | re-resolves the configured host names | `net::dns` |
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
 //! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
-//! | `load` | loads models, computes the accuracy of jobs | `worker::load` |
+//! | `load` | loads models | `worker::load` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | runs the models, one task at a time | `worker::infer` |
 //! | `compute-N` | Rayon pool for `preprocess` and `infer`, one thread per core | `start` |
@@ -59,7 +59,7 @@
 //! | `ping` | `node` | the latest view | 1 | the new view replaces the old one |
 //! | `ping` | `dial-N` | TCP requests | 64 | the request fails as timed out |
 //! | `ping`, `node` | `disk` | disk commands | 64 | the sender queues locally |
-//! | `node` | `results` | finished jobs | 1 | `node` queues locally |
+//! | `node` | `job-files` | files to store or read | 1 | `node` queues locally |
 //! | `node`, `disk`, `dial-N`, `peer-N`, `connection-N`, `dns` | `ping` | ping commands | 256 | `node` queues locally, `peer-N` drops, the others block |
 //! | `connection-N`, `bandwidth` | `node` | peer messages, slow-link events | 256 | the sender blocks |
 //! | `connection-N`, `bandwidth`, `scrub`, `compute-N`, `load` | `node` | driver requests | 256 | after 1 s a client gets `Busy`, and a lost-replica report is dropped, except in the check after the start |
@@ -68,10 +68,10 @@
 //! | `node` | `peer-N` | messages | 256 | dropped; the state machine retransmits as needed |
 //! | `node` | `log` | log writes | 4 | never full: Raft has at most two in flight |
 //! | `node` | `fetch-N` | blobs to fetch | 64 | reported as failed; the state machine retries |
-//! | `node` | `load` | model loads, accuracy computations | 4 | `node` queues the computations, and requests one load at a time |
+//! | `node` | `load` | model loads | 1 | never full: one model loads at a time |
 //! | `node` | `preprocess` | tasks | 1 | never full: one task runs at a time |
 //! | `preprocess` | `infer` | decoded tasks | 1 | `preprocess` blocks |
-//! | `log`, `disk`, `fetch-N`, `results`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
+//! | `log`, `disk`, `fetch-N`, `job-files`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
 //! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!
 //! # Deadlock freedom
@@ -118,7 +118,6 @@ pub use self::shared::PageHandler;
 pub use self::start::{initial_address, open_directory, replace_identity, start};
 pub use self::supervisor::{ExitReason, ThreadError, ThreadFailure};
 pub use self::system::SystemError;
-pub use self::worker::accuracy::{LabelsError, accuracy};
 
 #[cfg(test)]
 mod tests;

@@ -24,7 +24,7 @@ use crate::driver_request::DriverRequest;
 use crate::net::peers::{Peer, PeerHandle};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
-use crate::storage::result_files::ResultUpload;
+use crate::storage::job_files::JobFileCommand;
 use crate::storage::writers::DiskCommand;
 use crate::supervisor::{ExitReason, ThreadError};
 use crate::worker::load::LoadCommand;
@@ -94,7 +94,7 @@ pub(crate) struct OutputChannels {
     pub(crate) fetch: Sender<Vec<LocatedBlob>>,
     /// A separate pool for new files, so that waiting clients do not queue behind repairs.
     pub(crate) fetch_new: Sender<Vec<LocatedBlob>>,
-    pub(crate) result_files: Sender<ResultUpload>,
+    pub(crate) job_files: Sender<JobFileCommand>,
     pub(crate) load: Sender<LoadCommand>,
     pub(crate) preprocess: Sender<AssignedTask>,
     /// Loops back to this thread. Cloned for each `peer-N` thread.
@@ -119,10 +119,8 @@ pub(crate) struct NodeDriver {
     disk_commands: VecDeque<DiskCommand>,
     /// Overflow queue of the channel to `ping`.
     ping_commands: VecDeque<PingCommand>,
-    /// Pending accuracy computations of finished jobs.
-    accuracy_commands: VecDeque<LoadCommand>,
-    /// Overflow queue of the channel to `results`.
-    result_files: VecDeque<ResultUpload>,
+    /// Overflow queue of the channel to `job-files`.
+    job_files: VecDeque<JobFileCommand>,
 }
 
 impl NodeDriver {
@@ -145,8 +143,7 @@ impl NodeDriver {
             failures: VecDeque::new(),
             disk_commands: VecDeque::new(),
             ping_commands: VecDeque::new(),
-            accuracy_commands: VecDeque::new(),
-            result_files: VecDeque::new(),
+            job_files: VecDeque::new(),
         }
     }
 
@@ -188,8 +185,7 @@ impl NodeDriver {
         }
         let nothing_queued = self.disk_commands.is_empty()
             && self.ping_commands.is_empty()
-            && self.result_files.is_empty()
-            && self.accuracy_commands.is_empty();
+            && self.job_files.is_empty();
         let max_wait = if nothing_queued { WAIT_MAX } else { RETRY_INTERVAL };
         let wait = self.shared.clock.until(self.node.poll_timeout(), max_wait);
         let input = select_biased! {
@@ -295,14 +291,8 @@ impl NodeDriver {
             self.handle_output(output)?;
         }
         send_queued(&mut self.disk_commands, &self.outputs.disk);
-        send_queued(&mut self.result_files, &self.outputs.result_files);
+        send_queued(&mut self.job_files, &self.outputs.job_files);
         self.outputs.ping.send_queued(&mut self.ping_commands);
-        // Send one at a time, so that the channel always has capacity for a model load.
-        if self.outputs.load.is_empty()
-            && let Some(command) = self.accuracy_commands.pop_front()
-        {
-            self.send_load_command(command)?;
-        }
         Ok(())
     }
 
@@ -332,8 +322,9 @@ impl NodeDriver {
                     self.report_failure(NodeEvent::Fetched(failed.collect()));
                 }
             }
-            Output::PushResult(job, placement) => {
-                self.result_files.push_back(ResultUpload { job, placement })
+            Output::Push(upload) => self.job_files.push_back(JobFileCommand::Push(upload)),
+            Output::ReadPage { job, first, file } => {
+                self.job_files.push_back(JobFileCommand::ReadPage { job, first, file })
             }
             Output::SaveCluster(cluster) => {
                 self.disk_commands.push_back(DiskCommand::SaveCluster(cluster));
@@ -347,12 +338,11 @@ impl NodeDriver {
                 let sent = self.outputs.preprocess.try_send(task);
                 sent.map_err(|_| ThreadError::ChannelUnavailable("preprocess"))?;
             }
-            Output::ComputeAccuracy { job, labels } => {
-                let command = LoadCommand::ComputeAccuracy(job, labels);
-                self.accuracy_commands.push_back(command);
-            }
+            Output::CheckSource { .. } | Output::List(_) => unreachable!("no share is configured"),
             Output::Load { files, needed } => {
-                self.send_load_command(LoadCommand::Load(files, needed))?
+                // Never full: the state machine loads one model at a time.
+                let sent = self.outputs.load.try_send(LoadCommand { files, needed });
+                sent.map_err(|_| ThreadError::ChannelUnavailable("load"))?;
             }
             Output::Join { is_new } => self.ping_commands.push_back(PingCommand::Join { is_new }),
             Output::Leave => self.ping_commands.push_back(PingCommand::Leave),
@@ -367,12 +357,6 @@ impl NodeDriver {
             Some(peer) => peer.send(message, &self.shared),
             None => self.shared.counters.increment(Counter::MessagesLost),
         }
-    }
-
-    /// The channel is never full: the state machine loads one model at a time.
-    fn send_load_command(&self, command: LoadCommand) -> Result<(), ThreadError> {
-        let sent = self.outputs.load.try_send(command);
-        sent.map_err(|_| ThreadError::ChannelUnavailable("load"))
     }
 
     /// Queues a failure event for an output that was dropped because its channel was full.

@@ -32,17 +32,17 @@ use crate::priority::Priority;
 use crate::process::{Daemon, StartError};
 use crate::shared::Shared;
 use crate::storage::incoming::ActiveUploads;
+use crate::storage::job_files::{JobFileCommand, JobFileThread};
 use crate::storage::reader::ReplicaReader;
-use crate::storage::result_files::ResultUpload;
 use crate::storage::scrub::Scrubber;
 use crate::storage::writers::DiskCommand;
-use crate::storage::{fetch, result_files, writers};
+use crate::storage::{fetch, writers};
 use crate::system::{SystemError, random_bytes};
+use crate::worker::infer;
 use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
 use crate::worker::local_models::LocalModels;
 use crate::worker::prefetch::Prefetcher;
 use crate::worker::preprocess::{AssignedTask, PreprocessThread};
-use crate::worker::{infer, load};
 
 /// Log size, in bytes, that triggers compaction into a snapshot. A restarting node replays this
 /// much in well under a second.
@@ -175,6 +175,7 @@ fn new_node(
         seed,
         snapshot_bytes: SNAPSHOT_BYTES,
         parallelism,
+        shares: Vec::new(),
     };
     let mut node = Node::new(start, now);
     if arguments.joins_at_start() {
@@ -218,7 +219,7 @@ impl Wiring<'_> {
     ) -> Result<OutputChannels, SystemError> {
         let models = ModelCache::default();
         Ok(OutputChannels {
-            result_files: self.start_results()?,
+            job_files: self.start_job_files()?,
             log: self.start_log(journal)?,
             disk: self.start_disk(directory)?,
             fetch: self.start_fetchers(0, self.arguments.repair_share)?,
@@ -230,12 +231,14 @@ impl Wiring<'_> {
         })
     }
 
-    fn start_results(&self) -> Result<Sender<ResultUpload>, SystemError> {
-        let (sender, uploads) = bounded(1);
-        let dialer = Dialer::for_member(self.shared.keyring.clone());
-        let results = self.to_node.results.clone();
-        let run = move || result_files::run(uploads, &dialer, results);
-        self.shared.supervisor.spawn("results", run)?;
+    fn start_job_files(&self) -> Result<Sender<JobFileCommand>, SystemError> {
+        let (sender, commands) = bounded(1);
+        let thread = JobFileThread {
+            dialer: Dialer::for_member(self.shared.keyring.clone()),
+            reader: ReplicaReader::new(&self.scrubber()),
+            results: self.to_node.results.clone(),
+        };
+        self.shared.supervisor.spawn("job-files", move || thread.run(commands))?;
         Ok(sender)
     }
 
@@ -286,7 +289,7 @@ impl Wiring<'_> {
         loader: Box<dyn BackendLoader>,
         models: ModelCache,
     ) -> Result<Sender<LoadCommand>, SystemError> {
-        let (sender, commands) = bounded(load::COMMANDS_MAX);
+        let (sender, commands) = bounded(1);
         let thread = LoadThread {
             clock: self.shared.clock,
             reader: ReplicaReader::new(&self.scrubber()),

@@ -8,11 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use crossbeam_channel::{Receiver, Sender, bounded, never};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_model::backend::{Backend, BackendError, BackendLoader, ModelOutput};
 use dlc_model::manifest::Manifest;
-use dlc_node::Node;
-use dlc_node::io::{NodeEvent, Output, StartupState};
+use dlc_node::io::NodeEvent;
 use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
@@ -25,15 +24,12 @@ use dlc_protocol::types::{
     Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, Member,
     MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,
 };
-use dlc_raft::{LogWrite, PersistentState, Snapshot};
-use dlc_scheduler::jobs::{Jobs, Submission};
+use dlc_raft::{LogWrite, Snapshot};
 use dlc_transport::bind;
 use dlc_transport::secure::{Key, Keyring};
-use test_fixtures::model;
 use test_support::accept;
 
 use super::driver_request::DriverRequest;
-use super::node_driver::{InputChannels, NodeDriver, OutputChannels};
 use super::ping_handle::{PingCommand, PingHandle};
 use super::storage::reader::ReplicaReader;
 use super::storage::scrub::Scrubber;
@@ -50,7 +46,7 @@ use crate::net::peers;
 use crate::shared::Shared;
 use crate::storage::{fetch, writers};
 use crate::supervisor::ThreadSupervisor;
-use crate::worker::{infer, load};
+use crate::worker::infer;
 
 const TIMEOUT: Duration = test_support::TIMEOUT;
 
@@ -343,7 +339,7 @@ fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
         manifest: located(counters.0, MANIFEST.as_bytes(), vec![]),
         weights: located(counters.1, weights, vec![]),
     };
-    LoadCommand::Load(files, Default::default())
+    LoadCommand { files: files, needed: Default::default() }
 }
 
 #[test]
@@ -443,67 +439,6 @@ fn hinted_inputs_are_prefetched() {
     assert_eq!((&indices[..], images.len()), (&[2, 1][..], 2));
     assert!(images[0][0] > images[1][0], "{images:?}");
     assert!(matches!(&result.rows[..], [(3, Outcome::Unavailable(_))]));
-}
-
-#[test]
-fn accuracy_commands_leave_capacity_for_model_loads() {
-    let (shared, _exit_reasons) = shared("me");
-    let start = StartupState {
-        me: server_id("me"),
-        wall_time: WallTime(0),
-        recovered: PersistentState::default(),
-        local_blobs: vec![],
-        seed: 1,
-        snapshot_bytes: 1 << 20,
-        parallelism: 1,
-    };
-    let inputs = InputChannels {
-        stop: never(),
-        events: never(),
-        views: never(),
-        results: never(),
-        messages: never(),
-        requests: never(),
-    };
-    let (log, _writes) = bounded(writers::WRITES_MAX);
-    let (load, commands) = bounded(load::COMMANDS_MAX);
-    let outputs = OutputChannels {
-        ping: PingHandle::new().expect("an eventfd").0,
-        log,
-        disk: bounded(1).0,
-        fetch: bounded(1).0,
-        fetch_new: bounded(1).0,
-        result_files: bounded(1).0,
-        load,
-        preprocess: bounded(1).0,
-        results: bounded(1).0,
-    };
-    let mut driver = NodeDriver::new(Node::new(start, Time(0)), shared, inputs, outputs);
-    let mut jobs = Jobs::default();
-    for _ in 0..20 {
-        let job = jobs.submit(Submission::new(model("m"), Arc::default()));
-        let compute = Output::ComputeAccuracy {
-            job: Box::new(jobs.job(job).expect("submitted").clone()),
-            labels: located(1, b"", vec![]),
-        };
-        driver.handle_output(compute).expect("queued");
-        driver.drain_outputs().expect("sent");
-    }
-    let LoadCommand::Load(files, needed) = self::load(b"weights", (1, 2)) else {
-        panic!("expected a load command");
-    };
-    let output = Output::Load { files, needed };
-    driver.handle_output(output).expect("capacity for a model load");
-    let mut computed = 0;
-    let mut loaded = 0;
-    while let Ok(command) = commands.try_recv() {
-        match command {
-            LoadCommand::ComputeAccuracy(..) => computed += 1,
-            LoadCommand::Load(..) => loaded += 1,
-        }
-        driver.drain_outputs().expect("sent");
-    }
-    assert_eq!((computed, loaded), (20, 1));
 }
 
 #[test]

@@ -4,20 +4,20 @@
 //! I/O operation. Drivers match outputs without a wildcard, so the compiler reports a missing case.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{Placement, Reply, Request};
+use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source};
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{
-    Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult,
-};
+use dlc_protocol::scheduler::{Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, ServerId, View, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState};
-use dlc_scheduler::jobs::Job;
+use dlc_scheduler::job_file::JobFile;
 
 /// Matches a client request to its [`Output::Reply`]. The driver chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -41,6 +41,8 @@ pub struct StartupState {
     pub snapshot_bytes: usize,
     /// The number of images that this machine processes concurrently.
     pub parallelism: u16,
+    /// The directories that jobs may read in place, normalized like [`Source::root`].
+    pub shares: Vec<String>,
 }
 
 /// An event that the driver delivers to the node.
@@ -106,8 +108,18 @@ pub enum NodeEvent {
     FetchProgress(u64),
     /// Completes an [`Output::Fetch`]: whether each blob is on disk with the correct digest.
     Fetched(Vec<(BlobId, bool)>),
-    /// Completes an [`Output::PushResult`]: the file, and the targets that have stored it.
+    /// Completes an [`Output::Push`]: the file, and the targets that have stored it, which may be
+    /// none.
     Pushed(UploadedFile),
+    /// Completes an [`Output::ReadPage`].
+    PageRead {
+        /// The job.
+        job: JobId,
+        /// The index of the page's first input.
+        first: u32,
+        /// Its inputs; `None` if no replica could be read.
+        files: Option<Arc<[ListedFile]>>,
+    },
     /// Completes an [`Output::Remove`].
     Removed(Vec<BlobId>),
     /// This node's replica of the blob is corrupt or missing.
@@ -119,12 +131,20 @@ pub enum NodeEvent {
     SlowLink(bool),
     /// Completes an [`Output::Run`].
     TaskDone(TaskResult),
-    /// Completes an [`Output::ComputeAccuracy`].
-    AccuracyComputed {
-        /// The job that was scored.
+    /// Completes an [`Output::CheckSource`]. It also precedes the result of a task or a listing
+    /// that has failed through this node's fault.
+    SourceChecked {
+        /// The job.
         job: JobId,
-        /// Its accuracy; `None` if the labels could not be read.
-        accuracy: Option<Accuracy>,
+        /// Whether this node can read its directory.
+        access: Access,
+    },
+    /// Completes an [`Output::List`].
+    Listed {
+        /// The request.
+        request: ListRequest,
+        /// The page; `None` if this node cannot read the directory.
+        page: Option<ListedPage>,
     },
     /// Completes an [`Output::Load`].
     ModelLoaded {
@@ -140,6 +160,17 @@ pub enum NodeEvent {
     Stalled(Duration),
     /// The time returned by [`crate::Node::poll_timeout`] has been reached.
     Timeout,
+}
+
+/// A file of a job, and where to store it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct JobFileUpload {
+    /// The file.
+    pub file: Arc<JobFile>,
+    /// Its blob id and its targets.
+    pub placement: Placement,
+    /// The manifest of the job's model, if the file needs its labels.
+    pub manifest: Option<LocatedBlob>,
 }
 
 /// An action for the driver to perform.
@@ -171,21 +202,33 @@ pub enum Output {
         /// They belong to an uncommitted upload, so a client is waiting for these replicas.
         are_new: bool,
     },
-    /// Upload the job's result file ([`Job::to_csv`]) to the placement's targets, as a client
-    /// would. Completes with [`NodeEvent::Pushed`].
-    PushResult(Box<Job>, Placement),
+    /// Upload a job's file, as a client would. Completes with [`NodeEvent::Pushed`].
+    Push(JobFileUpload),
+    /// Read and decode a page of a job's inputs. Completes with [`NodeEvent::PageRead`].
+    ReadPage {
+        /// The job.
+        job: JobId,
+        /// The index of the page's first input.
+        first: u32,
+        /// The stored page.
+        file: LocatedBlob,
+    },
     /// Delete these blobs from this node's disk. Completes with [`NodeEvent::Removed`].
     Remove(Vec<BlobId>),
     /// Read and decode the inputs of this task, and run its model on them. Completes with
     /// [`NodeEvent::TaskDone`]. Only one task runs at a time.
     Run(Assignment),
-    /// Score a job's rows. Completes with [`NodeEvent::AccuracyComputed`].
-    ComputeAccuracy {
-        /// The job, with its rows.
-        job: Box<Job>,
-        /// The file with the ground-truth labels of its dataset.
-        labels: LocatedBlob,
+    /// Check whether this node can read a job's directory, which is below one of its shares.
+    /// Completes with [`NodeEvent::SourceChecked`], even if the mount hangs.
+    CheckSource {
+        /// The job.
+        job: JobId,
+        /// Its directory.
+        source: Source,
     },
+    /// List a page of a job's directory. Completes with [`NodeEvent::Listed`], even if the mount
+    /// hangs.
+    List(ListRequest),
     /// Fetch, load and warm up a model. Completes with [`NodeEvent::ModelLoaded`].
     Load {
         /// The model and the locations of its files.

@@ -48,6 +48,7 @@ use std::collections::{BTreeSet, VecDeque};
 use dlc_protocol::client::Reply;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::listing::{ListRequest, ListedPage};
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedVersion;
@@ -144,7 +145,7 @@ impl Node {
             joining: Joining::default(),
             leaving: None,
             rebuild_waiters: Vec::new(),
-            worker: Worker::new(start.parallelism),
+            worker: Worker::new(start.parallelism, start.shares),
             gateway: Gateway::new(seeds.next_u64(), now),
             staging: Staging::default(),
             replicas,
@@ -216,9 +217,15 @@ impl Node {
             }
             NodeEvent::Disk(state) => self.disk = state,
             NodeEvent::SlowLink(is_slow) => self.is_slow = is_slow,
-            NodeEvent::AccuracyComputed { job, accuracy } => {
-                self.with_coordinator(|coordinator, ctx| coordinator.end_job(ctx, job, accuracy))
+            NodeEvent::PageRead { job, first, files } => {
+                self.with_coordinator(|it, ctx| it.handle_page(ctx, job, first, files))
             }
+            NodeEvent::SourceChecked { job, access } => {
+                if self.worker.sources.handle_checked(now, job, access) {
+                    self.worker.report_now();
+                }
+            }
+            NodeEvent::Listed { request, page } => self.handle_listed(request, page),
             NodeEvent::TaskDone(result) => self.worker.handle_result(result),
             NodeEvent::ModelLoaded { model, result } => {
                 self.worker.models.handle_loaded(now, model, result);
@@ -354,6 +361,7 @@ impl Node {
         self.staging.prune(self.ctx.now, &self.ctx.state.jobs);
         self.report_replicas();
         self.load_next_model();
+        self.check_sources();
         self.advance_join();
         self.with_coordinator(|coordinator, ctx| coordinator.advance(ctx));
         self.reply_to_rebuild_waiters();
@@ -369,6 +377,43 @@ impl Node {
         let next = models.next_load(ctx.now, &ctx.state.jobs, |model| ctx.model_files(model));
         if let Some((files, needed)) = next {
             self.ctx.outputs.push_back(Output::Load { files, needed });
+        }
+    }
+
+    /// Starts the checks of shared directories that are due.
+    fn check_sources(&mut self) {
+        let ctx = &mut self.ctx;
+        while let Some((job, source)) = self.worker.sources.next_check(ctx.now, &ctx.state.jobs) {
+            ctx.outputs.push_back(Output::CheckSource { job, source });
+        }
+    }
+
+    /// Sends a page to the current leader. It is valid whoever has asked for it.
+    fn handle_listed(&mut self, request: ListRequest, page: Option<ListedPage>) {
+        self.worker.sources.end_listing(&request);
+        if let (Some(page), Some(leader)) = (page, self.ctx.raft.leader().cloned()) {
+            self.ctx.send(leader, PeerMessage::Scheduler(SchedulerMessage::Listed(request, page)));
+        }
+    }
+
+    fn handle_scheduler_message(&mut self, from: ServerId, message: SchedulerMessage) {
+        match message {
+            SchedulerMessage::WorkerReport(report) => {
+                self.with_coordinator(|it, ctx| it.handle_worker_report(ctx, &from, report))
+            }
+            SchedulerMessage::Assign(assignment) => {
+                if self.worker.accept(self.ctx.now, &from.node, &assignment) {
+                    self.ctx.outputs.push_back(Output::Run(assignment));
+                }
+            }
+            SchedulerMessage::List(request) => {
+                if self.worker.sources.begin_listing(&request) {
+                    self.ctx.outputs.push_back(Output::List(request));
+                }
+            }
+            SchedulerMessage::Listed(request, page) => {
+                self.with_coordinator(|it, ctx| it.handle_listed(ctx, &request, page))
+            }
         }
     }
 
@@ -433,14 +478,7 @@ impl Node {
                 self.ctx.raft.handle_message(now, from, message);
             }
             PeerMessage::Sdfs(message) => self.handle_sdfs_message(from, message),
-            PeerMessage::Scheduler(SchedulerMessage::WorkerReport(report)) => {
-                self.with_coordinator(|it, ctx| it.handle_worker_report(ctx, &from, report))
-            }
-            PeerMessage::Scheduler(SchedulerMessage::Assign(assignment)) => {
-                if self.worker.accept(now, &from.node, &assignment) {
-                    self.ctx.outputs.push_back(Output::Run(assignment));
-                }
-            }
+            PeerMessage::Scheduler(message) => self.handle_scheduler_message(from, message),
             PeerMessage::Forward { token, request } => match &mut self.coordinator {
                 Some(coordinator) => {
                     coordinator.handle_request(

@@ -93,11 +93,10 @@ impl Staging {
 #[cfg(test)]
 mod tests {
     use std::ops::Range;
-    use std::sync::Arc;
 
-    use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedRow, OutputKind};
+    use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedRow};
     use dlc_protocol::staging::{ImageEncoding, RowCursor};
-    use dlc_scheduler::jobs::{JobKind, Submission};
+    use dlc_scheduler::jobs::{Inputs, Submission};
     use test_fixtures::{model, server};
 
     use super::*;
@@ -142,8 +141,8 @@ mod tests {
         add(&mut staging, 0..3).unwrap();
         staging.prune(Time(0), &jobs);
         assert_eq!(held(&staging), [0, 1, 2], "this node's log may lag");
-        let kind = JobKind::Ephemeral(OutputKind::Ranking);
-        jobs.submit(Submission { kind, ..Submission::new(model("lenet"), Arc::default()) });
+        let inputs = Inputs::Staged { holder: None, expected: 0 };
+        jobs.submit(Submission::new(model("lenet"), inputs));
         jobs.add_inputs(JOB, &server(0), 3);
         let rows = vec![(1, LoggedRow::Delivered { is_error: false })];
         jobs.record_rows(&FinishedTask { job: JOB, elapsed: 0, rows });

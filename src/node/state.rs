@@ -9,16 +9,18 @@ use std::sync::Arc;
 
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::scheduler::{JobCommand, JobControl, Model, ModelKey};
-use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::results::page_name;
+use dlc_protocol::scheduler::{BatchJob, FileRef, JobCommand, JobControl, Model, ModelKey};
+use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version,
+    BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
 use dlc_protocol::{WireError, failpoints};
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::{
-    INPUTS_MAX, JobKind, Jobs, MODELS_MAX, Submission, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
+    Inputs, Jobs, MODELS_MAX, StoredInputs, Submission, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
 };
 use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
@@ -183,7 +185,7 @@ impl ReplicatedState {
             },
             CatalogCommand::Adopt(files) => {
                 // New jobs must not reuse the ids of lost jobs whose result files are adopted.
-                for job in files.iter().filter_map(|file| file.blob.name.job()) {
+                for job in files.iter().filter_map(|file| file.blob.name.owner()) {
                     self.jobs.reserve_id(job);
                 }
             }
@@ -210,23 +212,19 @@ impl ReplicatedState {
                 }
                 self.pin_models(&before);
             }
-            JobCommand::Submit { model, dataset, batch, weight, at } => {
-                let model = self.model_for_job(&model)?;
-                let inputs = self.resolve_inputs(&dataset)?;
-                let kind = JobKind::Batch;
-                let job = self.jobs.submit(Submission {
-                    kind,
-                    model,
-                    dataset,
-                    group: None,
-                    expected_inputs: 0,
-                    batch: Some(batch),
-                    weight,
-                    at,
-                    inputs,
-                });
-                return Ok(ApplyOutcome::Submitted(job));
+            JobCommand::Submit(job) => return self.submit(job).map(ApplyOutcome::Submitted),
+            JobCommand::AddPage(page) => {
+                if self.jobs.add_page(&page) {
+                    self.put_job_file(page.file);
+                }
             }
+            JobCommand::EndListing { job, total } => self.jobs.end_listing(job, total),
+            JobCommand::Seal(segment) => {
+                if self.jobs.seal(&segment) {
+                    self.put_job_file(segment.file);
+                }
+            }
+            JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
             JobCommand::SubmitEphemeral {
                 model,
                 output_kind,
@@ -236,17 +234,11 @@ impl ReplicatedState {
                 at,
             } => {
                 let model = self.exact_model(&model)?;
-                let kind = JobKind::Ephemeral(output_kind);
-                self.check_capacity(kind, 0)?;
-                let job = self.jobs.submit(Submission {
-                    kind,
-                    dataset: title,
-                    group,
-                    expected_inputs,
-                    batch: None,
-                    at,
-                    ..Submission::new(model, Arc::default())
-                });
+                let inputs = Inputs::Staged { holder: None, expected: expected_inputs };
+                self.check_capacity(&inputs)?;
+                let base = Submission::new(model, inputs);
+                let job =
+                    self.jobs.submit(Submission { dataset: title, output_kind, group, at, ..base });
                 return Ok(ApplyOutcome::Submitted(job));
             }
             JobCommand::AddInputs { job, holder, total } => {
@@ -261,7 +253,10 @@ impl ReplicatedState {
                 return self.jobs.control(job, control).map(ApplyOutcome::Controlled);
             }
             JobCommand::Release(job) => {
-                self.jobs.job(job).filter(|it| it.is_ephemeral).ok_or(Refusal::UnknownJob(job))?;
+                self.jobs
+                    .job(job)
+                    .filter(|it| it.is_ephemeral())
+                    .ok_or(Refusal::UnknownJob(job))?;
                 self.jobs.control(job, JobControl::Cancel)?;
             }
             JobCommand::CancelAll => {
@@ -270,16 +265,64 @@ impl ReplicatedState {
                     let _ = self.jobs.control(job, JobControl::Cancel);
                 }
             }
-            JobCommand::Completed { job, at, accuracy } => {
-                let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
-                let models = self.jobs.model_blobs();
-                if self.jobs.complete(job, at, accuracy) {
-                    self.catalog.unpin(&blobs);
-                    self.pin_models(&models);
-                }
-            }
+            JobCommand::Completed { job, at, summary } => self.complete(job, at, summary),
         }
         Ok(ApplyOutcome::Done)
+    }
+
+    fn submit(&mut self, job: BatchJob) -> Result<JobId, Refusal> {
+        let BatchJob { model, manifest, dataset, is_shared, batch, weight, output_kind, top, at } =
+            job;
+        let mut model = self.model_for_job(&model)?;
+        if let Some(manifest) = manifest {
+            model = self.with_manifest(model, manifest)?;
+        }
+        let inputs = match normalize_root(&dataset).filter(|_| is_shared) {
+            Some(root) => Inputs::below(&root),
+            None => {
+                let list = self.resolve_inputs(&dataset)?;
+                Inputs::Stored(self.jobs.shared_inputs(&list).unwrap_or_else(|| Arc::new(list)))
+            }
+        };
+        self.check_capacity(&inputs)?;
+        let models = self.jobs.model_blobs();
+        let submission =
+            Submission { model, dataset, inputs, output_kind, top, group: None, batch, weight, at };
+        let job = self.jobs.submit(submission);
+        // The first job over a file list pins its blobs. The last job to finish unpins them.
+        self.catalog.pin(&Vec::from_iter(self.jobs.pinned_blobs(job)));
+        self.pin_models(&models);
+        Ok(job)
+    }
+
+    /// Derives a model that has the same weights and another manifest.
+    fn with_manifest(&self, model: Model, manifest: FileRef) -> Result<Model, Refusal> {
+        let digest = |file: &FileRef| {
+            let record = self.catalog.record(&file.blob);
+            record.map(|it| it.blob.digest).ok_or_else(|| Refusal::NotFound(file.name.clone()))
+        };
+        let digest = Model::digest_of(digest(&manifest)?, digest(&model.weights)?);
+        Ok(Model { manifest, digest, ..model })
+    }
+
+    fn put_job_file(&mut self, file: UploadedFile) {
+        self.catalog.apply(&CatalogCommand::Put(vec![file]));
+    }
+
+    /// Ends a job, and releases its inputs, its pages and its model.
+    fn complete(&mut self, job: JobId, at: WallTime, summary: Option<UploadedFile>) {
+        let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
+        let models = self.jobs.model_blobs();
+        let listing = self.jobs.job(job).and_then(|it| it.inputs.listing());
+        let pages = listing.into_iter().flat_map(|listing| &listing.pages);
+        let pages = pages.map(|first| page_name(job, *first)).collect();
+        if !self.jobs.complete(job, at) {
+            return;
+        }
+        summary.into_iter().for_each(|file| self.put_job_file(file));
+        self.catalog.apply(&CatalogCommand::Delete(pages));
+        self.catalog.unpin(&blobs);
+        self.pin_models(&models);
     }
 
     fn publish(&mut self, model: Model, is_new: bool) -> Result<ApplyOutcome, Refusal> {
@@ -332,29 +375,24 @@ impl ReplicatedState {
         Ok(published)
     }
 
-    fn check_capacity(&self, kind: JobKind, inputs: usize) -> Result<(), Refusal> {
-        if self.jobs.has_room(kind, inputs as u64) {
+    fn check_capacity(&self, inputs: &Inputs) -> Result<(), Refusal> {
+        if self.jobs.has_room(inputs) {
             return Ok(());
         }
         Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max: UNFINISHED_INPUTS_MAX })
     }
 
-    /// Resolves `dataset` to the newest versions of its files, in natural order, and pins them.
-    fn resolve_inputs(&mut self, dataset: &str) -> Result<Arc<[Blob]>, Refusal> {
+    /// Resolves `dataset` to the newest versions of its files, in natural order.
+    fn resolve_inputs(&self, dataset: &str) -> Result<StoredInputs, Refusal> {
         let blobs = self.catalog.matching(dataset);
-        let files = blobs.len();
-        if files == 0 {
-            return Err(Refusal::EmptyDataset(dataset.into()));
-        } else if files > INPUTS_MAX {
-            let dataset = dataset.into();
-            return Err(Refusal::DatasetTooLarge { dataset, files, limit: INPUTS_MAX });
+        if blobs.is_empty() {
+            let refusal =
+                if dataset.starts_with('/') { Refusal::NotShared } else { Refusal::EmptyDataset };
+            return Err(refusal(dataset.into()));
         }
-        self.check_capacity(JobKind::Batch, blobs.len())?;
-        // The first job over a file list pins its blobs. The last job to finish unpins them.
-        Ok(match self.jobs.shared_inputs(&blobs) {
-            Some(list) => list,
-            None => self.catalog.pin(&blobs).into(),
-        })
+        let records = blobs.iter().filter_map(|blob| self.catalog.record(blob));
+        let files = records.map(|record| record.blob.clone()).collect();
+        Ok(StoredInputs { files, ..StoredInputs::default() })
     }
 }
 
@@ -362,8 +400,8 @@ impl ReplicatedState {
 mod tests {
     use std::time::Duration;
 
-    use dlc_protocol::scheduler::{FileRef, ModelSource};
-    use dlc_protocol::types::{Digest, WallTime};
+    use dlc_protocol::scheduler::ModelSource;
+    use dlc_protocol::types::Digest;
     use test_fixtures::{blob, model_name, name, put};
 
     use super::*;
@@ -399,13 +437,7 @@ mod tests {
     }
 
     fn submit(state: &mut ReplicatedState) -> JobId {
-        let outcome = state.apply_job(JobCommand::Submit {
-            model: model_name("m"),
-            dataset: "x.png".into(),
-            batch: 1,
-            weight: 1,
-            at: WallTime(0),
-        });
+        let outcome = state.apply_job(JobCommand::Submit(BatchJob::new(model_name("m"), "x.png")));
         match outcome {
             Ok(ApplyOutcome::Submitted(job)) => job,
             other => panic!("{other:?}"),
@@ -416,8 +448,7 @@ mod tests {
         let control = JobControl::Cancel;
         state.apply_job(JobCommand::Control { job, control }).unwrap();
         let at = WallTime(0);
-        let accuracy = None;
-        state.apply_job(JobCommand::Completed { job, at, accuracy }).unwrap();
+        state.apply_job(JobCommand::Completed { job, at, summary: None }).unwrap();
     }
 
     #[test]
@@ -451,8 +482,10 @@ mod tests {
         state.apply_catalog(&result(50)).unwrap();
         assert_eq!(state.apply_catalog(&delete), refused, "the job has not ended");
         end(&mut state, job);
+        state.apply_catalog(&put(&format!("{file}/rows-0"), blob(1, 60), &[])).unwrap();
         assert_eq!(state.apply_catalog(&delete), Ok(ApplyOutcome::Deleted(1)));
-        // Another coordinator has written the file too.
+        assert!(state.catalog.record(&blob(1, 60)).is_none(), "its segments go with it");
+        // `rebuild` has found the file of another coordinator too.
         state.apply_catalog(&result(51)).unwrap();
         let gone = Err(Refusal::NotFound(file));
         assert_eq!(state.apply_catalog(&delete), gone);

@@ -124,6 +124,7 @@ fn start(now: Time, log: &PersistentState, local_blobs: &BTreeSet<BlobId>) -> No
         seed: 1,
         snapshot_bytes: usize::MAX / 2,
         parallelism: 1,
+        shares: Vec::new(),
     };
     Node::new(start, now)
 }

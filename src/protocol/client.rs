@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 pub use self::refusal::Refusal;
 use crate::counter::Counter;
 use crate::log::Change;
-use crate::scheduler::{Accuracy, JobGroup, Model, ModelFiles, Outcome};
+use crate::results::Row;
+use crate::scheduler::{Accuracy, JobGroup, Model, ModelFiles};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::staging::{Delivery, Exchange, StagedId, StagedImage};
 use crate::types::{
@@ -181,21 +182,19 @@ pub enum ReadRequest {
     Jobs,
     /// Lists the nodes that make no progress on a job.
     Stragglers,
-    /// Returns result rows of a job in input order, skipping inputs that have no row yet.
-    Rows {
+    /// Returns the logged rows of a job that are not in a segment yet, one page at a time.
+    UnsealedRows {
         /// The job.
         job: JobId,
-        /// The index of the first input.
+        /// The index of the first input to consider.
         from: u32,
-        /// The number of inputs to cover, at most [`ROWS_MAX`].
-        count: u32,
     },
-    /// Returns the newest result rows of a job in commit order.
-    Tail {
+    /// Lists the segments of a job in order, [`LOCATED_MAX`] at a time.
+    Segments {
         /// The job.
         job: JobId,
-        /// The number of rows, at most [`ROWS_MAX`].
-        count: u32,
+        /// The last name of the previous reply.
+        after: Option<FileName>,
     },
     /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
@@ -219,8 +218,6 @@ impl_from_groups!(
     Exchange(Exchange)
 );
 
-/// Maximum number of rows in one reply.
-pub const ROWS_MAX: u32 = 10_000;
 /// Maximum number of files in the reply to `UnderReplicated`.
 pub const UNDER_REPLICATED_MAX: usize = 10_000;
 /// The output of a node's text encoder.
@@ -236,7 +233,7 @@ pub struct TextEmbeddings {
 pub const TEXTS_MAX: usize = 16;
 /// The number of shard directories that the blobs on a node's disk are spread over.
 pub const BLOB_SHARDS: u16 = 256;
-/// Maximum number of files in the reply to `LocateDataset`.
+/// Maximum number of files in the reply to `LocateDataset` or `Segments`.
 pub const LOCATED_MAX: usize = 1_000;
 /// Maximum number of files in one `PutBegin`, `Put` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
@@ -458,12 +455,14 @@ pub enum JobStatus {
     Completed,
     /// Cancelled by the user.
     Cancelled,
+    /// Its inputs could not be listed. See [`JobInfo::problem`].
+    Failed,
 }
 
 impl JobStatus {
     /// Returns whether this is a terminal state.
     pub fn has_ended(self) -> bool {
-        matches!(self, JobStatus::Completed | JobStatus::Cancelled)
+        matches!(self, JobStatus::Completed | JobStatus::Cancelled | JobStatus::Failed)
     }
 }
 
@@ -482,8 +481,12 @@ pub struct JobInfo {
     pub batch: u32,
     /// The job's fair-share weight relative to other jobs.
     pub weight: u32,
-    /// The dataset pattern.
+    /// The dataset, as the user typed it.
     pub dataset: String,
+    /// Whether a node is still listing its inputs, so that their number may grow.
+    pub is_listing: bool,
+    /// Why the job has failed, or why it waits.
+    pub problem: Option<String>,
     /// The larger run that the job is part of, if any.
     pub group: Option<JobGroup>,
     /// Set once the job has ended, if its dataset has labels.
@@ -554,15 +557,6 @@ pub enum EventFilter {
     Membership,
 }
 
-/// A result row.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Row {
-    /// The input.
-    pub file: FileName,
-    /// The prediction or error for it.
-    pub outcome: Outcome,
-}
-
 /// A node's reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
@@ -617,17 +611,12 @@ pub enum Reply {
     /// To `Locate` and `LocateStale`: newest first. To `LocateDataset`: empty after the last file.
     /// To `Replicas`: the newest version. To `Put`: in the order of the files.
     Located(Vec<LocatedVersion>),
-    /// To `Locate` for the result file of a job that has not ended. Use `Rows` to read its rows.
-    LocatedJob {
-        /// The job that will write the file.
-        job: JobId,
-        /// Its number of inputs.
-        inputs: u32,
-    },
+    /// To `Locate` for the result file of this job, which has not written it yet.
+    LocatedJob(JobId),
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
     /// Send the request again. To `Put`: replication is still in progress. To `TryModel`: the model
-    /// is still loading.
+    /// is still loading. To `UnsealedRows`: the page with their names is still loading.
     Pending,
     /// To `Delete`: the number of deleted versions.
     Deleted(u64),
@@ -645,10 +634,10 @@ pub enum Reply {
     Jobs(Vec<JobSummary>),
     /// To `Stragglers`.
     Stragglers(Vec<Straggler>),
-    /// To `Rows` and `Tail`.
+    /// To `UnsealedRows`: in input order, and empty after the last one.
     Rows(Vec<Row>),
-    /// To `Rows` and `Tail` for a job that has ended: read its result file instead.
-    RowsInResultFile,
+    /// To `Segments`: empty after the last one.
+    Segments(Vec<FileName>),
     /// To `Exchange`.
     Delivery(Delivery),
     /// To `ReadStaged`, in the order of the request.

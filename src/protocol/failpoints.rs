@@ -74,6 +74,13 @@ pub enum Failpoint {
     /// A coordinator takes a cursor of its predecessor for an acknowledgement of its own rows
     /// (violates P7).
     CursorSurvivesTakeover,
+    /// The log's record of a segment omits its last row, which a later segment then repeats
+    /// (violates P7).
+    OverlappingSegments,
+    /// A page or a segment is committed before its replicas exist (violates P3).
+    SealBeforeReplication,
+    /// A worker does not compare a shared file with its listed size and time (violates P7).
+    ChangedFileIgnored,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,

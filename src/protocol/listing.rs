@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::failpoints;
+use crate::failpoints::Failpoint;
 use crate::types::{Digest, JobId};
 
 /// Maximum number of inputs in one page.
@@ -129,6 +131,19 @@ pub struct SharedFile {
     pub path: RelativePath,
     /// See [`ListedFile::stamp`]. A file with another stamp gets an error row.
     pub stamp: Result<FileStamp, String>,
+}
+
+impl FileStamp {
+    /// Checks that a file which was listed with this stamp now has the stamp `actual`.
+    ///
+    /// # Errors
+    /// The message of its error row.
+    pub fn check(self, actual: FileStamp) -> Result<(), &'static str> {
+        if self == actual || failpoints::is_active(Failpoint::ChangedFileIgnored) {
+            return Ok(());
+        }
+        Err("the file has changed since the job listed it: run the job again")
+    }
 }
 
 /// Returns whether `path` is the directory `share` or lies below it. Both must be normalized like

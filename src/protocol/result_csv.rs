@@ -1,6 +1,6 @@
 //! The CSV format of result files (`JOB.csv`), which the nodes write and the clients print.
 
-use crate::client::Row;
+use crate::results::Row;
 
 /// The header line of a result file.
 pub const HEADER: &str = "file,label,confidence,error\n";

@@ -7,7 +7,29 @@
 use serde::{Deserialize, Serialize};
 
 use crate::scheduler::{ModelKey, Outcome, OutputKind};
-use crate::types::JobId;
+use crate::types::{FileName, JobId};
+
+/// Returns the name of the page of inputs that begins with input `first`.
+pub fn page_name(job: JobId, first: u32) -> FileName {
+    FileName::for_job_part(job, &format!("inputs-{first:010}"))
+}
+
+/// Returns the name of a segment with `rows`, whose page begins with input `page`. Segments sort by
+/// page.
+pub fn segment_name(job: JobId, page: u32, rows: &[Row]) -> FileName {
+    let first = rows.first().map_or(page, |row| row.index);
+    FileName::for_job_part(job, &format!("rows-{page:010}-{first:010}-{}", rows.len()))
+}
+
+/// Returns the prefix of the names of all segments of `job`.
+pub fn segments_prefix(job: JobId) -> FileName {
+    FileName::for_job_part(job, "rows-")
+}
+
+/// Returns the first input of the page that the segment `name` belongs to.
+pub fn page_of_segment(name: &FileName) -> Option<u32> {
+    name.as_str().split('-').nth(1)?.parse().ok()
+}
 
 /// A result row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

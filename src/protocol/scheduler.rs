@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::sdfs::LocatedBlob;
+use crate::listing::{Access, ListRequest, ListedPage, RelativePath, SharedFile, Witness};
+use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::staging::StagedId;
 use crate::types::{
     Blob, BlobId, Digest, FileName, JobId, Member, ModelName, ServerId, Term, WallTime,
@@ -134,14 +136,15 @@ pub enum Outcome {
     Embedding(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
-/// The kind of [`Outcome`] that a job computes for each input.
+/// The kind of [`Outcome`] that a job computes for each input. Only labels are small enough for the
+/// log; the others are *large rows*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutputKind {
     /// An [`Outcome::Label`].
     Label,
-    /// An [`Outcome::Ranking`]. Only for ephemeral jobs.
+    /// An [`Outcome::Ranking`].
     Ranking,
-    /// An [`Outcome::Embedding`]. Only for ephemeral jobs.
+    /// An [`Outcome::Embedding`].
     Embedding,
 }
 
@@ -187,6 +190,9 @@ pub enum LoggedRow {
         /// Whether it was an error row.
         is_error: bool,
     },
+    /// A large row waits for its segment on the coordinator. It counts towards the job's latency and
+    /// rate, but its input is not done: a successor computes it again.
+    Buffered,
 }
 
 impl From<&Outcome> for LoggedRow {
@@ -209,6 +215,76 @@ pub struct FinishedTask {
     pub rows: Vec<(u32, LoggedRow)>,
 }
 
+/// The parameters of a job whose rows are stored in SDFS.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchJob {
+    /// The name of a published model.
+    pub model: ModelName,
+    /// A stored manifest that replaces the model's own for this job, as zero-shot labels need.
+    pub manifest: Option<FileRef>,
+    /// The dataset, as the user typed it. It is resolved when the job is applied.
+    pub dataset: String,
+    /// Whether `dataset` is a directory below a member's share. The leader overwrites this.
+    pub is_shared: bool,
+    /// The maximum number of inputs per task. If `None`, the scheduler chooses.
+    pub batch: Option<u32>,
+    /// The job's fair-share weight relative to other jobs.
+    pub weight: u32,
+    /// What to compute for each input.
+    pub output_kind: OutputKind,
+    /// The number of labels per row that the job's tables show.
+    pub top: u8,
+    /// The submission time. The leader overwrites the client's value with its own clock.
+    pub at: WallTime,
+}
+
+impl BatchJob {
+    /// Describes a job with one label per input, weight 1, and an automatic batch size.
+    pub fn new(model: ModelName, dataset: &str) -> BatchJob {
+        BatchJob {
+            model,
+            manifest: None,
+            dataset: dataset.into(),
+            is_shared: false,
+            batch: None,
+            weight: 1,
+            output_kind: OutputKind::Label,
+            top: 1,
+            at: WallTime(0),
+        }
+    }
+}
+
+/// The log's record of a page of inputs. It is ignored unless it directly follows the last one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedPage {
+    /// The job.
+    pub job: JobId,
+    /// The encoded [`ListedPage::files`].
+    pub file: UploadedFile,
+    /// The indexes of its inputs.
+    pub inputs: Range<u32>,
+    /// Its last file, after which the listing continues.
+    pub cursor: RelativePath,
+    /// See [`ListedPage::witnesses`].
+    pub witnesses: Vec<Witness>,
+}
+
+/// The log's record of a segment of rows. It is ignored whole if it overlaps an earlier one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedSegment {
+    /// The job.
+    pub job: JobId,
+    /// The encoded [`Row`](crate::results::Row)s, in input order.
+    pub file: UploadedFile,
+    /// The indexes of their inputs.
+    pub inputs: Vec<Range<u32>>,
+    /// The number of error rows.
+    pub errors: u64,
+    /// How they compare with the ground truth.
+    pub accuracy: Accuracy,
+}
+
 /// A change to the jobs or the published models. Every member applies it in log order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobCommand {
@@ -221,18 +297,26 @@ pub enum JobCommand {
     },
     /// Removes the model with this name.
     RemoveModel(ModelName),
-    /// Starts a job. Its inputs are the files that match `dataset` when this is applied.
-    Submit {
-        /// The name of a published model.
-        model: ModelName,
-        /// The dataset pattern, as the user typed it.
-        dataset: String,
-        /// The batch size: the maximum number of inputs per task.
-        batch: u32,
-        /// The job's fair-share weight relative to other jobs. The default is 1.
-        weight: u32,
-        /// The submission time. The leader overwrites the client's value with its own clock.
-        at: WallTime,
+    /// Starts a job whose rows are stored in SDFS.
+    Submit(BatchJob),
+    /// Stores the next page of a job's inputs. Only the coordinator proposes it.
+    AddPage(LoggedPage),
+    /// Records that a job has no inputs beyond its first `total`, if it has that many. Only the
+    /// coordinator proposes it.
+    EndListing {
+        /// The job.
+        job: JobId,
+        /// The number of inputs in all its pages.
+        total: u64,
+    },
+    /// Stores a segment of a job's rows. Only the coordinator proposes it.
+    Seal(LoggedSegment),
+    /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it.
+    Fail {
+        /// The job.
+        job: JobId,
+        /// What went wrong, and what to do.
+        reason: String,
     },
     /// Records the rows of finished tasks. Only the coordinator proposes it.
     TasksFinished(Vec<FinishedTask>),
@@ -243,15 +327,14 @@ pub enum JobCommand {
         /// The action.
         control: JobControl,
     },
-    /// Marks a job as ended, after its result file is committed. Ephemeral jobs have no such file.
-    /// Only the coordinator proposes it.
+    /// Ends a job whose rows are all sealed or delivered. Only the coordinator proposes it.
     Completed {
         /// The job.
         job: JobId,
         /// The end time, by the leader's clock.
         at: WallTime,
-        /// The job's accuracy; `None` if the dataset has no labels.
-        accuracy: Option<Accuracy>,
+        /// Its file `JOB.csv`. Ephemeral jobs have none.
+        summary: Option<UploadedFile>,
     },
     /// Starts an ephemeral job without inputs. Its client supplies them, and takes the rows: see
     /// [`staging`](crate::staging).
@@ -329,6 +412,8 @@ pub enum InputRef {
     Stored(Blob),
     /// An image in the memory of one node.
     Staged(StagedId),
+    /// A file below a share.
+    Shared(SharedFile),
 }
 
 /// One input of a task.
@@ -358,7 +443,8 @@ pub struct PrefetchHint {
 pub struct TaskResult {
     /// The assignment.
     pub id: AssignmentId,
-    /// One outcome for each assigned input, with its index in the job.
+    /// The outcomes, each with the index of its input in the job. An input without one is returned
+    /// for another attempt, because this node was at fault.
     pub rows: Vec<(u32, Outcome)>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
@@ -412,6 +498,10 @@ pub struct WorkerStatus {
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// The number of images that the node processes concurrently. A smaller task underutilizes it.
     pub parallelism: u16,
+    /// The directories that the node shares.
+    pub shares: Vec<String>,
+    /// The node's access to the directory of each job that reads in place, once it is known.
+    pub sources: BTreeMap<JobId, Access>,
 }
 
 /// Why a node failed to load a model.
@@ -448,6 +538,10 @@ pub enum SchedulerMessage {
     Assign(Assignment),
     /// To the leader.
     WorkerReport(WorkerReport),
+    /// To a worker. Retransmitted until the page arrives.
+    List(ListRequest),
+    /// To the leader: the reply to this request.
+    Listed(ListRequest, ListedPage),
 }
 
 /// A model, and where a node can read its files.

@@ -59,8 +59,8 @@ enum InputState {
     Reserved(NodeId),
     /// Part of this many tasks that are on time.
     Running(u32),
-    /// Its row is accepted but not yet applied: it is buffered for the client, or on its way
-    /// through the log.
+    /// Its row is accepted but not yet applied: it is buffered for the client or for a segment, or
+    /// on its way through the log.
     Computed,
 }
 use InputState::*;
@@ -82,6 +82,8 @@ struct FailureHistory {
 pub(super) struct Backlog {
     /// See [`Job::total`].
     total: u32,
+    /// Only the inputs before this index are tracked. See [`crate::pages`].
+    open_end: u32,
     /// The first input that has never been in the window.
     window_end: u32,
     /// The number of fresh inputs in a full window.
@@ -97,10 +99,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn new(job: &Job) -> Backlog {
-        let mut backlog = Backlog { window: WINDOW_MIN, ..Backlog::default() };
-        backlog.handle_applied(job, 0);
-        backlog
+    pub(super) fn new() -> Backlog {
+        Backlog { window: WINDOW_MIN, ..Backlog::default() }
     }
 
     /// Sets the state of `input`, or stops tracking it if `state` is `None`.
@@ -138,9 +138,14 @@ impl Backlog {
         self.by_state.get(state).map_or(0, BTreeSet::len)
     }
 
-    /// Returns the number of inputs that the job had at the last [`Backlog::handle_applied`].
-    pub(super) fn total(&self) -> u32 {
-        self.total
+    /// Returns the index before which inputs are tracked.
+    pub(super) fn open_end(&self) -> u32 {
+        self.open_end
+    }
+
+    /// Returns the first input that has never been in the window.
+    pub(super) fn window_end(&self) -> u32 {
+        self.window_end
     }
 
     /// Returns the number of inputs that are running or computed.
@@ -159,8 +164,9 @@ impl Backlog {
         unseen + self.count(|state| matches!(state, Fresh | Hinted(_) | Requeued))
     }
 
-    /// Catches up with the log, which has added `new_rows` rows to `job`, and maybe inputs.
-    pub(super) fn handle_applied(&mut self, job: &Job, new_rows: u64) {
+    /// Catches up with the log, which has added `new_rows` rows to `job`, and maybe inputs. Those
+    /// before `open_end` may be assigned.
+    pub(super) fn handle_applied(&mut self, job: &Job, new_rows: u64, open_end: u32) {
         if new_rows > 0 {
             let has_row = |input: &u32| job.has_row(*input);
             let mut finished: Vec<u32> = self.inputs(&Computed).filter(has_row).collect();
@@ -174,14 +180,19 @@ impl Backlog {
             }
         }
         self.total = job.total as u32;
+        self.open_end = self.open_end.max(open_end);
         self.fill_window(job);
     }
 
     /// Refills the window. Must follow every change that takes fresh inputs, so that the window is
     /// empty only at the end of the job.
     fn fill_window(&mut self, job: &Job) {
-        while self.window_end < self.total && self.count_of(&Fresh) < self.window {
-            if !self.states.contains_key(&self.window_end) && !job.has_row(self.window_end) {
+        while self.count_of(&Fresh) < self.window {
+            self.window_end = job.next_without_row(self.window_end).min(self.open_end);
+            if self.window_end == self.open_end {
+                return;
+            }
+            if !self.states.contains_key(&self.window_end) {
                 self.set(self.window_end, Some(Fresh));
             }
             self.window_end += 1;
@@ -368,7 +379,7 @@ impl Backlog {
 
     fn needs_row(&self, job: &Job, input: u32) -> bool {
         let unfinished = !job.has_row(input) && self.states.get(&input) != Some(&Computed);
-        u64::from(input) < job.total && unfinished
+        input < self.open_end && unfinished
     }
 
     /// Returns whether the outcome that `node` reported becomes the row of `input`.

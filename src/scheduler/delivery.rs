@@ -4,75 +4,14 @@
 //! logged as done. A new leader therefore computes again whatever the client may lack (guarantee
 //! P7). The buffer holds at most one row per staged image, and those are bounded.
 
-use std::collections::VecDeque;
-use std::time::Duration;
-
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::scheduler::{FinishedTask, LoggedRow, Outcome};
+use dlc_protocol::scheduler::{LoggedRow, Outcome};
 use dlc_protocol::staging::{Delivery, RowCursor};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::jobs::Jobs;
 use crate::{PROPOSAL_DELAY_MAX, Scheduler};
-
-/// A reply takes no further task once it has this many rows.
-const DELIVERY_ROWS: usize = 1_024;
-
-/// The accepted rows of one task.
-#[derive(Clone, Debug)]
-pub(crate) struct TaskRows {
-    /// The time from dispatch to result.
-    pub(crate) elapsed: Duration,
-    pub(crate) rows: Vec<(u32, Outcome)>,
-}
-
-impl TaskRows {
-    /// Returns the log's record of the task, with each row as `encode` returns it.
-    pub(crate) fn record(
-        &self,
-        job: JobId,
-        encode: impl Fn(&Outcome) -> LoggedRow,
-    ) -> FinishedTask {
-        let rows = self.rows.iter().map(|(input, outcome)| (*input, encode(outcome)));
-        FinishedTask { job, elapsed: self.elapsed.as_nanos() as u64, rows: rows.collect() }
-    }
-}
-
-/// The rows that the client has not acknowledged, in order of arrival.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RowBuffer {
-    /// The number of tasks that have left the buffer.
-    acknowledged: u64,
-    tasks: VecDeque<TaskRows>,
-}
-
-impl RowBuffer {
-    pub(crate) fn push(&mut self, task: TaskRows) {
-        self.tasks.push_back(task);
-    }
-
-    /// Removes the tasks before `position`.
-    fn acknowledge(&mut self, position: u64) -> Vec<TaskRows> {
-        let count = position.saturating_sub(self.acknowledged).min(self.tasks.len() as u64);
-        self.acknowledged += count;
-        self.tasks.drain(..count as usize).collect()
-    }
-
-    /// Returns the oldest rows, and the position after them.
-    fn peek(&self) -> (Vec<(u32, Outcome)>, u64) {
-        let mut rows = Vec::new();
-        let mut position = self.acknowledged;
-        for task in &self.tasks {
-            if rows.len() >= DELIVERY_ROWS {
-                break;
-            }
-            rows.extend_from_slice(&task.rows);
-            position += 1;
-        }
-        (rows, position)
-    }
-}
 
 impl Scheduler {
     /// Queues the rows before `cursor` for the log as delivered, and returns those after it.

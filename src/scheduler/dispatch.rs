@@ -20,6 +20,7 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::Share;
 use crate::jobs::{BATCH_MAX, Job, Jobs};
+use crate::pages::Pages;
 use crate::{
     ASSIGN_RESEND_INTERVAL, ActiveJob, Holders, Scheduler, SchedulerOutput, Task, WorkerRecord,
 };
@@ -54,7 +55,7 @@ impl Scheduler {
         };
         let count = self.prepare_selection(jobs.job(id)?, &node, holders)?;
         let active = &self.jobs[&id];
-        let is_only_node = || self.is_only_node_with_model(&node, active);
+        let is_only_node = || self.is_only_capable_node(&node, active);
         let inputs = active.backlog.select(&node, is_only_node, count);
         self.jobs.get_mut(&id)?.share.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holders)
@@ -64,16 +65,16 @@ impl Scheduler {
     fn prepare_selection(&mut self, job: &Job, node: &NodeId, holders: Holders) -> Option<usize> {
         let active = self.jobs.get_mut(&job.id)?;
         let size = active.task_size(node, &self.nodes[node], self.nodes.len());
-        let holders_of = |input: u32| match &job.holder {
-            Some(holder) => vec![holder.node.clone()],
-            None => holders(&job.inputs[input as usize]),
+        let holders_of = |input: u32| match job.inputs.stored() {
+            Some(list) => holders(&list.files[input as usize]),
+            None => job.holder().map(|holder| holder.node.clone()).into_iter().collect(),
         };
         active.backlog.prepare(job, size * self.nodes.len(), holders_of);
         Some(size)
     }
 
     /// Returns the largest task that a job without a batch size currently gets.
-    pub fn automatic_batch(&self) -> u32 {
+    pub(super) fn automatic_batch(&self) -> u32 {
         let parallelism = self.statuses().map(|(_, status)| status.parallelism).max();
         (AUTOMATIC_ROUNDS_MAX as u32 * u32::from(parallelism.unwrap_or(1))).min(BATCH_MAX)
     }
@@ -82,10 +83,10 @@ impl Scheduler {
         self.nodes.iter().filter(|(_, node)| node.task.is_none())
     }
 
-    /// Returns whether no other node has loaded this job's model.
-    fn is_only_node_with_model(&self, node: &NodeId, active: &ActiveJob) -> bool {
+    /// Returns whether no other node can run this job.
+    fn is_only_capable_node(&self, node: &NodeId, active: &ActiveJob) -> bool {
         let mut others = self.nodes.iter().filter(|(name, _)| *name != node);
-        !others.any(|(_, other)| other.has_loaded(&active.model))
+        !others.any(|(_, other)| other.can_run(active))
     }
 
     /// Starts the speculative task that is due first, or sets the timer if it is not due yet.
@@ -111,7 +112,7 @@ impl Scheduler {
     /// Returns the free node that would run a task of `job` the fastest, with its time per query.
     fn fastest_free_node(&self, job: JobId) -> Option<(Duration, &NodeId)> {
         let active = self.jobs.get(&job).filter(|active| !active.paused)?;
-        let capable = self.free_nodes().filter(|(_, node)| node.has_loaded(&active.model));
+        let capable = self.free_nodes().filter(|(_, node)| node.can_run(active));
         capable.filter_map(|(name, _)| Some((active.query_time(name)?, name))).min()
     }
 
@@ -130,14 +131,12 @@ impl Scheduler {
         if !std::mem::take(&mut self.competition_stale) {
             return;
         }
-        let with_work = self.jobs.values().filter(|active| active.has_work());
-        let models: BTreeSet<_> = with_work.map(|active| &active.model).collect();
-        let nodes = self.nodes.values();
-        let working: Vec<&WorkerRecord> =
-            nodes.filter(|node| models.iter().any(|model| node.has_loaded(model))).collect();
+        let with_work: Vec<&ActiveJob> = self.jobs.values().filter(|it| it.has_work()).collect();
+        let is_working = |node: &&WorkerRecord| with_work.iter().any(|active| node.can_run(active));
+        let working: Vec<&WorkerRecord> = self.nodes.values().filter(is_working).collect();
         let mut entering = Vec::new();
         for (id, active) in &mut self.jobs {
-            let mut loaded = working.iter().map(|node| node.has_loaded(&active.model));
+            let mut loaded = working.iter().map(|node| node.can_run(active));
             let runnable = active.has_work() && loaded.clone().any(|loaded| loaded);
             let competing = runnable && loaded.all(|loaded| loaded);
             if (runnable && !active.runnable) || (competing && !active.competing) {
@@ -150,7 +149,7 @@ impl Scheduler {
             }
         }
         for (id, runnable, competing) in entering {
-            if jobs.job(id).is_some_and(|job| !job.is_ephemeral) {
+            if jobs.job(id).is_some_and(|job| !job.is_ephemeral()) {
                 self.last_admission = now;
             }
             let smallest = self.smallest_share();
@@ -178,10 +177,10 @@ impl Scheduler {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
-            let is_only_node = || self.is_only_node_with_model(name, active);
+            let is_only_node = || self.is_only_capable_node(name, active);
             if better
                 && !active.paused
-                && node.has_loaded(&active.model)
+                && node.can_run(active)
                 && active.backlog.has_work_for(name, is_only_node)
             {
                 best = Some((*id, active));
@@ -213,13 +212,23 @@ impl Scheduler {
             job,
             model: job_record.model.key(),
             output_kind: job_record.output_kind,
-            inputs: assigned_inputs(&inputs, job_record),
+            inputs: self.assigned_inputs(&inputs, job_record),
             hints: self.prefetch_hints(jobs, &node, holders),
             holders: Vec::new(),
         };
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
         task.resend = Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone()));
         Some(SchedulerOutput::Assign(node, assignment))
+    }
+
+    /// Builds the assigned inputs with these indexes. Their sources are left empty.
+    fn assigned_inputs(&self, indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
+        let none = Pages::default();
+        let pages = self.files.get(&job.id).map_or(&none, |files| &files.pages);
+        let content = |index| pages.input(job, index);
+        let input =
+            |&index: &u32| AssignedInput { index, content: content(index), sources: Vec::new() };
+        indexes.iter().map(input).collect()
     }
 
     pub(super) fn begin_task(&mut self, jobs: &Jobs, node: &NodeId, task: Task) {
@@ -244,7 +253,7 @@ impl Scheduler {
         for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
             let pass = active.share.pass;
             let index = next.partition_point(|(before, _)| *before < pass);
-            if index < PREFETCH_JOBS_MAX && record.has_loaded(&active.model) {
+            if index < PREFETCH_JOBS_MAX && record.can_run(active) {
                 next.insert(index, (pass, *id));
                 next.truncate(PREFETCH_JOBS_MAX);
             }
@@ -255,7 +264,7 @@ impl Scheduler {
             let active = self.jobs.get_mut(&id)?;
             let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size);
             let model = active.model.clone();
-            let inputs = assigned_inputs(&inputs, job);
+            let inputs = self.assigned_inputs(&inputs, job);
             (!inputs.is_empty()).then_some(PrefetchHint { model, inputs })
         };
         next.into_iter().filter_map(hint).collect()
@@ -280,11 +289,4 @@ impl ActiveJob {
         }
         (rounds.max(1) * parallelism).min(self.share.batch as usize)
     }
-}
-
-/// Builds the assigned inputs with these indexes. Their sources are left empty.
-fn assigned_inputs(indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
-    let to_input =
-        |&index: &u32| AssignedInput { index, content: job.input(index), sources: Vec::new() };
-    indexes.iter().map(to_input).collect()
 }

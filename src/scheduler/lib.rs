@@ -20,11 +20,11 @@
 //!   assignment consumes the token from the node's last report, and a worker accepts it only while
 //!   idle. A node whose task is late stays busy until that task ends.
 //! - **One row per input (guarantee P7).** An input without a row is waiting, in a task that is on
-//!   time, buffered for its client, or proposed to the log. Only the first committed row of an
+//!   time, buffered for its client or a segment, or proposed to the log. Only the first committed row of an
 //!   input counts.
 //! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
 //!   [`fairness`]. Two jobs compete if both have inputs that any node may take, and every node that
-//!   works on such jobs has loaded both models.
+//!   works on such jobs can run both.
 //!
 //! # Prefetching
 //!
@@ -35,14 +35,20 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod backlog;
+mod buffer;
 mod delivery;
 mod dispatch;
 pub(crate) mod fairness;
+pub mod job_file;
 pub mod jobs;
 mod latency;
+mod listing;
 pub(crate) mod loaded_models;
+mod pages;
 mod results;
 pub(crate) mod rows;
+mod sealing;
+pub mod sources;
 #[cfg(test)]
 mod tests;
 pub mod worker;
@@ -50,16 +56,19 @@ pub mod worker;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStats, Straggler};
+use dlc_protocol::client::{JobInfo, JobStats, Straggler};
+use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::scheduler::{
-    Assignment, AssignmentId, FinishedTask, LoadFailure, Model, ModelKey, WorkerStatus,
+    Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, Model, ModelKey, WorkerStatus,
 };
 use dlc_protocol::types::{Blob, JobId, NodeId, Term, Time};
 
 use self::backlog::Backlog;
-use self::delivery::RowBuffer;
+use self::buffer::RowBuffer;
 use self::fairness::Share;
+use self::job_file::JobFile;
 use self::jobs::{BATCH_MAX, Job, Jobs};
+use self::sealing::{JobFiles, Timer};
 
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
@@ -100,6 +109,14 @@ pub enum SchedulerOutput {
     Assign(NodeId, Assignment),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
+    /// Append this command to the log.
+    Log(JobCommand),
+    /// Send the request to this node, which may be the leader itself.
+    List(NodeId, ListRequest),
+    /// Read the page of this job that begins with this input, and call [`Scheduler::handle_page`].
+    LoadPage(JobId, u32),
+    /// Replicate the file, append its commands to the log, and call [`Scheduler::handle_stored`].
+    Store(JobFile),
 }
 
 #[derive(Clone, Debug)]
@@ -133,6 +150,12 @@ impl WorkerRecord {
         let status = self.status.as_ref();
         status.is_some_and(|status| status.models.contains(model))
     }
+
+    /// Returns whether the node has loaded the job's model, and can read its inputs.
+    fn can_run(&self, job: &ActiveJob) -> bool {
+        self.has_loaded(&job.model)
+            && (!job.is_listed || self.access(job.id) == Some(&Access::Ready))
+    }
 }
 
 /// One node's statistics for one job in this term.
@@ -150,7 +173,10 @@ struct NodeStats {
 /// The volatile state of an unfinished job.
 #[derive(Clone, Debug)]
 struct ActiveJob {
+    id: JobId,
     model: ModelKey,
+    /// Whether its inputs are read in place.
+    is_listed: bool,
     share: Share,
     /// See [`Job::batch`].
     batch: Option<u32>,
@@ -162,19 +188,21 @@ struct ActiveJob {
     node_stats: BTreeMap<NodeId, NodeStats>,
     /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
-    /// Whether the job has inputs that any node may take, and some node has loaded its model.
+    /// Whether the job has inputs that any node may take, and some node can run it.
     runnable: bool,
-    /// Whether the job is runnable, and every working node has loaded its model.
+    /// Whether the job is runnable, and every working node can run it.
     competing: bool,
 }
 
 impl ActiveJob {
     fn new(job: &Job) -> ActiveJob {
         ActiveJob {
+            id: job.id,
             model: job.model.key(),
+            is_listed: job.inputs.listing().is_some(),
             share: Share::new(job.batch.unwrap_or(BATCH_MAX), job.weight, job.row_count),
             batch: job.batch,
-            backlog: Backlog::new(job),
+            backlog: Backlog::new(),
             buffer: RowBuffer::default(),
             row_count: job.row_count,
             slowest_query: None,
@@ -204,6 +232,9 @@ impl ActiveJob {
             let reason = failure.reason();
             return Some(format!("cannot load model `{model}`: {reason}"));
         }
+        if let Some(reason) = node.source_problem(self.id) {
+            return Some(reason.into());
+        }
         let stats = self.node_stats.get(name)?;
         let is_fetch_bound = stats.waited > FETCH_WAIT_WARNING.max(stats.elapsed / 2);
         is_fetch_bound
@@ -230,6 +261,13 @@ pub struct Scheduler {
     revision: Option<u64>,
     nodes: BTreeMap<NodeId, WorkerRecord>,
     jobs: BTreeMap<JobId, ActiveJob>,
+    /// Unlike `jobs`, this includes cancelled jobs, whose rows must still be sealed.
+    files: BTreeMap<JobId, JobFiles>,
+    /// Whether the files of some job may need attention before `files_timer` fires.
+    files_stale: bool,
+    files_timer: Timer,
+    /// The outputs for those files that have not been polled yet.
+    outputs: VecDeque<SchedulerOutput>,
     finished: VecDeque<FinishedTask>,
     /// When `finished` is proposed at the latest.
     propose_at: Time,
@@ -255,6 +293,24 @@ impl Scheduler {
     /// Returns whether a task of `job` was assigned, or found running, in this term.
     pub fn has_started(&self, job: JobId) -> bool {
         self.jobs.get(&job).is_some_and(|active| !active.node_stats.is_empty())
+    }
+
+    /// Returns the `job_info` row of `job`.
+    pub fn info(&self, job: &Job) -> JobInfo {
+        let has_accuracy = job.completed.is_some() && job.accuracy.labelled > 0;
+        JobInfo {
+            job: job.id,
+            model: job.model.name.clone(),
+            digest: job.model.digest,
+            status: job.status(self.has_started(job.id)),
+            batch: job.batch.unwrap_or_else(|| self.automatic_batch()),
+            weight: job.weight,
+            dataset: job.dataset.clone(),
+            is_listing: job.is_listing(),
+            problem: job.failure.clone().or_else(|| self.explain_wait(job)),
+            group: job.group,
+            accuracy: has_accuracy.then_some(job.accuracy),
+        }
     }
 
     /// Returns the `job_stats` row of `job`. `uptime` is the value of [`Jobs::uptime`] at `now`.
@@ -342,6 +398,7 @@ impl Scheduler {
             self.nodes.entry(node.clone()).or_default();
         }
         self.competition_stale = true;
+        self.files_stale = true;
         self.wake();
     }
 
@@ -362,6 +419,7 @@ impl Scheduler {
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.retry_deferred(now, jobs);
         }
+        self.files_stale |= self.files_timer.0.is_some_and(|at| at <= now);
         if self.speculate_at.is_some_and(|at| at <= now) {
             self.wake();
         }
@@ -372,9 +430,9 @@ impl Scheduler {
     fn retry_deferred(&mut self, now: Time, jobs: &Jobs) {
         for (id, active) in &mut self.jobs {
             let can_work = |node: &WorkerRecord| {
-                node.has_loaded(&active.model) && node.task.as_ref().is_none_or(|task| !task.late)
+                node.can_run(active) && node.task.as_ref().is_none_or(|task| !task.late)
             };
-            let holder = jobs.job(*id).and_then(|job| Some(&job.holder.as_ref()?.node));
+            let holder = jobs.job(*id).and_then(|job| Some(&job.holder()?.node));
             let holder = holder.filter(|holder| self.nodes.get(*holder).is_some_and(can_work));
             active.backlog.retry_deferred(holder);
             if active.backlog.has_deferred() {
@@ -396,7 +454,7 @@ impl Scheduler {
         (!task.late).then(|| task.dispatched + time.max(DEADLINE_MIN))
     }
 
-    /// Returns the next proposal or assignment. After each event, call it until it returns `None`.
+    /// Returns the next output. After each event, call it until it returns `None`.
     pub fn poll_output(
         &mut self,
         now: Time,
@@ -413,6 +471,13 @@ impl Scheduler {
             }
             self.nothing_to_assign = true;
         }
+        if std::mem::take(&mut self.files_stale) {
+            self.plan_files(now, jobs);
+        }
+        self.outputs.pop_front().or_else(|| self.next_resend(now))
+    }
+
+    fn next_resend(&mut self, now: Time) -> Option<SchedulerOutput> {
         self.nodes.iter_mut().find_map(|(name, node)| {
             let resend = node.task.as_mut()?.resend.as_mut();
             let (at, assignment) = resend.filter(|(at, _)| *at <= now)?;
@@ -426,7 +491,8 @@ impl Scheduler {
         let resend_at = |task: &Task| task.resend.as_ref().map(|(at, _)| *at);
         let task_timers = self.tasks().flat_map(|(_, task)| [resend_at(task), self.deadline(task)]);
         let grace = self.grace_end().filter(|_| !self.nothing_to_assign);
-        let others = [grace, self.retry_at, self.speculate_at, self.proposal_due()];
+        let others =
+            [grace, self.retry_at, self.speculate_at, self.proposal_due(), self.files_timer.0];
         task_timers.chain(others).flatten().min()
     }
 
@@ -487,37 +553,54 @@ impl Scheduler {
 
     /// Catches up with the changes that were applied to `jobs` since the last call.
     pub fn handle_applied(&mut self, jobs: &Jobs) {
-        if self.revision == Some(jobs.revision()) {
-            return;
+        if self.revision.replace(jobs.revision()) != Some(jobs.revision()) {
+            self.refresh(jobs);
         }
-        self.revision = Some(jobs.revision());
+    }
+
+    /// Brings the volatile state of all jobs in line with the log and with the loaded pages.
+    fn refresh(&mut self, jobs: &Jobs) {
+        self.files.retain(|id, _| jobs.job(*id).is_some_and(|job| job.completed.is_none()));
+        self.files_stale = true;
         let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled);
         let unfinished: BTreeSet<JobId> = active_jobs().map(|job| job.id).collect();
         let count_before = self.jobs.len();
         self.jobs.retain(|id, _| unfinished.contains(id));
-        let mut competition_stale = self.jobs.len() < count_before;
-        for job in active_jobs() {
-            // A worker may report a task before a new leader has applied its job, or its inputs.
-            let known = self.jobs.get(&job.id).map_or(0, |active| active.backlog.total());
-            let mut running: Vec<u32> = Vec::new();
-            if u64::from(known) < job.total {
-                let inputs = self.tasks_on_time(job.id).flat_map(|task| &task.inputs);
-                running.extend(inputs.filter(|input| **input >= known));
-            }
-            let active = self.jobs.entry(job.id).or_insert_with(|| ActiveJob::new(job));
-            active.paused = job.paused;
-            if active.share.weight != job.weight {
-                // Re-admit the job, so that it does not carry over its old lead or lag.
-                active.share.weight = job.weight;
-                active.runnable = false;
-                active.competing = false;
-            }
-            active.backlog.handle_applied(job, job.row_count.saturating_sub(active.row_count));
-            active.backlog.start(job, &running);
-            active.row_count = job.row_count;
-            competition_stale |= active.sync_share();
-        }
-        self.competition_stale |= competition_stale;
+        self.competition_stale |= self.jobs.len() < count_before;
+        active_jobs().for_each(|job| self.refresh_job(job));
         self.wake();
+    }
+
+    fn refresh_job(&mut self, job: &Job) {
+        let open_end = if job.is_ephemeral() {
+            job.total as u32
+        } else {
+            let pages = &mut self.files.entry(job.id).or_default().pages;
+            pages.drop_sealed(job);
+            pages.open_end(job)
+        };
+        // A worker may report a task before a new leader knows its job, or its inputs.
+        let known = self.jobs.get(&job.id).map_or(0, |active| active.backlog.open_end());
+        let mut running: Vec<u32> = Vec::new();
+        if known < open_end {
+            let inputs = self.tasks_on_time(job.id).flat_map(|task| &task.inputs);
+            running.extend(inputs.filter(|input| **input >= known));
+        }
+        let active = self.jobs.entry(job.id).or_insert_with(|| ActiveJob::new(job));
+        active.paused = job.paused;
+        if active.share.weight != job.weight {
+            // Re-admit the job, so that it does not carry over its old lead or lag.
+            active.share.weight = job.weight;
+            active.runnable = false;
+            active.competing = false;
+        }
+        let new_rows = job.row_count.saturating_sub(active.row_count);
+        if new_rows > 0 && !job.is_ephemeral() {
+            active.buffer.drop_sealed(job);
+        }
+        active.backlog.handle_applied(job, new_rows, open_end);
+        active.backlog.start(job, &running);
+        active.row_count = job.row_count;
+        self.competition_stale |= active.sync_share();
     }
 }

@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(loaded, [model("a").key()]);
         for job in [0, 2].map(JobId) {
             jobs.control(job, JobControl::Cancel).unwrap();
-            jobs.complete(job, WallTime(0), None);
+            jobs.complete(job, WallTime(0));
         }
         assert_eq!(next(&mut models, now, &jobs), None, "no job needs it");
     }

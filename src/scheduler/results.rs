@@ -1,16 +1,16 @@
 //! Handling of worker reports on the leader.
 //!
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
-//! finished tasks into log entries. The rows of ephemeral jobs go through `delivery` first.
+//! finished tasks into log entries. Large rows, and those of ephemeral jobs, go to the `buffer`.
 
 use dlc_protocol::scheduler::{
-    EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, RunningTask, TEXT_MAX, TaskResult,
-    WorkerReport, WorkerStatus,
+    EMBEDDING_BYTES_MAX, FinishedTask, LoggedRow, Outcome, OutputKind, RANKING_MAX, RunningTask,
+    TEXT_MAX, TaskResult, WorkerReport, WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::backlog::CRASHES_MAX;
-use crate::delivery::TaskRows;
+use crate::buffer::TaskRows;
 use crate::jobs::{Job, Jobs};
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{
@@ -34,7 +34,10 @@ impl Scheduler {
         }
         let running = status.running.take();
         let token = status.token;
-        let competition_stale = record.status.as_ref().is_none_or(|it| it.models != status.models);
+        let is_as_capable =
+            |it: &WorkerStatus| it.models == status.models && it.sources == status.sources;
+        let competition_stale = !record.status.as_ref().is_some_and(is_as_capable);
+        self.files_stale |= competition_stale;
         record.status = Some(status);
         match (running, &mut record.task) {
             (Some(running), Some(task)) if task.id == running.id => task.resend = None,
@@ -121,16 +124,22 @@ impl Scheduler {
         if rows.is_empty() {
             return;
         }
-        let rows = TaskRows { elapsed: now.since(task.dispatched), rows };
+        let rows = TaskRows { elapsed: now.since(task.dispatched), arrived: now, rows };
         let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
-        if job.is_ephemeral {
+        if job.is_ephemeral() {
             return active.buffer.push(rows);
         }
         let is_complete = active.backlog.uncomputed(job.row_count) == 0;
         let delay = PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32;
         let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
         let due = if is_complete { now } else { now + delay };
-        self.queue_for_log(due, rows.record(job.id, |outcome| job.rows.encode(outcome)));
+        if job.output_kind == OutputKind::Label {
+            return self.queue_for_log(due, rows.record(job.id, |it| job.rows.encode(it)));
+        }
+        let record = rows.record(job.id, |_| LoggedRow::Buffered);
+        active.buffer.push(rows);
+        self.files_stale = true;
+        self.queue_for_log(due, record);
     }
 
     /// Adds `task` to the next proposal, which is made no later than `due`.

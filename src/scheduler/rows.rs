@@ -1,40 +1,29 @@
-//! Compact storage for the logged rows of one job, with one slot per input.
-//!
-//! A filled slot takes 16 bytes, and labels are interned. Slots are allocated lazily, so a queued
-//! job uses no memory for them.
+//! The logged rows of one job that are not in a segment yet. Their labels are interned.
 
 use std::collections::BTreeMap;
+use std::ops::{Range, RangeBounds};
 
 use dlc_protocol::scheduler::{LoggedRow, Outcome};
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Slot {
-    Empty,
     /// The label's index in `labels`, and its confidence.
     Label(u32, f32),
-    /// The message is in `errors`.
-    Error,
+    Error(Box<str>),
 }
 
-/// The rows of one job, indexed by input.
+/// Rows by input index.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Rows {
-    /// Number of slots.
-    count: usize,
-    /// The slots up to the last one that is filled.
-    slots: Vec<Slot>,
-    /// The inputs of the filled slots, in the order in which they were filled.
-    order: Vec<u32>,
+pub(crate) struct LoggedRows {
+    slots: BTreeMap<u32, Slot>,
     labels: Vec<String>,
     label_indexes: BTreeMap<String, u32>,
-    errors: BTreeMap<u32, String>,
 }
 
-impl Rows {
-    /// Creates `count` empty slots.
-    pub(crate) fn new(count: usize) -> Rows {
-        Rows { count, ..Rows::default() }
+impl LoggedRows {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
     }
 
     /// Returns the shortest record of `outcome`. It stays valid, because labels are only added.
@@ -47,28 +36,21 @@ impl Rows {
         }
     }
 
-    /// Stores the row of `input`, unless it was delivered to a client.
-    pub(crate) fn fill(&mut self, input: u32, row: &LoggedRow) {
+    /// Stores the row of `input`, if the log has its content.
+    pub(crate) fn insert(&mut self, input: u32, row: &LoggedRow) {
         let slot = match row {
             LoggedRow::Label { label, confidence } => Slot::Label(*label, *confidence),
             LoggedRow::NewLabel { label, confidence } => {
                 Slot::Label(self.label_index(label), *confidence)
             }
-            LoggedRow::Error(reason) => {
-                self.errors.insert(input, reason.clone());
-                Slot::Error
-            }
-            LoggedRow::Delivered { .. } => return,
+            LoggedRow::Error(reason) => Slot::Error(reason.as_str().into()),
+            LoggedRow::Delivered { .. } | LoggedRow::Buffered => return,
         };
-        let index = input as usize;
-        if index >= self.slots.len() {
-            reserve(&mut self.slots, index + 1, self.count);
-            self.slots.resize(index + 1, Slot::Empty);
-        }
-        self.slots[index] = slot;
-        let filled = self.order.len();
-        reserve(&mut self.order, filled + 1, self.count);
-        self.order.push(input);
+        self.slots.insert(input, slot);
+    }
+
+    pub(crate) fn remove(&mut self, inputs: Range<u32>) {
+        self.slots.extract_if(inputs, |_, _| true).for_each(drop);
     }
 
     fn label_index(&mut self, label: &str) -> u32 {
@@ -81,30 +63,20 @@ impl Rows {
         index
     }
 
-    /// Returns the row of `input`, or `None` if it has none.
-    pub(crate) fn get(&self, input: u32) -> Option<Outcome> {
-        match *self.slots.get(input as usize)? {
-            Slot::Empty => None,
+    /// Returns the first of `inputs` that has a row here.
+    pub(crate) fn first_in(&self, inputs: impl RangeBounds<u32>) -> Option<u32> {
+        self.slots.range(inputs).next().map(|(input, _)| *input)
+    }
+
+    /// Iterates over the rows of `inputs`, in order.
+    pub(crate) fn range(&self, inputs: Range<u32>) -> impl Iterator<Item = (u32, Outcome)> {
+        let outcome = |slot: &Slot| match slot {
             Slot::Label(index, confidence) => {
-                let label = self.labels.get(index as usize)?.clone();
-                Some(Outcome::Label { label, confidence })
+                let label = self.labels[*index as usize].clone();
+                Outcome::Label { label, confidence: *confidence }
             }
-            Slot::Error => self.errors.get(&input).cloned().map(Outcome::Error),
-        }
-    }
-
-    /// Iterates over the last `count` inputs whose slots were filled, oldest first.
-    pub(crate) fn newest(&self, count: usize) -> impl Iterator<Item = u32> + '_ {
-        let skipped = self.order.len().saturating_sub(count);
-        self.order[skipped..].iter().copied()
-    }
-}
-
-/// Reserves room for `needed` items. Doubles the capacity, but not beyond `limit`: the default
-/// growth of `Vec` could end with twice the memory required.
-fn reserve<T>(items: &mut Vec<T>, needed: usize, limit: usize) {
-    if needed > items.capacity() {
-        let capacity = needed.max(2 * items.capacity()).min(limit.max(needed));
-        items.reserve_exact(capacity - items.len());
+            Slot::Error(reason) => Outcome::Error(reason.to_string()),
+        };
+        self.slots.range(inputs).map(move |(input, slot)| (*input, outcome(slot)))
     }
 }

@@ -4,6 +4,7 @@ mod cluster;
 mod ephemeral;
 mod harness;
 mod jobs;
+mod sealing;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use dlc_protocol::types::{Blob, JobId, NodeId, Rng, Term, Time};
 use test_fixtures::{inputs, model, node};
 
 use super::backlog::CRASHES_MAX;
-use super::delivery::TaskRows;
+use super::buffer::TaskRows;
 use super::fairness::Share;
 use super::jobs::Jobs;
 use super::worker::Worker;
@@ -29,7 +30,7 @@ pub(crate) fn prediction(label: &str) -> Outcome {
 }
 
 pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
-    TaskRows { elapsed, rows }.record(JobId(job), |outcome| outcome.into())
+    TaskRows { elapsed, arrived: Time(0), rows }.record(JobId(job), |outcome| outcome.into())
 }
 
 /// Records the rows of `task` at an uptime of `millis` milliseconds.
@@ -136,7 +137,7 @@ fn assignment(term: u64, token: u64) -> Assignment {
 
 #[test]
 fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() {
-    let mut worker = Worker::new(1);
+    let mut worker = Worker::new(1, Vec::new());
     let now = Time(1);
     let leader = node("leader");
     worker.handle_leader(Term(5), Some(leader.clone()));
@@ -180,6 +181,8 @@ struct Leader {
     /// Number of assignments sent, including retransmissions.
     sent: usize,
     proposals: Vec<Vec<FinishedTask>>,
+    /// The outputs that concern the files of jobs.
+    file_outputs: Vec<SchedulerOutput>,
     /// Values that the workers report.
     parallelism: u16,
     waited: Duration,
@@ -294,6 +297,7 @@ impl Leader {
                     self.sent += 1;
                 }
                 SchedulerOutput::Propose(tasks) => self.proposals.push(tasks),
+                other => self.file_outputs.push(other),
             }
         }
         self.scheduler.check_invariants(&self.jobs);

@@ -24,6 +24,7 @@ use dlc_protocol::scheduler::{Assignment, RunningTask, TaskResult, WorkerReport,
 use dlc_protocol::types::{Incarnation, NodeId, Term, Time};
 
 use crate::loaded_models::LoadedModels;
+use crate::sources::Sources;
 
 /// Interval at which a worker reports its status.
 pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,15 +46,18 @@ pub struct Worker {
     result: Option<TaskResult>,
     /// The node's models. Call [`Worker::report_now`] after changing them.
     pub models: LoadedModels,
+    /// The directories that the node can read. Call [`Worker::report_now`] after they change.
+    pub sources: Sources,
     /// Number of images that this node processes in parallel.
     parallelism: u16,
     report_at: Time,
 }
 
 impl Worker {
-    /// Creates an idle worker that processes `parallelism` images at a time.
-    pub fn new(parallelism: u16) -> Worker {
-        Worker { parallelism, ..Worker::default() }
+    /// Creates an idle worker that processes `parallelism` images at a time, and may read below
+    /// `shares`.
+    pub fn new(parallelism: u16, shares: Vec<String>) -> Worker {
+        Worker { parallelism, sources: Sources::new(shares), ..Worker::default() }
     }
 
     /// Sets the node's incarnation. Idempotent.
@@ -119,9 +123,10 @@ impl Worker {
         Some((leader, WorkerReport { status, result }))
     }
 
-    /// Returns when the next report is due, or `None` while no leader is known.
+    /// Returns when the next report or the next check of a directory is due.
     pub fn poll_timeout(&self) -> Option<Time> {
-        self.leader.as_ref().map(|_| self.report_at)
+        let report_at = self.leader.as_ref().map(|_| self.report_at);
+        [report_at, self.sources.poll_timeout()].into_iter().flatten().min()
     }
 
     fn status(&self, now: Time) -> WorkerStatus {
@@ -136,6 +141,8 @@ impl Worker {
                 .map(|(model, failure)| (model.clone(), failure.clone()))
                 .collect(),
             parallelism: self.parallelism,
+            shares: self.sources.shares.clone(),
+            sources: self.sources.answers(),
         }
     }
 }

@@ -13,6 +13,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::patterns::{Pattern, compare_natural};
+use dlc_protocol::results::segments_prefix;
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, ServerId, Version};
 use serde::{Deserialize, Serialize};
@@ -156,7 +157,7 @@ impl Catalog {
         found.into_iter().map(|(_, blob)| *blob).collect()
     }
 
-    /// Like [`Catalog::matching`], but includes job results, sorts names bytewise, and starts after
+    /// Like [`Catalog::matching`], but includes `JOB.csv` files, sorts names bytewise, and starts after
     /// the name `after`.
     pub fn matching_after<'a>(
         &'a self,
@@ -164,7 +165,20 @@ impl Catalog {
         after: Option<&FileName>,
     ) -> impl Iterator<Item = &'a VersionRecord> {
         let files = self.files_after(pattern, after);
+        let files = files.filter(|(name, _)| !matches!(name.role(), FileRole::JobPart(_)));
         files.filter_map(|(_, blob)| self.record(blob))
+    }
+
+    /// Iterates over the existing files whose names begin with `prefix`, and follow `after` if
+    /// there is one.
+    pub fn names_with_prefix<'a>(
+        &'a self,
+        prefix: &'a FileName,
+        after: Option<&'a FileName>,
+    ) -> impl Iterator<Item = &'a FileName> {
+        let files = self.files.range((after.map_or(Included(prefix), Excluded), Unbounded));
+        let files = files.take_while(|(name, _)| name.as_str().starts_with(prefix.as_str()));
+        files.filter(|(_, file)| !file.versions.is_empty()).map(|(name, _)| name)
     }
 
     /// Iterates over the names after `after` that match `pattern`, each with its newest blob.
@@ -192,16 +206,11 @@ impl Catalog {
             .filter_map(|(name, file)| Some((name, file.versions.last()?)))
     }
 
-    /// Pins `blobs` so that they outlive the deletion of their files, and returns them.
+    /// Pins `blobs` so that they outlive the deletion of their files.
     ///
     /// Pins are counted: each needs a matching [`Catalog::unpin`]. Unknown blobs are skipped.
-    pub fn pin(&mut self, blobs: &[BlobId]) -> Vec<Blob> {
-        let mut pinned = Vec::with_capacity(blobs.len());
-        self.for_each_record(blobs, |record| {
-            record.pins += 1;
-            pinned.push(record.blob.clone());
-        });
-        pinned
+    pub fn pin(&mut self, blobs: &[BlobId]) {
+        self.for_each_record(blobs, |record| record.pins += 1);
     }
 
     /// Releases one pin on each blob. A deleted version is removed with its last pin.
@@ -336,7 +345,7 @@ impl Catalog {
             return record.version;
         }
         let next = self.files.get(&upload.blob.name).map_or(0, |file| file.next_version.0);
-        // Two successive leaders may each write a job's result file. The first one wins.
+        // `rebuild` may find the result files of two successive leaders. The first one wins.
         if upload.blob.name.job().is_some() && next > 0 {
             return Version(0);
         }
@@ -393,7 +402,13 @@ impl Catalog {
         }
     }
 
+    /// Deletes a file. A job's result file takes its segments with it.
     fn delete(&mut self, name: &FileName) -> Vec<Version> {
+        if let Some(prefix) = name.job().map(segments_prefix) {
+            for segment in Vec::from_iter(self.names_with_prefix(&prefix, None).cloned()) {
+                self.delete(&segment);
+            }
+        }
         // Keep the file's record as a tombstone, so that version numbers are never reused.
         let Some(file) = self.files.get_mut(name) else {
             return Vec::new();

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use dlc_cli::command;
-use dlc_daemon::{Journal, accuracy};
+use dlc_daemon::Journal;
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx;
 use dlc_model::preprocess::preprocess_image;
@@ -18,6 +18,8 @@ use dlc_protocol::client::{ConnectionRequest, Reply, Request};
 use dlc_protocol::log::LogCommand;
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, PeerMessage, Purpose};
+use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
@@ -66,10 +68,14 @@ pub const DECODERS: [Decoder; 10] = [
         bytes_max: MIB,
     },
     Decoder {
-        name: "table",
-        decode: |bytes| drop(accuracy(std::iter::empty(), bytes)),
-        seeds: || vec![b"file,label\na,\"b\"\"c\"\n".into()],
-        bytes_max: MIB,
+        name: "segment",
+        decode: |bytes| drop(dlc_protocol::decode::<Vec<Row>>(bytes)),
+        seeds: || {
+            let outcome = Outcome::Ranking(vec![("rose".into(), 0.5)]);
+            let row = Row { index: 0, file: "a.png".into(), truth: Some("rose".into()), outcome };
+            vec![dlc_protocol::encode(&vec![row])]
+        },
+        bytes_max: 64 * MIB,
     },
     Decoder { name: "image", decode: image_file, seeds: image_seeds, bytes_max: 512 * MIB },
 ];

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::scheduler::{JobCommand, Model, ModelSource};
+use dlc_protocol::scheduler::{BatchJob, JobCommand, Model, ModelSource, OutputKind};
 use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version, WallTime};
+use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version};
 
 use crate::event_loop::Sim;
 use crate::history::{Histories, History};
@@ -215,17 +215,19 @@ impl Sim {
         let name = Digest::of(format!("{id:?}").as_bytes());
         let submissions = &mut self.clients.submissions;
         let submission = submissions.begin(started, Some(Response::Put(name, None)));
-        let submit = JobCommand::Submit {
-            model: ModelName::new(model).expect("valid name"),
-            dataset: dataset.clone(),
-            batch,
+        // The simulated models return the same outcome for both, but rankings bypass the log.
+        let is_large = self.streams.workload.chance(50);
+        let submit = JobCommand::Submit(BatchJob {
+            batch: Some(batch),
             weight,
-            at: WallTime(0),
-        };
+            output_kind: if is_large { OutputKind::Ranking } else { OutputKind::Label },
+            ..BatchJob::new(ModelName::new(model).expect("valid name"), &dataset)
+        });
         self.send_request(host, Request::Change(id, submit.into()), move |sim, reply| {
             let submissions = &mut sim.clients.submissions;
-            if let Some(Reply::Refused(Refusal::UnknownModel { .. } | Refusal::EmptyDataset(_))) =
-                reply
+            if let Some(Reply::Refused(
+                Refusal::UnknownModel { .. } | Refusal::EmptyDataset(_) | Refusal::NotShared(_),
+            )) = reply
             {
                 submissions.cancel(submission);
             }

@@ -8,11 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dlc_protocol::client::{ReadRequest, Reply, Row};
-use dlc_protocol::result_csv;
-use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::{
-    Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, ServerId, Time, Version,
+    BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, ServerId, Time, Version,
 };
 
 use crate::event_loop::Sim;
@@ -20,7 +17,6 @@ use crate::history::PutOutcome;
 use crate::host::Host;
 use crate::linearizability::Verdict;
 use crate::network::HostId;
-use crate::node_io::expected_outcome;
 use crate::workload::{CONVERGENCE_DEADLINE, RUN_DURATION_MIN};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -222,7 +218,7 @@ impl Sim {
             .process()
             .map(|process| process.node.state().jobs.jobs().map(|job| job.id).collect())
             .unwrap_or_default();
-        self.checker.pending_audits = names.len() + jobs.len() + 1;
+        self.checker.pending_audits = names.len() + 1;
         for name in names {
             let host = self.random_member().expect("every node is a member");
             self.get(host, name.clone(), 1, move |sim, is_answered| {
@@ -233,7 +229,10 @@ impl Sim {
                 sim.finish_audit_step();
             });
         }
-        jobs.into_iter().for_each(|job| self.audit_job(job));
+        for job in jobs {
+            let result = self.find_result_error(leader, job);
+            self.check_ok("P7", result);
+        }
         self.finish_audit_step();
     }
 
@@ -305,73 +304,6 @@ impl Sim {
                 );
                 return Some(("P4", message));
             }
-        }
-        None
-    }
-
-    /// P7: reads and checks the result file of a job.
-    fn audit_job(&mut self, job: JobId) {
-        let host = self.random_member().expect("every node is a member");
-        let request = ReadRequest::Locate { name: FileName::for_job_results(job), max_versions: 1 };
-        self.send_request(host, request, move |sim, reply| {
-            let Some(Reply::Located(versions)) = reply else {
-                return sim.report_violation("P7", format!("{job}.csv is missing: {reply:?}"));
-            };
-            let LocatedVersion { version, file: located } = &versions[0];
-            let (_, found) = sim.read_blobs(host, std::slice::from_ref(located));
-            let Some(bytes) = &found[0] else {
-                return sim.report_violation("P7", format!("{job}.csv cannot be read"));
-            };
-            if *version != Version(0) {
-                return sim.report_violation("P7", format!("{job}.csv has version {}", version.0));
-            }
-            if let Some(message) = sim.find_result_error(job, &String::from_utf8_lossy(bytes)) {
-                return sim.report_violation("P7", message);
-            }
-            sim.finish_audit_step();
-        });
-    }
-
-    fn find_result_error(&self, job: JobId, text: &str) -> Option<String> {
-        let leader = self.leader()?;
-        let record = self.hosts[leader].process()?.node.state().jobs.job(job)?;
-        let Some(body) = text.strip_prefix(result_csv::HEADER) else {
-            let header = text.lines().next();
-            return Some(format!("{job}.csv has the unexpected header {header:?}"));
-        };
-        let lines: Vec<&str> = body.lines().collect();
-        let rows = record.row_count;
-        let total = record.total;
-        let found = lines.len() as u64;
-        if found != rows || (found != total && !record.cancelled) {
-            return Some(format!(
-                "{job}.csv has {found} rows, but the job has {rows} results for {total} inputs",
-            ));
-        }
-        let known = self.checker.inputs.get(&(job, record.submitted));
-        let mut inputs = known.into_iter().flat_map(|list| list.iter());
-        for line in lines {
-            // Rows are in input order. A cancelled job has only a subset of them.
-            let matches_line = |input: &&Blob| line.starts_with(&format!("{},", input.name));
-            let Some(input) = inputs.by_ref().find(matches_line) else {
-                return Some(format!(
-                    "row {line:?} of {job}.csv is out of order or matches no input"
-                ));
-            };
-            let expected =
-                Row { file: input.name.clone(), outcome: expected_outcome(input.digest) };
-            if result_csv::format_row(&expected).trim_end() == line {
-                continue;
-            }
-            // The scheduler gives up on an input after five nodes have failed while classifying it.
-            let runs = self.checker.times_assigned(job, input);
-            if runs >= 5 && line.contains("nodes failed while classifying") {
-                continue;
-            }
-            return Some(format!(
-                "{job}.csv has the row {line:?}, expected {:?}",
-                result_csv::format_row(&expected)
-            ));
         }
         None
     }

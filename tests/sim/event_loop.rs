@@ -24,6 +24,7 @@ use crate::host::{Host, PingInput};
 use crate::invariants::{InvariantChecker, Violation};
 use crate::network::{HostId, Network};
 use crate::node_io::Devices;
+use crate::shares::Shares;
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
 
@@ -113,6 +114,7 @@ pub struct Sim {
     pub network: Network,
     pub connections: Connections,
     pub devices: Devices,
+    pub shares: Shares,
     pub clients: Clients,
     pub plan: Plan,
     pub streams: RngStreams,
@@ -169,6 +171,7 @@ impl Sim {
             network,
             connections: Connections::default(),
             devices: Devices::default(),
+            shares: Shares::default(),
             clients: Clients::default(),
             checker: InvariantChecker::new(plan.node_count),
             plan,

@@ -290,6 +290,7 @@ impl Sim {
             seed: seed ^ 1,
             snapshot_bytes: [600, 5_000, 40_000, usize::MAX / 2][seed as usize % 4],
             parallelism: 2,
+            shares: crate::shares::shares_of(id),
         };
         host.process = HostProcess::Node(Box::new(Process {
             membership,
@@ -490,7 +491,8 @@ impl Sim {
                 self.update_identity(id, |it| it.cluster = Some(cluster))
             }
             Output::Fetch { blobs, .. } => self.fetch(id, blobs),
-            Output::PushResult(job, placement) => self.push_result(id, &job, placement),
+            Output::Push(upload) => self.push_job_file(id, upload),
+            Output::ReadPage { job, first, file } => self.read_page(id, job, first, file),
             Output::Remove(blobs) => {
                 self.trace.host_event(self.now, id, "remove", || format!("{blobs:?}"));
                 self.check_deletion(id, &blobs);
@@ -504,16 +506,8 @@ impl Sim {
                 });
             }
             Output::Run(assignment) => self.run_task(id, assignment),
-            // The simulated clients upload no labels.
-            Output::ComputeAccuracy { job, .. } => {
-                let job = job.id;
-                let accuracy = None;
-                self.send_to_node_thread(
-                    id,
-                    Channel::LogToNode,
-                    NodeEvent::AccuracyComputed { job, accuracy },
-                );
-            }
+            Output::CheckSource { job, source } => self.check_source(id, job, &source),
+            Output::List(request) => self.list_page(id, request),
             Output::Load { files, needed } => self.load_model(id, files, needed),
             Output::Join { is_new } => self.send_to_ping_thread(id, PingInput::Join { is_new }),
             Output::Leave => {

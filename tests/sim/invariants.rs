@@ -18,10 +18,11 @@ use dlc_protocol::raft::{Entry, MessageBody};
 use dlc_protocol::scheduler::{Assignment, AssignmentId};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{
-    Blob, BlobId, Health, Incarnation, Index, JobId, Member, REPLICAS, ServerId, Term, Time, View,
+    BlobId, Health, Incarnation, Index, JobId, Member, REPLICAS, ServerId, Term, Time, View,
     WallTime,
 };
 use dlc_raft::{Payload, Role};
+use dlc_scheduler::jobs::StoredInputs;
 
 use crate::Counts;
 use crate::clients::FileContent;
@@ -159,7 +160,7 @@ pub struct InvariantChecker {
     /// How many tasks included each input.
     assignment_counts: BTreeMap<(JobId, u32), u32>,
     /// The inputs of each job, keyed by job id and submission time.
-    pub inputs: BTreeMap<(JobId, WallTime), Arc<[Blob]>>,
+    pub inputs: BTreeMap<(JobId, WallTime), Arc<StoredInputs>>,
     pub had_faults: bool,
     /// Number of wiped disks plus departed nodes.
     pub lost_disks: u64,
@@ -335,11 +336,8 @@ impl InvariantChecker {
     }
 
     /// How many tasks included this input of `job`.
-    pub fn times_assigned(&self, job: JobId, input: &Blob) -> u32 {
-        let lists = self.inputs.iter().filter(|((id, _), _)| *id == job);
-        let indices = lists.filter_map(|(_, list)| list.iter().position(|it| it == input));
-        let assigned = indices.filter_map(|index| self.assignment_counts.get(&(job, index as u32)));
-        assigned.copied().max().unwrap_or(0)
+    pub fn times_assigned(&self, job: JobId, input: u32) -> u32 {
+        self.assignment_counts.get(&(job, input)).copied().unwrap_or(0)
     }
 
     /// Whether partitions since `from` can explain why `by` removed `removed`. Long pauses count as
@@ -392,7 +390,7 @@ impl InvariantChecker {
 
     /// The size of the smallest view that a leader had between `from` and `to`, or `None` if there
     /// was no leader.
-    fn smallest_leader_view(&self, from: Time, to: Time) -> Option<usize> {
+    pub fn smallest_leader_view(&self, from: Time, to: Time) -> Option<usize> {
         let was_leader = |node: &&NodeRecord| {
             node.leaderships
                 .iter()
@@ -650,8 +648,9 @@ impl Sim {
             }
         }
         for job in process.node.state().jobs.unfinished() {
-            let known = self.checker.inputs.entry((job.id, job.submitted));
-            known.or_insert_with(|| job.inputs.clone());
+            if let Some(list) = job.inputs.stored() {
+                self.checker.inputs.entry((job.id, job.submitted)).or_insert_with(|| list.clone());
+            }
         }
         let server = process.server_id.clone();
         let size = process.view.members.len();
@@ -669,6 +668,9 @@ impl Sim {
     /// P10: all nodes apply the same entry at each index (Raft's State Machine Safety).
     fn check_applied(&mut self, id: HostId, new: Vec<Entry>) {
         for entry in new {
+            if !self.checker.applied.contains_key(&entry.index) {
+                self.check_job_file_durability(&entry);
+            }
             let applied = &mut self.checker.applied;
             let known = applied.entry(entry.index).or_insert_with(|| entry.clone());
             if *known != entry {

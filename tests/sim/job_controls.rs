@@ -75,7 +75,7 @@ impl ControlHistory {
             JobControl::Cancel => info.status == JobStatus::Cancelled,
             // The tasks that were running may have been the last ones.
             JobControl::Pause => {
-                matches!(info.status, JobStatus::Paused | JobStatus::Completed)
+                matches!(info.status, JobStatus::Paused | JobStatus::Completed | JobStatus::Failed)
             }
             JobControl::Resume => !matches!(info.status, JobStatus::Paused | JobStatus::Cancelled),
             JobControl::Weight(_) => info.status != JobStatus::Cancelled,

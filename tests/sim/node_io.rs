@@ -9,15 +9,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_node::io::NodeEvent;
+use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::client::Placement;
+use dlc_protocol::decode;
+use dlc_protocol::listing::Access;
 use dlc_protocol::scheduler::{
     AssignedInput, Assignment, InputRef, LoadFailure, ModelFiles, ModelKey, Outcome, TaskResult,
 };
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, NodeId};
+use dlc_protocol::types::{Blob, BlobId, Digest, JobId, NodeId, Time};
 use dlc_raft::LogWrite;
-use dlc_scheduler::jobs::Job;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
 use dlc_transport::push::Targets;
 
@@ -38,6 +39,8 @@ const FETCHES_MAX: usize = 64;
 pub struct Devices {
     /// For each input, the nodes that failed to read it.
     pub failed_inputs: BTreeMap<(JobId, u32), BTreeSet<NodeId>>,
+    /// When the upload of each file of a job began.
+    pub pushed_at: BTreeMap<BlobId, Time>,
 }
 
 /// The correct prediction for an input.
@@ -46,6 +49,15 @@ pub fn expected_outcome(digest: Digest) -> Outcome {
         label: (digest.0[0] % 10).to_string(),
         confidence: 0.5 + f32::from(digest.0[1]) / 512.0,
     }
+}
+
+/// What a node has made of the inputs of a task.
+struct Attempt {
+    /// The time to read them.
+    elapsed: Duration,
+    rows: Vec<(u32, Outcome)>,
+    /// What is wrong with the node's mount. The task then has no rows.
+    fault: Option<Access>,
 }
 
 /// A blob in transit: id, content and digest.
@@ -184,10 +196,23 @@ impl Sim {
         });
     }
 
-    /// Models the `results` thread: pushes a job's result file to its replicas.
-    pub fn push_result(&mut self, id: HostId, job: &Job, placement: Placement) {
-        let content = job.to_csv();
-        let name = FileName::for_job_results(job.id);
+    /// Models the `job-files` thread: reads a page of a job's inputs.
+    pub fn read_page(&mut self, id: HostId, job: JobId, first: u32, file: LocatedBlob) {
+        let (elapsed, mut found) = self.read_blobs(id, &[file]);
+        let files = found.remove(0).map(|bytes| decode(&bytes).expect("a page"));
+        let event = NodeEvent::PageRead { job, first, files };
+        self.after_in_process(elapsed, self.boot_id(id), move |sim| sim.handle_node(id, event));
+    }
+
+    /// Models the `job-files` thread: pushes a job's file to its replicas.
+    pub fn push_job_file(
+        &mut self,
+        id: HostId,
+        JobFileUpload { file, placement, .. }: JobFileUpload,
+    ) {
+        let content = file.encode(Vec::new());
+        let name = file.name();
+        self.devices.pushed_at.insert(placement.blob, self.now);
         let boot = self.boot_id(id);
         self.trace.host_event(self.now, id, "push", || format!("{name} {placement:?}"));
         let bytes = content.len() as u64;
@@ -233,6 +258,7 @@ impl Sim {
                     stored.push(LocatedBlob { blob: blob.clone(), sources: sources.clone() })
                 }
                 InputRef::Staged(image) => staged.push(*image),
+                InputRef::Shared(_) => unreachable!("a job has only one kind of input"),
             }
         }
         // A job has only one kind of input, and staged ones have only one holder.
@@ -254,6 +280,30 @@ impl Sim {
         (self.hosts[holder].remaining_pause(self.now) + round_trip, found)
     }
 
+    /// Reads the inputs of a task from wherever they are, and predicts their labels.
+    fn attempt_task(&mut self, id: HostId, assignment: &Assignment) -> Attempt {
+        if let InputRef::Shared(_) = assignment.inputs[0].content {
+            let (elapsed, fault) = self.use_mount(id);
+            let readable = assignment.inputs.iter().filter(|_| fault.is_none());
+            let rows = readable.filter_map(|AssignedInput { index, content, .. }| match content {
+                InputRef::Shared(file) => Some((*index, self.classify_in_place(*index, file))),
+                _ => None,
+            });
+            return Attempt { elapsed, rows: rows.collect(), fault };
+        }
+        let (elapsed, found) = self.read_inputs(id, assignment);
+        let outcome = |bytes: Option<Arc<[u8]>>| match bytes {
+            Some(bytes) => expected_outcome(Digest::of(&bytes)),
+            None => Outcome::Unavailable("no replica could be read".into()),
+        };
+        let indexes = assignment.inputs.iter().map(|input| input.index);
+        Attempt {
+            elapsed,
+            rows: indexes.zip(found.into_iter().map(outcome)).collect(),
+            fault: None,
+        }
+    }
+
     /// Models the infer thread: reads a task's inputs and classifies them.
     pub fn run_task(&mut self, id: HostId, assignment: Assignment) {
         self.trace.host_event(self.now, id, "run", || format!("{assignment:?}"));
@@ -267,26 +317,18 @@ impl Sim {
         let is_loaded = process.loaded_models.contains(&assignment.model);
         self.check_task(id, &assignment);
         self.count("tasks");
-        let (mut elapsed, found) = self.read_inputs(id, &assignment);
-        let mut rows = Vec::new();
-        for (input, bytes) in assignment.inputs.iter().zip(found) {
-            let outcome = match bytes {
-                Some(_) if !is_loaded => Outcome::Unavailable("the model is not loaded".into()),
-                Some(bytes) => expected_outcome(Digest::of(&bytes)),
-                None => {
-                    let node = self.hosts[id].name.clone();
-                    self.devices
-                        .failed_inputs
-                        .entry((assignment.job, input.index))
-                        .or_default()
-                        .insert(node);
-                    Outcome::Unavailable("no replica could be read".into())
-                }
-            };
-            rows.push((input.index, outcome));
+        let Attempt { mut elapsed, mut rows, fault } = self.attempt_task(id, &assignment);
+        for (input, outcome) in &mut rows {
+            if !is_loaded {
+                *outcome = Outcome::Unavailable("the model is not loaded".into());
+            } else if outcome.label().is_err() {
+                let nodes = self.devices.failed_inputs.entry((assignment.job, *input)).or_default();
+                nodes.insert(self.hosts[id].name.clone());
+            }
             let service_time = self.plan.service_time * self.hosts[id].latency_percent as u32 / 100;
             elapsed += self.streams.devices.duration_between(service_time, service_time * 2);
         }
+        let job = assignment.job;
         let boot = self.boot_id(id);
         let task = assignment.id;
         // Occasionally the model's sandbox process exits.
@@ -296,6 +338,9 @@ impl Sim {
             process.running_task = None;
             if let Some(exited_model) = exited_model.filter(|it| process.loaded_models.remove(it)) {
                 sim.handle_node(id, NodeEvent::ModelsEvicted(vec![exited_model]));
+            }
+            if let Some(access) = fault {
+                sim.handle_node(id, NodeEvent::SourceChecked { job, access });
             }
             let waited = Duration::ZERO;
             sim.handle_node(id, NodeEvent::TaskDone(TaskResult { id: task, rows, waited }));

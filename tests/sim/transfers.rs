@@ -251,7 +251,7 @@ impl Sim {
                 sim.check_ok("P4", verdict);
                 (get.done)(sim, true);
             }
-            reply => (get.done)(sim, matches!(reply, Some(Reply::LocatedJob { .. }))),
+            reply => (get.done)(sim, matches!(reply, Some(Reply::LocatedJob(_)))),
         });
     }
 

@@ -11,6 +11,7 @@ use crate::event_loop::Sim;
 use crate::faults::Fault;
 use crate::job_controls;
 use crate::network::HostId;
+use crate::shares::{self, ShareEvent};
 
 /// When clients start. The cluster has formed by then.
 pub const OPERATIONS_FROM: Duration = Duration::from_secs(8);
@@ -48,6 +49,8 @@ pub enum Operation {
     JobStats,
     /// Classifies this many images. The client crashes after polling for rows this many times.
     Classify(u64, u64),
+    /// Not a command, but an event in the shared directory.
+    Share(ShareEvent),
 }
 
 /// Everything that is generated from the seed before a run.
@@ -141,6 +144,9 @@ impl Plan {
         operations.extend(Plan::leader_bursts(rng, &faults));
         if rng.chance(40) {
             operations.extend(Plan::classify_commands(rng, &faults));
+        }
+        if rng.chance(50) {
+            operations.extend(shares::operations(rng, nodes));
         }
         operations.sort_by_key(|(at, _)| *at);
         let disk_slowness = [1, 1, 1, 5, 30][rng.below(5) as usize];
@@ -273,6 +279,7 @@ impl Sim {
             Operation::JobInfo => self.job_info(host),
             Operation::JobStats => self.job_stats(host),
             Operation::Classify(count, polls_left) => self.classify(host, count, polls_left),
+            Operation::Share(event) => self.handle_share_event(event),
         }
     }
 

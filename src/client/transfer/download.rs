@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
-use dlc_protocol::types::{FileName, JobId, Version};
+use dlc_protocol::types::{FileName, Version};
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, PullSink, Puller};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
@@ -31,24 +31,10 @@ pub enum Consistency {
     Stale,
 }
 
-/// The result of [`get`].
-#[derive(Clone, Debug, PartialEq)]
-pub enum Downloaded {
-    /// The downloaded versions, newest first.
-    Versions(Vec<LocatedVersion>),
-    /// Nothing was downloaded, because the name is the result file of an unfinished job. Fetch its
-    /// rows with [`ReadRequest::Rows`].
-    Job {
-        /// The unfinished job.
-        job: JobId,
-        /// Number of inputs.
-        inputs: u32,
-    },
-}
-
 /// Downloads up to `newest` versions of `name`, each to the local file that `path` returns for it.
 ///
-/// No file appears until all are complete.
+/// Returns them newest first. No file appears until all are complete. The rows of a job are read
+/// with [`jobs::results`](crate::jobs::results) instead.
 ///
 /// # Errors
 /// The lookup is refused, a version has no readable replica, or a local file cannot be written.
@@ -58,7 +44,7 @@ pub fn get(
     newest: u64,
     consistency: Consistency,
     path: impl Fn(Version) -> String,
-) -> Result<Downloaded, ClientError> {
+) -> Result<Vec<LocatedVersion>, ClientError> {
     let mut puller = Puller::new(client.dialer().clone(), None);
     let mut attempts = 0;
     loop {
@@ -73,7 +59,6 @@ pub fn get(
         };
         let versions = match client.request(request) {
             Ok(Reply::Located(versions)) => versions,
-            Ok(Reply::LocatedJob { job, inputs }) => return Ok(Downloaded::Job { job, inputs }),
             Ok(_) => return Err(client.unexpected()),
             Err(ClientError::Refused(Refusal::Busy)) if attempts < LOCATE_ATTEMPTS_MAX => continue,
             Err(error) => return Err(error),
@@ -85,7 +70,7 @@ pub fn get(
         match failed.next() {
             None => {
                 sink.targets.iter().try_for_each(AtomicFile::commit)?;
-                return Ok(Downloaded::Versions(versions));
+                return Ok(versions);
             }
             Some(_) if attempts < LOCATE_ATTEMPTS_MAX => {}
             Some((_, LocatedVersion { version, file })) => {

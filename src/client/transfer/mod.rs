@@ -13,7 +13,7 @@ use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::FileName;
 
 pub(crate) use self::download::read;
-pub use self::download::{Consistency, Downloaded, get, save_each};
+pub use self::download::{Consistency, get, save_each};
 pub use self::upload::{Content, put, put_one};
 use crate::{Client, ClientError, ask};
 

@@ -3,8 +3,8 @@
 
 pub(crate) mod fetch;
 pub(crate) mod incoming;
+pub(crate) mod job_files;
 pub(crate) mod reader;
-pub(crate) mod result_files;
 pub(crate) mod scrub;
 pub(crate) mod throttle;
 pub(crate) mod writers;

@@ -40,6 +40,7 @@ impl LocatedInput {
                 LocatedInput::Stored(LocatedBlob { blob: blob.clone(), sources: sources.collect() })
             }
             InputRef::Staged(id) => LocatedInput::Staged(*id, sources.next()),
+            InputRef::Shared(_) => unreachable!("no share is configured"),
         }
     }
 
@@ -56,6 +57,7 @@ impl From<&InputRef> for InputId {
         match content {
             InputRef::Stored(blob) => InputId::Stored(blob.id),
             InputRef::Staged(id) => InputId::Staged(*id),
+            InputRef::Shared(_) => unreachable!("no share is configured"),
         }
     }
 }

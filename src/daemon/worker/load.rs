@@ -1,5 +1,4 @@
-//! The `load` thread: loads models and computes the accuracy of finished jobs, so that neither
-//! delays inference tasks.
+//! The `load` thread: loads models, so that this does not delay inference tasks.
 //!
 //! `dlc_inference` implements [`BackendLoader`], and `bin/node.rs` injects it. This crate's tests
 //! use a stub, so they do not need libtorch.
@@ -13,31 +12,25 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_model::backend::{Backend, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::scheduler::{Accuracy, LoadFailure, ModelFiles, ModelKey};
-use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::scheduler::{LoadFailure, ModelFiles, ModelKey};
 use dlc_protocol::types::Time;
-use dlc_scheduler::jobs::Job;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
 use crate::priority::Priority;
 use crate::storage::reader::ReplicaReader;
-use crate::worker::accuracy::accuracy;
 
-/// Capacity of the command channel.
-pub(crate) const COMMANDS_MAX: usize = 4;
-// Size limits of a model file and of a labels CSV file, in bytes.
+/// Size limit of a model file, in bytes.
 const MODEL_BYTES_MAX: u64 = 2 << 30;
-const LABELS_BYTES_MAX: u64 = 1 << 30;
 /// An untrusted model is unloaded after this much idle time, which ends its sandbox process. The
 /// model may have been removed from the cluster.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) enum LoadCommand {
-    /// Loads a model. If memory is low, evicts models that are not in the set.
-    Load(ModelFiles, BTreeSet<ModelKey>),
-    /// Compares a job's rows with its dataset's labels file.
-    ComputeAccuracy(Box<Job>, LocatedBlob),
+/// Loads a model.
+pub(crate) struct LoadCommand {
+    pub(crate) files: ModelFiles,
+    /// If memory is low, the models that are not in this set are evicted.
+    pub(crate) needed: BTreeSet<ModelKey>,
 }
 
 pub(crate) struct LoadedModel {
@@ -110,11 +103,7 @@ impl LoadThread {
         Priority::Compute.apply();
         loop {
             let result = match commands.recv_timeout(IDLE_TIMEOUT / 4) {
-                Ok(LoadCommand::Load(files, needed)) => self.load(&files, &needed),
-                Ok(LoadCommand::ComputeAccuracy(job, labels)) => NodeEvent::AccuracyComputed {
-                    job: job.id,
-                    accuracy: self.compute_accuracy(&job, &labels),
-                },
+                Ok(LoadCommand { files, needed }) => self.load(&files, &needed),
                 Err(RecvTimeoutError::Timeout) => {
                     NodeEvent::ModelsEvicted(self.models.evict_idle(self.clock.now()))
                 }
@@ -152,18 +141,6 @@ impl LoadThread {
         let refused = |error| LoadFailure::Refused(format!("model {}: {error}", manifest.name));
         let backend = self.loader.load(&manifest, &weights).map_err(refused)?;
         Ok(LoadedModel { backend, manifest })
-    }
-
-    fn compute_accuracy(&mut self, job: &Job, labels: &LocatedBlob) -> Option<Accuracy> {
-        let warn = |reason: &dyn Display| {
-            let job = job.id;
-            let labels = &labels.blob.name;
-            log::warn!(
-                "cannot compute the accuracy of job {job} from the labels in {labels}: {reason}"
-            );
-        };
-        let labels = self.reader.read(labels, LABELS_BYTES_MAX).inspect_err(|error| warn(error));
-        accuracy(job.rows(), &labels.ok()?).inspect_err(|error| warn(error)).ok()
     }
 }
 

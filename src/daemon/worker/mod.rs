@@ -1,6 +1,5 @@
 //! The inference pipeline of a node: load models, preprocess images, and run tasks.
 
-pub(crate) mod accuracy;
 pub(crate) mod infer;
 pub(crate) mod inputs;
 pub(crate) mod load;

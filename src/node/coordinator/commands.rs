@@ -10,9 +10,10 @@ use dlc_protocol::client::{
     LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
-use dlc_protocol::scheduler::{JobCommand, JobControl};
+use dlc_protocol::scheduler::{BatchJob, JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
 use dlc_protocol::{FRAME_MAX, failpoints};
@@ -105,7 +106,16 @@ impl Coordinator {
                 let reply = self.exchange(ctx, &to.server, exchange);
                 send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             }
-            Request::Change(id, request) => self.handle_change(ctx, to, id, request),
+            Request::Change(id, mut change) => {
+                if let Change::Job(JobCommand::Submit(job)) = &mut change {
+                    let is_shared = |root: String| self.scheduler.is_shared(ctx.now, &root);
+                    match normalize_root(&job.dataset).map_or(Some(false), is_shared) {
+                        Some(is_shared) => job.is_shared = is_shared,
+                        None => return send_retry(ctx, to),
+                    }
+                }
+                self.handle_change(ctx, to, id, change)
+            }
             // Nodes serve these themselves.
             Request::Connection(_) | Request::Node(_) => {
                 send_reply(ctx, to, Reply::Refused(Refusal::ProtocolViolation));
@@ -189,7 +199,13 @@ impl Coordinator {
                 check_not_reserved(files.iter().map(|file| &file.blob.name))?;
                 self.uploads.commit(ctx.now, files)
             }
-            Change::Catalog(Delete(names)) => check_file_count(names.len(), DELETE_FILES_MAX),
+            Change::Catalog(Delete(names)) => {
+                // A job's pages and segments go only with its result file.
+                check_not_reserved(
+                    names.iter().filter(|it| matches!(it.role(), FileRole::JobPart(_))),
+                )?;
+                check_file_count(names.len(), DELETE_FILES_MAX)
+            }
             Change::Catalog(Adopt(_) | EndRebuild) if !ctx.state.is_rebuilding => {
                 Err(Refusal::NotRebuilding)
             }
@@ -198,13 +214,19 @@ impl Coordinator {
             Change::Job(Control { control: JobControl::Weight(weight), .. }) => {
                 check_weight(*weight)
             }
-            Change::Job(Submit { batch, weight, .. }) => {
-                check_batch_size(*batch).and(check_weight(*weight))
+            Change::Job(Submit(BatchJob { batch, weight, .. })) => {
+                batch.map_or(Ok(()), check_batch_size).and(check_weight(*weight))
             }
             Change::Catalog(ChangeReplicas(_) | BeginRebuild)
-            | Change::Job(TasksFinished(_) | AddInputs { .. } | Completed { .. }) => {
-                Err(Refusal::CoordinatorOnly)
-            }
+            | Change::Job(
+                TasksFinished(_)
+                | AddInputs { .. }
+                | AddPage(_)
+                | EndListing { .. }
+                | Seal(_)
+                | Fail { .. }
+                | Completed { .. },
+            ) => Err(Refusal::CoordinatorOnly),
             Change::Catalog(EndRebuild | SetRetention(_))
             | Change::Job(
                 Publish { .. }
@@ -292,8 +314,9 @@ fn send_retry(ctx: &mut Context, ForwardId { server, token }: ForwardId) {
 
 /// Proposes a client's change. A job gets its submission time from the coordinator's clock.
 fn propose_change(ctx: &mut Context, id: RequestId, mut change: Change) {
-    if let Change::Job(JobCommand::Submit { at, .. } | JobCommand::SubmitEphemeral { at, .. }) =
-        &mut change
+    if let Change::Job(
+        JobCommand::Submit(BatchJob { at, .. }) | JobCommand::SubmitEphemeral { at, .. },
+    ) = &mut change
     {
         *at = ctx.wall_now();
     }

@@ -4,7 +4,7 @@
 //! Each [`Exchange`] renews the job's lease. When that expires, nobody is left to take the rows, so
 //! the job is cancelled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::client::{LEASE_TTL, Refusal, Reply};
 use dlc_protocol::failpoints;
@@ -51,8 +51,8 @@ impl Coordinator {
         Exchange { job: id, staged, cursor, .. }: Exchange,
     ) -> Result<Reply, Refusal> {
         let jobs = &ctx.state.jobs;
-        let job = jobs.job(id).filter(|job| job.is_ephemeral).ok_or(Refusal::UnknownJob(id))?;
-        if job.holder.as_ref().is_some_and(|holder| holder != from) {
+        let job = jobs.job(id).filter(|job| job.is_ephemeral()).ok_or(Refusal::UnknownJob(id))?;
+        if job.holder().is_some_and(|holder| holder != from) {
             return Err(Refusal::InputsLost(id));
         }
         self.check_model_loadable(ctx, job)?;
@@ -73,12 +73,23 @@ impl Coordinator {
         Ok(Reply::Delivery(delivery))
     }
 
+    /// Removes the ephemeral jobs that were released or cancelled.
+    pub(super) fn end_ephemeral_jobs(&mut self, ctx: &mut Context) {
+        let over = ctx.state.jobs.unfinished().filter(|job| job.is_ephemeral() && job.cancelled);
+        let over: BTreeSet<JobId> = over.map(|job| job.id).collect();
+        for &job in over.difference(&self.ending) {
+            let at = ctx.wall_now();
+            ctx.propose(None, JobCommand::Completed { job, at, summary: None });
+        }
+        self.ending = over;
+    }
+
     /// Grants leases to new ephemeral jobs, and cancels those whose leases have expired.
     pub(super) fn expire_leases(&mut self, ctx: &mut Context) {
         let now = ctx.now;
         let jobs = &ctx.state.jobs;
         self.leases.0.retain(|job, _| !jobs.is_over(*job));
-        for job in jobs.unfinished().filter(|job| job.is_ephemeral && !job.cancelled) {
+        for job in jobs.unfinished().filter(|job| job.is_ephemeral() && !job.cancelled) {
             self.leases.get(now, job.id);
         }
         for (job, lease) in self.leases.0.iter_mut().filter(|(_, lease)| lease.expires <= now) {

@@ -9,7 +9,7 @@
 //! | [`commands`] | validates and proposes client requests, and replies once that is safe |
 //! | [`reads`] | builds replies from the replicated state |
 //! | [`ephemeral_jobs`] | serves the clients of ephemeral jobs, and tracks their leases |
-//! | [`result_files`] | stores the result file of a finished job, and ends the job |
+//! | [`job_files`] | stores and loads the pages, segments and result files of jobs |
 //! | [`voters`] | chooses the voters |
 //!
 //! Placement and repair policies are in `dlc-sdfs`, and fair sharing is in `dlc-scheduler`. The
@@ -18,8 +18,8 @@
 
 mod commands;
 mod ephemeral_jobs;
+mod job_files;
 mod reads;
-mod result_files;
 mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ use dlc_sdfs::{Candidates, Ring};
 
 use self::commands::PendingRequests;
 use self::ephemeral_jobs::Leases;
-use self::result_files::ResultStage;
+use self::job_files::PendingFiles;
 use crate::context::Context;
 use crate::state::{AppliedRequest, ApplyOutcome, ReplicatedState};
 
@@ -53,8 +53,8 @@ const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 enum CommitOwner {
     /// A client request.
     Upload(RequestId),
-    /// A job, for its result file.
-    Result(JobId),
+    /// A job, for this blob.
+    Job(BlobId),
 }
 
 /// The volatile state of the leader of one term.
@@ -76,10 +76,11 @@ pub(crate) struct Coordinator {
     disks_probed_at: Time,
     /// The entry that a prospective voter must persist first, to prove that its disk works.
     voter_probe: Option<Index>,
-    /// The jobs that have all their rows but have not ended yet.
-    results: BTreeMap<JobId, ResultStage>,
+    job_files: PendingFiles,
     pending: PendingRequests,
     leases: Leases,
+    /// The ephemeral jobs whose removal is proposed.
+    ending: BTreeSet<JobId>,
 }
 
 impl Coordinator {
@@ -96,9 +97,10 @@ impl Coordinator {
             replicas_changed: Index(0),
             disks_probed_at: Time(0),
             voter_probe: None,
-            results: BTreeMap::new(),
+            job_files: PendingFiles::default(),
             pending: PendingRequests::default(),
             leases: Leases::default(),
+            ending: BTreeSet::new(),
         };
         coordinator.handle_view(ctx);
         coordinator
@@ -128,7 +130,7 @@ impl Coordinator {
         self.planner.handle_timeout(ctx.now);
         self.commit_new_files(ctx);
         self.expire_leases(ctx);
-        self.publish_results(ctx);
+        self.end_ephemeral_jobs(ctx);
         self.schedule(ctx);
         self.repair(ctx);
         self.change_voters(ctx);
@@ -141,7 +143,6 @@ impl Coordinator {
             self.uploads.poll_timeout(),
             self.new_files.values().map(NewFiles::poll_timeout).min(),
             self.planner.poll_timeout(self.replica_changes_applied(ctx)),
-            self.results.values().filter_map(ResultStage::poll_timeout).min(),
             self.leases.poll_timeout(),
         ];
         let next = times.into_iter().flatten().min();
@@ -193,12 +194,7 @@ impl Coordinator {
                 (CommitOwner::Upload(id), Err(refusal)) => {
                     self.handle_outcome(ctx, id, Index(0), ApplyOutcome::Refused(refusal))
                 }
-                (CommitOwner::Result(_), Ok(files)) => {
-                    ctx.propose(None, CatalogCommand::Put(files))
-                }
-                (CommitOwner::Result(job), Err(_)) => {
-                    self.set_stage(job, ResultStage::retry(ctx.now))
-                }
+                (CommitOwner::Job(blob), result) => self.handle_replicated(ctx, blob, result),
             }
         }
         if !self.new_files.is_empty() {
@@ -327,6 +323,7 @@ impl Coordinator {
             self.is_ready = true;
         }
         self.scheduler.handle_applied(&ctx.state.jobs);
+        self.finish_applied_file(ctx, entry.index);
         if let Some(AppliedRequest { id, outcome }) = request {
             self.handle_outcome(ctx, id, entry.index, outcome);
         }
@@ -343,18 +340,25 @@ impl Coordinator {
             };
             let output = self.scheduler.poll_output(now, &ctx.state.jobs, &holders);
             match output {
-                Some(SchedulerOutput::Assign(to, mut assignment)) => {
-                    add_sources(&mut assignment, &ctx.state, &ctx.view);
-                    let message = SchedulerMessage::Assign(assignment);
-                    if let Some(to) = ctx.view.members.get(&to).map(Member::server_id) {
-                        ctx.send(to, PeerMessage::Scheduler(message));
-                    }
-                }
-                Some(SchedulerOutput::Propose(tasks)) => {
-                    ctx.propose(None, JobCommand::TasksFinished(tasks));
-                }
+                Some(output) => self.handle_scheduler_output(ctx, output),
                 None => return,
             }
+        }
+    }
+
+    fn handle_scheduler_output(&mut self, ctx: &mut Context, output: SchedulerOutput) {
+        match output {
+            SchedulerOutput::Assign(to, mut assignment) => {
+                add_sources(&mut assignment, &ctx.state, &ctx.view);
+                send_to_worker(ctx, &to, SchedulerMessage::Assign(assignment));
+            }
+            SchedulerOutput::List(to, request) => {
+                send_to_worker(ctx, &to, SchedulerMessage::List(request))
+            }
+            SchedulerOutput::Propose(tasks) => ctx.propose(None, JobCommand::TasksFinished(tasks)),
+            SchedulerOutput::Log(command) => ctx.propose(None, command),
+            SchedulerOutput::LoadPage(job, first) => self.load_page(ctx, job, first),
+            SchedulerOutput::Store(file) => self.store(ctx, file),
         }
     }
 
@@ -419,6 +423,12 @@ impl Coordinator {
     }
 }
 
+fn send_to_worker(ctx: &mut Context, to: &NodeId, message: SchedulerMessage) {
+    if let Some(to) = ctx.view.members.get(to).map(Member::server_id) {
+        ctx.send(to, PeerMessage::Scheduler(message));
+    }
+}
+
 fn stored_holders<'a>(state: &'a ReplicatedState, file: &Blob) -> &'a [ServerId] {
     state.catalog.record(&file.id).map_or(&[], |record| &record.replicas)
 }
@@ -431,8 +441,10 @@ fn add_sources(assignment: &mut Assignment, state: &ReplicatedState, view: &View
         let servers = match &input.content {
             InputRef::Stored(file) => stored_holders(state, file),
             InputRef::Staged(id) => {
-                state.jobs.job(id.job).map_or(&[][..], |it| it.holder.as_slice())
+                let holder = state.jobs.job(id.job).and_then(|job| job.holder());
+                holder.map_or(&[][..], std::slice::from_ref)
             }
+            InputRef::Shared(_) => &[],
         };
         for member in servers.iter().filter_map(|server| view.live_member(server)) {
             let is_member = |holder: &Member| holder.node == member.node;

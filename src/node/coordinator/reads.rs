@@ -1,10 +1,11 @@
 //! Builds the coordinator's replies from the replicated state.
 
 use dlc_protocol::client::{
-    JobInfo, JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal,
-    Reply, Row, UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
+    JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
+    UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use dlc_protocol::log::Change;
+use dlc_protocol::results::segments_prefix;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
 use dlc_protocol::types::{DiskState, FileName, JobId};
@@ -22,11 +23,6 @@ impl Coordinator {
         let catalog = &ctx.state.catalog;
         let jobs = &ctx.state.jobs;
         let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
-        let rows = |job: &Job, rows: Option<Vec<Row>>| match job.completed {
-            _ if job.is_ephemeral => Reply::Refused(Refusal::JobEphemeral(job.id)),
-            Some(_) => Reply::RowsInResultFile,
-            None => Reply::Rows(rows.unwrap_or_default()),
-        };
         Ok(match request {
             ReadRequest::Locate { name, max_versions: newest } => ctx.locate(name, *newest),
             ReadRequest::LocateDataset { dataset, after } => {
@@ -40,18 +36,20 @@ impl Coordinator {
             ReadRequest::Retention => Reply::Retention(catalog.retention()),
             ReadRequest::Models => Reply::Models(published_models(ctx)),
             ReadRequest::RemovedModels => Reply::RemovedModels(jobs.removed_models().to_vec()),
-            ReadRequest::Jobs => self.describe_jobs(ctx, None),
+            ReadRequest::Jobs => self.describe_jobs(ctx, jobs.jobs()),
             ReadRequest::Stragglers => Reply::Stragglers(self.scheduler.late_nodes(ctx.now)),
-            ReadRequest::Rows { job: id, from, count } => {
+            ReadRequest::UnsealedRows { job: id, from } => {
                 self.check_model_loadable(ctx, job(id)?)?;
-                rows(job(id)?, jobs.rows(*id, *from, ROWS_MAX.min(*count)))
+                self.scheduler.unsealed_rows(job(id)?, *from).map_or(Reply::Pending, Reply::Rows)
             }
-            ReadRequest::Tail { job: id, count } => {
-                rows(job(id)?, jobs.tail(*id, ROWS_MAX.min(*count)))
+            ReadRequest::Segments { job, after } => {
+                let prefix = segments_prefix(*job);
+                let names = catalog.names_with_prefix(&prefix, after.as_ref());
+                Reply::Segments(names.take(LOCATED_MAX).cloned().collect())
             }
             ReadRequest::Progress(id) => {
                 self.check_model_loadable(ctx, job(id)?)?;
-                self.describe_jobs(ctx, Some(*id))
+                self.describe_jobs(ctx, [job(id)?])
             }
         })
     }
@@ -128,17 +126,12 @@ impl Coordinator {
         report
     }
 
-    /// Describes all jobs, or `only` one.
-    fn describe_jobs(&self, ctx: &Context, only: Option<JobId>) -> Reply {
-        let jobs = &ctx.state.jobs;
-        let describe = |info: JobInfo| {
-            let stats = self.scheduler.stats(jobs.job(info.job)?, ctx.now, ctx.uptime());
-            Some(JobSummary { info, stats })
+    fn describe_jobs<'a>(&self, ctx: &Context, jobs: impl IntoIterator<Item = &'a Job>) -> Reply {
+        let describe = |job| JobSummary {
+            info: self.scheduler.info(job),
+            stats: self.scheduler.stats(job, ctx.now, ctx.uptime()),
         };
-        let has_started = |job| self.scheduler.has_started(job);
-        let infos = jobs.infos(&has_started, self.scheduler.automatic_batch()).into_iter();
-        let infos = infos.filter(|info| only.is_none_or(|job| job == info.job));
-        Reply::Jobs(infos.filter_map(describe).collect())
+        Reply::Jobs(jobs.into_iter().map(describe).collect())
     }
 
     /// Converts the outcome of an applied change into its reply.

@@ -75,7 +75,7 @@ pub enum Refusal {
         holders: Vec<NodeId>,
     },
     /// Only jobs may write a file with this name.
-    #[error("{0:?} is reserved for jobs: use a name that does not have the form NUMBER.csv")]
+    #[error("{0:?} is reserved for jobs: use a name that does not begin with NUMBER.csv")]
     Reserved(FileName),
     /// The coordinator has changed, or has abandoned the upload.
     #[error(
@@ -146,19 +146,12 @@ pub enum Refusal {
     /// The dataset pattern matches nothing.
     #[error("dataset {0:?} matches no file in SDFS: upload it with `upload_data`")]
     EmptyDataset(String),
-    /// The dataset has too many files for one job.
+    /// The dataset is an absolute path, but neither below a share nor in SDFS.
     #[error(
-        "dataset {dataset:?} matches {files} files, but a job takes at most {limit}: use a \
-         narrower pattern"
+        "no live node shares {0}: start the nodes that have it with `--share DIR`, or store it \
+         with `upload_data`"
     )]
-    DatasetTooLarge {
-        /// The dataset pattern.
-        dataset: String,
-        /// The number of files that it matches.
-        files: usize,
-        /// The maximum number of inputs per job.
-        limit: usize,
-    },
+    NotShared(String),
     /// Admission control has refused the job. It may be accepted once others have ended.
     #[error(
         "the job queue is full (at most {jobs_max} jobs and {inputs_max} inputs): wait for a job \

@@ -14,13 +14,15 @@ pub const REPLICAS: usize = 4;
 
 /// What a file is for. It determines who may write the file.
 ///
-/// Model files and dataset labels are ordinary user files: users may list, replace and delete them.
+/// Model files are ordinary user files: users may list, replace and delete them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileRole {
     /// A versioned file that clients put.
     User,
     /// The result file of this job, `JOB.csv`. The coordinator writes it once.
     JobResult(JobId),
+    /// A page of this job's inputs or a segment of its rows: `JOB.csv/…`.
+    JobPart(JobId),
     /// No file may have this name, because it could be mistaken for a result file: `007.csv`.
     Reserved,
 }
@@ -30,12 +32,14 @@ impl FileRole {
     /// derives a role from the spelling of a name.
     fn of_user_input(text: &str) -> FileRole {
         let is_number = |stem: &&str| !stem.is_empty() && stem.bytes().all(|b| b.is_ascii_digit());
-        match text.strip_suffix(".csv").filter(is_number) {
-            Some(number) => match number.parse().map(JobId) {
-                Ok(job) if job.to_string() == number => FileRole::JobResult(job),
-                _ => FileRole::Reserved,
-            },
-            None => FileRole::User,
+        let first = text.split('/').next().unwrap_or_default();
+        let Some(number) = first.strip_suffix(".csv").filter(is_number) else {
+            return FileRole::User;
+        };
+        match number.parse().ok().map(JobId).filter(|job| job.to_string() == number) {
+            Some(job) if first == text => FileRole::JobResult(job),
+            Some(job) => FileRole::JobPart(job),
+            None => FileRole::Reserved,
         }
     }
 }
@@ -89,6 +93,12 @@ impl FileName {
         FileName { text: format!("{job}.csv").into(), role: FileRole::JobResult(job) }
     }
 
+    /// Returns the name of a page or a segment of `job`, or with a shorter `part` a prefix of such
+    /// names.
+    pub(crate) fn for_job_part(job: JobId, part: &str) -> FileName {
+        FileName { text: format!("{job}.csv/{part}").into(), role: FileRole::JobPart(job) }
+    }
+
     /// Returns the name of the file with the ground-truth labels of `dataset`. If that file exists,
     /// jobs over the dataset are scored against it.
     ///
@@ -106,6 +116,14 @@ impl FileName {
     /// Returns the job whose result file this is, if any.
     pub fn job(&self) -> Option<JobId> {
         if let FileRole::JobResult(job) = self.role { Some(job) } else { None }
+    }
+
+    /// Returns the job that has written this file, if any.
+    pub fn owner(&self) -> Option<JobId> {
+        match self.role {
+            FileRole::JobResult(job) | FileRole::JobPart(job) => Some(job),
+            FileRole::User | FileRole::Reserved => None,
+        }
     }
 
     /// Returns the name as a string slice.
@@ -224,7 +242,8 @@ mod tests {
     fn names_of_result_files_are_reserved() {
         let role = |text| FileName::new(text).unwrap().role();
         assert_eq!(FileName::new("7.csv"), Ok(FileName::for_job_results(JobId(7))));
-        for text in ["007.csv", "99999999999999999999.csv"] {
+        assert_eq!(role("7.csv/rows"), FileRole::JobPart(JobId(7)));
+        for text in ["007.csv", "07.csv/rows", "99999999999999999999.csv"] {
             assert_eq!(role(text), FileRole::Reserved, "{text}");
         }
         for text in ["a.csv", ".csv", "+7.csv", "7.csv.gz", "labels/7.csv"] {

@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::types::{Blob, JobId, ModelName};
+use dlc_protocol::types::{JobId, ModelName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Job, Jobs, ModelVersion};
+use super::{Inputs, Job, Jobs, ModelVersion, StoredInputs};
 
 #[derive(Serialize, Deserialize)]
 struct JobsSnapshot<'a> {
     uptime: Duration,
     models: Cow<'a, BTreeMap<ModelName, ModelVersion>>,
     removed_models: Cow<'a, [ModelName]>,
-    lists: Vec<Arc<[Blob]>>,
+    lists: Vec<Arc<StoredInputs>>,
     jobs: Vec<JobSnapshot<'a>>,
     history: Cow<'a, VecDeque<JobId>>,
     next_id: u64,
@@ -26,19 +26,19 @@ struct JobsSnapshot<'a> {
 #[derive(Serialize, Deserialize)]
 struct JobSnapshot<'a> {
     job: Cow<'a, Job>,
-    /// Index of the job's input list, or `None` once the job has ended.
+    /// Index of the job's input list, if it is an unfinished job over SDFS files.
     list: Option<u32>,
 }
 
 impl Serialize for Jobs {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut lists: Vec<Arc<[Blob]>> = Vec::new();
+        let mut lists: Vec<Arc<StoredInputs>> = Vec::new();
         let mut jobs = Vec::with_capacity(self.jobs.len());
         for job in self.jobs.values() {
-            let list = job.completed.is_none().then(|| {
-                let position = lists.iter().position(|it| Arc::ptr_eq(it, &job.inputs));
+            let list = job.inputs.stored().filter(|_| job.completed.is_none()).map(|list| {
+                let position = lists.iter().position(|it| Arc::ptr_eq(it, list));
                 position.unwrap_or_else(|| {
-                    lists.push(Arc::clone(&job.inputs));
+                    lists.push(Arc::clone(list));
                     lists.len() - 1
                 }) as u32
             });
@@ -75,9 +75,12 @@ impl<'de> Deserialize<'de> for Jobs {
             let mut job = job.into_owned();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
-                let list = list.filter(|list| job.is_ephemeral || list.len() as u64 == job.total);
+                let list = list.filter(|list| list.files.len() as u64 == job.total);
                 let message = || format!("the snapshot lacks the input list of job {}", job.id);
-                job.inputs = Arc::clone(list.ok_or_else(|| D::Error::custom(message()))?);
+                let list = list.ok_or_else(|| D::Error::custom(message()))?;
+                job.inputs = Inputs::Stored(Arc::clone(list));
+            }
+            if job.completed.is_none() {
                 jobs.unfinished.insert(job.id);
             }
             jobs.jobs.insert(job.id, job);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::scheduler::JobControl;
+use dlc_protocol::scheduler::{JobControl, Outcome};
 use dlc_protocol::types::{JobId, NodeId, Rng, Time};
 use test_fixtures::node;
 
@@ -45,21 +45,19 @@ fn check_rows(sim: &Simulation, specs: &[JobSpec]) {
         let stats = job.stats(Duration::ZERO, Vec::new());
         assert_eq!(stats.total, u64::from(spec.inputs));
         assert!(stats.count == stats.total || job.cancelled);
-        let text = String::from_utf8(job.to_csv()).unwrap();
-        assert_eq!(text.lines().count() as u64, stats.count + 1);
-        let with_row = (0..spec.inputs).filter(|index| job.has_row(*index));
-        for (index, line) in with_row.zip(text.lines().skip(1)) {
-            let expected = if spec.bad.contains(&index) {
-                format!("digit{index}.png,,,not an image")
-            } else {
-                format!("digit{index}.png,{},0.500000,", label_of(job.id, index))
-            };
-            let failed_on_first =
-                line.ends_with("not an image") && spec.bad_on_first.contains(&index);
+        let rows: Vec<(u32, Outcome)> = job.rows.range(0..spec.inputs).collect();
+        assert_eq!(rows.len() as u64, stats.count);
+        for (index, outcome) in rows {
+            let label = label_of(job.id, index);
+            let bad = Err("not an image");
+            let expected = if spec.bad.contains(&index) { bad } else { Ok((label.as_str(), 0.5)) };
+            let actual = outcome.label();
+            let failed_on_first = actual == bad && spec.bad_on_first.contains(&index);
             let dispatched = sim.dispatched.get(&(job.id, index)).copied().unwrap_or(0);
-            let blamed = line.contains("nodes failed") && dispatched >= CRASHES_MAX.into();
+            let blamed = actual.is_err_and(|reason| reason.contains("nodes failed"))
+                && dispatched >= CRASHES_MAX.into();
             if !failed_on_first && !blamed {
-                assert_eq!(line, expected);
+                assert_eq!(actual, expected);
             }
         }
     }

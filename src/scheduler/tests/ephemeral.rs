@@ -1,7 +1,5 @@
 //! Tests of ephemeral jobs: growing inputs, the delivery of rows, and task sizes.
 
-use std::sync::Arc;
-
 use dlc_protocol::scheduler::{
     AssignmentId, LoggedRow, Outcome, OutputKind, RunningTask, WorkerStatus,
 };
@@ -10,19 +8,15 @@ use dlc_protocol::types::{JobId, ServerId, StorageId, Term};
 use test_fixtures::model;
 
 use super::{Leader, NO_INPUTS, node_id};
-use crate::jobs::{JobKind, Jobs, Submission};
+use crate::jobs::{Inputs, Jobs, Submission};
 
 const JOB: JobId = JobId(0);
 
 /// Returns a leader of `nodes` with an ephemeral job that has no inputs yet.
 fn leader(nodes: &str, parallelism: u16) -> Leader {
     let mut jobs = Jobs::default();
-    let kind = JobKind::Ephemeral(OutputKind::Embedding);
-    jobs.submit(Submission {
-        kind,
-        batch: None,
-        ..Submission::new(model("lenet"), Arc::default())
-    });
+    let submission = Submission::new(model("lenet"), Inputs::Staged { holder: None, expected: 0 });
+    jobs.submit(Submission { output_kind: OutputKind::Embedding, ..submission });
     let mut leader = Leader::elected(jobs, nodes);
     leader.parallelism = parallelism;
     for name in nodes.chars() {

@@ -312,7 +312,7 @@ impl Simulation {
         let incarnation = self.incarnations.entry(name.clone()).or_default();
         *incarnation += 1;
         let incarnation = *incarnation;
-        let mut worker = Worker::new(1);
+        let mut worker = Worker::new(1, Vec::new());
         worker.handle_incarnation(Incarnation(incarnation));
         let machine = Machine { worker, incarnation, busy: false, idle_since: None };
         self.machines.insert(name.clone(), machine);
@@ -376,6 +376,8 @@ impl Simulation {
                 match output {
                     SchedulerOutput::Assign(to, task) => self.send(&name, to, task),
                     SchedulerOutput::Propose(tasks) => self.propose(&name, tasks),
+                    // The simulator of whole clusters stores files. Here rows stay in the log.
+                    _ => {}
                 }
             }
         }
@@ -450,7 +452,7 @@ impl Simulation {
         self.jobs.jobs().any(|job| {
             let all = (job.id, 0)..=(job.id, u32::MAX);
             let run = self.runs.range(all).count();
-            run + self.scenario.nodes * self.spec(job.id).batch as usize * 2 < job.inputs.len()
+            run + self.scenario.nodes * self.spec(job.id).batch as usize * 2 < job.total as usize
         })
     }
 }

@@ -1,19 +1,25 @@
-//! Tests of the job state machine: rows, result files, statistics, published models and history.
+//! Tests of the job state machine: rows, statistics, published models and history.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStats, JobStatus, Refusal};
 use dlc_protocol::scheduler::{FinishedTask, JobControl, Outcome};
-use dlc_protocol::types::{FileName, JobId, WallTime};
+use dlc_protocol::types::{JobId, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 
+use super::sealing::logged_segment;
 use super::{finish, finished, one_job, prediction};
-use crate::jobs::{JobKind, Jobs, MODELS_MAX, Submission, UNFINISHED_INPUTS_MAX};
+use crate::jobs::{Inputs, Jobs, MODELS_MAX, StoredInputs, Submission, UNFINISHED_INPUTS_MAX};
 
 /// Returns the statistics of the first job at an uptime of `now` milliseconds.
 fn stats(jobs: &Jobs, now: u64) -> JobStats {
     jobs.job(JobId(0)).unwrap().stats(Duration::from_millis(now), vec![])
+}
+
+/// Returns the logged rows of the first job.
+fn outcomes(jobs: &Jobs) -> Vec<Outcome> {
+    jobs.job(JobId(0)).unwrap().rows.range(0..u32::MAX).map(|(_, outcome)| outcome).collect()
 }
 
 /// Allows an error of half a histogram bin, which is 0.8 % wide.
@@ -32,10 +38,8 @@ fn first_applied_row_of_an_input_wins() {
     assert_eq!(finish(&mut jobs, &again, 2_000), 1);
     assert_eq!(finish(&mut jobs, &again, 3_000), 0);
     assert_eq!(finish(&mut jobs, &finished(7, second, vec![(0, prediction("a"))]), 0), 0);
-    let labels: Vec<Outcome> =
-        jobs.rows(JobId(0), 0, 9).unwrap().into_iter().map(|r| r.outcome).collect();
-    assert_eq!(labels, [prediction("a"), prediction("b"), prediction("d")]);
-    assert!(jobs.job(JobId(0)).unwrap().rows_complete());
+    assert_eq!(outcomes(&jobs), [prediction("a"), prediction("b"), prediction("d")]);
+    assert!(jobs.job(JobId(0)).unwrap().is_final());
     assert_eq!(stats(&jobs, 9_000).count, 3);
 }
 
@@ -50,34 +54,7 @@ fn a_label_is_logged_as_text_only_until_the_job_knows_it() {
         jobs.record_rows(&FinishedTask { job: JobId(0), elapsed: 0, rows: vec![(input, row)] });
     }
     assert!(sizes[1] > 100 && sizes[2] == 12, "{sizes:?}");
-    assert_eq!(jobs.rows(JobId(0), 2, 1).unwrap()[0].outcome, long);
-}
-
-#[test]
-fn the_result_file_is_quoted_ordered_and_holds_the_rows_so_far() {
-    let mut jobs = Jobs::default();
-    let mut list = inputs(4);
-    list[0].name = FileName::new("a,\"b\".png").unwrap();
-    jobs.submit(Submission::new(model("lenet"), list.into()));
-    let rows = vec![
-        (3, Outcome::Error("line 1\nline 2".into())),
-        (0, prediction("cat, tabby")),
-        (2, prediction("7")),
-    ];
-    finish(&mut jobs, &finished(0, Duration::ZERO, rows), 0);
-    let expected = "file,label,confidence,error\n\"a,\"\"b\"\".png\",\"cat, \
-                    tabby\",0.250000,\ndigit2.png,7,0.250000,\ndigit3.png,,,\"line 1\nline 2\"\n";
-    assert_eq!(String::from_utf8(jobs.job(JobId(0)).unwrap().to_csv()).unwrap(), expected);
-    let names = |rows: Vec<dlc_protocol::client::Row>| -> Vec<String> {
-        rows.iter().map(|row| row.file.to_string()).collect()
-    };
-    assert_eq!(names(jobs.tail(JobId(0), 2).unwrap()), ["a,\"b\".png", "digit2.png"]);
-    assert_eq!(
-        names(jobs.rows(JobId(0), 1, 2).unwrap()),
-        ["digit2.png"],
-        "inputs without a row are left out"
-    );
-    assert_eq!(stats(&jobs, 0).errors, 1);
+    assert_eq!(outcomes(&jobs)[2], long);
 }
 
 #[test]
@@ -143,19 +120,20 @@ fn latency_histogram_stays_small_and_accurate() {
 #[test]
 fn a_job_is_queued_then_in_progress_then_completed() {
     let mut jobs = one_job(1, 1);
-    let status = |jobs: &Jobs, started: bool| jobs.infos(&|_| started, 1)[0].status;
+    let status = |jobs: &Jobs, started: bool| jobs.job(JobId(0)).unwrap().status(started);
     assert_eq!(status(&jobs, false), JobStatus::Queued);
     assert_eq!(status(&jobs, true), JobStatus::InProgress);
-    assert!(!jobs.complete(JobId(0), WallTime(1), None), "a row is missing");
+    assert!(!jobs.complete(JobId(0), WallTime(1)), "a row is missing");
     finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, prediction("0"))]), 1);
     assert_eq!(status(&jobs, false), JobStatus::InProgress);
     assert_eq!(jobs.pinned_blobs(JobId(0)).count(), 1);
-    assert_eq!(jobs.tail(JobId(0), 5).unwrap().len(), 1);
-    assert!(jobs.complete(JobId(0), WallTime(2), None));
-    assert!(!jobs.complete(JobId(0), WallTime(3), None));
+    assert!(!jobs.complete(JobId(0), WallTime(1)), "the row is not sealed");
+    assert!(jobs.seal(&logged_segment(0..1)));
+    assert!(jobs.complete(JobId(0), WallTime(2)));
+    assert!(!jobs.complete(JobId(0), WallTime(3)));
     let ended = jobs.job(JobId(0)).unwrap();
     assert_eq!((ended.row_count, ended.total), (1, 1));
-    assert!(ended.inputs.is_empty() && !ended.has_row(0), "bounded history");
+    assert!(ended.inputs == Vec::new().into() && !ended.has_row(0), "bounded history");
     let late = finished(0, Duration::ZERO, vec![(0, prediction("1"))]);
     assert_eq!(finish(&mut jobs, &late, 3), 0, "a late result");
     assert_eq!(status(&jobs, false), JobStatus::Completed);
@@ -184,7 +162,8 @@ fn a_job_is_paused_resumed_and_cancelled() {
         let task = finished(0, Duration::ZERO, vec![(input, prediction("0"))]);
         assert_eq!(finish(&mut jobs, &task, 1), rows, "after {control:?}");
     }
-    assert!(jobs.complete(job, WallTime(3), None));
+    assert!(jobs.seal(&logged_segment(0..4)));
+    assert!(jobs.complete(job, WallTime(3)));
     assert_eq!(jobs.job(job).unwrap().status(true), JobStatus::Cancelled);
 }
 
@@ -192,13 +171,12 @@ fn a_job_is_paused_resumed_and_cancelled() {
 fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
     let mut jobs = Jobs::default();
     let submit = |jobs: &mut Jobs, count| {
-        let inputs = inputs(count);
-        let blobs: Vec<_> = inputs.iter().map(|input| input.id).collect();
-        let inputs = jobs.shared_inputs(&blobs).unwrap_or(inputs.into());
-        jobs.submit(Submission::new(model("lenet"), inputs))
+        let list = StoredInputs { files: inputs(count), ..StoredInputs::default() };
+        let list = jobs.shared_inputs(&list).unwrap_or(list.into());
+        jobs.submit(Submission::new(model("lenet"), Inputs::Stored(list)))
     };
     let ids = [300, 2, 300].map(|count| submit(&mut jobs, count));
-    let list = |jobs: &Jobs, id: JobId| Arc::clone(&jobs.job(id).unwrap().inputs);
+    let list = |jobs: &Jobs, id: JobId| Arc::clone(jobs.job(id).unwrap().inputs.stored().unwrap());
     assert!(Arc::ptr_eq(&list(&jobs, ids[0]), &list(&jobs, ids[2])));
     assert!(!Arc::ptr_eq(&list(&jobs, ids[0]), &list(&jobs, ids[1])));
     let snapshot = dlc_protocol::encode(&jobs);
@@ -208,7 +186,7 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
     let pinned = |jobs: &Jobs, id| jobs.pinned_blobs(id).count();
     assert_eq!(ids.map(|id| pinned(&restored, id)), [0, 2, 0]);
     restored.control(ids[0], JobControl::Cancel).unwrap();
-    assert!(restored.complete(ids[0], WallTime(0), None));
+    assert!(restored.complete(ids[0], WallTime(0)));
     assert_eq!(ids.map(|id| pinned(&restored, id)), [0, 2, 300]);
     let without = dlc_protocol::encode(&restored).len();
     submit(&mut restored, 300);
@@ -218,12 +196,17 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
 
 #[test]
 fn total_inputs_of_unfinished_jobs_are_bounded() {
-    let mut jobs = one_job(1_000, 1);
-    assert!(jobs.has_room(JobKind::Batch, UNFINISHED_INPUTS_MAX - 1_000));
-    assert!(!jobs.has_room(JobKind::Batch, UNFINISHED_INPUTS_MAX - 999));
+    let mut jobs = Jobs::default();
+    let list: Inputs = inputs(UNFINISHED_INPUTS_MAX as u32 / 500).into();
+    for _ in 0..500 {
+        assert!(jobs.has_room(&list));
+        jobs.submit(Submission::new(model("lenet"), list.clone()));
+    }
+    assert!(!jobs.has_room(&inputs(1).into()));
+    assert!(jobs.has_room(&Inputs::below("/data")), "its list is not in memory");
     jobs.control(JobId(0), JobControl::Cancel).unwrap();
-    jobs.complete(JobId(0), WallTime(0), None);
-    assert!(jobs.has_room(JobKind::Batch, UNFINISHED_INPUTS_MAX));
+    jobs.complete(JobId(0), WallTime(0));
+    assert!(jobs.has_room(&list));
 }
 
 #[test]
@@ -249,7 +232,8 @@ fn republishing_a_model_does_not_affect_running_jobs() {
     assert_eq!(jobs.model(&model_name("resnet50")).unwrap().model, newer);
     assert_eq!(jobs.unfinished().next().unwrap().model, old);
     finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, prediction("0"))]), 0);
-    jobs.complete(JobId(0), WallTime(0), None);
+    jobs.seal(&logged_segment(0..1));
+    jobs.complete(JobId(0), WallTime(0));
     assert_eq!(jobs.unfinished().count(), 0);
     assert!(jobs.model(&model_name("alexnet")).is_none());
     for number in 1..MODELS_MAX {
@@ -264,8 +248,8 @@ fn republishing_a_model_does_not_affect_running_jobs() {
 fn history_is_bounded() {
     let mut jobs = Jobs::default();
     for _ in 0..crate::jobs::HISTORY_MAX + 2 {
-        let id = jobs.submit(Submission::new(model("lenet"), Arc::default()));
-        assert!(jobs.complete(id, WallTime(0), None));
+        let id = jobs.submit(Submission::new(model("lenet"), Vec::new().into()));
+        assert!(jobs.complete(id, WallTime(0)));
     }
     assert_eq!(jobs.jobs().next().unwrap().id, JobId(2));
     assert_eq!(jobs.jobs().count(), crate::jobs::HISTORY_MAX);

@@ -73,9 +73,7 @@ fn pin_reaches_each_blob_once_in_any_order() {
     }
     catalog.apply(&put("y", blob(1, 8), &[1]));
     let blobs = counters.map(|number| blob(1, number));
-    let pinned = catalog.pin(&blobs).into_iter();
-    let pinned: Vec<u64> = pinned.map(|blob| blob.id.counter).collect();
-    assert_eq!(pinned, [3, 4, 5, 9, 0, 1, 6, 20, 2], "7 is unknown");
+    catalog.pin(&blobs);
     let pins = |catalog: &Catalog| -> Vec<u32> { catalog.records().map(|it| it.pins).collect() };
     assert_eq!(pins(&catalog), [1, 1, 1, 1, 1, 1, 1, 0, 1, 1]);
     catalog.apply(&CatalogCommand::Delete(vec![name("x4")]));
@@ -224,7 +222,7 @@ proptest! {
                 (_, Some((command, versions))) => {
                     prop_assert_eq!(catalog.apply(&command), versions);
                 }
-                (Step::Pin(id), None) => drop(catalog.pin(&[blob(1, u64::from(*id))])),
+                (Step::Pin(id), None) => catalog.pin(&[blob(1, u64::from(*id))]),
                 (Step::Unpin(id), None) => catalog.unpin(&[blob(1, u64::from(*id))]),
                 _ => unreachable!("every step except pin and unpin is a command"),
             }

@@ -1,0 +1,140 @@
+//! Stores and loads the files of jobs for the scheduler: pages of inputs, segments of rows, and
+//! `JOB.csv`.
+//!
+//! The coordinator's node uploads a file as a client would, and it gets its replicas like any other
+//! upload (guarantee P3). One log entry then adds it to both the catalog and its job. A file that a
+//! takeover interrupts is never listed, so its replicas are collected as garbage.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dlc_protocol::client::{Placement, Refusal};
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
+use dlc_protocol::peer::ForwardId;
+use dlc_protocol::results::page_name;
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::types::{BlobId, Index, JobId};
+use dlc_scheduler::job_file::{JobFile, JobFileContent};
+use dlc_sdfs::Candidates;
+
+use super::{CommitOwner, Coordinator};
+use crate::context::Context;
+use crate::io::{JobFileUpload, Output};
+
+/// The files that are being stored.
+#[derive(Default)]
+pub(super) struct PendingFiles {
+    files: BTreeMap<BlobId, Arc<JobFile>>,
+    /// The last log entry of each file that is proposed.
+    proposed: BTreeMap<Index, BlobId>,
+    /// Counts the uploads. The gateway's tokens start at a random value, so they do not collide.
+    token: u64,
+}
+
+impl Coordinator {
+    /// Starts uploading `file`.
+    pub(super) fn store(&mut self, ctx: &mut Context, file: JobFile) {
+        let Ok(placement) = self.place(ctx, &file) else {
+            return self.scheduler.handle_stored(ctx.now, &file, false);
+        };
+        let job = ctx.state.jobs.job(file.job);
+        let job = job.filter(|_| matches!(file.content, JobFileContent::Summary(_)));
+        let manifest = job.and_then(|job| ctx.model_files(&job.model)).map(|it| it.manifest);
+        let file = Arc::new(file);
+        self.job_files.files.insert(placement.blob, file.clone());
+        ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, manifest }));
+    }
+
+    fn place(&mut self, ctx: &Context, file: &JobFile) -> Result<Placement, Refusal> {
+        if ctx.state.is_rebuilding {
+            return Err(Refusal::Rebuilding);
+        }
+        self.job_files.token += 1;
+        let from = ForwardId { server: ctx.me.clone(), token: self.job_files.token };
+        let members = Candidates::new(&ctx.view, &self.unreachable);
+        let placements =
+            self.uploads.begin(ctx.now, vec![file.name()], Vec::new(), &from, &members);
+        let mut placement = placements?.remove(0);
+        if failpoints::is_active(Failpoint::SealBeforeReplication) {
+            placement.replicas = 1;
+        }
+        Ok(placement)
+    }
+
+    /// Handles a finished upload, and has the missing replicas created.
+    pub(crate) fn handle_pushed(&mut self, ctx: &mut Context, file: UploadedFile) {
+        let blob = file.blob.id;
+        if !self.job_files.files.contains_key(&blob) {
+            return;
+        }
+        let files = vec![file];
+        if let Err(refusal) = self.uploads.commit(ctx.now, &files) {
+            return self.handle_replicated(ctx, blob, Err(refusal));
+        }
+        if failpoints::is_active(Failpoint::SealBeforeReplication) {
+            return self.handle_replicated(ctx, blob, Ok(files));
+        }
+        self.new_files.insert(CommitOwner::Job(blob), self.planner.add_new_files(&files));
+    }
+
+    /// Proposes a file that has enough replicas, or gives up on it.
+    pub(super) fn handle_replicated(
+        &mut self,
+        ctx: &mut Context,
+        blob: BlobId,
+        result: Result<Vec<UploadedFile>, Refusal>,
+    ) {
+        let Ok(mut files) = result else {
+            return self.finish_file(ctx, blob, false);
+        };
+        for command in self.job_files.files[&blob].commands(files.remove(0), ctx.wall_now()) {
+            ctx.propose(None, command);
+        }
+        self.job_files.proposed.insert(ctx.raft.last_index(), blob);
+    }
+
+    /// Finishes the file whose last entry has this `index`, if there is one.
+    pub(super) fn finish_applied_file(&mut self, ctx: &Context, index: Index) {
+        if let Some(blob) = self.job_files.proposed.remove(&index) {
+            self.finish_file(ctx, blob, true);
+        }
+    }
+
+    fn finish_file(&mut self, ctx: &Context, blob: BlobId, is_applied: bool) {
+        self.uploads.finish(&[blob]);
+        if let Some(file) = self.job_files.files.remove(&blob) {
+            self.scheduler.handle_stored(ctx.now, &file, is_applied);
+        }
+    }
+
+    /// Starts reading the page of `job` that begins with input `first`.
+    pub(super) fn load_page(&mut self, ctx: &mut Context, job: JobId, first: u32) {
+        match ctx.state.catalog.newest(&page_name(job, first)) {
+            Some(record) => {
+                let file = ctx.locate_blob(record);
+                ctx.outputs.push_back(Output::ReadPage { job, first, file });
+            }
+            None => self.handle_page(ctx, job, first, None),
+        }
+    }
+
+    /// Handles a page that was read from SDFS, or could not be.
+    pub(crate) fn handle_page(
+        &mut self,
+        ctx: &Context,
+        job: JobId,
+        first: u32,
+        files: Option<Arc<[ListedFile]>>,
+    ) {
+        self.scheduler.handle_page(ctx.now, &ctx.state.jobs, job, first, files);
+    }
+
+    /// Handles a page that a node has listed.
+    pub(crate) fn handle_listed(&mut self, ctx: &Context, request: &ListRequest, page: ListedPage) {
+        if self.is_active(ctx) {
+            self.scheduler.handle_listed(ctx.now, &ctx.state.jobs, request, page);
+        }
+    }
+}

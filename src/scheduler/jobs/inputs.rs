@@ -1,0 +1,108 @@
+//! Where the inputs of a job come from, and how they are divided into pages.
+//!
+//! A *page* is a range of at most [`PAGE_INPUTS_MAX`] inputs. It is the unit in which a shared
+//! directory is listed, and no segment of rows spans two pages.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use dlc_protocol::listing::{PAGE_INPUTS_MAX, RelativePath, Source};
+use dlc_protocol::results::FileLocation;
+use dlc_protocol::types::{Blob, ServerId};
+use serde::{Deserialize, Serialize};
+
+/// The inputs of a job.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Inputs {
+    /// Files in SDFS. Jobs over the same files share one list, so snapshots store it separately.
+    Stored(#[serde(skip)] Arc<StoredInputs>),
+    /// The files below a shared directory.
+    Listed(Listing),
+    /// Images in the memory of a node. A client holds a lease on the job, supplies its inputs and
+    /// takes its rows. Such an *ephemeral* job stores nothing, and is removed when it ends.
+    Staged {
+        /// That node, once there are any.
+        holder: Option<ServerId>,
+        /// The number of inputs that the client expects to supply.
+        expected: u32,
+    },
+}
+
+/// An exact list of SDFS file versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredInputs {
+    /// The files, in the order of their rows.
+    pub files: Vec<Blob>,
+    /// The ground-truth label of each file. Empty if none has one.
+    pub truths: Vec<Option<Arc<str>>>,
+    /// The part of the files' names that their rows omit.
+    pub prefix: String,
+}
+
+/// The progress of listing a shared directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listing {
+    /// The directory.
+    pub source: Source,
+    /// The first input of each page.
+    pub pages: Vec<u32>,
+    /// The last file of the last page.
+    pub(crate) cursor: Option<RelativePath>,
+    /// Whether no further page follows.
+    pub(crate) is_complete: bool,
+}
+
+impl From<Vec<Blob>> for Inputs {
+    fn from(files: Vec<Blob>) -> Inputs {
+        Inputs::Stored(Arc::new(StoredInputs { files, ..StoredInputs::default() }))
+    }
+}
+
+impl Inputs {
+    /// Describes the files below the directory `root`, which is not listed yet.
+    pub fn below(root: &str) -> Inputs {
+        let source = Source { root: root.into(), witnesses: None };
+        Inputs::Listed(Listing { source, pages: Vec::new(), cursor: None, is_complete: false })
+    }
+
+    /// Returns the list, if the inputs are in SDFS.
+    pub fn stored(&self) -> Option<&Arc<StoredInputs>> {
+        if let Inputs::Stored(list) = self { Some(list) } else { None }
+    }
+
+    /// Returns the listing, if the inputs are read in place.
+    pub fn listing(&self) -> Option<&Listing> {
+        if let Inputs::Listed(listing) = self { Some(listing) } else { None }
+    }
+
+    pub(super) fn is_staged(&self) -> bool {
+        matches!(self, Inputs::Staged { .. })
+    }
+
+    pub(crate) fn location(&self) -> Option<FileLocation> {
+        match self {
+            Inputs::Stored(list) => Some(FileLocation::Stored(list.prefix.clone())),
+            Inputs::Listed(listing) => Some(FileLocation::Shared(listing.source.root.to_string())),
+            Inputs::Staged { .. } => None,
+        }
+    }
+
+    /// Returns the page of `input`, which must be one of the `total` inputs.
+    pub(super) fn page_of(&self, input: u32, total: u32) -> Range<u32> {
+        let Some(Listing { pages, .. }) = self.listing() else {
+            let first = input - input % PAGE_INPUTS_MAX as u32;
+            return first..total.min(first.saturating_add(PAGE_INPUTS_MAX as u32));
+        };
+        let next = pages.partition_point(|first| *first <= input);
+        pages[next - 1]..pages.get(next).copied().unwrap_or(total)
+    }
+
+    /// Frees what only a running job needs.
+    pub(super) fn clear(&mut self) {
+        match self {
+            Inputs::Stored(list) => *list = Arc::default(),
+            Inputs::Listed(listing) => listing.pages = Vec::new(),
+            Inputs::Staged { .. } => {}
+        }
+    }
+}

@@ -1,0 +1,368 @@
+//! The replicated state of one job.
+//!
+//! An input is *done* once its row is logged, delivered or sealed. It is *sealed* once its row is in
+//! a segment in SDFS, and no member then holds the row in memory.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use dlc_protocol::client::{JobStats, JobStatus};
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::scheduler::{
+    Accuracy, FinishedTask, JobGroup, LoggedPage, LoggedRow, LoggedSegment, Model, OutputKind,
+};
+use dlc_protocol::types::{JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
+use rangemap::RangeSet;
+use serde::{Deserialize, Serialize};
+
+use super::{BATCH_MAX, Inputs, WEIGHT_MAX};
+use crate::latency::LatencyHistogram;
+use crate::rows::LoggedRows;
+
+/// The parameters of a new job. See the fields of [`Job`] for details.
+#[derive(Clone, Debug)]
+pub struct Submission {
+    /// The model to run.
+    pub model: Model,
+    /// The dataset, or the title of an ephemeral job.
+    pub dataset: String,
+    /// The inputs.
+    pub inputs: Inputs,
+    /// What to compute for each input.
+    pub output_kind: OutputKind,
+    /// The number of labels per row that the job's tables show.
+    pub top: u8,
+    /// The larger run that the job is part of, if any.
+    pub group: Option<JobGroup>,
+    /// The batch size, unless the scheduler chooses it.
+    pub batch: Option<u32>,
+    /// The fair-share weight.
+    pub weight: u32,
+    /// The submission time.
+    pub at: WallTime,
+}
+
+impl Submission {
+    /// Describes a job with one label per input and weight 1, whose batch size the scheduler
+    /// chooses.
+    pub fn new(model: Model, inputs: Inputs) -> Submission {
+        Submission {
+            model,
+            dataset: String::new(),
+            inputs,
+            output_kind: OutputKind::Label,
+            top: 1,
+            group: None,
+            batch: None,
+            weight: 1,
+            at: WallTime(0),
+        }
+    }
+}
+
+/// The replicated state of one inference job.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Job {
+    /// The job's id. Ids increase in order of submission.
+    pub id: JobId,
+    /// The model version that was published when the job was submitted.
+    pub model: Model,
+    /// The dataset, as the user typed it.
+    pub dataset: String,
+    /// The larger run that the job is part of, if any.
+    pub(crate) group: Option<JobGroup>,
+    /// Maximum number of inputs in one task, at least 1. If `None`, the scheduler chooses.
+    pub(crate) batch: Option<u32>,
+    /// The job's share of the cluster relative to other jobs, at least 1.
+    pub(crate) weight: u32,
+    /// When the job was submitted, by that leader's wall clock.
+    pub submitted: WallTime,
+    /// When the result file was committed.
+    pub completed: Option<WallTime>,
+    /// How the sealed rows compare with the ground truth.
+    pub(crate) accuracy: Accuracy,
+    /// The kind of output in the job's rows.
+    pub(crate) output_kind: OutputKind,
+    pub(crate) top: u8,
+    /// Whether a user has paused the job. Rows of running tasks still count.
+    pub(crate) paused: bool,
+    /// Whether the job was cancelled or has failed. It then accepts no further rows.
+    pub cancelled: bool,
+    /// Why the job has failed.
+    pub(crate) failure: Option<String>,
+    /// The inputs. Their list is freed when the job ends.
+    pub inputs: Inputs,
+    /// Number of inputs. It grows while they are listed or staged.
+    pub total: u64,
+    /// The inputs that have a row. Empty once the job has ended.
+    done: RangeSet<u32>,
+    /// The inputs whose rows are in a segment. Empty once the job has ended.
+    sealed: RangeSet<u32>,
+    /// The rows that are logged, but not sealed yet.
+    pub(crate) rows: LoggedRows,
+    /// Number of inputs that have a row, error rows included.
+    pub row_count: u64,
+    /// Number of error rows.
+    pub(crate) errors: u64,
+    /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
+    submitted_uptime: Duration,
+    /// The same at the newest row.
+    last_row_uptime: Duration,
+    latency: LatencyHistogram,
+    throughput: SlidingWindowRate,
+}
+
+impl Job {
+    /// Returns whether the input with this index exists and has a row.
+    pub fn has_row(&self, input: u32) -> bool {
+        self.done.contains(&input)
+    }
+
+    /// Returns the first index from `input` on that has no row.
+    pub(crate) fn next_without_row(&self, input: u32) -> u32 {
+        self.done.get(&input).map_or(input, |done| done.end)
+    }
+
+    /// Returns whether a client supplies the inputs and takes the rows. See [`Inputs::Staged`].
+    pub fn is_ephemeral(&self) -> bool {
+        self.inputs.is_staged()
+    }
+
+    /// Returns the node that holds the inputs of an ephemeral job, once there are any.
+    pub fn holder(&self) -> Option<&ServerId> {
+        if let Inputs::Staged { holder, .. } = &self.inputs { holder.as_ref() } else { None }
+    }
+
+    /// Returns whether further pages of inputs may come.
+    pub fn is_listing(&self) -> bool {
+        !self.cancelled && self.inputs.listing().is_some_and(|listing| !listing.is_complete)
+    }
+
+    /// Returns whether the job accepts no more rows, because it has all or was cancelled.
+    pub fn is_final(&self) -> bool {
+        self.cancelled || self.row_count == self.total && !self.is_ephemeral() && !self.is_listing()
+    }
+
+    /// Returns whether the job is final, and none of its rows remains to be sealed.
+    pub fn may_end(&self) -> bool {
+        self.is_final() && self.rows.is_empty()
+    }
+
+    /// Returns the page of an existing input.
+    pub(crate) fn page_of(&self, input: u32) -> Range<u32> {
+        self.inputs.page_of(input, self.total as u32)
+    }
+
+    /// Iterates over the pages that are not completely sealed, in order.
+    pub(crate) fn open_pages(&self) -> impl Iterator<Item = Range<u32>> {
+        let page_from = |input: u32| {
+            let unsealed = self.sealed.get(&input).map_or(input, |sealed| sealed.end);
+            (u64::from(unsealed) < self.total).then(|| self.page_of(unsealed))
+        };
+        std::iter::successors(page_from(0), move |page| page_from(page.end))
+    }
+
+    /// Returns the job's status.
+    ///
+    /// `started` says whether the leader has assigned a task of the job, which the log does not
+    /// show before the first row.
+    pub fn status(&self, started: bool) -> JobStatus {
+        if self.failure.is_some() {
+            JobStatus::Failed
+        } else if self.cancelled {
+            JobStatus::Cancelled
+        } else if self.completed.is_some() {
+            JobStatus::Completed
+        } else if self.paused {
+            JobStatus::Paused
+        } else if started || self.row_count > 0 {
+            JobStatus::InProgress
+        } else {
+            JobStatus::Queued
+        }
+    }
+
+    /// Returns the job's run time up to `uptime`, or up to its last row if the job is final.
+    pub(crate) fn run_time(&self, uptime: Duration) -> Duration {
+        let until = if self.is_final() { self.last_row_uptime } else { uptime };
+        until.saturating_sub(self.submitted_uptime)
+    }
+
+    /// Returns the job's statistics at `uptime`.
+    ///
+    /// `assigned` lists the nodes that were assigned a task of the job in the last 10 s. They are
+    /// omitted once the job is final.
+    pub(crate) fn stats(&self, uptime: Duration, assigned: Vec<NodeId>) -> JobStats {
+        let millis = |time: Duration| time.as_millis() as u64;
+        let run_time = millis(self.run_time(uptime)).max(1);
+        let expected = if let Inputs::Staged { expected, .. } = self.inputs { expected } else { 0 };
+        JobStats {
+            job: self.id,
+            count: self.row_count,
+            total: self.total.max(expected.into()),
+            served: self.row_count,
+            errors: self.errors,
+            mean: self.latency.mean(),
+            std: self.latency.std(),
+            p25: self.latency.percentile(25),
+            p75: self.latency.percentile(75),
+            p99: self.latency.percentile(99),
+            rate_10s: self.throughput.rate(millis(self.submitted_uptime), millis(uptime)),
+            rate_total: self.row_count as f64 * 1_000.0 / run_time as f64,
+            assigned_nodes: if self.is_final() { Vec::new() } else { assigned },
+        }
+    }
+
+    /// Returns the queries per second in the 10 s before `uptime`, excluding those before `since`.
+    pub(crate) fn rate_since(&self, since: Duration, uptime: Duration) -> f64 {
+        // The bucket that contains `since` may also contain earlier queries.
+        let bucket =
+            since.max(self.submitted_uptime).as_millis() as u64 / SlidingWindowRate::BUCKET_MS;
+        self.throughput.rate((bucket + 1) * SlidingWindowRate::BUCKET_MS, uptime.as_millis() as u64)
+    }
+}
+
+/// The effects of log entries on a job that has not ended. See the methods of `Jobs`.
+impl Job {
+    pub(super) fn new(id: JobId, submission: Submission, uptime: Duration) -> Job {
+        let Submission { model, dataset, inputs, output_kind, top, group, batch, weight, at } =
+            submission;
+        Job {
+            id,
+            model,
+            dataset,
+            group,
+            batch: batch.map(|batch| batch.clamp(1, BATCH_MAX)),
+            weight: weight.clamp(1, WEIGHT_MAX),
+            submitted: at,
+            completed: None,
+            accuracy: Accuracy::default(),
+            output_kind,
+            top: top.max(1),
+            paused: false,
+            cancelled: false,
+            failure: None,
+            total: inputs.stored().map_or(0, |list| list.files.len() as u64),
+            inputs,
+            done: RangeSet::new(),
+            sealed: RangeSet::new(),
+            rows: LoggedRows::default(),
+            row_count: 0,
+            errors: 0,
+            submitted_uptime: uptime,
+            last_row_uptime: uptime,
+            latency: LatencyHistogram::default(),
+            throughput: SlidingWindowRate::default(),
+        }
+    }
+
+    pub(super) fn add_staged(&mut self, from: &ServerId, total: u32) -> bool {
+        let Inputs::Staged { holder, .. } = &mut self.inputs else {
+            return false;
+        };
+        if holder.get_or_insert_with(|| from.clone()) != from {
+            return false;
+        }
+        self.total = self.total.max(total.into());
+        true
+    }
+
+    pub(super) fn add_page(&mut self, page: &LoggedPage) -> bool {
+        let is_next = self.is_listing() && u64::from(page.inputs.start) == self.total;
+        let (Inputs::Listed(listing), true) = (&mut self.inputs, is_next) else {
+            return false;
+        };
+        listing.pages.push(page.inputs.start);
+        listing.cursor = Some(page.cursor.clone());
+        listing.source.witnesses.get_or_insert_with(|| page.witnesses.clone());
+        self.total = page.inputs.end.into();
+        true
+    }
+
+    pub(super) fn end_listing(&mut self, total: u64) -> bool {
+        match &mut self.inputs {
+            Inputs::Listed(listing) if total == self.total => listing.is_complete = true,
+            _ => return false,
+        }
+        true
+    }
+
+    pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
+        if self.cancelled || self.completed.is_some() {
+            return 0;
+        }
+        let mut added = 0;
+        let mut buffered = 0;
+        for (input, row) in &task.rows {
+            if *row == LoggedRow::Buffered {
+                buffered += 1;
+                continue;
+            }
+            let is_repeated = self.has_row(*input) && !failpoints::is_active(Failpoint::RowTwice);
+            if is_repeated || u64::from(*input) >= self.total {
+                continue;
+            }
+            self.done.insert(*input..*input + 1);
+            self.rows.insert(*input, row);
+            let is_error =
+                matches!(row, LoggedRow::Error(_) | LoggedRow::Delivered { is_error: true });
+            self.errors += u64::from(is_error);
+            added += 1;
+        }
+        self.row_count += added;
+        if added + buffered > 0 {
+            self.last_row_uptime = uptime;
+            self.latency.add(task.elapsed, added + buffered);
+            self.throughput.add(uptime.as_millis() as u64, added + buffered);
+        }
+        added
+    }
+
+    /// Logged rows only move into the segment. Large rows are new, so a cancelled job refuses them.
+    pub(super) fn seal(&mut self, segment: &LoggedSegment, uptime: Duration) -> bool {
+        let are_new = self.output_kind != OutputKind::Label;
+        let is_valid = |inputs: &Range<u32>| {
+            u64::from(inputs.end) <= self.total
+                && !inputs.is_empty()
+                && !self.sealed.overlaps(inputs)
+        };
+        if are_new && self.cancelled || !segment.inputs.iter().all(is_valid) {
+            return false;
+        }
+        for inputs in &segment.inputs {
+            self.sealed.insert(inputs.clone());
+            self.done.insert(inputs.clone());
+            self.rows.remove(inputs.clone());
+        }
+        if are_new {
+            self.row_count += segment.inputs.iter().map(|inputs| inputs.len() as u64).sum::<u64>();
+            self.errors += segment.errors;
+            self.last_row_uptime = uptime;
+        }
+        self.accuracy.correct += segment.accuracy.correct;
+        self.accuracy.labelled += segment.accuracy.labelled;
+        true
+    }
+
+    pub(super) fn fail(&mut self, reason: String) -> bool {
+        if self.is_final() {
+            return false;
+        }
+        self.cancelled = true;
+        self.failure = Some(reason);
+        true
+    }
+
+    pub(super) fn complete(&mut self, at: WallTime) -> bool {
+        if !self.may_end() {
+            return false;
+        }
+        self.completed = Some(at);
+        self.inputs.clear();
+        self.done.clear();
+        self.sealed.clear();
+        self.rows = LoggedRows::default();
+        true
+    }
+}

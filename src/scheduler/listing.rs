@@ -1,0 +1,165 @@
+//! Has a shared directory listed, one page at a time, by a node that can read it.
+//!
+//! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::listing`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dlc_protocol::listing::{
+    Access, ListRequest, ListedPage, PAGE_INPUTS_MAX, WITNESSES_MAX, is_below,
+};
+use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::types::{JobId, NodeId, Time};
+
+use crate::job_file::{JobFile, JobFileContent};
+use crate::jobs::{Job, Jobs, Listing};
+use crate::sealing::{NextAttempt, Timer};
+use crate::{Scheduler, SchedulerOutput, WorkerRecord};
+
+/// Retransmission interval of a request for a page, and of a proposal that ends the listing.
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a new leader waits to learn the shares of all members.
+const SHARES_GRACE: Duration = Duration::from_secs(2);
+/// Maximum number of nodes whose reasons are named.
+const REASONS_MAX: usize = 3;
+
+type Nodes = BTreeMap<NodeId, WorkerRecord>;
+
+/// The leader's side of listing one job.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lister {
+    /// The node that was asked last. It is preferred, because it need not seek to the cursor.
+    node: Option<NodeId>,
+    /// When to ask again. An attempt runs while its page is being stored.
+    pub(crate) next: NextAttempt,
+}
+
+impl Lister {
+    /// Asks for the next page if that is due, or fails the job if no node has its directory.
+    pub(crate) fn plan(
+        &mut self,
+        now: Time,
+        job: &Job,
+        nodes: &Nodes,
+        timer: &mut Timer,
+    ) -> Option<SchedulerOutput> {
+        let listing = job.inputs.listing().filter(|_| job.is_listing())?;
+        if !self.next.is_due(now, timer) {
+            return None;
+        }
+        let needed = if listing.pages.is_empty() { Access::Listable } else { Access::Ready };
+        let capable = nodes.iter().filter(|(_, node)| node.access(job.id) == Some(&needed));
+        let node =
+            capable.map(|(name, _)| name).min_by_key(|name| Some(*name) != self.node.as_ref());
+        let output = match node {
+            Some(node) => {
+                SchedulerOutput::List(self.node.insert(node.clone()).clone(), request(job, listing))
+            }
+            None if listing.pages.is_empty() && is_missing_everywhere(job.id, nodes) => {
+                let reason = describe_nodes(job.id, listing, nodes);
+                SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
+            }
+            None => return None,
+        };
+        self.next = NextAttempt::NotBefore(now + RESEND_INTERVAL);
+        self.next.is_due(now, timer);
+        Some(output)
+    }
+}
+
+fn request(job: &Job, listing: &Listing) -> ListRequest {
+    ListRequest { job: job.id, root: listing.source.root.clone(), after: listing.cursor.clone() }
+}
+
+/// Returns whether some nodes share the job's directory, and all of them find it unusable.
+fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
+    let answers = || nodes.values().map(|node| node.access(job));
+    answers().all(|it| matches!(it, Some(Access::Unusable(_) | Access::NotShared)))
+        && answers().any(|it| matches!(it, Some(Access::Unusable(_))))
+}
+
+/// Says why none of `nodes` can read the job's directory.
+fn describe_nodes(job: JobId, listing: &Listing, nodes: &Nodes) -> String {
+    let reason = |(name, node): (&NodeId, &WorkerRecord)| {
+        node.source_problem(job).map(|reason| format!("{name} {reason}"))
+    };
+    let reasons: Vec<String> = nodes.iter().filter_map(reason).take(REASONS_MAX).collect();
+    let root = &listing.source.root;
+    if reasons.is_empty() {
+        return format!("no live node shares {root}: start one with `--share`");
+    }
+    format!("no node can read {root}: {}", reasons.join("; "))
+}
+
+impl WorkerRecord {
+    pub(crate) fn access(&self, job: JobId) -> Option<&Access> {
+        self.status.as_ref()?.sources.get(&job)
+    }
+
+    /// Returns why the node cannot read the directory of `job`, although it shares it.
+    pub(crate) fn source_problem(&self, job: JobId) -> Option<&str> {
+        match self.access(job)? {
+            Access::Unusable(reason) | Access::Unavailable(reason) => Some(reason),
+            Access::Ready | Access::Listable | Access::NotShared => None,
+        }
+    }
+}
+
+impl Scheduler {
+    /// Returns whether `root` is below the share of a member, or `None` if a member that has not
+    /// reported to this new leader yet may share it.
+    pub fn is_shared(&self, now: Time, root: &str) -> Option<bool> {
+        let mut shares = self.statuses().flat_map(|(_, status)| &status.shares);
+        let is_shared = shares.any(|share| is_below(root, share));
+        let is_certain = self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now;
+        (is_shared || is_certain).then_some(is_shared)
+    }
+
+    /// Says why `job` waits, if no node can read its directory.
+    pub(crate) fn explain_wait(&self, job: &Job) -> Option<String> {
+        let listing = job.inputs.listing().filter(|_| !job.is_final())?;
+        let may_read = |node: &WorkerRecord| {
+            matches!(node.access(job.id), None | Some(Access::Ready | Access::Listable))
+        };
+        (!self.nodes.values().any(may_read)).then(|| describe_nodes(job.id, listing, &self.nodes))
+    }
+
+    /// Handles a node's reply to a request for a page. Only the next page of a job counts.
+    pub fn handle_listed(&mut self, now: Time, jobs: &Jobs, asked: &ListRequest, page: ListedPage) {
+        self.handle_applied(jobs);
+        let (Some(job), Some(files)) = (jobs.job(asked.job), self.files.get_mut(&asked.job)) else {
+            return;
+        };
+        let is_next = job.inputs.listing().is_some_and(|it| request(job, it) == *asked);
+        let is_storing = matches!(files.lister.next, NextAttempt::AfterRunning);
+        let is_valid = page.files.len() <= PAGE_INPUTS_MAX
+            && page.witnesses.len() <= WITNESSES_MAX
+            && (page.is_last || !page.files.is_empty());
+        if !job.is_listing() || !is_next || is_storing || !is_valid {
+            return;
+        }
+        let output = commit(job, &asked.root, page);
+        files.lister.next = match output {
+            SchedulerOutput::Store(_) => NextAttempt::AfterRunning,
+            _ => NextAttempt::NotBefore(now + RESEND_INTERVAL),
+        };
+        self.outputs.push_back(output);
+        self.files_stale = true;
+    }
+}
+
+/// Returns what makes `page` the next one of `job`.
+fn commit(job: &Job, root: &str, page: ListedPage) -> SchedulerOutput {
+    let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
+    let total = job.total + page.files.len() as u64;
+    if total == 0 {
+        fail(format!("there are no images below {root}: check the path, and that it is mounted"))
+    } else if total > u64::from(u32::MAX) {
+        fail(format!("{root} has more than {} images: run a job per subdirectory", u32::MAX))
+    } else if page.files.is_empty() {
+        SchedulerOutput::Log(JobCommand::EndListing { job: job.id, total })
+    } else {
+        let content = JobFileContent::Page { first: job.total as u32, page };
+        SchedulerOutput::Store(JobFile { job: job.id, content })
+    }
+}

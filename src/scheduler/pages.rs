@@ -1,0 +1,114 @@
+//! The pages of a job that the leader has open, which bound its memory and that of all members.
+//!
+//! Only inputs of open pages are assigned. A page closes when its rows are sealed, so a job whose
+//! segments cannot be stored soon stops (backpressure). The pages of a shared directory must be
+//! loaded from SDFS before they open.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX, SharedFile};
+use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::{InputRef, Outcome};
+use dlc_protocol::staging::StagedId;
+
+use crate::jobs::{Inputs, Job};
+
+/// No further page opens once the open ones have this many inputs.
+const OPEN_INPUTS_MAX: usize = 8 * PAGE_INPUTS_MAX;
+
+/// The loaded pages of one job, by their first inputs.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pages(BTreeMap<u32, Arc<[ListedFile]>>);
+
+impl Pages {
+    /// Adds a page, unless it does not match the job's record of it.
+    pub(crate) fn insert(&mut self, job: &Job, first: u32, files: Arc<[ListedFile]>) -> bool {
+        let is_valid = job.page_of(first) == (first..first + files.len() as u32);
+        if is_valid {
+            self.0.insert(first, files);
+        }
+        is_valid
+    }
+
+    /// Drops the pages whose rows are all sealed.
+    pub(crate) fn drop_sealed(&mut self, job: &Job) {
+        let Some(&last) = self.0.keys().next_back() else { return };
+        let open = job.open_pages().map(|page| page.start).take_while(|first| *first <= last);
+        let open: Vec<u32> = open.collect();
+        self.0.retain(|first, _| open.contains(first));
+    }
+
+    /// Returns whether the names of the inputs of `page` are known.
+    pub(crate) fn has(&self, job: &Job, page: &Range<u32>) -> bool {
+        job.inputs.listing().is_none() || self.0.contains_key(&page.start)
+    }
+
+    /// Returns the index before which every input is sealed or in an open page.
+    pub(crate) fn open_end(&self, job: &Job) -> u32 {
+        let closed = with_room(job).find(|(page, has_room)| !has_room || !self.has(job, page));
+        closed.map_or(job.total as u32, |(page, _)| page.start)
+    }
+
+    /// Returns a page to load: one with logged rows, or one that tasks will soon reach.
+    /// `next_input` is the first input that the scheduler has not considered yet.
+    pub(crate) fn next_to_load(&self, job: &Job, next_input: u32) -> Option<u32> {
+        job.inputs.listing()?;
+        let horizon = next_input.saturating_add(PAGE_INPUTS_MAX as u32);
+        let upcoming = with_room(job)
+            .take_while(|(page, has_room)| *has_room && page.start <= horizon && !job.cancelled);
+        let mut wanted = pages_with_logged_rows(job).chain(upcoming.map(|(page, _)| page));
+        wanted.find(|page| !self.has(job, page)).map(|page| page.start)
+    }
+
+    /// # Panics
+    /// If its page is not loaded.
+    fn listed(&self, input: u32) -> &ListedFile {
+        let (first, files) = self.0.range(..=input).next_back().expect("the page is loaded");
+        &files[(input - first) as usize]
+    }
+
+    /// Returns the content of an input of an open page.
+    pub(crate) fn input(&self, job: &Job, index: u32) -> InputRef {
+        match &job.inputs {
+            Inputs::Stored(list) => InputRef::Stored(list.files[index as usize].clone()),
+            Inputs::Staged { .. } => InputRef::Staged(StagedId { job: job.id, index }),
+            Inputs::Listed(_) => {
+                let ListedFile { path, stamp, .. } = self.listed(index);
+                InputRef::Shared(SharedFile {
+                    job: job.id,
+                    path: path.clone(),
+                    stamp: stamp.clone(),
+                })
+            }
+        }
+    }
+
+    /// Completes the outcome of an input of an open page with its name and its true label.
+    pub(crate) fn row(&self, job: &Job, index: u32, outcome: Outcome) -> Row {
+        let Some(list) = job.inputs.stored() else {
+            let ListedFile { path, truth, .. } = self.listed(index);
+            return Row { index, file: path.to_string(), truth: truth.clone(), outcome };
+        };
+        let name = list.files[index as usize].name.as_str();
+        let file = name.strip_prefix(&list.prefix).unwrap_or(name).into();
+        let truth = list.truths.get(index as usize).and_then(|it| it.as_deref()).map(String::from);
+        Row { index, file, truth, outcome }
+    }
+}
+
+/// Iterates over the unsealed pages, each with whether those before it leave room for it.
+fn with_room(job: &Job) -> impl Iterator<Item = (Range<u32>, bool)> {
+    job.open_pages().scan(0, |open_inputs, page| {
+        let has_room = *open_inputs < OPEN_INPUTS_MAX;
+        *open_inputs += page.len();
+        Some((page, has_room))
+    })
+}
+
+/// Iterates over the pages that have logged rows, in order.
+pub(crate) fn pages_with_logged_rows(job: &Job) -> impl Iterator<Item = Range<u32>> {
+    let page_from = |input: u32| job.rows.first_in(input..).map(|input| job.page_of(input));
+    std::iter::successors(page_from(0), move |page| page_from(page.end))
+}

@@ -1,0 +1,198 @@
+//! Moves the rows of a job into segments in SDFS, and then ends the job.
+//!
+//! Logged rows are safe already, so they are sealed when their page is complete. Large rows exist
+//! only in the leader's buffer, and a successor computes them again (guarantee P7), so they are
+//! sealed after a short time. A job stores one segment at a time.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX};
+use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::types::{JobId, Time};
+
+use crate::job_file::{JobFile, JobFileContent};
+use crate::jobs::{Job, Jobs};
+use crate::listing::Lister;
+use crate::pages::{Pages, pages_with_logged_rows};
+use crate::{ActiveJob, Scheduler, SchedulerOutput};
+
+/// A large row waits for at most the job's run time divided by this, within the following limits.
+/// A takeover thus loses little of the work, and a long job has few segments.
+const SEAL_DELAY_DIVISOR: u32 = 20;
+const SEAL_DELAY_MIN: Duration = Duration::from_secs(2);
+const SEAL_DELAY_MAX: Duration = Duration::from_secs(60);
+/// The delay before a file that could not be stored or loaded is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// When an operation that runs at most once at a time may start next.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NextAttempt {
+    NotBefore(Time),
+    AfterRunning,
+}
+
+impl Default for NextAttempt {
+    fn default() -> NextAttempt {
+        NextAttempt::NotBefore(Time(0))
+    }
+}
+
+impl NextAttempt {
+    /// Follows an attempt that has ended at `now`.
+    pub(crate) fn after(now: Time, has_succeeded: bool) -> NextAttempt {
+        NextAttempt::NotBefore(if has_succeeded { now } else { now + RETRY_DELAY })
+    }
+
+    /// Returns whether it may start now. If it may later, lowers `timer` to that time.
+    pub(crate) fn is_due(self, now: Time, timer: &mut Timer) -> bool {
+        matches!(self, NextAttempt::NotBefore(at) if timer.has_passed(now, at))
+    }
+}
+
+/// The earliest time at which the files of some job need attention.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Timer(pub(crate) Option<Time>);
+
+impl Timer {
+    /// Returns whether `at` has passed, and otherwise fires no later than that.
+    fn has_passed(&mut self, now: Time, at: Time) -> bool {
+        if now < at {
+            self.0 = Some(self.0.map_or(at, |earlier| earlier.min(at)));
+        }
+        at <= now
+    }
+}
+
+/// The leader's work on the files of one unfinished job that is not ephemeral.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JobFiles {
+    pub(crate) pages: Pages,
+    pub(crate) lister: Lister,
+    loading: NextAttempt,
+    /// Of a segment, or of the summary.
+    sealing: NextAttempt,
+}
+
+impl Scheduler {
+    /// Queues the outputs that list, load and store the files of all jobs, and sets the timer.
+    pub(super) fn plan_files(&mut self, now: Time, jobs: &Jobs) {
+        let mut timer = Timer::default();
+        for job in jobs.unfinished().filter(|job| !job.is_ephemeral()) {
+            let active = self.jobs.get(&job.id);
+            let files = self.files.entry(job.id).or_default();
+            let next_input = active.map_or(0, |active| active.backlog.window_end());
+            if let Some(first) = files.pages.next_to_load(job, next_input)
+                && files.loading.is_due(now, &mut timer)
+            {
+                files.loading = NextAttempt::AfterRunning;
+                self.outputs.push_back(SchedulerOutput::LoadPage(job.id, first));
+            }
+            if files.sealing.is_due(now, &mut timer) {
+                let delay = job.run_time(jobs.uptime) / SEAL_DELAY_DIVISOR;
+                let delay = delay.clamp(SEAL_DELAY_MIN, SEAL_DELAY_MAX);
+                let is_overdue = |buffered_at| timer.has_passed(now, buffered_at + delay);
+                let content = logged_segment(job, &files.pages)
+                    .or_else(|| buffered_segment(job, &files.pages, active?, is_overdue))
+                    .or_else(|| summary(job));
+                if let Some(content) = content {
+                    files.sealing = NextAttempt::AfterRunning;
+                    self.outputs
+                        .push_back(SchedulerOutput::Store(JobFile { job: job.id, content }));
+                }
+            }
+            self.outputs.extend(files.lister.plan(now, job, &self.nodes, &mut timer));
+        }
+        self.files_timer = timer;
+    }
+
+    /// Completes a [`SchedulerOutput::LoadPage`]. `files` is `None` if the page could not be read.
+    pub fn handle_page(
+        &mut self,
+        now: Time,
+        jobs: &Jobs,
+        job: JobId,
+        first: u32,
+        files: Option<Arc<[ListedFile]>>,
+    ) {
+        self.handle_applied(jobs);
+        let (Some(record), Some(own)) = (jobs.job(job), self.files.get_mut(&job)) else {
+            return;
+        };
+        let is_loaded = files.is_some_and(|files| own.pages.insert(record, first, files));
+        own.loading = NextAttempt::after(now, is_loaded);
+        self.refresh(jobs);
+    }
+
+    /// Completes a [`SchedulerOutput::Store`]: its commands are applied, or else it has failed.
+    pub fn handle_stored(&mut self, now: Time, file: &JobFile, is_applied: bool) {
+        let Some(files) = self.files.get_mut(&file.job) else { return };
+        let next = NextAttempt::after(now, is_applied);
+        match file.content {
+            JobFileContent::Page { .. } => files.lister.next = next,
+            JobFileContent::Segment { .. } | JobFileContent::Summary(_) => files.sealing = next,
+        }
+        self.files_stale = true;
+    }
+
+    /// Returns the logged rows of the first page that has any from input `from` on, or `None` while
+    /// that page is not loaded.
+    pub fn unsealed_rows(&self, job: &Job, from: u32) -> Option<Vec<Row>> {
+        let Some(first) = job.rows.first_in(from..) else {
+            return Some(Vec::new());
+        };
+        let page = job.page_of(first);
+        let pages = &self.files.get(&job.id)?.pages;
+        pages.has(job, &page).then(|| logged_rows(job, pages, first..page.end))
+    }
+}
+
+fn logged_rows(job: &Job, pages: &Pages, inputs: Range<u32>) -> Vec<Row> {
+    job.rows.range(inputs).map(|(input, outcome)| pages.row(job, input, outcome)).collect()
+}
+
+/// Returns the logged rows of a page that gets no more.
+fn logged_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
+    let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
+    let page = pages_with_logged_rows(job)
+        .find(|page| (job.cancelled || is_complete(page)) && pages.has(job, page))?;
+    Some(JobFileContent::Segment { page: page.start, rows: logged_rows(job, pages, page) })
+}
+
+/// Returns the large rows in the page of the oldest one, if that `is_overdue`, the buffer is full,
+/// or no more rows can come.
+fn buffered_segment(
+    job: &Job,
+    pages: &Pages,
+    active: &ActiveJob,
+    is_overdue: impl FnOnce(Time) -> bool,
+) -> Option<JobFileContent> {
+    let (buffered_at, oldest) = active.buffer.oldest()?;
+    let is_last = !job.is_listing() && active.backlog.uncomputed(job.row_count) == 0;
+    if !is_last && active.buffer.len() < PAGE_INPUTS_MAX && !is_overdue(buffered_at) {
+        return None;
+    }
+    let page = job.page_of(oldest);
+    let row = |(input, outcome): &(u32, Outcome)| pages.row(job, *input, outcome.clone());
+    let rows = active.buffer.rows().filter(|(input, _)| page.contains(input));
+    let mut rows: Vec<Row> = rows.map(row).collect();
+    rows.sort_unstable_by_key(|row| row.index);
+    Some(JobFileContent::Segment { page: page.start, rows })
+}
+
+fn summary(job: &Job) -> Option<JobFileContent> {
+    job.may_end().then_some(())?;
+    Some(JobFileContent::Summary(ResultSummary {
+        job: job.id,
+        model: job.model.key(),
+        labels: Vec::new(),
+        dataset: job.dataset.clone(),
+        location: job.inputs.location()?,
+        output_kind: job.output_kind,
+        top: job.top,
+        rows: job.row_count,
+        is_complete: !job.cancelled,
+    }))
+}

@@ -1,0 +1,204 @@
+//! Tests of segments, of open pages, and of listing a shared directory.
+
+use std::ops::Range;
+
+use dlc_protocol::client::JobStatus;
+use dlc_protocol::listing::{
+    Access, FileStamp, ListRequest, ListedFile, ListedPage, PAGE_INPUTS_MAX, RelativePath,
+};
+use dlc_protocol::scheduler::{
+    Accuracy, JobCommand, JobControl, LoggedSegment, Outcome, OutputKind, WorkerStatus,
+};
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::types::{JobId, WallTime};
+use test_fixtures::{inputs, model};
+
+use super::{Leader, NO_INPUTS, prediction};
+use crate::SchedulerOutput;
+use crate::job_file::{JobFile, JobFileContent};
+use crate::jobs::{Inputs, Job, Jobs, Submission};
+
+const JOB: JobId = JobId(0);
+
+fn uploaded() -> UploadedFile {
+    UploadedFile { blob: inputs(1).remove(0), replicas: Vec::new() }
+}
+
+pub(super) fn logged_segment(inputs: Range<u32>) -> LoggedSegment {
+    let accuracy = Accuracy::default();
+    LoggedSegment { job: JOB, file: uploaded(), inputs: vec![inputs], errors: 0, accuracy }
+}
+
+fn leader(inputs: Inputs, output_kind: OutputKind, nodes: &str, batch: u16) -> Leader {
+    let mut jobs = Jobs::default();
+    let submission = Submission::new(model("lenet"), inputs);
+    jobs.submit(Submission { output_kind, batch: Some(batch.into()), ..submission });
+    let mut leader = Leader::elected(jobs, nodes);
+    leader.parallelism = batch;
+    nodes.chars().for_each(|name| leader.report(name, leader.status(0), None));
+    leader
+}
+
+fn ranking() -> Outcome {
+    Outcome::Ranking(vec![("rose".into(), 0.5)])
+}
+
+impl Leader {
+    fn job(&self) -> &Job {
+        self.jobs.job(JOB).expect("the job exists")
+    }
+
+    fn apply(&mut self, command: JobCommand) {
+        match command {
+            JobCommand::AddPage(page) => assert!(self.jobs.add_page(&page)),
+            JobCommand::EndListing { job, total } => self.jobs.end_listing(job, total),
+            JobCommand::Seal(segment) => assert!(self.jobs.seal(&segment)),
+            JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
+            JobCommand::Completed { job, at, .. } => assert!(self.jobs.complete(job, at)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Commits the file that the scheduler has asked to store last.
+    fn commit_file(&mut self) -> JobFile {
+        let Some(SchedulerOutput::Store(file)) = self.file_outputs.pop() else {
+            panic!("nothing to store");
+        };
+        file.commands(uploaded(), WallTime(0)).into_iter().for_each(|it| self.apply(it));
+        self.scheduler.handle_stored(self.now, &file, true);
+        self.drain();
+        file
+    }
+
+    fn commit_segment(&mut self) -> Vec<u32> {
+        match self.commit_file().content {
+            JobFileContent::Segment { rows, .. } => rows.iter().map(|row| row.index).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn report_access(&mut self, name: char, access: Access) {
+        self.report(name, WorkerStatus { sources: [(JOB, access)].into(), ..self.status(0) }, None);
+    }
+
+    fn take_list_request(&mut self) -> (String, ListRequest) {
+        match self.file_outputs.pop() {
+            Some(SchedulerOutput::List(node, request)) => (node.to_string(), request),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn send_page(&mut self, request: &ListRequest, page: &ListedPage) {
+        self.scheduler.handle_listed(self.now, &self.jobs, request, page.clone());
+        self.drain();
+    }
+
+    /// Applies the command that fails the job, and returns its reason.
+    fn fail(&mut self) -> String {
+        let Some(SchedulerOutput::Log(command)) = self.file_outputs.pop() else {
+            panic!("nothing to log");
+        };
+        self.apply(command);
+        let info = self.scheduler.info(self.job());
+        assert_eq!(info.status, JobStatus::Failed);
+        info.problem.expect("a reason")
+    }
+}
+
+fn page(names: &[&str], is_last: bool) -> ListedPage {
+    let file = |name: &&str| ListedFile {
+        path: RelativePath(name.as_bytes().into()),
+        truth: None,
+        stamp: Ok(FileStamp { bytes: 1, modified_ms: 0 }),
+    };
+    ListedPage { files: names.iter().map(file).collect(), is_last, witnesses: Vec::new() }
+}
+
+#[test]
+fn large_rows_are_done_only_when_sealed() {
+    let mut leader = leader(inputs(3).into(), OutputKind::Ranking, "a", 1);
+    leader.finish_task('a', ranking());
+    leader.wait(1_000);
+    for task in leader.proposals.concat() {
+        leader.jobs.record_rows(&task);
+    }
+    assert!(leader.file_outputs.is_empty() && leader.job().row_count == 0);
+    leader.wait(1_000);
+    leader.finish_task('a', ranking());
+    assert_eq!(leader.commit_segment(), [0]);
+    leader.finish_task('a', ranking());
+    assert_eq!(leader.commit_segment(), [1, 2], "the last rows do not wait");
+    assert!(matches!(leader.commit_file().content, JobFileContent::Summary(it) if it.rows == 3));
+    assert_eq!(leader.job().status(true), JobStatus::Completed);
+}
+
+#[test]
+fn an_overlapping_segment_is_refused_whole_and_a_cancelled_job_takes_no_new_rows() {
+    let mut jobs = leader(inputs(9).into(), OutputKind::Ranking, "a", 1).jobs;
+    assert!(jobs.seal(&logged_segment(0..3)));
+    assert!(!jobs.seal(&logged_segment(2..5)) && !jobs.seal(&logged_segment(8..10)));
+    jobs.control(JOB, JobControl::Cancel).unwrap();
+    assert!(!jobs.seal(&logged_segment(3..5)));
+    assert_eq!(jobs.job(JOB).unwrap().row_count, 3);
+}
+
+#[test]
+fn a_job_stops_while_its_segments_cannot_be_stored() {
+    let page = PAGE_INPUTS_MAX as u32;
+    let mut leader = leader(inputs(9 * page).into(), OutputKind::Label, "a", 1_000);
+    let mut tasks = 1;
+    while !leader.finish_task('a', prediction("7")).is_empty() {
+        tasks += 1;
+    }
+    assert_eq!(tasks * 1_000, 8 * page);
+    leader.wait(1_000);
+    for task in leader.proposals.concat() {
+        leader.jobs.record_rows(&task);
+    }
+    leader.drain();
+    assert_eq!(leader.commit_segment(), Vec::from_iter(0..page));
+    assert_eq!(leader.job().rows.first_in(..), Some(page), "sealed rows leave the state");
+    assert_eq!(leader.inputs('a')[0], 8 * page);
+}
+
+#[test]
+fn another_node_resumes_a_listing_and_work_starts_with_the_first_page() {
+    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "ab", 1);
+    leader.report_access('a', Access::Listable);
+    let (_, first_request) = leader.take_list_request();
+    let first = page(&["x", "y"], false);
+    leader.send_page(&first_request, &first);
+    leader.commit_file();
+    assert_eq!(leader.file_outputs.pop(), Some(SchedulerOutput::LoadPage(JOB, 0)));
+    leader.send_page(&first_request, &first);
+    assert_eq!(leader.file_outputs, [], "a repeated page is ignored");
+    leader.scheduler.handle_page(leader.now, &leader.jobs, JOB, 0, Some(first.files.into()));
+    leader.report_access('a', Access::Unavailable("hangs".into()));
+    leader.report_access('b', Access::NotShared);
+    let problem = leader.scheduler.info(leader.job()).problem;
+    assert_eq!(problem.as_deref(), Some("no node can read /data: a hangs"));
+    leader.report_access('b', Access::Ready);
+    assert_eq!((leader.inputs('a'), leader.inputs('b')), (NO_INPUTS.into(), vec![0]));
+    let (node, request) = leader.take_list_request();
+    assert_eq!((node.as_str(), request.after.map(|it| it.to_string())), ("b", Some("y".into())));
+}
+
+#[test]
+fn a_job_fails_if_every_node_that_shares_its_directory_finds_it_unusable() {
+    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "abc", 1);
+    leader.report_access('a', Access::Unusable("finds /data empty".into()));
+    leader.report_access('b', Access::Unavailable("hangs".into()));
+    leader.report_access('c', Access::NotShared);
+    assert_eq!(leader.file_outputs, [], "b may have it");
+    leader.report_access('b', Access::Unusable("finds /data empty".into()));
+    assert!(leader.fail().contains("a finds /data empty"));
+}
+
+#[test]
+fn a_job_fails_if_its_directory_has_no_images() {
+    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "a", 1);
+    leader.report_access('a', Access::Listable);
+    let (_, request) = leader.take_list_request();
+    leader.send_page(&request, &page(&[], true));
+    assert!(leader.fail().contains("no images below /data"));
+}

@@ -1,0 +1,116 @@
+//! Checks of the files of jobs: each is committed with its replicas (P3), and the segments of a job
+//! have exactly one correct row per input (P7).
+
+use std::collections::BTreeMap;
+
+use dlc_protocol::client::JobStatus;
+use dlc_protocol::decode;
+use dlc_protocol::log::{Change, LogCommand};
+use dlc_protocol::results::{ResultSummary, Row, page_name, segments_prefix};
+use dlc_protocol::scheduler::{JobCommand, LoggedPage, LoggedSegment};
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::types::{FileName, JobId, REPLICAS};
+use dlc_raft::{Entry, Payload};
+use dlc_scheduler::jobs::Job;
+
+use crate::event_loop::Sim;
+use crate::network::HostId;
+use crate::node_io::expected_outcome;
+use crate::shares;
+
+/// Returns the file of a job that `entry` commits, if any.
+fn committed_file(entry: &Entry) -> Option<UploadedFile> {
+    let Payload::Command(bytes) = &entry.payload else { return None };
+    match decode::<LogCommand>(bytes).ok()?.change {
+        Change::Job(
+            JobCommand::AddPage(LoggedPage { file, .. })
+            | JobCommand::Seal(LoggedSegment { file, .. }),
+        ) => Some(file),
+        Change::Job(JobCommand::Completed { summary, .. }) => summary,
+        _ => None,
+    }
+}
+
+impl Sim {
+    /// P3: when the file of a job is first applied, half of the members must have synced it.
+    pub fn check_job_file_durability(&mut self, entry: &Entry) {
+        let Some(UploadedFile { blob, .. }) = committed_file(entry) else { return };
+        self.count("files of jobs committed");
+        let started = self.devices.pushed_at[&blob.id];
+        if self.checker.replicas_lost_at.iter().any(|at| *at >= started) {
+            return;
+        }
+        let members = self.checker.smallest_leader_view(started, self.now).unwrap_or(1);
+        let required = members.div_ceil(2).min(REPLICAS);
+        let hosts = self.hosts.iter();
+        let replicas = hosts.filter(|it| it.disk.has_intact_replica(blob.id, blob.digest)).count();
+        if replicas < required {
+            let name = blob.name;
+            let message = format!("{name} was committed with {replicas} of {required} replicas");
+            self.report_violation("P3", message);
+        }
+    }
+
+    /// P7: checks the results of an ended job, as the `leader` has them.
+    pub fn find_result_error(&self, leader: HostId, job: JobId) -> Result<(), String> {
+        let state = self.hosts[leader].process().expect("the leader runs").node.state();
+        let record = state.jobs.job(job).expect("the job is in the history");
+        let summary: ResultSummary =
+            decode(&self.read_stored(leader, &FileName::for_job_results(job))?)
+                .map_err(|error| format!("{job}.csv: {error}"))?;
+        let mut rows = BTreeMap::new();
+        for name in state.catalog.names_with_prefix(&segments_prefix(job), None) {
+            let segment = decode::<Vec<Row>>(&self.read_stored(leader, name)?);
+            for row in segment.map_err(|error| format!("{name}: {error}"))? {
+                if let Some(row) = rows.insert(row.index, row) {
+                    return Err(format!("{name} repeats the row of {}", row.file));
+                }
+            }
+        }
+        let found = rows.len() as u64;
+        let inputs =
+            if record.dataset == shares::ROOT { shares::FILES.into() } else { record.total };
+        if found != record.row_count
+            || found != summary.rows
+            || found != inputs && !record.cancelled
+        {
+            return Err(format!("job {job} has {found} rows for {inputs} inputs: {summary:?}"));
+        }
+        if record.status(true) == JobStatus::Failed && !self.shares.was_unusable {
+            return Err(format!("job {job} has failed, although its directory was always there"));
+        }
+        if state.catalog.newest(&page_name(job, 0)).is_some() {
+            return Err(format!("the pages of job {job} outlive it"));
+        }
+        match rows.values().find(|row| !self.is_correct(record, row)) {
+            Some(row) => Err(format!("job {job} has the wrong row {row:?}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads a file of the leader's catalog from any disk that has it.
+    fn read_stored(&self, leader: HostId, name: &FileName) -> Result<Vec<u8>, String> {
+        let catalog = &self.hosts[leader].process().expect("the leader runs").node.state().catalog;
+        let blob = &catalog.newest(name).ok_or_else(|| format!("{name} is missing"))?.blob;
+        let disks = self.hosts.iter().map(|host| &host.disk);
+        let mut holders = disks.filter(|disk| disk.has_intact_replica(blob.id, blob.digest));
+        let replica = holders.find_map(|disk| disk.blob(blob.id));
+        replica.map(|it| it.bytes.to_vec()).ok_or_else(|| format!("{name} cannot be read"))
+    }
+
+    fn is_correct(&self, job: &Job, Row { index, file, truth, outcome }: &Row) -> bool {
+        // The scheduler gives up on an input after five nodes have failed while classifying it.
+        let is_blamed = self.checker.times_assigned(job.id, *index) >= 5
+            && outcome.label().is_err_and(|it| it.contains("nodes failed while classifying"));
+        if job.dataset == shares::ROOT {
+            return *file == shares::file_name(*index)
+                && *truth == Some(shares::truth(*index))
+                && (is_blamed || self.shares.is_correct(job.id, *index, outcome));
+        }
+        let list = &self.checker.inputs[&(job.id, job.submitted)];
+        let input = &list.files[*index as usize];
+        format!("{}{file}", list.prefix) == input.name.as_str()
+            && truth.as_deref() == list.truths.get(*index as usize).and_then(Option::as_deref)
+            && (is_blamed || *outcome == expected_outcome(input.digest))
+    }
+}

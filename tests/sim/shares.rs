@@ -1,0 +1,179 @@
+//! A directory that some nodes share. Its files change, and its mounts hang or vanish.
+//!
+//! A file's content follows from its name and its modification time, so that `job_results` can tell
+//! which version a row belongs to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_node::io::NodeEvent;
+use dlc_protocol::listing::{
+    Access, FileStamp, ListRequest, ListedFile, ListedPage, RelativePath, SharedFile, Source,
+};
+use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::types::{Digest, JobId, Rng, Time};
+
+use crate::event_loop::Sim;
+use crate::network::HostId;
+use crate::node_io::expected_outcome;
+use crate::workload::{HEAL_AT, Operation};
+
+const SHARE: &str = "/share";
+/// The directory of every job that reads in place.
+pub const ROOT: &str = "/share/images";
+/// The number of files in it.
+pub const FILES: u32 = 40;
+/// Maximum number of files in a page. Real pages are larger, which would hide their boundaries.
+const PAGE_FILES_MAX: u64 = 16;
+/// How long the driver waits for a hanging mount.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Something that happens to the shared directory.
+#[derive(Clone, Debug)]
+pub enum ShareEvent {
+    /// The file with this index is overwritten.
+    Change(u32),
+    /// The mount on a node gives this answer for some time.
+    Break(HostId, Access, Duration),
+}
+
+/// The state of the directory and of its mounts.
+#[derive(Default)]
+pub struct Shares {
+    /// The number of times that each file was overwritten, which is also its modification time.
+    versions: BTreeMap<u32, i64>,
+    /// The answer of each broken mount, and until when.
+    broken: BTreeMap<HostId, (Access, Time)>,
+    /// The stamp with which each input was assigned.
+    listed: BTreeMap<(JobId, u32), FileStamp>,
+    /// The inputs that a node has found changed.
+    changed: BTreeSet<(JobId, u32)>,
+    /// Whether the directory has ever been missing on a node, which may fail a job.
+    pub was_unusable: bool,
+}
+
+/// Returns the shares of a node. One in three has none.
+pub fn shares_of(id: HostId) -> Vec<String> {
+    if id % 3 == 2 { Vec::new() } else { vec![SHARE.into()] }
+}
+
+/// Generates a job over the directory, and the events that follow it.
+pub fn operations(rng: &mut Rng, nodes: usize) -> Vec<(Duration, Operation)> {
+    let start = rng.duration_between(Duration::from_secs(11), Duration::from_secs(35));
+    let batch = 1 + rng.below(8) as u32;
+    let mut operations = vec![(start, Operation::Infer(ROOT.into(), batch, 1))];
+    for _ in 0..rng.below(6) {
+        let node = rng.below(nodes as u64) as HostId;
+        let duration = rng.duration_between(Duration::from_secs(1), Duration::from_secs(12));
+        let event = match rng.below(4) {
+            0 => ShareEvent::Break(node, Access::Unusable("finds it empty".into()), duration),
+            1 => ShareEvent::Break(node, Access::Unavailable("hangs".into()), duration),
+            _ => ShareEvent::Change(rng.below(FILES.into()) as u32),
+        };
+        let at = start + rng.duration_between(Duration::ZERO, Duration::from_millis(1_500));
+        operations.push((at - Duration::from_millis(200), Operation::Share(event)));
+    }
+    operations
+}
+
+pub fn file_name(index: u32) -> String {
+    format!("{}/{index:02}.png", truth(index))
+}
+
+/// The true label of a file, which is the name of its subdirectory.
+pub fn truth(index: u32) -> String {
+    (index / 10).to_string()
+}
+
+fn prediction(index: u32, stamp: FileStamp) -> Outcome {
+    expected_outcome(Digest::of(format!("{index} {}", stamp.modified_ms).as_bytes()))
+}
+
+impl Shares {
+    fn stamp(&self, index: u32) -> FileStamp {
+        FileStamp { bytes: 200, modified_ms: self.versions.get(&index).copied().unwrap_or(0) }
+    }
+
+    /// Returns whether `outcome` belongs to the file as it was listed, or says that it has changed.
+    pub fn is_correct(&self, job: JobId, index: u32, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Error(_) => self.changed.contains(&(job, index)),
+            _ => {
+                self.listed.get(&(job, index)).is_some_and(|it| prediction(index, *it) == *outcome)
+            }
+        }
+    }
+}
+
+impl Sim {
+    pub fn handle_share_event(&mut self, event: ShareEvent) {
+        match event {
+            ShareEvent::Change(index) => *self.shares.versions.entry(index).or_default() += 1,
+            ShareEvent::Break(id, access, duration) => {
+                self.checker.had_faults = true;
+                self.shares.was_unusable |= matches!(access, Access::Unusable(_));
+                let until = (self.now + duration).min(Time(0) + HEAL_AT);
+                self.shares.broken.insert(id, (access, until));
+            }
+        }
+    }
+
+    /// Returns how long an operation on the node's mount takes, and its fault if it has one.
+    pub fn use_mount(&mut self, id: HostId) -> (Duration, Option<Access>) {
+        assert!(!shares_of(id).is_empty(), "node-{id} reads a directory that it does not share");
+        let broken = self.shares.broken.get(&id).filter(|(_, until)| self.now < *until);
+        let fault = broken.map(|(access, _)| access.clone());
+        let delay = match fault {
+            Some(Access::Unavailable(_)) => MOUNT_TIMEOUT,
+            _ => self.streams.devices.duration_between(Duration::ZERO, Duration::from_millis(200)),
+        };
+        (delay, fault)
+    }
+
+    pub fn check_source(&mut self, id: HostId, job: JobId, source: &Source) {
+        let (delay, fault) = self.use_mount(id);
+        let healthy = if source.witnesses.is_some() { Access::Ready } else { Access::Listable };
+        let event = NodeEvent::SourceChecked { job, access: fault.unwrap_or(healthy) };
+        self.after_in_process(delay, self.boot_id(id), move |sim| sim.handle_node(id, event));
+    }
+
+    pub fn list_page(&mut self, id: HostId, request: ListRequest) {
+        let (delay, fault) = self.use_mount(id);
+        let listed = |index| ListedFile {
+            path: RelativePath(Arc::from(file_name(index).as_bytes())),
+            truth: Some(truth(index)),
+            stamp: Ok(self.shares.stamp(index)),
+        };
+        let rest = (0..FILES).map(listed).filter(|it| Some(&it.path) > request.after.as_ref());
+        let mut files: Vec<ListedFile> = rest.collect();
+        // A full page may be followed by an empty last one.
+        let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as usize;
+        let is_last = files.len() < count;
+        files.truncate(count);
+        let page = fault.is_none().then_some(ListedPage { files, is_last, witnesses: Vec::new() });
+        self.count("pages listed");
+        self.after_in_process(delay, self.boot_id(id), move |sim| {
+            if let Some(access) = fault {
+                sim.handle_node(id, NodeEvent::SourceChecked { job: request.job, access });
+            }
+            sim.handle_node(id, NodeEvent::Listed { request, page });
+        });
+    }
+
+    /// Reads and classifies the input `index` on a node whose mount works.
+    pub fn classify_in_place(&mut self, index: u32, file: &SharedFile) -> Outcome {
+        assert_eq!(file.path.to_string(), file_name(index), "pages have a gap or an overlap");
+        let listed = *file.stamp.as_ref().expect("every file is readable");
+        self.shares.listed.insert((file.job, index), listed);
+        let actual = self.shares.stamp(index);
+        match listed.check(actual) {
+            Ok(()) => prediction(index, actual),
+            Err(reason) => {
+                self.count("changed files");
+                self.shares.changed.insert((file.job, index));
+                Outcome::Error(reason.into())
+            }
+        }
+    }
+}

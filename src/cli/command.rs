@@ -66,10 +66,10 @@ pub enum Command {
         /// The local file name; each version gets _vK before the extension
         local: String,
     },
-    /// Delete all versions of a file, or of a dataset's files
+    /// Delete all versions of a file, or a dataset with its files
     #[command(after_help = "Example: delete --dataset cat.jpg")]
     Delete {
-        /// Delete all files of a dataset: cat.jpg means cat*.jpg
+        /// Delete an uploaded dataset, or else by pattern: cat.jpg means cat*.jpg
         #[arg(long)]
         dataset: bool,
         /// The name of the file or dataset in SDFS
@@ -78,7 +78,7 @@ pub enum Command {
     /// List all files, a dataset's files, or the replicas of a file
     #[command(after_help = "Example: ls --dataset cat.jpg")]
     Ls {
-        /// List the files of a dataset: cat.jpg means cat*.jpg
+        /// List the files of an uploaded dataset, or else of a pattern: cat.jpg means cat*.jpg
         #[arg(long, requires = "sdfs")]
         dataset: bool,
         /// List the live nodes that have the newest version of this file
@@ -141,26 +141,31 @@ pub enum Command {
     JobInfo,
     /// Show the latency, throughput and nodes of all jobs
     JobStats,
-    /// Upload COUNT files of a dataset
-    #[command(after_help = "Example: upload_data photos/cat.jpg 500")]
+    /// Upload a directory of images, or matching files, as a dataset
+    #[command(after_help = "Example: upload_data ~/photos/flowers")]
     UploadData {
-        /// photos/cat.jpg means the local files photos/cat*.jpg. Without DIR, data/samples is
-        /// searched if nothing matches here
-        #[arg(value_name = "[DIR/]DATASET", value_parser = dataset)]
-        dataset: String,
-        /// The number of files
-        #[arg(value_parser = positive::<u64>)]
-        count: u64,
+        /// A directory, or a pattern: photos/cat.jpg means the local files photos/cat*.jpg. A
+        /// pattern without DIR that matches nothing here is looked up in data/samples
+        #[arg(value_name = "DIR|[DIR/]PATTERN", value_parser = dataset)]
+        source: String,
+        /// Upload only the first COUNT files; required for a pattern
+        #[arg(value_parser = positive::<usize>)]
+        count: Option<usize>,
+        /// The dataset to create or replace [default: the last component of the path]
+        #[arg(long)]
+        name: Option<String>,
     },
-    /// Download the newest version of every file of a dataset
-    #[command(after_help = "Example: download_data cat.jpg copies")]
+    /// Download every file of a dataset
+    #[command(after_help = "Example: download_data flowers copies")]
     DownloadData {
-        /// cat.jpg means the SDFS files cat*.jpg
+        /// An uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg
         #[arg(value_parser = dataset)]
         dataset: String,
         /// The local directory to write to
         dir: String,
     },
+    /// List the uploaded datasets
+    Datasets,
     /// Show the newest N result rows of a job
     Tail {
         /// The job id
@@ -263,6 +268,7 @@ impl Command {
                 | Command::ListSelf
                 | Command::Ls { .. }
                 | Command::Store
+                | Command::Datasets
                 | Command::KeepVersions { retention: None }
                 | Command::Under
                 | Command::Models { remove: None }
@@ -304,13 +310,9 @@ fn retention(word: &str) -> Result<Retention, &'static str> {
     }
 }
 
-/// Parses `[DIR/]DATASET`. Rejects an empty name, which would match every file.
+/// Parses the name or path of a dataset. Rejects an empty name, which would match every file.
 fn dataset(word: &str) -> Result<String, &'static str> {
-    if word.is_empty() || word.ends_with('/') {
-        Err("use a dataset such as lenet.png")
-    } else {
-        Ok(word.into())
-    }
+    if word.is_empty() { Err("use a dataset such as lenet.png") } else { Ok(word.into()) }
 }
 
 /// Lets single positional arguments begin with a dash, as file names may. Lists still need `--`
@@ -415,7 +417,7 @@ mod tests {
             ("infer lenet lenet.png 4294967296", "<BATCH>"),
             ("infer lenet lenet.png 5 --weight 0", "--weight"),
             ("infer lenet '' 5", "<DATASET>"),
-            ("upload_data dir/ 3", "such as lenet.png"),
+            ("upload_data '' 3", "such as lenet.png"),
             ("download_data '' out", "<DATASET>"),
             ("get-versions a 0 b", "<N>"),
             ("keep-versions 0", "whole number"),

@@ -1,43 +1,173 @@
-//! `ls`, `ls --dataset` and `delete --dataset`: the commands that act on many files.
+//! The commands for datasets: `upload_data`, `download_data`, `datasets`, `ls --dataset` and
+//! `delete --dataset`. [`dlc_client::datasets`] does the work.
 
-use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::client::{ReadRequest, Refusal, Reply, StoredVersion};
+use std::path::Path;
+
+use dlc_client::datasets::{self, LabelsFile, LocalDataset, UploadReport};
+use dlc_client::error::DatasetError;
+use dlc_client::{Client, ClientError};
+use dlc_protocol::client::{Refusal, StoredVersion};
+use dlc_protocol::datasets::DatasetInfo;
 use dlc_protocol::patterns::compare_natural;
-use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
 use dlc_protocol::types::FileName;
 use dlc_util::progress;
+use dlc_util::terminal::notice;
+use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
 use crate::files::describe_versions;
 use crate::{CommandError, CommandOutput, command_output, tables};
 
-/// Calls `handle` with each page of a dataset's files. An empty name means all files.
-pub(crate) fn for_each_page<E: From<ClientError>>(
+/// Where `make data` writes sample images, relative to the working directory.
+const SAMPLES: &str = "data/samples";
+
+/// `upload_data`: uploads up to `count` files of `source`, which is `DIR` or `[DIR/]PATTERN`.
+pub(crate) fn upload(
     client: &mut Client,
-    dataset: &str,
-    mut handle: impl FnMut(&mut Client, Vec<LocatedVersion>) -> Result<(), E>,
-) -> Result<(), E> {
-    let mut after = None;
-    loop {
-        let dataset = dataset.into();
-        let request = ReadRequest::LocateDataset { dataset, after };
-        let files = ask!(client.request(request), Reply::Located)?;
-        let Some(last) = files.last() else {
-            return Ok(());
-        };
-        after = Some(last.file.blob.name.clone());
-        handle(client, files)?;
+    source: &str,
+    count: Option<usize>,
+    name: Option<&str>,
+) -> Result<CommandOutput, CommandError> {
+    let dataset = if source.ends_with('/') || Path::new(source).is_dir() {
+        LocalDataset::from_tree(source.as_ref(), name, count.unwrap_or(usize::MAX))
+    } else {
+        // Otherwise a mistyped directory would upload whatever begins with its name.
+        let count = count.ok_or_else(|| CommandError::NotADirectory(source.into()))?;
+        select_matching(source, name, count)
+    };
+    let dataset = dataset.map_err(ClientError::from)?;
+    let total = dataset.file_count();
+    let bar = progress::files(total as u64, "upload");
+    let report = datasets::upload(client, &dataset, &bar).inspect_err(|error| {
+        bar.abandon();
+        let stored = bar.position();
+        if stored > 0 && !matches!(error, ClientError::Refused(Refusal::Dataset(_))) {
+            notice(&format!("{stored} of {total} files stored: the same command continues there"));
+        }
+    })?;
+    bar.finish_and_clear();
+    let json = json!({
+        "dataset": dataset.name, "uploaded": total, "labels": dataset.labelled_count(),
+        "skipped": report.skipped, "replaced": report.replaced, "deleted": report.deleted,
+    });
+    warn_about_labels(&dataset);
+    let mut text = describe_upload(&dataset, report);
+    if let Some(count) = count.filter(|count| *count > total) {
+        let directory = dataset.directory.display();
+        text += &format!("\nFound only {total} in {directory}, fewer than the {count} requested");
+    }
+    command_output(text, json)
+}
+
+/// Selects the files of `[DIR/]PATTERN`. Without DIR, falls back to the samples if only they match.
+fn select_matching(
+    source: &str,
+    name: Option<&str>,
+    count: usize,
+) -> Result<LocalDataset, DatasetError> {
+    let select = |directory: &str, pattern| {
+        LocalDataset::from_pattern(directory.as_ref(), pattern, name, count)
+    };
+    match source.rsplit_once('/') {
+        Some(("", pattern)) => select("/", pattern),
+        Some((directory, pattern)) => select(directory, pattern),
+        None => select(".", source).or_else(|error| match error {
+            DatasetError::NoFiles { .. } => {
+                let samples = select(SAMPLES, source).map_err(|_| error)?;
+                notice(&format!("No match in the working directory: using {SAMPLES}/{source}"));
+                Ok(samples)
+            }
+            error => Err(error),
+        }),
     }
 }
 
+/// Says why a `labels.csv` has no effect, also with `--json`.
+fn warn_about_labels(dataset: &LocalDataset) {
+    let labels = dataset.directory.join(dlc_source::LABELS_FILE);
+    if let Some(error) = &dataset.labels_error {
+        notice(&format!("The dataset has no labels: {error}"));
+    } else if dataset.labelled_count() == 0 && labels.exists() {
+        notice(&format!("The dataset has no labels: {} names none of its files", labels.display()));
+    }
+}
+
+fn describe_upload(dataset: &LocalDataset, report: UploadReport) -> String {
+    let files = count_files(dataset.file_count() as u64);
+    let mut text = format!("dataset uploaded successfully\n{:?} has {files}", dataset.name);
+    for (count, detail) in [
+        (dataset.labelled_count(), "with a label"),
+        (report.skipped, "already stored"),
+        (report.replaced, "as a new version"),
+    ] {
+        if count > 0 {
+            text += &format!(", {} {detail}", HumanCount(count as u64));
+        }
+    }
+    if report.deleted > 0 {
+        text += &format!("; deleted {} of earlier uploads", count_files(report.deleted as u64));
+    }
+    text
+}
+
+/// `download_data`: downloads the files of a dataset, and its labels.
+pub(crate) fn download(
+    client: &mut Client,
+    dataset: &str,
+    directory: &str,
+) -> Result<CommandOutput, CommandError> {
+    let bar = progress::files(0, "download");
+    let labels =
+        datasets::download(client, dataset, directory.as_ref(), &bar).inspect_err(|_| {
+            bar.abandon();
+            if bar.position() > 0 {
+                notice(&format!("{directory} has {} of the dataset", count_files(bar.position())));
+            }
+        })?;
+    let downloaded = bar.position();
+    bar.finish_and_clear();
+    let files = count_files(downloaded);
+    let mut text = format!("dataset downloaded successfully\n{files} in {directory}");
+    match labels {
+        LabelsFile::NotNeeded => {}
+        LabelsFile::Written(path) => text += &format!(", and labels in {}", path.display()),
+        LabelsFile::Occupied(path) => notice(&format!(
+            "The labels were not saved, because {} exists: move it, or name another directory",
+            path.display()
+        )),
+    }
+    let json = json!({ "dataset": dataset, "downloaded": downloaded, "folder": directory });
+    command_output(text, json)
+}
+
+/// `datasets`: lists the uploaded datasets.
+pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
+    let datasets = datasets::list(client)?;
+    let row = |info: &DatasetInfo| {
+        vec![
+            info.dataset.to_string(),
+            info.files.to_string(),
+            DecimalBytes(info.bytes).to_string(),
+            info.labelled.to_string(),
+            info.classes.to_string(),
+            info.unfinished.map(|files| count_files(files as u64)).unwrap_or_default(),
+        ]
+    };
+    let titles = ["Dataset", "Files", "Size", "Labelled", "Classes", "Unfinished upload"];
+    command_output(
+        tables::table(&titles, datasets.iter().map(row)),
+        json!({ "datasets": datasets }),
+    )
+}
+
 /// `ls` and `ls --dataset`: lists the files in natural order.
-pub(crate) fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
+pub(crate) fn list_files(
+    client: &mut Client,
+    dataset: &str,
+) -> Result<CommandOutput, CommandError> {
     let mut files = Vec::new();
-    for_each_page(client, dataset, |_, page| {
-        files.extend(
-            page.into_iter().map(|it| StoredVersion { version: it.version, blob: it.file.blob }),
-        );
-        Ok::<_, ClientError>(())
+    datasets::files(client, dataset, |file| {
+        files.push(StoredVersion { version: file.located.version, blob: file.located.file.blob });
     })?;
     files.sort_by(|a, b| compare_natural(a.blob.name.as_str(), b.blob.name.as_str()));
     let files = describe_versions(&files);
@@ -45,25 +175,16 @@ pub(crate) fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, 
     command_output(tables::from_objects(&files, &columns), json!({ "files": files }))
 }
 
-/// `delete --dataset`: also deletes the labels, which would not apply to later files with the same
-/// names.
-pub(crate) fn delete(client: &mut Client, dataset: &str) -> Result<CommandOutput, CommandError> {
-    let bar = progress::files(0, "delete");
-    let mut labels = FileName::for_labels(dataset).ok();
-    for_each_page(client, dataset, |client, files| {
-        let count = files.len() as u64;
-        bar.inc_length(count);
-        let names = files.into_iter().map(|it| it.file.blob.name);
-        let names = names.chain(labels.take()).collect();
-        match client.change(CatalogCommand::Delete(names)) {
-            Ok(_) => bar.inc(count),
-            // Another client deleted them concurrently.
-            Err(ClientError::Refused(Refusal::NotFound(_))) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    })?;
-    let deleted = bar.position();
+/// `delete --dataset`: deletes a dataset and its files.
+pub(crate) fn delete(
+    client: &mut Client,
+    dataset: &FileName,
+) -> Result<CommandOutput, CommandError> {
+    let deleted = datasets::delete(client, dataset)?;
     let json = json!({ "dataset": dataset, "deleted": deleted });
-    command_output(format!("{deleted} files deleted successfully"), json)
+    command_output(format!("{} deleted successfully", count_files(deleted)), json)
+}
+
+fn count_files(count: u64) -> String {
+    if count == 1 { "1 file".into() } else { format!("{} files", HumanCount(count)) }
 }

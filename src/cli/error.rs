@@ -39,9 +39,9 @@ pub enum CommandError {
     /// `classify` or `find` failed.
     #[error(transparent)]
     Images(#[from] ImagesError),
-    /// `upload_data` or `download_data` failed.
-    #[error(transparent)]
-    Dataset(#[from] DatasetError),
+    /// `upload_data` has no count, and this argument is not a directory.
+    #[error("{0} is not a directory: name one, or give a COUNT of files that match this pattern")]
+    NotADirectory(PathBuf),
     /// `rebuild` did not start.
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
@@ -148,77 +148,6 @@ pub enum ImagesError {
     },
 }
 
-/// Why `upload_data` or `download_data` failed.
-#[derive(Debug, thiserror::Error)]
-pub enum DatasetError {
-    /// The local directory cannot be listed.
-    #[error(
-        "cannot list the directory {path}: {cause}; give DIR/{dataset} with an existing directory"
-    )]
-    List {
-        /// The file or directory.
-        path: PathBuf,
-        /// The dataset pattern.
-        dataset: String,
-        /// The underlying error.
-        cause: io::Error,
-    },
-    /// No local file belongs to the dataset.
-    #[error("{path} has no file {glob}: check the directory and the dataset's name")]
-    NoFiles {
-        /// The file or directory.
-        path: PathBuf,
-        /// The dataset in shell syntax.
-        glob: String,
-    },
-    /// The destination cannot be created.
-    #[error("cannot create the directory {path}: {cause}")]
-    CreateDirectory {
-        /// The file or directory.
-        path: PathBuf,
-        /// The underlying error.
-        cause: io::Error,
-    },
-    /// A destination file is a symbolic link.
-    #[error(
-        "{0} is a link that could point outside the directory: remove it, or name another \
-         directory"
-    )]
-    Link(PathBuf),
-    /// The node listed a file that does not match the pattern.
-    #[error(
-        "the node offered {name:?}, which is not a file of the dataset {dataset:?}: try another \
-         node"
-    )]
-    ForeignFile {
-        /// The SDFS file.
-        name: FileName,
-        /// The dataset pattern.
-        dataset: String,
-    },
-    /// An SDFS name would lead out of the destination.
-    #[error(
-        "{name:?} cannot be a file name in {path}: name a dataset without such files, or use \
-         `get` for each file"
-    )]
-    UnsafeName {
-        /// The SDFS file.
-        name: FileName,
-        /// The file or directory.
-        path: PathBuf,
-    },
-    /// The download failed after some files were complete.
-    #[error("{cause} ({count} files are in {path} already)")]
-    PartialDownload {
-        /// The file or directory.
-        path: PathBuf,
-        /// The number of complete files.
-        count: u64,
-        /// The underlying error.
-        cause: Box<CommandError>,
-    },
-}
-
 /// Why `rebuild` did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum RebuildError {
@@ -259,7 +188,7 @@ impl CommandError {
             | Self::Labels(_)
             | Self::Examples(_)
             | Self::Images(_)
-            | Self::Dataset(_) => ErrorKind::InvalidInput,
+            | Self::NotADirectory(_) => ErrorKind::InvalidInput,
             Self::Rebuild(_)
             | Self::SoleReplicas(_)
             | Self::JobFailed { .. }

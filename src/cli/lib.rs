@@ -8,7 +8,6 @@ pub mod api;
 pub mod command;
 pub mod console;
 mod datasets;
-mod download_data;
 pub(crate) mod error;
 mod files;
 mod fsck;
@@ -23,7 +22,6 @@ mod tables;
 pub mod temporary_node;
 #[cfg(test)]
 mod tests;
-mod upload_data;
 mod wait;
 
 use dlc_protocol::client::EventFilter;

@@ -60,7 +60,13 @@ pub(crate) fn rebuild(
     }
     target.change(CatalogCommand::EndRebuild)?;
     let files = log_state(target)?.files;
-    let text = format!("Catalog rebuilt: {files} files");
+    let mut text = format!("Catalog rebuilt: {files} files");
+    // An upload that the log lacks has left files, unless it could skip all of them.
+    if !lost.is_empty() {
+        text += "\nThe file lists and labels of datasets are only in the log. If `datasets` lacks \
+                 one or shows an older upload, run `upload_data` again: until then, a missing name \
+                 is a pattern, and may match other files";
+    }
     command_output(text, json!({ "files": files }))
 }
 

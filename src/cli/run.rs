@@ -15,8 +15,8 @@ use crate::images::train::train_probe;
 use crate::members::JoinMode;
 use crate::wait::wait;
 use crate::{
-    Caller, CommandError, CommandOutput, datasets, download_data, files, fsck, jobs, members,
-    models, rebuild, status, upload_data,
+    Caller, CommandError, CommandOutput, datasets, files, fsck, jobs, members, models, rebuild,
+    status,
 };
 
 /// Runs `command` on the node of `client`. Local paths are on the machine of this process.
@@ -49,21 +49,22 @@ pub fn run(
         Command::GetVersions { sdfs, count, local } => {
             files::get_versions(client, sdfs, *count, local)
         }
-        Command::Delete { dataset, sdfs } if *dataset => datasets::delete(client, sdfs.as_str()),
+        Command::Delete { dataset, sdfs } if *dataset => datasets::delete(client, sdfs),
         Command::Delete { sdfs, .. } => files::delete(client, sdfs),
         Command::Ls { dataset, sdfs } => match sdfs {
             Some(name) if !dataset => files::list_replicas(client, name),
-            _ => datasets::list(client, sdfs.as_ref().map_or("", FileName::as_str)),
+            _ => datasets::list_files(client, sdfs.as_ref().map_or("", FileName::as_str)),
         },
         Command::Store => files::store(client),
         Command::KeepVersions { retention } => files::keep_versions(client, *retention),
         Command::Under => files::under_replicated(client),
         Command::Fsck => fsck::fsck(client),
         Command::Rebuild => rebuild::rebuild(client, caller.prompt),
-        Command::UploadData { dataset, count } => upload_data::upload_data(client, dataset, *count),
-        Command::DownloadData { dataset, dir } => {
-            download_data::download_data(client, dataset, dir)
+        Command::UploadData { source, count, name } => {
+            datasets::upload(client, source, *count, name.as_deref())
         }
+        Command::DownloadData { dataset, dir } => datasets::download(client, dataset, dir),
+        Command::Datasets => datasets::list(client),
 
         Command::Train { name: Some(name), folder: Some(folder), model } => {
             train_probe(client, name, folder, model.as_deref())

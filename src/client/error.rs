@@ -8,14 +8,17 @@ use std::time::Duration;
 use dlc_model::manifest::ManifestError;
 use dlc_protocol::WireError;
 use dlc_protocol::client::Refusal;
+use dlc_protocol::datasets::DatasetRefusal;
 use dlc_protocol::scheduler::{LoadFailure, TEXT_MAX};
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, Version};
 use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
+pub use self::dataset::{DatasetError, UnusableFile};
 pub use self::import::{HubError, ImportError, ModelFileError};
 use crate::images::files::InputError;
 
+mod dataset;
 mod import;
 
 /// An error from a client operation.
@@ -83,6 +86,9 @@ pub enum ClientError {
     /// An upload or download failed.
     #[error(transparent)]
     Transfer(#[from] TransferError),
+    /// The local side of a dataset is unusable, or the dataset was replaced while it was read.
+    #[error(transparent)]
+    Dataset(#[from] DatasetError),
     /// A model could not be resolved, published or removed.
     #[error(transparent)]
     Registry(#[from] RegistryError),
@@ -319,6 +325,7 @@ impl From<&Refusal> for ErrorKind {
     fn from(refusal: &Refusal) -> ErrorKind {
         match refusal {
             Refusal::Reserved(_)
+            | Refusal::Dataset(DatasetRefusal::TooManyFiles(_))
             | Refusal::InvalidBatchSize { .. }
             | Refusal::InvalidWeight { .. }
             | Refusal::ZeroRetention
@@ -333,6 +340,7 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum
             | Refusal::NotRebuilding
+            | Refusal::Dataset(_)
             | Refusal::JoinRefused { .. }
             | Refusal::TooManyModels { .. }
             | Refusal::JobRunning(_)
@@ -359,6 +367,8 @@ impl ClientError {
             ClientError::Refused(refusal) => refusal.into(),
             ClientError::UnexpectedReply { .. } | ClientError::Write(_) => ErrorKind::Internal,
             ClientError::Name(_) | ClientError::Input(_) => ErrorKind::InvalidInput,
+            ClientError::Dataset(DatasetError::Replaced(_)) => ErrorKind::Conflict,
+            ClientError::Dataset(_) => ErrorKind::InvalidInput,
             ClientError::Transfer(error) => error.kind(),
             ClientError::Registry(error) => error.kind(),
             ClientError::Job(error) => error.kind(),

@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`jobs`] | submits jobs, waits for them and reads their results |
+//! | [`datasets`] | uploads, lists and downloads datasets |
 //! | [`transfer`] | uploads and downloads SDFS files |
 //! | [`registry`] | resolves, imports and publishes models |
 //! | [`images`] | runs inference on local images, caches the results and assigns labels |
@@ -39,6 +40,7 @@
 //! # }
 //! ```
 
+pub mod datasets;
 pub mod error;
 pub mod failover;
 pub mod images;

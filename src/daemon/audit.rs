@@ -1,7 +1,8 @@
 //! Selects the client requests for the audit log: those that stop, delete or replace something.
 
 use dlc_protocol::client::{NodeRequest, Request};
-use dlc_protocol::log::Change::{Catalog, Job};
+use dlc_protocol::datasets::DatasetCommand;
+use dlc_protocol::log::Change::{Catalog, Dataset, Job};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::CatalogCommand;
 
@@ -18,6 +19,10 @@ pub(crate) fn describe(request: &Request) -> Option<String> {
             Catalog(CatalogCommand::SetRetention(Some(newest))) => {
                 format!("keep only the newest {newest} versions of each file")
             }
+            Dataset(DatasetCommand::Commit { upload, total }) => {
+                format!("create or replace dataset {:?} (files: {total})", upload.name)
+            }
+            Dataset(DatasetCommand::Delete(name)) => format!("delete dataset {name:?}"),
             Job(JobCommand::Publish { model, .. }) => {
                 format!("publish model {:?}", model.name)
             }

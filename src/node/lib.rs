@@ -312,6 +312,7 @@ impl Node {
     pub fn check_invariants(&self) {
         self.ctx.raft.check_invariants();
         self.ctx.state.catalog.check_invariants();
+        self.ctx.state.datasets.check_invariants(&self.ctx.state.catalog);
         self.replicas.check_invariants(&self.ctx.state.catalog);
         if let Some(coordinator) = &self.coordinator {
             coordinator.check_invariants(&self.ctx.state);

@@ -17,7 +17,8 @@ impl Node {
     pub(super) fn salvage_files(&mut self, previous: &Catalog) {
         log::warn!(
             "this node's log has diverged from the cluster's and is being replaced. Files known \
-             only to this node become the newest versions; its own deletions and jobs are lost"
+             only to this node become the newest versions; its own deletions, datasets and jobs \
+             are lost"
         );
         // Skip result files: a job of the cluster may have the same id, and needs that file name.
         let is_file =

@@ -1,4 +1,4 @@
-//! The replicated state machine: the SDFS catalog and the jobs.
+//! The replicated state machine: the SDFS catalog, the datasets and the jobs.
 //!
 //! Every member applies the same log entries in the same order, and so reaches the same state. One
 //! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use dlc_protocol::client::{JobStatus, Refusal};
+use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::{Change, LogCommand};
@@ -22,6 +23,7 @@ use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::{
     Inputs, Jobs, MODELS_MAX, StoredInputs, Submission, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
 };
+use dlc_sdfs::Datasets;
 use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +37,7 @@ const OUTCOMES_MAX: usize = 100_000;
 pub(crate) enum ApplyOutcome {
     /// The name, blob and version of each file that was put.
     Put(Vec<(FileName, BlobId, Version)>),
-    /// The number of deleted versions.
+    /// The number of deleted versions, or of a dataset's files.
     Deleted(u64),
     /// The id of the new job.
     Submitted(JobId),
@@ -73,6 +75,8 @@ pub struct AppliedRequest {
 pub struct ReplicatedState {
     /// The files, their versions and their replica sets.
     pub catalog: Catalog,
+    /// The uploaded datasets.
+    pub datasets: Datasets,
     /// The jobs and the published models.
     pub jobs: Jobs,
     /// The index of the last applied entry.
@@ -140,6 +144,7 @@ impl ReplicatedState {
             }
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
+            Change::Dataset(change) => self.apply_dataset(change),
         };
         let outcome = outcome.unwrap_or_else(ApplyOutcome::Refused);
         if let Some(id) = command.request {
@@ -194,6 +199,31 @@ impl ReplicatedState {
             CatalogCommand::ChangeReplicas(_) | CatalogCommand::SetRetention(_) => {}
         }
         Ok(ApplyOutcome::Done)
+    }
+
+    fn apply_dataset(&mut self, change: DatasetCommand) -> Result<ApplyOutcome, Refusal> {
+        let catalog = &mut self.catalog;
+        let deleted = |files: usize| ApplyOutcome::Deleted(files as u64);
+        match change {
+            DatasetCommand::Begin { upload, is_prefixed } => {
+                let prefix = if is_prefixed { format!("{}/", upload.name) } else { String::new() };
+                self.datasets.begin(catalog, upload, prefix).map(|()| ApplyOutcome::Done)
+            }
+            DatasetCommand::Append { upload, offset, files } => {
+                self.datasets.append(catalog, &upload, offset, &files).map(|()| ApplyOutcome::Done)
+            }
+            DatasetCommand::Commit { upload, total } => {
+                self.datasets.commit(catalog, &upload, total).map(deleted)
+            }
+            DatasetCommand::Delete(name) => {
+                if let Some(files) = self.datasets.delete(catalog, name.as_str()) {
+                    return Ok(deleted(files));
+                }
+                let names = self.datasets.files_to_delete(catalog, &name)?;
+                let files = names.len();
+                self.apply_catalog(&CatalogCommand::Delete(names)).map(|_| deleted(files))
+            }
+        }
     }
 
     /// Returns the unfinished job that owns one of these files as its result file, if any.
@@ -382,17 +412,25 @@ impl ReplicatedState {
         Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max: UNFINISHED_INPUTS_MAX })
     }
 
-    /// Resolves `dataset` to the newest versions of its files, in natural order.
+    /// Resolves `dataset` to the files of the uploaded dataset, or else to the newest versions that
+    /// match it as a pattern, in natural order.
     fn resolve_inputs(&self, dataset: &str) -> Result<StoredInputs, Refusal> {
+        let describe = |blobs: &[BlobId]| {
+            let records = blobs.iter().filter_map(|blob| self.catalog.record(blob));
+            records.map(|record| record.blob.clone()).collect()
+        };
+        if let Some(uploaded) = self.datasets.find(dataset)? {
+            let files = describe(&uploaded.blobs);
+            let prefix = uploaded.prefix.clone();
+            return Ok(StoredInputs { files, truths: uploaded.truths(), prefix });
+        }
         let blobs = self.catalog.matching(dataset);
         if blobs.is_empty() {
             let refusal =
                 if dataset.starts_with('/') { Refusal::NotShared } else { Refusal::EmptyDataset };
             return Err(refusal(dataset.into()));
         }
-        let records = blobs.iter().filter_map(|blob| self.catalog.record(blob));
-        let files = records.map(|record| record.blob.clone()).collect();
-        Ok(StoredInputs { files, ..StoredInputs::default() })
+        Ok(StoredInputs { files: describe(&blobs), ..StoredInputs::default() })
     }
 }
 

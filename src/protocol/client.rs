@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::refusal::Refusal;
 use crate::counter::Counter;
+use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::log::Change;
 use crate::results::Row;
 use crate::scheduler::{Accuracy, JobGroup, Model, ModelFiles};
@@ -160,14 +161,23 @@ pub enum ReadRequest {
         /// How many versions to locate.
         max_versions: u64,
     },
-    /// Locates the newest version of each file of a dataset, in pages of [`LOCATED_MAX`] files in
-    /// bytewise name order. Result files are included.
-    LocateDataset {
-        /// The dataset pattern. An empty one matches all files.
-        dataset: String,
+    /// Locates the newest version of each file that matches a pattern, in pages of [`LOCATED_MAX`]
+    /// files in bytewise name order. Result files are included.
+    LocateMatching {
+        /// The pattern. An empty one matches all files.
+        pattern: String,
         /// The last name of the previous page.
         after: Option<FileName>,
     },
+    /// Locates up to [`LOCATED_MAX`] files of an uploaded dataset, in its order.
+    LocateDataset {
+        /// Its name, with or without a trailing slash.
+        dataset: String,
+        /// The number of files to skip.
+        offset: usize,
+    },
+    /// Lists the uploaded datasets.
+    Datasets,
     /// Lists the live nodes that hold the newest version of a file.
     Replicas(FileName),
     /// Lists the versions that have too few replicas.
@@ -233,7 +243,7 @@ pub struct TextEmbeddings {
 pub const TEXTS_MAX: usize = 16;
 /// The number of shard directories that the blobs on a node's disk are spread over.
 pub const BLOB_SHARDS: u16 = 256;
-/// Maximum number of files in the reply to `LocateDataset` or `Segments`.
+/// Maximum number of files in the reply to `LocateMatching`, `LocateDataset` or `Segments`.
 pub const LOCATED_MAX: usize = 1_000;
 /// Maximum number of files in one `PutBegin`, `Put` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
@@ -608,17 +618,22 @@ pub enum Reply {
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
     /// To `EmbedTexts`.
     Embeddings(TextEmbeddings),
-    /// To `Locate` and `LocateStale`: newest first. To `LocateDataset`: empty after the last file.
+    /// To `Locate` and `LocateStale`: newest first. To `LocateMatching`: empty after the last file.
     /// To `Replicas`: the newest version. To `Put`: in the order of the files.
     Located(Vec<LocatedVersion>),
     /// To `Locate` for the result file of this job, which has not written it yet.
     LocatedJob(JobId),
+    /// To `LocateDataset`: `None` if no dataset has that name.
+    DatasetPage(Option<DatasetPage>),
+    /// To `Datasets`: sorted by name.
+    Datasets(Vec<DatasetInfo>),
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
     /// Send the request again. To `Put`: replication is still in progress. To `TryModel`: the model
     /// is still loading. To `UnsealedRows`: the page with their names is still loading.
     Pending,
-    /// To `Delete`: the number of deleted versions.
+    /// To `Delete`: the number of deleted versions. To the `Delete` of a dataset: the number of its
+    /// files. To its `Commit`: the number of deleted files.
     Deleted(u64),
     /// To `Models`.
     Models(Vec<PublishedModel>),

@@ -66,6 +66,8 @@ pub enum Failpoint {
     ResendWithoutDelay,
     /// Files retain one version fewer than the user has configured (violates P3).
     RetentionOffByOne,
+    /// A job on a dataset gets the files of an unfinished upload.
+    DraftVisible,
     /// An ephemeral job keeps running after its lease has expired.
     LeaseNeverExpires,
     /// A row of an ephemeral job is done before its client has it, so that a takeover loses it

@@ -9,6 +9,7 @@
 //! | [`log`] | the commands in the replicated log |
 //! | [`raft`] | Raft messages and log entries |
 //! | [`sdfs`] | catalog commands and replication messages |
+//! | [`datasets`] | uploaded datasets |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`staging`] | the images and rows of ephemeral jobs |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
@@ -31,6 +32,7 @@
 mod bytes;
 pub mod client;
 mod counter;
+pub mod datasets;
 pub mod failpoints;
 mod frame;
 pub mod listing;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::datasets::DatasetCommand;
 use crate::scheduler::JobCommand;
 use crate::sdfs::{CatalogCommand, UploadedFile};
 use crate::types::RequestId;
@@ -21,8 +22,7 @@ pub struct LogCommand {
     pub change: Change,
 }
 
-/// A change to one of the two replicated state machines, as clients request it and the log stores
-/// it.
+/// A change to one of the replicated state machines, as clients request it and the log stores it.
 ///
 /// The on-disk log identifies variants by position, so add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,6 +31,8 @@ pub enum Change {
     Catalog(CatalogCommand),
     /// A change to the jobs or the published models.
     Job(JobCommand),
+    /// A change to the uploaded datasets.
+    Dataset(DatasetCommand),
 }
 
 impl From<CatalogCommand> for Change {
@@ -42,6 +44,12 @@ impl From<CatalogCommand> for Change {
 impl From<JobCommand> for Change {
     fn from(command: JobCommand) -> Change {
         Change::Job(command)
+    }
+}
+
+impl From<DatasetCommand> for Change {
+    fn from(command: DatasetCommand) -> Change {
+        Change::Dataset(command)
     }
 }
 

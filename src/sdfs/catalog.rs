@@ -2,7 +2,7 @@
 //!
 //! The catalog is a deterministic state machine driven by the Raft log, and every member has all of
 //! it. It assigns version numbers when a put is applied, keeps tombstones for deleted files, and
-//! retains the versions that jobs have pinned.
+//! retains the versions that jobs and datasets have pinned.
 //!
 //! `pending_uploads` validates uploads before they are proposed, and `planner` decides which
 //! replicas to add or remove.
@@ -31,9 +31,9 @@ pub struct VersionRecord {
     pub version: Version,
     /// Servers that hold a replica, including dead members. Sorted, without duplicates.
     pub replicas: Vec<ServerId>,
-    /// Whether the version was deleted. The record remains while a job pins it.
+    /// Whether the version was deleted. The record remains while it is pinned.
     pub deleted: bool,
-    /// Reference count of the jobs that need the blob.
+    /// Reference count of the jobs and datasets that need the blob.
     pub pins: u32,
 }
 

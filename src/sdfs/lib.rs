@@ -6,6 +6,7 @@
 //!
 //! - [`Catalog`] runs on every member. It is the replicated state machine that records files,
 //!   versions and replicas.
+//! - [`Datasets`] runs on every member too. It records named, exact lists of versions.
 //! - [`LocalReplicas`] runs on every member. It tracks the replicas on the local disk.
 //! - [`PendingUploads`] runs on the leader. It assigns blob ids and targets to new uploads.
 //! - [`Planner`] runs on the leader. It replicates new files and repairs under-replicated ones, on
@@ -37,6 +38,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod catalog;
+pub mod datasets;
 pub mod local_replicas;
 pub mod pending_uploads;
 pub(crate) mod placement;
@@ -45,6 +47,7 @@ mod transfers;
 pub mod upload;
 
 pub use self::catalog::{Catalog, VersionRecord};
+pub use self::datasets::Datasets;
 pub use self::local_replicas::{FetchReport, LocalReplicas};
 pub use self::pending_uploads::PendingUploads;
 pub use self::placement::{Candidates, Preference, Ring};

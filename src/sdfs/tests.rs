@@ -1,6 +1,7 @@
 //! Unit tests of the SDFS state machines. The tests of `dlc_node` and the simulator combine them.
 
 mod catalog;
+mod datasets;
 mod local_replicas;
 mod new_files;
 mod pending_uploads;

@@ -153,6 +153,7 @@ fn many(dir: &Path) {
     for number in 0..100 {
         random_file(&dir.join(format!("photo{number}.jpg")), MEGABYTE / 5);
     }
+    test_support::repeat_files(&dir.join("photo.jpg"), 100, 5000);
     let baseline = tcp_baseline(1000 * MEGABYTE);
     let ours = time(CLIENT_HOST, dir, &["upload_data", "photo.jpg", "5000"]);
     report("5,000 images of 200 KB", ours, baseline, 1.3);

@@ -63,7 +63,9 @@ fn an_onnx_file_is_published_on_its_first_use() {
     assert_eq!(labels("n3", "late", &cluster), "ijkl");
     cluster.ok("n2", &["models", "remove", "late"]);
 
-    cluster.ok("n1", &["upload_data", "bars/bar.png", "40"]);
+    draw_bars(&dir.join("many"));
+    test_support::repeat_files(&dir.join("many/bar.png"), 4, 40);
+    cluster.ok("n1", &["upload_data", "many/bar.png", "40"]);
     let submitted = cluster.json("n2", &["infer", "second/model.onnx", "bar.png", "3"]);
     let job = submitted["job"].as_u64().unwrap();
     cluster.wait_for_jobs("n1", TIMEOUT);

@@ -116,7 +116,9 @@ fn the_read_only_api_matches_the_commands() {
     let job = cluster.json("n1", &["infer", "lenet", "digit.png", "1"])["job"].take();
     cluster.wait_for_jobs("n1", TIMEOUT);
     cluster.ok("n1", &["delete", "digit0.png"]);
-    for command in ["ls", "store", "job_info", "status", "why/n1", &format!("tail/{job}/9")] {
+    for command in
+        ["ls", "store", "datasets", "job_info", "status", "why/n1", &format!("tail/{job}/9")]
+    {
         let path = format!("/api/{command}");
         wait_until(&path, TIMEOUT, || api(&path).1.to_string().contains("digit"));
         let (status, body) = get(addr, &path);
@@ -187,9 +189,8 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
         page.wait_for("document.querySelectorAll('[data-state=alive]').length === 5");
     }
     cluster.json("n1", &["train", "lenet"]);
-    // It keeps the jobs in progress, and the cluster under-replicated until it is deleted.
-    cluster.put_unreadable("n1", "digit100.png");
-    cluster.ok("n1", &["upload_data", "digits/digit.png", "100"]);
+    // It keeps the jobs in progress, and the cluster under-replicated until it is left out.
+    cluster.upload_with_unreadable("n1", "digits/digit.png", 100);
     let shows = |job, text| {
         format!("document.querySelector('.job[data-job=\"{job}\"]')?.innerText.includes('{text}')")
     };
@@ -209,7 +210,7 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
     for job in ["0", "1"] {
         cluster.ok("n1", &["cancel", job]);
     }
-    cluster.ok("n1", &["delete", "digit100.png"]);
+    cluster.ok("n1", &["upload_data", "digits/digit.png", "100"]);
     for page in &mut pages {
         page.wait_for("document.querySelector('[data-name=n3]').dataset.state === 'failed'");
         page.wait_for(&says("fully replicated"));

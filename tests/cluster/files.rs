@@ -88,27 +88,6 @@ fn unusual_names_and_sizes_work() {
 }
 
 #[test]
-fn a_bulk_upload_repeats_the_local_files_until_it_has_enough() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let cluster = Cluster::with_nodes(dir, 2);
-    std::fs::create_dir(dir.join("set")).unwrap();
-    for name in ["rose10.png", "rose2.png", "rose1.png", "tulip1.png"] {
-        write(&dir.join("set"), name, name.as_bytes());
-    }
-    assert_eq!(cluster.json("n1", &["upload_data", "set/rose.png", "5"])["uploaded"], 5);
-    for (number, expected) in
-        ["rose1.png", "rose2.png", "rose10.png", "rose1.png", "rose2.png"].iter().enumerate()
-    {
-        cluster.ok("n2", &["get", &format!("rose{number}.png"), "out"]);
-        assert_eq!(read(dir, "out"), expected.as_bytes());
-    }
-    let again = cluster.json("n1", &["upload_data", "set/rose.png", "6"]);
-    assert_eq!([&again["skipped"], &again["replaced"]], [5, 0], "{again}");
-    assert!(cluster.refused("n1", &["upload_data", "set/daisy.png", "5"]).contains("daisy*.png"));
-}
-
-#[test]
 fn ls_without_a_name_lists_all_files() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::with_nodes(dir.path(), 2);

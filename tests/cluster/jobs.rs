@@ -5,19 +5,13 @@ use std::path::Path;
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, wait_until};
 
-/// Uploads the digits with their `labels`, and two files that are not valid images.
-fn upload_labels_and_bad_files(cluster: &Cluster, dir: &Path, labels: &[u8]) {
-    let lines = (0..).zip(labels);
-    let lines = lines.map(|(number, label)| format!("digit{number}.png,{label}\n"));
-    let text = format!("file,label\n{}", lines.collect::<String>());
-    std::fs::write(dir.join("labels.csv"), text).unwrap();
-    let uploaded = cluster.json("n1", &["upload_data", "digit.png", "200"]);
-    assert_eq!(uploaded["labels"], 200, "{uploaded}");
-    std::fs::write(dir.join("text"), "this is not a picture").unwrap();
-    cluster.ok("n1", &["put", "text", "digit900.png"]);
+/// Uploads the digits with their labels, and two files that are not valid images.
+fn upload_labels_and_bad_files(cluster: &Cluster, dir: &Path) {
+    std::fs::write(dir.join("digit900.png"), "this is not a picture").unwrap();
     let whole = std::fs::read(dir.join("digit0.png")).unwrap();
-    std::fs::write(dir.join("cut"), &whole[..whole.len() / 2]).unwrap();
-    cluster.ok("n1", &["put", "cut", "digit901.png"]);
+    std::fs::write(dir.join("digit901.png"), &whole[..whole.len() / 2]).unwrap();
+    let uploaded = cluster.json("n1", &["upload_data", "digit.png", "202"]);
+    assert_eq!(uploaded["labels"], 200, "{uploaded}");
 }
 
 #[test]
@@ -36,10 +30,10 @@ fn a_job_classifies_digits_and_reports_invalid_inputs() {
         cluster.refused("n1", &["infer", "lenet", "digit.png", "5"]).contains("matches no file")
     );
     assert!(cluster.refused("n1", &["infer", "vgg", "digit.png", "5"]).contains("lenet"));
-    upload_labels_and_bad_files(&cluster, dir, &labels);
+    upload_labels_and_bad_files(&cluster, dir);
     assert_eq!(cluster.json("n3", &["infer", "lenet", "digit.png", "8"])["job"], 0);
-    let ended = cluster.json("n4", &["wait", "0"]);
-    assert_eq!((&ended["count"], &ended["errors"]), (&202.into(), &2.into()));
+    let ended = cluster.dlc("n4", &["wait", "0"]);
+    assert_eq!(ended.status, 3, "the job has error rows: {ended:?}");
     let rows = cluster.result("n1", 0);
     assert_eq!(rows.len(), 202);
     let correct = |(number, label): &(usize, &u8)| {
@@ -95,8 +89,7 @@ fn jobs_can_be_paused_resumed_and_cancelled_from_any_node() {
     }
     let cluster = Cluster::with_nodes(dir.path(), 2);
     cluster.ok("n1", &["train", "lenet"]);
-    cluster.put_unreadable("n1", "digit100.png");
-    cluster.ok("n1", &["upload_data", "digit.png", "100"]);
+    cluster.upload_with_unreadable("n1", "digit.png", 100);
     cluster.ok("n1", &["infer", "lenet", "digit.png", "1"]);
     wait_until("the job has a row", TIMEOUT, || cluster.finished_queries("n1")[0] > 0);
     let status = |args: &[&str]| cluster.json("n2", args)["status"].clone();

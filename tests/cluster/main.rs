@@ -10,6 +10,7 @@ mod connectivity;
 mod console;
 mod custom_models;
 mod dashboard;
+mod datasets;
 mod disks;
 mod exporters;
 mod failures;

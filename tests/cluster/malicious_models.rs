@@ -100,6 +100,8 @@ fn a_model_that_fails_after_warm_up_fails_only_the_triggering_images() {
             assert!(output.status == 3 && rows[2].contains(reason), "{output:?}");
         }
         // This job would take many minutes, but must not starve other jobs.
+        std::fs::copy(dir.join("white.png"), dir.join("white0.png")).unwrap();
+        test_support::repeat_files(&dir.join("white.png"), 1, 500);
         cluster.ok("n1", &["upload_data", "white.png", "500"]);
         cluster.ok("n1", &["infer", "endless", "white.png", "100"]);
         std::fs::write(dir.join("good.onnx"), columns(3, 4)).unwrap();

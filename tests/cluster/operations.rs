@@ -65,6 +65,7 @@ fn classify_works_while_the_job_queue_is_full() {
     let mut cluster = Cluster::with_nodes(dir, 1);
     cluster.ok("n1", &["train", "resnet50"]);
     // Large enough that no job finishes before the test does.
+    test_support::repeat_files(&dir.join("digit.png"), 1, 2000);
     cluster.ok("n1", &["upload_data", "digit.png", "2000"]);
     let node = cluster.nodes.get_mut("n1").unwrap();
     (0..1000).for_each(|_| node.write_line("infer resnet50 digit.png 1"));

@@ -7,7 +7,7 @@ use test_support::{Cluster, TIMEOUT, Terminal, wait_until};
 fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    if write_digits(dir, Split::Test, 100).is_none() {
+    if write_digits(dir, Split::Test, 1000).is_none() {
         return;
     }
     let mut cluster = Cluster::new(dir);
@@ -108,12 +108,12 @@ fn check_jobs(terminal: &mut Terminal, cluster: &Cluster) {
         ("upload_data digit.png 1000", "dataset uploaded successfully"),
         ("train lenet", "Models are ready for inference"),
         ("infer lenet digit.png 50", "`wait 0` shows its progress"),
-        ("wait 0", "`get 0.csv LOCAL` downloads its 1,000 rows"),
+        ("wait 0", "`results 0 FILE` writes its 1,000 rows"),
         ("tail 0 3", "digit999.png"),
         ("get 0.csv rows.csv", "File downloaded successfully"),
     ];
     check_outputs(terminal, &completed);
-    cluster.put_unreadable("n1", "digit1000.png");
+    cluster.upload_with_unreadable("n1", "digit.png", 1000);
     check_outputs(terminal, &[("infer lenet digit.png 50", "job 1")]);
     wait_until("the job has rows", TIMEOUT, || cluster.finished_queries("n1")[1] > 0);
     let in_progress = [

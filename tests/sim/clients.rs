@@ -14,6 +14,7 @@ use dlc_protocol::scheduler::{BatchJob, JobCommand, Model, ModelSource, OutputKi
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version};
 
+use crate::datasets::DatasetHistory;
 use crate::event_loop::Sim;
 use crate::history::{Histories, History};
 use crate::host::ReplyHandler;
@@ -33,6 +34,7 @@ pub struct Clients {
     /// Acknowledged jobs, with their datasets.
     pub jobs: Vec<(JobId, String)>,
     pub controls: ControlHistory,
+    pub dataset: DatasetHistory,
     /// For each job, the highest count of finished queries that any client has seen.
     pub highest_counts: BTreeMap<JobId, u64>,
     /// Number of ephemeral jobs started.
@@ -226,7 +228,10 @@ impl Sim {
         self.send_request(host, Request::Change(id, submit.into()), move |sim, reply| {
             let submissions = &mut sim.clients.submissions;
             if let Some(Reply::Refused(
-                Refusal::UnknownModel { .. } | Refusal::EmptyDataset(_) | Refusal::NotShared(_),
+                Refusal::UnknownModel { .. }
+                | Refusal::EmptyDataset(_)
+                | Refusal::NotShared(_)
+                | Refusal::Dataset(_),
             )) = reply
             {
                 submissions.cancel(submission);

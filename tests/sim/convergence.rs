@@ -229,6 +229,8 @@ impl Sim {
                 sim.finish_audit_step();
             });
         }
+        self.check_ok("P7", self.check_dataset_jobs(leader));
+        self.check_ok("P11", self.check_final_dataset(leader));
         for job in jobs {
             let result = self.find_result_error(leader, job);
             self.check_ok("P7", result);

@@ -29,7 +29,7 @@ pub fn apply_scenario(plan: &mut Plan) {
         (at(250), Operation::Get(0, 2)),
         (at(350), Operation::Delete(0)),
         (at(450), Operation::Put(0, 100)),
-        (at(500), Operation::Upload("set0.png".into(), 20)),
+        (at(500), Operation::PutMatching("set0.png".into(), 20)),
         (at(1_000), Operation::Put(1, 4_000)),
         (at(1_100), Operation::Infer("set0.png".into(), 3, 1)),
         (at(1_300), Operation::Delete(1)),

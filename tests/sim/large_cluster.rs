@@ -20,7 +20,7 @@ fn apply_scenario(plan: &mut Plan) {
     plan.service_time = Duration::from_millis(900);
     plan.disk_latency_factor = 1;
     plan.operations = vec![
-        (seconds(10), Operation::Upload("set0.png".into(), FILES)),
+        (seconds(10), Operation::PutMatching("set0.png".into(), FILES)),
         (seconds(16), Operation::Infer("set0.png".into(), 2, 1)),
         (seconds(16), Operation::Classify(FILES, u64::MAX)),
         (seconds(26), Operation::JobStats),

@@ -22,6 +22,7 @@ mod connections;
 mod connectivity;
 mod convergence;
 mod crash_points;
+mod datasets;
 mod deletions;
 mod disk;
 mod disk_faults;

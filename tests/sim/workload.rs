@@ -7,6 +7,7 @@ use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::{FileName, Rng, Time};
 
 use crate::clients::FileContent;
+use crate::datasets::{self, DatasetOperation};
 use crate::event_loop::Sim;
 use crate::faults::Fault;
 use crate::job_controls;
@@ -39,8 +40,10 @@ pub enum Operation {
     KeepVersions(u64),
     /// `ls`
     List(u64),
-    /// Uploads this many files of a dataset at once.
-    Upload(String, u64),
+    /// Puts this many files that match a pattern, all at once.
+    PutMatching(String, u64),
+    /// `upload_data` or `delete --dataset`
+    Dataset(DatasetOperation),
     /// Submits a job on a dataset, with a batch size and a weight.
     Infer(String, u32, u32),
     /// `pause`, `resume`, `cancel` or `weight` for one of the submitted jobs.
@@ -115,7 +118,7 @@ impl Plan {
         for set in 0..sets {
             let at = rng.duration_between(OPERATIONS_FROM, Duration::from_secs(11));
             let files = 20 + rng.below(60);
-            operations.push((at, Operation::Upload(format!("set{set}.png"), files)));
+            operations.push((at, Operation::PutMatching(format!("set{set}.png"), files)));
             for _ in 0..1 + rng.below(2) {
                 let at = rng.duration_between(Duration::from_secs(12), Duration::from_secs(38));
                 let batch = match rng.below(8) {
@@ -147,6 +150,9 @@ impl Plan {
         }
         if rng.chance(50) {
             operations.extend(shares::operations(rng, nodes));
+        }
+        if rng.chance(50) {
+            operations.extend(datasets::operations(rng));
         }
         operations.sort_by_key(|(at, _)| *at);
         let disk_slowness = [1, 1, 1, 5, 30][rng.below(5) as usize];
@@ -270,7 +276,8 @@ impl Sim {
             Operation::Delete(index) => self.delete(host, file_name(index)),
             Operation::KeepVersions(newest) => self.keep_versions(host, newest),
             Operation::List(index) => self.list(host, file_name(index)),
-            Operation::Upload(dataset, count) => self.upload_data(host, dataset, count),
+            Operation::PutMatching(pattern, count) => self.put_matching(host, pattern, count),
+            Operation::Dataset(operation) => self.change_dataset(operation),
             Operation::Infer(dataset, batch, weight) => {
                 let model = if batch % 2 == 0 { "lenet" } else { "resnet50" };
                 self.infer(host, model, dataset, batch, weight);
@@ -283,9 +290,9 @@ impl Sim {
         }
     }
 
-    fn upload_data(&mut self, host: HostId, dataset: String, count: u64) {
-        self.count_started("upload_data");
-        let stem = dataset.trim_end_matches(".png").to_string();
+    fn put_matching(&mut self, host: HostId, pattern: String, count: u64) {
+        self.count_started("put of many files");
+        let stem = pattern.trim_end_matches(".png").to_string();
         let files = (0..count)
             .map(|index| {
                 let name = FileName::new(&format!("{stem}-{index}.png")).expect("valid name");
@@ -297,14 +304,14 @@ impl Sim {
             files,
             Box::new(move |sim, receipts| {
                 if receipts.is_some() {
-                    return sim.count_succeeded("upload_data");
+                    return sim.count_succeeded("put of many files");
                 }
                 if sim.now < Time(0) + HEAL_AT {
                     let backoff = Duration::from_secs(1);
                     let host = sim.random_member();
                     sim.after(backoff, move |sim| {
                         if let Some(host) = host {
-                            sim.upload_data(host, dataset, count);
+                            sim.put_matching(host, pattern, count);
                         }
                     });
                 }

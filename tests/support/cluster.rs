@@ -259,14 +259,16 @@ impl Cluster {
         });
     }
 
-    /// Stores a file as `name`, and then deletes all its replicas from disk.
+    /// Uploads the first `count` numbered files of `pattern` and one more, whose replicas it then
+    /// deletes from disk.
     ///
     /// A job retries such an input for a minute, so it stays in progress however fast the machine
     /// is.
-    pub fn put_unreadable(&self, node: &str, name: &str) {
+    pub fn upload_with_unreadable(&self, node: &str, pattern: &str, count: usize) {
         const CONTENT: &[u8] = b"no replica of this file is left";
-        std::fs::write(self.dir.join("unreadable"), CONTENT).expect("failed to write the file");
-        self.ok(node, &["put", "unreadable", name]);
+        let path = crate::numbered_files::numbered(&self.dir.join(pattern), count);
+        std::fs::write(path, CONTENT).expect("failed to write the file");
+        self.ok(node, &["upload_data", pattern, &(count + 1).to_string()]);
         // Some nodes may not be in `self.nodes`.
         for entry in std::fs::read_dir(&self.dir).expect("failed to list the directory").flatten() {
             for blob in self.blobs(&entry.file_name().to_string_lossy()) {

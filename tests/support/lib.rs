@@ -10,6 +10,7 @@ pub mod forge;
 pub mod measurements;
 pub mod models;
 pub mod namespaces;
+mod numbered_files;
 pub mod onnx;
 mod photographs;
 mod process;
@@ -46,6 +47,7 @@ pub use self::cluster::{
     Cluster, Failure, Output, dlc, dlc_command, introducer_command, node_names,
 };
 pub use self::disk::{Disk, FreezeGuard};
+pub use self::numbered_files::repeat_files;
 pub use self::photographs::{
     flowers_dir, sample_images, test_split, upscale_to_camera_size, write_examples,
 };

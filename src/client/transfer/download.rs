@@ -18,9 +18,9 @@ use crate::error::TransferError;
 use crate::{Client, ClientError};
 
 /// Attempts to locate and read a file. Replicas move, so a later lookup may return better sources.
-const LOCATE_ATTEMPTS_MAX: u32 = 3;
+pub(crate) const LOCATE_ATTEMPTS_MAX: u32 = 3;
 /// Delay between these attempts.
-const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Which catalog a lookup reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub(crate) fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, C
 ///
 /// # Errors
 /// A local file cannot be written.
-pub fn save_each(
+pub(crate) fn save_each(
     dialer: &Dialer,
     files: &[LocatedBlob],
     paths: &[PathBuf],

@@ -12,8 +12,8 @@ use dlc_protocol::client::{ReadRequest, Reply};
 use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::FileName;
 
-pub(crate) use self::download::read;
-pub use self::download::{Consistency, get, save_each};
+pub use self::download::{Consistency, get};
+pub(crate) use self::download::{LOCATE_ATTEMPTS_MAX, LOCATE_RETRY_DELAY, read, save_each};
 pub use self::upload::{Content, put, put_one};
 use crate::{Client, ClientError, ask};
 

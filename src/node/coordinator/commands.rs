@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::client::{
-    LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
-};
+use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest};
+use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
@@ -27,8 +26,6 @@ use crate::state::ApplyOutcome;
 
 /// Maximum number of pending requests. Beyond that, the forwarding node is told to retry.
 const PENDING_MAX: usize = 10_000;
-/// Maximum number of files in one `Delete`: a page of a dataset, and its labels.
-const DELETE_FILES_MAX: usize = LOCATED_MAX + 1;
 /// Maximum size of an encoded change from a client. The rest of a frame is left for what the
 /// coordinator adds: the replicas of uploads, and the headers of the entry and of its message.
 const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
@@ -204,8 +201,12 @@ impl Coordinator {
                 check_not_reserved(
                     names.iter().filter(|it| matches!(it.role(), FileRole::JobPart(_))),
                 )?;
-                check_file_count(names.len(), DELETE_FILES_MAX)
+                check_file_count(names.len(), PUT_FILES_MAX)
             }
+            Change::Dataset(DatasetCommand::Append { files, .. }) => {
+                check_file_count(files.len(), PUT_FILES_MAX)
+            }
+            Change::Dataset(_) => Ok(()),
             Change::Catalog(Adopt(_) | EndRebuild) if !ctx.state.is_rebuilding => {
                 Err(Refusal::NotRebuilding)
             }

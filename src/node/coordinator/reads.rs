@@ -4,6 +4,7 @@ use dlc_protocol::client::{
     JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
+use dlc_protocol::datasets::{DatasetFile, DatasetPage};
 use dlc_protocol::log::Change;
 use dlc_protocol::results::segments_prefix;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
@@ -11,6 +12,7 @@ use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
 use dlc_protocol::types::{DiskState, FileName, JobId};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::catalog::VersionRecord;
+use dlc_sdfs::datasets::Dataset;
 use dlc_sdfs::planner::Shortage;
 
 use super::Coordinator;
@@ -25,9 +27,14 @@ impl Coordinator {
         let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
         Ok(match request {
             ReadRequest::Locate { name, max_versions: newest } => ctx.locate(name, *newest),
-            ReadRequest::LocateDataset { dataset, after } => {
-                self.locate_dataset(ctx, dataset, after.as_ref())
+            ReadRequest::LocateMatching { pattern, after } => {
+                self.locate_matching(ctx, pattern, after.as_ref())
             }
+            ReadRequest::LocateDataset { dataset, offset } => {
+                let dataset = ctx.state.datasets.find(dataset)?;
+                Reply::DatasetPage(dataset.map(|it| self.locate_dataset(ctx, it, *offset)))
+            }
+            ReadRequest::Datasets => Reply::Datasets(ctx.state.datasets.describe()),
             ReadRequest::Replicas(name) => {
                 let record = catalog.newest(name).ok_or(Refusal::NotFound(name.clone()));
                 Reply::Located(vec![self.locate_readable(ctx, record?)])
@@ -61,15 +68,25 @@ impl Coordinator {
         LocatedVersion { version: record.version, file }
     }
 
-    fn locate_dataset(&self, ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {
-        let found = ctx.state.catalog.matching_after(dataset, after);
+    fn locate_matching(&self, ctx: &Context, pattern: &str, after: Option<&FileName>) -> Reply {
+        let found = ctx.state.catalog.matching_after(pattern, after);
         let located =
             Vec::from_iter(found.take(LOCATED_MAX).map(|record| self.locate_readable(ctx, record)));
-        if located.is_empty() && after.is_none() && !dataset.is_empty() {
-            Reply::Refused(Refusal::EmptyDataset(dataset.into()))
+        if located.is_empty() && after.is_none() && !pattern.is_empty() {
+            Reply::Refused(Refusal::EmptyDataset(pattern.into()))
         } else {
             Reply::Located(located)
         }
+    }
+
+    fn locate_dataset(&self, ctx: &Context, dataset: &Dataset, offset: usize) -> DatasetPage {
+        let locate = |(index, blob)| {
+            let located = self.locate_readable(ctx, ctx.state.catalog.record(blob)?);
+            Some(DatasetFile { located, truth: dataset.truth(index).map(|it| it.to_string()) })
+        };
+        let blobs = dataset.blobs.iter().enumerate().skip(offset).take(LOCATED_MAX);
+        let files = blobs.filter_map(locate).collect();
+        DatasetPage { upload: dataset.upload, prefix: dataset.prefix.clone(), files }
     }
 
     /// Fails if a job is stuck because every live node has rejected its model.

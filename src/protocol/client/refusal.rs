@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::datasets::DatasetRefusal;
 use crate::membership::{JoinRefusal, JoinStatus};
 use crate::scheduler::LoadFailure;
 use crate::text::list;
@@ -231,6 +232,9 @@ pub enum Refusal {
     /// I/O or inference has failed in a driver, outside the state machines. Carries its diagnostic.
     #[error("{0}")]
     Failed(String),
+    /// The request concerns an uploaded dataset.
+    #[error(transparent)]
+    Dataset(#[from] DatasetRefusal),
 }
 
 fn unknown_model_advice(model: &str) -> &'static str {

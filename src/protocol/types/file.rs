@@ -99,15 +99,6 @@ impl FileName {
         FileName { text: format!("{job}.csv/{part}").into(), role: FileRole::JobPart(job) }
     }
 
-    /// Returns the name of the file with the ground-truth labels of `dataset`. If that file exists,
-    /// jobs over the dataset are scored against it.
-    ///
-    /// # Errors
-    /// The result is not a valid name, for example because it is too long.
-    pub fn for_labels(dataset: &str) -> Result<FileName, NameError> {
-        FileName::new(&format!("labels/{dataset}.csv"))
-    }
-
     /// Returns what the file is for.
     pub fn role(&self) -> FileRole {
         self.role

@@ -25,6 +25,7 @@ pub fn measure(dir: &Path) {
         let file = |stem: &str| files.join(format!("{stem}{number}.png"));
         std::fs::copy(file("digit"), file("small")).expect("copy the file");
     }
+    test_support::repeat_files(&files.join("digit.png"), SMALL_INPUTS, INPUTS);
     let cluster = Cluster::with_nodes(&dir.join("many-cluster"), 1);
     cluster.ok("n1", &["train", "lenet"]);
     let upload = |stem: &str, count: usize| {

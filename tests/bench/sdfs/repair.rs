@@ -31,6 +31,7 @@ pub fn measure(dir: &Path) {
         let content = vec![number as u8; 300];
         std::fs::write(dir.join(format!("digit{number}.png")), content).expect("write the file");
     }
+    test_support::repeat_files(&dir.join("digit.png"), 100, SMALL_FILES);
     cluster.ok("n1", &["upload_data", "digit.png", &SMALL_FILES.to_string()]);
     wait_for_repair(&cluster, "n1");
     let repair = kill_holder(&mut cluster, "digit0.png");

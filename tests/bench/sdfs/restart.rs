@@ -22,6 +22,7 @@ pub fn measure(dir: &Path) {
     let mut cluster = Cluster::without_models(dir);
     cluster.start_nodes(1);
     std::fs::write(dir.join("digit0.png"), CONTENT).expect("write the file");
+    test_support::repeat_files(&dir.join("digit.png"), 1, files);
     cluster.ok("n1", &["upload_data", "digit.png", &files.to_string()]);
     let last_file = format!("digit{}.png", files - 1);
     // On another port, the node would first spend seconds looking for a member at the old one.

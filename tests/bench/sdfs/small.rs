@@ -16,6 +16,7 @@ pub fn measure(dir: &Path) {
         let content = vec![number as u8; 300];
         std::fs::write(dir.join(format!("digit{number}.png")), content).expect("write the file");
     }
+    test_support::repeat_files(&dir.join("digit.png"), 100, FILES);
     let mut uploads = Vec::new();
     let mut upload_baselines = Vec::new();
     let mut downloads = Vec::new();

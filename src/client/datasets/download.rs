@@ -1,0 +1,210 @@
+//! Downloads all files of a dataset to a directory.
+//!
+//! The coordinator lists the files and their replicas. Each of several threads reads its part over
+//! shared connections, because a connection per small file would cost more than the transfer.
+
+use std::collections::HashSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use dlc_protocol::datasets::DatasetFile;
+use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
+use dlc_protocol::types::FileName;
+use dlc_source::LABELS_FILE;
+use dlc_util::atomic_file;
+use indicatif::ProgressBar;
+use rayon::prelude::*;
+
+use super::pages::{Cursor, Page};
+use crate::error::{DatasetError, TransferError};
+use crate::transfer::{self, LOCATE_ATTEMPTS_MAX, LOCATE_RETRY_DELAY};
+use crate::{Client, ClientError};
+
+/// Where the ground-truth labels are after a [`download`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LabelsFile {
+    /// There are none, or the names of the subdirectories give them.
+    NotNeeded,
+    /// In this `labels.csv`.
+    Written(PathBuf),
+    /// Nowhere, because this `labels.csv` exists with other content.
+    Occupied(PathBuf),
+}
+
+/// Downloads the files of `dataset` to their relative paths in `directory`, which it creates if it
+/// is missing, but not its parents. Advances `bar` by one per file.
+///
+/// # Errors
+/// A name or a link would lead out of `directory`, a file has no readable replica or cannot be
+/// written, or as for [`files`](super::files). The files that are complete remain.
+pub fn download(
+    client: &mut Client,
+    dataset: &str,
+    directory: &Path,
+    bar: &ProgressBar,
+) -> Result<LabelsFile, ClientError> {
+    let mut labels = LabelTable::new();
+    let mut page = Cursor::Start.read(client, dataset)?;
+    while !page.files.is_empty() {
+        bar.inc_length(page.files.len() as u64);
+        for file in &page.files {
+            let name = &file.located.file.blob.name;
+            labels.add(relative_path(&page.prefix, name, directory)?, file.truth.as_deref());
+        }
+        let next = download_page(client, dataset, directory, page, bar)?;
+        page = next.read(client, dataset)?;
+    }
+    labels.save(directory)
+}
+
+/// Downloads the files of `page`, and returns the position of the next one.
+fn download_page(
+    client: &mut Client,
+    dataset: &str,
+    directory: &Path,
+    mut page: Page,
+    bar: &ProgressBar,
+) -> Result<Cursor, ClientError> {
+    let mut saved: HashSet<FileName> = HashSet::new();
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        page.files.retain(|it| !saved.contains(&it.located.file.blob.name));
+        let results = save_all(client, directory, &page, bar)?;
+        let mut failed = None;
+        for (DatasetFile { located, .. }, is_saved) in page.files.into_iter().zip(results) {
+            if is_saved {
+                saved.insert(located.file.blob.name);
+            } else {
+                failed.get_or_insert(located);
+            }
+        }
+        match failed {
+            None => return Ok(page.next),
+            Some(LocatedVersion { version, file }) if attempts == LOCATE_ATTEMPTS_MAX => {
+                let name = file.blob.name;
+                return Err(TransferError::UnreadableVersion { name, version }.into());
+            }
+            // The replicas may have moved, so locate the files again.
+            Some(_) => std::thread::sleep(LOCATE_RETRY_DELAY),
+        }
+        page = page.again.read(client, dataset)?;
+    }
+}
+
+/// Tries each file of `page` once, and returns whether it was saved.
+fn save_all(
+    client: &Client,
+    directory: &Path,
+    page: &Page,
+    bar: &ProgressBar,
+) -> Result<Vec<bool>, ClientError> {
+    let files: Vec<LocatedBlob> = page.files.iter().map(|it| it.located.file.clone()).collect();
+    let paths = prepare_paths(directory, &page.prefix, &files)?;
+    let dialer = client.dialer();
+    let save = |(files, paths)| transfer::save_each(dialer, files, paths, bar);
+    // For small files, local file system calls take longer than the transfer.
+    let chunk_size = files.len().div_ceil(rayon::current_num_threads()).max(1);
+    let chunks = files.par_chunks(chunk_size).zip(paths.par_chunks(chunk_size));
+    let results: Vec<Vec<_>> = chunks.map(save).collect::<Result<_, _>>()?;
+    Ok(results.iter().flatten().map(Result::is_ok).collect())
+}
+
+/// Returns the local path of each file, and creates the directories. Follows no link below
+/// `directory`.
+fn prepare_paths(
+    directory: &Path,
+    prefix: &str,
+    files: &[LocatedBlob],
+) -> Result<Vec<PathBuf>, DatasetError> {
+    create_directory(directory)?;
+    let mut prepared = HashSet::new();
+    let mut paths = Vec::with_capacity(files.len());
+    for file in files {
+        let relative = relative_path(prefix, &file.blob.name, directory)?;
+        for (slash, _) in relative.match_indices('/') {
+            if prepared.insert(&relative[..slash]) {
+                create_directory(&refuse_link(directory.join(&relative[..slash]))?)?;
+            }
+        }
+        paths.push(refuse_link(directory.join(relative))?);
+    }
+    Ok(paths)
+}
+
+/// Returns `name` without `prefix`. Rejects a result that is not a path below `directory`.
+fn relative_path<'a>(
+    prefix: &str,
+    name: &'a FileName,
+    directory: &Path,
+) -> Result<&'a str, DatasetError> {
+    let is_below = |path: &&str| path.split('/').all(|it| !matches!(it, "" | "." | ".."));
+    let relative = name.as_str().strip_prefix(prefix).filter(is_below);
+    relative.ok_or_else(|| DatasetError::UnsafeName { name: name.clone(), path: directory.into() })
+}
+
+fn refuse_link(path: PathBuf) -> Result<PathBuf, DatasetError> {
+    if path.is_symlink() { Err(DatasetError::Link(path)) } else { Ok(path) }
+}
+
+fn create_directory(path: &Path) -> Result<(), DatasetError> {
+    match std::fs::create_dir(path) {
+        Err(cause) if !path.is_dir() => {
+            Err(DatasetError::CreateDirectory { path: path.into(), cause })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The `labels.csv` of the files so far.
+struct LabelTable {
+    rows: csv::Writer<Vec<u8>>,
+    has_labels: bool,
+    /// Whether each file's label is the subdirectory that it is below.
+    matches_subdirectories: bool,
+}
+
+impl LabelTable {
+    fn new() -> LabelTable {
+        let rows = csv::Writer::from_writer(b"file,label\n".to_vec());
+        LabelTable { rows, has_labels: false, matches_subdirectories: true }
+    }
+
+    fn add(&mut self, file: &str, truth: Option<&str>) {
+        self.matches_subdirectories &= truth == file.split_once('/').map(|(first, _)| first);
+        if let Some(label) = truth {
+            self.has_labels = true;
+            self.rows.write_record([file, label]).expect("a vector accepts any row");
+        }
+    }
+
+    /// Writes the table if the labels would otherwise be lost. Never replaces a file.
+    fn save(self, directory: &Path) -> Result<LabelsFile, ClientError> {
+        if !self.has_labels || self.matches_subdirectories {
+            return Ok(LabelsFile::NotNeeded);
+        }
+        let path = directory.join(LABELS_FILE);
+        let table = self.rows.into_inner().expect("a vector accepts any row");
+        if path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            atomic_file::write(&path, &table)?;
+        } else if !path.is_file() || std::fs::read(&path).ok() != Some(table) {
+            return Ok(LabelsFile::Occupied(path));
+        }
+        Ok(LabelsFile::Written(path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_leads_out_of_the_directory() {
+        let is_safe =
+            |name| relative_path("d/", &FileName::new(name).unwrap(), ".".as_ref()).is_ok();
+        assert!(is_safe("d/a/..b/c.png"));
+        for name in ["d/../x", "d/a/../../x", "d//etc/x", "d/", "d/a/", "d/.", "e/x"] {
+            assert!(!is_safe(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Selects the local files of a dataset, and checks their names before anything is uploaded.
+
+use std::ffi::{OsStr, OsString};
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use dlc_protocol::datasets::DATASET_FILES_MAX;
+use dlc_protocol::listing::RelativePath;
+use dlc_protocol::patterns::{Pattern, compare_natural};
+use dlc_protocol::types::{FileName, FileRole};
+use dlc_source::{FileError, Labels, LabelsError, Root, SourceError, Walk};
+
+use crate::error::{DatasetError, UnusableFile};
+
+/// The local files that [`upload`](super::upload) makes a dataset. There is at least one.
+#[derive(Debug)]
+pub struct LocalDataset {
+    /// The dataset's name.
+    pub name: FileName,
+    /// The directory that the files are below.
+    pub directory: PathBuf,
+    /// Why the `labels.csv` in that directory is not used, if it is unusable.
+    pub labels_error: Option<LabelsError>,
+    /// What the SDFS names have before the relative paths: `NAME/`, or nothing.
+    pub(super) prefix: String,
+    pub(super) files: Vec<LocalFile>,
+}
+
+#[derive(Debug)]
+pub(super) struct LocalFile {
+    /// Its name in SDFS.
+    pub(super) name: FileName,
+    pub(super) truth: Option<String>,
+}
+
+/// A path below the directory, and the reason if it cannot be read.
+struct Candidate {
+    path: RelativePath,
+    error: Option<FileError>,
+}
+
+impl LocalDataset {
+    /// Selects the first `limit` images below `directory`, as a job that reads it in place would.
+    /// The default `name` is the last component of `directory`.
+    ///
+    /// # Errors
+    /// The directory cannot be listed or has no images, the name is invalid, or a selected file is
+    /// unreadable or has a name that SDFS cannot hold.
+    pub fn from_tree(
+        directory: &Path,
+        name: Option<&str>,
+        limit: usize,
+    ) -> Result<LocalDataset, DatasetError> {
+        let name = parse_name(&name.map_or_else(|| last_component(directory), OsString::from))?;
+        let mut candidates = Vec::new();
+        for entry in Walk::new(Root::local(directory)?, None)?.take(limit) {
+            let entry = entry?;
+            candidates.push(Candidate { path: entry.path, error: entry.stamp.err() });
+        }
+        if candidates.is_empty() {
+            return Err(DatasetError::NoImages(directory.into()));
+        }
+        let prefix = format!("{name}/");
+        LocalDataset::new(directory, name, prefix, candidates)
+    }
+
+    /// Selects the first `limit` files in `directory` that match `pattern`, in natural order. They
+    /// keep their names in SDFS, below `name` if there is one. The default name is `pattern`.
+    ///
+    /// # Errors
+    /// As for [`LocalDataset::from_tree`].
+    pub fn from_pattern(
+        directory: &Path,
+        pattern: &str,
+        name: Option<&str>,
+        limit: usize,
+    ) -> Result<LocalDataset, DatasetError> {
+        let candidates = find_matching(directory, pattern, limit)?;
+        let dataset = parse_name(name.unwrap_or(pattern).as_ref())?;
+        let prefix = if name.is_some() { format!("{dataset}/") } else { String::new() };
+        LocalDataset::new(directory, dataset, prefix, candidates)
+    }
+
+    fn new(
+        directory: &Path,
+        name: FileName,
+        prefix: String,
+        candidates: Vec<Candidate>,
+    ) -> Result<LocalDataset, DatasetError> {
+        if candidates.len() > DATASET_FILES_MAX {
+            return Err(DatasetError::TooManyFiles(directory.into()));
+        }
+        let labels = match Labels::load(&Root::local(directory)?) {
+            Err(LabelsError::Unreadable(SourceError::Root(error))) => return Err(error.into()),
+            labels => labels,
+        };
+        let mut files = Vec::with_capacity(candidates.len());
+        let mut unusable = Vec::new();
+        for Candidate { path, error } in candidates {
+            let truth = labels.as_ref().ok().and_then(|labels| labels.get(&path));
+            match (sdfs_name(&prefix, &path), error) {
+                (_, Some(cause)) => unusable.push(UnusableFile::Unreadable { path, cause }),
+                (None, None) => unusable.push(UnusableFile::Name(path)),
+                (Some(name), None) => files.push(LocalFile { name, truth }),
+            }
+        }
+        let directory = directory.into();
+        if !unusable.is_empty() {
+            return Err(DatasetError::UnusableFiles { directory, files: unusable });
+        }
+        Ok(LocalDataset { name, directory, labels_error: labels.err(), prefix, files })
+    }
+
+    /// Returns the number of files.
+    pub fn file_count(&self) -> usize {
+        self.files.len()
+    }
+
+    /// Returns the number of files with a ground-truth label.
+    pub fn labelled_count(&self) -> usize {
+        self.files.iter().filter(|file| file.truth.is_some()).count()
+    }
+
+    pub(super) fn path_of(&self, file: &LocalFile) -> PathBuf {
+        self.directory.join(&file.name.as_str()[self.prefix.len()..])
+    }
+}
+
+/// Returns the name of `directory`, also if it is given as `.`. The root directory has none.
+fn last_component(directory: &Path) -> OsString {
+    let name = |path: &Path| path.file_name().map(OsString::from);
+    name(directory).or_else(|| name(&directory.canonicalize().ok()?)).unwrap_or_default()
+}
+
+/// Rejects the names that `infer` would take for a directory or an address.
+fn parse_name(text: &OsStr) -> Result<FileName, DatasetError> {
+    let name = text.to_str().map(|name| name.trim_end_matches('/'));
+    let name = name.filter(|name| !name.starts_with('/') && !name.contains("://"));
+    let name = name.and_then(|name| FileName::new(name).ok());
+    name.ok_or_else(|| DatasetError::InvalidName(text.into()))
+}
+
+fn sdfs_name(prefix: &str, path: &RelativePath) -> Option<FileName> {
+    let name = FileName::new(&format!("{prefix}{}", str::from_utf8(&path.0).ok()?)).ok()?;
+    (name.role() == FileRole::User).then_some(name)
+}
+
+fn find_matching(
+    directory: &Path,
+    pattern: &str,
+    limit: usize,
+) -> Result<Vec<Candidate>, DatasetError> {
+    let list_error = |cause| DatasetError::List { path: directory.into(), cause };
+    let pattern = Pattern::new(pattern);
+    let mut names: Vec<OsString> = Vec::new();
+    for entry in std::fs::read_dir(directory).map_err(list_error)? {
+        let name = entry.map_err(list_error)?.file_name();
+        if pattern.matches(&name.to_string_lossy()) {
+            names.push(name);
+        }
+    }
+    names.sort_by(|a, b| compare_natural(a.as_bytes(), b.as_bytes()));
+    let candidate = |name: OsString| {
+        let error = match std::fs::metadata(directory.join(&name)) {
+            Ok(metadata) if metadata.is_dir() => return None,
+            Ok(metadata) => (!metadata.is_file()).then_some(FileError::NotRegular),
+            Err(error) if error.kind() == ErrorKind::NotFound => Some(FileError::Missing),
+            // The upload reports why it cannot open the file.
+            Err(_) => None,
+        };
+        Some(Candidate { path: RelativePath(name.as_bytes().into()), error })
+    };
+    let candidates: Vec<Candidate> = names.into_iter().filter_map(candidate).take(limit).collect();
+    if candidates.is_empty() {
+        let glob = format!("{}*{}", pattern.stem(), pattern.extension());
+        return Err(DatasetError::NoFiles { path: directory.into(), glob });
+    }
+    Ok(candidates)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn directory_with(files: &[&str]) -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        for file in files {
+            let path = directory.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "x").unwrap();
+        }
+        directory
+    }
+
+    /// Returns `NAME=LABEL` for each file.
+    fn describe(dataset: &LocalDataset) -> Vec<String> {
+        let line = |it: &LocalFile| format!("{}={}", it.name, it.truth.as_deref().unwrap_or(""));
+        dataset.files.iter().map(line).collect()
+    }
+
+    #[test]
+    fn a_pattern_selects_files_in_natural_order_under_their_own_names() {
+        let root = directory_with(&["a10.png", "a2.png", "a.png", "a1.jpg", "b1.png", "a3.png/x"]);
+        std::fs::write(root.path().join("labels.csv"), "file,label\na2.png,two\n").unwrap();
+        let select = |pattern, name, limit| {
+            let dataset = LocalDataset::from_pattern(root.path(), pattern, name, limit);
+            dataset.map(|it| describe(&it)).map_err(|error| error.to_string())
+        };
+        assert_eq!(select("a.png", None, 9).unwrap(), ["a.png=", "a2.png=two", "a10.png="]);
+        assert_eq!(select("a.png", Some("set/"), 2).unwrap(), ["set/a.png=", "set/a2.png=two"]);
+        assert!(select("rose.png", None, 9).unwrap_err().contains("rose*.png"));
+        for name in ["", "/data", "s3://bucket", "a\nb"] {
+            assert!(select("a.png", Some(name), 9).unwrap_err().contains("--name"), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_tree_is_named_after_its_directory_and_labelled_by_its_subdirectories() {
+        let root = directory_with(&["pets/dog/1.jpg", "pets/cat/x/1.jpg", "pets/notes.txt"]);
+        for path in ["pets", "pets/", "pets/.", "pets/dog/.."] {
+            let dataset = LocalDataset::from_tree(&root.path().join(path), None, 9).unwrap();
+            assert_eq!(describe(&dataset), ["pets/cat/x/1.jpg=cat", "pets/dog/1.jpg=dog"]);
+        }
+    }
+
+    #[test]
+    fn files_that_cannot_be_stored_are_named() {
+        let root = directory_with(&["a1.png", "a2\n.png"]);
+        std::fs::write(root.path().join(OsStr::from_bytes(b"a3\xe9.png")), "x").unwrap();
+        std::os::unix::fs::symlink("nowhere", root.path().join("a4.png")).unwrap();
+        let tree = LocalDataset::from_tree(root.path(), Some("set"), 9);
+        for selected in [tree, LocalDataset::from_pattern(root.path(), "a.png", None, 9)] {
+            let error = selected.unwrap_err().to_string();
+            assert!(
+                ["a2", "a3", "a4"].iter().all(|it| error.contains(&format!("\"{it}"))),
+                "{error}"
+            );
+            assert!(error.contains("3 files"), "{error}");
+        }
+    }
+}

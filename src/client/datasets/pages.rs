@@ -1,0 +1,104 @@
+//! Reads the file list of a dataset or a pattern from the coordinator, in pages.
+
+use dlc_protocol::client::{ReadRequest, Reply};
+use dlc_protocol::datasets::DatasetFile;
+use dlc_protocol::types::{FileName, RequestId};
+
+use crate::error::DatasetError;
+use crate::{Client, ClientError, ask};
+
+/// The position of a [`Page`].
+#[derive(Clone, Debug)]
+pub(super) enum Cursor {
+    /// The beginning of an uploaded dataset if there is one, or else of the pattern.
+    Start,
+    Uploaded {
+        upload: RequestId,
+        offset: usize,
+    },
+    Matching {
+        after: Option<FileName>,
+    },
+}
+
+/// Consecutive files of a dataset. There are none after the last file.
+pub(super) struct Page {
+    /// What the SDFS names have before the relative paths.
+    pub(super) prefix: String,
+    pub(super) files: Vec<DatasetFile>,
+    /// Reads this page again, with the current locations of its files.
+    pub(super) again: Cursor,
+    pub(super) next: Cursor,
+}
+
+impl Cursor {
+    /// Reads the page at this position.
+    pub(super) fn read(&self, client: &mut Client, dataset: &str) -> Result<Page, ClientError> {
+        let offset = match self {
+            Cursor::Start => 0,
+            Cursor::Uploaded { offset, .. } => *offset,
+            Cursor::Matching { after } => return read_matching(client, dataset, after.clone()),
+        };
+        let request = ReadRequest::LocateDataset { dataset: dataset.into(), offset };
+        let page = ask!(client.request(request), Reply::DatasetPage)?;
+        if let Cursor::Uploaded { upload, .. } = self
+            && page.as_ref().is_none_or(|page| page.upload != *upload)
+        {
+            return Err(DatasetError::Replaced(dataset.into()).into());
+        }
+        let Some(page) = page else {
+            return read_matching(client, dataset, None);
+        };
+        Ok(Page {
+            again: Cursor::Uploaded { upload: page.upload, offset },
+            next: Cursor::Uploaded { upload: page.upload, offset: offset + page.files.len() },
+            prefix: page.prefix,
+            files: page.files,
+        })
+    }
+
+    /// Reads all files from this position on.
+    pub(super) fn for_each(
+        mut self,
+        client: &mut Client,
+        dataset: &str,
+        mut visit: impl FnMut(DatasetFile),
+    ) -> Result<(), ClientError> {
+        loop {
+            let page = self.read(client, dataset)?;
+            if page.files.is_empty() {
+                return Ok(());
+            }
+            page.files.into_iter().for_each(&mut visit);
+            self = page.next;
+        }
+    }
+}
+
+fn read_matching(
+    client: &mut Client,
+    pattern: &str,
+    after: Option<FileName>,
+) -> Result<Page, ClientError> {
+    let request = ReadRequest::LocateMatching { pattern: pattern.into(), after: after.clone() };
+    let versions = ask!(client.request(request), Reply::Located)?;
+    let last = versions.last().map(|it| it.file.blob.name.clone());
+    Ok(Page {
+        prefix: pattern[..pattern.rfind('/').map_or(0, |slash| slash + 1)].into(),
+        files: versions.into_iter().map(|located| DatasetFile { located, truth: None }).collect(),
+        next: Cursor::Matching { after: last.or_else(|| after.clone()) },
+        again: Cursor::Matching { after },
+    })
+}
+
+/// Calls `visit` with each file of a dataset. An empty name means all SDFS files.
+///
+/// # Errors
+/// Nothing matches, the dataset is incomplete or is replaced meanwhile, or a request fails.
+pub fn files(
+    client: &mut Client,
+    dataset: &str,
+    visit: impl FnMut(DatasetFile),
+) -> Result<(), ClientError> {
+    Cursor::Start.for_each(client, dataset, visit)
+}

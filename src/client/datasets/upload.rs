@@ -1,0 +1,144 @@
+//! Stores the files of a [`LocalDataset`] in SDFS, and commits their list.
+//!
+//! Files that SDFS already has are skipped, so running an interrupted upload again resumes it.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use dlc_protocol::client::{PUT_FILES_MAX, Refusal, Reply};
+use dlc_protocol::datasets::{DatasetCommand, DatasetEntry, DatasetUpload};
+use dlc_protocol::types::{Blob, BlobId, FileName, Version};
+use indicatif::ProgressBar;
+
+use super::LocalDataset;
+use super::local::LocalFile;
+use super::pages::Cursor;
+use crate::transfer::{self, Content};
+use crate::{Client, ClientError, ask};
+
+/// Target duration of a batch. An interruption loses at most one batch.
+const BATCH_SECONDS: f64 = 3.0;
+/// Bounds of the size of a batch, which adapts to the measured throughput.
+const BATCH_BYTES_MIN: u64 = 1 << 20;
+const BATCH_BYTES_MAX: u64 = 64 << 20;
+
+/// What an [`upload`] has done to the SDFS files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UploadReport {
+    /// The number of files that SDFS already had.
+    pub skipped: usize,
+    /// The number of files that are a new version of an existing name.
+    pub replaced: usize,
+    /// The number of files that were deleted, because only earlier uploads had them.
+    pub deleted: usize,
+}
+
+/// Uploads `dataset`, and replaces any dataset with its name. Advances `bar` by one per file.
+///
+/// # Errors
+/// A file cannot be read or changes while it is read, another upload under this name begins, or a
+/// transfer or request fails. An existing dataset is unchanged, unless the last request has taken
+/// effect without a reply.
+pub fn upload(
+    client: &mut Client,
+    dataset: &LocalDataset,
+    bar: &ProgressBar,
+) -> Result<UploadReport, ClientError> {
+    let upload = DatasetUpload { name: dataset.name.clone(), id: client.next_request_id() };
+    let is_prefixed = !dataset.prefix.is_empty();
+    // The draft precedes the files, so that no job takes a part of them for a pattern's matches.
+    client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed })?;
+    let pattern = if is_prefixed { &dataset.prefix } else { dataset.name.as_str() };
+    let stored = find_stored(client, pattern)?;
+    let mut report = UploadReport::default();
+    let mut offset = 0;
+    let mut bytes_max = BATCH_BYTES_MIN;
+    while offset < dataset.files.len() {
+        let batch = Batch::read(dataset, offset, &stored, bytes_max)?;
+        let bytes = batch.bytes;
+        let started = Instant::now();
+        let files = batch.put(client, &mut report)?;
+        let rate = bytes as f64 / started.elapsed().as_secs_f64();
+        bytes_max = ((rate * BATCH_SECONDS) as u64).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
+        let count = files.len();
+        client.change(DatasetCommand::Append { upload: upload.clone(), offset, files })?;
+        offset += count;
+        bar.inc(count as u64);
+    }
+    let commit = DatasetCommand::Commit { upload, total: offset };
+    report.deleted = ask!(client.change(commit), Reply::Deleted)? as usize;
+    Ok(report)
+}
+
+/// Returns the newest version of each file that matches `pattern`, if it has a live replica.
+fn find_stored(client: &mut Client, pattern: &str) -> Result<HashMap<FileName, Blob>, ClientError> {
+    let mut stored = HashMap::new();
+    let listed = Cursor::Matching { after: None }.for_each(client, pattern, |file| {
+        let file = file.located.file;
+        if !file.sources.is_empty() {
+            stored.insert(file.blob.name.clone(), file.blob);
+        }
+    });
+    match listed {
+        Ok(()) | Err(ClientError::Refused(Refusal::EmptyDataset(_))) => Ok(stored),
+        Err(error) => Err(error),
+    }
+}
+
+/// Consecutive files that one put and one `Append` cover.
+struct Batch<'a> {
+    /// Each file, and its blob if SDFS already has it.
+    files: Vec<(&'a LocalFile, Option<BlobId>)>,
+    /// The files without a blob.
+    missing: Vec<(FileName, Content)>,
+    /// Their total size.
+    bytes: u64,
+}
+
+impl<'a> Batch<'a> {
+    /// Takes files from `offset` on, until those to send have `bytes_max` bytes.
+    fn read(
+        dataset: &'a LocalDataset,
+        offset: usize,
+        stored: &HashMap<FileName, Blob>,
+        bytes_max: u64,
+    ) -> Result<Batch<'a>, ClientError> {
+        let mut batch = Batch { files: Vec::new(), missing: Vec::new(), bytes: 0 };
+        for file in dataset.files[offset..].iter().take(PUT_FILES_MAX) {
+            let content = Content::file(&dataset.path_of(file))?;
+            let same = stored.get(&file.name).filter(|blob| {
+                blob.bytes == content.bytes() && Some(blob.digest) == content.digest()
+            });
+            batch.files.push((file, same.map(|blob| blob.id)));
+            if same.is_none() {
+                batch.bytes += content.bytes();
+                batch.missing.push((file.name.clone(), content));
+            }
+            if batch.bytes >= bytes_max {
+                break;
+            }
+        }
+        Ok(batch)
+    }
+
+    /// Stores the missing files, and returns an entry for every file.
+    fn put(
+        self,
+        client: &mut Client,
+        report: &mut UploadReport,
+    ) -> Result<Vec<DatasetEntry>, ClientError> {
+        report.skipped += self.files.len() - self.missing.len();
+        let versions = if self.missing.is_empty() {
+            Vec::new()
+        } else {
+            transfer::put(client, self.missing, &ProgressBar::hidden())?
+        };
+        report.replaced += versions.iter().filter(|it| it.version > Version(0)).count();
+        let mut blobs = versions.iter().map(|it| it.file.blob.id);
+        let entry = |(file, stored): (&LocalFile, Option<BlobId>)| {
+            Some(DatasetEntry { blob: stored.or_else(|| blobs.next())?, truth: file.truth.clone() })
+        };
+        let entries: Option<Vec<DatasetEntry>> = self.files.into_iter().map(entry).collect();
+        entries.ok_or_else(|| client.unexpected())
+    }
+}

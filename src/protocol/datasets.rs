@@ -1,0 +1,139 @@
+//! Uploaded datasets: named, exact lists of SDFS file versions with their ground-truth labels.
+//!
+//! A list can exceed one log entry, so a client sends `Begin`, then `Append` for each batch of
+//! files that it has stored, and finally `Commit`. Only `Commit` changes what the name stands for.
+
+use serde::{Deserialize, Serialize};
+
+use crate::sdfs::LocatedVersion;
+use crate::types::{BlobId, FileName, RequestId};
+
+/// Maximum number of datasets, including those whose first upload is incomplete.
+pub const DATASETS_MAX: usize = 10_000;
+/// Maximum number of files in a dataset.
+pub const DATASET_FILES_MAX: usize = 10_000_000;
+
+/// Identifies one run of `upload_data`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatasetUpload {
+    /// The dataset that it creates or replaces.
+    pub name: FileName,
+    /// Distinguishes it from all other uploads.
+    pub id: RequestId,
+}
+
+/// One file of a [`DatasetCommand::Append`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatasetEntry {
+    /// A version in the catalog.
+    pub blob: BlobId,
+    /// Its ground-truth label, of at most [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes.
+    pub truth: Option<String>,
+}
+
+/// A change to the datasets. The steps of an upload are idempotent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DatasetCommand {
+    /// Starts an empty draft. It supersedes any unfinished upload under the same name.
+    Begin {
+        /// The new upload.
+        upload: DatasetUpload,
+        /// Whether the SDFS names begin with the dataset's name and a slash, which rows omit.
+        is_prefixed: bool,
+    },
+    /// Adds at most [`PUT_FILES_MAX`](crate::client::PUT_FILES_MAX) files to the draft.
+    Append {
+        /// The upload that began the draft.
+        upload: DatasetUpload,
+        /// The number of files that precede these.
+        offset: usize,
+        /// The files, in order.
+        files: Vec<DatasetEntry>,
+    },
+    /// Makes the draft the dataset, and deletes the files that only its predecessors had.
+    Commit {
+        /// The upload that began the draft.
+        upload: DatasetUpload,
+        /// The number of files that the draft must have.
+        total: usize,
+    },
+    /// Deletes a dataset, its draft and their files. Any other name is taken as a pattern.
+    Delete(FileName),
+}
+
+/// A row of `datasets`. The JSON field names are part of `datasets --json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatasetInfo {
+    /// The name.
+    pub dataset: FileName,
+    /// The number of files; 0 until the first upload is complete.
+    pub files: usize,
+    /// Their total size in bytes.
+    pub bytes: u64,
+    /// The number of files with a ground-truth label.
+    pub labelled: usize,
+    /// The number of distinct labels.
+    pub classes: usize,
+    /// The number of files so far of an upload that is running or was interrupted.
+    pub unfinished: Option<usize>,
+}
+
+/// A file of a dataset, and the members that it can be read from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatasetFile {
+    /// The version that was uploaded, even if the SDFS file has been replaced or deleted since.
+    pub located: LocatedVersion,
+    /// Its ground-truth label.
+    pub truth: Option<String>,
+}
+
+/// Consecutive files of an uploaded dataset.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatasetPage {
+    /// The id of the upload. Pages with different ids do not belong together.
+    pub upload: RequestId,
+    /// What the SDFS names have before the relative paths.
+    pub prefix: String,
+    /// At most [`LOCATED_MAX`](crate::client::LOCATED_MAX) files; none after the last one.
+    pub files: Vec<DatasetFile>,
+}
+
+/// Why a request about an uploaded dataset was refused.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum DatasetRefusal {
+    /// The name has a draft, but no complete upload.
+    #[error(
+        "the upload of dataset {0:?} is not complete: wait for it, run `upload_data` again, or \
+         remove it with `delete --dataset`"
+    )]
+    Incomplete(FileName),
+    /// The upload's draft is gone.
+    #[error(
+        "dataset {0:?} was uploaded or deleted by another command meanwhile, so this upload is \
+         discarded: run it again if it is still needed"
+    )]
+    Superseded(FileName),
+    /// A version to append is no longer in the catalog.
+    #[error("a file of dataset {0:?} was deleted during the upload: run `upload_data` again")]
+    FileDeleted(FileName),
+    /// A pattern to delete matches a file that a dataset has.
+    #[error(
+        "no dataset is named {pattern:?}, and as a pattern it matches files of the dataset \
+         {dataset:?}: delete that dataset first, or use a narrower pattern"
+    )]
+    PatternOverlaps {
+        /// The argument of `delete --dataset`.
+        pattern: FileName,
+        /// One of the datasets.
+        dataset: FileName,
+    },
+    /// No further name can be uploaded.
+    #[error("the limit of {DATASETS_MAX} datasets is reached: remove one with `delete --dataset`")]
+    TooManyDatasets,
+    /// The upload exceeds [`DATASET_FILES_MAX`].
+    #[error(
+        "dataset {0:?} would have more than {DATASET_FILES_MAX} files: upload fewer, or read them \
+         in place with `node --share`"
+    )]
+    TooManyFiles(FileName),
+}

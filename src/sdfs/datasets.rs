@@ -1,0 +1,327 @@
+//! The uploaded datasets: a replicated state machine on top of the catalog.
+//!
+//! A dataset is an exact list of file versions. It pins them, so that no later put, delete or
+//! retention limit changes it. An upload builds a *draft* beside the dataset, and its commit swaps
+//! the two atomically. Of two concurrent uploads, the one that began later wins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dlc_protocol::client::Refusal;
+use dlc_protocol::datasets::{
+    DATASET_FILES_MAX, DATASETS_MAX, DatasetEntry, DatasetInfo, DatasetRefusal, DatasetUpload,
+};
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::scheduler::TEXT_MAX;
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::{BlobId, FileName, FileRole, RequestId};
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::Catalog;
+
+/// The files of one upload, in order.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Dataset {
+    /// The id of the upload.
+    pub upload: RequestId,
+    /// What the SDFS names have before the relative paths: `NAME/`, or nothing.
+    pub prefix: String,
+    /// The versions. The dataset holds one pin on each.
+    pub blobs: Vec<BlobId>,
+    /// For each version, the index of its ground-truth label in `classes`.
+    truths: Vec<Option<u32>>,
+    /// The distinct labels, in order of their first occurrence.
+    classes: Vec<Arc<str>>,
+    /// The total size of the versions.
+    bytes: u64,
+}
+
+impl Dataset {
+    /// Returns the ground-truth label of the file at `index`, if it has one.
+    pub fn truth(&self, index: usize) -> Option<&Arc<str>> {
+        self.classes.get((*self.truths.get(index)?)? as usize)
+    }
+
+    /// Returns the ground-truth label of each file, or an empty list if no file has one.
+    pub fn truths(&self) -> Vec<Option<Arc<str>>> {
+        let count = if self.classes.is_empty() { 0 } else { self.blobs.len() };
+        (0..count).map(|index| self.truth(index).cloned()).collect()
+    }
+}
+
+/// An upload that is running or was interrupted.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Draft {
+    dataset: Dataset,
+    /// The inverse of [`Dataset::classes`].
+    class_indices: BTreeMap<Arc<str>, u32>,
+    /// The versions of the drafts that this one has superseded. They are not pinned, but stay in
+    /// SDFS until the commit, so that this upload can skip them.
+    leftovers: BTreeSet<BlobId>,
+}
+
+impl Draft {
+    fn intern(&mut self, label: &str) -> u32 {
+        if let Some(index) = self.class_indices.get(label) {
+            return *index;
+        }
+        let label: Arc<str> = label.into();
+        let index = self.dataset.classes.len() as u32;
+        self.dataset.classes.push(label.clone());
+        self.class_indices.insert(label, index);
+        index
+    }
+
+    /// Unpins the draft's versions, and returns them together with its leftovers.
+    fn discard(mut self, catalog: &mut Catalog) -> BTreeSet<BlobId> {
+        catalog.unpin(&self.dataset.blobs);
+        self.leftovers.extend(self.dataset.blobs);
+        self.leftovers.retain(|blob| catalog.record(blob).is_some());
+        self.leftovers
+    }
+}
+
+/// All uploaded datasets. The methods that take the [`Catalog`] apply the
+/// [`DatasetCommand`](dlc_protocol::datasets::DatasetCommand) of the same name.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Datasets {
+    complete: BTreeMap<FileName, Dataset>,
+    drafts: BTreeMap<FileName, Draft>,
+}
+
+impl Datasets {
+    /// Looks up a dataset as a user names it, with or without a trailing slash.
+    ///
+    /// # Errors
+    /// Its first upload is incomplete. As a pattern, the name would match a part of the files.
+    pub fn find(&self, dataset: &str) -> Result<Option<&Dataset>, Refusal> {
+        let Some(name) = parse_name(dataset) else {
+            return Ok(None);
+        };
+        match (self.complete.get(&name), self.drafts.get(&name)) {
+            (_, Some(draft)) if failpoints::is_active(Failpoint::DraftVisible) => {
+                Ok(Some(&draft.dataset))
+            }
+            (None, Some(_)) => Err(DatasetRefusal::Incomplete(name).into()),
+            (dataset, _) => Ok(dataset),
+        }
+    }
+
+    /// Describes all datasets, sorted by name.
+    pub fn describe(&self) -> Vec<DatasetInfo> {
+        let describe = |name: &FileName| {
+            let dataset = self.complete.get(name);
+            DatasetInfo {
+                dataset: name.clone(),
+                files: dataset.map_or(0, |it| it.blobs.len()),
+                bytes: dataset.map_or(0, |it| it.bytes),
+                labelled: dataset.map_or(0, |it| it.truths.iter().flatten().count()),
+                classes: dataset.map_or(0, |it| it.classes.len()),
+                unfinished: self.drafts.get(name).map(|it| it.dataset.blobs.len()),
+            }
+        };
+        self.names().into_iter().map(describe).collect()
+    }
+
+    /// Starts the draft of `upload`.
+    ///
+    /// # Errors
+    /// There are too many datasets, or the name ends with a slash.
+    pub fn begin(
+        &mut self,
+        catalog: &mut Catalog,
+        upload: DatasetUpload,
+        prefix: String,
+    ) -> Result<(), Refusal> {
+        if self.is_committed(&upload) || self.draft(&upload).is_ok() {
+            return Ok(());
+        }
+        let DatasetUpload { name, id } = upload;
+        if parse_name(name.as_str()).as_ref() != Some(&name) {
+            return Err(Refusal::ProtocolViolation);
+        }
+        let names = self.names();
+        if names.len() >= DATASETS_MAX && !names.contains(&name) {
+            return Err(DatasetRefusal::TooManyDatasets.into());
+        }
+        let leftovers = self.drafts.remove(&name).map(|draft| draft.discard(catalog));
+        let dataset = Dataset {
+            upload: id,
+            prefix,
+            blobs: Vec::new(),
+            truths: Vec::new(),
+            classes: Vec::new(),
+            bytes: 0,
+        };
+        let leftovers = leftovers.unwrap_or_default();
+        self.drafts.insert(name, Draft { dataset, class_indices: BTreeMap::new(), leftovers });
+        Ok(())
+    }
+
+    /// Adds `files` to the draft of `upload`, which has `offset` files so far, and pins them.
+    ///
+    /// # Errors
+    /// The draft is superseded or would be too large, a version is gone, or the files do not fit
+    /// the draft. No file is added then.
+    pub fn append(
+        &mut self,
+        catalog: &mut Catalog,
+        upload: &DatasetUpload,
+        offset: usize,
+        files: &[DatasetEntry],
+    ) -> Result<(), Refusal> {
+        if self.is_committed(upload) {
+            return Ok(());
+        }
+        let draft = self.draft(upload)?;
+        let length = draft.dataset.blobs.len();
+        if offset.saturating_add(files.len()) <= length {
+            return Ok(());
+        } else if offset != length {
+            return Err(Refusal::ProtocolViolation);
+        } else if length + files.len() > DATASET_FILES_MAX {
+            return Err(DatasetRefusal::TooManyFiles(upload.name.clone()).into());
+        }
+        let mut bytes = draft.dataset.bytes;
+        for file in files {
+            let deleted = || DatasetRefusal::FileDeleted(upload.name.clone());
+            let blob = &catalog.record(&file.blob).ok_or_else(deleted)?.blob;
+            if blob.name.role() != FileRole::User
+                || !blob.name.as_str().starts_with(&draft.dataset.prefix)
+                || file.truth.as_ref().is_some_and(|truth| truth.len() > TEXT_MAX)
+            {
+                return Err(Refusal::ProtocolViolation);
+            }
+            bytes = bytes.saturating_add(blob.bytes);
+        }
+        for file in files {
+            let truth = file.truth.as_deref().map(|label| draft.intern(label));
+            draft.dataset.truths.push(truth);
+            draft.dataset.blobs.push(file.blob);
+        }
+        draft.dataset.bytes = bytes;
+        catalog.pin(&draft.dataset.blobs[length..]);
+        Ok(())
+    }
+
+    /// Replaces the dataset with the draft of `upload`. Returns the number of SDFS files that are
+    /// deleted because only earlier uploads had them.
+    ///
+    /// # Errors
+    /// The draft is superseded, is empty, or does not have `total` files.
+    pub fn commit(
+        &mut self,
+        catalog: &mut Catalog,
+        upload: &DatasetUpload,
+        total: usize,
+    ) -> Result<usize, Refusal> {
+        if self.is_committed(upload) {
+            return Ok(0);
+        }
+        if self.draft(upload)?.dataset.blobs.len() != total || total == 0 {
+            return Err(Refusal::ProtocolViolation);
+        }
+        let draft = self.drafts.remove(&upload.name).expect("found above");
+        let mut obsolete = draft.leftovers;
+        if let Some(previous) = self.complete.insert(upload.name.clone(), draft.dataset) {
+            catalog.unpin(&previous.blobs);
+            obsolete.append(&mut previous.blobs.into_iter().collect());
+        }
+        Ok(self.delete_files(catalog, obsolete))
+    }
+
+    /// Deletes a dataset, its draft and their files. Returns the number of files that the dataset
+    /// had, or else its draft, or `None` if there is neither.
+    pub fn delete(&mut self, catalog: &mut Catalog, dataset: &str) -> Option<usize> {
+        let name = parse_name(dataset)?;
+        let draft = self.drafts.remove(&name);
+        let complete = self.complete.remove(&name);
+        let count = complete.as_ref().or(draft.as_ref().map(|it| &it.dataset))?.blobs.len();
+        let mut obsolete = draft.map(|draft| draft.discard(catalog)).unwrap_or_default();
+        if let Some(dataset) = complete {
+            catalog.unpin(&dataset.blobs);
+            obsolete.append(&mut dataset.blobs.into_iter().collect());
+        }
+        self.delete_files(catalog, obsolete);
+        Some(count)
+    }
+
+    /// Returns the files that `delete --dataset` deletes if `pattern` names no dataset.
+    ///
+    /// # Errors
+    /// Nothing matches, or a file of a dataset does: deleting `val` twice must not hit `val_hard`.
+    pub fn files_to_delete(
+        &self,
+        catalog: &Catalog,
+        pattern: &FileName,
+    ) -> Result<Vec<FileName>, Refusal> {
+        let matching = || catalog.matching_after(pattern.as_str(), None).map(|it| &it.blob);
+        let blobs: BTreeSet<BlobId> = matching().map(|blob| blob.id).collect();
+        if blobs.is_empty() {
+            return Err(Refusal::EmptyDataset(pattern.to_string()));
+        }
+        let overlaps = |dataset: &Dataset| dataset.blobs.iter().any(|blob| blobs.contains(blob));
+        if let Some((name, _)) = self.all().find(|(_, dataset)| overlaps(dataset)) {
+            let pattern = pattern.clone();
+            return Err(DatasetRefusal::PatternOverlaps { pattern, dataset: name.clone() }.into());
+        }
+        Ok(matching().map(|blob| blob.name.clone()).collect())
+    }
+
+    /// Checks the datasets against the catalog, for tests and the simulator.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a version of a dataset is not pinned.
+    pub fn check_invariants(&self, catalog: &Catalog) {
+        for (name, dataset) in self.all() {
+            assert_eq!(dataset.blobs.len(), dataset.truths.len());
+            for blob in &dataset.blobs {
+                let is_pinned = catalog.record(blob).is_some_and(|record| record.pins > 0);
+                assert!(is_pinned, "dataset {name} has lost {blob}");
+            }
+        }
+    }
+
+    /// Deletes each file whose newest version is `obsolete` and belongs to no dataset or draft.
+    /// Returns their number.
+    fn delete_files(&self, catalog: &mut Catalog, mut obsolete: BTreeSet<BlobId>) -> usize {
+        for blob in self.all().flat_map(|(_, dataset)| &dataset.blobs) {
+            if obsolete.is_empty() {
+                break;
+            }
+            obsolete.remove(blob);
+        }
+        let name_if_newest = |blob: &BlobId| {
+            let newest = &catalog.newest(&catalog.record(blob)?.blob.name)?.blob;
+            (newest.id == *blob).then(|| newest.name.clone())
+        };
+        let names: Vec<FileName> = obsolete.iter().filter_map(name_if_newest).collect();
+        let count = names.len();
+        catalog.apply(&CatalogCommand::Delete(names));
+        count
+    }
+
+    /// Iterates over the complete datasets, and then the drafts.
+    fn all(&self) -> impl Iterator<Item = (&FileName, &Dataset)> {
+        let drafts = self.drafts.iter().map(|(name, draft)| (name, &draft.dataset));
+        self.complete.iter().chain(drafts)
+    }
+
+    fn names(&self) -> BTreeSet<&FileName> {
+        self.all().map(|(name, _)| name).collect()
+    }
+
+    fn is_committed(&self, upload: &DatasetUpload) -> bool {
+        self.complete.get(&upload.name).is_some_and(|dataset| dataset.upload == upload.id)
+    }
+
+    fn draft(&mut self, upload: &DatasetUpload) -> Result<&mut Draft, DatasetRefusal> {
+        let draft = self.drafts.get_mut(&upload.name).filter(|it| it.dataset.upload == upload.id);
+        draft.ok_or_else(|| DatasetRefusal::Superseded(upload.name.clone()))
+    }
+}
+
+fn parse_name(dataset: &str) -> Option<FileName> {
+    FileName::new(dataset.trim_end_matches('/')).ok()
+}

@@ -5,6 +5,8 @@
 use std::str::FromStr;
 
 use clap::{ArgAction, CommandFactory as _, Parser};
+use dlc_client::images::classifier::{LabelPrompts, LabelsError, parse_labels};
+use dlc_client::table::{self, Columns};
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::images::{classify, find};
@@ -127,9 +129,20 @@ pub enum Command {
         /// The maximum number of images per task [default: chosen for each node]
         #[arg(value_parser = positive::<u32>)]
         batch: Option<u32>,
+        /// The columns of the rows.
+        #[command(flatten)]
+        options: InferenceOptions,
         /// The job's share of the cluster relative to other jobs
         #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
         weight: u32,
+    },
+    /// Write the rows of an ended job as CSV, JSON Lines or Parquet
+    #[command(after_help = "Example: results 0 rows.parquet")]
+    Results {
+        /// The job id
+        job: JobId,
+        /// NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or - for CSV on standard output
+        file: String,
     },
     /// Classify the images under the paths, one row per image
     #[command(after_help = "Example: classify --out table.csv ~/photos")]
@@ -231,6 +244,33 @@ pub enum Command {
         #[arg(value_name = "COMMAND", value_parser = help, default_value = "", hide_default_value = true)]
         text: String,
     },
+}
+
+/// The options that `infer` and `classify` share.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct InferenceOptions {
+    /// Zero-shot labels in place of the model's own, as in "rose, tulip", or a file NAME.txt with
+    /// one label per line
+    #[arg(long, value_name = "LIST")]
+    pub(crate) labels: Option<String>,
+    /// List up to K labels per row, from 1 to 5
+    #[arg(long, value_name = "K", value_parser = table::parse_top)]
+    pub(crate) top: Option<u8>,
+    /// Add each image's embedding to its row. The table must be Parquet or JSON Lines
+    #[arg(long)]
+    pub(crate) embeddings: bool,
+}
+
+impl InferenceOptions {
+    /// Returns the columns that these options ask for.
+    pub(crate) fn columns(&self) -> Columns {
+        Columns { top: self.top, has_embedding: self.embeddings, has_provenance: false }
+    }
+
+    /// Returns the zero-shot labels, if any.
+    pub(crate) fn prompts(&self) -> Result<Option<Vec<LabelPrompts>>, LabelsError> {
+        self.labels.as_deref().map(parse_labels).transpose()
+    }
 }
 
 /// The argument of `cancel`. `None` means all jobs.
@@ -412,9 +452,9 @@ mod tests {
             ("put a b c", "'c'"),
             ("pause x", "`job_info`"),
             ("weight 0 0", "<W>"),
-            ("infer lenet lenet.png 0", "<BATCH>"),
-            ("infer lenet lenet.png -1", "<BATCH>"),
-            ("infer lenet lenet.png 4294967296", "<BATCH>"),
+            ("infer lenet lenet.png 0", "[BATCH]"),
+            ("infer lenet lenet.png -1", "[BATCH]"),
+            ("infer lenet lenet.png 4294967296", "[BATCH]"),
             ("infer lenet lenet.png 5 --weight 0", "--weight"),
             ("infer lenet '' 5", "<DATASET>"),
             ("upload_data '' 3", "such as lenet.png"),
@@ -422,6 +462,7 @@ mod tests {
             ("get-versions a 0 b", "<N>"),
             ("keep-versions 0", "whole number"),
             ("keep-versions some", "whole number"),
+            ("infer lenet lenet.png --top 0", "from 1 to 5"),
             ("classify --top 6 a", "--top"),
             ("classify --top 3", "<PATH>"),
             ("put 'a b", "quote"),
@@ -455,9 +496,8 @@ mod tests {
         let get = Command::Get { stale: true, sdfs: sdfs("-a"), local: "-b".into() };
         assert_eq!(parse("get -a --stale -b"), get);
         let classify = Command::Classify(classify::ClassifyArguments {
-            labels: None,
             model: Some("lenet".into()),
-            top: 3,
+            options: InferenceOptions { top: Some(3), ..InferenceOptions::default() },
             provenance: false,
             keywords: None,
             output: OutputOptions {

@@ -232,10 +232,12 @@ fn show(text: &str) {
 pub fn print_chunk(chunk: &[u8]) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     if stdout.is_terminal() {
-        stdout.write_all(sanitize(&String::from_utf8_lossy(chunk)).as_bytes())
+        stdout.write_all(sanitize(&String::from_utf8_lossy(chunk)).as_bytes())?;
     } else {
-        stdout.write_all(chunk)
+        stdout.write_all(chunk)?;
     }
+    // A Parquet file does not end with a line break.
+    stdout.flush()
 }
 
 /// Completes command names in the first word, and local files in the others.

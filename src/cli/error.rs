@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use dlc_client::images::classifier::LabelsError;
 use dlc_client::images::files::InputError;
 use dlc_client::probe::examples::ExamplesError;
+use dlc_client::table::TableError;
 use dlc_client::{ClientError, ErrorKind};
 use dlc_photos::PhotoError;
-use dlc_protocol::types::{FileName, JobId, NameError, NodeId};
+use dlc_protocol::types::{FileName, JobId, ModelName, NameError, NodeId};
 use dlc_util::atomic_file::WriteError;
 use indicatif::HumanCount;
 
@@ -24,6 +25,12 @@ pub enum CommandError {
     /// A local file could not be written.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// A table cannot be written in the requested format.
+    #[error(transparent)]
+    Table(#[from] TableError),
+    /// The encoder of a table failed.
+    #[error("cannot encode the table: {0}: report this as a bug")]
+    EncodeTable(io::Error),
     /// A path does not yield input files.
     #[error(transparent)]
     Input(#[from] InputError),
@@ -118,12 +125,12 @@ pub enum ImagesError {
     /// Two outputs have the same path.
     #[error("{0} is given for both --out and --report: name two files")]
     SameOutput(PathBuf),
-    /// The output is a pipe, a device or a socket.
+    /// An output that needs labels was requested from this model, which has none.
     #[error(
-        "{0} is not a regular file, so it cannot be replaced atomically: name a file, or omit \
-         --out and redirect the rows from standard output"
+        "model {0} has no labels, which --sort-into, --report and --keywords need: omit these \
+         options, or use a classifier"
     )]
-    SpecialOutput(PathBuf),
+    NoLabels(ModelName),
     /// An earlier output file was edited since.
     #[error("{0} has changed since `classify` or `find` wrote it: name another file, or remove it")]
     OutputEdited(PathBuf),
@@ -184,6 +191,7 @@ impl CommandError {
         match self {
             Self::Client(error) => error.kind(),
             Self::Name(_)
+            | Self::Table(_)
             | Self::Input(_)
             | Self::Labels(_)
             | Self::Examples(_)
@@ -194,9 +202,11 @@ impl CommandError {
             | Self::JobFailed { .. }
             | Self::JobErrorRows { .. }
             | Self::JobCancelled { .. } => ErrorKind::Conflict,
-            Self::Write(_) | Self::Photos(_) | Self::OutputClosed | Self::Stdout(_) => {
-                ErrorKind::Internal
-            }
+            Self::Write(_)
+            | Self::EncodeTable(_)
+            | Self::Photos(_)
+            | Self::OutputClosed
+            | Self::Stdout(_) => ErrorKind::Internal,
         }
     }
 }

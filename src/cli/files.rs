@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::command::Retention;
 use crate::members::tcp_blocked_message;
-use crate::{CommandError, CommandOutput, command_output, jobs, tables};
+use crate::{CommandError, CommandOutput, command_output, results, tables};
 
 /// `put`: uploads a local file as the next version of `name`.
 pub(crate) fn put(
@@ -49,7 +49,7 @@ pub(crate) fn get(
     consistency: Consistency,
 ) -> Result<CommandOutput, CommandError> {
     if let Some(job) = name.job() {
-        return jobs::download_csv(client, job, local);
+        return results::download_csv(client, job, local);
     }
     let versions = transfer::get(client, name, 1, consistency, |_| local.into())?;
     let LocatedVersion { version, file } = versions.first().ok_or_else(|| client.unexpected())?;
@@ -69,7 +69,7 @@ pub(crate) fn get_versions(
 ) -> Result<CommandOutput, CommandError> {
     let path = |version| tables::versioned(local, version);
     if let Some(job) = name.job() {
-        return jobs::download_csv_version(client, job, &path(Version(0)));
+        return results::download_csv_version(client, job, &path(Version(0)));
     }
     let versions = transfer::get(client, name, newest, Consistency::Linearizable, path)?;
     let mut text = "File downloaded successfully".to_string();

@@ -1,16 +1,12 @@
 //! The commands that submit, control and inspect inference jobs.
 
-use std::io::{BufWriter, IsTerminal, Write as _};
+use std::io::IsTerminal;
 
-use dlc_client::error::JobError;
 use dlc_client::jobs::{self, JobRequest};
-use dlc_client::{Client, ClientError, ask};
+use dlc_client::{Client, ask};
 use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ReadRequest, Reply};
-use dlc_protocol::result_csv;
-use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
-use dlc_protocol::types::{FileName, JobId};
-use dlc_util::atomic_file::AtomicFile;
+use dlc_protocol::types::JobId;
 use serde_json::{Value, json};
 
 use crate::{CommandError, CommandOutput, command_output, tables};
@@ -98,74 +94,4 @@ pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandErr
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let jobs: Vec<JobStats> = jobs.into_iter().map(|job| job.stats).collect();
     command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
-}
-
-/// `get JOB.csv`: writes the rows of a job, or those so far if it is running.
-pub(crate) fn download_csv(
-    client: &mut Client,
-    job: JobId,
-    local: &str,
-) -> Result<CommandOutput, CommandError> {
-    let mut text = "File downloaded successfully".to_string();
-    let mut json = match jobs::results(client, job) {
-        Err(ClientError::Job(JobError::NotEnded(_))) => {
-            text += &format!(" (the rows of job {job} so far)");
-            write_csv(jobs::rows_so_far(client, job)?, None, local)?
-        }
-        results => write_csv(results?, Some(0), local)?,
-    };
-    json["file"] = json!(FileName::for_job_results(job));
-    command_output(text, json)
-}
-
-/// `get-versions JOB.csv`: an ended job has one version.
-pub(crate) fn download_csv_version(
-    client: &mut Client,
-    job: JobId,
-    path: &str,
-) -> Result<CommandOutput, CommandError> {
-    let mut version = write_csv(jobs::results(client, job)?, Some(0), path)?;
-    version["path"] = json!(path);
-    let json = json!({ "file": FileName::for_job_results(job), "versions": [version] });
-    command_output(format!("File downloaded successfully\nversion 0: {path}"), json)
-}
-
-/// Writes `rows` to the file `local`, and describes it as `get` does.
-fn write_csv(
-    rows: impl Iterator<Item = Result<Row, ClientError>>,
-    version: Option<u64>,
-    local: &str,
-) -> Result<Value, CommandError> {
-    let target = AtomicFile::new(local)?;
-    let mut file = BufWriter::new(target.create()?);
-    let mut hasher = blake3::Hasher::new();
-    let lines = rows.map(|row| row.map(|row| result_csv::format_row(&row)));
-    for line in std::iter::once(Ok(result_csv::HEADER.into())).chain(lines) {
-        let line = line?;
-        hasher.update(line.as_bytes());
-        file.write_all(line.as_bytes()).map_err(|error| target.error(error))?;
-    }
-    file.flush().map_err(|error| target.error(error))?;
-    target.commit()?;
-    let digest = hasher.finalize().to_string();
-    Ok(json!({ "version": version, "bytes": hasher.count(), "digest": digest }))
-}
-
-/// `tail`: shows the last `count` rows so far, in input order.
-pub(crate) fn tail(
-    client: &mut Client,
-    job: JobId,
-    count: u32,
-) -> Result<CommandOutput, CommandError> {
-    let rows = jobs::rows_so_far(client, job)?.last_rows(count as usize)?;
-    let mut text: String = rows.iter().map(result_csv::format_row).collect();
-    if rows.is_empty() {
-        text = format!("job {job} has no rows yet");
-    }
-    let describe = |Row { file, outcome, .. }: &Row| {
-        let (label, confidence) = outcome.label().ok().unzip();
-        json!({ "file": file, "label": label, "confidence": confidence, "error": outcome.label().err() })
-    };
-    let rows: Vec<Value> = rows.iter().map(describe).collect();
-    command_output(text.trim_end(), json!({ "rows": rows, "may_lack_rows": false }))
 }

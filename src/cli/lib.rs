@@ -16,8 +16,10 @@ mod jobs;
 pub mod members;
 mod models;
 mod rebuild;
+mod results;
 pub mod run;
 mod status;
+mod table_output;
 mod tables;
 pub mod temporary_node;
 #[cfg(test)]

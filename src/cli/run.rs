@@ -16,7 +16,7 @@ use crate::members::JoinMode;
 use crate::wait::wait;
 use crate::{
     Caller, CommandError, CommandOutput, datasets, files, fsck, jobs, members, models, rebuild,
-    status,
+    results, status,
 };
 
 /// Runs `command` on the node of `client`. Local paths are on the machine of this process.
@@ -74,15 +74,19 @@ pub fn run(
         Command::Models { remove: Some(ModelsCommand::Remove { name }) } => {
             models::remove(client, name)
         }
-        Command::Infer { model, dataset, batch, weight } => jobs::infer(
-            client,
-            JobRequest { batch_size: *batch, weight: *weight, ..JobRequest::new(model, dataset) },
-        ),
+        Command::Infer { model, dataset, batch, options, weight } => {
+            let labels = options.prompts()?;
+            let columns = options.columns();
+            let request =
+                JobRequest { model, dataset, batch_size: *batch, weight: *weight, labels, columns };
+            jobs::infer(client, request)
+        }
+        Command::Results { job, file } => results::results(client, *job, file, caller),
         Command::Classify(arguments) => classify(client, arguments, caller),
         Command::Find(arguments) => find(client, arguments, caller),
         Command::JobInfo => jobs::job_info(client),
         Command::JobStats => jobs::job_stats(client),
-        Command::Tail { job, rows } => jobs::tail(client, *job, *rows),
+        Command::Tail { job, rows } => results::tail(client, *job, *rows),
         Command::Wait { job } => wait(client, *job),
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),

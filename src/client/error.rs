@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dlc_model::manifest::ManifestError;
+use dlc_model::manifest::{ManifestError, RankError};
 use dlc_protocol::WireError;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::DatasetRefusal;
@@ -149,6 +149,9 @@ pub enum TransferError {
 /// Why a model could not be resolved, published or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
+    /// Labels were requested from a model that computes only embeddings.
+    #[error(transparent)]
+    NotClassifier(RankError),
     /// `--model` names a local file of another format.
     #[error("{0} is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx")]
     NotOnnx(PathBuf),
@@ -408,7 +411,7 @@ impl RegistryError {
     fn kind(&self) -> ErrorKind {
         use RegistryError::*;
         match self {
-            NotOnnx(_) | Import { .. } | NoZeroShot(_) | PromptTooLong(_) => {
+            NotOnnx(_) | Import { .. } | NotClassifier(_) | NoZeroShot(_) | PromptTooLong(_) => {
                 ErrorKind::InvalidInput
             }
             Download { cause, .. } => match cause {

@@ -5,11 +5,13 @@ mod results;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
-use dlc_protocol::scheduler::{BatchJob, FileRef, JobCommand, OutputKind};
+use dlc_protocol::scheduler::{BatchJob, JobCommand};
 use dlc_protocol::types::JobId;
 
 pub use self::results::{JobResults, Rows, results, rows_so_far};
 use crate::failover::Failover;
+use crate::images::classifier::{Classifier, LabelPrompts};
+use crate::table::Columns;
 use crate::{Client, ClientError, ask, registry};
 
 /// Interval between polls for a job's progress.
@@ -28,12 +30,10 @@ pub struct JobRequest<'a> {
     pub batch_size: Option<u32>,
     /// The job's share of the cluster relative to other jobs, at least 1.
     pub weight: u32,
-    /// What to compute for each input.
-    pub output_kind: OutputKind,
-    /// The number of labels per row that the job's tables show.
-    pub top: u8,
-    /// A stored manifest that replaces the model's own for this job.
-    pub manifest: Option<FileRef>,
+    /// Zero-shot labels that replace the model's own for this job.
+    pub labels: Option<Vec<LabelPrompts>>,
+    /// Whether the rows have several labels, and embeddings.
+    pub columns: Columns,
 }
 
 impl<'a> JobRequest<'a> {
@@ -44,9 +44,8 @@ impl<'a> JobRequest<'a> {
             dataset,
             batch_size: None,
             weight: 1,
-            output_kind: OutputKind::Label,
-            top: 1,
-            manifest: None,
+            labels: None,
+            columns: Columns::default(),
         }
     }
 }
@@ -54,14 +53,23 @@ impl<'a> JobRequest<'a> {
 /// Submits a job, and publishes its model first if necessary.
 ///
 /// # Errors
-/// The model is not available, the dataset is empty, a parameter is out of range, or the request
-/// fails.
+/// The model is not available or cannot fill the columns, the dataset is empty, a parameter is out
+/// of range, or the request fails.
 pub fn submit(client: &mut Client, request: JobRequest) -> Result<JobId, ClientError> {
-    let JobRequest { model, dataset, batch_size: batch, weight, output_kind, top, manifest } =
-        request;
-    let job = BatchJob::new(registry::find(client, model)?.model.name, dataset);
-    let submit = JobCommand::Submit(BatchJob { manifest, batch, weight, output_kind, top, ..job });
-    ask!(client.change(submit), Reply::Submitted)
+    let JobRequest { model, dataset, batch_size: batch, weight, labels, columns } = request;
+    let model = registry::find(client, model)?;
+    let job = BatchJob::new(model.model.name.clone(), dataset);
+    let mut job = BatchJob { batch, weight, top: columns.top, ..job };
+    // An ordinary job is accepted even while the model's files cannot be read.
+    if labels.is_some() || columns != Columns::default() || model.model.labels == 0 {
+        let mut classifier = Classifier::load(client, &model)?;
+        if let Some(labels) = labels {
+            classifier = classifier.zero_shot(client, &model, labels, 0.0)?;
+            job.manifest = Some(registry::store_manifest(client, classifier.manifest())?);
+        }
+        job.output_kind = classifier.output_kind(columns)?;
+    }
+    ask!(client.change(JobCommand::Submit(job)), Reply::Submitted)
 }
 
 /// Returns the current state of a job.

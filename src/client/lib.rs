@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`jobs`] | submits jobs, waits for them and reads their results |
 //! | [`datasets`] | uploads, lists and downloads datasets |
+//! | [`table`] | writes result rows as CSV, JSON Lines or Parquet |
 //! | [`transfer`] | uploads and downloads SDFS files |
 //! | [`registry`] | resolves, imports and publishes models |
 //! | [`images`] | runs inference on local images, caches the results and assigns labels |
@@ -47,6 +48,7 @@ pub mod images;
 pub mod jobs;
 pub mod probe;
 pub mod registry;
+pub mod table;
 pub mod transfer;
 
 use std::io::{self, Write};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use dlc_model::backend::{Backend, BackendError, BackendLoader, ModelOutput};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, ImageOutput, ModelOutput};
 use dlc_model::manifest::Manifest;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
@@ -166,7 +166,11 @@ impl BackendLoader for BrightnessLoader {
 pub(crate) struct BrightnessBackend(pub(crate) usize);
 
 impl Backend for BrightnessBackend {
-    fn run(&self, images: &[Vec<f32>], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
+    fn run(
+        &self,
+        images: &[Vec<f32>],
+        output: ModelOutput,
+    ) -> Result<Vec<ImageOutput>, BackendError> {
         assert_eq!(output, ModelOutput::Probabilities, "the stub model has no embeddings");
         assert!(images.iter().all(|image| image.len() == self.0));
         // A grey image yields NaN.
@@ -175,7 +179,8 @@ impl Backend for BrightnessBackend {
             0.5.. => vec![0.25, 0.75],
             _ => vec![0.75, 0.25],
         };
-        Ok(images.iter().map(probabilities).collect())
+        let output = |probabilities| ImageOutput { probabilities, embedding: Vec::new() };
+        Ok(images.iter().map(probabilities).map(output).collect())
     }
 }
 
@@ -339,7 +344,7 @@ fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
         manifest: located(counters.0, MANIFEST.as_bytes(), vec![]),
         weights: located(counters.1, weights, vec![]),
     };
-    LoadCommand { files: files, needed: Default::default() }
+    LoadCommand { files, needed: Default::default() }
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! `POST /api/classify`: classifies the image in the request body.
 
-use dlc_client::images::classifier::{self, Prediction};
+use dlc_client::images::classifier;
 use dlc_client::images::files::Image;
 use dlc_client::registry::{self, DEFAULT_MODEL};
+use dlc_client::table::{self, Columns};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{OutputKind, RANKING_MAX};
+use dlc_protocol::scheduler::{Outcome, OutputKind, RANKING_MAX};
 use dlc_protocol::types::ModelName;
 use serde_json::Value;
 
@@ -39,9 +40,8 @@ pub(crate) fn classify(
     request: &Request,
     body: Vec<u8>,
 ) -> Result<Value, HttpError> {
-    let top = request.parameter("top").unwrap_or("1").parse().ok();
-    let top = top.filter(|top| (1..=RANKING_MAX).contains(top));
-    let top = top.ok_or(ParameterError::InvalidTop)?;
+    let top = request.parameter("top").map(table::parse_top).transpose();
+    let top = top.map_err(|_| ParameterError::InvalidTop)?;
     let name = request.parameter("model").unwrap_or(DEFAULT_MODEL);
     // An HTTP request must not make the node read a local file or download from Hugging Face.
     if ModelName::resolve(name).is_err() || registry::is_onnx_path(name) {
@@ -52,13 +52,14 @@ pub(crate) fn classify(
         let spec = inference.job_spec(published, output_kind, None)?;
         inference.infer(&spec, vec![image]).map(|mut outcomes| outcomes.swap_remove(0))
     };
-    let row = |prediction: &Prediction, published: &PublishedModel| {
-        classifier::row_json(None, prediction, top, &published.model)
+    let row = |outcome: &Outcome, published: &PublishedModel| {
+        let columns = Columns { top, has_embedding: false, has_provenance: true };
+        table::row_json(None, outcome, columns, Some(&published.model.key()))
     };
     let Some(prompts) = request.parameter("labels").map(classifier::parse_label_list) else {
         let published = inference.find_model(name)?;
         let ranking = infer(&published, OutputKind::Ranking, image)?;
-        return Ok(row(&classifier::into_prediction(ranking), &published));
+        return Ok(row(&ranking, &published));
     };
     if prompts.is_empty() {
         return Err(ParameterError::NoLabels.into());
@@ -67,5 +68,5 @@ pub(crate) fn classify(
     let zero_shot =
         model.classifier.zero_shot(&mut inference.client(), &model.backbone, prompts, 0.0)?;
     let embedding = infer(&model.backbone, OutputKind::Embedding, image)?;
-    Ok(row(&zero_shot.rank(vec![embedding]).swap_remove(0), &model.backbone))
+    Ok(row(&zero_shot.add_labels(vec![embedding])[0], &model.backbone))
 }

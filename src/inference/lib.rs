@@ -77,7 +77,9 @@ impl ModelLoader {
 /// Runs a model on one blank image, and checks its output against the manifest.
 fn warm_up(backend: &dyn Backend, manifest: &Manifest) -> Result<(), BackendError> {
     let image = vec![0.0; manifest.input.len()];
-    let values = backend.run(&[image], ModelOutput::for_labels(manifest))?.concat();
+    let output =
+        backend.run(&[image], ModelOutput::for_labels(manifest))?.pop().unwrap_or_default();
+    let values = if manifest.head.is_some() { output.embedding } else { output.probabilities };
     if !values.iter().all(|value| value.is_finite()) {
         return Err(SignatureError::NotFinite.into());
     }

@@ -8,7 +8,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput, SignatureError};
+use dlc_model::backend::{
+    Backend, BackendError, ImageOutput, InputTensor, ModelOutput, SignatureError,
+};
 use dlc_model::manifest::{InputSpec, LABELS_MAX};
 use dlc_model::onnx;
 use dlc_model::postprocess::softmax;
@@ -17,7 +19,7 @@ use dlc_util::memory::{available_memory, process_memory};
 use dlc_util::sandbox::CpuTimeLimit;
 use ort::environment::Environment;
 use ort::session::Session;
-use ort::value::{Outlet, TensorElementType, TensorRef, ValueType};
+use ort::value::{DynValue, Outlet, TensorElementType, TensorRef, ValueType};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
@@ -43,8 +45,6 @@ const MEMORY_FACTOR: u64 = 4;
 const IMAGE_BYTES_MIN: u64 = 4 << 20;
 /// Added to the time limit of every batch.
 const TIME_SLACK: Duration = Duration::from_millis(300);
-/// Name of the embedding output. A model without one uses its first output as the embedding.
-const EMBEDDING_OUTPUT: &str = "features";
 
 /// Loads ONNX models in this process. Models with the same file share their sessions.
 #[derive(Default)]
@@ -67,6 +67,8 @@ pub(super) struct SessionPool {
     /// Maximum number of images in one session run.
     batch_size: usize,
     outputs_probabilities: bool,
+    /// The name of the output with the embedding. It may be the first one, which has the scores.
+    embedding_name: String,
     /// Memory per session, excluding activations.
     session_bytes: u64,
     /// Memory per image during warm-up, including its input tensor.
@@ -116,7 +118,7 @@ impl Backend for OrtBackend {
         &self,
         images: &[InputTensor],
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, BackendError> {
+    ) -> Result<Vec<ImageOutput>, BackendError> {
         self.run_streamed(images.len(), copy_from(images), output)
     }
 }
@@ -142,10 +144,10 @@ impl OrtBackend {
         count: usize,
         read: impl ReadImage,
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, BackendError> {
+    ) -> Result<Vec<ImageOutput>, BackendError> {
         let mut rows = self.compute(count, read, output)?;
-        if output == ModelOutput::Probabilities && !self.sessions.outputs_probabilities {
-            rows.iter_mut().for_each(|logits| softmax(logits));
+        if !self.sessions.outputs_probabilities {
+            rows.iter_mut().for_each(|row| softmax(&mut row.probabilities));
         }
         Ok(rows)
     }
@@ -156,7 +158,7 @@ impl OrtBackend {
         count: usize,
         read: impl ReadImage,
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, BackendError> {
+    ) -> Result<Vec<ImageOutput>, BackendError> {
         let SessionPool { shared, per_thread, batch_size, .. } = &*self.sessions;
         let is_parallel = !per_thread.is_empty() && count >= per_thread.len();
         let sessions = if is_parallel { per_thread } else { std::slice::from_ref(shared) };
@@ -194,12 +196,12 @@ impl OrtBackend {
         session: &mut Session,
         images: &[f32],
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, BackendError> {
+    ) -> Result<Vec<ImageOutput>, BackendError> {
         let count = (images.len() / self.input.len()) as u32;
         let time = TIME_SLACK + TIME_FACTOR * count * self.sessions.image_time;
         let _limit =
             self.sessions.has_time_limit.then(|| CpuTimeLimit::for_thread(time)).transpose()?;
-        run(session, images, &self.input, output)
+        run(session, images, &self.input, &self.sessions.embedding_name, output)
     }
 }
 
@@ -222,7 +224,11 @@ impl SessionPool {
         let batch_dimension = check_input(shared.inputs(), input)?;
         let mut rng = Rng::new(2);
         let images: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
-        let mut run = |images: &[f32]| run(&mut shared, images, input, ModelOutput::Probabilities);
+        let embedding_name = description.embedding_name().into_owned();
+        let mut run = |images: &[f32]| {
+            let rows = run(&mut shared, images, input, &embedding_name, ModelOutput::Probabilities);
+            rows.map(|rows| Vec::from_iter(rows.into_iter().map(|row| row.probabilities)))
+        };
         let bytes = process_memory("VmData:");
         let time = process_cpu_time();
         let (first, second) = images.split_at(input.len());
@@ -252,6 +258,7 @@ impl SessionPool {
             per_thread: Vec::new(),
             batch_size,
             outputs_probabilities,
+            embedding_name,
             session_bytes,
             image_bytes,
             image_time,
@@ -352,18 +359,21 @@ fn run(
     session: &mut Session,
     images: &[f32],
     input: &InputSpec,
+    embedding_name: &str,
     output: ModelOutput,
-) -> Result<Vec<Vec<f32>>, BackendError> {
+) -> Result<Vec<ImageOutput>, BackendError> {
     let count = images.len() / input.len();
     let [channels, height, width] =
         [input.channels, input.height, input.width].map(|it| it as usize);
     let tensor = TensorRef::from_array_view(([count, channels, height, width], images))
         .map_err(ort_error)?;
     let outputs = session.run(ort::inputs![tensor]).map_err(ort_error)?;
-    let result = match output {
-        ModelOutput::Probabilities => &outputs[0],
-        ModelOutput::Embeddings => outputs.get(EMBEDDING_OUTPUT).unwrap_or(&outputs[0]),
-    };
+    let embeddings = outputs.get(embedding_name).unwrap_or(&outputs[0]);
+    output.collect(count, || split_rows(&outputs[0], count), || split_rows(embeddings, count))
+}
+
+/// Splits an output of a batch of `count` images into one vector per image.
+fn split_rows(result: &DynValue, count: usize) -> Result<Vec<Vec<f32>>, BackendError> {
     let invalid_output = || SignatureError::OutputType(result.dtype().to_string());
     let (shape, values) = result.try_extract_tensor::<f32>().map_err(|_| invalid_output())?;
     let has_one_row_per_image = shape.len() >= 2

@@ -15,7 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytemuck::{cast_slice, cast_slice_mut, pod_collect_to_vec};
-use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput, TextEncoderFn};
+use dlc_model::backend::{
+    Backend, BackendError, ImageOutput, InputTensor, ModelOutput, TextEncoderFn,
+};
 use dlc_model::heif;
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_protocol::client::TextEmbeddings;
@@ -202,16 +204,14 @@ impl Backend for SandboxedBackend {
         &self,
         images: &[InputTensor],
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, BackendError> {
+    ) -> Result<Vec<ImageOutput>, BackendError> {
         let tag = [output as u8];
         let mut parts = vec![&tag[..]];
         parts.extend(images.iter().map(|image| cast_slice::<f32, u8>(image)));
         let response = self.sandbox.request(&parts);
         let response =
             response.map_err(|error| BackendError::FailedAfterWarmUp(Box::new(error)))?;
-        let values: Vec<f32> = pod_collect_to_vec(&response);
-        let length = values.len() / images.len().max(1);
-        Ok(values.chunks(length.max(1)).map(<[f32]>::to_vec).collect())
+        Ok(decode_outputs(&response, images.len()).ok_or(SandboxError::MalformedMessage)?)
     }
 
     fn has_exited(&self) -> bool {
@@ -237,14 +237,34 @@ fn run_batch(backend: &OrtBackend, request: &mut Request) -> Result<Vec<u8>, Bac
     let malformed = |_| BackendError::from(SandboxError::MalformedMessage);
     let mut tag = [0];
     request.read_exact(&mut tag).map_err(malformed)?;
-    let output = match tag {
-        [tag] if tag == ModelOutput::Probabilities as u8 => ModelOutput::Probabilities,
-        [tag] if tag == ModelOutput::Embeddings as u8 => ModelOutput::Embeddings,
-        _ => return Err(SandboxError::MalformedMessage.into()),
-    };
+    let outputs = [ModelOutput::Probabilities, ModelOutput::Embeddings, ModelOutput::Both];
+    let output = outputs.into_iter().find(|it| [*it as u8] == tag);
+    let output = output.ok_or(SandboxError::MalformedMessage)?;
     let count = request.limit() as usize / size_of::<f32>() / backend.input.len();
     let read = |image: &mut [f32]| request.read_exact(cast_slice_mut(image)).map_err(malformed);
-    Ok(cast_slice(&backend.run_streamed(count, read, output)?.concat()).into())
+    Ok(encode_outputs(&backend.run_streamed(count, read, output)?))
+}
+
+/// Encodes the vectors of each image, each after its length in bytes.
+fn encode_outputs(outputs: &[ImageOutput]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for vector in outputs.iter().flat_map(|it| [&it.probabilities[..], &it.embedding[..]]) {
+        bytes.extend(size_of_val(vector).to_le_bytes());
+        bytes.extend_from_slice(cast_slice(vector));
+    }
+    bytes
+}
+
+/// Decodes the result of [`encode_outputs`] for `count` images.
+fn decode_outputs(mut bytes: &[u8], count: usize) -> Option<Vec<ImageOutput>> {
+    let mut next_vector = || {
+        let (length, rest) = bytes.split_first_chunk()?;
+        let (vector, rest) = rest.split_at_checked(usize::from_le_bytes(*length))?;
+        bytes = rest;
+        Some(pod_collect_to_vec::<u8, f32>(vector))
+    };
+    let output = |_| Some(ImageOutput { probabilities: next_vector()?, embedding: next_vector()? });
+    (0..count).map(output).collect()
 }
 
 /// Loads and warms up a model under generous limits, then tightens them based on the measurements.

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput};
+use dlc_model::backend::{Backend, BackendError, ImageOutput, InputTensor, ModelOutput};
 use dlc_model::manifest::{Architecture, InputSpec, Manifest};
 use dlc_util::process::LIBRARY_ENV;
 use rayon::prelude::*;
@@ -101,7 +101,7 @@ impl TorchBackend {
         &self,
         images: &[InputTensor],
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, TchError> {
+    ) -> Result<Vec<ImageOutput>, TchError> {
         let count = images.len();
         let threads = compute_threads();
         let (_, device) = self.target;
@@ -124,19 +124,19 @@ impl TorchBackend {
         images: &[InputTensor],
         threads: usize,
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, TchError> {
+    ) -> Result<Vec<ImageOutput>, TchError> {
         set_intra_op_threads(threads);
         let InputSpec { channels, height, width, .. } = self.input;
         let shape = [-1, channels.into(), height.into(), width.into()];
-        let images = Tensor::f_from_slice(&images.concat())?.f_view(shape)?;
-        let images = images.f_to_dtype_layout(self.target, false, false)?;
-        let rows = match output {
-            ModelOutput::Probabilities => {
-                self.module.forward(&images)?.f_softmax(1, Kind::Float)?
-            }
-            ModelOutput::Embeddings => self.module.embed(&images)?.f_to_kind(Kind::Float)?,
-        };
-        Vec::try_from(rows.f_to_device(Device::Cpu)?)
+        let batch = Tensor::f_from_slice(&images.concat())?.f_view(shape)?;
+        let batch = batch.f_to_dtype_layout(self.target, false, false)?;
+        let embeddings = self.module.embed(&batch)?;
+        let rows = |tensor: Tensor| Vec::<Vec<f32>>::try_from(tensor.f_to_device(Device::Cpu)?);
+        output.collect(
+            images.len(),
+            || rows(self.module.head().linear(&embeddings)?.f_softmax(1, Kind::Float)?),
+            || rows(embeddings.f_to_kind(Kind::Float)?),
+        )
     }
 }
 
@@ -145,7 +145,7 @@ impl Backend for TorchBackend {
         &self,
         images: &[InputTensor],
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, BackendError> {
+    ) -> Result<Vec<ImageOutput>, BackendError> {
         self.compute_parallel(images, output).map_err(torch_error)
     }
 }

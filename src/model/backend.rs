@@ -40,6 +40,17 @@ pub enum ModelOutput {
     Probabilities,
     /// The input of the last layer. It is not normalized.
     Embeddings,
+    /// Both, from one forward pass.
+    Both,
+}
+
+/// What a [`Backend`] has computed for one image. A part that was not asked for is empty.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ImageOutput {
+    /// See [`ModelOutput::Probabilities`].
+    pub probabilities: Vec<f32>,
+    /// See [`ModelOutput::Embeddings`].
+    pub embedding: Vec<f32>,
 }
 
 impl ModelOutput {
@@ -48,11 +59,32 @@ impl ModelOutput {
     pub fn for_labels(manifest: &Manifest) -> ModelOutput {
         if manifest.head.is_some() { ModelOutput::Embeddings } else { ModelOutput::Probabilities }
     }
+
+    /// Computes the parts of a batch of `count` images that this output includes. Each function
+    /// returns one vector per image.
+    ///
+    /// # Errors
+    ///
+    /// The error of either function.
+    pub fn collect<E>(
+        self,
+        count: usize,
+        probabilities: impl FnOnce() -> Result<Vec<Vec<f32>>, E>,
+        embeddings: impl FnOnce() -> Result<Vec<Vec<f32>>, E>,
+    ) -> Result<Vec<ImageOutput>, E> {
+        let nothing = || vec![Vec::new(); count];
+        let probabilities = if self == Self::Embeddings { nothing() } else { probabilities()? };
+        let embeddings = if self == Self::Probabilities { nothing() } else { embeddings()? };
+        let pairs = probabilities.into_iter().zip(embeddings);
+        Ok(pairs
+            .map(|(probabilities, embedding)| ImageOutput { probabilities, embedding })
+            .collect())
+    }
 }
 
 /// A loaded model, ready for inference.
 pub trait Backend: Send + Sync {
-    /// Runs the model on a batch, and returns one vector per image.
+    /// Runs the model on a batch, and returns one output per image.
     ///
     /// Each image has the shape `[channels, height, width]`.
     ///
@@ -64,7 +96,7 @@ pub trait Backend: Send + Sync {
         &self,
         images: &[InputTensor],
         output: ModelOutput,
-    ) -> Result<Vec<Vec<f32>>, BackendError>;
+    ) -> Result<Vec<ImageOutput>, BackendError>;
 
     /// Returns whether the model's sandbox process has exited, in which case it must be reloaded.
     fn has_exited(&self) -> bool {

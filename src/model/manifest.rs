@@ -165,6 +165,9 @@ pub struct Manifest {
     /// One label per model output, in order. If empty, predictions are output indices.
     #[serde(default)]
     pub labels: Vec<String>,
+    /// Whether the model's own output is an embedding, whose indices are not classes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub outputs_embedding: bool,
     /// For a linear probe: the model whose embeddings it classifies, as `--model` names it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backbone: Option<String>,
@@ -341,8 +344,10 @@ impl Manifest {
     ///
     /// # Errors
     ///
-    /// Fails if `probabilities` is empty or not finite, or if a top output has no label.
+    /// Fails if the model is not a classifier, if `probabilities` is empty or not finite, or if a
+    /// top output has no label.
     pub fn rank(&self, probabilities: &[f32]) -> Result<Vec<(String, f32)>, RankError> {
+        self.check_classifier()?;
         let ranked = rank(probabilities).filter(|ranked| !ranked.is_empty());
         let ranked = ranked.ok_or_else(|| RankError::NotFinite(self.name.clone()))?;
         let labeled = ranked.into_iter().map(|(class, probability)| {
@@ -358,6 +363,18 @@ impl Manifest {
             self.retain_matches(&mut labeled, probabilities[probabilities.len() - 1]);
         }
         Ok(labeled)
+    }
+
+    /// Checks that the model predicts classes.
+    ///
+    /// # Errors
+    ///
+    /// Fails for an embedding model without a linear head.
+    pub fn check_classifier(&self) -> Result<(), RankError> {
+        if self.outputs_embedding && self.head.is_none() {
+            return Err(RankError::EmbeddingModel(self.name.clone()));
+        }
+        Ok(())
     }
 
     /// Returns whether the model can abstain, that is, whether its last label is [`NOT_SURE`].

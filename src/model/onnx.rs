@@ -208,6 +208,33 @@ mod tests {
     }
 
     #[test]
+    fn embedding_outputs_are_recognized_by_name_or_size() {
+        let describe_outputs = |outputs: &[(&str, &[i64])]| {
+            let outputs = Vec::from_iter(outputs.iter().map(|(name, shape)| value(name, 1, shape)));
+            let file = file(graph(&[], &[], &[value("x", 1, &[-1, 3, 9, 9])], &outputs));
+            let info = describe(&file).expect("valid");
+            let kind = if info.resembles_embedding_model() { "embedding" } else { "scores" };
+            format!("{kind} {} {}", info.output_name(), info.embedding_name())
+        };
+        let tokens = ("last_hidden_state", &[-1, -1, -1][..]);
+        let pooled = ("pooler_output", &[-1, -1][..]);
+        for (outputs, expected) in [
+            (&[("y", &[-1, 768][..])][..], "embedding y y"),
+            (&[("y", &[-1, 2048, 1, 1])], "embedding y y"),
+            (&[("y", &[-1, 1000])], "scores y y"),
+            (&[("y", &[-1, 64])], "scores y y"),
+            (&[("logits", &[-1, 256])], "scores logits logits"),
+            (&[("Embedding", &[-1, 10])], "embedding Embedding Embedding"),
+            (&[tokens, pooled], "embedding pooler_output pooler_output"),
+            (&[pooled, ("image_embeds", &[-1, 512])], "embedding image_embeds image_embeds"),
+            (&[("features", &[-1, 512, 7, 7]), ("y", &[-1, 512])], "embedding y y"),
+            (&[("features", &[-1, 512]), ("y", &[-1, 256])], "scores y features"),
+        ] {
+            assert_eq!(describe_outputs(outputs), expected, "{outputs:?}");
+        }
+    }
+
+    #[test]
     fn describe_handles_half_precision_and_quantized_operators() {
         let nodes = [
             node("Mul", &["x", "c"], &["a"], &[]),

@@ -15,7 +15,6 @@
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`patterns`] | dataset patterns and natural sort order |
-//! | [`result_csv`] | the CSV format of rows |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
 //! Messages are encoded with bincode. Sockets and encryption are in the crate `dlc-transport`.
@@ -41,7 +40,6 @@ pub mod membership;
 pub mod patterns;
 pub mod peer;
 pub mod raft;
-pub mod result_csv;
 pub mod results;
 pub mod scheduler;
 pub mod sdfs;

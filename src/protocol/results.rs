@@ -68,8 +68,8 @@ pub struct ResultSummary {
     pub location: FileLocation,
     /// What was computed for each input.
     pub output_kind: OutputKind,
-    /// The number of labels per row that the user asked for, at least 1.
-    pub top: u8,
+    /// The number of labels per row in the column `top`, if the job's tables have it.
+    pub top: Option<u8>,
     /// The number of rows in all segments.
     pub rows: u64,
     /// Whether every input has a row, as opposed to a job that was cancelled or has failed.

@@ -134,6 +134,14 @@ pub enum Outcome {
     Ranking(Vec<(String, f32)>),
     /// The quantized activations before the model's last layer.
     Embedding(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// A ranking and an embedding from the same forward pass.
+    LabeledEmbedding {
+        /// As in [`Outcome::Ranking`].
+        labels: Vec<(String, f32)>,
+        /// As in [`Outcome::Embedding`].
+        #[serde(with = "serde_bytes")]
+        embedding: Vec<u8>,
+    },
 }
 
 /// The kind of [`Outcome`] that a job computes for each input. Only labels are small enough for the
@@ -146,6 +154,8 @@ pub enum OutputKind {
     Ranking,
     /// An [`Outcome::Embedding`].
     Embedding,
+    /// An [`Outcome::LabeledEmbedding`].
+    LabeledEmbedding,
 }
 
 impl Outcome {
@@ -156,12 +166,36 @@ impl Outcome {
     pub fn label(&self) -> Result<(&str, f32), &str> {
         match self {
             Outcome::Label { label, confidence } => Ok((label, *confidence)),
-            Outcome::Ranking(labels) => match labels.first() {
-                Some((label, confidence)) => Ok((label, *confidence)),
-                None => Err("the model has no labels"),
-            },
+            Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } => {
+                match labels.first() {
+                    Some((label, confidence)) => Ok((label, *confidence)),
+                    None => Err("the model has no labels"),
+                }
+            }
             Outcome::Embedding(_) => Ok(("features", 1.0)),
             Outcome::Error(reason) | Outcome::Unavailable(reason) => Err(reason),
+        }
+    }
+
+    /// Returns the labels with their confidences, best first. An error and a bare embedding have
+    /// none.
+    pub fn labels(&self) -> Vec<(&str, f32)> {
+        match self {
+            Outcome::Label { label, confidence } => vec![(label, *confidence)],
+            Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } => {
+                labels.iter().map(|(label, confidence)| (&label[..], *confidence)).collect()
+            }
+            Outcome::Embedding(_) | Outcome::Error(_) | Outcome::Unavailable(_) => Vec::new(),
+        }
+    }
+
+    /// Returns the quantized embedding, if there is one.
+    pub fn embedding(&self) -> Option<&[u8]> {
+        match self {
+            Outcome::Embedding(embedding) | Outcome::LabeledEmbedding { embedding, .. } => {
+                Some(embedding)
+            }
+            _ => None,
         }
     }
 }
@@ -232,8 +266,8 @@ pub struct BatchJob {
     pub weight: u32,
     /// What to compute for each input.
     pub output_kind: OutputKind,
-    /// The number of labels per row that the job's tables show.
-    pub top: u8,
+    /// The number of labels per row in the column `top`, if the job's tables have it.
+    pub top: Option<u8>,
     /// The submission time. The leader overwrites the client's value with its own clock.
     pub at: WallTime,
 }
@@ -249,7 +283,7 @@ impl BatchJob {
             batch: None,
             weight: 1,
             output_kind: OutputKind::Label,
-            top: 1,
+            top: None,
             at: WallTime(0),
         }
     }

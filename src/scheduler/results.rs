@@ -192,18 +192,24 @@ fn truncate_outcome(outcome: Outcome) -> Outcome {
         text.truncate(text.floor_char_boundary(TEXT_MAX));
         text
     };
+    let truncate_ranking = |labels: Vec<(String, f32)>| {
+        let truncate = |(label, confidence)| (truncate(label), confidence);
+        labels.into_iter().take(RANKING_MAX).map(truncate).collect()
+    };
+    let truncate_embedding = |mut embedding: Vec<u8>| {
+        embedding.truncate(EMBEDDING_BYTES_MAX);
+        embedding
+    };
     match outcome {
         Outcome::Label { label, confidence } => {
             Outcome::Label { label: truncate(label), confidence }
         }
-        Outcome::Ranking(labels) => {
-            let truncate = |(label, confidence)| (truncate(label), confidence);
-            Outcome::Ranking(labels.into_iter().take(RANKING_MAX).map(truncate).collect())
-        }
-        Outcome::Embedding(mut embedding) => {
-            embedding.truncate(EMBEDDING_BYTES_MAX);
-            Outcome::Embedding(embedding)
-        }
+        Outcome::Ranking(labels) => Outcome::Ranking(truncate_ranking(labels)),
+        Outcome::Embedding(embedding) => Outcome::Embedding(truncate_embedding(embedding)),
+        Outcome::LabeledEmbedding { labels, embedding } => Outcome::LabeledEmbedding {
+            labels: truncate_ranking(labels),
+            embedding: truncate_embedding(embedding),
+        },
         Outcome::Error(reason) | Outcome::Unavailable(reason) => Outcome::Error(truncate(reason)),
     }
 }

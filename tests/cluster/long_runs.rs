@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::UNIX_EPOCH;
 
 use tempfile::TempDir;
@@ -167,15 +167,5 @@ fn only_a_damaged_result_is_computed_again() {
         assert_eq!(labels(&output), expected);
         assert_eq!(output.stderr.contains("damaged"), is_damaged, "{output:?}");
         assert_eq!(computed(), IMAGES + 1);
-    }
-}
-
-#[test]
-fn a_pipe_is_refused_as_an_output_file() {
-    let Some(lab) = Lab::new() else { return };
-    assert!(Command::new("mkfifo").arg(lab.at("pipe")).status().unwrap().success());
-    for option in ["--out", "--report"] {
-        let output = lab.classify(&[option, "pipe"]);
-        assert!(output.status == 1 && output.stderr.contains("not a regular file"), "{output:?}");
     }
 }

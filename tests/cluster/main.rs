@@ -26,6 +26,7 @@ mod repair;
 mod security;
 mod sorter;
 mod standalone;
+mod tables;
 mod terminal;
 mod transfer_faults;
 mod web;

@@ -57,6 +57,17 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     assert!(similar.is_empty(), "{similar:?}");
     assert_eq!(cluster.json("n1", &["stats"])["images_classified"], inferences);
 
+    // `infer` applies the same head on the node.
+    let names = rows(&cluster, &["classify", &photos]).into_iter().map(|(name, _)| name);
+    for (number, name) in names.enumerate() {
+        cluster.ok("n1", &["put", &format!("{photos}/{name}"), &format!("photo{number}")]);
+    }
+    let infer = ["infer", "siglip", "photo", "--labels", "Katze, rocket, castle"];
+    let job = cluster.json("n1", &infer)["job"].to_string();
+    cluster.ok("n1", &["wait", &job]);
+    let stored = rows(&cluster, &["results", &job, "-"]).into_iter().map(|(_, label)| label);
+    assert_eq!(Vec::from_iter(stored), custom);
+
     // The HTTP API gives the same results.
     let here = cluster.json("n1", &["page", "off"])["here"].take();
     let here = here.as_str().unwrap().strip_prefix("http://").unwrap();

@@ -1,21 +1,24 @@
 //! `classify`: streams one result row per image, in the order of the user's paths.
 
 use dlc_client::images::classifier::Classifier;
+use dlc_client::images::files;
 use dlc_client::images::files::{InputError, InputFile};
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
-use dlc_client::images::{classifier, files};
 use dlc_client::registry::{DEFAULT_MODEL, IMAGENET};
+use dlc_client::table::Columns;
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_photos::keywords;
 use dlc_photos::keywords::{KeywordTarget, KeywordWriter, Rewrite};
 use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::scheduler::{Outcome, RANKING_MAX};
+use dlc_protocol::scheduler::Outcome;
 use dlc_util::{progress, terminal};
 
-use super::output::{Artifacts, Destinations, OutputOptions, RowOptions, RowWriter};
+use super::output::{Artifacts, Destinations, OutputOptions, finish_table};
+use crate::command::InferenceOptions;
 use crate::error::ImagesError;
+use crate::table_output::{IfClosed, RowWriter};
 use crate::{Caller, CommandError, CommandOutput};
 
 /// Maximum number of notices about skipped files. The rest are only counted.
@@ -33,17 +36,12 @@ const COLLAPSE_ADVICE: &str = r#"If they show different things, the model expect
 /// The arguments of `classify`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct ClassifyArguments {
-    /// Zero-shot labels, as in "rose, tulip", or a file NAME.txt with one label per line [default:
-    /// 300 common labels]
-    #[arg(long, conflicts_with = "model")]
-    pub(crate) labels: Option<String>,
     /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the
-    /// 1,000 labels of ImageNet
+    /// 1,000 labels of ImageNet [default: siglip, with 300 common labels]
     #[arg(long)]
     pub(crate) model: Option<String>,
-    /// The maximum number of labels per row, from 1 to 5
-    #[arg(long, value_name = "K", default_value_t = 1, value_parser = ranking_length)]
-    pub(crate) top: u8,
+    #[command(flatten)]
+    pub(crate) options: InferenceOptions,
     /// Add columns with the model's name and digest
     #[arg(long)]
     pub(crate) provenance: bool,
@@ -54,11 +52,6 @@ pub struct ClassifyArguments {
     /// The input paths and the output options.
     #[command(flatten)]
     pub output: OutputOptions,
-}
-
-fn ranking_length(word: &str) -> Result<u8, String> {
-    let length = word.parse().ok().filter(|it| (1..=RANKING_MAX).contains(&usize::from(*it)));
-    length.ok_or_else(|| format!("expected an integer from 1 to {RANKING_MAX}"))
 }
 
 /// Runs `classify`.
@@ -75,28 +68,29 @@ pub(crate) fn classify(
     if arguments.keywords == Some(KeywordTarget::Remove) {
         return remove_keywords(paths);
     }
-    let prompts = arguments.labels.as_deref().map(classifier::parse_labels);
-    let prompts = prompts.transpose()?;
-    let Destinations { rows, artifacts } = Destinations::open(&arguments.output)?;
+    let prompts = arguments.options.prompts()?;
+    let columns = Columns { has_provenance: arguments.provenance, ..arguments.options.columns() };
+    let Destinations { rows, artifacts } = Destinations::open(&arguments.output, columns, caller)?;
     let files = files::find(paths)?;
     let model = find_model(client, arguments)?;
     let mut classifier = Classifier::load(client, &model)?;
     if let Some(prompts) = prompts {
         classifier = classifier.zero_shot(client, &model, prompts, 0.0)?;
     }
-    let spec = classifier.job_spec(&model.model, files::title(paths));
+    let spec = classifier.job_spec_for(columns, &model.model, files::title(paths))?;
+    let has_other_outputs = artifacts.are_wanted() || arguments.keywords.is_some();
+    if has_other_outputs && columns.has_embedding && !classifier.has_labels() {
+        return Err(ImagesError::NoLabels(model.model.name).into());
+    }
     let inference = CachedRun::start(client, &model.model, spec, files)?;
     // The header is written only now, when the run can already fail over to other nodes.
-    let options = RowOptions {
-        top: arguments.top,
-        has_provenance: arguments.provenance,
-        writes_keywords: arguments.keywords.is_some(),
-    };
-    let rows = RowWriter::new(rows, &arguments.output, options, &model.model, caller)?;
+    let if_closed = if has_other_outputs { IfClosed::Continue } else { IfClosed::Stop };
+    let rows = rows.begin(&model.model.key(), if_closed, caller)?;
     let mut run = ClassifyRun {
         inference,
         classifier,
         predictions: Vec::new(),
+        images: 0,
         skipped: 0,
         failed: 0,
         rows,
@@ -115,7 +109,7 @@ fn find_model(
 ) -> Result<PublishedModel, ClientError> {
     match registry::find(client, arguments.model.as_deref().unwrap_or(DEFAULT_MODEL)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. }))
-            if arguments.model.is_none() && arguments.labels.is_none() =>
+            if arguments.model.is_none() && arguments.options.labels.is_none() =>
         {
             terminal::notice(&format!(
                 "this node does not have {DEFAULT_MODEL}, which `make models` fetches: trying \
@@ -150,20 +144,22 @@ struct TopPrediction {
 }
 
 /// The state of a `classify` command.
-struct ClassifyRun<'a, 'b, 'c> {
+struct ClassifyRun<'a, 'b> {
     inference: CachedRun<'a>,
     classifier: Classifier,
-    /// One for each image so far.
+    /// One for each image so far that has a label or an error.
     predictions: Vec<TopPrediction>,
+    /// Number of rows so far.
+    images: usize,
     /// Number of files that are not images.
     skipped: usize,
     /// Number of images whose keywords could not be written.
     failed: usize,
-    rows: RowWriter<'b, 'c>,
+    rows: RowWriter<'b>,
     keywords: Option<KeywordWriter>,
 }
 
-impl ClassifyRun<'_, '_, '_> {
+impl ClassifyRun<'_, '_> {
     /// Writes the rows and keywords of finished files.
     fn write_batch(&mut self, batch: Vec<FinishedFile>) -> Result<(), CommandError> {
         let files = self.inference.files.clone();
@@ -184,16 +180,18 @@ impl ClassifyRun<'_, '_, '_> {
             });
             indexes.push(index);
         }
-        let mut lines = Vec::new();
-        for (index, row) in indexes.into_iter().zip(self.classifier.rank(outcomes)) {
-            if let Ok(labels) = &row {
+        self.images += indexes.len();
+        for (index, outcome) in indexes.into_iter().zip(self.classifier.add_labels(outcomes)) {
+            if let Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } = &outcome {
                 self.write_keywords(&files[index], labels)?;
             }
-            lines.extend(self.rows.format_row(&files[index].path, &row));
-            let best = row.map(|mut labels| labels.swap_remove(0));
-            self.predictions.push(TopPrediction { index, best });
+            self.rows.write(&files[index].path, &outcome)?;
+            if !matches!(outcome, Outcome::Embedding(_)) {
+                let best = outcome.label().map(|(label, confidence)| (label.into(), confidence));
+                self.predictions.push(TopPrediction { index, best: best.map_err(String::from) });
+            }
         }
-        self.rows.write(&lines)
+        self.rows.flush()
     }
 
     /// Reports and counts the failure of a single file. Only a lost directory is an error.
@@ -240,11 +238,11 @@ impl ClassifyRun<'_, '_, '_> {
             prediction: best.as_ref().map_err(String::as_str),
         });
         let shown: Vec<ClassifiedImage> = shown.collect();
-        if shown.is_empty() {
+        if self.images == 0 {
             let paths = files::title(&arguments.output.paths);
             return Err(ImagesError::NoImages(paths).into());
         }
-        let summary = self.rows.finish(shown.len())?;
+        let summary = finish_table(self.rows)?;
         // Sort only now, so that the sidecars already contain their keywords.
         let failed = self.failed + artifacts.write(model, &shown, &self.inference.interruptible)?;
         if self.classifier.is_imported() && predictions_collapsed(&shown) {
@@ -265,7 +263,7 @@ impl ClassifyRun<'_, '_, '_> {
         }
         match shown.iter().filter(|it| it.prediction.is_err()).count() {
             0 => Ok(summary),
-            errors => Err(ImagesError::ErrorRows { errors, images: shown.len() }.into()),
+            errors => Err(ImagesError::ErrorRows { errors, images: self.images }.into()),
         }
     }
 }

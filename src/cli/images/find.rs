@@ -6,6 +6,7 @@ use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::{self, InputFile};
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
 use dlc_client::registry::DEFAULT_MODEL;
+use dlc_client::table::Columns;
 use dlc_client::{Client, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_photos::report::ClassifiedImage;
@@ -13,9 +14,10 @@ use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
 use dlc_util::terminal;
 
-use super::output::{Destinations, OutputOptions, RowOptions, RowWriter};
+use super::output::{Destinations, OutputOptions, finish_table};
 use crate::command::positive;
 use crate::error::ImagesError;
+use crate::table_output::IfClosed;
 use crate::{Caller, CommandError, CommandOutput};
 
 /// The arguments of `find`. Without `like`, the first path is the text.
@@ -51,7 +53,7 @@ pub(crate) fn find(
     if output.paths.is_empty() {
         return Err(ImagesError::NoSearchPath.into());
     }
-    let Destinations { rows, artifacts } = Destinations::open(&output)?;
+    let Destinations { rows, artifacts } = Destinations::open(&output, Columns::default(), caller)?;
     // The example is the first file of the same run, so that one model embeds all images.
     let mut inputs = arguments.like.as_deref().map_or(Ok(Vec::new()), find_example)?;
     inputs.extend(files::find(&output.paths)?);
@@ -71,11 +73,10 @@ pub(crate) fn find(
         search.add(batch);
     }
     let matches = search.finish(&output.paths)?;
-    let options = RowOptions { top: 1, has_provenance: false, writes_keywords: false };
-    let mut rows = RowWriter::new(rows, &output, options, &model.model, caller)?;
+    let if_closed = if artifacts.are_wanted() { IfClosed::Continue } else { IfClosed::Stop };
+    let mut rows = rows.begin(&model.model.key(), if_closed, caller)?;
     for Match { index, best } in &matches {
-        let line = rows.format_row(&run.files[*index].path, &Ok(vec![best.clone()]));
-        rows.write(&line)?;
+        rows.write(&run.files[*index].path, &Outcome::Ranking(vec![best.clone()]))?;
     }
     let shown = matches
         .iter()
@@ -87,7 +88,7 @@ pub(crate) fn find(
             None => format!("no image matches {text:?}: try another query"),
         });
     }
-    let summary = rows.finish(shown.len())?;
+    let summary = finish_table(rows)?;
     match artifacts.write(model.model.name.as_str(), &shown, &run.interruptible)? {
         0 => Ok(summary),
         failed => Err(ImagesError::NotSorted(failed).into()),

@@ -1,18 +1,15 @@
-//! The output of `classify` and `find`: result rows as CSV or JSON Lines, and optionally an HTML
-//! report and a sorted directory.
+//! The output of `classify` and `find`: a table of result rows, and optionally an HTML report and a
+//! sorted directory.
 
 use std::fs::File;
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use dlc_client::images::classifier::{Prediction, row_json, split_prediction};
-use dlc_client::images::files;
+use dlc_client::table::{self, Columns, TableFormat};
 use dlc_photos::report;
 use dlc_photos::report::ClassifiedImage;
 use dlc_photos::sort::{OutputFolder, Placement};
-use dlc_protocol::result_csv::{csv_line, escape_csv_label};
-use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::signals::Interruptible;
@@ -20,15 +17,13 @@ use dlc_util::{atomic_file, dirs, progress, terminal};
 use serde_json::json;
 
 use crate::error::ImagesError;
+use crate::table_output::{RowWriter, STDOUT, TableOutput, TablePath, prepare_file};
 use crate::{Caller, CommandError, CommandOutput, command_output};
-
-/// Bytes read from an existing file to recognize it as earlier output.
-const SIGNATURE_BYTES_MAX: u64 = 100;
 
 /// The input paths and output options of `classify` and `find`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct OutputOptions {
-    /// Write the rows to this file
+    /// Write the rows to this file or pipe: NAME.csv, NAME.jsonl or NAME.parquet
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<String>,
     /// Copy each image into a subdirectory of DIR named after its label. An earlier copy is moved
@@ -50,8 +45,7 @@ pub struct OutputOptions {
 
 /// The validated destinations of a command. Nothing is replaced until the results are complete.
 pub(crate) struct Destinations {
-    /// The `--out` file, for a [`RowWriter`].
-    pub(crate) rows: Option<AtomicFile>,
+    pub(crate) rows: TableOutput,
     pub(crate) artifacts: Artifacts,
 }
 
@@ -59,17 +53,27 @@ impl Destinations {
     /// Validates the destinations, so that the command fails before any inference.
     ///
     /// # Errors
-    /// A destination is not writable, or would replace a file of the user's.
-    pub(crate) fn open(output: &OutputOptions) -> Result<Destinations, CommandError> {
+    /// The format is unknown or cannot hold `columns`, or a destination is not writable or would
+    /// replace a file of the user's.
+    pub(crate) fn open(
+        output: &OutputOptions,
+        mut columns: Columns,
+        caller: &Caller,
+    ) -> Result<Destinations, CommandError> {
         let report = output.report.as_deref();
         if let Some(path) = report
             && output.out.as_deref() == report
         {
             return Err(ImagesError::SameOutput(path.into()).into());
         }
-        let rows = output.out.as_deref().map(|path| open_output(path, &["file,", "{\""]));
-        let rows = rows.transpose()?;
-        let report = report.map(|path| open_output(path, &[report::SIGNATURE])).transpose()?;
+        let table_path = TablePath::new(output.out.as_deref().unwrap_or(STDOUT), caller)?;
+        if let Some(path) = table_path.as_file() {
+            check_replaceable(path, table::is_table)?;
+        }
+        // The objects of `--json` always name their model.
+        columns.has_provenance |= caller.wants_json && table_path.format == TableFormat::JsonLines;
+        let rows = table_path.open(columns)?;
+        let report = report.map(open_report).transpose()?;
         let placement = if output.link { Placement::Link } else { Placement::Copy };
         let open_folder = |directory: &PathBuf| {
             let _watch = progress::watch(directory);
@@ -87,6 +91,11 @@ pub(crate) struct Artifacts {
 }
 
 impl Artifacts {
+    /// Returns whether the user asked for any of them.
+    pub(crate) fn are_wanted(&self) -> bool {
+        self.sorted.is_some() || self.report.is_some()
+    }
+
     /// Writes the report and sorts the images. Returns how many could not be sorted.
     ///
     /// # Errors
@@ -108,135 +117,16 @@ impl Artifacts {
     }
 }
 
-/// What a command wants from its [`RowWriter`].
-pub(crate) struct RowOptions {
-    /// The maximum number of labels per row.
-    pub(crate) top: u8,
-    /// Whether CSV rows end with the model's name and digest.
-    pub(crate) has_provenance: bool,
-    /// Whether the command also writes keywords, which a broken pipe must not cut short.
-    pub(crate) writes_keywords: bool,
-}
-
-/// Formats result rows, and writes them to standard output or to the `--out` file.
-pub(crate) struct RowWriter<'a, 'b> {
-    top: usize,
-    model: Model,
-    has_provenance: bool,
-    /// Whether another output needs the labels, so that a broken pipe must not end the command.
-    has_other_outputs: bool,
-    is_pipe_closed: bool,
-    caller: &'a mut Caller<'b>,
-    /// `None` if the rows are printed.
-    file: Option<(AtomicFile, std::io::BufWriter<File>)>,
-}
-
-impl<'a, 'b> RowWriter<'a, 'b> {
-    /// Opens `target`, or else standard output, and writes any CSV header.
-    ///
-    /// # Errors
-    /// The destination is not writable.
-    pub(crate) fn new(
-        target: Option<AtomicFile>,
-        output: &OutputOptions,
-        RowOptions { top, has_provenance, writes_keywords }: RowOptions,
-        model: &Model,
-        caller: &'a mut Caller<'b>,
-    ) -> Result<RowWriter<'a, 'b>, CommandError> {
-        let file = target.map(|target| {
-            let file = std::io::BufWriter::new(target.create()?);
-            Ok::<_, CommandError>((target, file))
-        });
-        let mut rows = RowWriter {
-            top: top.into(),
-            model: model.clone(),
-            has_provenance,
-            has_other_outputs: writes_keywords
-                || output.sort_into.is_some()
-                || output.report.is_some(),
-            is_pipe_closed: false,
-            file: file.transpose()?,
-            caller,
-        };
-        if !rows.caller.wants_json {
-            let more = (2..=top).flat_map(|n| [format!("label{n}"), format!("confidence{n}")]);
-            let provenance = ["model", "digest"].into_iter().filter(|_| has_provenance);
-            let header = ["file", "label", "confidence", "error"].map(String::from);
-            let header = header.into_iter().chain(more);
-            rows.write(&csv_line(header.chain(provenance.map(String::from))))?;
-        }
-        Ok(rows)
-    }
-
-    /// Formats one row as CSV or JSON, including the line terminator.
-    pub(crate) fn format_row(&self, path: &Path, row: &Prediction) -> Vec<u8> {
-        if self.caller.wants_json {
-            let file = Some(files::escape_path(path));
-            format!("{}\n", row_json(file, row, self.top, &self.model)).into_bytes()
-        } else {
-            let (labels, error) = split_prediction(row);
-            let mut fields = vec![path.as_os_str().as_bytes().to_vec()];
-            for rank in 0..self.top {
-                let (label, probability) = match labels.get(rank) {
-                    Some((label, probability)) => {
-                        (escape_csv_label(label), format!("{probability:.6}"))
-                    }
-                    None => Default::default(),
-                };
-                fields.extend([label.into_bytes(), probability.into_bytes()]);
-                if rank == 0 {
-                    fields.push(error.unwrap_or_default().into());
-                }
-            }
-            if self.has_provenance {
-                let digest = self.model.digest.to_string();
-                fields.extend([self.model.name.to_string().into_bytes(), digest.into_bytes()]);
-            }
-            csv_line(fields)
-        }
-    }
-
-    /// Writes formatted rows.
-    ///
-    /// # Errors
-    /// An I/O error, or [`CommandError::OutputClosed`] if the pipe is broken and no other output
-    /// needs the labels.
-    pub(crate) fn write(&mut self, line: &[u8]) -> Result<(), CommandError> {
-        match &mut self.file {
-            Some((target, file)) => {
-                let _watch = progress::watch(target.display_path.as_ref());
-                Ok(file.write_all(line).map_err(|error| target.error(error))?)
-            }
-            None if self.is_pipe_closed => Ok(()),
-            None => match progress::suspend(|| (self.caller.print)(line)) {
-                // As with `| head`.
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => {
-                    self.is_pipe_closed = true;
-                    self.has_other_outputs.then_some(()).ok_or(CommandError::OutputClosed)
-                }
-                result => result.map_err(CommandError::Stdout),
-            },
-        }
-    }
-
-    /// Commits the `--out` file, if any, and returns a summary of it.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub(crate) fn finish(self, images: usize) -> Result<CommandOutput, CommandError> {
-        let Some((target, mut file)) = self.file else {
-            return command_output("", json!(null));
-        };
-        let _watch = progress::watch(target.display_path.as_ref());
-        // A network file system may report a full disk only now.
-        let written = file.flush().and_then(|()| file.get_ref().sync_all());
-        written.map_err(|error| target.error(error))?;
-        target.commit()?;
-        record_digest(&target.display_path);
-        let noun = if images == 1 { "row" } else { "rows" };
-        let text = format!("wrote {images} {noun} to {}", target.display_path);
-        command_output(text, json!({ "images": images, "out": target.display_path }))
-    }
+/// Completes the table, and returns a summary of it unless it went to standard output.
+///
+/// # Errors
+/// The table cannot be written.
+pub(crate) fn finish_table(rows: RowWriter) -> Result<CommandOutput, CommandError> {
+    let Some(written) = rows.finish()? else {
+        return command_output("", json!(null));
+    };
+    record_digest(&written.path);
+    command_output(written.to_text(), json!({ "images": written.rows, "out": written.path }))
 }
 
 /// Returns the path of the cache file that records the digest of the output file `result`.
@@ -248,9 +138,14 @@ fn record_path(result: &str) -> Option<PathBuf> {
     Some(directory.join(name))
 }
 
+/// Opens `path` only if it is a regular file, because reading a pipe would block.
+fn open_regular(path: &str) -> Option<File> {
+    std::fs::metadata(path).ok().filter(|it| it.is_file()).and_then(|_| File::open(path).ok())
+}
+
 fn digest(result: &str) -> Option<String> {
     let mut hasher = blake3::Hasher::new();
-    Some(hasher.update_reader(File::open(result).ok()?).ok()?.finalize().to_string())
+    Some(hasher.update_reader(open_regular(result)?).ok()?.finalize().to_string())
 }
 
 /// Records the digest of an output file, so that a later run does not overwrite the user's edits.
@@ -263,31 +158,38 @@ fn record_digest(result: &str) {
     }
 }
 
-/// Opens an output file. An existing file is replaced only if it is empty, or is unmodified earlier
-/// output that begins with one of `signatures`. Otherwise `--out *.jpg` would destroy an image.
-fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, CommandError> {
-    let _watch = progress::watch(path.as_ref());
-    // Reading a pipe would block.
-    if std::fs::metadata(path).is_ok_and(|it| !it.is_file() && !it.is_dir()) {
-        return Err(ImagesError::SpecialOutput(path.into()).into());
-    }
+fn is_report(file: &File) -> io::Result<bool> {
     let mut start = Vec::new();
+    file.take(report::SIGNATURE.len() as u64).read_to_end(&mut start)?;
+    Ok(start == report::SIGNATURE.as_bytes())
+}
+
+fn open_report(path: &str) -> Result<AtomicFile, CommandError> {
+    check_replaceable(path, is_report)?;
+    Ok(prepare_file(path)?)
+}
+
+/// Allows an existing file to be replaced only if it is empty, or is unmodified earlier output, as
+/// `is_output` recognizes it. Otherwise `--report *.jpg` would destroy an image.
+fn check_replaceable(
+    path: &str,
+    is_output: fn(&File) -> io::Result<bool>,
+) -> Result<(), ImagesError> {
+    let _watch = progress::watch(path.as_ref());
     // `AtomicFile` reports what cannot be replaced at all.
-    let _ =
-        File::open(path).and_then(|file| file.take(SIGNATURE_BYTES_MAX).read_to_end(&mut start));
-    let is_earlier_output =
-        signatures.iter().any(|signature| start.starts_with(signature.as_bytes()));
+    let Some(file) = open_regular(path).filter(|it| it.metadata().is_ok_and(|it| it.len() > 0))
+    else {
+        return Ok(());
+    };
+    if !is_output(&file).unwrap_or(false) {
+        return Err(ImagesError::ForeignOutput(path.into()));
+    }
     let recorded =
         record_path(path).and_then(|record_file| std::fs::read_to_string(record_file).ok());
-    let is_changed = recorded.is_some() && recorded != digest(path);
-    if start.is_empty() || is_earlier_output && !is_changed {
-        // Detect a missing directory early, but leave nothing for the scan of the inputs to find.
-        AtomicFile::new(path)?.create()?;
-        return Ok(AtomicFile::new(path)?);
+    if recorded.is_some() && recorded != digest(path) {
+        return Err(ImagesError::OutputEdited(path.into()));
     }
-    let error =
-        if is_earlier_output { ImagesError::OutputEdited } else { ImagesError::ForeignOutput };
-    Err(error(path.into()).into())
+    Ok(())
 }
 
 #[cfg(test)]
@@ -298,7 +200,9 @@ mod tests {
     fn only_unmodified_earlier_output_is_replaced() {
         let directory = tempfile::tempdir().expect("created");
         let path = directory.path().join("out").display().to_string();
-        let is_writable = || open_output(&path, &["file,", report::SIGNATURE]).is_ok();
+        let is_writable = || {
+            [table::is_table, is_report].into_iter().any(|it| check_replaceable(&path, it).is_ok())
+        };
         assert!(is_writable());
         for (content, may_be_replaced) in [
             ("", true),

@@ -62,6 +62,7 @@ impl Cache {
         let name = match output_kind {
             OutputKind::Embedding => format!("embeddings {}", model.embedding_digest),
             OutputKind::Ranking | OutputKind::Label => format!("labels {}", model.digest),
+            OutputKind::LabeledEmbedding => format!("labeled embeddings {}", model.digest),
         };
         ResultCache { output_kind, entries: self.namespace(&format!("{name} {DECODER_VERSION}")) }
     }
@@ -134,7 +135,10 @@ impl ResultCache {
     pub fn get(&self, images: &[Digest]) -> Vec<Option<Outcome>> {
         let decode = |value: Vec<u8>| match self.output_kind {
             OutputKind::Embedding => Some(Outcome::Embedding(value)),
-            _ => serde_json::from_slice(&value).ok().map(Outcome::Ranking),
+            OutputKind::LabeledEmbedding => dlc_protocol::decode(&value).ok(),
+            OutputKind::Ranking | OutputKind::Label => {
+                serde_json::from_slice(&value).ok().map(Outcome::Ranking)
+            }
         };
         self.entries.get(Table::Results, images).map(|value| decode(value?)).collect()
     }
@@ -152,6 +156,7 @@ impl ResultCache {
             Outcome::Ranking(labels) if !labels.is_empty() => {
                 serde_json::to_vec(labels).expect("a ranking is serializable")
             }
+            Outcome::LabeledEmbedding { .. } => dlc_protocol::encode(outcome),
             _ => return,
         };
         self.entries.insert(Table::Results, image, value);

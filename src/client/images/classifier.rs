@@ -16,11 +16,11 @@ use dlc_protocol::scheduler::{Model, Outcome, OutputKind, TEXT_MAX};
 use dlc_util::progress;
 use ndarray::Array2;
 use rayon::prelude::*;
-use serde_json::{Value, json};
 
 use super::cache::Cache;
 use super::session::JobSpec;
 use crate::error::RegistryError;
+use crate::table::Columns;
 use crate::{Client, ClientError, ask, registry};
 
 /// Maximum number of labels in a user's list.
@@ -70,7 +70,7 @@ pub enum LabelsError {
 }
 
 /// A label and the prompts that describe it to the text encoder.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LabelPrompts {
     /// The name shown to the user.
     pub label: String,
@@ -174,7 +174,9 @@ impl Classifier {
         prompts: Vec<LabelPrompts>,
         margin: f32,
     ) -> Result<Classifier, ClientError> {
-        let head = self.0.head.as_ref().filter(|_| self.0.can_abstain());
+        // A probe may abstain too, but its head is not made of text embeddings.
+        let is_zero_shot = self.0.can_abstain() && self.0.backbone.is_none();
+        let head = self.0.head.as_ref().filter(|_| is_zero_shot);
         let head = head.ok_or_else(|| RegistryError::NoZeroShot(model.model.name.clone()))?;
         let scale = head.weights.row(0).pow2().sum().sqrt();
         let threshold = head.biases.last();
@@ -230,6 +232,38 @@ impl Classifier {
         !self.0.is_builtin()
     }
 
+    /// Returns whether the model has names for its outputs.
+    pub fn has_labels(&self) -> bool {
+        !self.0.labels.is_empty()
+    }
+
+    /// Returns the manifest with this classifier's labels and head.
+    pub(crate) fn manifest(&self) -> &Manifest {
+        &self.0
+    }
+
+    /// Returns what the cluster must compute to fill `columns` by itself.
+    ///
+    /// With embeddings, a model without labels gets none: its output may well be an embedding that
+    /// was not recognized as one.
+    ///
+    /// # Errors
+    /// The model computes only embeddings, and the columns have none.
+    pub(crate) fn output_kind(&self, columns: Columns) -> Result<OutputKind, ClientError> {
+        if !columns.has_embedding {
+            self.0.check_classifier().map_err(RegistryError::NotClassifier)?;
+            return Ok(if columns.top.is_some() { OutputKind::Ranking } else { OutputKind::Label });
+        }
+        if self.has_labels() {
+            return Ok(OutputKind::LabeledEmbedding);
+        }
+        if !self.0.outputs_embedding {
+            let name = &self.0.name;
+            progress::notice(&format!("{name} has no labels, so the rows have only embeddings"));
+        }
+        Ok(OutputKind::Embedding)
+    }
+
     /// Describes the job that computes this classifier's inputs with `model`.
     pub fn job_spec(&self, model: &Model, title: String) -> JobSpec {
         let output_kind = match self.0.head {
@@ -239,21 +273,48 @@ impl Classifier {
         JobSpec { model: model.key(), input: self.0.input, title, group: None, output_kind }
     }
 
+    /// Like [`Classifier::job_spec`], for a table with these `columns`.
+    ///
+    /// # Errors
+    /// The model computes only embeddings, and the columns have none.
+    pub fn job_spec_for(
+        &self,
+        columns: Columns,
+        model: &Model,
+        title: String,
+    ) -> Result<JobSpec, ClientError> {
+        let mut spec = self.job_spec(model, title);
+        let output_kind = self.output_kind(columns)?;
+        if columns.has_embedding && self.0.head.is_none() {
+            spec.output_kind = output_kind;
+        }
+        Ok(spec)
+    }
+
+    /// Adds the labels of the linear head to embeddings. Other outcomes stay as they are.
+    pub fn add_labels(&self, outcomes: Vec<Outcome>) -> Vec<Outcome> {
+        let Some(head) = &self.0.head else {
+            return outcomes;
+        };
+        let rank_block = |outcomes: &[Outcome]| {
+            let probabilities =
+                head.probabilities(&embedding_matrix(outcomes, head.weights.ncols()));
+            probabilities.into_iter().map(|row| self.0.rank(&row))
+        };
+        let rankings: Vec<_> = outcomes.par_chunks(BLOCK_ROWS).flat_map_iter(rank_block).collect();
+        let labeled = outcomes.into_iter().zip(rankings).map(|pair| match pair {
+            (Outcome::Embedding(embedding), Ok(labels)) => {
+                Outcome::LabeledEmbedding { labels, embedding }
+            }
+            (Outcome::Embedding(_), Err(error)) => Outcome::Error(error.to_string()),
+            (other, _) => other,
+        });
+        labeled.collect()
+    }
+
     /// Converts the cluster's outcomes to ranked labels, in the same order.
     pub fn rank(&self, outcomes: Vec<Outcome>) -> Vec<Prediction> {
-        let Some(head) = &self.0.head else {
-            return outcomes.into_iter().map(into_prediction).collect();
-        };
-        let blocks = outcomes.par_chunks(BLOCK_ROWS).flat_map_iter(|outcomes| {
-            let embeddings = embedding_matrix(outcomes, head.weights.ncols());
-            let probabilities = head.probabilities(&embeddings);
-            let ranked = outcomes.iter().zip(probabilities).map(|(outcome, row)| match outcome {
-                Outcome::Embedding(_) => self.0.rank(&row).map_err(|error| error.to_string()),
-                other => into_prediction(other.clone()),
-            });
-            ranked.collect::<Vec<_>>()
-        });
-        blocks.collect()
+        self.add_labels(outcomes).into_iter().map(into_prediction).collect()
     }
 
     /// Selects the ranked labels that are suitable as keywords.
@@ -279,34 +340,11 @@ pub fn embedding_matrix(outcomes: &[Outcome], columns: usize) -> Array2<f32> {
     matrix
 }
 
-/// Extracts the ranking that the cluster computed, or else the error message.
-pub fn into_prediction(outcome: Outcome) -> Prediction {
+/// Extracts the ranking, or else the error message.
+fn into_prediction(outcome: Outcome) -> Prediction {
     match outcome {
-        Outcome::Ranking(labels) => Ok(labels),
+        Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } => Ok(labels),
         other => Err(other.label().err().unwrap_or("the model returned no labels").into()),
-    }
-}
-
-/// Returns the JSON object of a result row. If `top` exceeds 1, it lists up to that many labels.
-pub fn row_json(file: Option<String>, row: &Prediction, top: usize, model: &Model) -> Value {
-    let (labels, error) = split_prediction(row);
-    let best = labels.first();
-    let mut row = json!({
-        "file": file, "label": best.map(|best| &best.0), "confidence": best.map(|best| best.1),
-        "error": error, "model": model.name, "digest": model.digest.to_string(),
-    });
-    if top > 1 {
-        let pair = |(label, probability): &(String, f32)| json!({ "label": label, "confidence": probability });
-        row["top"] = labels.iter().take(top).map(pair).collect();
-    }
-    row
-}
-
-/// Splits a prediction into its labels, which are empty after an error, and its error message.
-pub fn split_prediction(row: &Prediction) -> (&[(String, f32)], Option<&str>) {
-    match row {
-        Ok(labels) => (labels, None),
-        Err(reason) => (&[], Some(reason)),
     }
 }
 

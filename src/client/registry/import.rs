@@ -5,7 +5,7 @@ use std::path::Path;
 
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
-use dlc_model::onnx::AdaptOptions;
+use dlc_model::onnx::{AdaptOptions, GraphInfo};
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::{Model, ModelSource};
 use dlc_protocol::types::{Digest, ModelName};
@@ -114,37 +114,18 @@ fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, ImportErro
     let preprocessor = Preprocessor(&metadata.preprocessing);
     let input = preprocessor.input(&description.input_shape)?;
     let [mut mean, mut std] = preprocessor.normalization(input.channels);
+    let OutputMeaning { labels, is_embedding, note } =
+        interpret_output(client, &description, &metadata);
     let options = AdaptOptions {
         is_bgr: preprocessor.is_bgr() && input.channels == 3,
-        is_multi_label: metadata.is_multi_label,
+        is_multi_label: metadata.is_multi_label && !is_embedding,
     };
     if options.is_bgr {
         // The settings are in the model's channel order, but the manifest is in RGB order.
         mean.reverse();
         std.reverse();
     }
-    let imagenet = || Some(local::read_manifest(client, &IMAGENET.parse().ok()?).ok()?.labels);
-    let (labels, label_source) = match metadata.labels {
-        Some(Sourced { value, source }) => (value, format!("the labels in {source}")),
-        None => match (description.output_count == Some(1000)).then(imagenet).flatten() {
-            Some(labels) => (labels, "the labels of ImageNet".into()),
-            None => (
-                Vec::new(),
-                "output indexes as labels: add a labels.txt beside it, with one label per line"
-                    .into(),
-            ),
-        },
-    };
-    let output = match (
-        description.outputs_probabilities,
-        metadata.is_multi_label || description.output_count == Some(1),
-    ) {
-        (true, _) => "as probabilities",
-        (false, true) => "after a sigmoid",
-        (false, false) => "after a softmax",
-    };
-    let note =
-        format!("{}, its first output {output}, {label_source}", preprocessor.describe(&input));
+    let note = format!("{}, {note}", preprocessor.describe(&input));
     let name = ModelName::new("model").expect("a valid name");
     let manifest = Manifest {
         weights: name.file("onnx"),
@@ -155,11 +136,59 @@ fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, ImportErro
         mean,
         std,
         labels,
+        outputs_embedding: is_embedding,
         backbone: None,
         head: None,
     };
     let file = onnx::adapt(&file, &description, options)?.unwrap_or(file);
     Ok(PreparedModel { file, manifest, note })
+}
+
+/// What the output of a model is taken to mean.
+struct OutputMeaning {
+    labels: Vec<String>,
+    is_embedding: bool,
+    /// Tells the user.
+    note: String,
+}
+
+fn interpret_output(
+    client: &mut Client,
+    description: &GraphInfo,
+    metadata: &ExportMetadata,
+) -> OutputMeaning {
+    let name = description.output_name();
+    let embedding = description.embedding_name();
+    // A backbone often keeps the labels of the classifier that it was cut from.
+    let label_count = metadata.labels.as_ref().map(|it| it.value.len() as u64);
+    let has_label_per_output = label_count.is_some() && label_count == description.output_count;
+    if description.resembles_embedding_model() && !has_label_per_output {
+        let note = format!("its output {name:?} as an embedding, without labels");
+        return OutputMeaning { labels: Vec::new(), is_embedding: true, note };
+    }
+    let imagenet = || Some(local::read_manifest(client, &IMAGENET.parse().ok()?).ok()?.labels);
+    let (labels, label_source) = match &metadata.labels {
+        Some(Sourced { value, source }) => (value.clone(), format!("the labels in {source}")),
+        None => match (description.output_count == Some(1000)).then(imagenet).flatten() {
+            Some(labels) => (labels, "the labels of ImageNet".into()),
+            None => (
+                Vec::new(),
+                "output indexes as labels: add a labels.txt beside it, with one label per line"
+                    .into(),
+            ),
+        },
+    };
+    let activation = if description.outputs_probabilities {
+        "as probabilities"
+    } else if metadata.is_multi_label || description.output_count == Some(1) {
+        "after a sigmoid"
+    } else {
+        "after a softmax"
+    };
+    let embedding = if embedding == name { "the same".into() } else { format!("{embedding:?}") };
+    let note =
+        format!("its output {name:?} {activation}, {embedding} as its embedding, {label_source}");
+    OutputMeaning { labels, is_embedding: false, note }
 }
 
 /// Returns candidate names in order of preference: the file stem, the directory name, then the stem

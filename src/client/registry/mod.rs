@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::scheduler::{JobCommand, Model, ModelFiles, ModelSource};
+use dlc_protocol::scheduler::{FileRef, JobCommand, Model, ModelFiles, ModelSource};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
@@ -181,6 +181,19 @@ pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Mani
     let name = model.manifest.blob.name.as_str();
     let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
     Ok(manifest.map_err(RegistryError::Manifest)?)
+}
+
+/// Stores a manifest that a job uses in place of its model's own, and returns its file.
+///
+/// # Errors
+/// The manifest is invalid, or cannot be stored.
+pub(crate) fn store_manifest(
+    client: &mut Client,
+    manifest: &Manifest,
+) -> Result<FileRef, ClientError> {
+    let bytes = manifest.to_bytes();
+    Manifest::parse(&bytes, manifest.name.as_str()).map_err(RegistryError::Manifest)?;
+    Ok((&StoredFiles::default().store(client, bytes, "toml")?.blob).into())
 }
 
 /// What publishing does if another model has the name.

@@ -6,9 +6,12 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{Backend, BackendError, InputTensor, ModelOutput};
-use dlc_model::linear::stack_rows;
-use dlc_model::postprocess::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
+use dlc_model::backend::{BackendError, ImageOutput, InputTensor, ModelOutput};
+use dlc_model::linear::{LinearHead, stack_rows};
+use dlc_model::manifest::{Manifest, RankError};
+use dlc_model::postprocess::{
+    EMBEDDING_DIMENSIONS_MAX, dequantize_embedding, normalize, quantize_embedding,
+};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::Counter;
 use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind, TaskResult};
@@ -39,6 +42,20 @@ enum TaskError {
     Backend(#[from] BackendError),
     #[error("the embeddings of one batch differ in length: check the model")]
     RaggedEmbeddings,
+}
+
+/// Why the model's output for one image is unusable.
+#[derive(Debug, thiserror::Error)]
+enum RowError {
+    #[error(transparent)]
+    Rank(#[from] RankError),
+    #[error(
+        "the embedding has {0} dimensions, and the limit is {EMBEDDING_DIMENSIONS_MAX}: use \
+         another model"
+    )]
+    EmbeddingTooLarge(usize),
+    #[error("the embedding contains NaN or infinity: check the model")]
+    EmbeddingNotFinite,
 }
 
 pub(crate) fn run(
@@ -87,49 +104,55 @@ fn classify(
         // No input of the task could be decoded, and a linear head cannot take an empty matrix.
         return Ok(Vec::new());
     }
-    if output_kind == OutputKind::Embedding {
-        let embeddings = embed(backend.as_ref(), images)?;
-        return Ok(embeddings.iter().map(|embedding| embedding_outcome(embedding)).collect());
-    }
-    let outputs = match &manifest.head {
-        Some(head) => {
-            let embeddings = embed(backend.as_ref(), images)?;
-            let batch = stack_rows(&embeddings).map_err(|_| TaskError::RaggedEmbeddings)?;
-            head.probabilities(&batch)
-        }
-        None => backend.run(images, ModelOutput::Probabilities)?,
+    let output = match output_kind {
+        OutputKind::Label | OutputKind::Ranking => ModelOutput::for_labels(manifest),
+        OutputKind::LabeledEmbedding if manifest.head.is_none() => ModelOutput::Both,
+        OutputKind::LabeledEmbedding | OutputKind::Embedding => ModelOutput::Embeddings,
     };
-    let outcomes = outputs.iter().map(|output| {
-        let labels = manifest.rank(output);
-        match labels {
-            Err(error) => Outcome::Error(error.to_string()),
-            Ok(labels) if output_kind == OutputKind::Ranking => Outcome::Ranking(labels),
-            Ok(mut labels) => {
-                let (label, confidence) = labels.swap_remove(0);
-                Outcome::Label { label, confidence }
-            }
-        }
-    });
-    Ok(outcomes.collect())
-}
-
-/// Computes L2-normalized embeddings.
-fn embed(model: &dyn Backend, images: &[InputTensor]) -> Result<Vec<Vec<f32>>, BackendError> {
-    let mut embeddings = model.run(images, ModelOutput::Embeddings)?;
-    embeddings.iter_mut().for_each(|embedding| normalize(embedding));
-    Ok(embeddings)
-}
-
-fn embedding_outcome(embedding: &[f32]) -> Outcome {
-    let dimensions = embedding.len();
-    if dimensions > EMBEDDING_DIMENSIONS_MAX {
-        return Outcome::Error(format!(
-            "the embedding has {dimensions} dimensions, and the limit is \
-             {EMBEDDING_DIMENSIONS_MAX}: use another model"
-        ));
+    let mut outputs = backend.run(images, output)?;
+    outputs.iter_mut().for_each(|output| normalize(&mut output.embedding));
+    if let Some(head) = manifest.head.as_ref().filter(|_| output_kind != OutputKind::Embedding) {
+        apply_head(head, &mut outputs)?;
     }
+    let outcomes = outputs.iter().map(|output| to_outcome(manifest, output, output_kind));
+    Ok(outcomes.map(|it| it.unwrap_or_else(|error| Outcome::Error(error.to_string()))).collect())
+}
+
+/// Computes the probabilities from the normalized embeddings. These are rounded as on the wire, so
+/// that a client gets the same labels if it applies the head itself.
+fn apply_head(head: &LinearHead, outputs: &mut [ImageOutput]) -> Result<(), TaskError> {
+    let round =
+        |it: &ImageOutput| dequantize_embedding(&quantize_embedding(&it.embedding)).collect();
+    let embeddings: Vec<Vec<f32>> = outputs.iter().map(round).collect();
+    let batch = stack_rows(&embeddings).map_err(|_| TaskError::RaggedEmbeddings)?;
+    for (output, probabilities) in outputs.iter_mut().zip(head.probabilities(&batch)) {
+        output.probabilities = probabilities;
+    }
+    Ok(())
+}
+
+fn to_outcome(
+    manifest: &Manifest,
+    ImageOutput { probabilities, embedding }: &ImageOutput,
+    output_kind: OutputKind,
+) -> Result<Outcome, RowError> {
     if !embedding.iter().all(|value| value.is_finite()) {
-        return Outcome::Error("the embedding contains NaN or infinity: check the model".into());
+        return Err(RowError::EmbeddingNotFinite);
     }
-    Outcome::Embedding(quantize_embedding(embedding))
+    let quantized = || match embedding.len() {
+        ..=EMBEDDING_DIMENSIONS_MAX => Ok(quantize_embedding(embedding)),
+        dimensions => Err(RowError::EmbeddingTooLarge(dimensions)),
+    };
+    let labels = || manifest.rank(probabilities);
+    Ok(match output_kind {
+        OutputKind::Label => {
+            let (label, confidence) = labels()?.swap_remove(0);
+            Outcome::Label { label, confidence }
+        }
+        OutputKind::Ranking => Outcome::Ranking(labels()?),
+        OutputKind::Embedding => Outcome::Embedding(quantized()?),
+        OutputKind::LabeledEmbedding => {
+            Outcome::LabeledEmbedding { labels: labels()?, embedding: quantized()? }
+        }
+    })
 }

@@ -37,8 +37,8 @@ fn outputs_keep_input_order_with_any_thread_count() {
                 .collect::<Vec<_>>()
         };
         for batch in threads.expect("started").install(classify) {
-            for (image, probabilities) in batch.iter().enumerate() {
-                let best = rank(probabilities).expect("finite")[0].0;
+            for (image, output) in batch.iter().enumerate() {
+                let best = rank(&output.probabilities).expect("finite")[0].0;
                 assert_eq!(best, image % side);
             }
         }
@@ -68,8 +68,8 @@ fn softmax_is_applied_only_to_logits() {
         (&["Exp", "Log"], [0.119, 0.881]),
     ] {
         let model = load(input(3, 2), &model(last)).expect("valid");
-        let probabilities =
-            model.run(&images, ModelOutput::Probabilities).expect("probabilities").concat();
+        let outputs = model.run(&images, ModelOutput::Probabilities).expect("probabilities");
+        let probabilities = &outputs[0].probabilities;
         let error = probabilities.iter().zip(expected).map(|(a, b)| (a - b).abs());
         assert!(error.fold(0.0, f32::max) < 0.001, "{last:?}: {probabilities:?}");
     }
@@ -160,7 +160,8 @@ fn logits_match_onnx_runtime_in_python() {
         let model = load(input(3, side), &file).expect("usable");
         let images: Vec<InputTensor> = images.chunks(images.len() / 3).map(Vec::from).collect();
         let actual = model.compute(images.len(), copy_from(&images), ModelOutput::Probabilities);
-        let actual = actual.expect("logits").concat();
+        let actual =
+            Vec::from_iter(actual.expect("logits").into_iter().flat_map(|it| it.probabilities));
         assert!(actual.iter().all(|logit| logit.is_finite()));
         let pairs = actual.iter().zip(&expected);
         let difference = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));

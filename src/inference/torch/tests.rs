@@ -42,13 +42,14 @@ pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) 
     let pixels =
         images.iter().map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
     let pixels = Vec::from_iter(pixels);
+    let outputs = backend.run(&pixels, ModelOutput::Both).expect("outputs").into_iter();
     let outputs: Vec<Vec<f32>> = match &manifest.head {
         Some(head) => {
-            let mut embeddings = backend.run(&pixels, ModelOutput::Embeddings).expect("embeddings");
+            let mut embeddings = Vec::from_iter(outputs.map(|it| it.embedding));
             embeddings.iter_mut().for_each(|embedding| normalize(embedding));
             head.probabilities(&stack_rows(&embeddings).expect("a matrix"))
         }
-        None => backend.run(&pixels, ModelOutput::Probabilities).expect("probabilities"),
+        None => outputs.map(|it| it.probabilities).collect(),
     };
     let top_label =
         |probabilities: &Vec<f32>| &manifest.labels[rank(probabilities).expect("finite")[0].0];
@@ -130,7 +131,8 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
             let actual = threads
                 .expect("started")
                 .install(|| backend.run(&images, ModelOutput::Probabilities));
-            let actual = Tensor::from_slice2(&actual.expect("probabilities")).log();
+            let actual = actual.expect("probabilities").into_iter().map(|it| it.probabilities);
+            let actual = Tensor::from_slice2(&Vec::from_iter(actual)).log();
             let difference = (actual - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);
             assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");

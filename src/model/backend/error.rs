@@ -140,7 +140,10 @@ pub enum SignatureError {
         actual: Vec<i64>,
     },
     /// The output has this type and shape, as ONNX Runtime names them.
-    #[error("the model returns {0} instead of one float32 per label: export a classifier")]
+    #[error(
+        "the model returns {0} instead of one float32 per label or one embedding per image: export \
+         it with its classification head or its pooling layer"
+    )]
     OutputType(String),
     /// The output is one logit, whose softmax is always 1.
     #[error(

@@ -176,6 +176,12 @@ pub struct InvalidLabel {
 /// Why a model's output for one image cannot be converted to labels.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RankError {
+    /// The output of this model is an embedding.
+    #[error(
+        "model {0} outputs an embedding, and has no labels: use --embeddings. If it is a \
+         classifier, put a labels.txt with one label per output beside its file"
+    )]
+    EmbeddingModel(ModelName),
     /// The output of this model is empty, or contains NaN or infinity.
     #[error("model {0} produced no finite output for this image: train the model again")]
     NotFinite(ModelName),

@@ -1,5 +1,6 @@
 //! Wraps an ONNX graph in extra operators, so that nodes need to support only one signature: the
-//! input is RGB float32 in NCHW layout, and the output is one float32 score per class.
+//! input is RGB float32 in NCHW layout, and the first output is one float32 score per class, or an
+//! embedding. A classifier may have its embedding as another float32 output.
 //!
 //! The added operators have the same semantics in every ONNX version since 1.2.
 
@@ -23,6 +24,7 @@ pub struct AdaptOptions {
 }
 
 const INPUT_NAME: &[u8] = b"dlc/images";
+const EMBEDDING_NAME: &[u8] = b"dlc/embedding";
 
 /// Builds a chain of operators, each of which consumes the previous one's output.
 struct ChainBuilder {
@@ -113,13 +115,20 @@ pub fn adapt(
     let is_first = get_repeated(graph, graph_proto::OUTPUT)?
         .first()
         .is_some_and(|it| get_bytes(it, value_info_proto::NAME) == Ok(info.score_output.name));
-    if chain.nodes.is_empty() && is_first {
+    let embedding = info.embedding_output.as_ref().filter(|it| it.name != info.score_output.name);
+    let is_float = embedding.is_none_or(|it| it.element_type == data_type::FLOAT);
+    if chain.nodes.is_empty() && is_first && is_float {
         return Ok(None);
+    }
+    let mut output = field(graph_proto::OUTPUT, &float_value_info(&chain.output, None));
+    if let Some(embedding) = embedding {
+        let to_float = integer_attribute("to", data_type::FLOAT);
+        chain.nodes.extend(node("Cast", &[embedding.name], EMBEDDING_NAME, &to_float));
+        output.extend(field(graph_proto::OUTPUT, &float_value_info(EMBEDDING_NAME, None)));
     }
     let (before, after) = chain.nodes.split_at(prefix_length);
     let bridge = node("Identity", &[&adapted_input], info.image_input.name, &[]);
     let input = field(graph_proto::INPUT, &float_value_info(INPUT_NAME, Some(&info.input_shape)));
-    let output = field(graph_proto::OUTPUT, &float_value_info(&chain.output, None));
     let mut chunks = vec![before, &bridge, &input];
     for old in fields(graph) {
         let old = old?;

@@ -1,5 +1,6 @@
 //! Infers a model's input layout, pixel range and output semantics from its ONNX graph.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
 use super::error::OnnxError;
@@ -33,6 +34,9 @@ const DYNAMIC_QUANTIZATION_OPERATORS: [&str; 5] = [
     "ConvInteger",
     "MatMulInteger",
 ];
+/// Parts of the names that exporters give to an embedding output, in order of preference: CLIP has
+/// both `image_embeds`, which is in the space of its texts, and `pooler_output`.
+const EMBEDDING_NAMES: [&str; 4] = ["features", "embed", "pooler", "pooled"];
 /// Number of leading operators that are searched for built-in normalization.
 const NORMALIZATION_DEPTH_MAX: usize = 8;
 
@@ -62,7 +66,38 @@ pub struct GraphInfo<'a> {
     /// The node name of the first convolution.
     pub first_convolution: String,
     pub(super) image_input: ValueInfo<'a>,
+    /// The class scores, or the embedding if the model has no scores.
     pub(super) score_output: ValueInfo<'a>,
+    /// The output that is named like an embedding, if any.
+    pub(super) embedding_output: Option<ValueInfo<'a>>,
+}
+
+impl GraphInfo<'_> {
+    /// Returns the name of the output with the class scores, or with the embedding if the model has
+    /// no scores.
+    pub fn output_name(&self) -> Cow<'_, str> {
+        String::from_utf8_lossy(self.score_output.name)
+    }
+
+    /// Returns the name of the output that is named like an embedding, or else
+    /// [`GraphInfo::output_name`].
+    pub fn embedding_name(&self) -> Cow<'_, str> {
+        String::from_utf8_lossy(self.embedding_output.as_ref().unwrap_or(&self.score_output).name)
+    }
+
+    /// Guesses whether the model has an embedding as its only result, rather than class scores.
+    ///
+    /// The graph cannot prove it, because a projection and a classification head are the same
+    /// operator. The evidence is the output's name, or else a size that is typical of a hidden
+    /// layer and rare for a set of classes.
+    pub fn resembles_embedding_model(&self) -> bool {
+        let has_scores = self.outputs_probabilities || self.score_output.name_contains("logit");
+        let has_typical_size = self.output_count.is_some_and(|it| it >= 128 && it % 32 == 0);
+        match &self.embedding_output {
+            Some(embedding) => embedding.name == self.score_output.name,
+            None => has_typical_size && !has_scores,
+        }
+    }
 }
 
 /// The range of pixel values that a model expects.
@@ -99,6 +134,18 @@ impl<'a> ValueInfo<'a> {
                 .unwrap_or(data_type::UNDEFINED),
             shape,
         })
+    }
+
+    fn name_contains(&self, part: &str) -> bool {
+        String::from_utf8_lossy(self.name).to_lowercase().contains(part)
+    }
+
+    /// Returns whether this can be one vector of floats per image, as opposed to a sequence of
+    /// tokens or a spatial map. Hugging Face often declares no sizes for those.
+    fn may_be_vector(&self) -> bool {
+        FLOAT_TYPES.contains(&self.element_type)
+            && self.shape.iter().skip(2).flatten().all(|size| *size == 1)
+            && !self.name_contains("hidden_state")
     }
 }
 
@@ -140,7 +187,8 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let image_input =
         value_infos(graph_proto::INPUT)?.into_iter().find(|it| !constants.contains_key(it.name));
     let image_input = image_input.ok_or(OnnxError::Malformed)?;
-    let (score_output, class_names) = find_scores(value_infos(graph_proto::OUTPUT)?, &nodes)?;
+    let outputs = value_infos(graph_proto::OUTPUT)?;
+    let (score_output, class_names) = find_scores(&outputs, &nodes)?;
     let mut input_shape = image_input.shape.clone();
     let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
     let is_channels_last = match input_shape[..] {
@@ -180,6 +228,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
         )?,
         image_input,
         score_output,
+        embedding_output: find_embedding(&outputs).cloned(),
     })
 }
 
@@ -227,10 +276,15 @@ fn find_constants<'a>(
     Ok(constants)
 }
 
-/// Finds the output with the class scores: the first floating-point one. If the graph has a
-/// `ZipMap`, returns that node's input and the class names instead.
+fn find_embedding<'a, 'b>(outputs: &'b [ValueInfo<'a>]) -> Option<&'b ValueInfo<'a>> {
+    let named = |part| outputs.iter().find(|it| it.may_be_vector() && it.name_contains(part));
+    EMBEDDING_NAMES.into_iter().find_map(named)
+}
+
+/// Finds the output with the class scores: the first vector that is not named like an embedding, or
+/// else the embedding. If the graph has a `ZipMap`, returns that node's input and the class names.
 fn find_scores<'a>(
-    outputs: Vec<ValueInfo<'a>>,
+    outputs: &[ValueInfo<'a>],
     nodes: &[Node<'a>],
 ) -> Result<(ValueInfo<'a>, Vec<String>), OnnxError> {
     if let Some(map) = nodes.iter().find(|it| it.operator == "ZipMap") {
@@ -248,8 +302,9 @@ fn find_scores<'a>(
             class_names,
         ));
     }
-    let scores =
-        outputs.iter().find(|it| FLOAT_TYPES.contains(&it.element_type)).or(outputs.first());
+    let is_embedding = |it: &ValueInfo| EMBEDDING_NAMES.iter().any(|part| it.name_contains(part));
+    let scores = outputs.iter().find(|it| it.may_be_vector() && !is_embedding(it));
+    let scores = scores.or(find_embedding(outputs)).or(outputs.first());
     Ok((scores.ok_or(OnnxError::Malformed)?.clone(), Vec::new()))
 }
 

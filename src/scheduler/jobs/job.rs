@@ -31,8 +31,8 @@ pub struct Submission {
     pub inputs: Inputs,
     /// What to compute for each input.
     pub output_kind: OutputKind,
-    /// The number of labels per row that the job's tables show.
-    pub top: u8,
+    /// The number of labels per row in the column `top`, if the job's tables have it.
+    pub top: Option<u8>,
     /// The larger run that the job is part of, if any.
     pub group: Option<JobGroup>,
     /// The batch size, unless the scheduler chooses it.
@@ -52,7 +52,7 @@ impl Submission {
             dataset: String::new(),
             inputs,
             output_kind: OutputKind::Label,
-            top: 1,
+            top: None,
             group: None,
             batch: None,
             weight: 1,
@@ -84,7 +84,7 @@ pub struct Job {
     pub(crate) accuracy: Accuracy,
     /// The kind of output in the job's rows.
     pub(crate) output_kind: OutputKind,
-    pub(crate) top: u8,
+    pub(crate) top: Option<u8>,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
     /// Whether the job was cancelled or has failed. It then accepts no further rows.
@@ -239,7 +239,7 @@ impl Job {
             completed: None,
             accuracy: Accuracy::default(),
             output_kind,
-            top: top.max(1),
+            top,
             paused: false,
             cancelled: false,
             failure: None,

@@ -73,8 +73,8 @@ impl Baseline {
         let images: Vec<_> = names.iter().map(preprocess).collect();
         let outputs = backend.run(&images, ModelOutput::Probabilities).expect("run inference");
         let mut rows = String::new();
-        for (name, logits) in names.iter().zip(outputs) {
-            let (label, confidence) = rank(&logits).expect("finite logits")[0];
+        for (name, output) in names.iter().zip(outputs) {
+            let (label, confidence) = rank(&output.probabilities).expect("finite")[0];
             let label = &self.manifest.labels[label];
             writeln!(rows, "{name},{label},{confidence:.6},").expect("a row");
         }

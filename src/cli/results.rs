@@ -1,0 +1,148 @@
+//! The commands that read the rows of a job: `results`, `get JOB.csv` and `tail`.
+
+use std::fs::File;
+use std::io::{self, Write};
+
+use dlc_client::error::JobError;
+use dlc_client::table::{self, Columns, TableWriter};
+use dlc_client::{Client, ClientError, jobs};
+use dlc_protocol::results::Row;
+use dlc_protocol::types::{FileName, JobId};
+use dlc_util::atomic_file::AtomicFile;
+use dlc_util::signals::Interruptible;
+use dlc_util::{progress, terminal};
+use serde_json::{Value, json};
+
+use crate::table_output::{IfClosed, TablePath};
+use crate::{Caller, CommandError, CommandOutput, command_output};
+
+/// `results`: writes the table of an ended job, with the columns that `infer` asked for.
+///
+/// It succeeds for a job that was cancelled or has failed, because the table has all the rows that
+/// exist. The exit status of `wait` tells how the job has ended.
+///
+/// # Errors
+/// The job has not ended, the format is unknown or cannot hold its rows, or they cannot be read or
+/// written.
+pub(crate) fn results(
+    client: &mut Client,
+    job: JobId,
+    path: &str,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let path = TablePath::new(path, caller)?;
+    let rows = jobs::results(client, job)?;
+    let summary = rows.summary.clone();
+    let output = path.open(Columns::from(&summary))?;
+    let interruptible = Interruptible::begin();
+    let mut table = output.begin(&summary.model, IfClosed::Stop, caller)?;
+    let bar = progress::files(summary.rows, "writing");
+    for row in bar.wrap_iter(rows) {
+        interruptible.check().map_err(ClientError::from)?;
+        let row = row?;
+        table.write(row.file.as_ref(), &row.outcome)?;
+    }
+    let written = table.finish()?;
+    bar.finish_and_clear();
+    if !summary.is_complete {
+        terminal::notice(&format!(
+            "job {job} was cancelled or has failed, so the table lacks the rows of some inputs"
+        ));
+    }
+    let Some(written) = written else {
+        return command_output("", Value::Null);
+    };
+    let json = json!({ "job": job, "rows": written.rows, "complete": summary.is_complete });
+    command_output(written.to_text(), json)
+}
+
+/// `get JOB.csv`: writes the rows of a job, or those so far if it is running.
+pub(crate) fn download_csv(
+    client: &mut Client,
+    job: JobId,
+    local: &str,
+) -> Result<CommandOutput, CommandError> {
+    let mut text = "File downloaded successfully".to_string();
+    let mut json = match jobs::results(client, job) {
+        Err(ClientError::Job(JobError::NotEnded(_))) => {
+            text += &format!(" (the rows of job {job} so far)");
+            write_csv(jobs::rows_so_far(client, job)?, None, local)?
+        }
+        results => write_csv(results?, Some(0), local)?,
+    };
+    json["file"] = json!(FileName::for_job_results(job));
+    command_output(text, json)
+}
+
+/// `get-versions JOB.csv`: an ended job has one version.
+pub(crate) fn download_csv_version(
+    client: &mut Client,
+    job: JobId,
+    path: &str,
+) -> Result<CommandOutput, CommandError> {
+    let mut version = write_csv(jobs::results(client, job)?, Some(0), path)?;
+    version["path"] = json!(path);
+    let json = json!({ "file": FileName::for_job_results(job), "versions": [version] });
+    command_output(format!("File downloaded successfully\nversion 0: {path}"), json)
+}
+
+/// Writes `rows` to the file `local`, and describes it as `get` does.
+fn write_csv(
+    rows: impl Iterator<Item = Result<Row, ClientError>>,
+    version: Option<u64>,
+    local: &str,
+) -> Result<Value, CommandError> {
+    let target = AtomicFile::new(local)?;
+    let file = HashedFile { file: target.create()?, hasher: blake3::Hasher::new() };
+    let mut table = TableWriter::plain_csv(file);
+    for row in rows {
+        let row = row?;
+        table.write(row.file.as_ref(), &row.outcome).map_err(|error| target.error(error))?;
+    }
+    let hasher = table.finish().map_err(|error| target.error(error))?.hasher;
+    target.commit()?;
+    let digest = hasher.finalize().to_string();
+    Ok(json!({ "version": version, "bytes": hasher.count(), "digest": digest }))
+}
+
+/// Computes the digest of what is written to a file.
+struct HashedFile {
+    file: File,
+    hasher: blake3::Hasher,
+}
+
+impl Write for HashedFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.file.write(bytes)?;
+        self.hasher.update(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+/// `tail`: shows the last `count` rows so far, in input order.
+pub(crate) fn tail(
+    client: &mut Client,
+    job: JobId,
+    count: u32,
+) -> Result<CommandOutput, CommandError> {
+    let rows = jobs::rows_so_far(client, job)?.last_rows(count as usize)?;
+    let text = match rows.is_empty() {
+        true => format!("job {job} has no rows yet"),
+        false => csv_without_header(&rows).map_err(CommandError::EncodeTable)?,
+    };
+    let describe =
+        |row: &Row| table::row_json(Some(&row.file), &row.outcome, Columns::default(), None);
+    let rows: Vec<Value> = rows.iter().map(describe).collect();
+    command_output(text, json!({ "rows": rows, "may_lack_rows": false }))
+}
+
+fn csv_without_header(rows: &[Row]) -> io::Result<String> {
+    let mut table = TableWriter::plain_csv(Vec::new());
+    rows.iter().try_for_each(|row| table.write(row.file.as_ref(), &row.outcome))?;
+    let text = String::from_utf8(table.finish()?).map_err(io::Error::other)?;
+    Ok(text.split_once('\n').unwrap_or_default().1.trim_end().into())
+}

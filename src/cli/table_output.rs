@@ -1,0 +1,241 @@
+//! Where `results`, `classify` and `find` write their table: to standard output, a pipe, or a file
+//! that appears complete or not at all.
+
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::Path;
+
+use dlc_client::table::{Columns, TableFormat, TableLayout, TableWriter};
+use dlc_protocol::scheduler::{ModelKey, Outcome};
+use dlc_util::atomic_file::{AtomicFile, WriteError};
+use dlc_util::progress;
+
+use crate::{Caller, CommandError};
+
+/// The path that means standard output.
+pub(crate) const STDOUT: &str = "-";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PathKind {
+    Stdout,
+    /// A named pipe or a character device.
+    Pipe,
+    File,
+}
+
+/// The destination of a table, before it is opened.
+pub(crate) struct TablePath<'a> {
+    path: &'a str,
+    kind: PathKind,
+    pub(crate) format: TableFormat,
+}
+
+impl<'a> TablePath<'a> {
+    /// Determines the format from the extension. A stream without one gets CSV, or JSON Lines with
+    /// `--json`.
+    ///
+    /// # Errors
+    /// The extension names no format.
+    pub(crate) fn new(path: &'a str, caller: &Caller) -> Result<TablePath<'a>, CommandError> {
+        let _watch = progress::watch(path.as_ref());
+        let kind = match std::fs::metadata(path) {
+            _ if path == STDOUT => PathKind::Stdout,
+            Ok(found) if is_stdout(&found) => PathKind::Stdout,
+            Ok(found) if found.file_type().is_fifo() || found.file_type().is_char_device() => {
+                PathKind::Pipe
+            }
+            Ok(found) if found.is_dir() => return Err(WriteError::IsDirectory(path.into()).into()),
+            _ => PathKind::File,
+        };
+        let format = if kind == PathKind::File || Path::new(path).extension().is_some() {
+            TableFormat::of_path(path.as_ref())?
+        } else if caller.wants_json {
+            TableFormat::JsonLines
+        } else {
+            TableFormat::Csv
+        };
+        Ok(TablePath { path, kind, format })
+    }
+
+    /// Returns the path if the table will replace what is there, rather than flow through it.
+    pub(crate) fn as_file(&self) -> Option<&'a str> {
+        Some(self.path).filter(|_| self.kind == PathKind::File)
+    }
+
+    /// Checks that the table can be written. For a named pipe, this waits for its reader.
+    ///
+    /// # Errors
+    /// The format cannot hold the columns, or the destination is not writable.
+    pub(crate) fn open(self, columns: Columns) -> Result<TableOutput, CommandError> {
+        let layout = TableLayout::new(self.format, columns)?;
+        let destination = match self.kind {
+            PathKind::Stdout => Destination::Stdout,
+            PathKind::Pipe => {
+                let pipe = File::options().write(true).open(self.path);
+                let pipe = pipe.map_err(|error| WriteError::Io(self.path.into(), error))?;
+                Destination::Pipe { path: self.path.into(), pipe }
+            }
+            PathKind::File => Destination::File(prepare_file(self.path)?.into()),
+        };
+        Ok(TableOutput { layout, destination })
+    }
+}
+
+/// Recognizes `/dev/stdout` and its aliases, also if they lead to a regular file.
+fn is_stdout(found: &Metadata) -> bool {
+    let stdout = rustix::fs::fstat(rustix::stdio::stdout());
+    stdout.is_ok_and(|it| it.st_dev == found.dev() && it.st_ino == found.ino())
+}
+
+/// Checks that a file can be created at `path`, but leaves nothing that a scan could find.
+///
+/// # Errors
+/// The path cannot be a regular file, or its directory is missing or not writable.
+pub(crate) fn prepare_file(path: &str) -> Result<AtomicFile, WriteError> {
+    let _watch = progress::watch(path.as_ref());
+    AtomicFile::new(path)?.create()?;
+    AtomicFile::new(path)
+}
+
+enum Destination {
+    Stdout,
+    Pipe { path: String, pipe: File },
+    File(Box<AtomicFile>),
+}
+
+/// What a command does if the reader of standard output exits, as `| head` does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfClosed {
+    Stop,
+    /// The command has other outputs to finish.
+    Continue,
+}
+
+/// A destination that is ready for a table.
+pub(crate) struct TableOutput {
+    layout: TableLayout,
+    destination: Destination,
+}
+
+impl TableOutput {
+    /// Begins the table of rows that `model` computes.
+    ///
+    /// # Errors
+    /// The destination is not writable.
+    pub(crate) fn begin<'a>(
+        self,
+        model: &ModelKey,
+        if_closed: IfClosed,
+        caller: &'a mut Caller,
+    ) -> Result<RowWriter<'a>, CommandError> {
+        let sink = match self.destination {
+            Destination::Stdout => Sink::Stdout { print: &mut *caller.print, if_closed },
+            Destination::Pipe { path, pipe } => Sink::Pipe { path, pipe },
+            Destination::File(target) => Sink::File { file: target.create()?, target },
+        };
+        let mut rows = RowWriter { table: TableWriter::new(sink, self.layout, model), count: 0 };
+        rows.flush()?;
+        Ok(rows)
+    }
+}
+
+/// An open destination. Its I/O errors wrap a [`CommandError`].
+enum Sink<'a> {
+    Stdout { print: &'a mut dyn FnMut(&[u8]) -> io::Result<()>, if_closed: IfClosed },
+    Pipe { path: String, pipe: File },
+    File { target: Box<AtomicFile>, file: File },
+}
+
+impl Sink<'_> {
+    fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), CommandError> {
+        match self {
+            Sink::Stdout { print, if_closed } => match progress::suspend(|| print(bytes)) {
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => match if_closed {
+                    IfClosed::Stop => Err(CommandError::OutputClosed),
+                    IfClosed::Continue => Ok(()),
+                },
+                result => result.map_err(CommandError::Stdout),
+            },
+            Sink::Pipe { path, pipe } => {
+                Ok(pipe.write_all(bytes).map_err(|error| WriteError::Io(path.clone(), error))?)
+            }
+            Sink::File { target, file } => {
+                let _watch = progress::watch(target.display_path.as_ref());
+                Ok(file.write_all(bytes).map_err(|error| target.error(error))?)
+            }
+        }
+    }
+}
+
+impl Write for Sink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_chunk(bytes).map(|()| bytes.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn unwrap_error(error: io::Error) -> CommandError {
+    error.downcast().unwrap_or_else(CommandError::EncodeTable)
+}
+
+/// A table that is being written. Dropping it leaves an earlier file in place.
+pub(crate) struct RowWriter<'a> {
+    table: TableWriter<Sink<'a>>,
+    count: u64,
+}
+
+/// A complete table that did not go to standard output.
+pub(crate) struct WrittenTable {
+    pub(crate) path: String,
+    pub(crate) rows: u64,
+}
+
+impl WrittenTable {
+    /// Returns the line that tells the user.
+    pub(crate) fn to_text(&self) -> String {
+        let noun = if self.rows == 1 { "row" } else { "rows" };
+        format!("wrote {} {noun} to {}", self.rows, self.path)
+    }
+}
+
+impl RowWriter<'_> {
+    /// Appends the row of `file`.
+    ///
+    /// # Errors
+    /// The destination fails. That is [`CommandError::OutputClosed`] for [`IfClosed::Stop`].
+    pub(crate) fn write(&mut self, file: &Path, outcome: &Outcome) -> Result<(), CommandError> {
+        self.count += 1;
+        self.table.write(file, outcome).map_err(unwrap_error)
+    }
+
+    /// Lets the reader of a stream see the rows so far.
+    ///
+    /// # Errors
+    /// As for [`RowWriter::write`].
+    pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
+        self.table.flush().map_err(unwrap_error)
+    }
+
+    /// Completes the table. Returns `None` for standard output, where nothing may follow it.
+    ///
+    /// # Errors
+    /// As for [`RowWriter::write`].
+    pub(crate) fn finish(self) -> Result<Option<WrittenTable>, CommandError> {
+        let path = match self.table.finish().map_err(unwrap_error)? {
+            Sink::Stdout { .. } => return Ok(None),
+            Sink::Pipe { path, .. } => path,
+            Sink::File { target, file } => {
+                let _watch = progress::watch(target.display_path.as_ref());
+                // A network file system may report a full disk only now.
+                file.sync_all().map_err(|error| target.error(error))?;
+                target.commit()?;
+                target.display_path.clone()
+            }
+        };
+        Ok(Some(WrittenTable { path, rows: self.count }))
+    }
+}

@@ -1,0 +1,213 @@
+//! The tables of `classify` and `results`: formats, pipes, top-k labels and embeddings.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+
+use parquet::file::reader::SerializedFileReader;
+use parquet::record::{ListAccessor as _, RowAccessor as _};
+use serde_json::{Value, json};
+use test_support::onnx::{columns, file, graph, integer, integers, node, value};
+use test_support::{Cluster, dlc_command};
+
+use crate::custom_models::draw_bars;
+
+/// A model with these outputs: the `tokens` of an image, the mean of each of its `columns`, and the
+/// negated means as `pooler_output`, in half precision.
+fn model(outputs: &[&str]) -> Vec<u8> {
+    let mean = |output, axes: &[i64]| {
+        node("ReduceMean", &["x"], &[output], &[integers("axes", axes), integer("keepdims", 0)])
+    };
+    let nodes = [
+        mean("tokens", &[1]),
+        mean("columns", &[1, 2]),
+        node("Neg", &["columns"], &["negated"], &[]),
+        node("Cast", &["negated"], &["pooler_output"], &[integer("to", 10)]),
+    ];
+    let declare = |name: &&str| match *name {
+        "tokens" => value(name, 1, &[-1, 4, 4]),
+        "columns" => value(name, 1, &[-1, 4]),
+        _ => value(name, 10, &[-1, 4]),
+    };
+    let outputs = Vec::from_iter(outputs.iter().map(declare));
+    file(graph(&nodes, &[], &[value("x", 1, &[-1, 3, 4, 4])], &outputs))
+}
+
+/// Starts a node. The local directory `bars` and the dataset `bar.png` have four images, of which
+/// image N is bright in column N, and then a corrupt one.
+fn start(dir: &Path) -> Cluster {
+    draw_bars(&dir.join("bars"));
+    std::fs::write(dir.join("bars/bar4.png"), "corrupt").unwrap();
+    let cluster = Cluster::with_nodes(dir, 1);
+    for name in (0..5).map(|number| format!("bar{number}.png")) {
+        cluster.ok("n1", &["put", &format!("bars/{name}"), &name]);
+    }
+    cluster
+}
+
+/// Runs a command that succeeds, apart from the error row of the corrupt image.
+#[track_caller]
+fn run(cluster: &Cluster, line: &str) -> String {
+    let output = cluster.dlc("n1", &Vec::from_iter(line.split(' ')));
+    assert!([0, 3].contains(&output.status), "{line}: {output:?}");
+    output.stdout
+}
+
+#[track_caller]
+fn assert_refused(cluster: &Cluster, line: &str, reason: &str) {
+    let error = cluster.refused("n1", &Vec::from_iter(line.split(' ')));
+    assert!(error.contains(reason), "{line}: {error}");
+}
+
+fn parse_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// Returns the index of the smallest value in the embedding of a row.
+fn smallest(row: &Value) -> usize {
+    let values = row["embedding"].as_array().unwrap().iter().map(|it| it.as_f64().unwrap());
+    values.enumerate().min_by(|a, b| a.1.total_cmp(&b.1)).unwrap().0
+}
+
+#[test]
+fn classify_and_infer_give_labels_and_embeddings_from_one_pass() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let cluster = start(dir.path());
+    std::fs::write(at("net.onnx"), model(&["pooler_output", "columns"])).unwrap();
+    std::fs::write(at("labels.txt"), "a\nb\nc\nd\n").unwrap();
+    let classify = "classify --model net.onnx --top 2 --embeddings bars";
+    assert_refused(&cluster, classify, "CSV cannot hold embeddings");
+    assert_refused(&cluster, &format!("{classify} --out rows.txt"), ".csv, .jsonl or .parquet");
+    assert_eq!(cluster.json("n1", &["models"])["models"], json!([]), "nothing was done");
+
+    run(&cluster, "infer net.onnx bar.png --top 2 --embeddings");
+    run(&cluster, "wait 0");
+    let printed = parse_lines(&run(&cluster, &format!("--json {classify}")));
+    // This run reads the cache, and the next one replaces its file.
+    run(&cluster, &format!("{classify} --out local.parquet"));
+    run(&cluster, &format!("{classify} --out local.parquet"));
+    assert_eq!(cluster.json("n1", &["stats"])["images_classified"], 8);
+    let written = cluster.json("n1", &["results", "0", "job.jsonl"]);
+    assert_eq!(written, json!({ "job": 0, "rows": 5, "complete": true }));
+    let stored = parse_lines(&std::fs::read_to_string(at("job.jsonl")).unwrap());
+    for rows in [&printed, &stored] {
+        for (number, (row, label)) in rows.iter().zip(["a", "b", "c", "d"]).enumerate() {
+            assert!(row["label"] == label && row["top"][0]["label"] == label, "{row}");
+            assert_eq!((row["top"].as_array().unwrap().len(), smallest(row)), (2, number), "{row}");
+        }
+        assert!(rows[4]["error"].is_string() && rows[4]["embedding"].is_null(), "{}", rows[4]);
+    }
+    run(&cluster, "results 0 job.parquet");
+    for (name, expected) in [("local.parquet", &printed), ("job.parquet", &stored)] {
+        let rows = SerializedFileReader::new(File::open(at(name)).unwrap()).unwrap().into_iter();
+        let rows = Vec::from_iter(rows.map(Result::unwrap));
+        assert_eq!(rows.len(), 5);
+        for (row, expected) in rows.iter().zip(&expected[..4]) {
+            assert_eq!(expected["file"], **row.get_string(0).unwrap());
+            assert_eq!(expected["label"], **row.get_string(1).unwrap());
+            let first = row.get_list(5).unwrap().get_float(0).unwrap();
+            assert_eq!(first, expected["embedding"][0].as_f64().unwrap() as f32);
+        }
+    }
+    assert_refused(&cluster, "results 0 job.csv", "CSV cannot hold embeddings");
+    assert!(!at("job.csv").exists());
+    run(&cluster, "get 0.csv job.csv");
+    let csv = std::fs::read_to_string(at("job.csv")).unwrap();
+    assert!(csv.starts_with("file,label,confidence,error\nbar0.png,a,"), "{csv}");
+
+    // libtorch computes both from one pass too.
+    let digit = parse_lines(&run(&cluster, "--json classify --model lenet --embeddings bars"));
+    assert!(digit[0]["label"].is_string(), "{}", digit[0]);
+    assert_eq!(digit[0]["embedding"].as_array().unwrap().len(), 84);
+}
+
+#[test]
+fn an_embedding_model_is_not_given_labels() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start(dir.path());
+    std::fs::write(dir.path().join("net.onnx"), model(&["tokens", "pooler_output"])).unwrap();
+    // These belong to the classifier that the model was cut from.
+    std::fs::write(dir.path().join("labels.txt"), "cat\ndog\n").unwrap();
+    assert_refused(&cluster, "classify --model net.onnx bars", "\"pooler_output\" as an embedding");
+    assert_refused(&cluster, "infer net bar.png", "use --embeddings");
+    let sort = "--json classify --model net --embeddings --sort-into sorted bars";
+    assert_refused(&cluster, sort, "has no labels");
+    run(&cluster, "infer net bar.png --embeddings");
+    run(&cluster, "wait 0");
+    for line in ["--json classify --model net --embeddings bars", "--json results 0 -"] {
+        let rows = parse_lines(&run(&cluster, line));
+        for (number, row) in rows[..4].iter().enumerate() {
+            assert!(["label", "confidence", "error"].iter().all(|it| row[it].is_null()), "{row}");
+            assert_eq!(smallest(row), number);
+        }
+    }
+    assert_eq!(run(&cluster, "tail 0 5").lines().next(), Some("bar0.png,,,"));
+}
+
+#[test]
+fn tables_flow_through_pipes_and_standard_output() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let cluster = start(dir.path());
+    std::fs::write(at("net.onnx"), columns(3, 4)).unwrap();
+    let classify = "classify --model net.onnx bars";
+    run(&cluster, "infer net.onnx bar.png");
+    run(&cluster, "wait 0");
+    let printed = run(&cluster, classify);
+    run(&cluster, "results 0 rows.parquet");
+    let through_pipe = |name: &str, command: &str| {
+        assert!(Command::new("mkfifo").arg(at(name)).status().unwrap().success());
+        let path = at(name);
+        let reader = std::thread::spawn(|| std::fs::read(path).unwrap());
+        run(&cluster, &format!("{command} {name}"));
+        reader.join().unwrap()
+    };
+    assert_eq!(through_pipe("pipe", &format!("{classify} --out")).trim_ascii(), printed.as_bytes());
+    assert_eq!(
+        through_pipe("pipe.parquet", "results 0"),
+        std::fs::read(at("rows.parquet")).unwrap()
+    );
+    assert_refused(&cluster, &format!("{classify} --report pipe"), "not a regular file");
+    assert_eq!(run(&cluster, &format!("{classify} --out -")), printed);
+
+    // Standard output may be a regular file, and gets nothing but the table.
+    let addr = cluster.nodes["n1"].addr;
+    let mut command = dlc_command(addr, dir.path(), &["results", "0", "/dev/stdout"]);
+    assert!(command.stdout(File::create(at("redirected")).unwrap()).status().unwrap().success());
+    run(&cluster, "get 0.csv rows.csv");
+    assert_eq!(std::fs::read(at("redirected")).unwrap(), std::fs::read(at("rows.csv")).unwrap());
+}
+
+#[test]
+fn results_refuses_a_running_job_and_says_that_a_cancelled_one_is_incomplete() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    draw_bars(&dir.path().join("bars"));
+    cluster.upload_with_unreadable("n1", "bars/bar.png", 4);
+    run(&cluster, "infer lenet bar.png");
+    assert_refused(&cluster, "results 0 rows.csv", "wait 0");
+    assert!(!dir.path().join("rows.csv").exists());
+    run(&cluster, "cancel 0");
+    let output = cluster.dlc("n1", &["--json", "results", "0", "rows.csv"]);
+    assert!(output.status == 0 && output.stderr.contains("was cancelled"), "{output:?}");
+    assert_eq!(parse_lines(&output.stdout)[0]["complete"], false);
+}
+
+#[test]
+fn python_reads_the_tables_and_computes_the_same_embeddings() {
+    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
+        return test_support::skipped(
+            "set REFERENCE_PYTHON to a Python with the packages in tests/reference/tables.py",
+        );
+    };
+    let dir = tempfile::tempdir().unwrap();
+    test_support::write_examples("roses", 12, &dir.path().join("photos"));
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    let dlc = dlc_command(cluster.nodes["n1"].addr, dir.path(), &[]);
+    let mut script = Command::new(python);
+    script.arg(test_support::root().join("tests/reference/tables.py")).current_dir(dir.path());
+    script.arg(dlc.get_program()).args(dlc.get_args());
+    script.envs(dlc.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    assert!(script.status().unwrap().success());
+}

@@ -45,7 +45,6 @@ pub(crate) fn upload(
             notice(&format!("{stored} of {total} files stored: the same command continues there"));
         }
     })?;
-    bar.finish_and_clear();
     let json = json!({
         "dataset": dataset.name, "uploaded": total, "labels": dataset.labelled_count(),
         "skipped": report.skipped, "replaced": report.replaced, "deleted": report.deleted,

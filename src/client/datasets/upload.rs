@@ -33,7 +33,8 @@ pub struct UploadReport {
     pub deleted: usize,
 }
 
-/// Uploads `dataset`, and replaces any dataset with its name. Advances `bar` by one per file.
+/// Uploads `dataset`, and replaces any dataset with its name. Advances `bar` by one per file, and
+/// clears it after the last one.
 ///
 /// # Errors
 /// A file cannot be read or changes while it is read, another upload under this name begins, or a
@@ -65,6 +66,8 @@ pub fn upload(
         offset += count;
         bar.inc(count as u64);
     }
+    // The node logs the commit, on its console to the terminal that shows the bar.
+    bar.finish_and_clear();
     let commit = DatasetCommand::Commit { upload, total: offset };
     report.deleted = ask!(client.change(commit), Reply::Deleted)? as usize;
     Ok(report)

@@ -166,7 +166,7 @@ fn connect(arguments: &Arguments) -> anyhow::Result<(Client, Option<TemporaryNod
     };
     let has_no_cluster =
         arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
-    let start_standalone = || match TemporaryNode::start() {
+    let start_standalone = || match TemporaryNode::start(&arguments.command.input_paths()) {
         Ok((node, client)) => Ok((client, Some(node))),
         Err(error) => Err(error.into()),
     };

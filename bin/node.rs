@@ -16,6 +16,7 @@ use dlc_daemon::{Daemon, ExitReason};
 use dlc_inference::{ModelLoader, sandboxed, torch};
 use dlc_photos::api::ImageApi;
 use dlc_protocol::client::Refusal;
+use dlc_source::Shares;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::{atomic_file, terminal};
 
@@ -49,7 +50,8 @@ fn main() -> ExitCode {
 
 fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let keyring = load_key(arguments)?;
-    let loader = ModelLoader::new(&arguments.device)?;
+    let shares = arguments.shares(&keyring)?;
+    let loader = Box::new(ModelLoader::new(&arguments.device)?);
     let listen = arguments.listen_address();
     let sockets = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
     let listen = sockets.listen;
@@ -59,11 +61,11 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
     let directory = dlc_daemon::open_directory(arguments, &sockets)?;
     let running =
-        dlc_daemon::start(arguments, directory, keyring.clone(), sockets, Box::new(loader))?;
+        dlc_daemon::start(arguments, directory, keyring.clone(), sockets, loader, shares.clone())?;
     dlc_daemon::stop_on_signals(running.stop_handle())?;
     let addr = running.addr();
     running.set_encoder(sandboxed::text_encoder(&arguments.models));
-    start_http(arguments, keyring.clone(), &running);
+    start_http(arguments, keyring.clone(), shares, &running);
     let is_temporary = arguments.temporary;
     let stopper = running.stop_handle();
     let start = console_start(arguments);
@@ -125,14 +127,14 @@ fn load_key(arguments: &NodeArguments) -> Result<Keyring, KeyError> {
 
 /// Starts the HTTP server. Other users of this machine can reach it, so a temporary node starts it
 /// only on `dlc page`.
-fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
+fn start_http(arguments: &NodeArguments, keyring: Keyring, shares: Shares, running: &Daemon) {
     let address = match arguments.http {
         Some(HttpOption::Off) => return,
         Some(HttpOption::Address(addr)) => Some(addr),
         None => None,
     };
     let client = Client::in_process(running.addr(), keyring, running.handle.clone());
-    let sorter = Arc::new(ImageApi::new(arguments.photos.clone()));
+    let sorter = Arc::new(ImageApi::new(shares));
     let external_address = running.external_ip();
     let server = LazyLock::new(move || {
         dlc_http::start(address, external_address, client, api::handle_request, sorter)

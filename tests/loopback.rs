@@ -65,8 +65,15 @@ fn start(listen: SocketAddr, name: &str, dir: &Path, introducer: Option<SocketAd
     arguments.join = introducer.is_some();
     let bound = dlc_transport::bind(listen).expect("bound");
     let directory = dlc_daemon::open_directory(&mut arguments, &bound).expect("opened");
-    dlc_daemon::start(&arguments, directory, keyring(), bound, Box::new(StubLoader))
-        .expect("started")
+    dlc_daemon::start(
+        &arguments,
+        directory,
+        keyring(),
+        bound,
+        Box::new(StubLoader),
+        Default::default(),
+    )
+    .expect("started")
 }
 
 fn stop(running: Daemon) {

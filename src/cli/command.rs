@@ -300,6 +300,18 @@ impl Command {
             || matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
     }
 
+    /// Returns the local files and directories whose images the command classifies.
+    pub fn input_paths(&self) -> Vec<std::path::PathBuf> {
+        match self {
+            Command::Classify(classify) => classify.output.paths.clone(),
+            Command::Find(find) => {
+                find.output.paths.iter().skip(find.like.is_none().into()).cloned().collect()
+            }
+            Command::Train { folder: Some(folder), .. } => vec![folder.into()],
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns whether the command is short and modifies neither the cluster nor a local file.
     pub(crate) fn is_read_only(&self) -> bool {
         matches!(

@@ -1,6 +1,7 @@
 //! The private node that `dlc` starts for a single command when no node is running.
 //!
 //! The node has its own key and data directory in `TMPDIR`, and shares nothing with other commands.
+//! It reads the command's files in place.
 //! Whichever process survives removes the directory:
 //!
 //! | what happens | who removes it |
@@ -9,6 +10,7 @@
 //! | the command is killed | the node, whose standard input is a pipe from the command |
 //! | both are killed | this user's next temporary node on the same machine, until a reboot |
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
 use std::net::SocketAddr;
@@ -20,7 +22,7 @@ use std::process::{Child, Command, Stdio};
 use dlc_client::Client;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::process::LIBRARY_ENV;
-use dlc_util::terminal;
+use dlc_util::{progress, terminal};
 use tempfile::TempDir;
 
 use crate::CommandError;
@@ -28,6 +30,8 @@ use crate::members::{self, JoinMode};
 
 /// Free space that the node needs for the largest jobs, in bytes.
 const BYTES_MIN: u64 = 300 << 20;
+/// Maximum number of shares. The command sends the images of further directories itself.
+const SHARES_MAX: usize = 64;
 /// An unused address. The node starts its own cluster and needs no introducer.
 const NO_INTRODUCER: &str = "127.0.0.1:1";
 /// Prefix of each data directory's name.
@@ -90,11 +94,11 @@ pub struct TemporaryNode {
 }
 
 impl TemporaryNode {
-    /// Starts a single-node cluster, and returns a client of it.
+    /// Starts a single-node cluster that shares the `inputs`, and returns a client of it.
     ///
     /// # Errors
     /// `TMPDIR` is not writable or too small, or the node does not start.
-    pub fn start() -> Result<(TemporaryNode, Client), TemporaryNodeError> {
+    pub fn start(inputs: &[PathBuf]) -> Result<(TemporaryNode, Client), TemporaryNodeError> {
         terminal::notice("starting a node on this machine for the duration of this command");
         let parent = std::env::temp_dir();
         remove_abandoned(&parent);
@@ -109,7 +113,7 @@ impl TemporaryNode {
         let keyring = Keyring::load_or_create(&path.join("cluster.key"))?;
         // Read through this handle, because a node that fails removes its directory.
         let log = File::create_new(path.join("stderr")).map_err(failed)?;
-        let process = spawn(path, keyring.path(), log.try_clone().map_err(failed)?)?;
+        let process = spawn(path, keyring.path(), inputs, log.try_clone().map_err(failed)?)?;
         let mut node = TemporaryNode { process, _directory: directory };
         let addr = node.read_address().ok_or_else(|| TemporaryNodeError::Exited(last_line(log)))?;
         let mut client = Client::new(addr, keyring);
@@ -132,7 +136,23 @@ impl Drop for TemporaryNode {
     }
 }
 
-fn spawn(directory: &Path, key: &Path, log: File) -> Result<Child, TemporaryNodeError> {
+/// Returns the real path of `input` if it is a directory, or else that of its directory. `None` if
+/// it does not exist or cannot be shared.
+fn directory_of(input: &Path) -> Option<String> {
+    let _watch = progress::watch(input);
+    let mut path = input.canonicalize().ok()?;
+    if !path.is_dir() {
+        path.pop();
+    }
+    path.into_os_string().into_string().ok()
+}
+
+fn spawn(
+    directory: &Path,
+    key: &Path,
+    inputs: &[PathBuf],
+    log: File,
+) -> Result<Child, TemporaryNodeError> {
     let program = std::env::current_exe()
         .map_err(|cause| TemporaryNodeError::Spawn { program: "node".into(), cause })?
         .with_file_name("node");
@@ -141,6 +161,8 @@ fn spawn(directory: &Path, key: &Path, log: File) -> Result<Child, TemporaryNode
     command.arg("--cluster-key").arg(key);
     command.arg("--data-dir").arg(directory);
     command.arg("--models").arg(install_root().join("models"));
+    let shares: BTreeSet<String> = inputs.iter().filter_map(|input| directory_of(input)).collect();
+    command.args(shares.iter().take(SHARES_MAX).flat_map(|share| ["--share", share]));
     command.envs(LIBRARY_ENV);
     // Ctrl-C in the terminal is meant for the command.
     command.process_group(0);

@@ -13,6 +13,7 @@ use std::{fmt, io};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use dlc_protocol::types::NodeId;
+use dlc_source::{ShareError, Shares};
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::dirs::user_dir;
@@ -98,9 +99,10 @@ pub struct NodeArguments {
     /// Address of the dashboard, or `off` [default: 127.0.0.1:6080 or the next free port]
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<HttpOption>,
-    /// Local directory whose photos are available on the sorter page (`dlc page`); may be repeated
+    /// Directory whose images jobs, `classify` and the sorter page may read in place. It must have
+    /// the same path on all machines that share it; may be repeated
     #[arg(long, value_name = "DIR")]
-    pub photos: Vec<PathBuf>,
+    pub(crate) share: Vec<PathBuf>,
     /// Scrub period: every local replica is verified once in this many hours; 0 disables scrubbing
     #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
     pub(crate) scrub: f64,
@@ -162,6 +164,17 @@ impl NodeArguments {
     /// The file that holds the HTTP API token for scripts.
     pub fn token_file(&self) -> PathBuf {
         self.data_directory().join("token")
+    }
+
+    /// The directories given with `--share`. Waits up to a second for those that hang.
+    ///
+    /// # Errors
+    ///
+    /// Fails if one contains the file of `keyring` or the data directory. A temporary node is
+    /// exempt, because only the command that started it has its key.
+    pub fn shares(&self, keyring: &Keyring) -> Result<Shares, ShareError> {
+        let private = [keyring.path().into(), self.data_directory()];
+        Shares::new(&self.share, if self.temporary { &[] } else { &private })
     }
 
     /// The address to listen on.

@@ -26,6 +26,8 @@
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
 //! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
 //! | `load` | loads models | `worker::load` |
+//! | `sources` | checks and lists the directories of jobs | `worker::sources` |
+//! | `share` | up to 16 per share: make all accesses to it, and may hang | `dlc_source::IoThreads` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | runs the models, one task at a time | `worker::infer` |
 //! | `compute-N` | Rayon pool for `preprocess` and `infer`, one thread per core | `start` |
@@ -33,7 +35,8 @@
 //! | `users` | stops a temporary node once no `dlc` command uses it | `bin/node.rs` |
 //! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |
 //!
-//! `load` and `infer` also wait for the subprocesses of untrusted models ([`dlc_util::sandbox`]).
+//! `load` and `infer` also wait for the subprocesses of untrusted models ([`dlc_util::sandbox`]),
+//! and `compute-N` for those that decode HEIC.
 //!
 //! An introducer runs only `ping`, `keys`, `connections` and `connection-N`.
 //!
@@ -70,8 +73,10 @@
 //! | `node` | `fetch-N` | blobs to fetch | 64 | reported as failed; the state machine retries |
 //! | `node` | `load` | model loads | 1 | never full: one model loads at a time |
 //! | `node` | `preprocess` | tasks | 1 | never full: one task runs at a time |
+//! | `node` | `sources` | checks, pages to list | 64 | `node` queues locally |
+//! | `share`, `compute-N` | `preprocess` | files read in place | 32 chunks | `preprocess` starts no further read |
 //! | `preprocess` | `infer` | decoded tasks | 1 | `preprocess` blocks |
-//! | `log`, `disk`, `fetch-N`, `job-files`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
+//! | `log`, `disk`, `fetch-N`, `job-files`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
 //! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!
 //! # Deadlock freedom
@@ -79,6 +84,7 @@
 //! `node` and `ping` never block on a full channel. All other threads block only on these two,
 //! except that `preprocess` also waits for `infer`, and both wait for the compute threads.
 //! `forward` waits for other nodes, but only for those further down the upload's replication chain.
+//! `preprocess` and `sources` wait for `share` threads only while those make progress.
 //!
 //! # Shutdown
 //!

@@ -29,6 +29,7 @@ use crate::storage::writers::DiskCommand;
 use crate::supervisor::{ExitReason, ThreadError};
 use crate::worker::load::LoadCommand;
 use crate::worker::preprocess::AssignedTask;
+use crate::worker::sources::SourceCommand;
 
 /// Maximum number of inputs per loop iteration, after which the outputs are executed.
 const INPUTS_PER_ITERATION_MAX: usize = 64;
@@ -95,6 +96,7 @@ pub(crate) struct OutputChannels {
     /// A separate pool for new files, so that waiting clients do not queue behind repairs.
     pub(crate) fetch_new: Sender<Vec<LocatedBlob>>,
     pub(crate) job_files: Sender<JobFileCommand>,
+    pub(crate) sources: Sender<SourceCommand>,
     pub(crate) load: Sender<LoadCommand>,
     pub(crate) preprocess: Sender<AssignedTask>,
     /// Loops back to this thread. Cloned for each `peer-N` thread.
@@ -121,6 +123,8 @@ pub(crate) struct NodeDriver {
     ping_commands: VecDeque<PingCommand>,
     /// Overflow queue of the channel to `job-files`.
     job_files: VecDeque<JobFileCommand>,
+    /// Overflow queue of the channel to `sources`.
+    source_commands: VecDeque<SourceCommand>,
 }
 
 impl NodeDriver {
@@ -144,6 +148,7 @@ impl NodeDriver {
             disk_commands: VecDeque::new(),
             ping_commands: VecDeque::new(),
             job_files: VecDeque::new(),
+            source_commands: VecDeque::new(),
         }
     }
 
@@ -185,7 +190,8 @@ impl NodeDriver {
         }
         let nothing_queued = self.disk_commands.is_empty()
             && self.ping_commands.is_empty()
-            && self.job_files.is_empty();
+            && self.job_files.is_empty()
+            && self.source_commands.is_empty();
         let max_wait = if nothing_queued { WAIT_MAX } else { RETRY_INTERVAL };
         let wait = self.shared.clock.until(self.node.poll_timeout(), max_wait);
         let input = select_biased! {
@@ -292,6 +298,7 @@ impl NodeDriver {
         }
         send_queued(&mut self.disk_commands, &self.outputs.disk);
         send_queued(&mut self.job_files, &self.outputs.job_files);
+        send_queued(&mut self.source_commands, &self.outputs.sources);
         self.outputs.ping.send_queued(&mut self.ping_commands);
         Ok(())
     }
@@ -338,7 +345,10 @@ impl NodeDriver {
                 let sent = self.outputs.preprocess.try_send(task);
                 sent.map_err(|_| ThreadError::ChannelUnavailable("preprocess"))?;
             }
-            Output::CheckSource { .. } | Output::List(_) => unreachable!("no share is configured"),
+            Output::CheckSource { job, source } => {
+                self.source_commands.push_back(SourceCommand::Check { job, source });
+            }
+            Output::List(request) => self.source_commands.push_back(SourceCommand::List(request)),
             Output::Load { files, needed } => {
                 // Never full: the state machine loads one model at a time.
                 let sent = self.outputs.load.try_send(LoadCommand { files, needed });

@@ -12,8 +12,9 @@ use dlc_node::io::{NodeEvent, RequestToken, StartupState};
 use dlc_protocol::client::NodeRequest;
 use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{BlobId, NodeId, Rng, ServerId, StorageId};
-use dlc_raft::{LogWrite, PersistentState};
+use dlc_protocol::types::{BlobId, NodeId, Rng, ServerId, StorageId, Time};
+use dlc_raft::LogWrite;
+use dlc_source::Shares;
 use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
 
@@ -38,11 +39,13 @@ use crate::storage::scrub::Scrubber;
 use crate::storage::writers::DiskCommand;
 use crate::storage::{fetch, writers};
 use crate::system::{SystemError, random_bytes};
+use crate::worker::in_place::InPlaceReader;
 use crate::worker::infer;
 use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
 use crate::worker::local_models::LocalModels;
 use crate::worker::prefetch::Prefetcher;
 use crate::worker::preprocess::{AssignedTask, PreprocessThread};
+use crate::worker::sources::{self, JobSources, SourceCommand, SourcesThread};
 
 /// Log size, in bytes, that triggers compaction into a snapshot. A restarting node replays this
 /// much in well under a second.
@@ -67,6 +70,7 @@ pub fn start(
     keyring: Keyring,
     bound: BoundSockets,
     loader: Box<dyn BackendLoader>,
+    shares: Shares,
 ) -> Result<Daemon, StartError> {
     let addr = initial_address(arguments, &bound);
     let (journal, recovered) = Journal::open(directory.path())?;
@@ -79,15 +83,25 @@ pub fn start(
     // Must precede any use of Rayon, which would create a default pool with one thread per core.
     start_compute_pool(arguments.compute_threads());
     let unchecked_blobs = local_blobs.clone();
-    let node = new_node(arguments, &shared, recovered, local_blobs, seed, loader.parallelism());
     let clock = shared.clock;
+    let state = StartupState {
+        me: shared.me.clone(),
+        wall_time: clock.wall(),
+        recovered,
+        local_blobs,
+        seed,
+        snapshot_bytes: SNAPSHOT_BYTES,
+        parallelism: loader.parallelism(),
+        shares: shares.paths(),
+    };
+    let node = new_node(arguments, state, clock.now());
     let membership = Membership::new(identity, addr, !seed, clock.now(), clock.wall());
 
     let (ping, ping_commands) = PingHandle::new()?;
     let (stop, stopped) = bounded(0);
     let (to_node, inputs) = node_driver::input_channels(stopped.clone());
     let wiring = Wiring { arguments, shared, blobs: Arc::new(blobs), ping, to_node, stop: stopped };
-    let outputs = wiring.start_executors(journal, directory, loader)?;
+    let outputs = wiring.start_executors(journal, directory, loader, JobSources::new(shares))?;
     let driver = wiring.membership_driver(membership, bound.listen, &inputs, &outputs);
     wiring.start_ping(driver, bound.socket, ping_commands)?;
     start_key_reloader(&wiring.shared, Some(arguments.token_file()), wiring.stop.clone())?;
@@ -154,30 +168,12 @@ pub fn open_directory(
     Ok(directory)
 }
 
-fn new_node(
-    arguments: &NodeArguments,
-    shared: &Shared,
-    recovered: PersistentState,
-    local_blobs: Vec<BlobId>,
-    seed: u64,
-    parallelism: u16,
-) -> Node {
-    let name = &shared.me.node;
-    let entries = recovered.entries.len();
-    let blobs = local_blobs.len();
-    log::info!("node {name}: {entries} log entries, {blobs} blobs, seed {seed:#x}");
-    let now = shared.clock.now();
-    let start = StartupState {
-        me: shared.me.clone(),
-        wall_time: shared.clock.wall(),
-        recovered,
-        local_blobs,
-        seed,
-        snapshot_bytes: SNAPSHOT_BYTES,
-        parallelism,
-        shares: Vec::new(),
-    };
-    let mut node = Node::new(start, now);
+fn new_node(arguments: &NodeArguments, state: StartupState, now: Time) -> Node {
+    let name = &state.me.node;
+    let entries = state.recovered.entries.len();
+    let blobs = state.local_blobs.len();
+    log::info!("node {name}: {entries} log entries, {blobs} blobs, seed {:#x}", state.seed);
+    let mut node = Node::new(state, now);
     if arguments.joins_at_start() {
         // Nobody waits for the reply: a refusal is logged, and `list_self` shows progress.
         let token = RequestToken(0);
@@ -216,6 +212,7 @@ impl Wiring<'_> {
         journal: Journal,
         directory: DataDirectory,
         loader: Box<dyn BackendLoader>,
+        sources: JobSources,
     ) -> Result<OutputChannels, SystemError> {
         let models = ModelCache::default();
         Ok(OutputChannels {
@@ -225,7 +222,8 @@ impl Wiring<'_> {
             fetch: self.start_fetchers(0, self.arguments.repair_share)?,
             fetch_new: self.start_fetchers(fetch::POOL_THREADS, 100)?,
             load: self.start_load(loader, models.clone())?,
-            preprocess: self.start_inference(models)?,
+            sources: self.start_sources(sources.clone())?,
+            preprocess: self.start_inference(models, sources)?,
             ping: self.ping.clone(),
             results: self.to_node.results.clone(),
         })
@@ -301,8 +299,19 @@ impl Wiring<'_> {
         Ok(sender)
     }
 
+    fn start_sources(&self, sources: JobSources) -> Result<Sender<SourceCommand>, SystemError> {
+        let (sender, commands) = bounded(sources::COMMANDS_MAX);
+        let thread = SourcesThread { sources, results: self.to_node.results.clone() };
+        self.shared.supervisor.spawn("sources", move || thread.run(commands))?;
+        Ok(sender)
+    }
+
     /// Starts the `preprocess` and `infer` threads.
-    fn start_inference(&self, models: ModelCache) -> Result<Sender<AssignedTask>, SystemError> {
+    fn start_inference(
+        &self,
+        models: ModelCache,
+        sources: JobSources,
+    ) -> Result<Sender<AssignedTask>, SystemError> {
         let (sender, assigned) = bounded(1);
         let (infer, decoded) = bounded(1);
         let shared = self.shared.clone();
@@ -314,6 +323,7 @@ impl Wiring<'_> {
             infer,
             models: models.clone(),
             prefetcher: Prefetcher::default(),
+            in_place: InPlaceReader::new(sources),
         };
         let supervisor = &self.shared.supervisor;
         supervisor.spawn("preprocess", move || thread.run(assigned))?;

@@ -34,6 +34,7 @@ use super::ping_handle::{PingCommand, PingHandle};
 use super::storage::reader::ReplicaReader;
 use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;
+use super::worker::in_place::InPlaceReader;
 use super::worker::infer::DecodedTask;
 use super::worker::load::{LoadCommand, LoadThread, LoadedModel, ModelCache};
 use super::worker::preprocess::{AssignedTask, PreprocessThread};
@@ -103,7 +104,7 @@ fn start_node(name: &str, dir: &Path) -> Result<Daemon, StartError> {
     let bound = bind(([127, 0, 0, 1], 0).into()).expect("bound");
     let loader = Box::new(BrightnessLoader::default());
     let directory = open_directory(&mut arguments, &bound)?;
-    start(&arguments, directory, keyring(), bound, loader)
+    start(&arguments, directory, keyring(), bound, loader, Default::default())
 }
 
 fn member(name: &str, addr: SocketAddr) -> Member {
@@ -270,6 +271,7 @@ fn preprocess_thread(
         infer,
         models: ModelCache::default(),
         prefetcher: Default::default(),
+        in_place: InPlaceReader::new(Default::default()),
     };
     (thread, done, reports)
 }

@@ -2,8 +2,9 @@
 
 use dlc_client::images::files;
 use dlc_client::images::files::Image;
-use dlc_model::heif::{self, HeifError};
-use dlc_model::preprocess::{Format, ImageError};
+use dlc_model::convert::{ConvertError, HeifDecoder};
+use dlc_model::heif::HeifError;
+use dlc_model::preprocess::ImageError;
 
 use crate::HttpError;
 
@@ -47,9 +48,9 @@ impl From<UploadError> for HttpError {
 ///
 /// Fails if nodes cannot process the file.
 pub fn to_image(file: Vec<u8>) -> Result<Image, UploadError> {
-    let image = match Format::detect(&file)? {
-        Format::Heif => files::image(Format::Jpeg, heif::to_jpeg_sandboxed(&file)?),
-        format => files::image(format, file),
-    };
-    image.map_err(UploadError::ErrorRow)
+    files::image(file, HeifDecoder::Sandboxed).map_err(|error| match error {
+        ConvertError::Image(error) => error.into(),
+        ConvertError::Heif(error) => error.into(),
+        error => UploadError::ErrorRow(error.to_string()),
+    })
 }

@@ -2,19 +2,21 @@
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
-use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, OnceLock};
 
 use dlc_util::sandbox::{Sandbox, SandboxError};
 use image::RgbaImage;
 use libloading::Library;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::preprocess::{DecodePermit, ImageError, SIDE_MAX, check_size, composite_on_white};
 
-static LIBHEIF: LazyLock<Result<Libheif, HeifError>> = LazyLock::new(Libheif::load);
-
 /// The name of the sandbox workload that calls [`to_jpeg`] on each request.
 pub const WORKLOAD: &str = "heif";
+/// Maximum number of sandbox processes, each of which converts one image at a time.
+const SANDBOXES_MAX: usize = 8;
 /// Images are stored as tiles, which may extend this many pixels past the edge.
 const TILE_SIDE: u32 = 1024;
 
@@ -99,6 +101,15 @@ struct Libheif {
 }
 
 impl Libheif {
+    /// Loads the library once. A failure is not remembered, because it may be installed later.
+    fn get() -> Result<&'static Libheif, HeifError> {
+        static LIBHEIF: OnceLock<Libheif> = OnceLock::new();
+        match LIBHEIF.get() {
+            Some(libheif) => Ok(libheif),
+            None => Libheif::load().map(|loaded| LIBHEIF.get_or_init(|| loaded)),
+        }
+    }
+
     fn load() -> Result<Libheif, HeifError> {
         // SAFETY: loading libheif runs no initialization code with side effects. Each field has the
         // signature of its function, and the library lives as long as the fields.
@@ -178,6 +189,15 @@ impl Drop for Owned {
     }
 }
 
+/// Checks that libheif can be loaded now.
+///
+/// # Errors
+///
+/// Fails if it is not installed, or lacks a function.
+pub fn check_installed() -> Result<(), HeifError> {
+    Libheif::get().map(drop)
+}
+
 /// Transcodes the primary image of a HEIC or AVIF file to JPEG, which every node can decode.
 ///
 /// # Errors
@@ -198,14 +218,21 @@ pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 ///
 /// As for [`to_jpeg`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
 pub fn to_jpeg_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
-    static SANDBOX: LazyLock<Sandbox> = LazyLock::new(|| Sandbox::new(&[WORKLOAD]));
-    SANDBOX.request(&[bytes])
+    static SANDBOXES: LazyLock<Vec<Mutex<Sandbox>>> = LazyLock::new(|| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        (0..cores.min(SANDBOXES_MAX)).map(|_| Sandbox::new(&[WORKLOAD]).into()).collect()
+    });
+    static WAITS: AtomicUsize = AtomicUsize::new(0);
+    // A process starts on its first request, so prefer the first ones.
+    let free = SANDBOXES.iter().find_map(Mutex::try_lock);
+    let wait = || SANDBOXES[WAITS.fetch_add(1, Ordering::Relaxed) % SANDBOXES.len()].lock();
+    free.unwrap_or_else(wait).request(&[bytes])
 }
 
 /// Decodes the primary image, applies its orientation, and passes it to `consume` while the memory
 /// permit is held.
 fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, HeifError> {
-    let libheif = LIBHEIF.as_ref().map_err(HeifError::clone)?;
+    let libheif = Libheif::get()?;
     // SAFETY: `bytes` outlives the context, the calls are in the order that libheif requires, and
     // each object is paired with its destructor.
     unsafe {
@@ -246,7 +273,7 @@ mod tests {
 
     #[test]
     fn decodes_color_and_alpha() {
-        if matches!(*LIBHEIF, Err(HeifError::NotInstalled)) {
+        if check_installed() == Err(HeifError::NotInstalled) {
             return test_support::skipped("libheif is not installed");
         }
         let image = decode(include_bytes!("../../data/fixtures/half-red.heic"), |it| it)
@@ -259,7 +286,7 @@ mod tests {
 
     #[test]
     fn rejects_a_file_without_an_image() {
-        if matches!(*LIBHEIF, Err(HeifError::NotInstalled)) {
+        if check_installed() == Err(HeifError::NotInstalled) {
             return test_support::skipped("libheif is not installed");
         }
         let file = include_bytes!("../../data/fixtures/half-red.heic");
@@ -269,7 +296,7 @@ mod tests {
 
     #[test]
     fn rejects_more_than_64_megapixels_before_decoding() {
-        if matches!(*LIBHEIF, Err(HeifError::NotInstalled)) {
+        if check_installed() == Err(HeifError::NotInstalled) {
             return test_support::skipped("libheif is not installed");
         }
         let mut file = include_bytes!("../../data/fixtures/half-red.heic").to_vec();

@@ -4,6 +4,7 @@
 //! The backends, which need libtorch and ONNX Runtime, are in `dlc_inference`.
 
 pub mod backend;
+pub mod convert;
 pub mod heif;
 pub mod jpeg_encoder;
 pub mod linear;

@@ -62,11 +62,8 @@ pub enum ImageError {
     /// The file uses a feature of the named format that the decoder lacks.
     #[error("this {0} variant is not supported: convert the file to PNG or JPEG")]
     UnsupportedVariant(&'static str),
-    /// The file is HEIC or AVIF, and must be transcoded with [`crate::heif`] first.
-    #[error(
-        "nodes do not decode HEIC and AVIF images: use `classify`, which converts them, or \
-         `heif-convert` (package libheif-examples)"
-    )]
+    /// The file is HEIC or AVIF, and must pass [`crate::convert`] first.
+    #[error("HEIC and AVIF images are not decoded directly: convert the file to JPEG")]
     Heif,
     /// libjpeg-turbo could not be loaded, for the given reason.
     #[error("this node cannot decode JPEG files ({0}): reinstall it")]

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use dlc_client::images::files;
-use dlc_client::images::files::UNCONVERTED_BYTES_MAX;
+use dlc_model::convert::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::signals::Interruptible;

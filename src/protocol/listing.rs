@@ -71,7 +71,7 @@ pub struct Witness {
     pub path: RelativePath,
     /// Its size and time when it was hashed.
     pub stamp: FileStamp,
-    /// The digest of its content.
+    /// The digest of its content, or of the start of a large file.
     pub digest: Digest,
 }
 

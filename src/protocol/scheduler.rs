@@ -130,6 +130,9 @@ pub enum Outcome {
     /// No replica of the input could be read, for this reason. This never becomes a row: the
     /// coordinator retries the input, and records an `Error` if it keeps failing for too long.
     Unavailable(String),
+    /// The worker cannot use a [`FileReference`](crate::staging::FileReference), for this reason.
+    /// The coordinator does not retry it: the client stages the image itself.
+    Declined(String),
     /// The top-k labels with their confidences, best first.
     Ranking(Vec<(String, f32)>),
     /// The quantized activations before the model's last layer.
@@ -173,7 +176,9 @@ impl Outcome {
                 }
             }
             Outcome::Embedding(_) => Ok(("features", 1.0)),
-            Outcome::Error(reason) | Outcome::Unavailable(reason) => Err(reason),
+            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Declined(reason) => {
+                Err(reason)
+            }
         }
     }
 
@@ -185,7 +190,10 @@ impl Outcome {
             Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } => {
                 labels.iter().map(|(label, confidence)| (&label[..], *confidence)).collect()
             }
-            Outcome::Embedding(_) | Outcome::Error(_) | Outcome::Unavailable(_) => Vec::new(),
+            Outcome::Embedding(_)
+            | Outcome::Error(_)
+            | Outcome::Unavailable(_)
+            | Outcome::Declined(_) => Vec::new(),
         }
     }
 
@@ -480,8 +488,17 @@ pub struct TaskResult {
     /// The outcomes, each with the index of its input in the job. An input without one is returned
     /// for another attempt, because this node was at fault.
     pub rows: Vec<(u32, Outcome)>,
+    /// The digests of the referenced files that it has read, by input index.
+    pub digests: BTreeMap<u32, Digest>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
+}
+
+impl TaskResult {
+    /// Creates the result of a task without references.
+    pub fn new(id: AssignmentId, rows: Vec<(u32, Outcome)>, waited: Duration) -> TaskResult {
+        TaskResult { id, rows, digests: BTreeMap::new(), waited }
+    }
 }
 
 /// A task for one worker, which accepts it only while idle and only with its current token.

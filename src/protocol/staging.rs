@@ -13,13 +13,17 @@
 //! inputs exist, and which rows were delivered. If the holder fails, the client starts a new job
 //! with the images that have no row yet. If the coordinator fails, its successor computes the
 //! undelivered rows again.
+//!
+//! For a file that every node shares, the client stages only a [`FileReference`].
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::FRAME_MAX;
+use crate::listing::{FileStamp, RelativePath};
 use crate::scheduler::Outcome;
 use crate::types::{Digest, JobId, Term};
 
@@ -27,6 +31,8 @@ use crate::types::{Digest, JobId, Term};
 pub const EXCHANGE_BYTES_MAX: usize = FRAME_MAX - (1 << 20);
 /// Maximum number of images in one [`Exchange`].
 pub const EXCHANGE_IMAGES_MAX: usize = 4_096;
+/// The number of bytes that [`FileReference::header`] covers.
+pub const REFERENCE_HEADER_BYTES: usize = 4_096;
 
 /// Identifies an input of an ephemeral job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -44,6 +50,31 @@ pub enum ImageEncoding {
     File,
     /// The finished crop for the job's model: `[height, width, channels]` bytes, gray or RGB.
     Pixels,
+    /// An encoded [`FileReference`].
+    Reference,
+}
+
+/// An image file that the worker reads from one of its shares. It reports the digest of the file
+/// with the row, or else [`Outcome::Declined`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileReference {
+    /// The absolute path of its directory.
+    pub directory: Arc<str>,
+    /// Its name.
+    pub name: RelativePath,
+    /// Its size and time on the client's machine.
+    pub stamp: FileStamp,
+    /// The digest of its first bytes there, which exposes a wrong mount.
+    pub header: Digest,
+}
+
+/// The directories that every node shares.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommonShares {
+    /// Their absolute paths.
+    pub paths: Vec<String>,
+    /// The number of nodes.
+    pub nodes: u32,
 }
 
 /// An input of an ephemeral job.
@@ -97,12 +128,16 @@ pub struct Exchange {
 }
 
 /// The reply to an [`Exchange`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Delivery {
     /// New rows, by input index. After a takeover, an input may get a row again.
     pub rows: Vec<(u32, Outcome)>,
+    /// The digests of the referenced files that were read for `rows`, by input index.
+    pub digests: BTreeMap<u32, Digest>,
     /// The position after `rows`.
     pub cursor: RowCursor,
     /// The number of images that all workers together process in parallel.
     pub parallelism: u32,
+    /// Where the workers can read files in place.
+    pub shares: CommonShares,
 }

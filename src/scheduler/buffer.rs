@@ -1,11 +1,12 @@
 //! The leader's buffer for the rows that stay out of the log. A waiting client drains it
 //! (`delivery`). Without one, it is sealed into segments (`sealing`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::scheduler::{FinishedTask, LoggedRow, Outcome};
-use dlc_protocol::types::{JobId, Time};
+use dlc_protocol::staging::{Delivery, RowCursor};
+use dlc_protocol::types::{Digest, JobId, Term, Time};
 
 use crate::jobs::Job;
 
@@ -20,6 +21,8 @@ pub(crate) struct TaskRows {
     /// When the result arrived.
     pub(crate) arrived: Time,
     pub(crate) rows: Vec<(u32, Outcome)>,
+    /// See [`Delivery::digests`].
+    pub(crate) digests: BTreeMap<u32, Digest>,
 }
 
 impl TaskRows {
@@ -80,17 +83,18 @@ impl RowBuffer {
         tasks
     }
 
-    /// Returns the oldest rows, and the position after them.
-    pub(crate) fn peek(&self) -> (Vec<(u32, Outcome)>, u64) {
-        let mut rows = Vec::new();
-        let mut position = self.acknowledged;
+    /// Returns the oldest rows, and the position after them in the leader's `term`.
+    pub(crate) fn peek(&self, term: Term) -> Delivery {
+        let cursor = RowCursor { term, tasks: self.acknowledged };
+        let mut delivery = Delivery { cursor, ..Delivery::default() };
         for task in &self.tasks {
-            if rows.len() >= DELIVERY_ROWS {
+            if delivery.rows.len() >= DELIVERY_ROWS {
                 break;
             }
-            rows.extend_from_slice(&task.rows);
-            position += 1;
+            delivery.rows.extend_from_slice(&task.rows);
+            delivery.digests.extend(&task.digests);
+            delivery.cursor.tasks += 1;
         }
-        (rows, position)
+        delivery
     }
 }

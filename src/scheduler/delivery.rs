@@ -4,10 +4,13 @@
 //! logged as done. A new leader therefore computes again whatever the client may lack (guarantee
 //! P7). The buffer holds at most one row per staged image, and those are bounded.
 
+use std::collections::BTreeSet;
+
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::listing::is_below;
 use dlc_protocol::scheduler::{LoggedRow, Outcome};
-use dlc_protocol::staging::{Delivery, RowCursor};
+use dlc_protocol::staging::{CommonShares, Delivery, RowCursor};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::jobs::Jobs;
@@ -28,9 +31,9 @@ impl Scheduler {
         let is_own_cursor =
             cursor.term == self.term || failpoints::is_active(Failpoint::CursorSurvivesTakeover);
         let mut delivered = buffer.acknowledge(if is_own_cursor { cursor.tasks } else { 0 });
-        let (rows, tasks) = buffer.peek();
+        let delivery = buffer.peek(self.term);
         if failpoints::is_active(Failpoint::DoneBeforeDelivery) {
-            delivered.extend(buffer.acknowledge(tasks));
+            delivered.extend(buffer.acknowledge(delivery.cursor.tasks));
         }
         let encode =
             |outcome: &Outcome| LoggedRow::Delivered { is_error: outcome.label().is_err() };
@@ -38,7 +41,18 @@ impl Scheduler {
             self.queue_for_log(now + PROPOSAL_DELAY_MAX, task.record(job, encode));
         }
         let parallelism = self.statuses().map(|(_, status)| u32::from(status.parallelism)).sum();
-        Some(Delivery { rows, cursor: RowCursor { term: self.term, tasks }, parallelism })
+        Some(Delivery { parallelism, shares: self.common_shares(), ..delivery })
+    }
+
+    fn common_shares(&self) -> CommonShares {
+        let shares = || self.statuses().map(|(_, status)| &status.shares);
+        // The intersection of two shares is the inner one.
+        let candidates: BTreeSet<&String> = shares().flatten().collect();
+        let is_common = |path: &&String| {
+            shares().all(|of_node| of_node.iter().any(|share| is_below(path, share)))
+        };
+        let paths = candidates.into_iter().filter(is_common).cloned().collect();
+        CommonShares { paths, nodes: shares().count() as u32 }
     }
 
     /// Returns the number of inputs of `job` that are waiting or running.

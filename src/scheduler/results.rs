@@ -3,6 +3,8 @@
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
 //! finished tasks into log entries. Large rows, and those of ephemeral jobs, go to the `buffer`.
 
+use std::collections::BTreeMap;
+
 use dlc_protocol::scheduler::{
     EMBEDDING_BYTES_MAX, FinishedTask, LoggedRow, Outcome, OutputKind, RANKING_MAX, RunningTask,
     TEXT_MAX, TaskResult, WorkerReport, WorkerStatus,
@@ -94,7 +96,9 @@ impl Scheduler {
             stats.elapsed += elapsed;
             stats.waited = stats.waited.saturating_add(result.waited);
         }
-        self.end_task(now, job, &task, rows);
+        let digest = |(input, _): &(u32, Outcome)| Some((*input, *result.digests.get(input)?));
+        let digests = rows.iter().filter_map(digest).collect();
+        self.end_task(job, &task, TaskRows { elapsed, arrived: now, rows, digests });
     }
 
     /// Ends the task of `node` without a result.
@@ -114,17 +118,22 @@ impl Scheduler {
         );
         let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_crash(job, **it));
         let rows = blamed.map(|input| (*input, Outcome::Error(reason.clone()))).collect();
-        self.end_task(now, job, &task, rows);
+        let elapsed = now.since(task.dispatched);
+        self.end_task(
+            job,
+            &task,
+            TaskRows { elapsed, arrived: now, rows, digests: BTreeMap::new() },
+        );
     }
 
     /// Queues the rows of a task for the log or the client, and requeues its other inputs.
-    fn end_task(&mut self, now: Time, job: &Job, task: &Task, rows: Vec<(u32, Outcome)>) {
+    fn end_task(&mut self, job: &Job, task: &Task, rows: TaskRows) {
+        let now = rows.arrived;
         // The inputs of a late task were released at its deadline.
         self.release(now, task.job, if task.late { &[] } else { &task.inputs });
-        if rows.is_empty() {
+        if rows.rows.is_empty() {
             return;
         }
-        let rows = TaskRows { elapsed: now.since(task.dispatched), arrived: now, rows };
         let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
         if job.is_ephemeral() {
             return active.buffer.push(rows);
@@ -210,6 +219,7 @@ fn truncate_outcome(outcome: Outcome) -> Outcome {
             labels: truncate_ranking(labels),
             embedding: truncate_embedding(embedding),
         },
+        Outcome::Declined(reason) => Outcome::Declined(truncate(reason)),
         Outcome::Error(reason) | Outcome::Unavailable(reason) => Outcome::Error(truncate(reason)),
     }
 }

@@ -30,7 +30,8 @@ pub(crate) fn prediction(label: &str) -> Outcome {
 }
 
 pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
-    TaskRows { elapsed, arrived: Time(0), rows }.record(JobId(job), |outcome| outcome.into())
+    TaskRows { elapsed, arrived: Time(0), rows, digests: Default::default() }
+        .record(JobId(job), |outcome| outcome.into())
 }
 
 /// Records the rows of `task` at an uptime of `millis` milliseconds.
@@ -154,7 +155,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     let id = assignment(5, 0).id;
     let rows = vec![(4, prediction("4"))];
     let waited = Duration::ZERO;
-    worker.handle_result(TaskResult { id, rows, waited });
+    worker.handle_result(TaskResult::new(id, rows, waited));
     assert!(!accepts(&mut worker, 5, 0), "finished");
     let report = |worker: &mut Worker, now| {
         let (to, report) = worker.poll_output(now)?;
@@ -248,7 +249,7 @@ impl Leader {
         let rows = task.inputs.iter().map(|it| (it.index, outcome.clone())).collect();
         let id = task.id;
         let waited = self.waited;
-        self.report(name, self.status(task.token + 1), Some(TaskResult { id, rows, waited }));
+        self.report(name, self.status(task.token + 1), Some(TaskResult::new(id, rows, waited)));
         self.inputs(name)
     }
 

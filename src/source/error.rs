@@ -29,8 +29,8 @@ pub enum FileError {
          its target directly"
     )]
     NestedLink,
-    /// Its size or time differs from the listed one, or changed while it was read.
-    #[error("the file has changed since it was listed: run the same command again")]
+    /// It is not as it was found, or has changed while it was read.
+    #[error("the file has changed since it was found: run the same command again")]
     Changed,
 }
 
@@ -38,7 +38,7 @@ pub enum FileError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {
     /// The path, or its real path, is outside all shares.
-    #[error("cannot read {0}, which is not below a shared directory: add it with --share")]
+    #[error("cannot read {0}, which is outside the shared directories: add it with --share")]
     NotShared(PathBuf),
     /// The share has come to contain the node's own files since the start.
     #[error(transparent)]
@@ -85,7 +85,8 @@ pub enum RootError {
     Stalled(PathBuf),
     /// The kernel or a seccomp filter refuses `openat2`.
     #[error(
-        "cannot read shares without the system call openat2: use Linux 5.6, and allow the call"
+        "cannot read shares without the system call openat2: it needs Linux 5.6, and systemd's \
+         RestrictSUIDSGID must be off"
     )]
     NoOpenat2,
 }
@@ -132,8 +133,9 @@ impl RootError {
     /// Returns what a node with this error reports to the coordinator.
     pub fn access(&self) -> Access {
         match self {
-            RootError::NotShared(_) => Access::NotShared,
-            RootError::Share(_)
+            // The path is below a share, or the node would not check it. It is a link that leaves.
+            RootError::NotShared(_)
+            | RootError::Share(_)
             | RootError::Open { .. }
             | RootError::Empty(_)
             | RootError::Replaced(_)

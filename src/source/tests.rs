@@ -93,6 +93,7 @@ fn links_are_followed_once_and_never_silently_lost() {
         ("root/broken", "nowhere"),
         ("root/broken.png", "nowhere"),
         ("root/escape", "secret"),
+        ("root/escape.png", "secret/d.png"),
         ("root/file.png", "second/c.png"),
         ("root/hidden", "share/root/.store"),
         ("root/one", "share/other"),
@@ -106,6 +107,7 @@ fn links_are_followed_once_and_never_silently_lost() {
     let mut expected = [
         "broken.png Missing",
         "escape LeavesShares",
+        "escape.png LeavesShares",
         "file.png",
         "hidden/h.png",
         "one/b.png",
@@ -115,8 +117,9 @@ fn links_are_followed_once_and_never_silently_lost() {
         "two/nested NestedLink",
     ];
     assert_eq!(walk(tree.root("share/root"), None), expected);
-    assert_eq!(walk(tree.root("share/root"), Some("one/b.png")), expected[5..]);
+    assert_eq!(walk(tree.root("share/root"), Some("one/b.png")), expected[6..]);
     expected[1] = "escape/d.png";
+    expected[2] = "escape.png";
     assert_eq!(walk(Root::local(&tree.at("share/root")).unwrap(), None), expected);
 }
 

@@ -1,5 +1,7 @@
 //! Finds the inputs below a root.
 
+use std::cell::RefCell;
+use std::collections::HashSet;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -19,6 +21,8 @@ use crate::threads::record_progress;
 const HEADER_BYTES: u64 = 64;
 /// The longest path that the kernel opens.
 const PATH_BYTES_MAX: usize = 4095;
+/// Maximum size of [`Walk::allowed_directories`].
+const ALLOWED_DIRECTORIES_MAX: usize = 100_000;
 
 /// An input that a [`Walk`] has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +52,8 @@ pub struct Walk {
     real: PathBuf,
     /// The directories from the root down to the current one.
     frames: Vec<Frame>,
+    /// Directories that links point into and may point into, as absolute paths or from the root.
+    allowed_directories: RefCell<HashSet<Vec<u8>>>,
 }
 
 /// A directory that is being walked.
@@ -85,7 +91,7 @@ impl Walk {
         let directory = root.open_at(&root.handle, Path::new("."), open::LIST).map_err(failed)?;
         let children = in_order(list(&directory).map_err(failed)?);
         let frames = vec![Frame { directory, prefix: Vec::new(), children, link_target: None }];
-        let mut walk = Walk { root, real, frames };
+        let mut walk = Walk { root, real, frames, allowed_directories: RefCell::default() };
         if let Some(after) = after {
             walk.skip_through(after)?;
         }
@@ -171,6 +177,9 @@ impl Walk {
     }
 
     fn visit_link(&self, parent: &Frame, name: &Path) -> Result<Visit, SourceError> {
+        if let Some(stat) = self.stat_linked_file(parent, name) {
+            return self.visit_file(parent, name, &stat);
+        }
         let failed = |cause| self.root.blame(cause);
         let handle = open::anywhere(&parent.directory, name, open::HANDLE).map_err(failed)?;
         let target = open::real_path(&handle).map_err(failed)?;
@@ -189,6 +198,30 @@ impl Walk {
             return Err(FileError::NestedLink.into());
         }
         self.enter(parent, name, open::LIST, Some(target))
+    }
+
+    /// Examines a link that points directly to a regular file in an allowed directory. Resolving
+    /// each directory only once makes that three times as fast. A read checks the link again.
+    fn stat_linked_file(&self, parent: &Frame, name: &Path) -> Option<Stat> {
+        let target = rustix::fs::readlinkat(&parent.directory, name, Vec::new()).ok()?;
+        let stat = rustix::fs::statat(&parent.directory, &target, AtFlags::SYMLINK_NOFOLLOW).ok();
+        let stat =
+            stat.filter(|it| FileType::from_raw_mode(it.st_mode) == FileType::RegularFile)?;
+        let target = target.as_bytes();
+        let end = target.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+        let base = if target.starts_with(b"/") { &[][..] } else { &parent.prefix };
+        let key = [base, &target[..end]].concat();
+        let mut allowed = self.allowed_directories.borrow_mut();
+        if !allowed.contains(&key) {
+            let directory = as_path(&target[..end]).join(".");
+            let handle = open::anywhere(&parent.directory, &directory, open::HANDLE).ok()?;
+            open::real_path(&handle).ok().filter(|real| self.root.allows(real))?;
+            if allowed.len() == ALLOWED_DIRECTORIES_MAX {
+                allowed.clear();
+            }
+            allowed.insert(key);
+        }
+        Some(stat)
     }
 
     fn visit_file(&self, parent: &Frame, name: &Path, stat: &Stat) -> Result<Visit, SourceError> {

@@ -93,7 +93,10 @@ id -nG ann | grep -w dlc
 scenario "reinstall as the first machine of a new cluster"
 /opt/dlc/uninstall
 rm -r /var/lib/dlc
-dlc/install --advertise 192.0.2.7:7000 | tee output
+expect_failure dlc/install --share relative
+dlc/install --advertise 192.0.2.7:7000 --share /srv/a --share=/home/ann/b | tee output
 is_member
+mounts=$(grep Bind /etc/systemd/system/dlc-node.service.d/shares.conf)
+test "$mounts" = BindReadOnlyPaths=-/home/ann/b
 grep '| dlc/install 192.0.2.7:6000' output
 echo "all scenarios passed"

@@ -55,10 +55,10 @@ impl Lab {
 }
 
 /// Write leases, which block whoever opens the files, as a hanging share does.
-struct Stall(Vec<File>);
+pub struct Stall(Vec<File>);
 
 impl Stall {
-    fn new(paths: impl Iterator<Item = PathBuf>) -> Stall {
+    pub fn new(paths: impl Iterator<Item = PathBuf>) -> Stall {
         // SAFETY: no test handles this signal, which announces that a lease is wanted.
         unsafe { libc::signal(libc::SIGIO, libc::SIG_IGN) };
         let lease = |path| {
@@ -72,7 +72,7 @@ impl Stall {
         Stall(paths.map(lease).collect())
     }
 
-    fn is_reached(&self) -> bool {
+    pub fn is_reached(&self) -> bool {
         fcntl(&self.0[0], libc::F_GETLEASE, 0) != libc::F_WRLCK
     }
 }

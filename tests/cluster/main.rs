@@ -24,6 +24,7 @@ mod programs;
 mod recovery;
 mod repair;
 mod security;
+mod shares;
 mod sorter;
 mod standalone;
 mod tables;

@@ -236,7 +236,7 @@ fn a_node_serves_photos_only_from_the_allowed_directories() {
     std::os::unix::fs::symlink(dir.join("secret.png"), directory.join("link.png")).unwrap();
     let mut cluster = Cluster::without_models(dir);
     let photos = directory.to_str().unwrap();
-    let options = ["--join", "--http", "127.0.0.1:0", "--photos", photos];
+    let options = ["--join", "--http", "127.0.0.1:0", "--share", photos];
     cluster.start_with("n1", &options).unwrap();
     cluster.wait_for_members(1);
     let page = cluster.json("n1", &["page", "off"]);

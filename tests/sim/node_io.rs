@@ -343,7 +343,7 @@ impl Sim {
                 sim.handle_node(id, NodeEvent::SourceChecked { job, access });
             }
             let waited = Duration::ZERO;
-            sim.handle_node(id, NodeEvent::TaskDone(TaskResult { id: task, rows, waited }));
+            sim.handle_node(id, NodeEvent::TaskDone(TaskResult::new(task, rows, waited)));
         });
     }
 

@@ -1,20 +1,19 @@
-//! Finds the image files under the user's paths, reads them, and converts those that nodes cannot
-//! decode to JPEG.
+//! Finds the image files under the user's paths, and reads them.
 
 mod input;
+mod reference;
 mod walk;
 
+use std::borrow::Cow;
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_model::heif;
-use dlc_model::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
+use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
+use dlc_model::jpeg_encoder::to_jpeg;
 use dlc_model::manifest::InputSpec;
-use dlc_model::preprocess::{
-    FILE_BYTES_MAX, Format, ImageError, crop, crop_pixels, decode, extract_preview,
-};
+use dlc_model::preprocess::{FILE_BYTES_MAX, Format, ImageError, crop, crop_pixels, decode};
 use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
 use dlc_protocol::types::Digest;
 pub use dlc_source::names::{
@@ -24,21 +23,19 @@ use dlc_util::progress;
 use parking_lot::Mutex;
 
 pub use self::input::{InputError, InputFile};
+pub(crate) use self::reference::{ReferencedImage, refer};
 pub use self::walk::find;
 pub(crate) use self::walk::find_each;
 
 /// Bytes needed to detect a file's format.
 const HEADER_BYTES: u64 = 64;
-/// Size limit of a local file in bytes, enough for 64 megapixels in any format. Files between
-/// [`FILE_BYTES_MAX`] and this limit are converted to JPEG.
-pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
 /// Held while a large file is in memory.
 static LARGE_FILE_LOCK: Mutex<()> = Mutex::new(());
 
 /// An image file in a format that nodes can decode.
 #[derive(Clone)]
 pub struct Image {
-    /// The digest of `bytes`.
+    /// The digest of the file, before any conversion.
     pub digest: Digest,
     /// The file's content, after any conversion to JPEG.
     pub bytes: Arc<Vec<u8>>,
@@ -138,8 +135,8 @@ fn read_file(path: &Path, inspect: impl FnOnce(&Metadata)) -> io::Result<FileCon
     let mut bytes = Vec::new();
     file.by_ref().take(HEADER_BYTES).read_to_end(&mut bytes)?;
     drop(watch);
-    let format = match Format::detect(&bytes) {
-        Ok(format) => format,
+    match Format::detect(&bytes) {
+        Ok(_) => {}
         Err(ImageError::NotAnImage) if has_image_extension(path) => {
             let reason = "unknown image format: convert it to JPEG and try again";
             return Ok(FileContent::Invalid(reason.into()));
@@ -149,52 +146,31 @@ fn read_file(path: &Path, inspect: impl FnOnce(&Metadata)) -> io::Result<FileCon
             return Ok(FileContent::NotImage(error.to_string()));
         }
         Err(error) => return Ok(FileContent::Invalid(error.to_string())),
-    };
+    }
     // Large files are read one at a time, to bound memory use.
     let _guard = (metadata.len() > FILE_BYTES_MAX).then(|| LARGE_FILE_LOCK.lock());
     if metadata.len() > UNCONVERTED_BYTES_MAX {
-        return Ok(FileContent::Invalid(too_large_message(metadata.len())));
+        return Ok(FileContent::Invalid(ConvertError::TooLarge(metadata.len()).to_string()));
     }
     bytes.reserve_exact(metadata.len().saturating_sub(HEADER_BYTES) as usize);
     let watch = progress::watch(path);
     file.take(UNCONVERTED_BYTES_MAX).read_to_end(&mut bytes)?;
     drop(watch);
-    Ok(image(format, bytes).map_or_else(FileContent::Invalid, FileContent::Image))
-}
-
-fn too_large_message(bytes: u64) -> String {
-    let megabytes = bytes >> 20;
-    format!("the file is too large ({megabytes} MiB): convert it to JPEG")
+    let image = image(bytes, HeifDecoder::InProcess);
+    Ok(image.map_or_else(|error| FileContent::Invalid(error.to_string()), FileContent::Image))
 }
 
 /// Prepares the content of an image file for the nodes.
 ///
 /// # Errors
-/// The image cannot be converted, or is too large. The message is meant for its error row.
-pub fn image(format: Format, bytes: Vec<u8>) -> Result<Image, String> {
-    let bytes = convert(format, &bytes)?.unwrap_or(bytes);
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(too_large_message(bytes.len() as u64));
-    }
-    Ok(Image { digest: Digest::of(&bytes), bytes: bytes.into() })
-}
-
-/// Converts an image to JPEG if nodes cannot decode it, or if that makes it much smaller. Returns
-/// `None` if it can be uploaded unchanged.
-fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
-    match format {
-        Format::Heif => heif::to_jpeg(bytes).map(Some).map_err(|error| error.to_string()),
-        Format::Raw => {
-            let reason = "this raw file has no preview: convert it to JPEG and try again";
-            Ok(Some(extract_preview(bytes).ok_or(reason)?))
-        }
-        Format::Tiff if let Some(preview) = extract_preview(bytes) => Ok(Some(preview)),
-        _ if bytes.len() as u64 > FILE_BYTES_MAX => {
-            let image = decode(bytes).map_err(|error| error.to_string())?;
-            Ok(Some(to_jpeg(image, TRANSCODE_QUALITY)))
-        }
-        _ => Ok(None),
-    }
+/// The image cannot be converted, or is too large.
+pub fn image(file: Vec<u8>, heif: HeifDecoder) -> Result<Image, ConvertError> {
+    let digest = Digest::of(&file);
+    let bytes = match convert(&file, heif)? {
+        Cow::Owned(jpeg) => jpeg,
+        Cow::Borrowed(_) => file,
+    };
+    Ok(Image { digest, bytes: bytes.into() })
 }
 
 /// Returns a center crop of `side` by `side` pixels, encoded as JPEG.

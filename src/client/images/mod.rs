@@ -8,6 +8,7 @@
 //! | [`files`] | finds, reads and converts image files |
 //! | [`cache`] | the on-disk result cache |
 //! | `readers` | the threads that read and crop the files of a run |
+//! | `references` | the files of a run that nodes read in place |
 //! | [`pipeline`] | feeds images from memory or from files into a session |
 //! | [`session`] | stages images for a job, and takes their rows |
 
@@ -16,5 +17,6 @@ pub mod classifier;
 pub mod files;
 pub mod pipeline;
 mod readers;
+mod references;
 pub mod run;
 pub mod session;

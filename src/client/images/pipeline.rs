@@ -9,7 +9,8 @@ use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
 
 use super::files::{FileContent, Image};
-use super::readers::{ReadFile, Readers};
+use super::readers::{PreparedFile, ReadFile, Readers};
+use super::references::{InPlaceProgress, References};
 use super::session::{JobSpec, Session};
 use crate::error::JobError;
 use crate::failover::Failover;
@@ -51,7 +52,7 @@ pub fn infer(
                 }
             }
         }
-        outcomes.extend(session.exchange()?);
+        outcomes.extend(session.exchange()?.into_iter().map(|row| (row.key, row.outcome)));
         if session.is_idle() && images.peek().is_none() {
             return Ok(outcomes);
         }
@@ -73,6 +74,8 @@ pub(crate) struct Progress {
     pub(crate) submitted: u64,
     /// New outcomes, with the digests of their images.
     pub(crate) rows: Vec<(Digest, Outcome)>,
+    /// The other fields do not include the files that nodes read in place.
+    pub(crate) in_place: InPlaceProgress,
 }
 
 /// Sends the images from the reader threads as fast as the cluster takes them, and collects their
@@ -80,6 +83,7 @@ pub(crate) struct Progress {
 pub(crate) struct InferencePipeline<'a> {
     session: Session<'a>,
     readers: Readers,
+    references: References,
     /// The number of files that are still to come from `readers`.
     unread: usize,
     last_exchange: Instant,
@@ -94,16 +98,24 @@ impl<'a> InferencePipeline<'a> {
         client: &'a mut Client,
         spec: JobSpec,
         readers: Readers,
+        references: References,
         count: usize,
     ) -> Result<InferencePipeline<'a>, ClientError> {
         let failover = Failover::discover(client)?;
         let session = Session::new(client, failover, spec, count);
-        Ok(InferencePipeline { session, readers, unread: 0, last_exchange: Instant::now() })
+        Ok(InferencePipeline {
+            session,
+            readers,
+            references,
+            unread: 0,
+            last_exchange: Instant::now(),
+        })
     }
 
-    /// See [`Session::begin`].
+    /// See [`Session::begin`]. It also learns the nodes' shares before the first file is read.
     pub(crate) fn begin_job(&mut self) -> Result<(), ClientError> {
-        self.session.begin()
+        self.session.begin()?;
+        self.exchange(&mut Progress::default())
     }
 
     /// Ends the job if every requested file has been read and has its row.
@@ -143,8 +155,9 @@ impl<'a> InferencePipeline<'a> {
         let mut progress = Progress::default();
         let next_poll = Instant::now() + POLL_PERIOD;
         if !self.session.has_backlog() {
+            let was_reading = self.unread > 0;
             self.receive_until(next_poll, &mut progress)?;
-            let is_complete = self.unread == 0 && !progress.read.is_empty();
+            let is_complete = was_reading && self.unread == 0;
             if !is_complete {
                 sleep_until(next_poll);
             }
@@ -154,7 +167,17 @@ impl<'a> InferencePipeline<'a> {
     }
 
     fn exchange(&mut self, progress: &mut Progress) -> Result<(), ClientError> {
-        progress.rows.extend(self.session.exchange()?);
+        for row in self.session.exchange()? {
+            if !self.references.expects(&row.key) {
+                progress.rows.push((row.key, row.outcome));
+                continue;
+            }
+            for index in self.references.record(row, &mut progress.in_place) {
+                self.unread += 1;
+                let _ = self.readers.declined.send(index);
+            }
+        }
+        self.references.set_shares(&self.session.shares);
         self.last_exchange = Instant::now();
         Ok(())
     }
@@ -166,19 +189,34 @@ impl<'a> InferencePipeline<'a> {
         progress: &mut Progress,
     ) -> Result<(), ClientError> {
         while self.unread > 0 && self.session.has_room() && Instant::now() < deadline {
-            let mut file = match self.readers.read.recv_deadline(deadline) {
+            let file = match self.readers.read.recv_deadline(deadline) {
                 Ok(file) => file?,
                 Err(RecvTimeoutError::Timeout) => break,
                 Err(RecvTimeoutError::Disconnected) => return Err(JobError::ThreadFailed.into()),
             };
             self.unread -= 1;
-            if let (FileContent::Image(digest), Some(image)) = (&file.content, file.input.take()) {
-                self.session.push(*digest, image);
-                progress.submitted += 1;
-            }
-            progress.read.push(file);
+            self.submit(file, progress);
         }
         Ok(())
+    }
+
+    fn submit(&mut self, file: PreparedFile, progress: &mut Progress) {
+        match file {
+            PreparedFile::Read(mut file) => {
+                if let FileContent::Image(digest) = &file.content
+                    && let Some(image) = file.input.take()
+                {
+                    self.session.push(*digest, image);
+                    progress.submitted += 1;
+                }
+                progress.read.push(file);
+            }
+            PreparedFile::Referenced { index, image } => {
+                if let Some(new) = self.references.add(index, image, &mut progress.in_place) {
+                    self.session.push(new.key, new.image);
+                }
+            }
+        }
     }
 }
 

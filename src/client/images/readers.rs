@@ -6,7 +6,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use crossbeam_channel::{Receiver, Sender, bounded, select_biased, unbounded};
 use dlc_model::manifest::InputSpec;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::staging::StagedImage;
@@ -14,12 +14,19 @@ use dlc_protocol::types::Digest;
 use parking_lot::Mutex;
 
 use super::cache::ResultCache;
-use super::files::{self, FileContent, InputError, InputFile};
+use super::files::{self, FileContent, InputError, InputFile, ReferencedImage};
+use super::references::CurrentShares;
 
 /// Capacity of the queue behind the reader threads. It bridges one exchange with the cluster.
 const READ_QUEUE_MAX: usize = 64;
 
-/// A file that a reader thread has prepared. An image with neither `outcome` nor `input` is a
+/// What a reader thread has made of a file.
+pub(crate) enum PreparedFile {
+    Read(ReadFile),
+    Referenced { index: usize, image: ReferencedImage },
+}
+
+/// A file that a reader thread has read. An image with neither `outcome` nor `input` is a
 /// duplicate of one that is still claimed.
 pub(crate) struct ReadFile {
     pub(crate) index: usize,
@@ -65,32 +72,49 @@ pub(crate) struct Reader {
     pub(crate) input: InputSpec,
     pub(crate) results: ResultCache,
     pub(crate) claims: Arc<Claims>,
+    pub(crate) shares: CurrentShares,
 }
 
 /// The channels of the reader threads, which end when this is dropped.
 pub(crate) struct Readers {
-    /// The indexes of the files to read. The run bounds their number.
+    /// The indexes of the files to read, or to refer to. The run bounds their number.
     pub(crate) requests: Sender<usize>,
+    /// Those whose references were declined. They are read first.
+    pub(crate) declined: Sender<usize>,
     /// The files, in any order.
-    pub(crate) read: Receiver<Result<ReadFile, InputError>>,
+    pub(crate) read: Receiver<Result<PreparedFile, InputError>>,
 }
 
 impl Reader {
     /// Starts one thread per core.
     pub(crate) fn spawn(self) -> Readers {
         let (requests, indexes) = unbounded();
+        let (declined, declined_indexes) = unbounded();
         let (sender, read) = bounded(READ_QUEUE_MAX);
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         let reader = Arc::new(self);
         for _ in 0..cores.min(reader.files.len()) {
             let reader = reader.clone();
             let indexes = indexes.clone();
+            let declined = declined_indexes.clone();
             let sender = sender.clone();
-            std::thread::spawn(move || {
-                indexes.iter().all(|index| sender.send(reader.read(index)).is_ok())
-            });
+            let next = move || {
+                select_biased! {
+                    recv(declined) -> it => Some(reader.read(it.ok()?).map(PreparedFile::Read)),
+                    recv(indexes) -> it => Some(reader.prepare(it.ok()?)),
+                }
+            };
+            std::thread::spawn(move || std::iter::from_fn(next).all(|it| sender.send(it).is_ok()));
         }
-        Readers { requests, read }
+        Readers { requests, declined, read }
+    }
+
+    fn prepare(&self, index: usize) -> Result<PreparedFile, InputError> {
+        let shares = self.shares.lock().clone();
+        match files::refer(&self.files[index], &shares) {
+            Some(image) => Ok(PreparedFile::Referenced { index, image }),
+            None => self.read(index).map(PreparedFile::Read),
+        }
     }
 
     fn read(&self, index: usize) -> Result<ReadFile, InputError> {

@@ -21,6 +21,7 @@ use super::cache::{Cache, ResultCache};
 use super::files::{FileContent, InputFile, has_image_extension};
 use super::pipeline::{InferencePipeline, Progress};
 use super::readers::{Claims, ReadFile, Reader};
+use super::references::{CurrentShares, References};
 use super::session::JobSpec;
 use crate::error::JobError;
 use crate::{Client, ClientError};
@@ -34,10 +35,11 @@ const READ_AHEAD_MAX: usize = 32_768;
 const SCAN_CHUNK: usize = 1024;
 
 /// What became of a finished file.
+#[derive(Clone)]
 pub enum FileOutcome {
     /// The image was submitted, or its result was cached.
     Image {
-        /// The digest of the image after any conversion to JPEG.
+        /// The digest of the file.
         digest: Digest,
         /// The model's output, or the node's error.
         outcome: Outcome,
@@ -78,6 +80,7 @@ pub struct FinishedFile {
 enum Slot {
     Cached { digest: Digest, outcome: Outcome },
     Read { content: FileContent<Digest>, fingerprint: Option<Digest> },
+    InPlace(FileOutcome),
 }
 
 /// The cached results for a batch of files.
@@ -142,16 +145,19 @@ impl<'a> CachedRun<'a> {
         let lookups = spawn_lookups(known.clone(), results.clone());
         progress.bar.reset_eta();
         let claims = Arc::new(Claims::default());
+        let shares = CurrentShares::default();
+        let references = References::new(results.clone(), shares.clone());
         let reader = Reader {
             files: files.clone(),
             input: spec.input,
             results: results.clone(),
             claims: claims.clone(),
+            shares,
         };
         let interruptible = Interruptible::begin();
         let mut unknown = files.iter().zip(&known[..]).filter(|(_, digest)| digest.is_none());
         let count = unknown.clone().count();
-        let mut pipeline = InferencePipeline::new(client, spec, reader.spawn(), count)?;
+        let mut pipeline = InferencePipeline::new(client, spec, reader.spawn(), references, count)?;
         // The job keeps its model available, however long the first file takes.
         if unknown.any(|(file, _)| has_image_extension(&file.path)) {
             pipeline.begin_job()?;
@@ -241,9 +247,12 @@ impl<'a> CachedRun<'a> {
         self.pipeline.request(index);
     }
 
-    fn record(&mut self, Progress { read, submitted, rows }: Progress) {
-        self.progress.skip(read.len() as u64 - submitted);
-        self.progress.bar.inc(rows.len() as u64);
+    fn record(&mut self, Progress { read, submitted, rows, in_place }: Progress) {
+        let files = (read.len() + in_place.finished.len()) as u64;
+        self.progress.skip(files - submitted - in_place.computed);
+        self.progress.bar.inc(rows.len() as u64 + in_place.computed);
+        let finished = in_place.finished.into_iter();
+        self.slots.extend(finished.map(|file| (file.index, Slot::InPlace(file.outcome))));
         for (digest, outcome) in rows {
             self.results.insert(&digest, &outcome);
             self.outcomes.insert(digest, outcome);
@@ -270,6 +279,10 @@ impl<'a> CachedRun<'a> {
         let outcome = match slot.remove() {
             Slot::Cached { digest, outcome } => FileOutcome::Image { digest, outcome },
             Slot::Read { content, fingerprint } => self.finish_read(content, fingerprint),
+            Slot::InPlace(outcome) => {
+                self.read_ahead -= 1;
+                outcome
+            }
         };
         self.returned += 1;
         Some(FinishedFile { index, outcome })

@@ -11,7 +11,8 @@ use dlc_model::manifest::InputSpec;
 use dlc_protocol::client::{LEASE_TTL, Refusal, Reply};
 use dlc_protocol::scheduler::{JobCommand, JobGroup, ModelKey, Outcome, OutputKind};
 use dlc_protocol::staging::{
-    Delivery, EXCHANGE_BYTES_MAX, EXCHANGE_IMAGES_MAX, Exchange, RowCursor, StagedImage,
+    CommonShares, Delivery, EXCHANGE_BYTES_MAX, EXCHANGE_IMAGES_MAX, Exchange, RowCursor,
+    StagedImage,
 };
 use dlc_protocol::types::{Digest, JobId, WallTime};
 
@@ -55,6 +56,15 @@ struct PendingImage {
     image: StagedImage,
 }
 
+/// The result for a staged image.
+pub(crate) struct SessionRow {
+    /// As given to [`Session::push`].
+    pub(crate) key: Digest,
+    pub(crate) outcome: Outcome,
+    /// The digest of the file that a node has read for a reference.
+    pub(crate) digest: Option<Digest>,
+}
+
 /// The position in the current job.
 struct OpenJob {
     id: JobId,
@@ -82,6 +92,8 @@ pub(crate) struct Session<'a> {
     exchange_bytes: usize,
     /// See [`Delivery::parallelism`].
     parallelism: usize,
+    /// From the last exchange.
+    pub(crate) shares: CommonShares,
     /// The rows of the last [`RATE_EXCHANGES`] exchanges, as an exponential moving sum.
     recent_rows: f32,
     restarts: u32,
@@ -106,6 +118,7 @@ impl<'a> Session<'a> {
             expected_rows,
             exchange_bytes: FIRST_EXCHANGE_BYTES,
             parallelism: 1,
+            shares: CommonShares::default(),
             recent_rows: 0.0,
             restarts: 0,
         }
@@ -158,7 +171,7 @@ impl<'a> Session<'a> {
     ///
     /// # Errors
     /// The job is refused or cancelled, no node can load its model, or no node is reachable.
-    pub(crate) fn exchange(&mut self) -> Result<Vec<(Digest, Outcome)>, ClientError> {
+    pub(crate) fn exchange(&mut self) -> Result<Vec<SessionRow>, ClientError> {
         let mut job = match self.job.take() {
             Some(job) => job,
             None if self.is_idle() => return Ok(Vec::new()),
@@ -183,19 +196,21 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn exchange_with(&mut self, job: &mut OpenJob) -> Result<Vec<(Digest, Outcome)>, ClientError> {
+    fn exchange_with(&mut self, job: &mut OpenJob) -> Result<Vec<SessionRow>, ClientError> {
         let images = self.next_images(job.staged);
         let count = images.len() as u32;
         let bytes: usize = images.iter().map(|image| image.bytes.len()).sum();
         let request = Exchange { job: job.id, staged: job.staged, images, cursor: job.cursor };
         let started = Instant::now();
         let send = |client: &mut Client| ask!(client.request(request.clone()), Reply::Delivery);
-        let Delivery { rows, cursor, parallelism } = self.failover.run(self.client, send)?;
+        let Delivery { rows, digests, cursor, parallelism, shares } =
+            self.failover.run(self.client, send)?;
         job.staged += count;
         job.cursor = cursor;
         job.renewed = started;
         self.exchange_bytes = next_exchange_bytes(self.exchange_bytes, bytes, started.elapsed());
         self.parallelism = parallelism.max(1) as usize;
+        self.shares = shares;
         let mut new = Vec::with_capacity(rows.len());
         for (index, outcome) in rows {
             // After a takeover, a row may come twice.
@@ -204,7 +219,7 @@ impl<'a> Session<'a> {
                 job.staged = job.staged.max(index + 1);
                 self.pending_bytes -= image.bytes.len();
                 self.restarts = 0;
-                new.push((key, outcome));
+                new.push(SessionRow { key, outcome, digest: digests.get(&index).copied() });
             }
         }
         self.recent_rows += new.len() as f32 - self.recent_rows / RATE_EXCHANGES;

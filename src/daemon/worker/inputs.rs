@@ -1,33 +1,88 @@
 //! Turns the inputs of a task into tensors: reads each one from wherever it is, and decodes it on
-//! the compute threads.
+//! the compute threads. Files on a share are passed on to [`in_place`](super::in_place).
 
 use std::collections::BTreeMap;
 
 use dlc_model::backend::InputTensor;
+use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::{FILE_BYTES_MAX, normalize_pixels, preprocess_image};
+use dlc_protocol::listing::{RelativePath, SharedFile};
 use dlc_protocol::scheduler::{AssignedInput, InputRef, Outcome};
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::staging::{ImageEncoding, StagedId, StagedImage};
-use dlc_protocol::types::{BlobId, Member};
+use dlc_protocol::staging::{FileReference, ImageEncoding, StagedId, StagedImage};
+use dlc_protocol::types::{BlobId, Digest, JobId, Member};
 use rayon::prelude::*;
 
-use crate::storage::reader::{ReadError, ReplicaReader, read_local};
+use super::sources::NodeFault;
+use crate::storage::reader::{ReadError, ReplicaReader, StagedError, read_local};
 
-/// The tensor of an input, or else the outcome to report for it.
-type Decoded = Result<InputTensor, Outcome>;
+/// An input that is ready for the model.
+pub(crate) struct Prepared {
+    pub(crate) tensor: InputTensor,
+    /// The digest of the file, if its client has sent only a reference to it.
+    pub(crate) digest: Option<Digest>,
+}
+
+impl From<InputTensor> for Prepared {
+    fn from(tensor: InputTensor) -> Prepared {
+        Prepared { tensor, digest: None }
+    }
+}
+
+/// Why an input has no tensor.
+pub(crate) enum Failure {
+    /// The task reports this for it.
+    Outcome(Outcome),
+    /// The task returns it to the coordinator.
+    Node(NodeFault),
+}
+
+impl Failure {
+    pub(crate) fn error_row(reason: impl ToString) -> Failure {
+        Failure::Outcome(Outcome::Error(reason.to_string()))
+    }
+
+    fn unavailable(reason: impl ToString) -> Failure {
+        Failure::Outcome(Outcome::Unavailable(reason.to_string()))
+    }
+}
+
+pub(crate) type Decoded = Result<Prepared, Failure>;
+
+/// A file on a share.
+pub(crate) enum InPlaceInput {
+    Listed(SharedFile),
+    Referenced(FileReference),
+}
+
+/// What [`read_and_decode`] has made of an input.
+pub(crate) enum Fetched {
+    Decoded(Decoded),
+    InPlace(InPlaceInput),
+}
 
 /// Identifies the content of an input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum InputId {
     Stored(BlobId),
     Staged(StagedId),
+    Shared(JobId, RelativePath),
+}
+
+/// Identifies the tensor of an input.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct InputKey {
+    pub(crate) id: InputId,
+    /// The digest of the model.
+    pub(crate) model: Digest,
 }
 
 /// An input, and the members that hold it.
 pub(crate) enum LocatedInput {
     Stored(LocatedBlob),
     Staged(StagedId, Option<Member>),
+    Shared(SharedFile),
 }
 
 impl LocatedInput {
@@ -40,7 +95,7 @@ impl LocatedInput {
                 LocatedInput::Stored(LocatedBlob { blob: blob.clone(), sources: sources.collect() })
             }
             InputRef::Staged(id) => LocatedInput::Staged(*id, sources.next()),
-            InputRef::Shared(_) => unreachable!("no share is configured"),
+            InputRef::Shared(file) => LocatedInput::Shared(file.clone()),
         }
     }
 
@@ -48,6 +103,7 @@ impl LocatedInput {
         match self {
             LocatedInput::Stored(file) => InputId::Stored(file.blob.id),
             LocatedInput::Staged(id, _) => InputId::Staged(*id),
+            LocatedInput::Shared(file) => InputId::Shared(file.job, file.path.clone()),
         }
     }
 }
@@ -57,7 +113,7 @@ impl From<&InputRef> for InputId {
         match content {
             InputRef::Stored(blob) => InputId::Stored(blob.id),
             InputRef::Staged(id) => InputId::Staged(*id),
-            InputRef::Shared(_) => unreachable!("no share is configured"),
+            InputRef::Shared(file) => InputId::Shared(file.job, file.path.clone()),
         }
     }
 }
@@ -69,27 +125,37 @@ pub(crate) fn read_and_decode(
     inputs: &[LocatedInput],
     manifest: &Manifest,
     should_continue: impl Fn() -> bool + Sync,
-) -> BTreeMap<usize, Decoded> {
+) -> BTreeMap<usize, Fetched> {
+    let mut fetched = BTreeMap::new();
     let mut stored = Vec::new();
     let mut staged = Vec::new();
     for (position, input) in inputs.iter().enumerate() {
         match input {
-            LocatedInput::Stored(file) => stored.push((position, file)),
+            LocatedInput::Stored(file) if file.blob.bytes <= FILE_BYTES_MAX => {
+                stored.push((position, file));
+            }
+            // Large files are read one at a time, to bound memory use.
+            LocatedInput::Stored(file) if should_continue() => {
+                let content = reader.read(file, UNCONVERTED_BYTES_MAX);
+                let decoded = rayon::scope(|_| decode_replica(content, manifest));
+                fetched.insert(position, Fetched::Decoded(decoded));
+            }
+            LocatedInput::Stored(_) => {}
             LocatedInput::Staged(id, holder) => staged.push((position, *id, holder.as_ref())),
+            LocatedInput::Shared(file) => {
+                fetched.insert(position, Fetched::InPlace(InPlaceInput::Listed(file.clone())));
+            }
         }
     }
-    let mut decoded = decode_stored(reader, &stored, manifest, should_continue);
+    let decoded = decode_stored(reader, &stored, manifest, should_continue).into_iter();
+    fetched.extend(decoded.map(|(position, decoded)| (position, Fetched::Decoded(decoded))));
     for of_one_job in staged.chunk_by(|(_, left, _), (_, right, _)| left.job == right.job) {
         let (_, _, holder) = of_one_job[0];
         let ids: Vec<StagedId> = of_one_job.iter().map(|(_, id, _)| *id).collect();
-        let tensors = reader.read_staged(holder, &ids).into_par_iter().map(|image| match image {
-            Ok(image) => decode_staged(&image, manifest),
-            Err(error) => Err(Outcome::Unavailable(error.to_string())),
-        });
         let positions = of_one_job.iter().map(|(position, ..)| *position);
-        decoded.extend(positions.zip(tensors.collect::<Vec<_>>()));
+        fetched.extend(positions.zip(decode_staged(reader.read_staged(holder, &ids), manifest)));
     }
-    decoded
+    fetched
 }
 
 /// Reads local replicas first, and falls back to other nodes. Local reads run on the compute
@@ -110,7 +176,7 @@ fn decode_stored(
     let next = files.iter().take_while(|_| should_continue());
     let local = next.par_bridge().map(|&(position, file)| {
         let content = read_local(scrubber, file, FILE_BYTES_MAX);
-        (position, file, content.map(|content| decode_file(&content, manifest)))
+        (position, file, content.map(|content| decode_replica(Ok(content), manifest)))
     });
     let mut positions = Vec::new();
     let mut unread = Vec::new();
@@ -118,10 +184,6 @@ fn decode_stored(
     for (position, file, result) in local.collect::<Vec<_>>() {
         match result {
             Ok(result) => drop(decoded.insert(position, result)),
-            // This is permanent. Other reads may succeed once a holder is back.
-            Err(error @ ReadError::TooLarge { .. }) => {
-                decoded.insert(position, Err(Outcome::Error(error.to_string())));
-            }
             Err(error) => {
                 positions.push(position);
                 unread.push(file.clone());
@@ -131,24 +193,52 @@ fn decode_stored(
     }
     if !unread.is_empty() {
         let contents = reader.read_remote(&unread, local_errors);
-        let remote = contents.into_par_iter().map(|content| match content {
-            Ok(content) => decode_file(&content, manifest),
-            Err(error) => Err(Outcome::Unavailable(error.to_string())),
-        });
+        let remote = contents.into_par_iter().map(|content| decode_replica(content, manifest));
         decoded.extend(positions.into_iter().zip(remote.collect::<Vec<_>>()));
     }
     decoded
 }
 
-fn decode_staged(image: &StagedImage, manifest: &Manifest) -> Decoded {
-    match image.encoding {
-        ImageEncoding::File => decode_file(&image.bytes, manifest),
-        ImageEncoding::Pixels => normalize_pixels(&image.bytes, manifest).ok_or_else(|| {
-            Outcome::Error("the client cropped this image for another model: update it".into())
-        }),
+fn decode_replica(content: Result<Vec<u8>, ReadError>, manifest: &Manifest) -> Decoded {
+    match content.map(|content| decode_file(&content, manifest)) {
+        Ok(Ok(tensor)) => Ok(tensor.into()),
+        Ok(Err(error)) if error.is_missing_decoder() => Err(Failure::unavailable(error)),
+        Ok(Err(error)) => Err(Failure::error_row(error)),
+        // This is permanent. Other reads may succeed once a holder is back.
+        Err(ReadError::TooLarge { bytes, .. }) => {
+            Err(Failure::error_row(ConvertError::TooLarge(bytes)))
+        }
+        Err(error) => Err(Failure::unavailable(error)),
     }
 }
 
-fn decode_file(content: &[u8], manifest: &Manifest) -> Decoded {
-    preprocess_image(content, manifest).map_err(|error| Outcome::Error(error.to_string()))
+fn decode_staged(
+    images: Vec<Result<StagedImage, StagedError>>,
+    manifest: &Manifest,
+) -> Vec<Fetched> {
+    let decode = |image: &Result<StagedImage, StagedError>| {
+        let image = image.as_ref().map_err(Failure::unavailable)?;
+        let tensor = match image.encoding {
+            ImageEncoding::File => decode_file(&image.bytes, manifest).map_err(Failure::error_row),
+            ImageEncoding::Pixels => normalize_pixels(&image.bytes, manifest).ok_or_else(|| {
+                Failure::error_row("the client cropped this image for another model: update it")
+            }),
+            ImageEncoding::Reference => {
+                let reference = dlc_protocol::decode(&image.bytes).map_err(Failure::error_row)?;
+                return Ok(Fetched::InPlace(InPlaceInput::Referenced(reference)));
+            }
+        };
+        Ok(Fetched::Decoded(tensor.map(Prepared::from)))
+    };
+    let decode = |image| decode(image).unwrap_or_else(|failure| Fetched::Decoded(Err(failure)));
+    if images.iter().flatten().all(|image| image.encoding == ImageEncoding::Reference) {
+        // A parallel iterator would wait for the compute threads, while the share is idle.
+        return images.iter().map(decode).collect();
+    }
+    images.par_iter().map(decode).collect()
+}
+
+/// Converts an image file if necessary, and preprocesses it.
+pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<InputTensor, ConvertError> {
+    Ok(preprocess_image(&convert(file, HeifDecoder::Sandboxed)?, manifest)?)
 }

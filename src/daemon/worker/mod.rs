@@ -1,8 +1,10 @@
 //! The inference pipeline of a node: load models, preprocess images, and run tasks.
 
+pub(crate) mod in_place;
 pub(crate) mod infer;
 pub(crate) mod inputs;
 pub(crate) mod load;
 pub(crate) mod local_models;
 pub(crate) mod prefetch;
 pub(crate) mod preprocess;
+pub(crate) mod sources;

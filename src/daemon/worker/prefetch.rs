@@ -6,14 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_model::backend::InputTensor;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey};
-use dlc_protocol::types::{Digest, Time};
+use dlc_protocol::types::Time;
 
-use super::inputs::{InputId, LocatedInput};
+use super::inputs::{InputId, InputKey, LocatedInput, Prepared};
 
-/// Cache capacity in bytes: at least this much, and this much per compute thread. The batch being
-/// decoded may exceed it.
+/// Cache capacity in bytes: at least this much, and this much per compute thread. The inputs that
+/// are being read and decoded may exceed it.
 const DECODED_BYTES_MIN: usize = 64 << 20;
 const DECODED_BYTES_PER_THREAD: usize = 10 << 20;
 /// Maximum number of queued inputs. Further hints are ignored.
@@ -28,9 +27,9 @@ const STALE_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Prefetcher {
-    /// Keyed by content, model digest and sequence number, with the time at which decoding started.
+    /// Keyed by content, model digest and sequence number, with the time of decoding.
     /// An input hinted by two jobs with the same model is decoded and stored twice.
-    decoded: BTreeMap<(InputId, Digest, u64), (Time, InputTensor)>,
+    decoded: BTreeMap<(InputKey, u64), (Time, Prepared)>,
     next_sequence: u64,
     decoded_bytes: usize,
     pending: VecDeque<(ModelKey, LocatedInput)>,
@@ -40,6 +39,11 @@ impl Prefetcher {
     /// Returns whether there is nothing to prefetch.
     pub(crate) fn is_idle(&self) -> bool {
         self.pending.is_empty()
+    }
+
+    /// Returns whether the next batch is on a share, so that starting it does not block.
+    pub(crate) fn is_next_shared(&self) -> bool {
+        matches!(self.pending.front(), Some((_, LocatedInput::Shared(_))))
     }
 
     /// Moves the hints out of a task.
@@ -61,17 +65,17 @@ impl Prefetcher {
         &mut self,
         model: &ModelKey,
         inputs: &[AssignedInput],
-    ) -> Vec<Option<InputTensor>> {
+    ) -> Vec<Option<Prepared>> {
         let mut missing = BTreeSet::new();
         let take = |input: &AssignedInput| {
-            let id = InputId::from(&input.content);
-            let key_range = (id, model.digest, 0)..=(id, model.digest, u64::MAX);
-            let first_key = self.decoded.range(key_range).next().map(|(key, _)| *key);
+            let key = InputKey { id: InputId::from(&input.content), model: model.digest };
+            let key_range = (key.clone(), 0)..=(key.clone(), u64::MAX);
+            let first_key = self.decoded.range(key_range).next().map(|(key, _)| key.clone());
             let decoded = first_key.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);
             match &decoded {
-                Some(decoded) => self.decoded_bytes -= size_of_val(&decoded[..]),
-                None => drop(missing.insert(id)),
+                Some(decoded) => self.decoded_bytes -= size_of_val(&decoded.tensor[..]),
+                None => drop(missing.insert(key.id)),
             }
             decoded
         };
@@ -91,24 +95,25 @@ impl Prefetcher {
         let capacity = DECODED_BYTES_MIN.max(DECODED_BYTES_PER_THREAD * compute_threads);
         if self.decoded_bytes >= capacity {
             let is_stale =
-                |_: &_, (started, _): &mut (Time, InputTensor)| *started + STALE_AFTER <= now;
+                |_: &_, (decoded_at, _): &mut (Time, Prepared)| *decoded_at + STALE_AFTER <= now;
             let stale = self.decoded.extract_if(.., is_stale);
-            let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded[..]));
+            let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded.tensor[..]));
             self.decoded_bytes -= bytes.sum::<usize>();
         }
         if self.decoded_bytes >= capacity {
             self.pending.clear();
         }
         let model = self.pending.front()?.0.clone();
+        let is_shared = self.is_next_shared();
         let mut bytes = 0;
         let fits_batch = |(index, (key, input)): &(usize, &(ModelKey, LocatedInput))| {
-            // A staged image is smaller than its tensor.
+            // A staged image is smaller than its tensor, and reads in place have their own limit.
             if let LocatedInput::Stored(file) = input {
                 bytes += file.blob.bytes;
             }
             let fits =
                 *index < compute_threads || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX);
-            fits && *key == model
+            fits && *key == model && matches!(input, LocatedInput::Shared(_)) == is_shared
         };
         let pending = self.pending.iter().enumerate();
         let count = pending.take_while(fits_batch).count();
@@ -123,15 +128,9 @@ impl Prefetcher {
         }
     }
 
-    pub(crate) fn add_decoded(
-        &mut self,
-        model: &ModelKey,
-        id: InputId,
-        started: Time,
-        decoded: InputTensor,
-    ) {
-        self.decoded_bytes += size_of_val(&decoded[..]);
-        self.decoded.insert((id, model.digest, self.next_sequence), (started, decoded));
+    pub(crate) fn add_decoded(&mut self, key: InputKey, decoded_at: Time, decoded: Prepared) {
+        self.decoded_bytes += size_of_val(&decoded.tensor[..]);
+        self.decoded.insert((key, self.next_sequence), (decoded_at, decoded));
         self.next_sequence += 1;
     }
 }
@@ -140,7 +139,7 @@ impl Prefetcher {
 mod tests {
     use dlc_protocol::scheduler::{AssignmentId, InputRef, OutputKind, PrefetchHint};
     use dlc_protocol::staging::StagedId;
-    use dlc_protocol::types::{JobId, Term};
+    use dlc_protocol::types::{Digest, JobId, Term};
 
     use super::*;
 
@@ -175,7 +174,8 @@ mod tests {
         let (model, inputs) = prefetcher.next_batch(now, 1).expect("pending");
         for input in inputs {
             let InputId::Staged(StagedId { index, .. }) = input.id() else { panic!("not staged") };
-            prefetcher.add_decoded(&model, input.id(), now, vec![index as f32; count]);
+            let key = InputKey { id: input.id(), model: model.digest };
+            prefetcher.add_decoded(key, now, vec![index as f32; count].into());
         }
     }
 
@@ -187,7 +187,7 @@ mod tests {
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
         let inputs: Vec<AssignedInput> = counters.iter().map(|counter| input(*counter)).collect();
         let taken = prefetcher.take(model, &inputs).into_iter();
-        taken.map(|it| it.map(|it| it[0])).collect()
+        taken.map(|it| it.map(|it| it.tensor[0])).collect()
     }
 
     #[test]

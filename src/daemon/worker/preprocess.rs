@@ -1,19 +1,24 @@
 //! The `preprocess` thread: reads and decodes the images of each task for the `infer` thread.
 //!
 //! An image that cannot be read or decoded gets an error row, and the rest of its task still runs.
-//! Between tasks the thread prefetches the inputs that are likely to come next.
+//! An input that fails through this node's access to a share gets none, and so returns to the
+//! coordinator. Between tasks the thread prefetches the inputs that are likely to come next.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TryRecvError};
+use crossbeam_channel::{Receiver, Sender, TryRecvError, never};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::scheduler::{AssignedInput, Assignment, Outcome, TaskResult};
+use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey, Outcome, TaskResult};
 use dlc_protocol::types::Time;
 
+use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
 use super::infer::DecodedTask;
-use super::inputs::{LocatedInput, read_and_decode};
-use super::load::ModelCache;
+use super::inputs::{
+    Decoded, Failure, Fetched, InputId, InputKey, LocatedInput, Prepared, read_and_decode,
+};
+use super::load::{LoadedModel, ModelCache};
 use super::prefetch::Prefetcher;
 use crate::shared::Shared;
 use crate::storage::reader::ReplicaReader;
@@ -32,105 +37,186 @@ pub(crate) struct PreprocessThread {
     pub(crate) infer: Sender<DecodedTask>,
     pub(crate) models: ModelCache,
     pub(crate) prefetcher: Prefetcher,
+    pub(crate) in_place: InPlaceReader,
 }
 
 impl PreprocessThread {
     /// Runs until `tasks` is closed.
     pub(crate) fn run(mut self, tasks: Receiver<AssignedTask>) {
         loop {
-            let task = if self.prefetcher.is_idle() {
-                tasks.recv().map_err(|_| TryRecvError::Disconnected)
-            } else {
-                tasks.try_recv()
-            };
-            let is_running = match task {
+            self.cache_finished_reads();
+            match tasks.try_recv() {
                 Ok(AssignedTask { assignment, assigned_at }) => {
-                    self.preprocess(assignment, assigned_at)
+                    if !self.preprocess(assignment, assigned_at) {
+                        return;
+                    }
                 }
-                Err(TryRecvError::Empty) => {
-                    self.prefetch(&tasks);
-                    true
+                Err(TryRecvError::Disconnected) => return,
+                Err(_) if self.prefetcher.is_idle() || self.in_place.has_backlog() => {
+                    self.in_place.wait(&tasks);
                 }
-                Err(TryRecvError::Disconnected) => false,
-            };
-            if !is_running {
-                return;
+                Err(_) => self.prefetch(&tasks),
             }
         }
     }
 
     /// Decodes the inputs of a task and sends them to `infer`. Returns `false` on shutdown.
     pub(crate) fn preprocess(&mut self, mut assignment: Assignment, assigned_at: Time) -> bool {
-        let id = assignment.id;
-        let model = assignment.model.clone();
-        let inputs = std::mem::take(&mut assignment.inputs);
-        let mut result = TaskResult { id, rows: Vec::new(), waited: Duration::ZERO };
-        let Some(loaded) = self.models.get(&model, assigned_at) else {
+        let mut result = TaskResult::new(assignment.id, Vec::new(), Duration::ZERO);
+        let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
             // The model's sandbox has just exited, or the model was evicted.
-            let reason = format!("model {} is not loaded on this node", model.name);
+            let reason = format!("model {} is not loaded on this node", assignment.model.name);
             let row = |input: &AssignedInput| (input.index, Outcome::Unavailable(reason.clone()));
-            result.rows.extend(inputs.iter().map(row));
+            result.rows.extend(assignment.inputs.iter().map(row));
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         };
-        let prefetched = self.prefetcher.take(&model, &inputs);
-        let missing = inputs.iter().zip(&prefetched);
-        let missing = missing.filter(|(_, prefetched)| prefetched.is_none());
-        let missing: Vec<LocatedInput> =
-            missing.map(|(input, _)| LocatedInput::new(input, &assignment.holders)).collect();
-        self.prefetcher.add_hints(&mut assignment);
-        let decoded = read_and_decode(&mut self.reader, &missing, &loaded.manifest, || true);
-        let mut decoded = decoded.into_values();
+        let Some(decoded) = self.decode_inputs(&mut assignment, &loaded) else {
+            return false;
+        };
         result.waited = self.reader.waited_since(assigned_at);
         let mut indices = Vec::new();
         let mut images = Vec::new();
-        for (input, prefetched) in inputs.iter().zip(prefetched) {
-            let mut next = || decoded.next().expect("one for each missing input");
-            match prefetched.map_or_else(&mut next, Ok) {
-                Ok(decoded) => {
-                    indices.push(input.index);
-                    images.push(decoded);
+        let mut fault = None;
+        for (position, decoded) in decoded {
+            let index = assignment.inputs[position].index;
+            match decoded {
+                Ok(Prepared { tensor, digest }) => {
+                    indices.push(index);
+                    images.push(tensor);
+                    result.digests.extend(digest.map(|digest| (index, digest)));
                 }
-                Err(outcome) => result.rows.push((input.index, outcome)),
+                Err(Failure::Outcome(outcome)) => result.rows.push((index, outcome)),
+                Err(Failure::Node(cause)) => fault = fault.or(Some(cause)),
             }
+        }
+        if let Some(fault) = fault {
+            // This precedes the result, or the coordinator would assign the same inputs again.
+            let _ = self.results.send(self.in_place.sources.record_fault(assignment.job, fault));
         }
         if indices.is_empty() {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
-        let task = DecodedTask {
-            result,
-            model,
-            loaded,
-            output_kind: assignment.output_kind,
-            indices,
-            images,
-            assigned_at,
-        };
+        let Assignment { model, output_kind, .. } = assignment;
+        let task = DecodedTask { result, model, loaded, output_kind, indices, images, assigned_at };
         self.infer.send(task).is_ok()
     }
 
-    /// Reads and decodes the next batch of hinted inputs. Stops early when a task arrives.
+    /// Returns all inputs of a task by position, or `None` on shutdown.
+    fn decode_inputs(
+        &mut self,
+        assignment: &mut Assignment,
+        loaded: &Arc<LoadedModel>,
+    ) -> Option<BTreeMap<usize, Decoded>> {
+        let mut decoded = BTreeMap::new();
+        let mut positions = Vec::new();
+        let mut missing = Vec::new();
+        let prefetched = self.prefetcher.take(&assignment.model, &assignment.inputs);
+        for (position, prefetched) in prefetched.into_iter().enumerate() {
+            if let Some(prepared) = prefetched {
+                decoded.insert(position, Ok(prepared));
+            } else {
+                positions.push(position);
+                missing.push(LocatedInput::new(&assignment.inputs[position], &assignment.holders));
+            }
+        }
+        self.prefetcher.add_hints(assignment);
+        let mut awaited = BTreeMap::new();
+        let mut requests = Vec::new();
+        let fetched = read_and_decode(&mut self.reader, &missing, &loaded.manifest, || true);
+        for (offset, fetched) in fetched {
+            match fetched {
+                Fetched::Decoded(input) => drop(decoded.insert(positions[offset], input)),
+                Fetched::InPlace(input) => {
+                    let key = key_of(&missing[offset], &assignment.model);
+                    awaited.insert(key.clone(), positions[offset]);
+                    requests.push(ReadRequest { key, input, model: loaded.clone() });
+                }
+            }
+        }
+        if !requests.is_empty() {
+            self.in_place.prioritize(requests);
+            decoded.extend(self.await_reads(awaited)?);
+        }
+        Some(decoded)
+    }
+
+    /// Waits for the reads with these keys, and returns them by position, or `None` on shutdown.
+    /// The reads for the next task start meanwhile.
+    fn await_reads(
+        &mut self,
+        mut awaited: BTreeMap<InputKey, usize>,
+    ) -> Option<BTreeMap<usize, Decoded>> {
+        let mut decoded = BTreeMap::new();
+        while !self.shared.supervisor.is_stopping() {
+            for read in self.in_place.poll() {
+                match awaited.remove(&read.key) {
+                    Some(position) => drop(decoded.insert(position, self.decline_if_failed(read))),
+                    None => self.cache(read),
+                }
+            }
+            if awaited.is_empty() {
+                return Some(decoded);
+            } else if self.prefetcher.is_next_shared() && !self.in_place.has_backlog() {
+                self.prefetch(&never());
+            } else {
+                self.in_place.wait(&never::<()>());
+            }
+        }
+        None
+    }
+
+    /// Whatever is wrong with a reference, its client can stage the image instead.
+    fn decline_if_failed(&self, FinishedRead { key, decoded }: FinishedRead) -> Decoded {
+        let node = &self.shared.me.node;
+        let reason = match (key.id, decoded) {
+            (InputId::Staged(_), Err(Failure::Node(fault))) => format!("{node} {fault}"),
+            (InputId::Staged(_), Err(Failure::Outcome(Outcome::Error(reason)))) => {
+                format!("on {node}, {reason}")
+            }
+            (_, decoded) => return decoded,
+        };
+        Err(Failure::Outcome(Outcome::Declined(reason)))
+    }
+
+    fn cache_finished_reads(&mut self) {
+        self.in_place.poll().into_iter().for_each(|read| self.cache(read));
+    }
+
+    /// A failure is dropped: the input's task tries again, and reports it.
+    fn cache(&mut self, FinishedRead { key, decoded }: FinishedRead) {
+        if let Ok(prepared) = decoded {
+            self.prefetcher.add_decoded(key, self.shared.clock.now(), prepared);
+        }
+    }
+
+    /// Reads and decodes the next batch of hinted inputs, or only queues those that are on a share.
+    /// Stops early when a task arrives.
     pub(crate) fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) {
-        let started = self.shared.clock.now();
+        let now = self.shared.clock.now();
         let compute_threads = rayon::current_num_threads();
-        let Some((model, inputs)) = self.prefetcher.next_batch(started, compute_threads) else {
+        let Some((model, inputs)) = self.prefetcher.next_batch(now, compute_threads) else {
             return;
         };
-        let Some(loaded) = self.models.get(&model, started) else {
+        let Some(loaded) = self.models.get(&model, now) else {
             return;
         };
-        let mut decoded =
+        let mut fetched =
             read_and_decode(&mut self.reader, &inputs, &loaded.manifest, || tasks.is_empty());
         let mut skipped = Vec::new();
-        for (position, input) in inputs.into_iter().enumerate() {
-            match decoded.remove(&position) {
-                Some(Ok(tensor)) => {
-                    self.prefetcher.add_decoded(&model, input.id(), started, tensor)
+        for (position, located) in inputs.into_iter().enumerate() {
+            let key = key_of(&located, &model);
+            match fetched.remove(&position) {
+                Some(Fetched::Decoded(decoded)) => self.cache(FinishedRead { key, decoded }),
+                Some(Fetched::InPlace(input)) => {
+                    self.in_place.prefetch(ReadRequest { key, input, model: loaded.clone() });
                 }
-                // Its task tries again, and reports the error.
-                Some(Err(_)) => {}
-                None => skipped.push(input),
+                None => skipped.push(located),
             }
         }
         self.prefetcher.requeue(&model, skipped);
     }
+}
+
+fn key_of(input: &LocatedInput, model: &ModelKey) -> InputKey {
+    InputKey { id: input.id(), model: model.digest }
 }

@@ -1,11 +1,11 @@
 //! The errors of the sorter's endpoints, and their HTTP responses.
 
-use std::io;
 use std::path::PathBuf;
 
 use dlc_http::HttpError;
 use dlc_model::manifest::InvalidLabel;
 use dlc_protocol::types::{ModelName, NameError};
+use dlc_source::SourceError;
 use serde_json::json;
 
 /// Why a request is rejected.
@@ -35,14 +35,14 @@ pub(crate) enum ApiError {
     #[error("a model named {0} already exists: use another name, or send \"replace\": true")]
     ModelExists(ModelName),
     /// The path is missing or not allowed. The two look alike, so that clients cannot probe paths.
-    #[error("{0:?} was not found in the shared photo folders (--photos)")]
+    #[error("{0:?} was not found in the shared folders (--share)")]
     NotShared(PathBuf),
     #[error("{} has too many files: choose a subfolder", .0.display())]
     TooManyFiles(PathBuf),
     #[error("{} is too large or not a regular file: convert it to JPEG", .0.display())]
     UnsuitableFile(PathBuf),
     #[error("cannot read {}: {source}", path.display())]
-    Read { path: PathBuf, source: io::Error },
+    Read { path: PathBuf, source: SourceError },
 }
 
 impl From<ApiError> for HttpError {

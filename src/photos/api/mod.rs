@@ -12,8 +12,6 @@ mod page;
 mod thumbnails;
 mod train;
 
-use std::path::PathBuf;
-
 use dlc_client::images::classifier::{LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::Image;
 use dlc_http::inference::Inference;
@@ -24,6 +22,7 @@ use dlc_http::{Application, HttpError};
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::FILE_BYTES_MAX;
 use dlc_protocol::scheduler::{JobGroup, Outcome};
+use dlc_source::Shares;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -84,9 +83,9 @@ impl Application for ImageApi {
 }
 
 impl ImageApi {
-    /// Creates the application. Its page may read the photos below `directories`.
-    pub fn new(directories: Vec<PathBuf>) -> ImageApi {
-        ImageApi { directories: PhotoDirectories(directories), training: Mutex::default() }
+    /// Creates the application. Its page may read the photos below `shares`.
+    pub fn new(shares: Shares) -> ImageApi {
+        ImageApi { directories: PhotoDirectories(shares), training: Mutex::default() }
     }
 
     /// Embeds an image. Returns its content hash, which `train` and `find` take, and its best

@@ -1,22 +1,22 @@
 //! JPEG thumbnails for the sorter page. `POST /api/thumbnail` makes one from the request body.
 //! `POST /api/photos` lists and serves photos on the node's disk, below the directories given with
-//! `--photos`.
+//! `--share`.
 
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 use std::sync::LazyLock;
-use std::time::UNIX_EPOCH;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::images::files;
-use dlc_client::images::files::{has_image_extension, is_ignored_directory, is_ignored_name};
 use dlc_http::HttpError;
 use dlc_http::message::{Request, Response};
 use dlc_http::upload::{self, UploadError};
 use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_protocol::listing::RelativePath;
+use dlc_source::{Entry, FileError, Root, RootError, Shares, SourceError, Walk};
 use dlc_util::progress;
+use rustix::io::Errno;
 use serde_json::{Value, json};
-use walkdir::{DirEntry, WalkDir};
 
 use super::error::ApiError;
 use super::index::IMAGES_MAX;
@@ -31,10 +31,7 @@ pub(crate) const ORIGINAL_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX;
 const JPEG_QUALITY: u8 = 90;
 
 /// The directories from which the node may serve photos.
-pub(crate) struct PhotoDirectories(
-    /// The paths given with `--photos`.
-    pub Vec<PathBuf>,
-);
+pub(crate) struct PhotoDirectories(pub Shares);
 
 impl PhotoDirectories {
     /// Handles `/api/photos`. The parameter `path` names a directory, whose photos are listed, or a
@@ -46,30 +43,41 @@ impl PhotoDirectories {
     /// if it cannot be decoded, and with 413 if it contains too many files.
     pub(crate) fn respond(&self, request: &Request) -> Result<Response, HttpError> {
         let Some(path) = request.query.get("path") else {
-            return Ok(Response::json(200, &json!({ "folders": self.0 })));
+            return Ok(Response::json(200, &json!({ "folders": self.0.paths() })));
         };
-        // Compare canonical paths, because symlinks and `..` can escape a directory.
-        let is_allowed = |path: &PathBuf| {
-            let mut directories = self.0.iter().flat_map(|directory| directory.canonicalize());
-            directories.any(|directory| path.starts_with(directory))
-        };
-        let canonical = Path::new(path).canonicalize().ok().filter(is_allowed);
-        let canonical = canonical.ok_or_else(|| ApiError::NotShared(path.into()))?;
-        if canonical.is_dir() {
-            return Ok(Response::json(200, &list_photos(&canonical, IMAGES_MAX)?));
+        let path = Path::new(path);
+        match Root::shared(&self.0, path) {
+            Ok(root) => Ok(Response::json(200, &list_photos(root, IMAGES_MAX)?)),
+            Err(RootError::Open { cause: Errno::NOTDIR, .. }) => {
+                thumbnail_response(request, || self.read_original(path))
+            }
+            Err(error) => Err(read_error(path, error).into()),
         }
-        thumbnail_response(request, || read_original(&canonical))
+    }
+
+    fn read_original(&self, path: &Path) -> Result<Vec<u8>, ApiError> {
+        let _watch = progress::watch(path);
+        let root = Root::shared(&self.0, path.parent().unwrap_or(path));
+        let root = root.map_err(|error| read_error(path, error))?;
+        let name = RelativePath(path.file_name().unwrap_or_default().as_bytes().into());
+        let file = root.open_file(&name).map_err(|error| read_error(path, error))?;
+        if file.stamp.bytes > ORIGINAL_BYTES_MAX {
+            return Err(ApiError::UnsuitableFile(path.into()));
+        }
+        file.read_up_to(ORIGINAL_BYTES_MAX).map_err(|error| read_error(path, error))
     }
 }
 
-fn read_original(path: &Path) -> Result<Vec<u8>, ApiError> {
-    let _watch = progress::watch(path);
-    let read_error = |source| ApiError::Read { path: path.into(), source };
-    let metadata = path.metadata().map_err(read_error)?;
-    if !metadata.is_file() || metadata.len() > ORIGINAL_BYTES_MAX {
-        return Err(ApiError::UnsuitableFile(path.into()));
+fn read_error(path: &Path, error: impl Into<SourceError>) -> ApiError {
+    let path = path.into();
+    match error.into() {
+        SourceError::Root(RootError::NotShared(_) | RootError::Open { .. })
+        | SourceError::File(FileError::Missing | FileError::LeavesShares) => {
+            ApiError::NotShared(path)
+        }
+        SourceError::File(FileError::NotRegular) => ApiError::UnsuitableFile(path),
+        source => ApiError::Read { path, source },
     }
-    std::fs::read(path).map_err(read_error)
 }
 
 /// The right to hold one decoded original in memory. There is one per compute thread.
@@ -110,36 +118,30 @@ pub(crate) fn thumbnail_response(
     Ok(Response::new(200, "image/jpeg", jpeg.map_err(UploadError::from)?))
 }
 
-/// Lists up to `limit` photos below `directory`. Symlinks are skipped, because they may lead
-/// outside it.
-fn list_photos(directory: &Path, limit: usize) -> Result<Value, ApiError> {
-    let is_visible = |entry: &DirEntry| match entry.file_type().is_dir() {
-        true => entry.depth() == 0 || !is_ignored_directory(entry.path()),
-        false => !is_ignored_name(entry.file_name()),
+/// Lists up to `limit` photos below `root`, without those that the node may not read.
+fn list_photos(root: Root, limit: usize) -> Result<Value, ApiError> {
+    let directory = root.path().to_path_buf();
+    let walk = match Walk::new(root, None) {
+        Err(RootError::Empty(_)) => None,
+        walk => Some(walk.map_err(|error| read_error(&directory, error))?),
     };
-    let describe = |file: DirEntry| {
-        let path = file.path().to_str().filter(|_| has_image_extension(file.path()))?;
-        let metadata = file.metadata().ok().filter(|it| it.is_file())?;
-        let modified = metadata.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
-        Some(json!({ "file": path, "bytes": metadata.len(), "modified": modified.as_secs() }))
-    };
-    let walk = WalkDir::new(directory).sort_by_file_name().into_iter();
     let mut photos = Vec::new();
-    for entry in walk.filter_entry(is_visible) {
-        match entry {
-            Ok(file) => photos.extend(describe(file)),
-            Err(error) => {
-                // A share that fails must not look like one with fewer photos.
-                let path = error.path().unwrap_or(directory).into();
-                let is_forbidden = error.depth() > 0
-                    && error.io_error().is_some_and(|it| it.kind() == ErrorKind::PermissionDenied);
-                if !is_forbidden {
-                    return Err(ApiError::Read { path, source: error.into() });
-                }
+    // A share that fails must not look like one with fewer photos.
+    for entry in walk.into_iter().flatten() {
+        let Entry { path, stamp } = entry.map_err(|error| read_error(&directory, error))?;
+        let Ok(path) = str::from_utf8(&path.0).map(|path| directory.join(path)) else { continue };
+        match stamp {
+            Ok(stamp) => {
+                let modified = stamp.modified_ms / 1000;
+                photos.push(json!({ "file": path, "bytes": stamp.bytes, "modified": modified }));
             }
+            Err(error @ FileError::Unreadable(cause)) if cause != Errno::ACCESS => {
+                return Err(read_error(&path, error));
+            }
+            Err(_) => {}
         }
         if photos.len() > limit {
-            return Err(ApiError::TooManyFiles(directory.into()));
+            return Err(ApiError::TooManyFiles(directory));
         }
     }
     Ok(json!({ "photographs": photos }))
@@ -156,8 +158,9 @@ mod tests {
         for file in ["trip/a.jpg", "trip/a.xmp", "trip/b.jpg", "notes.txt"] {
             std::fs::write(dir.path().join(file), "").unwrap();
         }
-        let listing = list_photos(dir.path(), 2).unwrap();
+        let root = || Root::local(dir.path()).unwrap();
+        let listing = list_photos(root(), 2).unwrap();
         assert_eq!(listing["photographs"].as_array().unwrap().len(), 2);
-        assert!(matches!(list_photos(dir.path(), 1), Err(ApiError::TooManyFiles(_))));
+        assert!(matches!(list_photos(root(), 1), Err(ApiError::TooManyFiles(_))));
     }
 }

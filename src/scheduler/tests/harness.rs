@@ -443,7 +443,7 @@ impl Simulation {
         let time = spec.per_query * queries * self.scenario.slowdown[number];
         let id = task.id;
         let waited = Duration::ZERO;
-        let result = TaskResult { id, rows, waited };
+        let result = TaskResult::new(id, rows, waited);
         self.schedule_after(time, Event::Computed(name.clone(), incarnation, result));
     }
 

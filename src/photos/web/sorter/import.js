@@ -129,7 +129,7 @@ async function addNodeDirectory(roots) {
   await addFiles(photographs.map(nodeFile));
 }
 
-/** Shows the button for the node's disk, if the node was started with `--photos`. */
+/** Shows the button for the node's disk, if the node was started with `--share`. */
 async function offerNodeDirectories() {
   const { folders } = await postWithRetry("photos");
   $("add-node-folder").hidden = !folders.length;

@@ -1,0 +1,324 @@
+//! The `sources` thread: checks and lists the directories of the jobs that read in place.
+//!
+//! The accesses themselves run on the [`IoThreads`] of each share. This thread answers in their
+//! place if the share stalls, so every command completes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dlc_model::convert::ConvertError;
+use dlc_model::heif;
+use dlc_node::io::NodeEvent;
+use dlc_protocol::listing::{Access, ListRequest, ListedPage, RelativePath, Source, Witness};
+use dlc_protocol::types::JobId;
+use dlc_source::{IoThreads, Listing, Root, RootError, RootId, Shares, SourceError, witnesses};
+use parking_lot::Mutex;
+
+/// Capacity of the channel to this thread.
+pub(crate) const COMMANDS_MAX: usize = 64;
+/// How often a waiting thread checks whether the share has stalled.
+pub(crate) const STALL_POLL_PERIOD: Duration = Duration::from_millis(200);
+/// A job without a command for this long has ended.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(crate) enum SourceCommand {
+    Check { job: JobId, source: Source },
+    List(ListRequest),
+}
+
+/// Why this node cannot read the inputs of a job, although another one may. Each message can follow
+/// the name of the node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NodeFault {
+    #[error(transparent)]
+    Root(#[from] RootError),
+    /// The root itself may look healthy, as its attributes are cached.
+    #[error("{cause}")]
+    Reading { file: RelativePath, cause: RootError },
+    #[error("{cause}")]
+    Listing { after: Option<RelativePath>, cause: RootError },
+    #[error("lacks a decoder: {0}")]
+    Decoder(ConvertError),
+    #[error("has not verified the directory yet")]
+    Unverified,
+}
+
+impl NodeFault {
+    pub(crate) fn access(&self) -> Access {
+        match self {
+            NodeFault::Root(cause)
+            | NodeFault::Reading { cause, .. }
+            | NodeFault::Listing { cause, .. } => cause.access(),
+            NodeFault::Decoder(_) | NodeFault::Unverified => Access::Unavailable(self.to_string()),
+        }
+    }
+}
+
+/// This node's shares, and what it knows about the directory of each job. Clones share that.
+#[derive(Clone, Default)]
+pub(crate) struct JobSources {
+    pub(crate) shares: Shares,
+    jobs: Arc<Mutex<BTreeMap<JobId, Arc<JobSource>>>>,
+}
+
+/// A directory that tasks may read from, while its path leads to the same identity.
+pub(crate) struct VerifiedRoot {
+    pub(crate) path: Arc<str>,
+    pub(crate) id: RootId,
+}
+
+impl JobSources {
+    pub(crate) fn new(shares: Shares) -> JobSources {
+        JobSources { shares, jobs: Arc::default() }
+    }
+
+    /// Returns the directory of `job`, without touching the file system.
+    pub(crate) fn verified_root(&self, job: JobId) -> Result<VerifiedRoot, NodeFault> {
+        let jobs = self.jobs.lock();
+        let source = jobs.get(&job).ok_or(NodeFault::Unverified)?;
+        let state = source.state.lock();
+        state.fault.clone().map_or(Ok(()), Err)?;
+        let verified = state.verified.as_ref().ok_or(NodeFault::Unverified)?;
+        Ok(VerifiedRoot { path: source.root.clone(), id: verified.id })
+    }
+
+    /// Makes the checks of `job` fail until `fault` is gone. Returns the event that reports it.
+    pub(crate) fn record_fault(&self, job: JobId, fault: NodeFault) -> NodeEvent {
+        let access = fault.access();
+        if let Some(source) = self.jobs.lock().get(&job) {
+            source.state.lock().fault = Some(fault);
+        }
+        NodeEvent::SourceChecked { job, access }
+    }
+
+    /// Returns the record of `job`, which is created if necessary, and keeps it for a while.
+    fn renew(&self, job: JobId, root: &Arc<str>) -> Arc<JobSource> {
+        let create = || {
+            let shares = self.shares.clone();
+            Arc::new(JobSource { shares, root: root.clone(), state: Mutex::default() })
+        };
+        let mut jobs = self.jobs.lock();
+        let source = jobs.entry(job).or_insert_with(create);
+        // `rebuild` may reuse the id of a job.
+        if source.root != *root {
+            *source = create();
+        }
+        source.state.lock().renewed = Some(Instant::now());
+        source.clone()
+    }
+
+    fn forget_ended(&self) {
+        let has_ended = |_: &JobId, source: &mut Arc<JobSource>| {
+            source.state.lock().renewed.is_none_or(|at| at.elapsed() >= FORGET_AFTER)
+        };
+        let ended: Vec<_> = self.jobs.lock().extract_if(.., has_ended).collect();
+        // This closes directories, so it must not hold the lock.
+        drop(ended);
+    }
+}
+
+/// The directory of one job. Its methods block, so they run on [`IoThreads`].
+struct JobSource {
+    shares: Shares,
+    root: Arc<str>,
+    /// Never held during an access.
+    state: Mutex<SourceState>,
+}
+
+#[derive(Default)]
+struct SourceState {
+    renewed: Option<Instant>,
+    verified: Option<Verified>,
+    /// What the last task or page has failed on.
+    fault: Option<NodeFault>,
+    /// Ready for the next page.
+    listing: Option<Listing>,
+}
+
+/// A directory that has matched these witnesses. It stays valid if they change later.
+#[derive(PartialEq)]
+struct Verified {
+    id: RootId,
+    witnesses: Vec<Witness>,
+}
+
+impl JobSource {
+    fn open(&self) -> Result<Root, RootError> {
+        Root::shared(&self.shares, Path::new(&*self.root))
+    }
+
+    fn check(&self, witnesses: Option<Vec<Witness>>) -> Result<Access, NodeFault> {
+        let root = self.open()?;
+        root.check()?;
+        let access = match witnesses {
+            Some(witnesses) => self.verify(&root, witnesses).map(|()| Access::Ready)?,
+            None => Access::Listable,
+        };
+        let fault = self.state.lock().fault.clone();
+        if let Some(fault) = fault {
+            self.retry(root, &fault)?;
+            self.state.lock().fault.take_if(|latest| *latest == fault);
+        }
+        Ok(access)
+    }
+
+    fn verify(&self, root: &Root, witnesses: Vec<Witness>) -> Result<(), RootError> {
+        let candidate = Verified { id: root.id(), witnesses };
+        let mut state = self.state.lock();
+        // This node may have listed a first page that was never committed.
+        state.verified.take_if(|verified| verified.witnesses != candidate.witnesses);
+        if state.verified.as_ref() != Some(&candidate) {
+            drop(state);
+            witnesses::verify(root, &candidate.witnesses)?;
+            self.state.lock().verified = Some(candidate);
+        }
+        Ok(())
+    }
+
+    /// Repeats what has failed with `fault`.
+    fn retry(&self, root: Root, fault: &NodeFault) -> Result<(), NodeFault> {
+        match fault {
+            NodeFault::Root(_) | NodeFault::Unverified => Ok(()),
+            NodeFault::Reading { file, .. } => {
+                match root.open_file(file).and_then(|file| file.read_up_to(u64::MAX)) {
+                    Err(SourceError::Root(error)) => Err(error.into()),
+                    Ok(_) | Err(SourceError::File(_)) => Ok(()),
+                }
+            }
+            NodeFault::Listing { after, .. } => {
+                Ok(Listing::new(root, after.clone())?.next_page().map(drop)?)
+            }
+            NodeFault::Decoder(ConvertError::Heif(_)) => {
+                heif::check_installed().map_err(|error| NodeFault::Decoder(error.into()))
+            }
+            // The other decoders are loaded once per process.
+            NodeFault::Decoder(_) => Err(fault.clone()),
+        }
+    }
+
+    fn list(&self, after: Option<&RelativePath>) -> Result<ListedPage, NodeFault> {
+        let failed = |cause| NodeFault::Listing { after: after.cloned(), cause };
+        let kept = self.state.lock().listing.take();
+        let mut listing = match kept.filter(|listing| listing.cursor() == after) {
+            Some(listing) => listing,
+            None => Listing::new(self.open()?, after.cloned()).map_err(failed)?,
+        };
+        let id = listing.root().id();
+        let is_verified = self.state.lock().verified.as_ref().is_some_and(|it| it.id == id);
+        if after.is_some() && !is_verified {
+            return Err(NodeFault::Unverified);
+        }
+        let page = listing.next_page().map_err(failed)?;
+        if after.is_none() {
+            self.state.lock().verified = Some(Verified { id, witnesses: page.witnesses.clone() });
+        }
+        if !page.is_last {
+            self.state.lock().listing = Some(listing);
+        }
+        Ok(page)
+    }
+}
+
+/// A command that is not answered yet. Whoever takes it answers it.
+type Unanswered = Arc<Mutex<Option<SourceCommand>>>;
+
+struct RunningCommand {
+    command: Unanswered,
+    threads: IoThreads,
+}
+
+#[derive(Clone)]
+pub(crate) struct SourcesThread {
+    pub(crate) sources: JobSources,
+    pub(crate) results: Sender<NodeEvent>,
+}
+
+impl SourcesThread {
+    /// Runs until `commands` is closed. The state machine has at most one check and one page in
+    /// progress per job.
+    pub(crate) fn run(self, commands: Receiver<SourceCommand>) {
+        let mut running: Vec<RunningCommand> = Vec::new();
+        let mut polled = Instant::now();
+        loop {
+            let timeout = if running.is_empty() { FORGET_AFTER } else { STALL_POLL_PERIOD };
+            match commands.recv_timeout(timeout) {
+                Ok(command) => running.extend(self.start(command)),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            if polled.elapsed() < STALL_POLL_PERIOD {
+                continue;
+            }
+            polled = Instant::now();
+            running.retain(|RunningCommand { command, threads }| {
+                threads.check().unwrap_or_else(|stall| self.fail(command, stall.into()));
+                command.lock().is_some()
+            });
+            self.sources.forget_ended();
+        }
+    }
+
+    fn start(&self, command: SourceCommand) -> Option<RunningCommand> {
+        let source = match &command {
+            SourceCommand::Check { job, source } => self.sources.renew(*job, &source.root),
+            SourceCommand::List(request) => self.sources.renew(request.job, &request.root),
+        };
+        let threads = self.sources.shares.threads(Path::new(&*source.root));
+        let command = Arc::new(Mutex::new(Some(command)));
+        let thread = self.clone();
+        let unanswered = command.clone();
+        let execute = move || thread.execute(&source, &unanswered);
+        match threads.and_then(|threads| threads.submit(execute).map(|()| threads.clone())) {
+            Ok(threads) => Some(RunningCommand { command, threads }),
+            Err(error) => {
+                self.fail(&command, error.into());
+                None
+            }
+        }
+    }
+
+    fn execute(&self, directory: &JobSource, unanswered: &Unanswered) {
+        let command = unanswered.lock().clone();
+        let event = match command {
+            Some(SourceCommand::Check { job, source }) => directory
+                .check(source.witnesses)
+                .map(|access| NodeEvent::SourceChecked { job, access }),
+            Some(SourceCommand::List(request)) => directory
+                .list(request.after.as_ref())
+                .map(|page| NodeEvent::Listed { request, page: Some(page) }),
+            None => return,
+        };
+        match event {
+            Ok(event) => {
+                let is_first = unanswered.lock().take().is_some();
+                if is_first {
+                    self.send(event);
+                }
+            }
+            Err(fault) => self.fail(unanswered, fault),
+        }
+    }
+
+    fn fail(&self, unanswered: &Unanswered, fault: NodeFault) {
+        let command = unanswered.lock().take();
+        match command {
+            Some(SourceCommand::Check { job, .. }) => {
+                self.send(NodeEvent::SourceChecked { job, access: fault.access() });
+            }
+            Some(SourceCommand::List(request)) => {
+                self.send(self.sources.record_fault(request.job, fault));
+                self.send(NodeEvent::Listed { request, page: None });
+            }
+            None => {}
+        }
+    }
+
+    fn send(&self, event: NodeEvent) {
+        // Fails only during shutdown.
+        let _ = self.results.send(event);
+    }
+}

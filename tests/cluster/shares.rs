@@ -1,0 +1,264 @@
+//! Reading in place: jobs and `classify` over shares that change, hang, or are mounted wrongly.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::ptr::null;
+
+use dlc_client::{Client, jobs};
+use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::types::JobId;
+use dlc_transport::secure::Keyring;
+use image::imageops::FilterType;
+use rustix::process::Signal;
+use serde_json::Value;
+use tempfile::TempDir;
+use test_support::digits::{Split, read_digits, write_digits};
+use test_support::{Cluster, Process, TIMEOUT, wait_until};
+
+use crate::long_runs::Stall;
+
+/// A cluster whose nodes share the directories `share` and `second`.
+struct Lab {
+    cluster: Cluster,
+    dir: TempDir,
+}
+
+impl Lab {
+    fn new() -> Lab {
+        let dir = tempfile::tempdir().unwrap();
+        Lab { cluster: Cluster::new(dir.path()), dir }
+    }
+
+    fn at(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn text(&self, name: &str) -> String {
+        self.at(name).display().to_string()
+    }
+
+    fn start(&mut self, name: &str) {
+        let options = ["--join", "--share", &self.text("share"), "--share", &self.text("second")];
+        self.cluster.start_with(name, &options).unwrap();
+    }
+
+    /// Starts a node that sees the directory `wrong` at `share`. Returns `false` without root.
+    fn start_with_wrong_mount(&mut self, name: &str) -> bool {
+        let options = ["--join", "--share", &self.text("share")];
+        let mut command = self.cluster.node_command(name, &options);
+        let [wrong, share] = ["wrong", "share"].map(|name| CString::new(self.text(name)).unwrap());
+        // SAFETY: the closure makes three system calls with valid strings, and allocates nothing.
+        unsafe {
+            command.pre_exec(move || {
+                let private = libc::MS_REC | libc::MS_PRIVATE;
+                let is_mounted = libc::unshare(libc::CLONE_NEWNS) == 0
+                    && libc::mount(null(), c"/".as_ptr(), null(), private, null()) == 0
+                    && libc::mount(wrong.as_ptr(), share.as_ptr(), null(), libc::MS_BIND, null())
+                        == 0;
+                is_mounted.then_some(()).ok_or_else(std::io::Error::last_os_error)
+            })
+        };
+        let Ok(node) = Process::start(command, &self.at(&format!("{name}.log"))) else {
+            test_support::skipped("a mount namespace needs root");
+            return false;
+        };
+        self.cluster.nodes.insert(name.into(), node);
+        true
+    }
+
+    fn client(&self, node: &str) -> Client {
+        let keyring = Keyring::load(&self.at("cluster.key")).unwrap();
+        Client::new(self.cluster.nodes[node].addr, keyring)
+    }
+
+    /// Returns the entry of job 0 in the output of `command`.
+    fn first_job(&self, command: &str) -> Value {
+        self.cluster.json("n1", &[command])["jobs"][0].take()
+    }
+
+    fn wait_for_problem(&self, text: &str) {
+        wait_until(text, TIMEOUT, || self.first_job("job_info").to_string().contains(text));
+    }
+
+    fn classified(&self) -> u64 {
+        let count = |node: &String| self.cluster.json(node, &["stats"])["images_classified"].take();
+        self.cluster.nodes.keys().map(|node| count(node).as_u64().unwrap()).sum()
+    }
+}
+
+#[test]
+fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
+    const DIGITS: usize = 200;
+    let mut lab = Lab::new();
+    let Some(labels) = write_digits(&lab.at("share/root"), Split::Test, DIGITS) else { return };
+    write_digits(&lab.at("wrong/root"), Split::Training, DIGITS).unwrap();
+    write_digits(&lab.at("second"), Split::Test, 2).unwrap();
+    let heic = test_support::root().join("data/fixtures/half-red.heic");
+    let has_libheif = dlc_model::heif::check_installed().is_ok();
+    if has_libheif {
+        fs::copy(&heic, lab.at("second/photo.heic")).unwrap();
+    }
+    fs::copy(lab.at("second/digit0.png"), lab.at("secret.png")).unwrap();
+    symlink(lab.at("second/digit0.png"), lab.at("share/root/linked.png")).unwrap();
+    symlink("../../secret.png", lab.at("share/root/outside.png")).unwrap();
+    lab.start("n1");
+    lab.cluster.wait_for_members(1);
+
+    // This file is in the first task, and is no witness.
+    let stall = Stall::new([lab.at("share/root/digit1.png")].into_iter());
+    lab.cluster.ok("n1", &["infer", "lenet", &lab.text("share/root"), "4"]);
+    wait_until("all is listed", TIMEOUT, || lab.first_job("job_stats")["total"] == DIGITS + 2);
+    fs::copy(lab.at("secret.png"), lab.at("share/root/digit197.png")).unwrap();
+    fs::remove_file(lab.at("share/root/digit198.png")).unwrap();
+    fs::rename(lab.at("share/root/digit199.png"), lab.at("moved.png")).unwrap();
+    symlink(lab.at("moved.png"), lab.at("share/root/digit199.png")).unwrap();
+    if lab.start_with_wrong_mount("n2") {
+        lab.wait_for_problem("not the listed directory");
+    }
+    lab.wait_for_problem("has not responded");
+    lab.cluster.ok("n1", &["infer", "lenet", &lab.text("second")]);
+    lab.cluster.ok("n1", &["wait", "1"]);
+    if has_libheif {
+        lab.cluster.ok("n1", &["put", "second/photo.heic", "photo.heic"]);
+        lab.cluster.ok("n1", &["infer", "lenet", "photo.heic"]);
+        lab.cluster.ok("n1", &["wait", "2"]);
+        let [shared, stored] = [1, 2].map(|job| lab.cluster.result("n1", job).remove("photo.heic"));
+        assert_eq!(shared.unwrap(), stored.unwrap());
+    }
+
+    drop(stall);
+    assert_eq!(lab.cluster.dlc("n1", &["wait", "0"]).status, 3);
+    let rows = lab.cluster.result("n1", 0);
+    assert_eq!(rows.len(), DIGITS + 2);
+    assert_eq!(rows["linked.png"], Ok(labels[0].to_string()));
+    let errors = rows.iter().filter_map(|(file, row)| Some((file, row.as_ref().err()?)));
+    let expected = ["has changed", "was deleted", "leaves the shared", "leaves the shared"];
+    assert_eq!(errors.clone().count(), expected.len(), "{rows:?}");
+    for ((file, error), expected) in errors.zip(expected) {
+        assert!(error.contains(expected), "{file}: {error}");
+    }
+    let accuracy = lab.first_job("job_info")["accuracy"].as_f64().unwrap();
+    assert!(accuracy > 0.95, "{accuracy}");
+}
+
+#[test]
+fn a_share_with_private_files_is_refused_and_a_missing_or_hanging_one_is_not() {
+    let mut lab = Lab::new();
+    let elsewhere = tempfile::tempdir().unwrap();
+    symlink(lab.dir.path(), elsewhere.path().join("link")).unwrap();
+    for share in [elsewhere.path().join("link"), lab.at("n1")] {
+        let mut command = lab.cluster.node_command("n1", &["--share", share.to_str().unwrap()]);
+        let output = command.output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && error.contains("must stay private"), "{error}");
+    }
+    lab.start("n1");
+    lab.cluster.wait_for_members(1);
+    lab.cluster.ok("n1", &["infer", "lenet", &lab.text("share")]);
+    assert!(lab.cluster.refused("n1", &["wait", "0"]).contains("No such file"));
+
+    fs::create_dir(lab.at("share")).unwrap();
+    fs::write(lab.at("share/a.png"), "x").unwrap();
+    let stall = Stall::new([lab.at("share/a.png")].into_iter());
+    lab.cluster.ok("n1", &["infer", "lenet", &lab.text("share")]);
+    wait_until("the node opens the file", TIMEOUT, || stall.is_reached());
+    let node = lab.cluster.nodes.get_mut("n1").unwrap();
+    node.signal(Signal::TERM);
+    assert!(node.wait(TIMEOUT).unwrap().success());
+    assert!(!fs::read_to_string(lab.at("n1.log")).unwrap().contains("still running"));
+}
+
+#[test]
+fn each_file_has_its_row_after_a_worker_and_the_coordinator_are_killed() {
+    const DIGITS: usize = 500;
+    const DIRECTORIES: usize = 25;
+    let mut lab = Lab::new();
+    let Some(labels) = write_digits(&lab.at("second"), Split::Test, DIGITS) else { return };
+    fs::create_dir(lab.at("share")).unwrap();
+    for number in 0..DIRECTORIES {
+        symlink(lab.at("second"), lab.at(&format!("share/{number}"))).unwrap();
+    }
+    fs::copy(lab.at("second/digit0.png"), lab.at("share/last.png")).unwrap();
+    (1..=5).for_each(|number| lab.start(&format!("n{number}")));
+    lab.cluster.wait_for_voters();
+    let coordinator = lab.cluster.wait_for_coordinator("n1");
+    let mut others = lab.cluster.nodes.keys().filter(|name| **name != coordinator).cloned();
+    let [worker, survivor] = [(); 2].map(|()| others.next().unwrap());
+
+    // The job cannot end before the failures.
+    let stall = Stall::new([lab.at("share/last.png")].into_iter());
+    lab.cluster.ok(&survivor, &["infer", "lenet", &lab.text("share"), "--top", "3"]);
+    wait_until("the job runs", TIMEOUT, || lab.classified() > DIGITS as u64);
+    lab.cluster.kill_all(&[&worker, &coordinator]);
+    drop(stall);
+    lab.cluster.ok(&survivor, &["wait", "0"]);
+
+    let mut client = lab.client(&survivor);
+    let rows: Vec<_> = jobs::results(&mut client, JobId(0)).unwrap().map(Result::unwrap).collect();
+    assert_eq!(rows.len(), DIRECTORIES * DIGITS + 1);
+    let mut correct = 0;
+    for (index, row) in rows[..DIRECTORIES * DIGITS].iter().enumerate() {
+        let directory = (index / DIGITS).to_string();
+        assert_eq!(row.file, format!("{directory}/digit{}.png", index % DIGITS));
+        assert_eq!(row.truth, Some(directory));
+        let Outcome::Ranking(ranking) = &row.outcome else { panic!("{row:?}") };
+        assert_eq!(ranking[0].0, rows[index % DIGITS].outcome.label().unwrap().0, "{row:?}");
+        correct += usize::from(ranking[0].0 == labels[index % DIGITS].to_string());
+    }
+    assert!(correct > rows.len() * 95 / 100, "{correct} of {}", rows.len());
+}
+
+#[test]
+fn classify_reads_in_place_and_sends_the_images_that_a_node_cannot_read() {
+    const DIGITS: usize = 60;
+    let mut lab = Lab::new();
+    let Some(digits) = read_digits(Split::Test, DIGITS + 1) else { return };
+    // Both directories have two copies of each image, with the same sizes and times.
+    for (directory, digits) in [("share", &digits[..DIGITS]), ("wrong", &digits[1..])] {
+        fs::create_dir(lab.at(directory)).unwrap();
+        for (number, (_, png)) in digits.iter().chain(digits).enumerate() {
+            let path = lab.at(&format!("{directory}/{number}.bmp"));
+            let digit = image::load_from_memory(png).unwrap();
+            digit.resize(56, 56, FilterType::Nearest).into_rgb8().save(&path).unwrap();
+            File::open(path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+    }
+    let classify = |lab: &Lab| {
+        let output = lab.cluster.dlc("n1", &["classify", "--model", "lenet", "share"]);
+        assert_eq!((output.status, output.stdout.lines().count()), (0, 1 + 2 * DIGITS));
+        let label = |row: &str| row.split(',').nth(1).unwrap().to_string();
+        (output.stdout.lines().map(label).collect::<Vec<_>>(), output.stderr)
+    };
+    lab.start("n1");
+    lab.cluster.wait_for_members(1);
+    let (expected, _) = classify(&lab);
+    assert_eq!(lab.classified(), DIGITS as u64, "with one node, the client finds the duplicates");
+
+    lab.start("n2");
+    lab.cluster.wait_for_members(2);
+    crate::long_runs::wait_for_fingerprint(&lab.at("share"));
+    wait_until("the client leaves all reading to the nodes", TIMEOUT, || {
+        fs::remove_dir_all(lab.at("cache/dlc/results")).unwrap();
+        let before = lab.classified();
+        assert_eq!(classify(&lab).0, expected);
+        lab.classified() >= before + 2 * DIGITS as u64
+    });
+    fs::copy(lab.at("share/0.bmp"), lab.at("copy.bmp")).unwrap();
+    let before = lab.classified();
+    lab.cluster.ok("n1", &["classify", "--model", "lenet", "copy.bmp"]);
+    assert_eq!(classify(&lab).0, expected);
+    // A speculative task of the earlier run may still finish.
+    assert!(lab.classified() < before + DIGITS as u64 / 2, "the rows are cached by content");
+
+    if lab.start_with_wrong_mount("n3") {
+        wait_until("the client gives up references", TIMEOUT, || {
+            fs::remove_dir_all(lab.at("cache/dlc/results")).unwrap();
+            let (labels, notices) = classify(&lab);
+            assert_eq!(labels, expected);
+            notices.contains("cannot be read in place (on n3")
+        });
+    }
+}

@@ -104,7 +104,8 @@ pub enum Command {
     Train {
         /// The model to publish or to train [default: publish lenet and resnet50]
         name: Option<String>,
-        /// Train a linear probe with one class for each subdirectory of FOLDER
+        /// Train a linear probe with one class for each subdirectory of FOLDER. Asks before it
+        /// replaces a model, unless standard input is empty
         folder: Option<String>,
         /// The model whose embeddings the probe classifies [default: siglip]
         #[arg(long, value_name = "BACKBONE", requires = "folder")]
@@ -191,6 +192,15 @@ pub enum Command {
     Wait {
         /// The job id
         job: JobId,
+    },
+    /// Compare the rows of a job with the labels of its dataset
+    #[command(after_help = "Example: evaluate 0 --report evaluation.html")]
+    Evaluate {
+        /// The job id
+        job: JobId,
+        /// Write an HTML report with the confusion matrix and the most confident mistakes
+        #[arg(long, value_name = "FILE.html")]
+        report: Option<String>,
     },
     /// Stop scheduling a job's tasks; running tasks finish
     Pause {

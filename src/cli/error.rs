@@ -52,6 +52,9 @@ pub enum CommandError {
     /// `rebuild` did not start.
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
+    /// The user declined to replace this model.
+    #[error("the model {0} was not replaced: train under another name, or answer yes")]
+    ModelKept(ModelName),
     /// The reader of standard output has exited, as `| head` does.
     #[error("standard output was closed")]
     OutputClosed,
@@ -132,12 +135,10 @@ pub enum ImagesError {
     )]
     NoLabels(ModelName),
     /// An earlier output file was edited since.
-    #[error("{0} has changed since `classify` or `find` wrote it: name another file, or remove it")]
+    #[error("{0} has changed since `dlc` wrote it: name another file, or remove it")]
     OutputEdited(PathBuf),
     /// The output would replace an unrelated file.
-    #[error(
-        "{0} exists and was not written by `classify` or `find`: name another file, or remove it"
-    )]
+    #[error("{0} exists and was not written by this command: name another file, or remove it")]
     ForeignOutput(PathBuf),
     /// All rows were written, but this many images were not sorted or got no keywords.
     #[error("{0} images could not be sorted or given keywords: see above")]
@@ -198,6 +199,7 @@ impl CommandError {
             | Self::Images(_)
             | Self::NotADirectory(_) => ErrorKind::InvalidInput,
             Self::Rebuild(_)
+            | Self::ModelKept(_)
             | Self::SoleReplicas(_)
             | Self::JobFailed { .. }
             | Self::JobErrorRows { .. }

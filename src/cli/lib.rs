@@ -9,6 +9,7 @@ pub mod command;
 pub mod console;
 mod datasets;
 pub(crate) mod error;
+mod evaluate;
 mod files;
 mod fsck;
 pub mod images;
@@ -42,7 +43,8 @@ pub struct CommandOutput {
 
 /// The I/O of the front end that runs a command.
 pub struct Caller<'a> {
-    /// Shows a prompt and returns the line that the user types, or an empty string.
+    /// Shows a prompt and returns the line that the user types. At the end of the input, it
+    /// returns an empty string.
     pub prompt: &'a mut dyn FnMut(&str) -> String,
     /// Streams output while the command is still running.
     pub print: &'a mut dyn FnMut(&[u8]) -> std::io::Result<()>,

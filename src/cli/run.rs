@@ -9,6 +9,7 @@ use dlc_protocol::types::FileName;
 use serde_json::json;
 
 use crate::command::{CancelTarget, Command, ModelsCommand};
+use crate::evaluate::evaluate;
 use crate::images::classify::classify;
 use crate::images::find::find;
 use crate::images::train::train_probe;
@@ -67,7 +68,7 @@ pub fn run(
         Command::Datasets => datasets::list(client),
 
         Command::Train { name: Some(name), folder: Some(folder), model } => {
-            train_probe(client, name, folder, model.as_deref())
+            train_probe(client, name, folder, model.as_deref(), caller.prompt)
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
         Command::Models { remove: None } => models::list(client),
@@ -88,6 +89,7 @@ pub fn run(
         Command::JobStats => jobs::job_stats(client),
         Command::Tail { job, rows } => results::tail(client, *job, *rows),
         Command::Wait { job } => wait(client, *job),
+        Command::Evaluate { job, report } => evaluate(client, *job, report.as_deref(), caller),
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),
         Command::Cancel { job: CancelTarget(Some(job)) } => {

@@ -16,6 +16,8 @@ use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
 pub use self::import::{HubError, ImportError, ModelFileError};
+use crate::evaluation::TooManyClasses;
+use crate::evaluation::job::EvaluationError;
 use crate::images::files::InputError;
 
 mod dataset;
@@ -95,6 +97,12 @@ pub enum ClientError {
     /// A job did not deliver its results.
     #[error(transparent)]
     Job(#[from] JobError),
+    /// A job cannot be evaluated.
+    #[error(transparent)]
+    Evaluation(#[from] EvaluationError),
+    /// The ground truth has too many classes to evaluate.
+    #[error(transparent)]
+    TooManyClasses(#[from] TooManyClasses),
 }
 
 /// Why an upload or download failed.
@@ -375,6 +383,7 @@ impl ClientError {
             ClientError::Transfer(error) => error.kind(),
             ClientError::Registry(error) => error.kind(),
             ClientError::Job(error) => error.kind(),
+            ClientError::Evaluation(_) | ClientError::TooManyClasses(_) => ErrorKind::InvalidInput,
         }
     }
 

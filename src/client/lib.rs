@@ -10,7 +10,8 @@
 //! | [`transfer`] | uploads and downloads SDFS files |
 //! | [`registry`] | resolves, imports and publishes models |
 //! | [`images`] | runs inference on local images, caches the results and assigns labels |
-//! | [`probe`] | training data and evaluation for linear probes |
+//! | [`probe`] | training data and validation for linear probes |
+//! | [`evaluation`] | accuracy, precision, recall and the confusion matrix |
 //! | [`failover`] | fails over to another node |
 //! | [`error`] | [`ClientError`], its causes and its [`ErrorKind`] |
 //!
@@ -43,6 +44,7 @@
 
 pub mod datasets;
 pub mod error;
+pub mod evaluation;
 pub mod failover;
 pub mod images;
 pub mod jobs;

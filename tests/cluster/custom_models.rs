@@ -170,10 +170,33 @@ fn any_model_can_be_the_backbone_of_a_probe() {
         assert_eq!(trained["accuracy"], 1.0, "{trained}");
         assert_eq!(labels(&cluster, probe), ["left", "right"]);
     }
+    check_that_retraining_asks(&cluster);
     // On another cluster, the first use publishes each probe with its backbone.
     let cluster = Cluster::with_nodes(&dir.join("other"), 1);
     for (probe, _) in probes {
         assert_eq!(labels(&cluster, probe), ["left", "right"]);
+    }
+}
+
+/// Swaps the two classes in `sides`, and trains the probe `on-onnx` on them again.
+fn check_that_retraining_asks(cluster: &Cluster) {
+    let at = |name: &str| cluster.dir.join(name);
+    std::fs::create_dir(at("swapped")).unwrap();
+    std::os::unix::fs::symlink(at("sides/left"), at("swapped/right")).unwrap();
+    std::os::unix::fs::symlink(at("sides/right"), at("swapped/left")).unwrap();
+    for (answer, directory, status, label) in [
+        ("n\n", "swapped", 1, ",left,"),
+        ("y\n", "swapped", 0, ",right,"),
+        ("\n", "sides", 1, ",right,"),
+        ("", "sides", 0, ",left,"),
+    ] {
+        std::fs::write(at("answer"), answer).unwrap();
+        let train = ["train", "on-onnx", directory, "--model", "columns.onnx"];
+        let mut dlc = dlc_command(cluster.nodes["n1"].addr, &cluster.dir, &train);
+        let output = dlc.stdin(std::fs::File::open(at("answer")).unwrap()).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{answer:?}: {output:?}");
+        let rows = cluster.ok("n1", &["classify", "--model", "on-onnx", "bars/bar0.png"]);
+        assert!(rows.contains(label), "{answer:?}: {rows}");
     }
 }
 

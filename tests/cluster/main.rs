@@ -12,6 +12,7 @@ mod custom_models;
 mod dashboard;
 mod datasets;
 mod disks;
+mod evaluation;
 mod exporters;
 mod failures;
 mod files;

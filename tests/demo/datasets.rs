@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use serde_json::Value;
 use test_support::digits::{Split, write_digits};
 use test_support::models::has_pretrained_resnet;
 
@@ -22,9 +23,8 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    /// Asserts that a job has exactly one successful row per input and reaches the minimum
-    /// accuracy, and prints the accuracy.
-    pub fn check(&self, rows: &BTreeMap<String, Result<String, String>>) {
+    /// Asserts that a job has exactly one successful row per input. Returns how many are correct.
+    pub fn check_rows(&self, rows: &BTreeMap<String, Result<String, String>>) -> usize {
         let name = self.name;
         let expected = self.labels.len();
         let actual = rows.len();
@@ -37,13 +37,23 @@ impl Dataset {
                 other => panic!("{input}: expected a label, got {other:?}"),
             }
         }
-        let Some(minimum) = self.accuracy_min else {
-            println!("{name}: {expected} rows, each input exactly once; accuracy is not checked");
-            return;
-        };
-        let accuracy = correct as f64 * 100.0 / expected as f64;
-        println!("{name}: {expected} rows, each input exactly once; accuracy {accuracy:.2} %");
-        assert!(accuracy >= minimum, "the accuracy on {name} is below {minimum} %");
+        println!("{name}: {expected} rows, each input exactly once");
+        correct
+    }
+
+    /// Asserts that the `--json` object of `evaluate` covers every input, agrees with the count of
+    /// [`Dataset::check_rows`], and reaches the minimum accuracy.
+    pub fn check_evaluation(&self, evaluation: &Value, correct: usize) {
+        let name = self.name;
+        let total = self.labels.len();
+        assert!(
+            evaluation["correct"] == correct && evaluation["labelled"] == total,
+            "{name}: {correct} of {total} rows are correct, but `evaluate` says {evaluation}"
+        );
+        if let Some(minimum) = self.accuracy_min {
+            let accuracy = evaluation["accuracy"].as_f64().map(|ratio| 100.0 * ratio);
+            assert!(accuracy >= Some(minimum), "the accuracy on {name} is below {minimum} %");
+        }
     }
 }
 
@@ -59,7 +69,7 @@ pub fn digits(dir: &Path) -> Result<Dataset> {
 }
 
 /// Writes the test split of the flowers dataset to `dir` as JPEG files, or synthetic drawings if it
-/// is not installed.
+/// is not installed, with a `labels.csv`.
 pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
     std::fs::create_dir_all(dir)?;
     let source = root.join("data/flowers");
@@ -84,6 +94,8 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
             add(label, &bytes)?;
         }
     }
+    let rows = labels.iter().enumerate().map(|(index, it)| format!("flower{index}.jpg,{it}\n"));
+    std::fs::write(dir.join("labels.csv"), format!("file,label\n{}", rows.collect::<String>()))?;
     Ok(Dataset {
         model: "resnet50",
         name: "flower.jpg",

@@ -1,6 +1,6 @@
 //! `make demo`: five local nodes classify the 10,000 MNIST test digits and the test split of the
 //! flowers dataset concurrently, while a worker and the coordinator are killed. The results are
-//! checked against the labels, and the exit status is 0 only if every check passes.
+//! checked and evaluated, and the exit status is 0 only if every check passes.
 
 mod datasets;
 
@@ -80,15 +80,23 @@ fn demo() -> Result<()> {
     for line in ["job_info", "job_stats", "list_mem"] {
         show(&cluster, node, line);
     }
-    for (job, dataset) in (0..).zip(&datasets) {
-        show(&cluster, node, &format!("tail {job} 3"));
-        show(&cluster, node, &format!("get {job}.csv {job}.csv"));
-        dataset.check(&cluster.result(node, job));
-        println!();
-    }
     classify_photographs(&cluster, node, &dir)?;
+    for (job, dataset) in (0..).zip(&datasets) {
+        evaluate(&cluster, node, job, dataset);
+    }
+    println!("the reports are in run/demo/: 0.html and 1.html");
     println!("demo passed in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
+}
+
+/// Checks every row of a job, and then shows and checks its evaluation.
+fn evaluate(cluster: &Cluster, node: &str, job: u64, dataset: &Dataset) {
+    show(cluster, node, &format!("tail {job} 3"));
+    show(cluster, node, &format!("get {job}.csv {job}.csv"));
+    let correct = dataset.check_rows(&cluster.result(node, job));
+    println!();
+    show(cluster, node, &format!("evaluate {job} --report {job}.html"));
+    dataset.check_evaluation(&cluster.json(node, &["evaluate", &job.to_string()]), correct);
 }
 
 /// Demonstrates `classify` on a few sample photographs.

@@ -73,7 +73,7 @@ impl Destinations {
         // The objects of `--json` always name their model.
         columns.has_provenance |= caller.wants_json && table_path.format == TableFormat::JsonLines;
         let rows = table_path.open(columns)?;
-        let report = report.map(open_report).transpose()?;
+        let report = report.map(|path| open_report(path, report::SIGNATURE)).transpose()?;
         let placement = if output.link { Placement::Link } else { Placement::Copy };
         let open_folder = |directory: &PathBuf| {
             let _watch = progress::watch(directory);
@@ -149,7 +149,7 @@ fn digest(result: &str) -> Option<String> {
 }
 
 /// Records the digest of an output file, so that a later run does not overwrite the user's edits.
-fn record_digest(result: &str) {
+pub(crate) fn record_digest(result: &str) {
     if let (Some(record_file), Some(digest)) = (record_path(result), digest(result))
         && atomic_file::write(&record_file, digest.as_bytes()).is_err()
     {
@@ -158,14 +158,18 @@ fn record_digest(result: &str) {
     }
 }
 
-fn is_report(file: &File) -> io::Result<bool> {
+fn starts_with(file: &File, signature: &str) -> io::Result<bool> {
     let mut start = Vec::new();
-    file.take(report::SIGNATURE.len() as u64).read_to_end(&mut start)?;
-    Ok(start == report::SIGNATURE.as_bytes())
+    file.take(signature.len() as u64).read_to_end(&mut start)?;
+    Ok(start == signature.as_bytes())
 }
 
-fn open_report(path: &str) -> Result<AtomicFile, CommandError> {
-    check_replaceable(path, is_report)?;
+/// Prepares an HTML report, which may replace an earlier one that begins with `signature`.
+///
+/// # Errors
+/// The path is not writable, or names a file of the user's.
+pub(crate) fn open_report(path: &str, signature: &str) -> Result<AtomicFile, CommandError> {
+    check_replaceable(path, |file| starts_with(file, signature))?;
     Ok(prepare_file(path)?)
 }
 
@@ -173,7 +177,7 @@ fn open_report(path: &str) -> Result<AtomicFile, CommandError> {
 /// `is_output` recognizes it. Otherwise `--report *.jpg` would destroy an image.
 fn check_replaceable(
     path: &str,
-    is_output: fn(&File) -> io::Result<bool>,
+    is_output: impl Fn(&File) -> io::Result<bool>,
 ) -> Result<(), ImagesError> {
     let _watch = progress::watch(path.as_ref());
     // `AtomicFile` reports what cannot be replaced at all.
@@ -201,7 +205,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("created");
         let path = directory.path().join("out").display().to_string();
         let is_writable = || {
-            [table::is_table, is_report].into_iter().any(|it| check_replaceable(&path, it).is_ok())
+            check_replaceable(&path, table::is_table).is_ok()
+                || open_report(&path, report::SIGNATURE).is_ok()
         };
         assert!(is_writable());
         for (content, may_be_replaced) in [

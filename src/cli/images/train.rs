@@ -7,38 +7,45 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Instant;
 
+use dlc_client::evaluation::Evaluation;
 use dlc_client::images::classifier::Classifier;
 use dlc_client::images::run::{CachedRun, FinishedFile};
 use dlc_client::images::session::JobSpec;
-use dlc_client::probe::evaluation::{Evaluation, LabeledImage};
 use dlc_client::probe::examples::{Assignment, Examples, Split};
+use dlc_client::probe::validation::{LabeledImage, mislabeled, validate};
 use dlc_client::probe::{embed_class_names, examples};
-use dlc_client::registry::probes::{find_backbone, publish};
+use dlc_client::registry::probes::{find_backbone, is_taken, publish};
 use dlc_client::{Client, ClientError};
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::postprocess::dequantize_embedding;
 use dlc_protocol::scheduler::OutputKind;
 use dlc_protocol::types::ModelName;
-use dlc_util::progress;
+use dlc_util::{progress, terminal};
 use ndarray::{Array2, Axis};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use crate::evaluate::{class_json, mistake_json, text};
 use crate::{CommandError, CommandOutput, command_output};
 
 /// Trains, evaluates and publishes the probe `name` on `backbone`, or on the default model.
 ///
 /// # Errors
-/// The name is invalid or taken, there are too few examples, or inference or publishing fails.
+/// The name is invalid or taken, the user declines to replace a probe, there are too few examples,
+/// or inference or publishing fails.
 pub(crate) fn train_probe(
     client: &mut Client,
     name: &str,
     directory: &str,
     backbone: Option<&str>,
+    prompt: &mut dyn FnMut(&str) -> String,
 ) -> Result<CommandOutput, CommandError> {
-    let started = Instant::now();
     let name = &ModelName::for_user_model(name)?;
     let Examples { classes, files, assignments } = examples::find(Path::new(directory))?;
     let backbone_model = find_backbone(client, name, backbone)?;
+    if is_taken(client, name)? {
+        confirm_replacement(name, prompt)?;
+    }
+    let started = Instant::now();
     let title = format!("classes of {name}");
     let spec = Classifier::load(client, &backbone_model)?.job_spec(&backbone_model.model, title);
     let spec = JobSpec { output_kind: OutputKind::Embedding, ..spec };
@@ -47,21 +54,56 @@ pub(crate) fn train_probe(
     let assignments: Vec<Assignment> = images.iter().map(|image| image.assignment).collect();
     examples::check_counts(Path::new(directory), &classes, &assignments)?;
     let text_embeddings = embed_class_names(client, &backbone_model, &classes, embeddings.ncols());
-    let evaluation = Evaluation::new(&images, &embeddings, &classes, &text_embeddings);
+    let evaluation =
+        validate(&images, &embeddings, &classes, &text_embeddings).map_err(ClientError::from)?;
     let head = fit_head(&assignments, &embeddings, &text_embeddings);
     publish(client, name, directory, backbone_model, classes.clone(), head)?;
     let seconds = started.elapsed().as_secs_f64();
-    let text = format!(
-        "{name} is ready. {}\nTraining took {seconds:.0} s. Use it with `classify --model {name} \
-         PATH`",
-        evaluation.to_text()
-    );
-    let mut json = evaluation.to_json();
+    let mut lines = vec![
+        format!("{name} is ready. {}", text::accuracy(&evaluation, "held-out image")),
+        text::class_table(&evaluation),
+    ];
+    lines.extend(text::mistakes("Probably mislabeled", mislabeled(&evaluation)));
+    lines.push(format!("Training took {seconds:.0} s. Use it with `classify --model {name} PATH`"));
+    let mut json = evaluation_json(&evaluation);
     json["model"] = json!(name);
     json["labels"] = json!(classes);
     json["images"] = json!(images.len());
     json["seconds"] = json!(seconds);
-    command_output(text, json)
+    command_output(lines.join("\n"), json)
+}
+
+/// Asks whether to replace the probe `name`.
+///
+/// A script without any input cannot be asked, and retrains under the name that it has given. On a
+/// terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.
+fn confirm_replacement(
+    name: &ModelName,
+    prompt: &mut dyn FnMut(&str) -> String,
+) -> Result<(), CommandError> {
+    let answer = prompt(&format!("The model {name} exists. Replace it? [y/N]"));
+    if answer.is_empty() && !terminal::is_open() {
+        terminal::notice(&format!("standard input is empty, so {name} will be replaced"));
+        return Ok(());
+    }
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CommandError::ModelKept(name.clone())),
+    }
+}
+
+fn evaluation_json(evaluation: &Evaluation) -> Value {
+    let classes = evaluation.classes.iter().map(|class| {
+        let mut json = class_json(class);
+        json["images"] = json!(class.support);
+        json["right"] = json!(class.correct);
+        json
+    });
+    json!({
+        "accuracy": evaluation.accuracy(),
+        "classes": classes.collect::<Value>(),
+        "doubtful": mislabeled(evaluation).map(mistake_json).collect::<Value>(),
+    })
 }
 
 /// Fits the linear head to the training split.

@@ -122,7 +122,7 @@ pub fn escape_path(path: &Path) -> String {
 }
 
 /// Reads the file at `path`, detects its format from its content, and converts it if necessary.
-fn read_file(path: &Path, inspect: impl FnOnce(&Metadata)) -> io::Result<FileContent> {
+pub(crate) fn read_file(path: &Path, inspect: impl FnOnce(&Metadata)) -> io::Result<FileContent> {
     let watch = progress::watch(path);
     // A pipe would block, and a device may never end.
     if !path.metadata()?.is_file() {

@@ -1,7 +1,7 @@
-//! Training data and evaluation for linear probes. [`crate::registry::probes`] publishes them.
+//! Training data and validation for linear probes. [`crate::registry::probes`] publishes them.
 
-pub mod evaluation;
 pub mod examples;
+pub mod validation;
 
 use dlc_protocol::client::PublishedModel;
 use dlc_util::terminal::notice;

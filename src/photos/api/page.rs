@@ -25,7 +25,6 @@ pub(crate) static SORTER: Page = Page {
         "sorter/publish.js",
         "sorter/queue.js",
         "sorter/redraw.js",
-        "sorter/script.js",
         "sorter/search.js",
         "sorter/section.js",
         "sorter/session.js",

@@ -1,8 +1,7 @@
 //! The index of an output folder: a CSV file that maps each original to its copy.
 //!
 //! The columns are the copy's path within the folder, the original's path, and the stamps (size and
-//! modification time) of the original and the copy. The sorter page's `sort.sh` writes rows without
-//! stamps.
+//! modification time) of the original and the copy.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;

@@ -1,10 +1,9 @@
-// Downloads of the result: a ZIP archive, a CSV table, or a shell script.
+// Downloads of the result: a ZIP archive or a CSV table.
 
 import { $, element } from "/static/dom.js";
 import { formatNumber, plural } from "./format.js";
 import { archiveEntries } from "./layout.js";
 import { notify, notifyError, redrawStatus } from "./redraw.js";
-import { sortScript } from "./script.js";
 import { allPhotos, canClassify, finalLabel, state } from "./state.js";
 import { createZip } from "./zip.js";
 
@@ -85,15 +84,8 @@ function saveTable() {
   download("labels.csv", `${BYTE_ORDER_MARK}${lines.join("\r\n")}\r\n`);
 }
 
-function saveScript() {
-  const script = sortScript(allPhotos().filter((photo) => !photo.isLocal));
-  const hint = "Run it on the sorting computer, where you want the folders: sh sort.sh";
-  download("sort.sh", script, hint);
-}
-
 export function initExport() {
   $("save-folders").onclick = saveFolders;
   $("save-partial").onclick = saveZip;
   $("save-table").onclick = saveTable;
-  $("save-script").onclick = saveScript;
 }

@@ -13,7 +13,7 @@ import { sessionReady } from "./session.js";
 import { photos, sidecars, state } from "./state.js";
 import { promptText } from "./widgets.js";
 
-/** The index file that marks an output directory of `classify --sort-into` or `sort.sh`. */
+/** The index file that marks an output directory of `classify --sort-into`. */
 const SORT_INDEX = ".dlc-sorted.csv";
 
 const isRelevant = ({ type, name }) =>

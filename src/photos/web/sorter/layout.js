@@ -25,7 +25,7 @@ function labelPriority(photo) {
  * Returns `{ folder, members }` for each shot. A raw file and its JPEG are one shot, and go to the
  * folder of the more reliable label.
  */
-export function assignFolders(photos) {
+function assignFolders(photos) {
   const rawStems = new Set(
     photos
       .map((photo) => photo.path)

@@ -7,7 +7,7 @@
 // | inference | `client`, `queue`, `thumbnails`, `inference` |
 // | actions | `import`, `labels`, `search`, `editing`, `export`, `publish` |
 // | views | `gallery`, `section`, `tile`, `viewer`, `status`, `keyboard`, `widgets` |
-// | formats | `layout`, `script`, `zip`, `crc32`, `paths`, `format` |
+// | formats | `layout`, `zip`, `crc32`, `paths`, `format` |
 
 import { token } from "/static/api.js";
 import { $ } from "/static/dom.js";

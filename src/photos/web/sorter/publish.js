@@ -16,7 +16,10 @@ const NAME_RULE = {
 async function publish({ name, replace }) {
   try {
     await classify({ name, replace });
-    notify(`It is kept: dlc classify --model ${name} FOLDER`);
+    notify(
+      `It is kept: dlc classify --model ${name} FOLDER. ` +
+        "Add “--sort-into sorted” to copy the photographs into a folder for each name.",
+    );
   } catch (error) {
     if (error.code === "model_exists") {
       const question = `The name ${name} is taken. Replace what has it?`;

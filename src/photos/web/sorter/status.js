@@ -23,6 +23,8 @@ import { renderButtons, setLiveText } from "./widgets.js";
 const ESTIMATE_PHOTOS_MIN = 10;
 const STORAGE_WARNING =
   "This browser has no room for more: what you do now is lost after a reload. ";
+const SORT_INTO_HINT =
+  " For folders on the sorting computer, choose “Keep this sorting for commands” under “More”.";
 
 function progressText(done, total) {
   const counter = `${formatNumber(done)} of ${formatNumber(total)}`;
@@ -67,7 +69,8 @@ function idleText(all) {
     (photo) => !photo.userLabel && photo.predictedLabel === NOT_SURE,
   ).length;
   const unsureNote = unsure ? `, ${formatNumber(unsure)} of them under “Not sure” at the end` : "";
-  return `${plural(all.length, "photograph")}${unsureNote}. ${nextStep()}`;
+  const hint = canClassify() && all.some((photo) => !photo.isLocal) ? SORT_INTO_HINT : "";
+  return `${plural(all.length, "photograph")}${unsureNote}. ${nextStep()}${hint}`;
 }
 
 function statusText(all, { done, total, isSettled }) {
@@ -96,10 +99,8 @@ function renderControls(all, { done, total, isSettled }) {
   $("exports").hidden = isEmpty;
   $("search-form").hidden = isEmpty;
   $("save-folders").hidden = !all.some((photo) => photo.isLocal);
-  $("save-script").hidden = all.every((photo) => photo.isLocal);
   $("publish").hidden = !canClassify();
-  for (const id of ["save-folders", "save-script", "save-table", "publish"])
-    $(id).disabled = isBusy;
+  for (const id of ["save-folders", "save-table", "publish"]) $(id).disabled = isBusy;
   $("undo").hidden = !canUndo();
   $("selection-bar").hidden = !selection.size;
   $("count").textContent = `${formatNumber(selection.size)} selected:`;

@@ -1,0 +1,215 @@
+//! `evaluate --report`: a self-contained HTML file without scripts.
+//!
+//! Labels and file names are untrusted, and pass through [`escape`].
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use dlc_client::Client;
+use dlc_client::evaluation::job::read_image;
+use dlc_client::evaluation::{Class, Evaluation, Mistake};
+use dlc_client::images::files;
+use dlc_protocol::results::ResultSummary;
+use dlc_util::atomic_file::{AtomicFile, WriteError};
+use dlc_util::progress;
+use indicatif::HumanCount;
+
+use super::text::{self, OTHER, percent};
+use super::{remarks, warnings};
+
+/// The first bytes of every report. They identify a file as a report that may be overwritten.
+pub(super) const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluate` -->";
+const STYLE: &str = include_str!("../web/evaluation.css");
+/// A second line of defence: the browser runs no script, and makes no request.
+const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:";
+/// Maximum number of classes in the confusion matrix.
+const MATRIX_CLASSES_MAX: usize = 30;
+/// Maximum length of a thumbnail's longer side, in pixels.
+const THUMBNAIL_SIDE: u32 = 256;
+const JPEG_QUALITY: u8 = 80;
+
+/// Writes the report atomically. An image that cannot be read is shown by its name alone.
+///
+/// # Errors
+/// The file cannot be written.
+pub(super) fn write(
+    client: &mut Client,
+    target: &AtomicFile,
+    summary: &ResultSummary,
+    evaluation: &Evaluation,
+) -> Result<(), WriteError> {
+    let bar = progress::files(evaluation.mistakes.len() as u64, "report");
+    let cards = bar.wrap_iter(evaluation.mistakes.iter()).map(|mistake| {
+        let image = read_image(client, &summary.location, &mistake.file);
+        let jpeg =
+            image.and_then(|it| files::thumbnail(&it.bytes, THUMBNAIL_SIDE, JPEG_QUALITY).ok());
+        mistake_card(mistake, jpeg.as_deref())
+    });
+    let html = page(summary, evaluation, &cards.collect::<String>());
+    bar.finish_and_clear();
+    let mut file = target.create()?;
+    // A network file system may report a full disk only when the file is synced.
+    let written = file.write_all(html.as_bytes()).and_then(|()| file.sync_all());
+    written.map_err(|error| target.error(error))?;
+    target.commit()
+}
+
+/// Escapes text for an element's content or a quoted attribute.
+fn escape(text: &str) -> String {
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    text.replace('"', "&quot;").replace('\'', "&#39;").replace(char::is_control, "\u{fffd}")
+}
+
+fn page(summary: &ResultSummary, evaluation: &Evaluation, cards: &str) -> String {
+    let ResultSummary { job, model, dataset, .. } = summary;
+    let title = escape(&format!("Evaluation of job {job}: {} on {dataset}", model.name));
+    let digest = model.digest;
+    let accuracy = text::accuracy(evaluation, "labelled image");
+    let paragraphs = |class: &str, texts: Vec<String>| -> String {
+        texts.iter().map(|text| format!("<p class=\"{class}\">{}</p>\n", escape(text))).collect()
+    };
+    let remarks = paragraphs("dim", remarks(summary, evaluation));
+    let warnings = paragraphs("warning", warnings(summary, evaluation));
+    let matrix = matrix(evaluation);
+    let classes: String = evaluation.classes.iter().map(class_row).collect();
+    let mistakes_note = match cards {
+        "" => "No image has a wrong label.",
+        _ => "The images are those that had these names when the report was written.",
+    };
+    format!(
+        r#"{SIGNATURE}
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="{CONTENT_POLICY}">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>{title}</title>
+<style>{STYLE}</style>
+</head>
+<body>
+<h1>{title}</h1>
+<p class="dim">Model digest: {digest}</p>
+<p class="accuracy">{accuracy}</p>
+{remarks}{warnings}<h2>Confusion matrix</h2>
+{matrix}
+<h2>Most confident mistakes</h2>
+<p class="dim">{mistakes_note}</p>
+<div class="mistakes">
+{cards}</div>
+<h2>Classes</h2>
+<div class="scroll" tabindex="0"><table class="classes">
+<tr><th>Class</th><th>Support</th><th>Precision</th><th>Recall</th><th>Not sure</th><th>Errors</th>
+<th>Most often mistaken for</th></tr>
+{classes}</table></div>
+</body>
+</html>
+"#
+    )
+}
+
+fn class_row(class: &Class) -> String {
+    let cells = [
+        HumanCount(class.support).to_string(),
+        text::precision(class),
+        percent(class.recall()),
+        HumanCount(class.not_sure).to_string(),
+        HumanCount(class.errors).to_string(),
+        escape(class.confused_with.as_deref().unwrap_or_default()),
+    ];
+    let label = escape(&class.label);
+    format!("<tr><th scope=\"row\">{label}</th><td>{}</td></tr>\n", cells.join("</td><td>"))
+}
+
+/// Returns the indexes of the matrix's classes: the weakest, and those that they are mistaken for.
+fn matrix_classes(evaluation: &Evaluation) -> Vec<usize> {
+    let weakest = evaluation.weakest_first().into_iter();
+    let labels = weakest.flat_map(|class| [Some(&class.label), class.confused_with.as_ref()]);
+    let mut indexes = labels.flatten().filter_map(|label| evaluation.position(label));
+    let mut shown = BTreeSet::new();
+    while shown.len() < MATRIX_CLASSES_MAX
+        && let Some(index) = indexes.next()
+    {
+        shown.insert(index);
+    }
+    shown.into_iter().collect()
+}
+
+fn matrix(evaluation: &Evaluation) -> String {
+    let shown = matrix_classes(evaluation);
+    let labels = shown.iter().map(|index| evaluation.classes[*index].label.as_str());
+    let titles: String = labels.chain([OTHER]).map(|label| matrix_title(label, "col")).collect();
+    let rows: String = shown.iter().map(|index| matrix_row(evaluation, *index, &shown)).collect();
+    let selection = match evaluation.classes.len() {
+        ..=MATRIX_CLASSES_MAX => String::new(),
+        count => format!(
+            " Of {} classes, these are the weakest and those that they are mistaken for; --json \
+             has all.",
+            HumanCount(count as u64)
+        ),
+    };
+    format!(
+        "<p class=\"dim\">Rows are true classes, and columns are predictions. The last column \
+         counts <i>not sure</i>, errors, and labels without a column. The shade is the share of \
+         the row.{selection}</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"matrix\">\n\
+         <tr><td></td>{titles}</tr>\n{rows}</table></div>"
+    )
+}
+
+fn matrix_title(label: &str, scope: &str) -> String {
+    let label = escape(label);
+    format!("<th scope=\"{scope}\" title=\"{label}\"><span>{label}</span></th>")
+}
+
+fn matrix_row(evaluation: &Evaluation, index: usize, shown: &[usize]) -> String {
+    let class = &evaluation.classes[index];
+    let row = evaluation.confusion_row(class);
+    let cell = |kind: &str, count: u64| match count {
+        0 => "<td class=\"dim\">0</td>".into(),
+        _ => {
+            let share = count as f64 / class.support as f64;
+            format!("<td class=\"{kind}\" style=\"--share:{share:.3}\">{count}</td>")
+        }
+    };
+    let kind = |column: usize| if column == index { "correct" } else { "wrong" };
+    let cells: String = shown.iter().map(|column| cell(kind(*column), row[*column])).collect();
+    let other = class.support - shown.iter().map(|column| row[*column]).sum::<u64>();
+    format!("<tr>{}{cells}{}</tr>\n", matrix_title(&class.label, "row"), cell("wrong", other))
+}
+
+fn mistake_card(mistake: &Mistake, jpeg: Option<&[u8]>) -> String {
+    let file = escape(&mistake.file);
+    let truth = escape(&mistake.truth);
+    let label = escape(&mistake.label);
+    let confidence = percent(mistake.confidence.into());
+    let image = match jpeg.map(|jpeg| BASE64_STANDARD.encode(jpeg)) {
+        Some(data) => format!("<img alt=\"{file}\" src=\"data:image/jpeg;base64,{data}\">"),
+        None => "<div class=\"missing dim\">The image is not available</div>".into(),
+    };
+    format!(
+        "<figure>{image}<figcaption>True: <b>{truth}</b><br>Predicted: <b>{label}</b> \
+         ({confidence})<br><span class=\"dim\">{file}</span></figcaption></figure>\n"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use dlc_client::evaluation::{Evaluator, Prediction};
+
+    use super::*;
+
+    #[test]
+    fn a_large_matrix_shows_the_weakest_classes_and_their_confusions() {
+        let mut evaluator = Evaluator::new(0);
+        for class in 0..1000 {
+            let label = &format!("c{}", if class == 777 { 999 } else { class });
+            let prediction = Prediction::Label { label, confidence: 0.5 };
+            evaluator.add("a.png", &format!("c{class}"), prediction).unwrap();
+        }
+        let html = matrix(&evaluator.finish());
+        assert_eq!(html.matches("<tr>").count(), 1 + MATRIX_CLASSES_MAX);
+        assert!(html.contains(">c777<") && html.contains(">c999<") && !html.contains(">c998<"));
+        assert_eq!(html.matches("\"wrong\"").count(), 1);
+    }
+}

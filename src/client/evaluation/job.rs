@@ -1,0 +1,153 @@
+//! Evaluates the stored rows of a job, which hold the true labels of its dataset.
+
+use std::collections::HashSet;
+use std::path::{Component, Path};
+
+use dlc_model::convert::{HeifDecoder, UNCONVERTED_BYTES_MAX};
+use dlc_model::manifest::NOT_SURE;
+use dlc_protocol::results::{FileLocation, ResultSummary, Row};
+use dlc_protocol::scheduler::{Outcome, OutputKind};
+use dlc_protocol::types::{FileName, JobId, ModelName};
+use unicode_normalization::UnicodeNormalization as _;
+
+use super::{Evaluation, Evaluator, Prediction};
+use crate::images::files::{self, FileContent, Image};
+use crate::{Client, ClientError, transfer};
+
+/// The number of mistakes that the evaluation of a job keeps.
+const MISTAKES_MAX: usize = 48;
+/// Shorter words that differ in one letter, such as "cat" and "car", are rarely a misspelling.
+const MISSPELLING_CHARS_MIN: usize = 5;
+
+/// Why a job cannot be evaluated.
+#[derive(Debug, thiserror::Error)]
+pub enum EvaluationError {
+    /// The job was cancelled or has failed before its first row.
+    #[error("job {0} ended without any rows, so there is nothing to evaluate: see `job_info`")]
+    NoRows(JobId),
+    /// The rows have embeddings, but no predicted labels.
+    #[error(
+        "job {job} has only embeddings and no predictions to evaluate, because the model {model} \
+         has no labels: run `infer` with a classifier"
+    )]
+    NoPredictions {
+        /// The job.
+        job: JobId,
+        /// Its model.
+        model: ModelName,
+    },
+    /// No row has a true label.
+    #[error(
+        "job {job} cannot be evaluated, because the dataset {dataset:?} had no true labels for its \
+         rows. They come from `labels.csv` in the dataset's directory (columns `file` and \
+         `label`), or else from the names of its subdirectories. A job keeps the labels that it \
+         began with: add them, upload the dataset again unless it is read in place, and run \
+         `infer` again"
+    )]
+    NoTruth {
+        /// The job.
+        job: JobId,
+        /// Its dataset.
+        dataset: String,
+    },
+}
+
+/// Evaluates the rows that have a true label.
+///
+/// # Errors
+/// An [`EvaluationError`], too many classes, or the first error of `rows`.
+pub fn evaluate(
+    summary: &ResultSummary,
+    rows: impl Iterator<Item = Result<Row, ClientError>>,
+) -> Result<Evaluation, ClientError> {
+    let job = summary.job;
+    if summary.rows == 0 {
+        return Err(EvaluationError::NoRows(job).into());
+    }
+    if summary.output_kind == OutputKind::Embedding {
+        let model = summary.model.name.clone();
+        return Err(EvaluationError::NoPredictions { job, model }.into());
+    }
+    let mut evaluator = Evaluator::new(MISTAKES_MAX);
+    for row in rows {
+        let row = row?;
+        if let Some(truth) = row.truth.filter(|truth| !truth.trim().is_empty()) {
+            evaluator.add(&row.file, &truth, prediction(&row.outcome))?;
+        }
+    }
+    let evaluation = evaluator.finish();
+    if evaluation.classes.is_empty() {
+        return Err(EvaluationError::NoTruth { job, dataset: summary.dataset.clone() }.into());
+    }
+    Ok(evaluation)
+}
+
+fn prediction(outcome: &Outcome) -> Prediction<'_> {
+    match outcome.label() {
+        Ok((NOT_SURE, _)) => Prediction::NotSure,
+        Ok((label, confidence)) => Prediction::Label { label, confidence },
+        Err(_) => Prediction::Error,
+    }
+}
+
+/// Returns the true labels that a model with these labels cannot predict, in sorted order.
+///
+/// A model without labels predicts the numbers of its outputs, so any number may be one of them.
+pub fn unknown_labels<'a>(evaluation: &'a Evaluation, model_labels: &[String]) -> Vec<&'a str> {
+    let known: HashSet<&str> = model_labels.iter().map(String::as_str).collect();
+    let is_known = |label: &str| match known.is_empty() {
+        true => label.parse::<u32>().is_ok_and(|number| number.to_string() == label),
+        false => label != NOT_SURE && known.contains(label),
+    };
+    let labels = evaluation.classes.iter().map(|class| class.label.as_str());
+    labels.filter(|label| !is_known(label)).collect()
+}
+
+/// Returns the one of `model_labels` that is probably another spelling of `label`.
+pub fn similar_label<'a>(label: &str, model_labels: &'a [String]) -> Option<&'a str> {
+    let folded = fold(label);
+    let is_word = folded.chars().all(char::is_alphabetic);
+    let distance_max = usize::from(is_word && folded.chars().count() >= MISSPELLING_CHARS_MIN);
+    let candidates = model_labels.iter().filter(|other| *other != NOT_SURE && !folded.is_empty());
+    let distances = candidates.map(|other| (strsim::osa_distance(&folded, &fold(other)), other));
+    let (distance, closest) = distances.min_by_key(|(distance, _)| *distance)?;
+    (distance <= distance_max).then_some(closest)
+}
+
+/// Removes differences in case, accents, punctuation, English plurals and the format of numbers.
+fn fold(label: &str) -> String {
+    if let Ok(number) = label.trim().parse::<f64>() {
+        return number.to_string();
+    }
+    let letters = label.nfkd().filter(|it| it.is_alphanumeric());
+    let word: String = letters.flat_map(char::to_lowercase).collect();
+    match word.strip_suffix("ies") {
+        Some(stem) => format!("{stem}y"),
+        None => word.trim_end_matches('s').into(),
+    }
+}
+
+/// Reads the image that now has the name of a row, from SDFS or from the shared directory.
+///
+/// Returns `None` if it is gone, is not visible from this machine, or is not a usable image.
+pub fn read_image(client: &mut Client, location: &FileLocation, file: &str) -> Option<Image> {
+    match location {
+        FileLocation::Stored(prefix) => {
+            let name = FileName::new(&format!("{prefix}{file}")).ok()?;
+            let located = transfer::locate(client, &name, 1).ok()?.pop()?.file;
+            let located = Some(located).filter(|it| it.blob.bytes <= UNCONVERTED_BYTES_MAX)?;
+            let bytes = transfer::read(client, &located).ok()?;
+            files::image(bytes, HeifDecoder::InProcess).ok()
+        }
+        FileLocation::Shared(root) => {
+            // The name comes from another machine, and must not lead to this user's other files.
+            let is_below =
+                Path::new(file).components().all(|it| matches!(it, Component::Normal(_)));
+            let path = is_below.then(|| Path::new(root).join(file))?;
+            match files::read_file(&path, |_| {}) {
+                Ok(FileContent::Image(image)) => Some(image),
+                _ => None,
+            }
+        }
+    }
+}

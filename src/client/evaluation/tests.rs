@@ -1,0 +1,135 @@
+//! Hand-computed cases. `tests/cluster/evaluation.rs` has the comparison with scikit-learn.
+
+use dlc_protocol::results::{FileLocation, ResultSummary, Row};
+use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind};
+use dlc_protocol::types::{Digest, JobId, ModelName};
+
+use super::job::{evaluate, similar_label, unknown_labels};
+use super::*;
+use crate::ClientError;
+
+fn summary(rows: usize) -> ResultSummary {
+    ResultSummary {
+        job: JobId(3),
+        model: ModelKey { name: ModelName::new("pets").unwrap(), digest: Digest::of(b"") },
+        labels: Vec::new(),
+        dataset: "val".into(),
+        location: FileLocation::Stored("val/".into()),
+        output_kind: OutputKind::Label,
+        top: None,
+        rows: rows as u64,
+        is_complete: true,
+    }
+}
+
+/// `-` is a missing true label, and `!` an error row.
+fn row(truth: &str, label: &str) -> Result<Row, ClientError> {
+    let outcome = match label {
+        "!" => Outcome::Error("not an image".into()),
+        label => Outcome::Label { label: label.into(), confidence: 0.5 },
+    };
+    Ok(Row { index: 0, file: "a.png".into(), truth: (truth != "-").then(|| truth.into()), outcome })
+}
+
+fn evaluate_pairs(pairs: &[(&str, &str)]) -> Result<Evaluation, ClientError> {
+    evaluate(&summary(pairs.len()), pairs.iter().map(|(truth, label)| row(truth, label)))
+}
+
+fn strings(labels: &[&str]) -> Vec<String> {
+    labels.iter().map(|label| label.to_string()).collect()
+}
+
+#[test]
+fn everything_but_a_true_class_is_wrong_in_the_last_column() {
+    let evaluation = evaluate_pairs(&[
+        ("dog", "dog"),
+        ("dog", "cat"),
+        ("dog", "wolf"),
+        ("dog", "wolf"),
+        ("cat", "cat"),
+        ("cat", "cat"),
+        ("cat", "not sure"),
+        ("cat", "!"),
+        ("owl", "cat"),
+        ("-", "owl"),
+        ("", "cat"),
+        (" ", "!"),
+    ]);
+    let evaluation = evaluation.unwrap();
+    assert_eq!((evaluation.correct(), evaluation.labelled()), (3, 9));
+    assert_eq!(evaluation.accuracy(), 3.0 / 9.0);
+    let classes = &evaluation.classes;
+    let metrics = classes.iter().map(|it| (&it.label[..], it.support, it.precision(), it.recall()));
+    let expected = [("cat", 4, Some(0.5), 0.5), ("dog", 4, Some(1.0), 0.25), ("owl", 1, None, 0.0)];
+    assert_eq!(metrics.collect::<Vec<_>>(), expected);
+    let matrix: Vec<_> = classes.iter().map(|class| evaluation.confusion_row(class)).collect();
+    assert_eq!(matrix, [[2, 0, 0, 2], [1, 1, 0, 2], [1, 0, 0, 0]]);
+    assert_eq!((classes[0].not_sure, classes[0].errors), (1, 1));
+    let confused: Vec<_> = classes.iter().map(|class| class.confused_with.as_deref()).collect();
+    assert_eq!(confused, [None, Some("wolf"), Some("cat")]);
+    assert_eq!(evaluation.mistakes.len(), 4);
+    assert_eq!(evaluation.weakest_first(), [&classes[2], &classes[1], &classes[0]]);
+}
+
+#[test]
+fn only_the_most_confident_mistakes_are_kept() {
+    let mut evaluator = Evaluator::new(3);
+    for number in 0..1000 {
+        let confidence = (number % 400) as f32 / 400.0;
+        let wrong = Prediction::Label { label: "dog", confidence };
+        evaluator.add(&number.to_string(), "cat", wrong).unwrap();
+        evaluator.add("right", "cat", Prediction::Label { label: "cat", confidence: 1.0 }).unwrap();
+        assert!(evaluator.mistakes.len() <= 8);
+    }
+    let files: Vec<String> = evaluator.finish().mistakes.into_iter().map(|it| it.file).collect();
+    assert_eq!(files, ["399", "799", "398"]);
+}
+
+#[test]
+fn the_number_of_classes_is_bounded() {
+    let mut evaluator = Evaluator::new(0);
+    let mut add = |class: usize| evaluator.add("a.png", &class.to_string(), Prediction::Error);
+    (0..CLASSES_MAX).try_for_each(&mut add).unwrap();
+    assert!(add(CLASSES_MAX).is_err());
+    assert!(add(0).is_ok());
+}
+
+#[test]
+fn a_job_that_cannot_be_evaluated_says_why() {
+    let message = |result: Result<Evaluation, ClientError>| result.unwrap_err().to_string();
+    assert!(message(evaluate_pairs(&[])).contains("without any rows"));
+    assert!(message(evaluate_pairs(&[("-", "cat"), ("", "cat")])).contains("labels.csv"));
+    let embeddings = ResultSummary { output_kind: OutputKind::Embedding, ..summary(1) };
+    assert!(message(evaluate(&embeddings, std::iter::empty())).contains("only embeddings"));
+    let truncated = [row("cat", "cat"), Err(ClientError::Interrupted)];
+    assert!(message(evaluate(&summary(2), truncated.into_iter())).contains("interrupted"));
+}
+
+#[test]
+fn true_labels_that_the_model_lacks_are_named() {
+    let truths = ["07", "7", "Daisy", "not sure", "rose"];
+    let evaluation = evaluate_pairs(&truths.map(|truth| (truth, "!"))).unwrap();
+    let labels = strings(&["daisy", "rose", "not sure"]);
+    assert_eq!(unknown_labels(&evaluation, &labels), ["07", "7", "Daisy", "not sure"]);
+    assert_eq!(unknown_labels(&evaluation, &[]), ["07", "Daisy", "not sure", "rose"]);
+}
+
+#[test]
+fn another_spelling_gets_a_hint_and_another_word_does_not() {
+    let labels = strings(&["daisy", "roses", "sea lion", "café", "car", "7", "n01440764", "?"]);
+    for (label, expected) in [
+        ("Daisy", Some("daisy")),
+        ("daisies", Some("daisy")),
+        ("dasiy", Some("daisy")),
+        ("rose", Some("roses")),
+        ("Sea_Lion ", Some("sea lion")),
+        ("cafe", Some("café")),
+        ("7.0", Some("7")),
+        ("cat", None),
+        ("8", None),
+        ("n01440765", None),
+        ("!", None),
+    ] {
+        assert_eq!(similar_label(label, &labels), expected, "{label}");
+    }
+}

@@ -1,0 +1,163 @@
+//! `evaluate` on real jobs, with a model whose predictions the tests choose.
+
+use std::path::Path;
+use std::process::Command;
+
+use dlc_protocol::types::Rng;
+use image::{Rgb, RgbImage};
+use serde_json::json;
+use test_support::onnx::columns;
+use test_support::{Browser, Cluster, TIMEOUT, skipped};
+
+/// Would add an element to the report if it were not escaped.
+const MARKUP: &str = "\"><hr id='injected'>";
+
+/// A file of a dataset.
+struct Example {
+    file: String,
+    truth: String,
+    /// The index of the label that the model predicts, or `None` for a corrupt file.
+    predicted: Option<u32>,
+}
+
+/// Writes `bars.onnx` with these labels, and the dataset `val` with its `labels.csv`. The model's
+/// confidence falls from each example to the next, for the first hundred.
+fn write_model_and_dataset(dir: &Path, labels: &[&str], examples: &[Example]) {
+    let size = labels.len() as u32;
+    std::fs::write(dir.join("bars.onnx"), columns(3, size.into())).unwrap();
+    std::fs::write(dir.join("labels.txt"), labels.join("\n")).unwrap();
+    std::fs::create_dir(dir.join("val")).unwrap();
+    let mut csv = String::from("file,label\n");
+    for (index, Example { file, truth, predicted }) in examples.iter().enumerate() {
+        let path = dir.join("val").join(file);
+        let shade = 255 - (index % 100) as u8;
+        let pixel = |x, _| Rgb([if Some(x) == *predicted { shade } else { 9 }; 3]);
+        RgbImage::from_fn(size, size, pixel).save(&path).unwrap();
+        if predicted.is_none() {
+            std::fs::write(&path, &std::fs::read(&path).unwrap()[..40]).unwrap();
+        }
+        csv += &format!("\"{}\",\"{}\"\n", file.replace('"', "\"\""), truth.replace('"', "\"\""));
+    }
+    std::fs::write(dir.join("val/labels.csv"), csv).unwrap();
+}
+
+fn run_job(cluster: &Cluster, dataset: &str) {
+    cluster.ok("n1", &["infer", "bars.onnx", dataset, "16"]);
+    cluster.wait_for_jobs("n1", TIMEOUT);
+}
+
+/// Writes the report of `job`, and returns how many of its mistakes have an image.
+fn count_thumbnails(cluster: &Cluster, job: &str) -> usize {
+    cluster.ok("n1", &["evaluate", job, "--report", "report.html"]);
+    let html = std::fs::read_to_string(cluster.dir.join("report.html")).unwrap();
+    assert_eq!(html.matches("<figure>").count(), 3);
+    assert!(!html.contains("<hr"), "{html}");
+    html.matches("<img").count()
+}
+
+fn write_pets(dir: &Path) {
+    let example = |file: &str, truth: &str, predicted| Example {
+        file: format!("{file}.png"),
+        truth: truth.into(),
+        predicted,
+    };
+    let examples = [
+        example("right", "cat", Some(0)),
+        example("unsure", "cat", Some(3)),
+        example("corrupt", "cat", None),
+        example("misspelled", "Dog", Some(1)),
+        example(MARKUP, MARKUP, Some(0)),
+        example("markup", MARKUP, Some(2)),
+        example("wrong", "cat", Some(2)),
+        example("unlabelled", "", Some(0)),
+    ];
+    write_model_and_dataset(dir, &["cat", "dog", MARKUP, "not sure"], &examples);
+}
+
+#[test]
+fn a_job_is_evaluated_even_after_its_dataset_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_pets(dir);
+    let cluster = Cluster::with_nodes(dir, 1);
+    cluster.ok("n1", &["upload_data", "val"]);
+    run_job(&cluster, "val");
+    let evaluation = cluster.json("n1", &["evaluate", "0"]);
+    assert_eq!([&evaluation["correct"], &evaluation["labelled"]], [2, 7], "{evaluation}");
+    assert_eq!(evaluation["confusion"], json!([[1, 0, 1, 0], [0, 0, 0, 1], [1, 0, 1, 2]]));
+    let cat = json!({
+        "label": "cat", "support": 4, "precision": 0.5, "recall": 0.25,
+        "predicted": 2, "not_sure": 1, "errors": 1,
+    });
+    assert_eq!(evaluation["classes"][2], cat);
+    assert_eq!(evaluation["unknown_labels"], json!(["Dog"]));
+    assert_eq!(evaluation["mistakes"][0]["file"], "misspelled.png");
+    let text = cluster.ok("n1", &["evaluate", "0"]);
+    for expected in ["28.57 % (2 of 7 labelled images)", "\"Dog\" (did you mean \"dog\"?)"] {
+        assert!(text.contains(expected), "{text}");
+    }
+
+    assert_eq!(count_thumbnails(&cluster, "0"), 3);
+    match Browser::open(&format!("file://{}", dir.join("report.html").display()), 390) {
+        Some(mut page) => {
+            page.wait_for("[...document.images].filter(it => it.naturalWidth).length === 3");
+            assert_eq!(page.evaluate("document.documentElement.scrollWidth <= innerWidth"), true);
+            assert!(page.console.is_empty(), "{:?}", page.console);
+        }
+        None => skipped("chromium is not installed"),
+    }
+    cluster.refused("n1", &["evaluate", "0", "--report", "val/right.png"]);
+
+    cluster.ok("n1", &["delete", "--dataset", "val"]);
+    assert_eq!(cluster.json("n1", &["evaluate", "0"]), evaluation);
+    assert_eq!(count_thumbnails(&cluster, "0"), 0);
+
+    cluster.ok("n1", &["put", "val/right.png", "loose0.png"]);
+    run_job(&cluster, "loose.png");
+    let error = cluster.refused("n1", &["evaluate", "1"]);
+    assert!(error.contains("labels.csv"), "{error}");
+}
+
+#[test]
+fn the_report_reads_images_from_a_share() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_pets(dir);
+    let share = dir.join("val").display().to_string();
+    let mut cluster = Cluster::new(dir);
+    cluster.start_with("n1", &["--join", "--share", &share]).unwrap();
+    cluster.wait_for_members(1);
+    run_job(&cluster, &share);
+    std::fs::remove_file(dir.join("val/wrong.png")).unwrap();
+    assert_eq!(count_thumbnails(&cluster, "0"), 2);
+}
+
+/// The model has labels that are no true class, and lacks some that are.
+#[test]
+fn the_metrics_match_scikit_learn() {
+    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
+        return skipped("set REFERENCE_PYTHON to a Python with scikit-learn");
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let labels = ["2", "10", "ant", "Bee", "élan", "never predicted", "x", "y", "not sure"];
+    let truths = ["2", "10", "ant", "Bee", "élan", "never predicted", "Ant", ""];
+    let mut rng = Rng::new(1);
+    let mut draw = |count: usize| (rng.next_f32() * count as f32) as usize;
+    let examples = (0..1000).map(|index| {
+        let truth = draw(truths.len());
+        let predicted = if draw(2) == 0 { truth } else { draw(labels.len()) };
+        let predicted = (labels[predicted] != "never predicted").then_some(predicted as u32);
+        Example { file: format!("{index}.png"), truth: truths[truth].into(), predicted }
+    });
+    write_model_and_dataset(dir, &labels, &examples.collect::<Vec<_>>());
+    let cluster = Cluster::with_nodes(dir, 1);
+    cluster.ok("n1", &["upload_data", "val"]);
+    run_job(&cluster, "val");
+    cluster.ok("n1", &["get", "0.csv", "rows.csv"]);
+    let evaluation = cluster.ok("n1", &["--json", "evaluate", "0"]);
+    std::fs::write(dir.join("evaluation.json"), evaluation).unwrap();
+    let script = test_support::root().join("tests/reference/evaluation.py");
+    let files = ["val/labels.csv", "rows.csv", "evaluation.json"].map(|name| dir.join(name));
+    assert!(Command::new(python).arg(script).args(files).status().unwrap().success());
+}

@@ -99,7 +99,7 @@ bench-models: libtorch models ## inference speed, for ONNX files compared with O
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs peers zero-shot cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (large many photographs peers zero-shot cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@tests/bench/resnet18.sh
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
@@ -110,7 +110,7 @@ bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (
 	@tests/bench/resnet18.sh
 	@$(CARGO) run --quiet $(FLAGS) --example bench-network
 
-bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera busy locality traffic), SLOWDOWN= (needs root, tc and cc)
+bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera in-place busy locality traffic), SLOWDOWN= (needs root, tc and cc)
 	@$(CARGO) run --quiet $(FLAGS) --example bench-scale
 
 bench-takeover: build models data ## time to recover after the coordinator of seven nodes fails while jobs run; ROUNDS=, KINDS=

@@ -10,6 +10,7 @@
 //! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
 //! - `large-cache`: one new photograph beside a million cached ones;
 //! - `page`: responsiveness of the sorter page;
+//! - `large`: ten million inputs in one job over a share;
 //! - `many`: a million inputs, and a thousand concurrent jobs.
 //!
 //! `NODES` (default 1), `BATCHES` and `ROUNDS` (default 5) size the comparisons. Both sides read,
@@ -18,6 +19,7 @@
 
 mod baseline;
 mod cache;
+mod large;
 mod many;
 mod peers;
 mod photographs;
@@ -81,6 +83,9 @@ fn main() {
     let files = dir.path().join("files");
     if is_selected("many") {
         many::measure(dir.path());
+    }
+    if is_selected("large") {
+        large::measure(dir.path());
     }
     if is_selected("photographs")
         && let Some(script) = PythonBaseline::find()

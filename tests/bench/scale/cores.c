@@ -5,10 +5,15 @@
  * $SCALE_IMAGE_SECONDS per image in `Run`, and $SCALE_BYTE_SECONDS per byte of a JPEG file.
  *
  * The sleeping threads of all processes register in the file $SCALE_MACHINE, and advance by
- * weighted processor sharing: an ideal version of Linux's scheduler within one control group. */
+ * weighted processor sharing: an ideal version of Linux's scheduler within one control group.
+ *
+ * Reads below a directory named $SCALE_SHARE cost $SCALE_SHARE_BYTE_SECONDS per byte, one after
+ * another on all machines together. */
 #define _GNU_SOURCE
+#undef _FORTIFY_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <math.h>
 #include <pthread.h>
 #include <sched.h>
@@ -20,10 +25,13 @@
 #include <sys/file.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
+#include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
 enum { CALLS_MAX = 64 };
+/* Smaller reads are free, which spares most others the check of their path. */
+enum { SHARE_READ_MIN = 4096 };
 /* Limits of one sleep, in seconds. The upper one keeps `Machine.used` up to date. */
 static const double SLEEP_MIN = 0.0002, SLEEP_MAX = 0.05;
 
@@ -146,6 +154,33 @@ int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
     CPU_ZERO_S(size, set);
     for (int core = 0; core < cores(); core++) CPU_SET_S(core, size, set);
     return 0;
+}
+
+/* Blocks until the share has sent `bytes`, after everything that was requested earlier. */
+static void wait_for_share(size_t bytes) {
+    int queue = open(setting("SCALE_SHARE_QUEUE"), O_RDWR | O_CLOEXEC);
+    struct timespec clock;
+    double free_at;
+    require(flock(queue, LOCK_EX) == 0, "lock the share's queue");
+    require(pread(queue, &free_at, sizeof free_at, 0) == sizeof free_at, "read the share's queue");
+    clock_gettime(CLOCK_MONOTONIC, &clock);
+    double now = clock.tv_sec + clock.tv_nsec / 1e9;
+    free_at = fmax(free_at, now) + bytes * atof(setting("SCALE_SHARE_BYTE_SECONDS"));
+    require(pwrite(queue, &free_at, sizeof free_at, 0) == sizeof free_at, "join the share's queue");
+    close(queue);
+    usleep(1e6 * (free_at - now));
+}
+
+static bool is_on_share(int file) {
+    char link[32], path[PATH_MAX] = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, setting("SCALE_SHARE"));
+}
+
+ssize_t read(int file, void *buffer, size_t size) {
+    ssize_t bytes = syscall(SYS_read, file, buffer, size);
+    if (bytes >= SHARE_READ_MIN && is_on_share(file)) wait_for_share(bytes);
+    return bytes;
 }
 
 /* libjpeg's other functions are found in the real library, on which this one depends. */

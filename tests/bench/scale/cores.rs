@@ -14,7 +14,13 @@ pub const CORES: usize = 8;
 pub const INFERENCE_SECONDS: f64 = 0.170;
 /// Core-seconds to decode one byte of a JPEG file: 55 ms for 4 MB.
 pub const DECODING_SECONDS_PER_BYTE: f64 = 0.055 / 4e6;
+/// The bandwidth of the share, for all machines together.
+pub const SHARE_GIGABITS: f64 = 10.0;
+/// Every directory with this name is on the share.
+pub const SHARE: &str = "simulated-share";
 
+/// The file in which readers queue for the share.
+const SHARE_QUEUE: &str = "share-queue";
 const LIBRARY: &str = "cores.so";
 const JPEG: &str = "libjpeg.so.62";
 const ONNX_RUNTIME: &str = "libonnxruntime.so";
@@ -67,6 +73,7 @@ impl Cores {
         for name in [JPEG, ONNX_RUNTIME] {
             symlink(LIBRARY, dir.path().join(name)).expect("create the link");
         }
+        std::fs::write(dir.path().join(SHARE_QUEUE), 0f64.to_ne_bytes()).expect("write the file");
         let cores = Cores { dir, machines, slowdown };
         for machine in 1..=machines {
             std::fs::write(cores.file(machine), [0; size_of::<Work>()]).expect("write the file");
@@ -87,6 +94,9 @@ impl Cores {
             .env("LD_LIBRARY_PATH", self.dir.path())
             .env("SCALE_ONNXRUNTIME", real_library("ONNXRUNTIME", ONNX_RUNTIME))
             .env("SCALE_MACHINE", self.file(machine))
+            .env("SCALE_SHARE", format!("/{SHARE}/"))
+            .env("SCALE_SHARE_QUEUE", self.dir.path().join(SHARE_QUEUE))
+            .env("SCALE_SHARE_BYTE_SECONDS", (self.slowdown * 8e-9 / SHARE_GIGABITS).to_string())
             .env("SCALE_CORES", CORES.to_string())
             .env("SCALE_IMAGE_SECONDS", (self.slowdown * INFERENCE_SECONDS).to_string())
             .env("SCALE_BYTE_SECONDS", (self.slowdown * DECODING_SECONDS_PER_BYTE).to_string());

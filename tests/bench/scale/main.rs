@@ -1,7 +1,7 @@
 //! `make bench-scale`: whether more machines are faster. It runs the real `node` and `dlc` on up to
 //! 30 simulated machines.
 //!
-//! `PARTS` selects from `camera`, `busy`, `locality` and `traffic`. They are in [`parts`], and the
+//! `PARTS` selects from `camera`, `in-place`, `busy`, `locality` and `traffic`. They are in [`parts`], and the
 //! other modules are the rig.
 
 mod cores;
@@ -12,10 +12,11 @@ mod timeline;
 
 use test_support::namespaces::{is_in_hub, run_in_hub};
 
-use self::cores::{CORES, DECODING_SECONDS_PER_BYTE, INFERENCE_SECONDS};
+use self::cores::{CORES, DECODING_SECONDS_PER_BYTE, INFERENCE_SECONDS, SHARE_GIGABITS};
 
-const PARTS: [(&str, fn()); 4] = [
+const PARTS: [(&str, fn()); 5] = [
     ("camera", parts::camera),
+    ("in-place", parts::in_place),
     ("busy", parts::busy),
     ("locality", parts::locality),
     ("traffic", parts::traffic),
@@ -56,7 +57,7 @@ SIMULATED:
   without loss. Every node has loaded the model before the measurement.
 - Photographs are small JPEG files, padded to their size. Decoding costs {decoding:.0} ms of a core
   per 4 MB, wherever it runs.
-- Disks are in memory.
+- Disks are in memory. So is the share, and all reads from it queue for {SHARE_GIGABITS} Gbit/s.
 Work that is done twice does not count towards throughput or busy cores."
     );
 }

@@ -7,7 +7,7 @@ use dlc_protocol::{Counter, encode};
 use serde_json::Value;
 use test_support::measurements::verdict;
 
-use crate::cores::{CORES, INFERENCE_SECONDS, Work};
+use crate::cores::{CORES, INFERENCE_SECONDS, SHARE, SHARE_GIGABITS, Work};
 use crate::rig::{BATCH, Counters, Hardware, Rig};
 use crate::stand_ins::{EMBEDDER, Photographs, RANKER};
 
@@ -59,6 +59,31 @@ fn camera_rates(machines: usize) -> Rates {
     Rates { steady, overall }
 }
 
+/// Checks that files which are read in place keep the cores busy, until the share is the limit.
+pub fn in_place() {
+    println!("`infer` on photographs of 4 MB below a share of {SHARE_GIGABITS} Gbit/s");
+    let image_seconds = Work::for_photographs(1, CAMERA_BYTES).total();
+    let cores = in_place_cores(Hardware { machines: 5, gigabits: 1.0, slowdown: 1.0 });
+    at_least("busy cores in the steady state, in %", 100.0 * cores / (5 * CORES) as f64, 90.0);
+    let cores = in_place_cores(Hardware { machines: 20, gigabits: 1.0, slowdown: 2.0 });
+    let gigabits = cores / image_seconds * CAMERA_BYTES as f64 * 8e-9;
+    at_least("needed bytes in % of the share's bandwidth", 100.0 * gigabits / SHARE_GIGABITS, 85.0);
+}
+
+/// Returns the number of cores that do needed work in the steady state.
+fn in_place_cores(hardware: Hardware) -> f64 {
+    const IMAGES: usize = 5_000;
+    let rig = Rig::start(hardware);
+    rig.warm_up(RANKER);
+    let photographs = rig.photographs(&format!("{SHARE}/photos"), IMAGES, CAMERA_BYTES);
+    let before = rig.client_machine_bytes();
+    let timeline = rig.infer(RANKER, &photographs.dir.to_string_lossy(), &photographs);
+    let sent = (rig.client_machine_bytes() - before) / (IMAGES as f64 * CAMERA_BYTES as f64);
+    println!("    {IMAGES} images: {timeline}");
+    at_most("bytes that the client's machine sends, in % of the files", 100.0 * sent, 1.0);
+    timeline.steady_cores()
+}
+
 /// Checks that one client keeps a large cluster busy.
 pub fn busy() {
     const MACHINES: usize = 20;
@@ -87,7 +112,7 @@ pub fn locality() {
     let photographs = rig.photographs("photos", IMAGES, Photographs::BYTES_MIN);
     rig.upload(&photographs);
     let before = rig.counters();
-    let timeline = rig.infer(RANKER, &photographs);
+    let timeline = rig.infer(RANKER, "photo.jpg", &photographs);
     let reads = rig.counters().since(&before, Counter::BlobBytesRead) / photographs.bytes as f64;
     println!("    {IMAGES} images in batches of up to {BATCH}: {timeline}");
     at_most("remote reads per input", reads / IMAGES as f64, 0.3);
@@ -128,7 +153,7 @@ pub fn traffic() {
     // The rows of `infer` go into a result file instead of to a client.
     rig.upload(&photographs);
     let before = rig.counters();
-    rig.infer(RANKER, &photographs);
+    rig.infer(RANKER, "photo.jpg", &photographs);
     report_log("labels", &before, &rig.counters());
 }
 

@@ -13,7 +13,7 @@ use test_support::measurements::env_number;
 use test_support::namespaces::{addr, command_in, set_qdisc, start, start_introducer};
 use test_support::{Cluster, dlc_command, executable, in_new_session};
 
-use crate::cores::{CORES, Cores, Work};
+use crate::cores::{CORES, Cores, SHARE, Work};
 use crate::stand_ins::{Photographs, write_models};
 use crate::timeline::Timeline;
 
@@ -67,6 +67,7 @@ impl Rig {
             models: dir.path().join("models"),
         };
         write_models(&cluster.models);
+        std::fs::create_dir(dir.path().join(SHARE)).expect("create the share");
         let megabits = 1000.0 * gigabits / slowdown;
         let start_node = |machine| {
             set_qdisc(machine, &format!("tbf rate {megabits:.0}mbit burst 512kb latency 20ms"));
@@ -75,6 +76,7 @@ impl Rig {
             command.args(["--join", "--name", &name, "--listen", &addr(machine).to_string()]);
             command.args(["--introducer", &cluster.introducer.addr.to_string()]);
             command.arg("--models").arg(&cluster.models);
+            command.arg("--share").arg(dir.path().join(SHARE));
             cores.attach(&mut command, machine);
             let node = start(command, dir.path(), &name);
             (name, node)
@@ -85,7 +87,7 @@ impl Rig {
         Rig { cluster, cores, machines, dir }
     }
 
-    /// Writes `count` photographs of this size, which every machine can read.
+    /// Writes `count` photographs of this size, below the share if `name` begins with it.
     pub fn photographs(&self, name: &str, count: usize, bytes: u64) -> Photographs {
         Photographs::write(self.dir.path().join(name), count, bytes)
     }
@@ -143,15 +145,23 @@ impl Rig {
         self.run(&["upload_data", &dataset.to_string_lossy(), &photographs.count.to_string()]);
     }
 
-    /// Runs `infer` on the uploaded photographs. It returns when the result file is stored.
-    pub fn infer(&self, model: &str, photographs: &Photographs) -> Timeline {
+    /// Runs `infer` on `dataset`, which holds the photographs. It returns when the job has ended.
+    pub fn infer(&self, model: &str, dataset: &str, photographs: &Photographs) -> Timeline {
         let needed = Work::for_photographs(photographs.count, photographs.bytes);
         Timeline::record(&self.cores, needed, || {
-            let job = self.run(&["infer", model, "photo.jpg", &BATCH.to_string()]);
+            let job = self.run(&["infer", model, dataset, &BATCH.to_string()]);
             let mut wait = self.client(&["wait", &job["job"].to_string()]);
             wait.stdout(Stdio::null());
             wait
         })
+    }
+
+    /// Returns the bytes that the client's machine has sent, to others and to itself.
+    pub fn client_machine_bytes(&self) -> f64 {
+        let files = ["lo", "eth0"].map(|it| format!("/sys/class/net/{it}/statistics/tx_bytes"));
+        let output = command_in(self.machines, "cat").args(files).output().expect("start cat");
+        let text = String::from_utf8(output.stdout).expect("two numbers");
+        text.lines().map(|line| line.parse::<f64>().expect("a number")).sum()
     }
 
     /// Returns the current counters of all nodes.

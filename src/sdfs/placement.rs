@@ -133,7 +133,7 @@ impl<'a> Ring<'a> {
         members.map(Member::machine).collect()
     }
 
-    fn is_deprioritized(&self, member: &Member) -> bool {
+    pub(crate) fn is_deprioritized(&self, member: &Member) -> bool {
         member.state == MemberState::Suspect
             || !member.retains_replicas()
             || self.view.should_avoid(member)

@@ -555,17 +555,21 @@ impl Planner {
             .chain(self.transfers.incoming(record.blob.id))
             .collect();
         // With enough replicas this is a move, which only helps if the target machine has none.
+        // The surplus replica must not be the new one, as it would on a deprioritized member.
         let used = ring.machines_of(holders.iter().copied());
         let is_move = used.len() >= desired_replicas(members.view);
         let is_on_unused_machine =
             |server: &ServerId| ring.machines_of([server]).iter().all(|it| !used.contains(it));
+        let is_preferred = |it: &ServerId| {
+            members.view.live_member(it).is_some_and(|it| !ring.is_deprioritized(it))
+        };
         let allowed = |it: &ServerId| {
             let predates_failure =
                 self.failing.get(it).is_none_or(|newest| Some(record.blob.id) <= *newest);
             members.accepts_replicas(it)
                 && predates_failure
                 && !record.replicas.contains(it)
-                && (!is_move || is_on_unused_machine(it))
+                && (!is_move || is_on_unused_machine(it) && is_preferred(it))
         };
         self.select_targets(
             &record.blob,

@@ -144,6 +144,16 @@ fn late_pull_moves_no_other_replica() {
     assert!(leader.targets().is_empty());
 }
 
+/// The new replica would be removed as the surplus one, and pulled again, for ever.
+#[test]
+fn no_replica_moves_to_an_avoided_member() {
+    let mut leader = Leader::new(&[&[0, 1, 2, 3]], &[]);
+    leader.view = view_of_machines(1, &[(0, 0), (1, 1), (2, 2), (3, 2), (4, 4), (5, 4)]);
+    leader.health_mut(5).is_slow = true;
+    assert_eq!(leader.targets(), [4]);
+    assert!(leader.report_missing(4, &[FIRST]).pulls.is_empty());
+}
+
 #[test]
 fn leaving_member_is_only_a_source() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3], &[0]], &[0, 1, 2, 3, 4]);

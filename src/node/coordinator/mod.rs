@@ -256,8 +256,8 @@ impl Coordinator {
         ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
 
-    /// Tells a member which of its unlisted replicas it may delete. Replicas that were requested,
-    /// and the last ones of a blob, are added to the catalog instead.
+    /// Tells a member which of its unlisted replicas it may delete. The last ones of a blob are
+    /// added to the catalog instead.
     fn handle_unlisted(
         &mut self,
         ctx: &mut Context,
@@ -275,7 +275,14 @@ impl Coordinator {
         released.retain(|blob| !self.may_list(&ctx.state, blob));
         // An unapplied entry may list this replica, or remove another one from the replica set.
         if self.replica_changes_applied(ctx) || failpoints::is_active(Failpoint::PrematureRelease) {
-            self.planner.handle_stored(&from, &listed, catalog, view);
+            // Otherwise only a pull, which checks the disk, has a replica listed. An upload that
+            // ends late may have reported one that the member had just deleted.
+            let is_last = |blob: &BlobId| {
+                let record = catalog.record(blob);
+                record.is_some_and(|it| self.planner.readable_holders(it, view).next().is_none())
+            };
+            let last: Vec<BlobId> = listed.iter().copied().filter(is_last).collect();
+            self.planner.handle_stored(&from, &last, catalog, view);
             let may_release = |blob: &BlobId| {
                 catalog.record(blob).is_some_and(|it| self.planner.may_release(&from, it, view))
             };

@@ -67,7 +67,7 @@ fn summarize(JobSummary { info, stats }: JobSummary) -> Result<CommandOutput, Co
     let count = HumanCount(rows);
     let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count} {noun}");
     if info.accuracy.is_some() {
-        text += &format!(", and `evaluate {job}` compares the labels with the true ones");
+        text += &format!("\n`evaluate {job}` compares the labels with the true ones");
     }
     let json = json!({ "job": job, "status": info.status, "count": rows, "errors": errors });
     command_output(text, json)

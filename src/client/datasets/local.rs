@@ -13,7 +13,7 @@ use dlc_source::{FileError, Labels, LabelsError, Root, SourceError, Walk};
 
 use crate::error::{DatasetError, UnusableFile};
 
-/// The local files that [`upload`](super::upload) makes a dataset. There is at least one.
+/// The local files that [`upload`](super::upload()) makes a dataset. There is at least one.
 #[derive(Debug)]
 pub struct LocalDataset {
     /// The dataset's name.

@@ -280,7 +280,7 @@ pub enum JobError {
     )]
     NotEnded(JobId),
     /// The job never existed, or its results were deleted.
-    #[error("no job {0} has results: `job_info` lists the jobs, and `ls` their result files")]
+    #[error("there is no job {0}, or its results were deleted: `ls` lists the result files")]
     NoResults(JobId),
     /// The coordinator cannot store the job's last rows, or read their names.
     #[error(

@@ -384,6 +384,19 @@ impl Catalog {
         self.remove_versions(&old);
     }
 
+    /// Drops the oldest versions of `name` for as long as they are `obsolete`, which leaves no gap.
+    /// Returns whether that has deleted the file.
+    pub(crate) fn drop_obsolete(&mut self, name: &FileName, obsolete: &BTreeSet<BlobId>) -> bool {
+        let Some(file) = self.files.get_mut(name) else {
+            return false;
+        };
+        let count = file.versions.iter().take_while(|blob| obsolete.contains(blob)).count();
+        let old: Vec<BlobId> = file.versions.drain(..count).collect();
+        let is_deleted = count > 0 && file.versions.is_empty();
+        self.remove_versions(&old);
+        is_deleted
+    }
+
     fn remove_record(&mut self, blob: BlobId) {
         let removed = self.blobs.remove(&blob);
         self.bytes -= removed.map_or(0, |record| record.blob.bytes);

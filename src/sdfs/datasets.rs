@@ -13,7 +13,6 @@ use dlc_protocol::datasets::{
 };
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::scheduler::TEXT_MAX;
-use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{BlobId, FileName, FileRole, RequestId};
 use serde::{Deserialize, Serialize};
 
@@ -246,7 +245,8 @@ impl Datasets {
         Some(count)
     }
 
-    /// Returns the files that `delete --dataset` deletes if `pattern` names no dataset.
+    /// Returns the files that `delete --dataset` deletes if `pattern` names no dataset. Job results
+    /// never match.
     ///
     /// # Errors
     /// Nothing matches, or a file of a dataset does: deleting `val` twice must not hit `val_hard`.
@@ -255,8 +255,7 @@ impl Datasets {
         catalog: &Catalog,
         pattern: &FileName,
     ) -> Result<Vec<FileName>, Refusal> {
-        let matching = || catalog.matching_after(pattern.as_str(), None).map(|it| &it.blob);
-        let blobs: BTreeSet<BlobId> = matching().map(|blob| blob.id).collect();
+        let blobs = BTreeSet::from_iter(catalog.matching(pattern.as_str()));
         if blobs.is_empty() {
             return Err(Refusal::EmptyDataset(pattern.to_string()));
         }
@@ -265,7 +264,8 @@ impl Datasets {
             let pattern = pattern.clone();
             return Err(DatasetRefusal::PatternOverlaps { pattern, dataset: name.clone() }.into());
         }
-        Ok(matching().map(|blob| blob.name.clone()).collect())
+        let records = blobs.iter().filter_map(|blob| catalog.record(blob));
+        Ok(records.map(|record| record.blob.name.clone()).collect())
     }
 
     /// Checks the datasets against the catalog, for tests and the simulator.
@@ -283,8 +283,8 @@ impl Datasets {
         }
     }
 
-    /// Deletes each file whose newest version is `obsolete` and belongs to no dataset or draft.
-    /// Returns their number.
+    /// Deletes the `obsolete` versions that belong to no dataset or draft, unless they follow a
+    /// version that stays. Returns the number of files that have none left.
     fn delete_files(&self, catalog: &mut Catalog, mut obsolete: BTreeSet<BlobId>) -> usize {
         for blob in self.all().flat_map(|(_, dataset)| &dataset.blobs) {
             if obsolete.is_empty() {
@@ -292,14 +292,9 @@ impl Datasets {
             }
             obsolete.remove(blob);
         }
-        let name_if_newest = |blob: &BlobId| {
-            let newest = &catalog.newest(&catalog.record(blob)?.blob.name)?.blob;
-            (newest.id == *blob).then(|| newest.name.clone())
-        };
-        let names: Vec<FileName> = obsolete.iter().filter_map(name_if_newest).collect();
-        let count = names.len();
-        catalog.apply(&CatalogCommand::Delete(names));
-        count
+        let name = |blob: &BlobId| Some(catalog.record(blob)?.blob.name.clone());
+        let names: Vec<FileName> = obsolete.iter().filter_map(name).collect();
+        names.iter().filter(|name| catalog.drop_obsolete(name, &obsolete)).count()
     }
 
     /// Iterates over the complete datasets, and then the drafts.

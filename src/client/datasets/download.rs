@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_protocol::datasets::DatasetFile;
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
-use dlc_protocol::types::FileName;
+use dlc_protocol::types::{FileName, FileRole};
 use dlc_source::LABELS_FILE;
 use dlc_util::atomic_file;
 use indicatif::ProgressBar;
@@ -44,8 +44,12 @@ pub fn download(
     bar: &ProgressBar,
 ) -> Result<LabelsFile, ClientError> {
     let mut labels = LabelTable::new();
+    let mut count = 0;
     let mut page = Cursor::Start.read(client, dataset)?;
     while !page.files.is_empty() {
+        // The stored form of a job's results is no table.
+        page.files.retain(|it| it.located.file.blob.name.role() == FileRole::User);
+        count += page.files.len();
         bar.inc_length(page.files.len() as u64);
         for file in &page.files {
             let name = &file.located.file.blob.name;
@@ -53,6 +57,9 @@ pub fn download(
         }
         let next = download_page(client, dataset, directory, page, bar)?;
         page = next.read(client, dataset)?;
+    }
+    if count == 0 {
+        return Err(DatasetError::OnlyResults(dataset.into()).into());
     }
     labels.save(directory)
 }

@@ -133,11 +133,13 @@ fn last_component(directory: &Path) -> OsString {
     name(directory).or_else(|| name(&directory.canonicalize().ok()?)).unwrap_or_default()
 }
 
-/// Rejects the names that `infer` would take for a directory or an address.
+/// Rejects the names that `infer` would take for a directory or an address, and those of jobs.
 fn parse_name(text: &OsStr) -> Result<FileName, DatasetError> {
     let name = text.to_str().map(|name| name.trim_end_matches('/'));
     let name = name.filter(|name| !name.starts_with('/') && !name.contains("://"));
+    let name = name.filter(|name| name.split('/').all(|part| !matches!(part, "." | "..")));
     let name = name.and_then(|name| FileName::new(name).ok());
+    let name = name.filter(|name| name.role() == FileRole::User);
     name.ok_or_else(|| DatasetError::InvalidName(text.into()))
 }
 
@@ -210,7 +212,7 @@ mod tests {
         assert_eq!(select("a.png", None, 9).unwrap(), ["a.png=", "a2.png=two", "a10.png="]);
         assert_eq!(select("a.png", Some("set/"), 2).unwrap(), ["set/a.png=", "set/a2.png=two"]);
         assert!(select("rose.png", None, 9).unwrap_err().contains("rose*.png"));
-        for name in ["", "/data", "s3://bucket", "a\nb"] {
+        for name in ["", "/data", "s3://bucket", "a\nb", "../up", "0.csv"] {
             assert!(select("a.png", Some(name), 9).unwrap_err().contains("--name"), "{name}");
         }
     }

@@ -46,7 +46,7 @@ pub enum DatasetError {
     /// The given or the default name cannot be used.
     #[error(
         "{0:?} cannot be the name of a dataset: give --name with up to 1,024 bytes of UTF-8, \
-         without control characters, a leading slash or ://"
+         without control characters, a leading slash, `..` or ://, and unlike NUMBER.csv"
     )]
     InvalidName(OsString),
     /// Some of the selected files cannot be stored.
@@ -64,6 +64,9 @@ pub enum DatasetError {
     /// This dataset changed between two pages of its file list.
     #[error("dataset {0:?} was replaced or deleted while it was read: run the command again")]
     Replaced(String),
+    /// This pattern matches no file of a user.
+    #[error("{0:?} matches only the results of jobs: `results JOB FILE` downloads those")]
+    OnlyResults(String),
     /// The destination cannot be created.
     #[error("cannot create the directory {path}: {cause}")]
     CreateDirectory {

@@ -142,3 +142,25 @@ fn a_deletion_spares_the_files_of_other_datasets() {
     assert_eq!(matching("f"), Err(overlap.into()));
     assert_eq!(matching("f4"), Ok(vec![name("f4")]));
 }
+
+#[test]
+fn a_deletion_spares_versions_that_the_dataset_did_not_upload() {
+    let mut state = state();
+    state.put("f0", 10);
+    state.upload("d", 1, &[10, 1]);
+    state.put("f1", 11);
+    assert_eq!(state.upload("d", 2, &[11]), 0);
+    assert!(state.catalog.record(&blob(1, 0)).is_some(), "the user has put this version");
+    state.datasets.delete(&mut state.catalog, "d");
+    assert_eq!(state.files(), ["f0", "f2", "f3", "f4", "f5"]);
+    state.catalog.check_invariants();
+}
+
+#[test]
+fn a_pattern_to_delete_matches_no_job_results() {
+    let mut state = state();
+    state.put("10.csv", 10);
+    state.put("1a.csv", 11);
+    let matching = state.datasets.files_to_delete(&state.catalog, &name("1.csv"));
+    assert_eq!(matching, Ok(vec![name("1a.csv")]));
+}

@@ -90,8 +90,9 @@ pub struct Source {
 pub enum Access {
     /// The node has the directory that the witnesses describe.
     Ready,
-    /// The root is a readable directory with entries, and there are no witnesses yet.
-    Listable,
+    /// The root is a readable directory with entries, and there are no witnesses yet. Nodes that
+    /// have the same directory report the same fingerprint.
+    Listable(Digest),
     /// The root is not below one of the node's shares.
     NotShared,
     /// The root is missing, unreadable or empty, or is another directory than the listed one.

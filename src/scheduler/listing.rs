@@ -2,6 +2,7 @@
 //!
 //! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::listing`].
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use dlc_protocol::listing::{
     Access, ListRequest, ListedPage, PAGE_INPUTS_MAX, WITNESSES_MAX, is_below,
 };
 use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs, Listing};
@@ -20,6 +21,8 @@ use crate::{Scheduler, SchedulerOutput, WorkerRecord};
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new leader waits to learn the shares of all members.
 const SHARES_GRACE: Duration = Duration::from_secs(2);
+/// How long the first page waits for nodes that share the directory to check it.
+const CHECK_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of nodes whose reasons are named.
 const REASONS_MAX: usize = 3;
 
@@ -32,6 +35,8 @@ pub(crate) struct Lister {
     node: Option<NodeId>,
     /// When to ask again. An attempt runs while its page is being stored.
     pub(crate) next: NextAttempt,
+    /// When the [`CHECK_GRACE`] ends.
+    grace_end: Option<Time>,
 }
 
 impl Lister {
@@ -47,10 +52,18 @@ impl Lister {
         if !self.next.is_due(now, timer) {
             return None;
         }
-        let needed = if listing.pages.is_empty() { Access::Listable } else { Access::Ready };
-        let capable = nodes.iter().filter(|(_, node)| node.access(job.id) == Some(&needed));
-        let node =
-            capable.map(|(name, _)| name).min_by_key(|name| Some(*name) != self.node.as_ref());
+        let is_unchecked = |node: &WorkerRecord| {
+            node.access(job.id).is_none() && node.shares(&listing.source.root)
+        };
+        let grace_end = *self.grace_end.get_or_insert(now + CHECK_GRACE);
+        if listing.pages.is_empty()
+            && nodes.values().any(is_unchecked)
+            && !timer.has_passed(now, grace_end)
+        {
+            return None;
+        }
+        let capable = capable_nodes(job.id, listing, nodes).into_iter();
+        let node = capable.min_by_key(|name| Some(*name) != self.node.as_ref());
         let output = match node {
             Some(node) => {
                 SchedulerOutput::List(self.node.insert(node.clone()).clone(), request(job, listing))
@@ -65,6 +78,23 @@ impl Lister {
         self.next.is_due(now, timer);
         Some(output)
     }
+}
+
+/// Returns the nodes that may list the next page. The first page defines the job's directory, so it
+/// is left to the largest group that agrees on a fingerprint: the others have a wrong mount.
+fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a NodeId> {
+    let mut groups: BTreeMap<Option<Digest>, Vec<&NodeId>> = BTreeMap::new();
+    for (name, node) in nodes {
+        let fingerprint = match node.access(job) {
+            Some(Access::Listable(fingerprint)) if listing.pages.is_empty() => Some(*fingerprint),
+            Some(Access::Ready) if !listing.pages.is_empty() => None,
+            _ => continue,
+        };
+        groups.entry(fingerprint).or_default().push(name);
+    }
+    // The names break a tie, so that jobs over the same mounts choose alike.
+    let largest = groups.into_values().min_by_key(|group| (Reverse(group.len()), group[0]));
+    largest.unwrap_or_default()
 }
 
 fn request(job: &Job, listing: &Listing) -> ListRequest {
@@ -96,11 +126,15 @@ impl WorkerRecord {
         self.status.as_ref()?.sources.get(&job)
     }
 
+    fn shares(&self, root: &str) -> bool {
+        self.status.iter().flat_map(|status| &status.shares).any(|share| is_below(root, share))
+    }
+
     /// Returns why the node cannot read the directory of `job`, although it shares it.
     pub(crate) fn source_problem(&self, job: JobId) -> Option<&str> {
         match self.access(job)? {
             Access::Unusable(reason) | Access::Unavailable(reason) => Some(reason),
-            Access::Ready | Access::Listable | Access::NotShared => None,
+            Access::Ready | Access::Listable(_) | Access::NotShared => None,
         }
     }
 }
@@ -109,8 +143,7 @@ impl Scheduler {
     /// Returns whether `root` is below the share of a member, or `None` if a member that has not
     /// reported to this new leader yet may share it.
     pub fn is_shared(&self, now: Time, root: &str) -> Option<bool> {
-        let mut shares = self.statuses().flat_map(|(_, status)| &status.shares);
-        let is_shared = shares.any(|share| is_below(root, share));
+        let is_shared = self.nodes.values().any(|node| node.shares(root));
         let is_certain = self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now;
         (is_shared || is_certain).then_some(is_shared)
     }
@@ -119,7 +152,7 @@ impl Scheduler {
     pub(crate) fn explain_wait(&self, job: &Job) -> Option<String> {
         let listing = job.inputs.listing().filter(|_| !job.is_final())?;
         let may_read = |node: &WorkerRecord| {
-            matches!(node.access(job.id), None | Some(Access::Ready | Access::Listable))
+            matches!(node.access(job.id), None | Some(Access::Ready | Access::Listable(_)))
         };
         (!self.nodes.values().any(may_read)).then(|| describe_nodes(job.id, listing, &self.nodes))
     }

@@ -58,7 +58,7 @@ pub(crate) struct Timer(pub(crate) Option<Time>);
 
 impl Timer {
     /// Returns whether `at` has passed, and otherwise fires no later than that.
-    fn has_passed(&mut self, now: Time, at: Time) -> bool {
+    pub(crate) fn has_passed(&mut self, now: Time, at: Time) -> bool {
         if now < at {
             self.0 = Some(self.0.map_or(at, |earlier| earlier.min(at)));
         }

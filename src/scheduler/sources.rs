@@ -63,7 +63,9 @@ impl Sources {
             let record = self.records.entry(job.id).or_default();
             if !self.shares.iter().any(|share| is_below(&source.root, share)) {
                 record.access = Some(Access::NotShared);
-            } else if source.witnesses.is_some() && record.access == Some(Access::Listable) {
+            } else if source.witnesses.is_some()
+                && matches!(record.access, Some(Access::Listable(_)))
+            {
                 // Work can start as soon as the witnesses are checked.
                 record.checked_at = None;
             }

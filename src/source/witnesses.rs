@@ -6,27 +6,50 @@ use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, RootError, SourceError};
 use crate::root::Root;
+use crate::walk::{Entry, Walk};
 
 /// Only this many bytes of a witness are hashed.
 const HASHED_BYTES_MAX: u64 = 16 << 20;
+
+/// The number of entries in a [`fingerprint`]. Every node examines them before a job can start.
+const FINGERPRINT_ENTRIES: usize = 200;
+
+/// Hashes the paths, sizes and times of the first inputs, and the content of one. Before there are
+/// witnesses, this shows which nodes have the same directory.
+///
+/// # Errors
+/// The failure of the root.
+pub fn fingerprint(root: Root) -> Result<Digest, RootError> {
+    let mut walk = Walk::new(root, None)?;
+    let mut files = Vec::new();
+    for entry in walk.by_ref().take(FINGERPRINT_ENTRIES) {
+        let Entry { path, stamp } = entry?;
+        files.push(ListedFile { path, truth: None, stamp: stamp.map_err(|it| it.to_string()) });
+    }
+    let witness = first_witness(walk.root(), &files)?;
+    Ok(Digest::of(&dlc_protocol::encode(&(files, witness))))
+}
 
 /// Hashes some files that are spread over `files`.
 pub(crate) fn choose(root: &Root, files: &[ListedFile]) -> Result<Vec<Witness>, RootError> {
     let mut witnesses = Vec::new();
     for part in files.chunks(files.len().div_ceil(WITNESSES_MAX).max(1)) {
-        for ListedFile { path, stamp, .. } in part {
-            let Ok(stamp @ FileStamp { bytes: 1.., .. }) = *stamp else { continue };
-            match hash(root, path, stamp) {
-                Ok(digest) => {
-                    witnesses.push(Witness { path: path.clone(), stamp, digest });
-                    break;
-                }
-                Err(SourceError::File(_)) => {}
-                Err(SourceError::Root(error)) => return Err(error),
-            }
-        }
+        witnesses.extend(first_witness(root, part)?);
     }
     Ok(witnesses)
+}
+
+/// Hashes the first of `files` that is readable and not empty.
+fn first_witness(root: &Root, files: &[ListedFile]) -> Result<Option<Witness>, RootError> {
+    for ListedFile { path, stamp, .. } in files {
+        let Ok(stamp @ FileStamp { bytes: 1.., .. }) = *stamp else { continue };
+        match hash(root, path, stamp) {
+            Ok(digest) => return Ok(Some(Witness { path: path.clone(), stamp, digest })),
+            Err(SourceError::File(_)) => {}
+            Err(SourceError::Root(error)) => return Err(error),
+        }
+    }
+    Ok(None)
 }
 
 /// Checks that `root` is the directory that the `witnesses` come from.

@@ -133,7 +133,10 @@ impl Sim {
 
     pub fn check_source(&mut self, id: HostId, job: JobId, source: &Source) {
         let (delay, fault) = self.use_mount(id);
-        let healthy = if source.witnesses.is_some() { Access::Ready } else { Access::Listable };
+        let healthy = match source.witnesses {
+            Some(_) => Access::Ready,
+            None => Access::Listable(Digest::of(source.root.as_bytes())),
+        };
         let event = NodeEvent::SourceChecked { job, access: fault.unwrap_or(healthy) };
         self.after_in_process(delay, self.boot_id(id), move |sim| sim.handle_node(id, event));
     }

@@ -156,7 +156,7 @@ impl JobSource {
         root.check()?;
         let access = match witnesses {
             Some(witnesses) => self.verify(&root, witnesses).map(|()| Access::Ready)?,
-            None => Access::Listable,
+            None => Access::Listable(witnesses::fingerprint(self.open()?)?),
         };
         let fault = self.state.lock().fault.clone();
         if let Some(fault) = fault {

@@ -10,7 +10,7 @@ use dlc_protocol::scheduler::{
     Accuracy, JobCommand, JobControl, LoggedSegment, Outcome, OutputKind, WorkerStatus,
 };
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{JobId, WallTime};
+use dlc_protocol::types::{Digest, JobId, WallTime};
 use test_fixtures::{inputs, model};
 
 use super::{Leader, NO_INPUTS, prediction};
@@ -164,7 +164,7 @@ fn a_job_stops_while_its_segments_cannot_be_stored() {
 #[test]
 fn another_node_resumes_a_listing_and_work_starts_with_the_first_page() {
     let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "ab", 1);
-    leader.report_access('a', Access::Listable);
+    leader.report_access('a', Access::Listable(Digest::of(b"")));
     let (_, first_request) = leader.take_list_request();
     let first = page(&["x", "y"], false);
     leader.send_page(&first_request, &first);
@@ -197,8 +197,25 @@ fn a_job_fails_if_every_node_that_shares_its_directory_finds_it_unusable() {
 #[test]
 fn a_job_fails_if_its_directory_has_no_images() {
     let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "a", 1);
-    leader.report_access('a', Access::Listable);
+    leader.report_access('a', Access::Listable(Digest::of(b"")));
     let (_, request) = leader.take_list_request();
     leader.send_page(&request, &page(&[], true));
     assert!(leader.fail().contains("no images below /data"));
+}
+
+#[test]
+fn the_first_page_comes_from_the_directory_that_most_nodes_have() {
+    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "abc", 1);
+    let mut report = |name, content: Option<&str>| {
+        let access = content.map(|it| (JOB, Access::Listable(Digest::of(it.as_bytes()))));
+        let sources = access.into_iter().collect();
+        let status = WorkerStatus { sources, shares: vec!["/data".into()], ..leader.status(0) };
+        leader.report(name, status, None);
+    };
+    "abc".chars().for_each(|name| report(name, None));
+    report('a', Some("wrong"));
+    report('b', Some("right"));
+    report('c', Some("right"));
+    assert_eq!(leader.take_list_request().0, "b");
+    assert_eq!(leader.file_outputs, []);
 }

@@ -26,9 +26,11 @@ pub enum LabelsError {
     /// Its header lacks this column.
     #[error("cannot use {LABELS_FILE}, which has no column {0:?}: its header must be file,label")]
     MissingColumn(&'static str),
-    /// The label on this line is not UTF-8, or is too long.
+    /// The label on this line is not UTF-8, is too long, or has a line break, as after an unclosed
+    /// quote.
     #[error(
-        "cannot use {LABELS_FILE}: the label on line {0} must be UTF-8 of at most {TEXT_MAX} bytes"
+        "cannot use {LABELS_FILE}: the label on line {0} must be one line of UTF-8, of at most \
+         {TEXT_MAX} bytes"
     )]
     InvalidLabel(u64),
     /// A file has two different labels.
@@ -112,7 +114,7 @@ impl Labels {
             let line = record.position().map_or(0, csv::Position::line);
             let file = &record[file_column];
             let label = str::from_utf8(&record[label_column]).ok().map(str::trim);
-            let label = label.filter(|label| label.len() <= TEXT_MAX);
+            let label = label.filter(|label| label.len() <= TEXT_MAX && !label.contains('\n'));
             let label = label.ok_or(LabelsError::InvalidLabel(line))?;
             if label.is_empty() || file.is_empty() {
                 continue;

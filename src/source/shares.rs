@@ -143,6 +143,9 @@ fn resolve_in_time(shares: &[String]) -> Vec<(PathBuf, PathBuf)> {
         let sender = sender.clone();
         // Without a thread, the share is treated like one that hangs.
         let _ = std::thread::Builder::new().name("share".into()).spawn(move || {
+            if !share.is_dir() {
+                log::warn!("the share {} is not a directory: is it mounted?", share.display());
+            }
             let real = resolve(&share);
             let _ = sender.send((share, real));
         });

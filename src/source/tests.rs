@@ -92,6 +92,7 @@ fn links_are_followed_once_and_never_silently_lost() {
         ("root/alias", "share/root/real"),
         ("root/broken", "nowhere"),
         ("root/broken.png", "nowhere"),
+        ("root/broken.txt", "nowhere"),
         ("root/escape", "secret"),
         ("root/escape.png", "secret/d.png"),
         ("root/file.png", "second/c.png"),
@@ -105,6 +106,7 @@ fn links_are_followed_once_and_never_silently_lost() {
         tree.link(&format!("share/{path}"), target);
     }
     let mut expected = [
+        "broken Missing",
         "broken.png Missing",
         "escape LeavesShares",
         "escape.png LeavesShares",
@@ -117,9 +119,9 @@ fn links_are_followed_once_and_never_silently_lost() {
         "two/nested NestedLink",
     ];
     assert_eq!(walk(tree.root("share/root"), None), expected);
-    assert_eq!(walk(tree.root("share/root"), Some("one/b.png")), expected[6..]);
-    expected[1] = "escape/d.png";
-    expected[2] = "escape.png";
+    assert_eq!(walk(tree.root("share/root"), Some("one/b.png")), expected[7..]);
+    expected[2] = "escape/d.png";
+    expected[3] = "escape.png";
     assert_eq!(walk(Root::local(&tree.at("share/root")).unwrap(), None), expected);
 }
 
@@ -241,4 +243,13 @@ fn witnesses_tolerate_changed_files_but_not_another_directory() {
     assert_eq!(reason(), "matches");
     fs::remove_file(tree.at("share/a.png")).unwrap();
     assert_eq!(reason(), "is missing");
+}
+
+#[test]
+fn a_fingerprint_tells_another_directory_from_the_same_one() {
+    let tree = Tree::with_images(&["share/a/1.png", "share/b/1.png", "share/b/2.png"]);
+    tree.link("share/same", "share/a");
+    let fingerprint = |path| witnesses::fingerprint(tree.root(path)).unwrap();
+    assert_eq!(fingerprint("share/a"), fingerprint("share/same"));
+    assert_ne!(fingerprint("share/a"), fingerprint("share/b"));
 }

@@ -42,8 +42,8 @@ pub struct Entry {
 /// - A link to a directory is followed, unless its target is listed under its real name, or is an
 ///   ancestor. Inside a linked directory no further such link is followed, so the number of inputs
 ///   cannot grow exponentially.
-/// - What cannot be examined is an entry with an error. A broken link is one only if it has the
-///   extension of an image.
+/// - What cannot be examined is an entry with an error. A broken link is one if it has the extension
+///   of an image, or none: it may lead to a directory that is not mounted.
 ///
 /// An item is an error if the root fails, vanishes or is replaced, and is then the last one.
 pub struct Walk {
@@ -71,6 +71,19 @@ struct Child {
     name: Box<[u8]>,
     /// Some file systems report every type as unknown.
     file_type: FileType,
+}
+
+impl Child {
+    /// Returns whether images may be lost if it cannot be examined.
+    fn may_hold_images(&self) -> bool {
+        let name = as_path(&self.name);
+        let may_be_directory = match self.file_type {
+            FileType::Directory => true,
+            FileType::Symlink => name.extension().is_none(),
+            _ => false,
+        };
+        may_be_directory || has_image_extension(name)
+    }
 }
 
 enum Visit {
@@ -146,8 +159,7 @@ impl Walk {
                 }
                 Ok(Visit::File(stamp)) => Ok(stamp),
                 Err(SourceError::File(FileError::Missing | FileError::NotRegular))
-                    if child.file_type != FileType::Directory
-                        && !has_image_extension(as_path(&child.name)) =>
+                    if !child.may_hold_images() =>
                 {
                     continue;
                 }

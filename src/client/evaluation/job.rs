@@ -8,6 +8,8 @@ use dlc_model::manifest::NOT_SURE;
 use dlc_protocol::results::{FileLocation, ResultSummary, Row};
 use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::{FileName, JobId, ModelName};
+use dlc_source::{Labels, LabelsError, Root};
+use dlc_util::progress;
 use unicode_normalization::UnicodeNormalization as _;
 
 use super::{Evaluation, Evaluator, Prediction};
@@ -42,13 +44,23 @@ pub enum EvaluationError {
          rows. They come from `labels.csv` in the dataset's directory (columns `file` and \
          `label`), or else from the names of its subdirectories. A job keeps the labels that it \
          began with: add them, upload the dataset again unless it is read in place, and run \
-         `infer` again"
+         `infer` again. A `labels.csv` that is malformed or names other paths is ignored"
     )]
     NoTruth {
         /// The job.
         job: JobId,
         /// Its dataset.
         dataset: String,
+    },
+    /// No row has a true label, and this machine can see why.
+    #[error("job {job} has no true labels: {cause}. Correct it in {root}, and run `infer` again")]
+    UnusableLabels {
+        /// The job.
+        job: JobId,
+        /// The directory that it read in place.
+        root: String,
+        /// What is wrong with the labels there.
+        cause: LabelsError,
     },
 }
 
@@ -77,9 +89,21 @@ pub fn evaluate(
     }
     let evaluation = evaluator.finish();
     if evaluation.classes.is_empty() {
-        return Err(EvaluationError::NoTruth { job, dataset: summary.dataset.clone() }.into());
+        return Err(explain_missing_truth(summary).into());
     }
     Ok(evaluation)
+}
+
+fn explain_missing_truth(summary: &ResultSummary) -> EvaluationError {
+    let job = summary.job;
+    if let FileLocation::Shared(root) = &summary.location {
+        let path = Path::new(root);
+        let _watch = progress::watch(path);
+        if let Ok(Err(cause)) = Root::local(path).map(|root| Labels::load(&root)) {
+            return EvaluationError::UnusableLabels { job, root: root.clone(), cause };
+        }
+    }
+    EvaluationError::NoTruth { job, dataset: summary.dataset.clone() }
 }
 
 fn prediction(outcome: &Outcome) -> Prediction<'_> {

@@ -27,7 +27,7 @@ use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::terminal::{notice, print, sanitize};
-use dlc_util::{atomic_file, signals};
+use dlc_util::{atomic_file, progress, signals};
 
 /// Timeout for connecting to a node on this machine.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,15 +58,7 @@ fn main() -> ExitCode {
         // Needs neither a key nor a node.
         return finish(Ok(run::help(text)), arguments.json);
     }
-    // On exit, remove partial downloads. The nodes abort partial uploads on their own.
-    let on_interrupt = |_| {
-        if signals::interrupt() {
-            return;
-        }
-        atomic_file::remove_unfinished();
-        std::process::exit(130);
-    };
-    if let Err(error) = signals::on_signals(on_interrupt) {
+    if let Err(error) = signals::on_signals(|_| handle_signal()) {
         return fail(1, &format!("cannot handle signals: {error}"));
     }
     if let Command::Classify(classify) = &arguments.command
@@ -113,6 +105,22 @@ fn main() -> ExitCode {
         return fail(1, reason);
     }
     finish(result, arguments.json)
+}
+
+/// Cancels the running command, or exits if it cannot be cancelled or is stuck in a file access.
+fn handle_signal() {
+    // The nodes abort partial uploads on their own.
+    let exit = || {
+        atomic_file::remove_unfinished();
+        std::process::exit(130)
+    };
+    if !signals::interrupt() {
+        exit();
+    }
+    std::thread::spawn(move || {
+        progress::wait_for_stall();
+        exit()
+    });
 }
 
 /// Prints the command's output or error, and returns the exit code.

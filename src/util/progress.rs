@@ -11,7 +11,7 @@ use indicatif::{
     HumanBytes, HumanDuration, ProgressBar, ProgressFinish, ProgressState, ProgressStyle,
 };
 
-pub use self::watchdog::{WatchGuard, notice, suspend, watch};
+pub use self::watchdog::{WatchGuard, notice, suspend, wait_for_stall, watch};
 
 const LARGE_FILE_BYTES: u64 = 8 << 20;
 

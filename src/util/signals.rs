@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use signal_hook::consts::{SIGHUP, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::signal_name;
 
@@ -17,10 +17,15 @@ static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 /// Calls `handle` with the signal's name for every `SIGINT`, `SIGTERM` and `SIGHUP`. `SIGHUP` stays
 /// ignored under `nohup`.
 ///
+/// Afterwards the calling thread and its new threads block these signals. The kernel would otherwise
+/// deliver one to a thread that waits for a hanging mount, where no handler runs.
+///
 /// # Errors
 ///
 /// Fails if a handler cannot be installed or its thread cannot be spawned.
 pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::Result<()> {
+    // A process inherits the mask of the thread that has started it.
+    change_mask(libc::SIG_UNBLOCK);
     let handle = Arc::new(handle);
     let on_interrupt = handle.clone();
     ctrlc::set_handler(move || on_interrupt("SIGINT")).map_err(io::Error::other)?;
@@ -29,7 +34,22 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
         signals.add_signal(SIGHUP)?;
     }
     let run = move || signals.forever().filter_map(signal_name).for_each(&*handle);
-    std::thread::Builder::new().name("signals".into()).spawn(run).map(drop)
+    std::thread::Builder::new().name("signals".into()).spawn(run)?;
+    change_mask(libc::SIG_BLOCK);
+    Ok(())
+}
+
+/// Blocks or unblocks the handled signals on the calling thread.
+fn change_mask(how: i32) {
+    // SAFETY: `sigemptyset` initializes the set, and the calls retain no pointers.
+    unsafe {
+        let mut set = std::mem::zeroed();
+        libc::sigemptyset(&mut set);
+        for signal in [SIGINT, SIGTERM, SIGHUP] {
+            libc::sigaddset(&mut set, signal);
+        }
+        libc::pthread_sigmask(how, &set, std::ptr::null_mut());
+    }
 }
 
 /// Returns whether this process inherited `signal` as ignored. Returns `false` without `/proc`.

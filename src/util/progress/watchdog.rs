@@ -98,6 +98,14 @@ pub fn watch(path: &Path) -> WatchGuard {
     WatchGuard(id)
 }
 
+/// Blocks until an access under [`watch`] has taken a second. Cooperative cancellation cannot end a
+/// command that is stuck there.
+pub fn wait_for_stall() {
+    while !ACCESSES.lock().values().any(|access| access.started.elapsed() >= TICK) {
+        std::thread::sleep(TICK / 10);
+    }
+}
+
 /// Removes the current bar from the terminal while `print` runs. Calls must not be nested.
 pub fn suspend<T>(print: impl FnOnce() -> T) -> T {
     let bar = DRAWN.lock().iter().rev().find_map(WeakProgressBar::upgrade);

@@ -13,9 +13,10 @@ pub const EMBEDDING_DIMENSIONS_MAX: usize = EMBEDDING_BYTES_MAX / size_of::<i16>
 /// Scales an embedding to unit L2 norm, as [`quantize_embedding`] and linear heads expect. A zero
 /// vector is left unchanged.
 pub fn normalize(embedding: &mut [f32]) {
-    let norm = embedding.iter().map(|value| value * value).sum::<f32>().sqrt();
-    let norm = norm.max(f32::MIN_POSITIVE);
-    embedding.iter_mut().for_each(|value| *value /= norm);
+    // The squares of very large or small values do not fit `f32`.
+    let norm = embedding.iter().map(|value| f64::from(*value).powi(2)).sum::<f64>().sqrt();
+    let norm = norm.max(f64::MIN_POSITIVE);
+    embedding.iter_mut().for_each(|value| *value = (f64::from(*value) / norm) as f32);
 }
 
 /// Quantizes a normalized embedding to little-endian 16-bit integers.
@@ -64,6 +65,15 @@ pub fn rank(probabilities: &[f32]) -> Option<Vec<(usize, f32)>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn normalization_works_at_any_scale() {
+        for scale in [2f32.powi(-100), 1.0, 2f32.powi(100)] {
+            let mut embedding = [3.0 * scale, -4.0 * scale];
+            normalize(&mut embedding);
+            assert_eq!(embedding, [0.6, -0.8]);
+        }
+    }
 
     #[test]
     fn rank_sorts_by_probability_and_rejects_non_finite_values() {

@@ -96,7 +96,8 @@ impl AtomicFile {
         let is_link = std::fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink());
         let path = match std::fs::canonicalize(path) {
             Ok(target) if is_link => target,
-            Err(_) if is_link => {
+            // A link to a pipe, such as `/dev/stdout`, has no canonical path.
+            Err(_) if is_link && !path.exists() => {
                 return Err(WriteError::DanglingLink(path.into()));
             }
             _ => path.into(),

@@ -167,9 +167,8 @@ fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, Split)>, Examples
     }
     if let stray @ 1.. = paths.iter().filter(|path| path.is_file()).count() {
         let directory = directory.display();
-        notice(&format!(
-            "{directory}: {stray} files outside the class subdirectories are not used"
-        ));
+        let noun = if stray == 1 { "file" } else { "files" };
+        notice(&format!("{directory}: skipped {stray} {noun} outside the class subdirectories"));
     }
     // An unpacked archive often has a single top-level directory.
     while let [only] = &children[..]

@@ -132,7 +132,7 @@ fn write_models(dir: &Path) {
     );
     std::fs::write(dir.join(LABELS.model), columns(3, side)).expect("write the model");
     std::fs::write(dir.join(EMBEDDINGS.model), file(pixels)).expect("write the model");
-    let settings = r#"{"do_normalize": false}"#;
+    let settings = format!(r#"{{"size": {SIDE}, "do_normalize": false}}"#);
     std::fs::write(dir.join("preprocessor_config.json"), settings).expect("write the settings");
 }
 

@@ -54,7 +54,7 @@ const RECONNECT_MAX: Duration = Duration::from_millis(1_500);
 const DISK_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// P3: all nodes learn within this time that a disk has recovered.
 const DISK_RECOVERY_MAX: Duration = Duration::from_secs(4);
-/// P2 covers a node once this much time has passed since it joined.
+/// P2 and P3 cover a node once this much time has passed since it joined.
 const JOIN_GRACE: Duration = Duration::from_millis(500);
 /// The longest pause that P2 covers.
 const TOLERATED_PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -197,7 +197,7 @@ fn nodes_that_leave_together_lose_no_file() {
 
 /// The link fails around the entry that makes the other node the only voter.
 #[test]
-fn a_leaving_voter_waits_until_its_removal_is_committed() {
+fn a_leaving_voter_hands_over_its_vote_despite_an_outage() {
     for onset in (0..60).map(Duration::from_millis) {
         let mut scenario = Scenario::with_nodes(2);
         let (voter, other) = scenario.leader_and_next();

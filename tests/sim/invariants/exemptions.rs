@@ -4,8 +4,8 @@
 use dlc_protocol::types::{DiskState, Health};
 
 use super::{
-    BlobId, DISK_HANG_THRESHOLD, DISK_RECOVERY_MAX, HostId, InvariantChecker, NodeRecord,
-    Partition, RECONNECT_MAX, Time, UNREACHABLE_AFTER,
+    BlobId, DISK_HANG_THRESHOLD, DISK_RECOVERY_MAX, HostId, InvariantChecker, JOIN_GRACE,
+    NodeRecord, Partition, RECONNECT_MAX, Time, UNREACHABLE_AFTER,
 };
 
 impl InvariantChecker {
@@ -41,6 +41,11 @@ impl InvariantChecker {
             (0..self.nodes.len()).filter(|id| within(&self.nodes[*id].leader_intervals(to)));
         let leaders: Vec<HostId> = leaders.collect();
         let is_unreachable = |id: HostId| {
+            // The leader may not have heard from a node that has just joined (seed 291).
+            let is_recent = |at: Time| at <= to && at + JOIN_GRACE > from;
+            if self.nodes[id].joined_at.is_some_and(is_recent) {
+                return true;
+            }
             // If the disk was already faulty, the leader may not have heard from the node for a
             // long time before the partition.
             let bad = self.nodes[id].hung.iter().chain(&self.nodes[id].slow);

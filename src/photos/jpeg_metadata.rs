@@ -127,8 +127,7 @@ pub(crate) fn read_xmp(photo: &[u8]) -> Result<Option<String>, MetadataError> {
         let payloads = segment_payloads(photo, APP1)?;
         let data = payloads.iter().find_map(|part| part.strip_prefix(XMP_SIGNATURE));
         // Lenient readers accept XMP without the signature, and a new packet would hide it.
-        let is_hidden = |part: &&[u8]| find(part, b"rdf-syntax-ns").is_some();
-        if data.is_none() && payloads.iter().any(is_hidden) {
+        if data.is_none() && payloads.iter().any(|part| contains_rdf(part)) {
             return Err(MetadataError::UnsignedXmp);
         }
         data
@@ -137,6 +136,31 @@ pub(crate) fn read_xmp(photo: &[u8]) -> Result<Option<String>, MetadataError> {
     };
     let text = data.map(|data| Ok(xmp::decode(data)?.0));
     text.transpose()
+}
+
+/// Like [`read_xmp`], but also accepts a packet without the standard signature, as some old
+/// programs wrote it. Such a packet can be copied to a sidecar, but not replaced in the photo.
+///
+/// # Errors
+///
+/// Fails like [`read_xmp`], unless exactly one segment holds RDF and its packet is complete.
+pub(crate) fn read_xmp_leniently(photo: &[u8]) -> Result<Option<String>, MetadataError> {
+    let strict = read_xmp(photo);
+    if !matches!(strict, Err(MetadataError::UnsignedXmp)) {
+        return strict;
+    }
+    let mut payloads = segment_payloads(photo, APP1)?;
+    payloads.retain(|part| contains_rdf(part));
+    if let [payload] = payloads[..]
+        && let Some(packet) = largest_packet(payload)
+    {
+        return Ok(Some(xmp::decode(packet)?.0));
+    }
+    strict
+}
+
+fn contains_rdf(payload: &[u8]) -> bool {
+    find(payload, b"rdf-syntax-ns").is_some()
 }
 
 /// Returns the marker and payload range of each JPEG segment before the first scan.

@@ -140,7 +140,12 @@ impl KeywordWriter {
         };
         // An existing sidecar overrides the embedded metadata, so it needs the keywords too.
         if !is_inside || sidecar.exists() {
-            self.write_sidecar(path, sidecar, keywords).map_err(error_for(sidecar))?;
+            self.write_sidecar(path, sidecar, keywords).map_err(|cause| {
+                // A sidecar that does not exist yet can only fail to be written. Any other error
+                // comes from the metadata that it would inherit from the photo.
+                let is_write = matches!(cause, UpdateError::Replace(_) | UpdateError::Write(_));
+                error_for(if is_write || sidecar.exists() { sidecar } else { path })(cause)
+            })?;
         }
         Ok(changed)
     }
@@ -174,7 +179,11 @@ impl KeywordWriter {
     ) -> Result<Option<Rewrite>, UpdateError> {
         let jpeg = self.read(path, UNCONVERTED_BYTES_MAX)?;
         let jpeg = jpeg.ok_or(UpdateError::PhotoMissing)?;
-        let mut old = jpeg_metadata::read_xmp(&jpeg)?;
+        let mut old = match jpeg_metadata::read_xmp(&jpeg) {
+            // We never write into such a photo, so only its sidecar can have keywords to remove.
+            Err(MetadataError::UnsignedXmp) if keywords.is_empty() => return Ok(None),
+            old => old?,
+        };
         // Readers ignore IPTC and EXIF keywords once the XMP packet has any, so carry them over.
         let legacy_keywords = jpeg_metadata::legacy_fields_to_xmp(&jpeg, &LEGACY_FIELDS[..1]);
         if let Some(text) = &mut old
@@ -208,7 +217,7 @@ impl KeywordWriter {
         let photo = self.read(path, UNCONVERTED_BYTES_MAX)?;
         let photo = photo.ok_or(UpdateError::PhotoMissing)?;
         let embedded = xmp::merge(
-            jpeg_metadata::read_xmp(&photo)?.as_deref().unwrap_or(EMPTY_PACKET),
+            jpeg_metadata::read_xmp_leniently(&photo)?.as_deref().unwrap_or(EMPTY_PACKET),
             &jpeg_metadata::legacy_fields_to_xmp(&photo, &LEGACY_FIELDS),
         )?;
         let Some(adobe_sidecar) = self.read(&path.with_extension("xmp"), SIDECAR_BYTES_MAX)? else {

@@ -94,7 +94,16 @@ fn iptc() -> Vec<u8> {
 
 /// Wraps an XMP packet in an APP1 segment.
 fn segment(xmp: &[u8]) -> Vec<u8> {
-    let content = [b"http://ns.adobe.com/xap/1.0/\0", xmp].concat();
+    segment_with_signature(b"http://ns.adobe.com/xap/1.0/\0", xmp)
+}
+
+/// Wraps an XMP packet in an APP1 segment with the irregular signature of some old programs.
+fn irregular_segment(xmp: &[u8]) -> Vec<u8> {
+    segment_with_signature(b"XMP\0://ns.adobe.com/xap/1.0/\0", xmp)
+}
+
+fn segment_with_signature(signature: &[u8], xmp: &[u8]) -> Vec<u8> {
+    let content = [signature, xmp].concat();
     let length = (content.len() as u16 + 2).to_be_bytes();
     [&[0xff, 0xe1], &length[..], &content].concat()
 }
@@ -225,6 +234,32 @@ fn a_new_sidecar_inherits_embedded_and_adobe_metadata() {
     photo.write(KeywordTarget::Beside, &["rose"]).expect("written");
     assert_eq!(photo.sidecar_values(SUBJECT), ["Trip", "Grandma", "Köln", "rose"]);
     assert_eq!(photo.sidecar_values(RATING), ["5"]);
+}
+
+#[test]
+fn a_new_sidecar_inherits_a_packet_with_an_irregular_signature() {
+    let original = jpeg(&irregular_segment(&sidecars()[0]));
+    let photo = TestPhoto::new(&original);
+    photo.write(KeywordTarget::Inside, &["rose"]).expect_err("a second packet would hide it");
+    photo.write(KeywordTarget::Beside, &["rose"]).expect("written");
+    assert_eq!(photo.sidecar_values(SUBJECT), ["Grandma", "rose"]);
+    assert_eq!(photo.sidecar_values(RATING), ["5"]);
+    photo.write(KeywordTarget::Remove, &[]).expect("removed");
+    assert!(!photo.sidecar.exists());
+    assert_eq!(std::fs::read(&photo.path).expect("there"), original);
+}
+
+#[test]
+fn metadata_that_a_new_sidecar_cannot_inherit_is_blamed_on_the_photo() {
+    let packet = &sidecars()[0];
+    let truncated = &packet[..packet.len() - 20];
+    let two_packets = irregular_segment(packet).repeat(2);
+    for segments in [irregular_segment(truncated), two_packets, segment(truncated)] {
+        let photo = TestPhoto::new(&jpeg(&segments));
+        let error = photo.write(KeywordTarget::Beside, &["rose"]).expect_err("it would be hidden");
+        assert_eq!(error.path, photo.path, "{error}");
+        assert!(!photo.sidecar.exists());
+    }
 }
 
 #[test]

@@ -34,6 +34,8 @@ pub struct ClassifiedImage<'a> {
     pub file: &'a InputFile,
     /// The top label and its probability, or the reason why classification failed.
     pub prediction: Result<&'a (String, f32), &'a str>,
+    /// The group of the top label, such as `animals` for `dog`. Only default labels have one.
+    pub group: Option<&'a str>,
 }
 
 /// Writes the report atomically. `model` names the model that produced the labels.
@@ -98,7 +100,8 @@ fn describe(image: &ClassifiedImage) -> Result<Value, InputError> {
     };
     match thumbnail(image.file) {
         Ok(thumbnail) => Ok(json!({
-            "file": path, "label": label, "confidence": probability, "thumbnail": thumbnail,
+            "file": path, "group": image.group, "label": label, "confidence": probability,
+            "thumbnail": thumbnail,
         })),
         Err(lost @ InputError::Lost { .. }) => Err(lost),
         Err(error) => Ok(json!({ "file": path, "error": error.to_string() })),

@@ -1,4 +1,5 @@
-//! `--sort-into`: copies photos into folders named after their labels.
+//! `--sort-into`: copies photos into folders named after their labels: `GROUP/LABEL`, or `LABEL`
+//! for a label without a group.
 //!
 //! An index in the output folder maps each original to its copy, so that a later run can move the
 //! photos whose label has changed. Copies that the user has edited, moved or deleted are left alone
@@ -20,6 +21,7 @@ mod index;
 use std::collections::HashMap;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -32,11 +34,13 @@ use walkdir::WalkDir;
 
 use self::companions::{Photo, is_sidecar, stem, with_extensions_of};
 use self::file_ops::{create_folder, has_same_content, has_same_image_data, is_linked, stamp};
-use self::folder_names::{LabelFolders, fold_case, numbered};
+use self::folder_names::{LabelFolders, fold_case, folders_of, numbered};
 use self::index::{Index, IndexEntry};
 use crate::PhotoError;
 use crate::report::ClassifiedImage;
 
+/// The number of components in a copy's relative path: `LABEL/FILE` or `GROUP/LABEL/FILE`.
+const COPY_DEPTHS: RangeInclusive<usize> = 2..=3;
 /// How often the index is saved, which bounds the work that a crash can lose.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How many failures are reported individually. The rest are only counted.
@@ -115,8 +119,10 @@ impl OutputFolder {
             owners.insert(&copy.path, stem(original));
             self.folders.add(&copy.path);
         }
-        let files = WalkDir::new(&self.folder).min_depth(2).max_depth(2);
-        for file in files.into_iter().flatten() {
+        let files = WalkDir::new(&self.folder).min_depth(*COPY_DEPTHS.start());
+        let files = files.max_depth(*COPY_DEPTHS.end()).into_iter().flatten();
+        // The folder `animals/dog` is not a companion of the copy `animals/dog.jpg`.
+        for file in files.filter(|it| !it.file_type().is_dir()) {
             let path = file.path().strip_prefix(&self.folder);
             let path = path.expect("the walk stays below the folder").to_path_buf();
             let owner = owners.get(&path);
@@ -227,11 +233,11 @@ impl OutputFolder {
             self.left_alone += 1;
             return Ok(());
         }
-        let folder = self.folders.folder_for(photo.label());
+        let folder = self.folders.folder_for(photo.label_group, photo.label());
         let owner = stem(&files[0]);
         let known = files.iter().filter_map(|file| self.copies.get(file));
         let mut names = known.map(|copy| stem(&copy.path));
-        let name = names.find(|name| name.starts_with(&folder));
+        let name = names.find(|name| name.parent() == Some(&folder));
         let name = name.unwrap_or_else(|| self.unused_stem(&folder, photo));
         let taken = self.stem_owners.entry(fold_case(&name)).or_default();
         if taken.as_ref().is_some_and(|other| *other != owner) {
@@ -280,7 +286,7 @@ impl OutputFolder {
 
     /// Picks an unused stem in `folder` for a photo. Collisions are common, because many cameras
     /// restart at `IMG_0001`.
-    fn unused_stem(&self, folder: &str, photo: &Photo) -> PathBuf {
+    fn unused_stem(&self, folder: &Path, photo: &Photo) -> PathBuf {
         let owner = stem(&photo.files[0]);
         let is_new = !photo.files.iter().any(|it| self.copies.contains_key(it));
         let is_free = |name: &PathBuf| match self.stem_owners.get(&fold_case(name)) {
@@ -288,9 +294,13 @@ impl OutputFolder {
             Some(Some(other)) if *other == owner => true,
             Some(_) => is_new && self.has_copy(name, photo),
         };
-        let name = Path::new(folder).join(owner.file_name().unwrap_or_default());
+        let hits_folder = |name: &PathBuf| {
+            let mut copies = photo.files.iter().map(|file| with_extensions_of(name, file));
+            copies.any(|copy| self.folder.join(copy).is_dir())
+        };
+        let name = folder.join(owner.file_name().unwrap_or_default());
         let mut names = (1..).map(|number| numbered(&name, number));
-        names.find(is_free).expect("the sequence is infinite")
+        names.find(|name| is_free(name) && !hits_folder(name)).expect("the sequence is infinite")
     }
 
     /// Whether the files with the stem `name` are copies of `photo`. After a crash, they may be
@@ -313,8 +323,10 @@ impl OutputFolder {
         if let Some(old) = old.as_mut().filter(|old| old.path != path) {
             let before = self.folder.join(&old.path);
             file_ops::rename_no_replace(&before, &target)?;
-            // This only succeeds if the label's folder is now empty.
-            let _ = std::fs::remove_dir(before.parent().expect("a copy is in a label's folder"));
+            for folder in folders_of(&old.path) {
+                // This only succeeds if the folder is now empty.
+                let _ = std::fs::remove_dir(self.folder.join(folder));
+            }
             old.path = path.clone();
         }
         let make = match self.placement {
@@ -346,7 +358,7 @@ impl OutputFolder {
         let mut needed = 0;
         let mut reflinks = HashMap::new();
         for photo in photos {
-            let folder = PathBuf::from(self.folders.folder_for(photo.label()));
+            let folder = self.folders.folder_for(photo.label_group, photo.label());
             for file in &photo.files {
                 let original = self.original_path(file);
                 let Ok(metadata) = original.metadata() else {

@@ -236,6 +236,7 @@ impl ClassifyRun<'_, '_> {
         let shown = self.predictions.iter().map(|TopPrediction { index, best }| ClassifiedImage {
             file: &self.inference.files[*index],
             prediction: best.as_ref().map_err(String::as_str),
+            group: None,
         });
         let shown: Vec<ClassifiedImage> = shown.collect();
         if self.images == 0 {

@@ -78,9 +78,11 @@ pub(crate) fn find(
     for Match { index, best } in &matches {
         rows.write(&run.files[*index].path, &Outcome::Ranking(vec![best.clone()]))?;
     }
-    let shown = matches
-        .iter()
-        .map(|it| ClassifiedImage { file: &run.files[it.index], prediction: Ok(&it.best) });
+    let shown = matches.iter().map(|it| ClassifiedImage {
+        file: &run.files[it.index],
+        prediction: Ok(&it.best),
+        group: None,
+    });
     let shown: Vec<ClassifiedImage> = shown.collect();
     if shown.is_empty() {
         terminal::notice(&match arguments.like {

@@ -22,6 +22,8 @@ pub(crate) struct Photo<'a> {
     pub(crate) classified: Vec<&'a InputFile>,
     /// The most probable prediction among its images.
     best: Option<&'a (String, f32)>,
+    /// The group of that prediction's label.
+    pub(crate) label_group: Option<&'a str>,
 }
 
 impl Photo<'_> {
@@ -60,7 +62,10 @@ pub(crate) fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
         photo.classified.extend(image.map(|image| image.file));
         let best = image.and_then(|image| image.prediction.ok());
         let is_better = |best: &&(String, f32)| photo.best.is_none_or(|it| it.1 < best.1);
-        photo.best = best.filter(is_better).or(photo.best);
+        if let Some(best) = best.filter(is_better) {
+            photo.best = Some(best);
+            photo.label_group = image.and_then(|image| image.group);
+        }
         photo.files.push(file);
     }
     let photos = photos.into_values();

@@ -60,9 +60,11 @@ pub(crate) fn rename_no_replace(old: &Path, new: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a folder if it is missing. Under `sudo`, it gets the owner of its parent.
+/// Creates a folder and its ancestors if they are missing. Under `sudo`, each gets the owner of its
+/// parent.
 pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
     if !folder.exists() {
+        folder.parent().filter(|it| *it != Path::new("")).map_or(Ok(()), create_folder)?;
         std::fs::create_dir_all(folder)?;
         let parent = folder.canonicalize()?;
         let parent = parent.parent().unwrap_or(&parent).metadata()?;

@@ -8,31 +8,40 @@ const NAME_BYTES_MAX: usize = 240;
 /// Device names that Windows reserves.
 const RESERVED_NAMES: [&str; 6] = ["aux", "com", "con", "lpt", "nul", "prn"];
 
-/// The folder names in use, keyed by their lowercase form.
+/// The folders in use, relative to the output folder and keyed by their lowercase form.
 #[derive(Default)]
-pub(crate) struct LabelFolders(HashMap<String, String>);
+pub(crate) struct LabelFolders(HashMap<String, PathBuf>);
 
 impl LabelFolders {
-    /// Registers the folder that contains `copy`.
+    /// Registers the folders that contain `copy`.
     pub(crate) fn add(&mut self, copy: &Path) {
-        let folder = copy.parent().map(|it| it.display().to_string());
-        let folder = folder.unwrap_or_default();
-        self.0.insert(folder.to_lowercase(), folder);
+        for folder in folders_of(copy) {
+            self.0.insert(fold_case(folder), folder.into());
+        }
     }
 
-    /// Returns the folder name for `label`, and reserves it. Labels that differ only in case (the
-    /// dog `Cardigan`, the garment `cardigan`) get a numeric suffix, because they would collide on
-    /// Windows and macOS.
-    pub(crate) fn folder_for(&mut self, label: &str) -> String {
-        let name = folder_name(label);
-        let names = (1..).map(|number| numbered(Path::new(&name), number));
-        let mut names = names.map(|name| name.display().to_string());
-        let is_free = |name: &String| {
-            let known = self.0.entry(name.to_lowercase());
+    /// Returns `GROUP/LABEL`, or `LABEL` without a group, and reserves it. A label without a group
+    /// shares its folder with a group of the same name: its photos lie next to the subfolders.
+    pub(crate) fn folder_for(&mut self, group: Option<&str>, label: &str) -> PathBuf {
+        let parent = group.map(|group| self.reserve(Path::new(&folder_name(group))));
+        self.reserve(&parent.unwrap_or_default().join(folder_name(label)))
+    }
+
+    /// Folders that differ only in case (the dog `Cardigan`, the garment `cardigan`) get a numeric
+    /// suffix, because they would collide on Windows and macOS.
+    fn reserve(&mut self, folder: &Path) -> PathBuf {
+        let mut names = (1..).map(|number| numbered(folder, number));
+        let is_free = |name: &PathBuf| {
+            let known = self.0.entry(fold_case(name));
             known.or_insert_with(|| name.clone()) == name
         };
         names.find(is_free).expect("the sequence is infinite")
     }
+}
+
+/// Returns the label's folder of the relative path `copy`, and then the group's, if it has one.
+pub(crate) fn folders_of(copy: &Path) -> impl Iterator<Item = &Path> {
+    copy.ancestors().skip(1).filter(|folder| *folder != Path::new(""))
 }
 
 /// Sanitizes a label: replaces forbidden characters, limits the length, and avoids reserved names.

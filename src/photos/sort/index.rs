@@ -13,6 +13,7 @@ use std::path::{Component, Path, PathBuf};
 
 use dlc_client::images::files::SORT_RECORD_FILE;
 
+use super::COPY_DEPTHS;
 use super::file_ops::stamp;
 
 /// The entries, by the path of the original. Where possible, that path is relative to the output
@@ -41,7 +42,8 @@ pub(crate) fn read(folder: &Path) -> io::Result<Index> {
         let stamp = |column| String::from_utf8_lossy(row.get(column).unwrap_or_default()).into();
         let copy = IndexEntry { path: path(0)?, original_stamp: stamp(2), copy_stamp: stamp(3) };
         let parts: Vec<Component> = copy.path.components().collect();
-        let is_inside = matches!(parts[..], [Component::Normal(_), Component::Normal(_)]);
+        let is_inside = COPY_DEPTHS.contains(&parts.len())
+            && parts.iter().all(|part| matches!(part, Component::Normal(_)));
         is_inside.then_some((path(1)?, copy))
     };
     let mut reader = csv::ReaderBuilder::new();

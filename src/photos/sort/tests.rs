@@ -1,7 +1,7 @@
 //! Tests of `--sort-into` on a real file system: repeated runs, user edits, and a damaged index.
 
 use std::fs::Permissions;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
 use std::time::SystemTime;
 
 use dlc_client::images::files::{self, SORT_RECORD_FILE};
@@ -37,23 +37,28 @@ impl Library {
     }
 
     /// Sorts with fake predictions. Each file gets the label of the first `(fragment, label)` pair
-    /// whose fragment is in its path, or an error if there is none.
+    /// whose fragment is in its path, or an error if there is none. `animals>dog` is the label
+    /// `dog` in the group `animals`.
     fn sort(&self, labels: &[(&str, &str)], placement: Placement) -> Result<usize, PhotoError> {
         let folder = [self.0.path().to_path_buf()];
         let sorted = OutputFolder::open(&self.path("sorted"), &[], placement)?;
         let found = files::find(&folder)?;
-        let predictions: Vec<Option<(String, f32)>> = found
+        let predictions: Vec<_> = found
             .iter()
             .map(|file| {
                 let file = file.path.strip_prefix(self.0.path()).expect("inside");
                 let file = file.display().to_string();
                 let index = labels.iter().position(|(path, _)| file.contains(path))?;
+                let (group, label) = labels[index].1.split_once('>').unzip();
+                let label = label.unwrap_or(labels[index].1);
                 // Earlier pairs get higher probabilities.
-                Some((labels[index].1.into(), 1.0 / (1 + index) as f32))
+                Some((group, (label.into(), 1.0 / (1 + index) as f32)))
             })
             .collect();
-        let classified = found.iter().zip(&predictions).map(|(file, predictions)| {
-            ClassifiedImage { file, prediction: predictions.as_ref().ok_or("it is broken") }
+        let classified = found.iter().zip(&predictions).map(|(file, prediction)| ClassifiedImage {
+            file,
+            prediction: prediction.as_ref().map(|it| &it.1).ok_or("it is broken"),
+            group: prediction.as_ref().and_then(|it| it.0),
         });
         sorted.sort(&classified.collect::<Vec<_>>(), &Interruptible::begin())
     }
@@ -66,7 +71,16 @@ impl Library {
             let content = std::fs::read_to_string(file.path()).expect("read");
             (name.display().to_string(), content)
         };
-        files.into_iter().flatten().map(read).collect()
+        files.into_iter().flatten().filter(|it| !it.file_type().is_dir()).map(read).collect()
+    }
+
+    /// Returns the folders in the output folder, at any depth.
+    fn folders(&self) -> Vec<String> {
+        let entries = WalkDir::new(self.path("sorted")).min_depth(1).sort_by_file_name();
+        let name = |folder: walkdir::DirEntry| {
+            folder.path().strip_prefix(self.path("sorted")).expect("inside").display().to_string()
+        };
+        entries.into_iter().flatten().filter(|it| it.file_type().is_dir()).map(name).collect()
     }
 
     fn assert_output(&self, expected: &[(&str, &str)]) {
@@ -322,5 +336,94 @@ fn a_reused_file_name_overwrites_nothing() {
             ("daisy/1.jpg", "card/1.jpg"),
             ("daisy/1.jpg.xmp", "card/1.jpg.xmp"),
         ]);
+    }
+}
+
+#[test]
+fn copies_follow_their_group_and_label_and_leave_no_empty_folder() {
+    let library = Library::new(&["1.jpg", "1.jpg.xmp"]);
+    for (label, folders) in [
+        ("dog", &["dog"][..]),
+        ("animals>dog", &["animals", "animals/dog"]),
+        ("animals>cat", &["animals", "animals/cat"]),
+        ("pets>cat", &["pets", "pets/cat"]),
+        ("pets", &["pets"]),
+        ("pets>pets", &["pets", "pets/pets"]),
+        ("..>a/b", &["_", "_/a_b"]),
+        ("not sure", &["not sure"]),
+    ] {
+        library.sort(&[("jpg", label)], Placement::Copy).expect("sorted");
+        assert_eq!(library.folders(), folders);
+        let copy = format!("{}/1.jpg", folders[folders.len() - 1]);
+        library.assert_output(&[(&copy, "1.jpg"), (&format!("{copy}.xmp"), "1.jpg.xmp")]);
+    }
+}
+
+#[test]
+fn companions_go_to_the_group_of_their_best_label() {
+    let library = Library::new(&["1.JPG", "1.NEF", "2.JPG", "2.NEF"]);
+    let labels = [("1.JPG", "animals>dog"), ("2.NEF", "mine"), ("", "plants>rose")];
+    library.sort(&labels, Placement::Copy).expect("sorted");
+    assert_eq!(library.folders(), ["animals", "animals/dog", "mine"]);
+}
+
+#[test]
+fn a_label_with_the_name_of_a_group_keeps_its_own_photos() {
+    let library = Library::new(&["1.jpg", "2.jpg", "dog.jpg"]);
+    let labels = [("1.jpg", "animals>dog"), ("2.jpg", "Animals>dog"), ("dog.jpg", "animals")];
+    for _ in 0..2 {
+        library.sort(&labels, Placement::Copy).expect("sorted");
+        library.assert_output(&[
+            ("Animals-2/dog/2.jpg", "2.jpg"),
+            ("animals/dog/1.jpg", "1.jpg"),
+            ("animals/dog.jpg", "dog.jpg"),
+        ]);
+    }
+    // The folder `animals/dog` must not make `animals/dog.jpg` look as if the user had edited it.
+    library.sort(&[("dog.jpg", "Animals")], Placement::Copy).expect("sorted");
+    assert_eq!(library.output()[1], ("Animals-2/dog.jpg".into(), "dog.jpg".into()));
+}
+
+#[test]
+fn user_edits_in_a_group_are_preserved() {
+    let library = Library::new(&["1.jpg", "2.jpg", "3.jpg", "4.jpg", "5.jpg"]);
+    library.write("sorted/animals/dog/4.jpg", "mine");
+    library.write("sorted/animals/dog/5.jpg/notes", "a folder of mine");
+    library.sort(&[("", "animals>dog")], Placement::Copy).expect("sorted");
+    library.write("sorted/animals/dog/1.jpg", "cropped");
+    library.write("sorted/animals/dog/2.jpg.xmp", "edits of darktable");
+    library.rename("sorted/animals/dog/3.jpg", "sorted/animals/3.jpg");
+    library.sort(&[("", "pets>cat")], Placement::Copy).expect("sorted");
+    library.assert_output(&[
+        ("animals/3.jpg", "3.jpg"),
+        ("animals/dog/1.jpg", "cropped"),
+        ("animals/dog/2.jpg", "2.jpg"),
+        ("animals/dog/2.jpg.xmp", "edits of darktable"),
+        ("animals/dog/4.jpg", "mine"),
+        ("animals/dog/5.jpg/notes", "a folder of mine"),
+        ("pets/cat/4.jpg", "4.jpg"),
+        ("pets/cat/5.jpg", "5.jpg"),
+    ]);
+}
+
+#[test]
+fn the_index_accepts_only_copies_in_the_folder_of_a_label() {
+    let library = Library::new(&["sorted/a/1.jpg"]);
+    let copies = ["a/1.jpg", "a/b/1.jpg", "1.jpg", "a/b/c/1.jpg", "a/../1.jpg", "/a/1.jpg"];
+    let rows = copies.map(|copy| format!("{copy},{copy}\n"));
+    library.write("sorted/.dlc-sorted.csv", &rows.concat());
+    let index = index::read(&library.path("sorted")).expect("read");
+    assert_eq!(index.into_keys().collect::<Vec<_>>(), ["a/1.jpg", "a/b/1.jpg"].map(PathBuf::from));
+}
+
+#[test]
+fn the_folders_of_group_and_label_get_the_owner_of_the_output_folder() {
+    let library = Library::new(&["1.jpg"]);
+    if chown(library.path(""), Some(65_534), Some(65_534)).is_err() {
+        return test_support::skipped("only root can change a file's owner");
+    }
+    library.sort(&[("", "animals>dog")], Placement::Copy).expect("sorted");
+    for folder in ["sorted/animals", "sorted/animals/dog"] {
+        assert_eq!(library.path(folder).metadata().expect("there").uid(), 65_534, "{folder}");
     }
 }

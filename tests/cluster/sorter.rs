@@ -92,6 +92,8 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
         "{titles} === 'own cat,own cup of coffee,own rocket,broken Cannot be read'"
     ));
     check_invariants(&mut page, "sorted");
+    check_overview(&mut page);
+    check_weak_matches(&mut page);
     page.enter("#search", "an animal with whiskers");
     page.wait_for("document.querySelector('.found .tile')?.title === 'cat.png'");
     check_invariants(&mut page, "found");
@@ -103,8 +105,9 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     check_invariants(&mut page, "selected");
     page.enter("#name", "Raketen über Florida, die gleich starten");
     page.wait_for(&format!(
-        "{IS_DONE} && document.querySelector('.tile b')?.textContent === 'named'"
+        "{IS_DONE} && document.querySelector('.tile b.named')?.textContent === 'named'"
     ));
+    assert_eq!(page.evaluate("$('tip').hidden"), true, "the tip has been followed");
     page.click("[title='cat.png']", 1);
     check_invariants(&mut page, "a long name");
 
@@ -155,6 +158,55 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     check_invariants(&mut page, "asks for a name");
     page.enter("#prompt-input", "mine");
     page.wait_for("$('status').textContent.includes('It is kept')");
+}
+
+/// Tests what a phone shows first: photos, their captions, the list of labels, and the tip.
+fn check_overview(page: &mut Browser) {
+    let first_photo = "document.querySelector('.tile').getBoundingClientRect().top + scrollY";
+    let top = page.evaluate(first_photo).as_f64().unwrap();
+    assert!(top < 500.0, "the first photo starts at {top} pixels");
+    assert_eq!(page.evaluate("document.querySelector('.tile div').textContent"), "cat.png");
+    assert_eq!(
+        page.evaluate("[...$('contents').children].map(it => it.textContent).join()"),
+        "cat 1,cup of coffee 1,rocket 1,Cannot be read 1"
+    );
+    page.click("#contents [title='rocket']", 1);
+    page.wait_for("document.activeElement.title === 'größe.jpg'");
+    page.click("#hide-tips", 1);
+    page.wait_for("$('tip').hidden");
+    page.click("summary", 1);
+    page.click("#show-tips", 1);
+    page.wait_for("!$('tip').hidden");
+    page.evaluate("state.wantsTips = null");
+}
+
+/// Tests the display of weak matches and notices. The response is fixed, so that the test does not
+/// depend on the model's thresholds.
+fn check_weak_matches(page: &mut Browser) {
+    page.evaluate(
+        "window.realFetch = fetch;
+        window.fetch = async (url, options) => {
+            if (url !== '/api/find') return realFetch(url, options);
+            const { text, images } = JSON.parse(options.body);
+            const found = images.map((image, n) => ({ image, weak: n > 0 || text === 'none' }));
+            return Response.json({ found, notices: ['A notice.'] });
+        }",
+    );
+    let sections = "allSections().map(it => `${it.kind} ${it.photos.length}`).join()";
+    for (text, status, expected) in [
+        ("one", "Found 1 photograph. 2 weak matches follow. A notice.", "found 1,weak 2"),
+        ("none", "Nothing fits well. 3 weak matches follow. A notice.", "weak 3"),
+    ] {
+        page.enter("#search", text);
+        page.wait_for(&format!("$('status').textContent === '{status}'"));
+        assert_eq!(page.evaluate(sections), expected);
+        check_invariants(page, "weak matches");
+    }
+    assert_eq!(page.evaluate("document.querySelector('.weak .tile b').textContent"), "weak match");
+    assert_eq!(page.evaluate("document.querySelector('.weak .title button').hidden"), true);
+    page.evaluate("window.fetch = realFetch");
+    page.click("#end-search", 1);
+    page.wait_for("$('gallery').children.length === 4");
 }
 
 /// Tests the enlarged view: opening it and moving to the next photo by mouse, keyboard and touch.

@@ -206,6 +206,40 @@ fn the_report_shows_every_image_on_phones_and_on_large_screens() {
         assert!(found.abs_diff(ones) < 3, "{found} of {ones}");
         assert!(page.console.is_empty(), "{:?}", page.console);
     }
+    check_report_groups(&home.join("report.html"));
+}
+
+/// Replaces the images of a report with some that have groups, and checks the list of its parts.
+fn check_report_groups(report: &Path) {
+    let image = |group: Option<&str>, label| {
+        serde_json::json!({
+            "file": "a.jpg", "group": group, "label": label, "confidence": 0.7,
+        })
+    };
+    let mut images = vec![serde_json::json!({ "file": "a.jpg", "error": "broken" }); 5];
+    images.extend(vec![image(None, "not sure"); 4]);
+    images.push(image(None, "animals"));
+    images.extend(["cat", "dog", "dog"].map(|label| image(Some("animals"), label)));
+    let html = std::fs::read_to_string(report).unwrap();
+    let (start, rest) = html.split_once(r#""images":"#).unwrap();
+    let (_, end) = rest.split_once("</script>").unwrap();
+    let images = serde_json::json!(images);
+    std::fs::write(report, format!(r#"{start}"images":{images}}}</script>{end}"#)).unwrap();
+    let mut page = Browser::open(&format!("file://{}", report.display()), 1280).unwrap();
+    let texts = |selector: &str| {
+        format!(
+            "[...document.querySelectorAll('{selector}')].filter(it => it.checkVisibility())
+                .map(it => it.textContent).join()"
+        )
+    };
+    let all = "animals 3,dog 2,cat 1,animals 1,not sure 4,Without a label 5";
+    assert_eq!(page.evaluate(&texts("nav button")), all);
+    assert_eq!(page.evaluate(&texts("h2, h3")), all);
+    page.check_accessibility("a report with groups");
+    page.click("nav [title=cat]", 1);
+    assert_eq!(page.evaluate("document.activeElement.matches('h3[title=cat]')"), true);
+    page.evaluate("words.value = 'dog'; words.oninput()");
+    assert_eq!(page.evaluate(&texts("nav button")), "animals 2,dog 2");
 }
 
 #[test]

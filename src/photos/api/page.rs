@@ -9,6 +9,7 @@ pub(crate) static SORTER: Page = Page {
     assets: assets![
         "gallery.css",
         "sorter/client.js",
+        "sorter/contents.js",
         "sorter/crc32.js",
         "sorter/editing.js",
         "sorter/export.js",
@@ -34,6 +35,7 @@ pub(crate) static SORTER: Page = Page {
         "sorter/style.css",
         "sorter/thumbnails.js",
         "sorter/tile.js",
+        "sorter/tips.js",
         "sorter/viewer.js",
         "sorter/widgets.js",
         "sorter/zip.js",

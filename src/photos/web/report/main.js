@@ -2,6 +2,7 @@
 
 /** How many tiles a section shows until it is expanded. */
 const COLLAPSED_TILES = 20;
+const NOT_SURE = "not sure";
 
 const $ = (id) => document.getElementById(id);
 const formatNumber = (value) => value.toLocaleString("en");
@@ -25,10 +26,10 @@ const lazyLoader = new IntersectionObserver(
   { rootMargin: "600px" },
 );
 
-function confidencePrefix(label, confidence) {
-  if (confidence == null || label === "not sure") return "";
-  if (confidence >= 0.9) return "sure: ";
-  return confidence >= 0.5 ? "likely: " : "perhaps: ";
+/** Returns the text on the picture. It expresses doubt about the label in the heading. */
+function badgeText(label, confidence) {
+  if (confidence == null || confidence >= 0.9 || label === NOT_SURE) return "";
+  return confidence >= 0.5 ? "likely" : "perhaps";
 }
 
 function createTile({ file, label, confidence, error, thumbnail }) {
@@ -36,70 +37,117 @@ function createTile({ file, label, confidence, error, thumbnail }) {
     ? element("img", { alt: "", thumbnail })
     : element("i", {}, error ?? "no preview");
   if (thumbnail) lazyLoader.observe(preview);
-  const className = confidence < 0.5 ? "warn" : "";
-  const prefix = element("span", { className }, confidencePrefix(label, confidence));
-  const caption = element("div", {}, prefix, file.split("/").pop());
+  const badge = element("b", {}, badgeText(label, confidence));
+  const caption = element("div", {}, file.split("/").pop());
   const href = new URL(file.split("/").map(encodeURIComponent).join("/"), folder);
   const title = error ? `${file}: ${error}` : file;
-  return element("a", { className: "tile", href, target: "_blank", title }, preview, caption);
+  const properties = { className: "tile", href, target: "_blank", title };
+  return element("a", properties, preview, badge, caption);
 }
 
-function createSection(label, members) {
+/** A part of the report: a heading with a count, its content, and a button that leads to it. */
+class Part {
+  #counts = [element("span", { className: "dim" }), element("span", { className: "dim" })];
+
+  constructor(title, headingTag, ...content) {
+    const heading = element(headingTag, { title, tabIndex: -1 }, `${title} `, this.#counts[0]);
+    this.root = element("section", {}, heading, ...content);
+    const name = element("span", {}, title);
+    this.button = element("button", { type: "button", title }, name, " ", this.#counts[1]);
+    this.button.onclick = () => {
+      this.root.scrollIntoView();
+      heading.focus({ preventScroll: true });
+    };
+  }
+
+  /** Shows the number of matching images, or hides the part if there is none. */
+  setCount(count) {
+    this.root.hidden = count === 0;
+    this.button.hidden = count === 0;
+    for (const node of this.#counts) node.textContent = formatNumber(count);
+  }
+}
+
+// Labels and groups both return `{ root, buttons, filter }`. `filter` hides the tiles that its
+// predicate rejects, and returns the number of the others.
+
+function createLabel(members) {
+  const { group, label = "Without a label" } = members[0];
   members.sort((a, b) => a.confidence - b.confidence);
   const entries = members.map((image) => ({
     confidence: image.confidence ?? 0,
-    searchText: `${label}\n${image.file}`.toLowerCase(),
+    searchText: `${group ?? ""}\n${label}\n${image.file}`.toLowerCase(),
     tile: createTile(image),
   }));
-  const count = element("span", { className: "dim" });
   const moreButton = element("button", { type: "button", className: "more" });
-  const heading = element("h2", { title: label }, `${label} `, count);
   const tiles = element("div", { className: "tiles" }, ...entries.map((entry) => entry.tile));
-  const root = element("section", {}, heading, tiles, moreButton);
-  const section = { root, count, moreButton, entries, limit: COLLAPSED_TILES };
+  const part = new Part(label, group ? "h3" : "h2", tiles, moreButton);
+  part.button.className = group ? "nested" : "";
+  let limit = COLLAPSED_TILES;
   moreButton.onclick = () => {
-    section.limit = Infinity;
+    limit = Infinity;
     applyFilter();
   };
-  return section;
+  const filter = (isMatch) => {
+    const matches = entries.filter(isMatch);
+    const shown = new Set(matches.slice(0, limit));
+    for (const entry of entries) entry.tile.hidden = !shown.has(entry);
+    moreButton.hidden = matches.length <= limit;
+    moreButton.textContent = `Show ${formatNumber(matches.length - shown.size)} more`;
+    part.setCount(matches.length);
+    return matches.length;
+  };
+  return { root: part.root, buttons: [part.button], filter };
 }
 
-/** Returns one section per label, largest first. */
-function createSections() {
-  const groups = new Map();
-  for (const image of images) {
-    const label = image.label ?? "Without a label";
-    if (!groups.has(label)) groups.set(label, []);
-    groups.get(label).push(image);
+function createGroup(members) {
+  const labels = partition(members, (image) => image.label).map(createLabel);
+  const content = element("div", {}, ...labels.map((label) => label.root));
+  const part = new Part(members[0].group, "h2", content);
+  part.root.className = "group";
+  const filter = (isMatch) => {
+    const count = filterAll(labels, isMatch);
+    part.setCount(count);
+    return count;
+  };
+  const buttons = [part.button, ...labels.flatMap((label) => label.buttons)];
+  return { root: part.root, buttons, filter };
+}
+
+const filterAll = (parts, isMatch) => parts.reduce((sum, part) => sum + part.filter(isMatch), 0);
+
+/** Splits images by `keyOf`. The largest part comes first, and `not sure` and errors come last. */
+function partition(members, keyOf) {
+  const parts = new Map();
+  for (const image of members) {
+    const key = keyOf(image);
+    if (!parts.has(key)) parts.set(key, []);
+    parts.get(key).push(image);
   }
-  const sorted = [...groups].sort(([, a], [, b]) => b.length - a.length);
-  return sorted.map(([label, members]) => createSection(label, members));
+  const rank = ([{ label }]) => [NOT_SURE, undefined].indexOf(label);
+  return [...parts.values()].sort((a, b) => rank(a) - rank(b) || b.length - a.length);
+}
+
+/** Returns the groups, and the labels that have none. Such a label may be named like a group. */
+function createSections() {
+  const keyOf = ({ group, label }) => JSON.stringify(group ? { group } : { label });
+  const create = (members) => (members[0].group ? createGroup(members) : createLabel(members));
+  return partition(images, keyOf).map(create);
 }
 
 function applyFilter() {
   const terms = $("words").value.toLowerCase().split(/\s+/);
   const threshold = Number($("limit").value);
-  let total = 0;
-  for (const { root, count, moreButton, entries, limit } of sections) {
-    let matches = 0;
-    for (const { confidence, searchText, tile } of entries) {
-      const isMatch = confidence < threshold && terms.every((term) => searchText.includes(term));
-      if (isMatch) matches += 1;
-      tile.hidden = !isMatch || matches > limit;
-    }
-    root.hidden = matches === 0;
-    moreButton.hidden = matches <= limit;
-    moreButton.textContent = `Show ${formatNumber(matches - limit)} more`;
-    count.textContent = formatNumber(matches);
-    total += matches;
-  }
-  $("count").textContent =
-    total === images.length ? "The least certain ones come first" : `${formatNumber(total)} found`;
+  const isMatch = ({ confidence, searchText }) =>
+    confidence < threshold && terms.every((term) => searchText.includes(term));
+  const total = filterAll(sections, isMatch);
+  $("count").textContent = total === images.length ? "" : `${formatNumber(total)} found`;
 }
 
 const sections = createSections();
 $("data").remove();
 document.querySelector("main").append(...sections.map((section) => section.root));
+document.querySelector("nav").append(...sections.flatMap((section) => section.buttons));
 $("title").textContent = `${formatNumber(images.length)} photographs`;
 $("title").title = `Labels by the model ${model}`;
 $("words").oninput = applyFilter;

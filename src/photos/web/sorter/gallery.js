@@ -15,8 +15,11 @@ import {
 import { photoAt } from "./tile.js";
 import { restoreFocus } from "./widgets.js";
 
-/** The kinds of sections, in display order. `own` has a user's label, and `guess` a default one. */
-const KINDS = ["found", "own", "guess", "unsure", "waiting", "broken"];
+/**
+ * The kinds of sections, in display order. `found` and `weak` are search results, `own` has a
+ * user's label, and `guess` a default one.
+ */
+const KINDS = ["found", "weak", "own", "guess", "unsure", "waiting", "broken"];
 
 /** The sections in display order, by their key `KIND:TITLE`. */
 let sections = new Map();
@@ -35,9 +38,16 @@ function sectionKey({ userLabel, predictedLabel, defaultLabel, digest, error }, 
   return isClassified ? `own:${label}` : `guess:${label}?`;
 }
 
+function groupResults({ text, good, weak }) {
+  const groups = [
+    [`found:${text}`, good.filter(isPresent)],
+    ["weak:Weak matches", weak.filter(isPresent)],
+  ];
+  return new Map(groups.filter(([, members]) => members.length));
+}
+
 function groupPhotos() {
-  const { search } = state;
-  if (search) return Map.groupBy(search.results.filter(isPresent), () => `found:${search.text}`);
+  if (state.search) return groupResults(state.search);
   // The least confident predictions come first, and the user's examples last.
   const rank = (photo) => (photo.userLabel ? 2 : (photo.confidence ?? 0));
   const isClassified = canClassify();

@@ -6,11 +6,13 @@
 // | state | `state`, `redraw`, `storage`, `persistence`, `session` |
 // | inference | `client`, `queue`, `thumbnails`, `inference` |
 // | actions | `import`, `labels`, `search`, `editing`, `export`, `publish` |
-// | views | `gallery`, `section`, `tile`, `viewer`, `status`, `keyboard`, `widgets` |
+// | views | `gallery`, `section`, `tile`, `contents`, `viewer`, `status`, `tips` |
+// | interaction | `keyboard`, `widgets` |
 // | formats | `layout`, `zip`, `crc32`, `paths`, `format` |
 
 import { token } from "/static/api.js";
 import { $ } from "/static/dom.js";
+import { renderContents } from "./contents.js";
 import { initEditing } from "./editing.js";
 import { initExport, isZipping } from "./export.js";
 import { initGallery, renderGallery } from "./gallery.js";
@@ -23,11 +25,14 @@ import { redraws } from "./redraw.js";
 import { initSearch } from "./search.js";
 import { renderStatus } from "./status.js";
 import { storage } from "./storage.js";
+import { initTips, renderTip } from "./tips.js";
 import { initViewer } from "./viewer.js";
 
 redraws.addEventListener("gallery", renderGallery);
+redraws.addEventListener("gallery", renderContents);
 redraws.addEventListener("gallery", renderSuggestions);
 redraws.addEventListener("status", renderStatus);
+redraws.addEventListener("status", renderTip);
 
 initEditing();
 initExport();
@@ -37,6 +42,7 @@ initKeyboard();
 initLabels();
 initPublish();
 initSearch();
+initTips();
 initViewer();
 
 const menu = document.querySelector("details");

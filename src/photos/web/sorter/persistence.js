@@ -4,8 +4,9 @@ import { $ } from "/static/dom.js";
 import { allPhotos, isPresent, photos, selection, state } from "./state.js";
 import { storage } from "./storage.js";
 
-/** The ID of the record that holds the zero-shot labels. All other records are photos. */
+/** The IDs of the records for `zeroShotLabels` and `wantsTips`. All other records are photos. */
 const LABELS_ID = "labels";
+const TIPS_ID = "tips";
 
 function toRecord({ key, path, isLocal, source, digest, defaultLabel, userLabel, error }) {
   const record = { key, path, isLocal, digest, defaultLabel, userLabel, error };
@@ -28,6 +29,10 @@ export function saveLabels() {
   storage.write("records", [[LABELS_ID, state.zeroShotLabels]]);
 }
 
+export function saveTipsChoice() {
+  storage.write("records", [[TIPS_ID, { wantsTips: state.wantsTips }]]);
+}
+
 export const loadThumbnail = async (photo) => photo.thumbnail ?? storage.readThumbnail(photo.id);
 
 /** Frees the memory of thumbnails once they are in storage. */
@@ -45,6 +50,8 @@ export function restoreRecords(records) {
     if (id === LABELS_ID) {
       state.zeroShotLabels = record ?? state.zeroShotLabels;
       $("labels").value = state.zeroShotLabels.join(", ");
+    } else if (id === TIPS_ID) {
+      state.wantsTips = record?.wantsTips ?? null;
     } else if (record) {
       // JSON omits undefined fields.
       const cleared = { userLabel: undefined, error: undefined };

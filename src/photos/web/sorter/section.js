@@ -62,6 +62,8 @@ export class Section {
 
   /** `kind` becomes the CSS class. Search results (`found`) start expanded. */
   constructor(kind, title) {
+    this.kind = kind;
+    this.title = title;
     this.isExpanded = kind === "found";
     const heading = element("h2", { title }, `${title} `, this.#count);
     const header = element("div", { className: "title" }, heading, this.#selectAll);
@@ -81,7 +83,8 @@ export class Section {
     this.photos = photos;
     const hiddenCount = photos.length - this.shownPhotos.length;
     this.#count.textContent = formatNumber(photos.length);
-    this.#selectAll.hidden = photos.length < 3;
+    // Weak matches are mostly wrong, so they are selected one by one.
+    this.#selectAll.hidden = photos.length < 3 || this.kind === "weak";
     this.#more.hidden = hiddenCount === 0;
     this.#more.textContent = `Show ${formatNumber(hiddenCount)} more`;
   }
@@ -102,6 +105,13 @@ export class Section {
       ? document.activeElement
       : tiles[0];
     for (const tile of tiles) tile.tabIndex = tile === tabStop ? 0 : -1;
+  }
+
+  /** Scrolls to the heading, and moves the focus to the first photo. */
+  jumpTo() {
+    this.root.scrollIntoView();
+    this.renderTiles();
+    this.#tiles.firstChild?.focus({ preventScroll: true });
   }
 
   /** Scrolls to the photo at `index` if its tile is not in the DOM. */

@@ -33,8 +33,10 @@ export const sidecars = new Map();
 export const state = {
   /** The labels that the user typed. */
   zeroShotLabels: [],
-  /** The active search as `{ text, results }`, best match first, or `null`. */
+  /** The active search as `{ text, good, weak, notices }`, best match first, or `null`. */
   search: null,
+  /** Whether the user has asked for tips or has dismissed them, or `null` for neither. */
+  wantsTips: null,
   /** A message for the status line, until the user's next action. */
   notice: "",
   /** Why requests are being retried. It takes precedence over `notice`. */

@@ -6,10 +6,10 @@ import { isZipping, resumeExport } from "./export.js";
 import { formatNumber, plural } from "./format.js";
 import { arePredictionsCurrent, run } from "./inference.js";
 import {
-  allLabels,
   allPhotos,
   canClassify,
   isPending,
+  isPresent,
   NOT_SURE,
   SOURCE_LOST,
   selection,
@@ -23,8 +23,6 @@ import { renderButtons, setLiveText } from "./widgets.js";
 const ESTIMATE_PHOTOS_MIN = 10;
 const STORAGE_WARNING =
   "This browser has no room for more: what you do now is lost after a reload. ";
-const SORT_INTO_HINT =
-  " For folders on the sorting computer, choose “Keep this sorting for commands” under “More”.";
 
 function progressText(done, total) {
   const counter = `${formatNumber(done)} of ${formatNumber(total)}`;
@@ -34,26 +32,13 @@ function progressText(done, total) {
   return `${counter}, ${plural(Math.round(seconds / 60), "minute")} left`;
 }
 
-function searchSummary({ results }) {
-  const summary = results.length
-    ? `Found ${plural(results.length, "photograph")}, the best first.`
-    : "No photograph fits. Try other words.";
-  return `${summary} Empty the field to see all again.`;
-}
-
-function nextStep() {
-  if (canClassify()) {
-    const isTouch = matchMedia("(pointer: coarse)").matches;
-    return (
-      "The least certain ones come first. Select those that are wrong, and give them the right " +
-      `name. ${isTouch ? "Touch one for a while" : "Double-click one"} to see it large.`
-    );
-  }
-  if (allLabels().length) return "Now name a few of another kind, and the others are sorted.";
-  return (
-    "The headings with a ? are guesses. Write your own names, or select a few of a kind and " +
-    "name them."
-  );
+function searchSummary({ good, weak, notices }) {
+  const goodCount = good.filter(isPresent).length;
+  const weakCount = weak.filter(isPresent).length;
+  const found = goodCount ? `Found ${plural(goodCount, "photograph")}.` : "Nothing fits well.";
+  const weakNote =
+    weakCount === 1 ? "1 weak match follows." : `${formatNumber(weakCount)} weak matches follow.`;
+  return [found, ...(weakCount ? [weakNote] : []), ...notices].join(" ");
 }
 
 function idleText(all) {
@@ -68,9 +53,8 @@ function idleText(all) {
   const unsure = all.filter(
     (photo) => !photo.userLabel && photo.predictedLabel === NOT_SURE,
   ).length;
-  const unsureNote = unsure ? `, ${formatNumber(unsure)} of them under “Not sure” at the end` : "";
-  const hint = canClassify() && all.some((photo) => !photo.isLocal) ? SORT_INTO_HINT : "";
-  return `${plural(all.length, "photograph")}${unsureNote}. ${nextStep()}${hint}`;
+  const unsureNote = unsure ? `, ${formatNumber(unsure)} under “Not sure”` : "";
+  return `${plural(all.length, "photograph")}${unsureNote}.`;
 }
 
 function statusText(all, { done, total, isSettled }) {
@@ -98,6 +82,8 @@ function renderControls(all, { done, total, isSettled }) {
   $("empty").hidden = !isEmpty;
   $("exports").hidden = isEmpty;
   $("search-form").hidden = isEmpty;
+  $("end-search").hidden = !state.search;
+  $("contents").hidden = isEmpty;
   $("save-folders").hidden = !all.some((photo) => photo.isLocal);
   $("publish").hidden = !canClassify();
   for (const id of ["save-folders", "save-table", "publish"]) $(id).disabled = isBusy;

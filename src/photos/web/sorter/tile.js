@@ -1,4 +1,4 @@
-// The tile of one photo: its thumbnail and caption.
+// The tile of one photo: its thumbnail, a badge on it, and its file name.
 
 import { element } from "/static/dom.js";
 import { describeConfidence } from "./format.js";
@@ -31,23 +31,28 @@ function renderPreview(tile, photo) {
   const preview = hasThumbnail
     ? element("img", { alt: "", decoding: "async", photo })
     : element("i", {}, placeholder);
-  tile.replaceChildren(preview, element("div"));
+  tile.replaceChildren(preview, element("b"), element("div", {}, baseName(photo.path)));
   if (hasThumbnail) lazyLoader.observe(preview);
 }
 
-/** Search results are not grouped by label, so their captions name it. */
-function captionPrefix({ userLabel, predictedLabel, confidence }) {
+/**
+ * Returns the text on the picture. Under a label's heading, it only has to express doubt. Search
+ * results are not grouped by label, so their badges name it.
+ */
+function badgeText(photo) {
+  const { userLabel, predictedLabel, confidence } = photo;
+  if (state.search?.weak.includes(photo)) return "weak match";
   if (userLabel) return state.search ? userLabel : "named";
   if (!predictedLabel || predictedLabel === NOT_SURE) return "";
-  return `${state.search ? predictedLabel : describeConfidence(confidence)}: `;
+  if (state.search) return predictedLabel;
+  const word = describeConfidence(confidence);
+  return word === "sure" ? "" : word;
 }
 
-function renderCaption(caption, photo) {
-  const prefix = captionPrefix(photo);
-  const fileName = baseName(photo.path);
-  if (caption.textContent === prefix + fileName) return;
-  const className = !photo.userLabel && photo.confidence < 0.5 ? "warn" : "";
-  caption.replaceChildren(element(photo.userLabel ? "b" : "span", { className }, prefix), fileName);
+function renderBadge(badge, photo) {
+  const text = badgeText(photo);
+  if (badge.textContent !== text) badge.textContent = text;
+  badge.className = photo.userLabel && !state.search ? "named" : "";
 }
 
 /** Creates or updates the photo's tile, and returns it. */
@@ -55,7 +60,7 @@ export function renderTile(photo) {
   photo.tile ??= element("button", { type: "button", className: "tile", role: "option", photo });
   const { tile, path, error } = photo;
   renderPreview(tile, photo);
-  renderCaption(tile.lastChild, photo);
+  renderBadge(tile.children[1], photo);
   tile.title = error ? `${path}: ${error}` : path;
   tile.ariaSelected = selection.has(photo);
   return tile;

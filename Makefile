@@ -18,7 +18,7 @@ FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft -
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
-.PHONY: help demo run-introducer run-node build dist image libtorch data data-flowers samples resnet50-weights models \
+.PHONY: help demo run-introducer run-node build dist image libtorch data data-flowers samples resnet50-weights models default-labels \
 	test cluster-test platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
 	bench bench-models bench-jobs bench-sdfs bench-network bench-scale bench-takeover bench-membership
 
@@ -64,6 +64,15 @@ data-flowers: ## like `data`, for the flowers only; fails if they cannot be down
 models: ## downloads ResNet-50 and SigLIP (920 MB) from the Hugging Face hub if possible, and verifies models/
 	@models/fetch.sh
 
+default-labels: build models data/scenes ## recomputes SigLIP's calibration and its head for models/default-labels.txt
+	$(BIN)/dlc classify --embeddings --out data/scenes.jsonl data/scenes
+	$(BIN)/train embed-labels data/scenes.jsonl
+	@$(RM) data/scenes.jsonl
+	@models/fetch.sh siglip
+
+data/scenes data/held-out: data/%: data/%.tsv
+	@data/collect.sh $*
+
 # The tests on real processes mostly wait.
 test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((2 * $$(nproc))))
 test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=1 a skipped test fails
@@ -105,8 +114,9 @@ bench-models: libtorch models ## inference speed, for ONNX files compared with O
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (large many photographs peers zero-shot cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (large many photographs peers zero-shot held-out cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@tests/bench/resnet18.sh
+	-@$(MAKE) --silent data/scenes data/held-out
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1

@@ -65,6 +65,14 @@ provide() {
     say "$name: ready in models/"
 }
 
+# The manifest follows default-labels.safetensors, which changes more often than the weights.
+write_siglip_manifest() {
+    [ -e siglip.onnx ] || return 0
+    make_work_dir siglip-manifest
+    "$PYTHON" -B export/siglip_manifest.py default-labels.safetensors >"$WORK/siglip.toml"
+    cmp -s "$WORK/siglip.toml" siglip.toml || move_files "$WORK" . siglip.toml
+}
+
 sha256sum --quiet --strict --check SHA256SUMS >/dev/null 2>&1 ||
     fail "models/lenet.safetensors is missing, or differs from models/SHA256SUMS" \
         "To restore it: git checkout -- models/lenet.safetensors"
@@ -79,8 +87,9 @@ for model; do
             imagenet.safetensors imagenet.toml
         ;;
     siglip)
-        provide siglip 815 9d669c8a4b6497775f053d98885cc798212f53800ab0f918ea2a9d61f9c37885 \
-            siglip.onnx siglip.toml siglip-text.onnx siglip-text.tokens
+        provide siglip 815 55b4741f6ae5b3b58d7ca8cd15c1256ae67f8c47ffbdc272567307cfad5e3d36 \
+            siglip.onnx siglip-text.onnx siglip-text.tokens
+        write_siglip_manifest
         ;;
     *) fail "unknown model '$model'" "usage: models/fetch.sh [resnet50] [siglip]" ;;
     esac

@@ -1,53 +1,92 @@
-//! `train embed-labels`: precomputes the text embeddings of the default labels. `make models` turns
-//! them into the zero-shot head in SigLIP's manifest.
+//! `train embed-labels`: computes the zero-shot calibration, and the head for the default labels.
+//! `make models` copies both into SigLIP's manifest.
 
-use std::collections::HashMap;
-use std::path::Path;
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
-use dlc_client::images::classifier::{format_prompt, normalized_mean, parse_labels};
+use anyhow::{Context as _, Result};
+use dlc_client::images::labels::{self, LabelPrompts, parse_labels};
+use dlc_client::images::prompts::{average_prompts, format_prompt};
 use dlc_inference::TextEncoder;
+use dlc_model::linear::stack_rows;
 use dlc_model::manifest::NOT_SURE;
+use dlc_model::zero_shot::Calibration;
 use half::f16;
+use ndarray::{Array2, Axis};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
+use serde::Deserialize;
+use serde_json::json;
 
-/// Converts cosine similarities to logits. This value makes the probabilities well calibrated; see
-/// `models/siglip.md`.
-const LOGIT_SCALE: f32 = 100.0;
-/// The logit of [`NOT_SURE`]. A label must exceed it to match an image.
-const NOT_SURE_LOGIT: f32 = 5.5;
+/// A row of `dlc classify --embeddings`.
+#[derive(Deserialize)]
+struct EmbeddedImage {
+    file: PathBuf,
+    embedding: Vec<f32>,
+}
 
-/// Embeds the labels in `default-labels.txt` and writes `default-labels.safetensors`, both in the
-/// directory `models`. Returns the number of labels.
+/// Reads `default-labels.txt` and writes `default-labels.safetensors`, both in the directory
+/// `models`. `scenes` has the embeddings of ordinary photographs. Returns the number of labels.
 ///
 /// # Errors
 ///
-/// Fails if the label list or the text encoder cannot be loaded, or the output cannot be written.
-pub fn write(models: &Path) -> Result<usize> {
+/// Fails if an input or the text encoder cannot be loaded, or the output cannot be written.
+pub fn write(models: &Path, scenes: &Path) -> Result<usize> {
     let entries = parse_labels(&models.join("default-labels.txt").display().to_string())?;
-    let encoder = TextEncoder::new(models.into());
-    let rows = entries.iter().map(|entry| {
-        let embeddings = entry.prompts.iter().map(|it| encoder.encode(&format_prompt(it)));
-        Ok(normalized_mean(embeddings.collect::<Result<Vec<_>, _>>()?.into_iter(), LOGIT_SCALE))
-    });
-    let mut rows = rows.collect::<Result<Vec<Vec<f32>>>>()?;
-    // The abstention label has zero weights, so its logit is just its bias.
-    rows.push(vec![0.0; rows[0].len()]);
-    let labels = entries.iter().map(|entry| &entry.label[..]).chain([NOT_SURE]);
-    let labels = serde_json::to_string(&labels.collect::<Vec<_>>())?;
-    let mut biases = vec![0.0f32; entries.len()];
-    biases.push(NOT_SURE_LOGIT);
-    let shape = vec![rows.len(), rows[0].len()];
-    let values = rows.iter().flatten();
-    let rows: Vec<u8> = values.flat_map(|it| f16::from_f32(*it).to_le_bytes()).collect();
-    let biases: Vec<u8> = biases.iter().flat_map(|it| it.to_le_bytes()).collect();
-    let tensors = [
-        ("biases", TensorView::new(Dtype::F32, vec![shape[0]], &biases)?),
-        ("words", TensorView::new(Dtype::F16, shape, &rows)?),
+    let image_mean = balanced_mean(scenes).with_context(|| scenes.display().to_string())?;
+    let texts = embed_labels(models, &entries)?;
+    let calibration = Calibration { image_mean, text_mean: mean_row(&texts)? };
+    let head = calibration.label_head(&texts);
+
+    let weights = head.weights.iter().flat_map(|it| f16::from_f32(*it).to_le_bytes());
+    let weights: Vec<u8> = weights.collect();
+    let mut tensors =
+        vec![("weights", TensorView::new(Dtype::F16, head.weights.shape().into(), &weights)?)];
+    let vectors = [
+        ("biases", to_bytes(&head.biases)),
+        ("image_mean", to_bytes(&calibration.image_mean)),
+        ("text_mean", to_bytes(&calibration.text_mean)),
     ];
-    let metadata = HashMap::from([("labels".into(), labels)]);
+    for (name, bytes) in &vectors {
+        let shape = vec![bytes.len() / size_of::<f32>()];
+        tensors.push((name, TensorView::new(Dtype::F32, shape, bytes)?));
+    }
+    let labels: Vec<&str> = entries.iter().map(|it| it.label.as_str()).chain([NOT_SURE]).collect();
+    let names = json!({ "labels": labels, "groups": labels::groups(&entries) });
+    // One key, because the order of several would differ from run to run.
+    let metadata = HashMap::from([("names".into(), names.to_string())]);
     let path = models.join("default-labels.safetensors");
     safetensors::serialize_to_file(tensors, Some(metadata), &path)?;
     Ok(entries.len())
+}
+
+/// Returns one unit vector per label.
+fn embed_labels(models: &Path, entries: &[LabelPrompts]) -> Result<Array2<f32>> {
+    let encoder = TextEncoder::new(models.into());
+    let prompts = entries.iter().flat_map(|entry| &entry.prompts);
+    let rows = prompts.map(|text| Ok(encoder.encode(&format_prompt(text))?.vector));
+    let embeddings = stack_rows(&rows.collect::<Result<Vec<_>>>()?)?;
+    let counts: Vec<usize> = entries.iter().map(|entry| entry.prompts.len()).collect();
+    Ok(average_prompts(&embeddings, &counts))
+}
+
+/// Returns the mean embedding of the images in a JSON Lines file. Each directory has the same
+/// weight, so that the mean does not depend on which kind of photograph was easiest to collect.
+fn balanced_mean(rows: &Path) -> Result<Vec<f32>> {
+    let mut directories: BTreeMap<PathBuf, Vec<Vec<f32>>> = BTreeMap::new();
+    for line in std::fs::read_to_string(rows)?.lines() {
+        let EmbeddedImage { mut file, embedding } = serde_json::from_str(line)?;
+        file.pop();
+        directories.entry(file).or_default().push(embedding);
+    }
+    let means = directories.values().map(|embeddings| mean_row(&stack_rows(embeddings)?));
+    mean_row(&stack_rows(&means.collect::<Result<Vec<_>>>()?)?)
+}
+
+fn mean_row(matrix: &Array2<f32>) -> Result<Vec<f32>> {
+    Ok(matrix.mean_axis(Axis(0)).context("there are no embeddings")?.to_vec())
+}
+
+fn to_bytes(values: &[f32]) -> Vec<u8> {
+    values.iter().flat_map(|it| it.to_le_bytes()).collect()
 }

@@ -17,8 +17,10 @@ use dlc_util::terminal;
 enum Command {
     /// Train LeNet on MNIST
     Lenet(training::TrainOptions),
-    /// Recompute the embeddings of the default labels after editing default-labels.txt
+    /// Recompute the zero-shot calibration and the head for default-labels.txt
     EmbedLabels {
+        /// The output of `dlc classify --embeddings --out FILE.jsonl data/scenes`
+        scenes: PathBuf,
         /// Directory that contains default-labels.txt and the text encoder
         #[arg(long, default_value = "models")]
         models: PathBuf,
@@ -48,8 +50,8 @@ fn run() -> anyhow::Result<()> {
             let seconds = started.elapsed().as_secs();
             println!("trained in {seconds} s: test accuracy {percent:.2} %");
         }
-        Command::EmbedLabels { models } => {
-            let count = label_embeddings::write(&models)?;
+        Command::EmbedLabels { scenes, models } => {
+            let count = label_embeddings::write(&models, &scenes)?;
             println!("{}: embedded {count} labels", models.display());
         }
     }

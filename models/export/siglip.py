@@ -6,7 +6,6 @@ WEIGHTS_DIR contains `model.safetensors` and `tokenizer.json` of google/siglip-b
 The script writes:
 
     siglip.onnx         the image encoder
-    siglip.toml         its manifest, with a zero-shot head for the default labels
     siglip-text.onnx    the text encoder
     siglip-text.tokens  the tokenizer's vocabulary: one line of SCORE, a tab and TEXT per token
 
@@ -17,7 +16,6 @@ the tensors, and on the order in which nodes and constants are created.
 import json
 import sys
 from array import array
-from base64 import b64encode
 from pathlib import Path
 
 from graph import FLOAT, INT8, INT64, Safetensors, Transformer, value_info
@@ -31,16 +29,6 @@ CONTEXT_LENGTH = 64
 EMBEDDING_DIM = 768
 HEADS = 12
 BLOCKS = 12
-MANIFEST = f"""\
-# Written by `make models`.
-name = "siglip"
-architecture = "onnx"
-weights = "siglip.onnx"
-input = {{ channels = 3, height = {IMAGE_SIZE}, width = {IMAGE_SIZE}, \
-resize = [{IMAGE_SIZE}, {IMAGE_SIZE}], filter = "bicubic" }}
-mean = [0.5, 0.5, 0.5]
-std = [0.5, 0.5, 0.5]
-"""
 
 
 def rows(shape, values):
@@ -210,22 +198,8 @@ class TextEncoder(Encoder):
         return self.finish(x, "siglip-text", value_info("tokens", 1, CONTEXT_LENGTH, dtype=INT64))
 
 
-def zero_shot_head(path):
-    """Returns the manifest's labels and linear head, from the output of `train embed-labels`."""
-    tensors = Safetensors(path)
-    labels = tensors.header["__metadata__"]["labels"]
-    embeddings = rows(*tensors.read("words"))
-    weights = "".join(f'"{b64encode(row.tobytes()).decode()}",\n' for row in embeddings)
-    biases = list(tensors.read("biases")[1])
-    return f"labels = {labels}\n[layer]\nweights = [\n{weights}]\nbiases = {biases}\n"
-
-
 def main():
     weights_dir, output_dir = map(Path, sys.argv[1:])
-    label_embeddings = Path(__file__).parents[1] / "default-labels.safetensors"
-    head = zero_shot_head(label_embeddings) if label_embeddings.exists() else ""
-    (output_dir / "siglip.toml").write_text(MANIFEST + head)
-
     vocabulary = json.loads((weights_dir / "tokenizer.json").read_bytes())["model"]["vocab"]
     lines = "".join(f"{score}\t{token}\n" for token, score in vocabulary)
     (output_dir / "siglip-text.tokens").write_bytes(lines.encode())

@@ -5,7 +5,7 @@
 use std::str::FromStr;
 
 use clap::{ArgAction, CommandFactory as _, Parser};
-use dlc_client::images::classifier::{LabelPrompts, LabelsError, parse_labels};
+use dlc_client::images::labels::{LabelPrompts, LabelsError, parse_labels};
 use dlc_client::table::{self, Columns};
 use dlc_protocol::types::{FileName, JobId};
 

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use dlc_client::images::classifier::LabelsError;
 use dlc_client::images::files::InputError;
+use dlc_client::images::labels::LabelsError;
 use dlc_client::probe::examples::ExamplesError;
 use dlc_client::table::TableError;
 use dlc_client::{ClientError, ErrorKind};

@@ -207,6 +207,9 @@ pub enum RegistryError {
         "a label or query makes a prompt of {0} bytes, and the limit is {TEXT_MAX}: shorten it"
     )]
     PromptTooLong(usize),
+    /// This label or query has neither letters nor digits.
+    #[error("{0:?} has no letters: describe in words what the image shows")]
+    PromptWithoutWords(String),
     /// The node's text encoder changed between two requests.
     #[error("the node's text encoder was replaced while it embedded the labels: try again")]
     TextEncoderReplaced,
@@ -420,9 +423,12 @@ impl RegistryError {
     fn kind(&self) -> ErrorKind {
         use RegistryError::*;
         match self {
-            NotOnnx(_) | Import { .. } | NotClassifier(_) | NoZeroShot(_) | PromptTooLong(_) => {
-                ErrorKind::InvalidInput
-            }
+            NotOnnx(_)
+            | Import { .. }
+            | NotClassifier(_)
+            | NoZeroShot(_)
+            | PromptTooLong(_)
+            | PromptWithoutWords(_) => ErrorKind::InvalidInput,
             Download { cause, .. } => match cause {
                 HubError::NoRepository { .. } | HubError::NoModel { .. } => ErrorKind::NotFound,
                 HubError::TooLarge { .. } => ErrorKind::InvalidInput,

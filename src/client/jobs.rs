@@ -10,7 +10,8 @@ use dlc_protocol::types::JobId;
 
 pub use self::results::{JobResults, Rows, results, rows_so_far};
 use crate::failover::Failover;
-use crate::images::classifier::{Classifier, LabelPrompts};
+use crate::images::classifier::Classifier;
+use crate::images::labels::LabelPrompts;
 use crate::table::Columns;
 use crate::{Client, ClientError, ask, registry};
 
@@ -76,7 +77,7 @@ pub fn submit_with(
     if labels.is_some() || columns != Columns::default() || model.model.labels == 0 {
         let mut classifier = Classifier::load(client, model)?;
         if let Some(labels) = labels {
-            classifier = classifier.zero_shot(client, model, labels, 0.0)?;
+            classifier = classifier.zero_shot(client, labels)?.with_notices();
             job.manifest = Some(registry::store_manifest(client, classifier.manifest())?);
         }
         job.output_kind = classifier.output_kind(columns)?;

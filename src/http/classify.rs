@@ -2,8 +2,8 @@
 
 use dlc_client::ClientError;
 use dlc_client::error::RegistryError;
-use dlc_client::images::classifier;
 use dlc_client::images::files::Image;
+use dlc_client::images::labels;
 use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::table::{self, Columns};
 use dlc_protocol::client::PublishedModel;
@@ -52,7 +52,7 @@ pub(crate) fn classify(
         let columns = Columns { top, has_embedding: false, has_provenance: true };
         table::row_json(None, outcome, columns, Some(&published.model.key()))
     };
-    let Some(prompts) = request.parameter("labels").map(classifier::parse_label_list) else {
+    let Some(prompts) = request.parameter("labels").map(labels::parse_label_list) else {
         let ranking = infer(&published, OutputKind::Ranking, image)?;
         return Ok(row(&ranking, &published));
     };
@@ -63,8 +63,7 @@ pub(crate) fn classify(
         return Err(ClientError::from(RegistryError::NoZeroShot(published.model.name)).into());
     }
     let model = inference.default_model()?;
-    let zero_shot =
-        model.classifier.zero_shot(&mut inference.client(), &model.backbone, prompts, 0.0)?;
+    let zero_shot = model.classifier.zero_shot(&mut inference.client(), prompts)?.classifier;
     let embedding = infer(&model.backbone, OutputKind::Embedding, image)?;
     Ok(row(&zero_shot.add_labels(vec![embedding])[0], &model.backbone))
 }

@@ -5,7 +5,7 @@
 use std::io::{self, Write};
 use std::num::NonZero;
 
-use dlc_client::images::classifier::{LABELS_MAX, LabelPrompts, parse_label_list};
+use dlc_client::images::labels::{LABELS_MAX, LabelPrompts, parse_label_list};
 use dlc_client::jobs::{self, JobRequest, JobResults};
 use dlc_client::table::{Columns, TableError, TableFormat, TableLayout, TableWriter};
 use dlc_client::{Client, ClientError, ask};

@@ -20,7 +20,7 @@ use dlc_model::backend::{
 };
 use dlc_model::heif;
 use dlc_model::manifest::{InputSpec, Manifest};
-use dlc_protocol::client::TextEmbeddings;
+use dlc_protocol::client::{TextEmbedding, TextEmbeddings};
 use dlc_protocol::types::Digest;
 use dlc_util::memory::available_memory;
 use dlc_util::sandbox::{
@@ -92,9 +92,10 @@ struct TextSandbox {
 
 impl TextSandbox {
     fn embed(&self, texts: &[String]) -> Result<TextEmbeddings, BackendError> {
-        let embed = |text: &String| {
-            let response = self.sandbox.request::<BackendError>(&[text.as_bytes()]);
-            response.map(|bytes| pod_collect_to_vec(&bytes))
+        let embed = |text: &String| -> Result<TextEmbedding, BackendError> {
+            let response = self.sandbox.request::<BackendError>(&[text.as_bytes()])?;
+            let (flag, vector) = response.split_last().ok_or(SandboxError::MalformedMessage)?;
+            Ok(TextEmbedding { vector: pod_collect_to_vec(vector), is_truncated: *flag != 0 })
         };
         let embeddings = texts.iter().map(embed).collect::<Result<_, _>>()?;
         Ok(TextEmbeddings { encoder: self.digest, embeddings })
@@ -126,7 +127,8 @@ fn serve_text(threads: &str, models: &str) -> io::Result<()> {
     let encoder = TextEncoder::new(models.into());
     serve_with_fixed_limits::<BackendError>(|request| {
         let text = str::from_utf8(&request).map_err(|_| SandboxError::MalformedMessage)?;
-        Ok(cast_slice(&encoder.encode(text)?).into())
+        let TextEmbedding { vector, is_truncated } = encoder.encode(text)?;
+        Ok([cast_slice(&vector), &[u8::from(is_truncated)]].concat())
     })
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_model::backend::BackendError;
 use dlc_model::tokenizer::{SEQUENCE_LENGTH, Tokenizer};
+use dlc_protocol::client::TextEmbedding;
 use dlc_protocol::types::Digest;
 use ort::session::Session;
 use ort::value::TensorRef;
@@ -31,22 +32,23 @@ impl TextEncoder {
         TextEncoder { models, loaded: Mutex::default() }
     }
 
-    /// Returns the embedding of a text, with unit norm.
+    /// Returns the embedding of a text.
     ///
     /// # Errors
     ///
     /// Fails if the model cannot be loaded, or if inference fails.
-    pub fn encode(&self, text: &str) -> Result<Vec<f32>, BackendError> {
+    pub fn encode(&self, text: &str) -> Result<TextEmbedding, BackendError> {
         let mut loaded = self.loaded.lock();
-        let (tokens, session) = match loaded.take() {
+        let (tokenizer, session) = match loaded.take() {
             Some(cached) => loaded.insert(cached),
             None => loaded.insert(load(&self.models)?),
         };
-        let tokens = tokens.encode(text);
-        let tensor =
-            TensorRef::from_array_view(([1, SEQUENCE_LENGTH], &tokens[..])).map_err(ort_error)?;
+        let tokens = tokenizer.encode(text);
+        let tensor = TensorRef::from_array_view(([1, SEQUENCE_LENGTH], &tokens.ids[..]))
+            .map_err(ort_error)?;
         let outputs = session.run(ort::inputs![tensor]).map_err(ort_error)?;
-        Ok(outputs[0].try_extract_tensor::<f32>().map_err(ort_error)?.1.to_vec())
+        let (_, vector) = outputs[0].try_extract_tensor::<f32>().map_err(ort_error)?;
+        Ok(TextEmbedding { vector: vector.to_vec(), is_truncated: tokens.is_truncated })
     }
 }
 

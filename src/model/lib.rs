@@ -12,4 +12,6 @@ pub mod manifest;
 pub mod onnx;
 pub mod postprocess;
 pub mod preprocess;
+pub mod probe;
 pub mod tokenizer;
+pub mod zero_shot;

@@ -181,6 +181,31 @@ impl LinearHead {
         LinearHead { weights: weights.value, biases: biases.value.to_vec() }
     }
 
+    /// Appends an output.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `weights` has another length than the existing rows.
+    pub(crate) fn push(&mut self, weights: ArrayView1<f32>, bias: f32) {
+        self.weights.push_row(weights).expect("all rows have the same length");
+        self.biases.push(bias);
+    }
+
+    /// Returns the logits of `embeddings`, with the shape `[embeddings, classes]`.
+    ///
+    /// # Panics
+    ///
+    /// As for [`LinearHead::probabilities`].
+    pub fn logits(&self, embeddings: &Array2<f32>) -> Array2<f32> {
+        embeddings.dot(&self.weights.t()) + aview1(&self.biases)
+    }
+
+    /// Returns whether there is one bias per row, and all values are finite.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.weights.nrows() == self.biases.len()
+            && self.weights.iter().chain(&self.biases).all(|value| value.is_finite())
+    }
+
     /// Returns the class probabilities of each row of `embeddings`.
     ///
     /// # Panics

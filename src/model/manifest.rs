@@ -7,36 +7,32 @@
 
 mod error;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
+use ndarray::Array2;
 use serde::{Deserialize, Serialize};
 
 pub use self::error::{FieldError, InvalidLabel, ManifestError, RankError};
 use crate::linear::LinearHead;
 use crate::postprocess::rank;
+use crate::probe::detect_outliers;
+use crate::zero_shot::Calibration;
 
 /// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 /// The abstention label, predicted when no other label matches an image.
 pub const NOT_SURE: &str = "not sure";
-/// A lower-ranked label also matches if its probability is within this factor of the top one.
-const MATCH_RATIO: f32 = 10.0;
-/// Label lists up to this length are treated as mutually exclusive. Longer ones usually contain
-/// near-synonyms.
-const EXCLUSIVE_LABELS_MAX: usize = 20;
-/// Among mutually exclusive labels, the top one needs this multiple of the runner-up's probability.
-/// This halves the misclassifications on the flowers dataset.
-const MARGIN_RATIO: f32 = 3.0;
-/// A label with this multiple of the probability of [`NOT_SURE`] needs no margin over the
-/// runner-up: an image can show both a dog and a beach.
-const CONFIDENT_RATIO: f32 = 50.0;
 const INPUT_SIDE_MAX: u32 = 4096;
 /// Bounds memory use: a node holds the preprocessed images of several tasks, at 12 bytes per pixel.
 const INPUT_PIXELS_MAX: u32 = 2 << 20;
 /// Maximum number of labels of a model.
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
+
+/// Labels with their probabilities, in descending order.
+pub type Ranking = Vec<(String, f32)>;
 
 /// Validates a label.
 ///
@@ -175,6 +171,15 @@ pub struct Manifest {
     /// key is `layer`.
     #[serde(rename = "layer", default, skip_serializing_if = "Option::is_none")]
     pub head: Option<LinearHead>,
+    /// For a linear probe: an image is [`NOT_SURE`] unless an output of this head is positive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub support: Option<LinearHead>,
+    /// Present if the head is made of text embeddings. Heads for other labels are built from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zero_shot: Option<Calibration>,
+    /// The labels of each group, a broader category such as `animals`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub groups: BTreeMap<String, Vec<String>>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -240,6 +245,9 @@ impl Manifest {
             ("std", self.check_std()),
             ("labels", self.check_labels()),
             ("layer", self.check_head()),
+            ("support", self.check_support()),
+            ("zero_shot", self.check_zero_shot()),
+            ("groups", self.check_groups()),
         ];
         for (field, check) in checks {
             check.map_err(|problem| ManifestError::InvalidField {
@@ -325,28 +333,68 @@ impl Manifest {
     }
 
     fn check_head(&self) -> Result<(), FieldError> {
-        let Some(LinearHead { weights, biases }) = &self.head else {
-            return Ok(());
-        };
-        let mut values = weights.iter().chain(biases);
-        if [weights.nrows(), biases.len()] != [self.labels.len(); 2]
-            || !values.all(|value| value.is_finite())
-        {
-            return Err(FieldError::Head);
+        match &self.head {
+            Some(head) if !head.is_valid() || head.biases.len() != self.labels.len() => {
+                Err(FieldError::Head)
+            }
+            _ => Ok(()),
         }
-        Ok(())
+    }
+
+    fn check_support(&self) -> Result<(), FieldError> {
+        match &self.support {
+            Some(support) if !support.is_valid() || !self.head_takes(support.weights.ncols()) => {
+                Err(FieldError::HeadMismatch)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_zero_shot(&self) -> Result<(), FieldError> {
+        let mut means = self.zero_shot.iter().flat_map(|it| [&it.image_mean, &it.text_mean]);
+        if means.all(|mean| self.head_takes(mean.len()) && mean.iter().all(|it| it.is_finite())) {
+            Ok(())
+        } else {
+            Err(FieldError::HeadMismatch)
+        }
+    }
+
+    fn head_takes(&self, dimensions: usize) -> bool {
+        self.head.as_ref().is_some_and(|head| head.weights.ncols() == dimensions)
+    }
+
+    fn check_groups(&self) -> Result<(), FieldError> {
+        Ok(self.groups.keys().try_for_each(|name| check_label(name))?)
+    }
+
+    /// Applies the linear head to unit embeddings, `[images, dimensions]`, and returns a result of
+    /// [`Manifest::rank`] for each. An image outside a probe's support is [`NOT_SURE`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if there is no head, or if it takes another dimension.
+    pub fn rank_embeddings(&self, embeddings: &Array2<f32>) -> Vec<Result<Ranking, RankError>> {
+        let head = self.head.as_ref().expect("the model has a linear head");
+        let outliers = detect_outliers(self.support.as_ref(), embeddings);
+        let images = head.probabilities(embeddings).into_iter().zip(outliers);
+        let rankings = images.map(|(probabilities, outlier)| match outlier {
+            Some(confidence) => Ok(vec![(NOT_SURE.into(), confidence)]),
+            None => self.rank(&probabilities),
+        });
+        rankings.collect()
     }
 
     /// Returns the top labels with their probabilities in descending order. The list is never
     /// empty.
     ///
-    /// If the model can abstain, only matching labels are returned, or [`NOT_SURE`] alone.
+    /// If the model has the class [`NOT_SURE`], the list has only the labels that rank above it, or
+    /// that class alone.
     ///
     /// # Errors
     ///
     /// Fails if the model is not a classifier, if `probabilities` is empty or not finite, or if a
     /// top output has no label.
-    pub fn rank(&self, probabilities: &[f32]) -> Result<Vec<(String, f32)>, RankError> {
+    pub fn rank(&self, probabilities: &[f32]) -> Result<Ranking, RankError> {
         self.check_classifier()?;
         let ranked = rank(probabilities).filter(|ranked| !ranked.is_empty());
         let ranked = ranked.ok_or_else(|| RankError::NotFinite(self.name.clone()))?;
@@ -359,8 +407,8 @@ impl Manifest {
             Ok((label, probability))
         });
         let mut labeled: Vec<_> = labeled.collect::<Result<_, _>>()?;
-        if self.can_abstain() {
-            self.retain_matches(&mut labeled, probabilities[probabilities.len() - 1]);
+        if let Some(position) = labeled.iter().position(|(label, _)| label == NOT_SURE) {
+            labeled.truncate(position.max(1));
         }
         Ok(labeled)
     }
@@ -375,29 +423,6 @@ impl Manifest {
             return Err(RankError::EmbeddingModel(self.name.clone()));
         }
         Ok(())
-    }
-
-    /// Returns whether the model can abstain, that is, whether its last label is [`NOT_SURE`].
-    pub fn can_abstain(&self) -> bool {
-        self.labels.last().is_some_and(|it| it == NOT_SURE)
-    }
-
-    /// Removes the labels that do not match. `not_sure` is the probability of [`NOT_SURE`].
-    fn retain_matches(&self, ranked: &mut Vec<(String, f32)>, not_sure: f32) {
-        let best = ranked[0].1;
-        let runner_up = ranked.get(1).filter(|it| it.0 != NOT_SURE);
-        let is_close = runner_up.is_some_and(|(_, probability)| best < MARGIN_RATIO * probability);
-        if is_close
-            && self.labels.len() <= EXCLUSIVE_LABELS_MAX
-            && best < CONFIDENT_RATIO * not_sure
-        {
-            *ranked = vec![(NOT_SURE.into(), not_sure)];
-        }
-        // Drop labels that are merely similar: a daisy also scores a little as a dahlia.
-        let is_match = |(label, probability): &&(String, f32)| {
-            label != NOT_SURE && *probability >= best / MATCH_RATIO
-        };
-        ranked.truncate(ranked.iter().take_while(is_match).count().max(1));
     }
 
     /// Returns whether the weights are built in. User files are never published under such a name.

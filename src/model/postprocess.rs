@@ -42,6 +42,11 @@ pub fn softmax(logits: &mut [f32]) {
     logits.iter_mut().for_each(|probability| *probability /= sum);
 }
 
+/// Converts the logit of a binary decision to a probability.
+pub fn sigmoid(logit: f32) -> f32 {
+    (1.0 + (-logit).exp()).recip()
+}
+
 /// Returns the top classes as `(index, probability)` in descending order, at most as many as a
 /// result row can hold. Ties go to the lower index. Returns `None` if a probability is not finite.
 pub fn rank(probabilities: &[f32]) -> Option<Vec<(usize, f32)>> {

@@ -17,6 +17,14 @@ const WORD_BOUNDARY: char = '\u{2581}';
 /// one token per UTF-8 byte.
 const UNKNOWN_PENALTY: f64 = 10.0;
 
+/// The input of the text encoder.
+pub struct Tokens {
+    /// The token IDs, padded with the end-of-sequence token.
+    pub ids: [i64; SEQUENCE_LENGTH],
+    /// Whether the end of the text did not fit.
+    pub is_truncated: bool,
+}
+
 /// Converts text to token IDs.
 pub struct Tokenizer {
     /// The token ID and the score of each piece.
@@ -40,18 +48,20 @@ impl Tokenizer {
         Some(Tokenizer { piece_length_max, score_min: scores.fold(0.0, f64::min), pieces })
     }
 
-    /// Tokenizes a text, using the Viterbi algorithm to find the highest-scoring segmentation.
-    ///
-    /// The text is first lowercased, stripped of ASCII punctuation and normalized to NFKC. The
-    /// result is truncated or padded, and always ends with the end-of-sequence token.
-    pub fn encode(&self, text: &str) -> [i64; SEQUENCE_LENGTH] {
-        let text = text.to_lowercase();
-        let text = text.chars().filter(|it| !it.is_ascii_punctuation());
-        let text: String = text.nfkc().collect();
-        let words = text
-            .split_whitespace()
-            .flat_map(|word| std::iter::once(WORD_BOUNDARY).chain(word.chars()));
-        let chars: Vec<char> = words.collect();
+    /// Tokenizes a text. The result is truncated or padded, and always ends with the
+    /// end-of-sequence token.
+    pub fn encode(&self, text: &str) -> Tokens {
+        let chars = normalize(text);
+        let mut all = self.segment(&chars).into_iter().flat_map(|segment| self.ids(segment));
+        let mut ids = [EOS; SEQUENCE_LENGTH];
+        for (slot, id) in ids[..SEQUENCE_LENGTH - 1].iter_mut().zip(&mut all) {
+            *slot = id;
+        }
+        Tokens { ids, is_truncated: all.next().is_some() }
+    }
+
+    /// Finds the highest-scoring segmentation with the Viterbi algorithm.
+    fn segment<'a>(&self, chars: &'a [char]) -> Vec<&'a [char]> {
         // For each prefix: its best total score, and the start of its last piece.
         let mut best = vec![(0.0, 0)];
         for end in 1..=chars.len() {
@@ -70,12 +80,8 @@ impl Tokenizer {
             segments.push(&chars[start..end]);
             end = start;
         }
-        let mut tokens = [EOS; SEQUENCE_LENGTH];
-        let ids = segments.into_iter().rev().flat_map(|segment| self.ids(segment));
-        for (token, id) in tokens[..SEQUENCE_LENGTH - 1].iter_mut().zip(ids) {
-            *token = id;
-        }
-        tokens
+        segments.reverse();
+        segments
     }
 
     fn piece(&self, chars: &[char]) -> Option<(i64, f64)> {
@@ -93,6 +99,26 @@ impl Tokenizer {
     }
 }
 
+/// Lowercases the text and strips ASCII punctuation, as SigLIP does. Then applies SentencePiece's
+/// `nmt_nfkc` normalization, and marks the start of each word.
+fn normalize(text: &str) -> Vec<char> {
+    let text = text.to_lowercase();
+    let chars = text.chars().filter_map(|char| match char {
+        _ if char.is_ascii_punctuation() => None,
+        // Python's `\s` includes the information separators, which SigLIP therefore makes spaces.
+        '\u{1c}'..='\u{1f}' => Some(' '),
+        '\u{1}'..='\u{8}' | '\u{e}'..='\u{1b}' | '\u{7f}' | '\u{8f}' | '\u{9f}' => None,
+        '\u{200b}'..='\u{200f}' | '\u{feff}' | '\u{fffd}' | WORD_BOUNDARY => Some(' '),
+        _ => Some(char),
+    });
+    let text: String = chars.collect();
+    // SentencePiece exempts the full-width tilde, which means something else than `~` in Japanese.
+    let parts: Vec<String> = text.split('～').map(|part| part.nfkc().collect()).collect();
+    let text = parts.join("～");
+    let words = text.split_whitespace();
+    words.flat_map(|word| std::iter::once(WORD_BOUNDARY).chain(word.chars())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,7 +129,7 @@ mod tests {
                           -5\tro\n-6\tse\n-1\t<0xC3>\n-1\t<0x9F>\n-2\ts";
         let tokenizer = Tokenizer::parse(vocabulary).expect("valid");
         let encode = |text: &str| {
-            let ids = tokenizer.encode(text);
+            let ids = tokenizer.encode(text).ids;
             let end = ids.iter().position(|it| *it == EOS).expect("an end-of-sequence token");
             assert!(ids[end..].iter().all(|it| *it == EOS));
             ids[..end].to_vec()
@@ -113,5 +139,26 @@ mod tests {
         assert_eq!(encode("ß"), [3, 7, 8]);
         assert!(encode("").is_empty());
         assert_eq!(encode(&"a ".repeat(99)).len(), SEQUENCE_LENGTH - 1);
+        let is_truncated = |words| tokenizer.encode(&"a ".repeat(words)).is_truncated;
+        assert_eq!([SEQUENCE_LENGTH - 1, SEQUENCE_LENGTH].map(is_truncated), [false, true]);
+    }
+
+    /// `models/export/tokenizer_cases.py` writes the cases.
+    #[test]
+    fn tokens_equal_those_of_sentencepiece() {
+        let root = test_support::root();
+        let Ok(vocabulary) = std::fs::read_to_string(root.join("models/siglip-text.tokens")) else {
+            return test_support::skipped("models/siglip-text.tokens is missing");
+        };
+        let tokenizer = Tokenizer::parse(&vocabulary).expect("valid");
+        let cases = std::fs::read_to_string(root.join("data/fixtures/sentencepiece.jsonl"));
+        for case in cases.expect("committed").lines() {
+            let (text, mut ids): (String, Vec<i64>) = serde_json::from_str(case).expect("valid");
+            let tokens = tokenizer.encode(&text);
+            assert_eq!(tokens.is_truncated, ids.len() >= SEQUENCE_LENGTH, "{text:?}");
+            ids.truncate(SEQUENCE_LENGTH - 1);
+            ids.resize(SEQUENCE_LENGTH, EOS);
+            assert_eq!(tokens.ids[..], ids, "{text:?}");
+        }
     }
 }

@@ -237,7 +237,16 @@ pub struct TextEmbeddings {
     /// Identifies the encoder's weights and vocabulary.
     pub encoder: Digest,
     /// One embedding per text.
-    pub embeddings: Vec<Vec<f32>>,
+    pub embeddings: Vec<TextEmbedding>,
+}
+
+/// The embedding of one text.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TextEmbedding {
+    /// A unit vector.
+    pub vector: Vec<f32>,
+    /// Whether the end of the text exceeded the encoder's context, and was ignored.
+    pub is_truncated: bool,
 }
 
 /// Maximum number of texts in one `EmbedTexts`.

@@ -1,7 +1,9 @@
 //! Zero-shot classification and text search. Each photo is embedded once, and every later command
 //! reuses the cached embedding.
 
-use serde_json::{Value, json};
+use std::path::Path;
+
+use serde_json::json;
 use test_support::Cluster;
 
 /// Runs a command, and returns the file name and label of each CSV row.
@@ -13,6 +15,60 @@ fn rows(cluster: &Cluster, args: &[&str]) -> Vec<(String, String)> {
         (name.into(), rest.split(',').next().unwrap().into())
     });
     rows.collect()
+}
+
+/// Checks `find` on the four `photos`.
+fn check_search(cluster: &Cluster, photos: &Path) {
+    let directory = photos.to_str().unwrap();
+    let good_matches = |args: &[&str]| {
+        let rows = rows(cluster, &[&["find"], args].concat()).into_iter();
+        Vec::from_iter(rows.filter(|(_, label)| label != "weak match").map(|(name, _)| name))
+    };
+    assert_eq!(good_matches(&["a rocket at night", directory]), ["rocket.jpg"]);
+    assert!(good_matches(&["giraffe", directory]).is_empty());
+    assert_eq!(rows(cluster, &["find", "giraffe", directory]).len(), 4);
+
+    let copies = cluster.dir.join("copies");
+    std::fs::create_dir(&copies).unwrap();
+    for number in 0..23 {
+        std::fs::copy(photos.join("chelsea.png"), copies.join(format!("{number}.png"))).unwrap();
+    }
+    let similar = good_matches(&["--like", "copies/0.png", "--top", "99", "copies"]);
+    assert_eq!((similar.len(), similar[0].as_str()), (22, "1.png"));
+    let sorted = cluster.dlc("n1", &["find", "--sort-into", "found", "cat", "copies", directory]);
+    assert_eq!(sorted.stdout.lines().skip(1).count(), 20);
+    assert!(sorted.stderr.contains("--top 24"), "{sorted:?}");
+    assert_eq!(std::fs::read_dir(cluster.dir.join("found/cat")).unwrap().count(), 24);
+    assert!(!cluster.dir.join("found/weak match").exists());
+
+    let long = "a cat and ".repeat(30);
+    // The second use of a text finds its embedding in the cache, if that is allowed.
+    for (text, notice) in [("no cats", "ignores \"no\""), (&long, "too long"), (&long, "too long")]
+    {
+        let output = cluster.dlc("n1", &["find", text, directory]);
+        assert!(output.status == 0 && output.stderr.contains(notice), "{output:?}");
+    }
+    assert!(cluster.refused("n1", &["find", "???", directory]).contains("no letters"));
+}
+
+/// Checks that a probe abstains on the client and on the node alike.
+fn check_probe(cluster: &Cluster, photos: &str) {
+    for (class, name) in [("cat", "chelsea.png"), ("cup", "coffee.png")] {
+        let directory = cluster.dir.join("classes").join(class);
+        std::fs::create_dir_all(&directory).unwrap();
+        let image = image::open(Path::new(photos).join(name)).unwrap();
+        for margin in (0..5).map(|it| 20 * it) {
+            let crop = image.crop_imm(margin, margin, image.width(), image.height());
+            crop.save(directory.join(format!("{margin}.png"))).unwrap();
+        }
+    }
+    cluster.ok("n1", &["train", "two", "classes"]);
+    let job = cluster.json("n1", &["infer", "two", "photo"])["job"].to_string();
+    cluster.ok("n1", &["wait", &job]);
+    for command in [&["classify", "--model", "two", photos][..], &["results", &job, "-"]] {
+        let labels = Vec::from_iter(rows(cluster, command).into_iter().map(|(_, label)| label));
+        assert_eq!(labels, ["not sure", "cat", "cup", "not sure"], "{command:?}");
+    }
 }
 
 #[test]
@@ -48,13 +104,13 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     std::fs::write(&file, "Tier = cat, dog\nGetränk = cup of coffee\n").unwrap();
     let translated = labels(&["classify", "--labels", file.to_str().unwrap()]);
     assert_eq!(translated[1..], ["Tier", "Getränk", "not sure"]);
-    let found = rows(&cluster, &["find", "a rocket at night", &photos]);
-    assert_eq!(found[0].0, "rocket.jpg");
-    // The cat is somewhat similar to "dog", but more similar to the neutral prompt.
-    assert_eq!(rows(&cluster, &["find", "dog", &photos]), []);
+    let person = labels(&["classify", "--labels", "people, animals, landscape, food, document"]);
+    assert_eq!(person[..3], ["people", "animals", "food"]);
+    let sorted = dir.path().join("sorted");
+    labels(&["classify", "--sort-into", sorted.to_str().unwrap()]);
+    assert!(sorted.join("animals/cat/chelsea.png").exists());
+    check_search(&cluster, Path::new(&photos));
     let cat = format!("{photos}/chelsea.png");
-    let similar = rows(&cluster, &["find", "--like", &cat, &photos]);
-    assert!(similar.is_empty(), "{similar:?}");
     assert_eq!(cluster.json("n1", &["stats"])["images_classified"], inferences);
 
     // `infer` applies the same head on the node.
@@ -67,6 +123,8 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     cluster.ok("n1", &["wait", &job]);
     let stored = rows(&cluster, &["results", &job, "-"]).into_iter().map(|(_, label)| label);
     assert_eq!(Vec::from_iter(stored), custom);
+
+    check_probe(&cluster, &photos);
 
     // The HTTP API gives the same results.
     let here = cluster.json("n1", &["page", "off"])["here"].take();
@@ -89,5 +147,6 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
         post("find?", search.to_string().as_bytes())["found"].take()
     };
     assert_eq!(search("a cat")[0]["image"], example["image"]);
-    assert_eq!(search("a train"), Value::Array(Vec::new()));
+    assert_eq!(search("a cat")[0]["weak"], false);
+    assert_eq!(search("a train")[0]["weak"], true);
 }

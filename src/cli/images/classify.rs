@@ -75,7 +75,7 @@ pub(crate) fn classify(
     let model = find_model(client, arguments)?;
     let mut classifier = Classifier::load(client, &model)?;
     if let Some(prompts) = prompts {
-        classifier = classifier.zero_shot(client, &model, prompts, 0.0)?;
+        classifier = classifier.zero_shot(client, prompts)?.with_notices();
     }
     let spec = classifier.job_spec_for(columns, &model.model, files::title(paths))?;
     let has_other_outputs = artifacts.are_wanted() || arguments.keywords.is_some();
@@ -182,8 +182,8 @@ impl ClassifyRun<'_, '_> {
         }
         self.images += indexes.len();
         for (index, outcome) in indexes.into_iter().zip(self.classifier.add_labels(outcomes)) {
-            if let Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } = &outcome {
-                self.write_keywords(&files[index], labels)?;
+            if outcome.label().is_ok() {
+                self.write_keywords(&files[index], &outcome)?;
             }
             self.rows.write(&files[index].path, &outcome)?;
             if !matches!(outcome, Outcome::Embedding(_)) {
@@ -195,15 +195,11 @@ impl ClassifyRun<'_, '_> {
     }
 
     /// Reports and counts the failure of a single file. Only a lost directory is an error.
-    fn write_keywords(
-        &mut self,
-        file: &InputFile,
-        labels: &[(String, f32)],
-    ) -> Result<(), InputError> {
+    fn write_keywords(&mut self, file: &InputFile, outcome: &Outcome) -> Result<(), InputError> {
         let Some(writer) = &self.keywords else {
             return Ok(());
         };
-        let keywords = self.classifier.keywords(labels);
+        let keywords = self.classifier.keywords(outcome);
         let problem = match file.check_unchanged().map(|()| writer.write(&file.path, &keywords)) {
             Ok(Ok(None)) => return Ok(()),
             Ok(Ok(Some(Rewrite { before, after }))) => {
@@ -226,7 +222,7 @@ impl ClassifyRun<'_, '_> {
 
     fn finish(
         self,
-        artifacts: Artifacts,
+        mut artifacts: Artifacts,
         model: &str,
         arguments: &ClassifyArguments,
     ) -> Result<CommandOutput, CommandError> {
@@ -236,7 +232,7 @@ impl ClassifyRun<'_, '_> {
         let shown = self.predictions.iter().map(|TopPrediction { index, best }| ClassifiedImage {
             file: &self.inference.files[*index],
             prediction: best.as_ref().map_err(String::as_str),
-            group: None,
+            group: best.as_ref().ok().and_then(|(label, _)| self.classifier.group(label)),
         });
         let shown: Vec<ClassifiedImage> = shown.collect();
         if self.images == 0 {
@@ -245,7 +241,9 @@ impl ClassifyRun<'_, '_> {
         }
         let summary = finish_table(self.rows)?;
         // Sort only now, so that the sidecars already contain their keywords.
-        let failed = self.failed + artifacts.write(model, &shown, &self.inference.interruptible)?;
+        let interruptible = &self.inference.interruptible;
+        artifacts.write_report(model, &shown, interruptible)?;
+        let failed = self.failed + artifacts.sort(&shown, interruptible)?;
         if self.classifier.is_imported() && predictions_collapsed(&shown) {
             terminal::notice(&format!(
                 "{model} gives nearly the same prediction for all these images. {COLLAPSE_ADVICE}"

@@ -2,23 +2,29 @@
 
 use std::path::{Path, PathBuf};
 
-use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
+use dlc_client::images::classifier::Classifier;
 use dlc_client::images::files::{self, InputFile};
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
+use dlc_client::images::search::{Query, Relevance, sort_by_relevance};
 use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::table::Columns;
 use dlc_client::{Client, registry};
-use dlc_model::manifest::NOT_SURE;
 use dlc_photos::report::ClassifiedImage;
+use dlc_protocol::client::PublishedModel;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
-use dlc_util::terminal;
+use dlc_util::{progress, terminal};
 
 use super::output::{Destinations, OutputOptions, finish_table};
 use crate::command::positive;
 use crate::error::ImagesError;
 use crate::table_output::IfClosed;
 use crate::{Caller, CommandError, CommandOutput};
+
+/// The number of rows without `--top`.
+const DEFAULT_ROWS: usize = 20;
+/// The label of a row that is listed only because it is among the nearest.
+const WEAK_MATCH: &str = "weak match";
 
 /// The arguments of `find`. Without `like`, the first path is the text.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -28,15 +34,15 @@ pub struct FindArguments {
     /// Search for images similar to this one, instead of by text
     #[arg(long, value_name = "IMAGE")]
     pub(crate) like: Option<PathBuf>,
-    /// The maximum number of results
-    #[arg(long, value_name = "K", default_value_t = 20, value_parser = positive::<u32>)]
-    pub(crate) top: u32,
+    /// The maximum number of results [default: 20 rows, and all good matches for --sort-into]
+    #[arg(long, value_name = "K", value_parser = positive::<u32>)]
+    pub(crate) top: Option<u32>,
     /// The input paths and the output options.
     #[command(flatten)]
     pub(crate) output: OutputOptions,
 }
 
-/// Runs `find`, and writes a row per match, best first.
+/// Runs `find`, and writes a row for each of the nearest images, best first.
 ///
 /// # Errors
 /// A path or the model is unavailable, inference fails, or an output cannot be written.
@@ -53,48 +59,81 @@ pub(crate) fn find(
     if output.paths.is_empty() {
         return Err(ImagesError::NoSearchPath.into());
     }
-    let Destinations { rows, artifacts } = Destinations::open(&output, Columns::default(), caller)?;
+    let destinations = Destinations::open(&output, Columns::default(), caller)?;
     // The example is the first file of the same run, so that one model embeds all images.
     let mut inputs = arguments.like.as_deref().map_or(Ok(Vec::new()), find_example)?;
     inputs.extend(files::find(&output.paths)?);
     let model = registry::find(client, DEFAULT_MODEL)?;
-    let mut classifier = Classifier::load(client, &model)?;
-    if arguments.like.is_none() {
-        let prompts = vec![LabelPrompts::new(&text)];
-        classifier = classifier.zero_shot(client, &model, prompts, SEARCH_MARGIN)?;
-    }
+    let classifier = Classifier::load(client, &model)?;
+    let target = match &arguments.like {
+        Some(image) => Target::Image(image),
+        None => Target::Text(Query::text(client, &classifier, &text)?),
+    };
     let spec = classifier.job_spec(&model.model, text.clone());
     let mut run = CachedRun::start(client, &model.model, spec, inputs)?;
-    let mut search = Search::new(classifier, arguments.top as usize);
-    while let Some(mut batch) = run.next_batch()? {
-        if let Some(path) = arguments.like.as_deref().filter(|_| search.example.is_none()) {
-            search.set_example(path, &batch.remove(0).outcome)?;
-        }
-        search.add(batch);
-    }
-    let matches = search.finish(&output.paths)?;
+    let ranked = rank(&mut run, target, &output.paths)?;
+    let top = arguments.top.map(|top| top as usize);
+    write_results(&run, &ranked, &text, top, destinations, &model, caller)
+}
+
+/// Writes the rows and the report, and sorts the good matches. `ranked` has file indexes.
+fn write_results(
+    run: &CachedRun,
+    ranked: &[(usize, Relevance)],
+    text: &str,
+    top: Option<usize>,
+    Destinations { rows, mut artifacts }: Destinations,
+    model: &PublishedModel,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let good = ranked.partition_point(|(_, relevance)| relevance.is_good());
+    let listed = ranked.len().min(top.unwrap_or(DEFAULT_ROWS));
+    let sorted = good.min(top.unwrap_or(good));
+    let predictions = ranked[..listed.max(sorted)].iter().map(|(_, relevance)| {
+        let label = if relevance.is_good() { text } else { WEAK_MATCH };
+        (label.to_string(), relevance.confidence())
+    });
+    let predictions: Vec<(String, f32)> = predictions.collect();
     let if_closed = if artifacts.are_wanted() { IfClosed::Continue } else { IfClosed::Stop };
     let mut rows = rows.begin(&model.model.key(), if_closed, caller)?;
-    for Match { index, best } in &matches {
-        rows.write(&run.files[*index].path, &Outcome::Ranking(vec![best.clone()]))?;
-    }
-    let shown = matches.iter().map(|it| ClassifiedImage {
-        file: &run.files[it.index],
-        prediction: Ok(&it.best),
-        group: None,
-    });
-    let shown: Vec<ClassifiedImage> = shown.collect();
-    if shown.is_empty() {
-        terminal::notice(&match arguments.like {
-            Some(_) => format!("no other image is similar to {text}"),
-            None => format!("no image matches {text:?}: try another query"),
-        });
+    for ((index, _), prediction) in ranked.iter().zip(&predictions[..listed]) {
+        rows.write(&run.files[*index].path, &Outcome::Ranking(vec![prediction.clone()]))?;
     }
     let summary = finish_table(rows)?;
-    match artifacts.write(model.model.name.as_str(), &shown, &run.interruptible)? {
+    terminal::notice(&describe(ranked.len(), good, listed));
+    let images = ranked.iter().zip(&predictions).map(|((index, _), prediction)| ClassifiedImage {
+        file: &run.files[*index],
+        prediction: Ok(prediction),
+        group: None,
+    });
+    let images: Vec<ClassifiedImage> = images.collect();
+    artifacts.write_report(model.model.name.as_str(), &images, &run.interruptible)?;
+    match artifacts.sort(&images[..sorted], &run.interruptible)? {
         0 => Ok(summary),
         failed => Err(ImagesError::NotSorted(failed).into()),
     }
+}
+
+/// Says how many of the `searched` images are `good` matches, and what the `listed` rows leave out.
+fn describe(searched: usize, good: usize, listed: usize) -> String {
+    let found = match good {
+        0 => "no good match".into(),
+        1 => "1 good match".into(),
+        _ => format!("{good} good matches"),
+    };
+    let images = if searched == 1 { "image" } else { "images" };
+    let mut text = format!("{found} among {searched} {images}");
+    if good > listed {
+        text += &format!(": {} more than are listed. --top {good} lists them all", good - listed);
+        return text;
+    }
+    if listed > good {
+        text += &format!("; rows labeled `{WEAK_MATCH}` are only the nearest of the rest");
+    }
+    if searched > listed {
+        text += &format!(". --top lists up to {} more", searched - listed);
+    }
+    text
 }
 
 fn find_example(image: &Path) -> Result<Vec<InputFile>, CommandError> {
@@ -104,47 +143,86 @@ fn find_example(image: &Path) -> Result<Vec<InputFile>, CommandError> {
     Ok(files::find(&[image.into()])?)
 }
 
-struct Match {
-    /// The index of the file.
-    index: usize,
-    /// The query and its probability.
-    best: (String, f32),
+/// What the user searches for.
+enum Target<'a> {
+    Text(Query),
+    /// The image of `--like`, which is the first file of the run.
+    Image(&'a Path),
 }
 
-/// Keeps the best matches in a stream of embeddings.
+/// Returns the index of each image of the run with its relevance, best first.
+///
+/// Fails if `paths` had no images, which is not the same as no match.
+fn rank(
+    run: &mut CachedRun,
+    target: Target,
+    paths: &[PathBuf],
+) -> Result<Vec<(usize, Relevance)>, CommandError> {
+    let mut batch = run.next_batch()?.unwrap_or_default();
+    let mut search = match target {
+        Target::Text(query) => Search::new(query, None),
+        Target::Image(path) => Search::like(path, &batch.remove(0).outcome)?,
+    };
+    search.query.warnings.iter().for_each(|warning| progress::notice(&warning.to_string()));
+    search.add(batch, &run.files);
+    while let Some(batch) = run.next_batch()? {
+        search.add(batch, &run.files);
+    }
+    if search.images == 0 {
+        return Err(ImagesError::NoImages(files::title(paths)).into());
+    }
+    if let errors @ 1.. = search.errors {
+        terminal::notice(&format!(
+            "{errors} images could not be searched: run `classify` to see why"
+        ));
+    }
+    sort_by_relevance(&mut search.scored);
+    Ok(search.scored)
+}
+
+/// The file of `--like`. It is no result, but its copies are.
+struct Example {
+    digest: Digest,
+    canonical_path: Option<PathBuf>,
+}
+
+impl Example {
+    fn is(&self, file: &InputFile, digest: Digest) -> bool {
+        digest == self.digest && file.path.canonicalize().ok() == self.canonical_path
+    }
+}
+
+/// Scores a stream of embeddings.
 struct Search {
-    classifier: Classifier,
-    /// The digest of the image of `--like`, whose copies do not count as matches.
-    example: Option<Digest>,
-    matches_max: usize,
-    /// Best first.
-    matches: Vec<Match>,
+    query: Query,
+    example: Option<Example>,
+    scored: Vec<(usize, Relevance)>,
     images: usize,
     errors: usize,
 }
 
 impl Search {
-    fn new(classifier: Classifier, matches_max: usize) -> Search {
-        Search { classifier, example: None, matches_max, matches: Vec::new(), images: 0, errors: 0 }
+    fn new(query: Query, example: Option<Example>) -> Search {
+        Search { query, example, scored: Vec::new(), images: 0, errors: 0 }
     }
 
-    /// Searches for images like the one at `path` from now on.
-    fn set_example(&mut self, path: &Path, outcome: &FileOutcome) -> Result<(), ImagesError> {
+    fn like(path: &Path, outcome: &FileOutcome) -> Result<Search, ImagesError> {
         let (digest, embedding) = outcome.embedding().map_err(|reason| {
             ImagesError::UnusableExample { path: path.into(), reason: reason.into() }
         })?;
-        self.classifier = self.classifier.similar_to(files::escape_path(path), embedding);
-        self.example = Some(digest);
-        Ok(())
+        let example = Example { digest, canonical_path: path.canonicalize().ok() };
+        Ok(Search::new(Query::image(embedding), Some(example)))
     }
 
-    fn add(&mut self, batch: Vec<FinishedFile>) {
+    fn add(&mut self, batch: Vec<FinishedFile>, files: &[InputFile]) {
         let mut indexes = Vec::new();
         let mut embeddings = Vec::new();
         for FinishedFile { index, outcome } in batch {
+            let is_example =
+                |digest| self.example.as_ref().is_some_and(|it| it.is(&files[index], digest));
             match outcome {
                 FileOutcome::NotImage(_) => continue,
-                FileOutcome::Image { digest, .. } if Some(digest) == self.example => {}
+                FileOutcome::Image { digest, .. } if is_example(digest) => {}
                 FileOutcome::Image { outcome: outcome @ Outcome::Embedding(_), .. } => {
                     indexes.push(index);
                     embeddings.push(outcome);
@@ -153,25 +231,25 @@ impl Search {
             }
             self.images += 1;
         }
-        let predictions = indexes.into_iter().zip(self.classifier.rank(embeddings));
-        self.matches.extend(predictions.filter_map(|(index, prediction)| {
-            let best = prediction.ok()?.swap_remove(0);
-            (best.0 != NOT_SURE).then_some(Match { index, best })
-        }));
-        self.matches.sort_by(|a, b| b.best.1.total_cmp(&a.best.1));
-        self.matches.truncate(self.matches_max);
+        self.scored.extend(indexes.into_iter().zip(self.query.score(&embeddings)));
     }
+}
 
-    /// Returns the matches. Fails if `paths` had no images, which is not the same as no match.
-    fn finish(self, paths: &[PathBuf]) -> Result<Vec<Match>, ImagesError> {
-        if self.images == 0 {
-            return Err(ImagesError::NoImages(files::title(paths)));
-        }
-        if let errors @ 1.. = self.errors {
-            terminal::notice(&format!(
-                "{errors} images could not be searched: run `classify` to see why"
-            ));
-        }
-        Ok(self.matches)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_says_what_the_rows_leave_out() {
+        assert_eq!(describe(1, 1, 1), "1 good match among 1 image");
+        assert_eq!(
+            describe(90, 23, 20),
+            "23 good matches among 90 images: 3 more than are listed. --top 23 lists them all"
+        );
+        assert_eq!(
+            describe(90, 0, 20),
+            "no good match among 90 images; rows labeled `weak match` are only the nearest of the \
+             rest. --top lists up to 70 more"
+        );
     }
 }

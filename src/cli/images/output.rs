@@ -96,23 +96,34 @@ impl Artifacts {
         self.sorted.is_some() || self.report.is_some()
     }
 
-    /// Writes the report and sorts the images. Returns how many could not be sorted.
+    /// Writes the report, if the user asked for one.
     ///
     /// # Errors
-    /// A destination is not writable, an input directory is lost, or the user interrupts the
-    /// command.
-    pub(crate) fn write(
-        self,
+    /// It is not writable, an input directory is lost, or the user interrupts the command.
+    pub(crate) fn write_report(
+        &mut self,
         model: &str,
-        shown: &[ClassifiedImage],
+        images: &[ClassifiedImage],
         interruptible: &Interruptible,
-    ) -> Result<usize, CommandError> {
-        if let Some(target) = self.report {
-            report::write(&target, model, shown, interruptible)?;
+    ) -> Result<(), CommandError> {
+        if let Some(target) = self.report.take() {
+            report::write(&target, model, images, interruptible)?;
             record_digest(&target.display_path);
             terminal::notice(&format!("the report is in {}", target.display_path));
         }
-        let sorted = self.sorted.map(|it| it.sort(shown, interruptible));
+        Ok(())
+    }
+
+    /// Sorts the images, if the user asked for it. Returns how many could not be sorted.
+    ///
+    /// # Errors
+    /// As for [`Artifacts::write_report`].
+    pub(crate) fn sort(
+        self,
+        images: &[ClassifiedImage],
+        interruptible: &Interruptible,
+    ) -> Result<usize, CommandError> {
+        let sorted = self.sorted.map(|it| it.sort(images, interruptible));
         Ok(sorted.transpose()?.unwrap_or_default())
     }
 }

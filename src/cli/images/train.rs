@@ -13,11 +13,12 @@ use dlc_client::images::run::{CachedRun, FinishedFile};
 use dlc_client::images::session::JobSpec;
 use dlc_client::probe::examples::{Assignment, Examples, Split};
 use dlc_client::probe::validation::{LabeledImage, mislabeled, validate};
-use dlc_client::probe::{embed_class_names, examples};
+use dlc_client::probe::{Trainer, examples};
 use dlc_client::registry::probes::{find_backbone, is_taken, publish};
 use dlc_client::{Client, ClientError};
-use dlc_model::linear::{LinearHead, stack_rows};
+use dlc_model::linear::stack_rows;
 use dlc_model::postprocess::dequantize_embedding;
+use dlc_model::probe::{Probe, SUPPORT_EXAMPLES_MIN};
 use dlc_protocol::scheduler::OutputKind;
 use dlc_protocol::types::ModelName;
 use dlc_util::{progress, terminal};
@@ -47,17 +48,23 @@ pub(crate) fn train_probe(
     }
     let started = Instant::now();
     let title = format!("classes of {name}");
-    let spec = Classifier::load(client, &backbone_model)?.job_spec(&backbone_model.model, title);
+    let backbone = Classifier::load(client, &backbone_model)?;
+    let spec = backbone.job_spec(&backbone_model.model, title);
     let spec = JobSpec { output_kind: OutputKind::Embedding, ..spec };
     let run = CachedRun::start(client, &backbone_model.model, spec, files)?;
     let (images, embeddings) = collect_embeddings(run, &assignments, &classes)?;
     let assignments: Vec<Assignment> = images.iter().map(|image| image.assignment).collect();
     examples::check_counts(Path::new(directory), &classes, &assignments)?;
-    let text_embeddings = embed_class_names(client, &backbone_model, &classes, embeddings.ncols());
-    let evaluation =
-        validate(&images, &embeddings, &classes, &text_embeddings).map_err(ClientError::from)?;
-    let head = fit_head(&assignments, &embeddings, &text_embeddings);
-    publish(client, name, directory, backbone_model, classes.clone(), head)?;
+    let trainer = Trainer::new(client, &backbone, &classes, embeddings.ncols());
+    let evaluation = validate(&images, &embeddings, &trainer).map_err(ClientError::from)?;
+    let probe = fit_training_split(&trainer, &assignments, &embeddings);
+    if probe.support.is_none() && backbone.calibration().is_some() {
+        terminal::notice(&format!(
+            "{name} gives a class to every image: it can say `not sure` only if each class has at \
+             least {SUPPORT_EXAMPLES_MIN} examples that resemble each other"
+        ));
+    }
+    publish(client, name, directory, backbone_model, &backbone.with_probe(classes.clone(), probe))?;
     let seconds = started.elapsed().as_secs_f64();
     let mut lines = vec![
         format!("{name} is ready. {}", text::accuracy(&evaluation, "held-out image")),
@@ -106,17 +113,16 @@ fn evaluation_json(evaluation: &Evaluation) -> Value {
     })
 }
 
-/// Fits the linear head to the training split.
-fn fit_head(
+fn fit_training_split(
+    trainer: &Trainer,
     assignments: &[Assignment],
     embeddings: &Array2<f32>,
-    text_embeddings: &Array2<f32>,
-) -> LinearHead {
+) -> Probe {
     let training =
         (0..assignments.len()).filter(|image| assignments[*image].split == Split::Training);
     let training: Vec<usize> = training.collect();
     let labels: Vec<usize> = training.iter().map(|image| assignments[*image].class).collect();
-    LinearHead::train(&embeddings.select(Axis(0), &training), &labels, text_embeddings)
+    trainer.train(&embeddings.select(Axis(0), &training), &labels)
 }
 
 /// Returns the usable images and their embeddings. `assignments` has one entry per file. An image

@@ -4,6 +4,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`classifier`] | turns embeddings into labels, with a model's own head or zero-shot |
+//! | [`labels`] | parses lists of zero-shot labels |
+//! | [`prompts`] | embeds labels and queries with the node's text encoder |
+//! | [`search`] | ranks embeddings by a text or an example image |
 //! | [`run`] | runs a model over local files, skipping cached results |
 //! | [`files`] | finds, reads and converts image files |
 //! | [`cache`] | the on-disk result cache |
@@ -15,8 +18,11 @@
 pub mod cache;
 pub mod classifier;
 pub mod files;
+pub mod labels;
 pub mod pipeline;
+pub mod prompts;
 mod readers;
 mod references;
 pub mod run;
+pub mod search;
 pub mod session;

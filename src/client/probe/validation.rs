@@ -4,9 +4,10 @@
 
 use std::path::PathBuf;
 
-use dlc_model::linear::LinearHead;
+use dlc_model::probe::detect_outliers;
 use ndarray::{Array2, Axis};
 
+use super::Trainer;
 use super::examples::{Assignment, Split};
 use crate::evaluation::{Evaluation, Evaluator, Mistake, Prediction, TooManyClasses};
 use crate::images::files::escape_path;
@@ -25,30 +26,32 @@ pub struct LabeledImage {
     pub assignment: Assignment,
 }
 
-/// Trains a linear head on each split, and evaluates it on the held-out images.
+/// Trains a probe on each split, and evaluates it on the held-out images.
 ///
-/// `embeddings` has the shape `[images, dimensions]`. `text_embeddings`, the prior for training,
-/// has the shape `[names, dimensions]`.
+/// `embeddings` has the shape `[images, dimensions]`.
 ///
 /// # Errors
 /// There are too many classes.
 pub fn validate(
     images: &[LabeledImage],
     embeddings: &Array2<f32>,
-    names: &[String],
-    text_embeddings: &Array2<f32>,
+    trainer: &Trainer,
 ) -> Result<Evaluation, TooManyClasses> {
+    let names = trainer.classes;
     let mut evaluator = Evaluator::new(images.len());
     for Fold { held_out, training } in folds(images, names.len()) {
         let labels: Vec<usize> = training.iter().map(|n| images[*n].assignment.class).collect();
-        let head =
-            LinearHead::train(&embeddings.select(Axis(0), &training), &labels, text_embeddings);
-        let probabilities = head.probabilities(&embeddings.select(Axis(0), &held_out));
-        for (image, probabilities) in held_out.into_iter().zip(probabilities) {
+        let probe = trainer.train(&embeddings.select(Axis(0), &training), &labels);
+        let embeddings = embeddings.select(Axis(0), &held_out);
+        let outliers = detect_outliers(probe.support.as_ref(), &embeddings);
+        let results = probe.head.probabilities(&embeddings).into_iter().zip(outliers);
+        for (image, (probabilities, outlier)) in held_out.into_iter().zip(results) {
             let LabeledImage { path, assignment } = &images[image];
             let best = best(&probabilities);
-            let prediction =
-                Prediction::Label { label: &names[best], confidence: probabilities[best] };
+            let prediction = match outlier {
+                Some(_) => Prediction::NotSure,
+                None => Prediction::Label { label: &names[best], confidence: probabilities[best] },
+            };
             evaluator.add(&escape_path(path), &names[assignment.class], prediction)?;
         }
     }
@@ -128,7 +131,9 @@ mod tests {
         }
         let embeddings = Array2::from_shape_vec((images.len(), COLUMNS), data).unwrap();
         let names: Vec<String> = (0..counts.len()).map(|class| class.to_string()).collect();
-        validate(&images, &embeddings, &names, &Array2::zeros((names.len(), COLUMNS))).unwrap()
+        let text_embeddings = Array2::zeros((names.len(), COLUMNS));
+        let trainer = Trainer { classes: &names, text_embeddings, calibration: None };
+        validate(&images, &embeddings, &trainer).unwrap()
     }
 
     #[test]

@@ -139,6 +139,9 @@ fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, ImportErro
         outputs_embedding: is_embedding,
         backbone: None,
         head: None,
+        support: None,
+        zero_shot: None,
+        groups: Default::default(),
     };
     let file = onnx::adapt(&file, &description, options)?.unwrap_or(file);
     Ok(PreparedModel { file, manifest, note })

@@ -1,6 +1,5 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
-use dlc_model::linear::LinearHead;
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::ModelSource;
@@ -9,6 +8,7 @@ use dlc_protocol::types::ModelName;
 use super::stored::StoredFiles;
 use super::{DEFAULT_MODEL, IfTaken, saved_probes};
 use crate::error::RegistryError;
+use crate::images::classifier::Classifier;
 use crate::{Client, ClientError};
 
 /// Finds the backbone for a new probe `name`: the model that `backbone` names, or SigLIP.
@@ -49,7 +49,7 @@ pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientErr
     Ok(is_saved || super::published(client)?.iter().any(|it| it.model.name == *name))
 }
 
-/// Publishes `backbone` with a new linear head as `name`, and saves the manifest for this user.
+/// Publishes `classifier`, a new head on `backbone`, as `name`, and saves it for this user.
 ///
 /// `trained_on` tells users where the examples were.
 ///
@@ -60,16 +60,13 @@ pub fn publish(
     name: &ModelName,
     trained_on: &str,
     backbone: PublishedModel,
-    labels: Vec<String>,
-    head: LinearHead,
+    classifier: &Classifier,
 ) -> Result<(), ClientError> {
-    let original = super::read_manifest(client, &backbone)?;
+    let original = classifier.manifest().clone();
     let manifest = Manifest {
         name: name.clone(),
         digest: Some(backbone.weights.blob.digest.to_string()),
-        labels,
         backbone: original.backbone.or_else(|| Some(reference(&backbone).into())),
-        head: Some(head),
         ..original
     };
     let source = ModelSource::Probe { trained_on: Some(trained_on.into()) };

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::{BackendError, ImageOutput, InputTensor, ModelOutput};
-use dlc_model::linear::{LinearHead, stack_rows};
-use dlc_model::manifest::{Manifest, RankError};
+use dlc_model::linear::stack_rows;
+use dlc_model::manifest::{Manifest, RankError, Ranking};
 use dlc_model::postprocess::{
     EMBEDDING_DIMENSIONS_MAX, dequantize_embedding, normalize, quantize_embedding,
 };
@@ -111,29 +111,36 @@ fn classify(
     };
     let mut outputs = backend.run(images, output)?;
     outputs.iter_mut().for_each(|output| normalize(&mut output.embedding));
-    if let Some(head) = manifest.head.as_ref().filter(|_| output_kind != OutputKind::Embedding) {
-        apply_head(head, &mut outputs)?;
-    }
-    let outcomes = outputs.iter().map(|output| to_outcome(manifest, output, output_kind));
-    Ok(outcomes.map(|it| it.unwrap_or_else(|error| Outcome::Error(error.to_string()))).collect())
+    let rankings = match output_kind {
+        OutputKind::Embedding => outputs.iter().map(|_| Ok(Vec::new())).collect(),
+        _ => rank(manifest, &outputs)?,
+    };
+    let outcomes = outputs.iter().zip(rankings).map(|(output, ranking)| {
+        to_outcome(&output.embedding, ranking, output_kind)
+            .unwrap_or_else(|error| Outcome::Error(error.to_string()))
+    });
+    Ok(outcomes.collect())
 }
 
-/// Computes the probabilities from the normalized embeddings. These are rounded as on the wire, so
+/// Ranks the labels of each output. A linear head gets the embeddings rounded as on the wire, so
 /// that a client gets the same labels if it applies the head itself.
-fn apply_head(head: &LinearHead, outputs: &mut [ImageOutput]) -> Result<(), TaskError> {
+fn rank(
+    manifest: &Manifest,
+    outputs: &[ImageOutput],
+) -> Result<Vec<Result<Ranking, RankError>>, TaskError> {
+    if manifest.head.is_none() {
+        return Ok(outputs.iter().map(|output| manifest.rank(&output.probabilities)).collect());
+    }
     let round =
         |it: &ImageOutput| dequantize_embedding(&quantize_embedding(&it.embedding)).collect();
     let embeddings: Vec<Vec<f32>> = outputs.iter().map(round).collect();
     let batch = stack_rows(&embeddings).map_err(|_| TaskError::RaggedEmbeddings)?;
-    for (output, probabilities) in outputs.iter_mut().zip(head.probabilities(&batch)) {
-        output.probabilities = probabilities;
-    }
-    Ok(())
+    Ok(manifest.rank_embeddings(&batch))
 }
 
 fn to_outcome(
-    manifest: &Manifest,
-    ImageOutput { probabilities, embedding }: &ImageOutput,
+    embedding: &[f32],
+    ranking: Result<Ranking, RankError>,
     output_kind: OutputKind,
 ) -> Result<Outcome, RowError> {
     if !embedding.iter().all(|value| value.is_finite()) {
@@ -143,16 +150,15 @@ fn to_outcome(
         ..=EMBEDDING_DIMENSIONS_MAX => Ok(quantize_embedding(embedding)),
         dimensions => Err(RowError::EmbeddingTooLarge(dimensions)),
     };
-    let labels = || manifest.rank(probabilities);
     Ok(match output_kind {
         OutputKind::Label => {
-            let (label, confidence) = labels()?.swap_remove(0);
+            let (label, confidence) = ranking?.swap_remove(0);
             Outcome::Label { label, confidence }
         }
-        OutputKind::Ranking => Outcome::Ranking(labels()?),
+        OutputKind::Ranking => Outcome::Ranking(ranking?),
         OutputKind::Embedding => Outcome::Embedding(quantized()?),
         OutputKind::LabeledEmbedding => {
-            Outcome::LabeledEmbedding { labels: labels()?, embedding: quantized()? }
+            Outcome::LabeledEmbedding { labels: ranking?, embedding: quantized()? }
         }
     })
 }

@@ -161,6 +161,12 @@ pub enum FieldError {
          FOLDER`"
     )]
     Head,
+    /// A field that belongs to the linear head has another dimension, or is not finite.
+    #[error(
+        "it does not match the dimension of the linear head, or is not finite: create the \
+         manifest again with `make models` or `train NAME FOLDER`"
+    )]
+    HeadMismatch,
 }
 
 /// A label that is empty, is too long, or contains control characters.

@@ -12,14 +12,13 @@ mod page;
 mod thumbnails;
 mod train;
 
-use dlc_client::images::classifier::{LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::Image;
+use dlc_client::images::search::{Query, sort_by_relevance};
 use dlc_http::inference::Inference;
 use dlc_http::message::{Request, Response};
 use dlc_http::page::Page;
 use dlc_http::upload::{self, UploadError};
 use dlc_http::{Application, HttpError};
-use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::FILE_BYTES_MAX;
 use dlc_protocol::scheduler::{JobGroup, Outcome};
 use dlc_source::Shares;
@@ -121,7 +120,7 @@ impl ImageApi {
         Ok(json!({ "images": rows.collect::<Vec<Value>>() }))
     }
 
-    /// Returns the images that match a text query, best match first.
+    /// Ranks the images by how well they match a text query, best first.
     fn find(&self, inference: &Inference, body: &[u8]) -> Result<Value, HttpError> {
         let SearchRequest { text, images } =
             serde_json::from_slice(body).map_err(ApiError::from)?;
@@ -130,23 +129,14 @@ impl ImageApi {
         }
         let index = EmbeddingIndex::open(inference)?;
         let outcomes = index.embeddings(images.iter())?;
-        let classifier = index.model.classifier.zero_shot(
-            &mut inference.client(),
-            &index.model.backbone,
-            vec![LabelPrompts::new(&text)],
-            SEARCH_MARGIN,
-        )?;
-        let ranked = classifier.rank(outcomes).into_iter().zip(images);
-        let hits = ranked.filter_map(|(ranked, image)| {
-            let (label, probability) = ranked.ok()?.swap_remove(0);
-            (label != NOT_SURE).then_some((probability, image))
+        let query = Query::text(&mut inference.client(), &index.model.classifier, &text)?;
+        let mut ranked: Vec<_> = images.into_iter().zip(query.score(&outcomes)).collect();
+        sort_by_relevance(&mut ranked);
+        let found = ranked.into_iter().map(|(image, it)| {
+            json!({ "image": image, "confidence": it.confidence(), "weak": !it.is_good() })
         });
-        let mut hits: Vec<(f32, String)> = hits.collect();
-        hits.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let found = hits.into_iter();
-        let found =
-            found.map(|(probability, image)| json!({ "image": image, "confidence": probability }));
-        Ok(json!({ "found": found.collect::<Vec<Value>>() }))
+        let notices: Vec<String> = query.warnings.iter().map(ToString::to_string).collect();
+        Ok(json!({ "found": found.collect::<Vec<Value>>(), "notices": notices }))
     }
 
     fn train(&self, inference: &Inference, body: &[u8]) -> Result<Value, HttpError> {

@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 
 use dlc_client::images::classifier;
-use dlc_client::images::classifier::{Classifier, LABELS_MAX, LabelPrompts, Prediction};
-use dlc_client::probe::embed_class_names;
+use dlc_client::images::classifier::{Classifier, Prediction};
+use dlc_client::images::labels::{LABELS_MAX, LabelPrompts};
+use dlc_client::probe::Trainer;
 use dlc_client::registry::{EMBEDDING_DIM, probes};
 use dlc_client::{Client, ClientError};
 use dlc_http::HttpError;
-use dlc_model::linear::LinearHead;
 use dlc_model::manifest;
 use dlc_model::manifest::NOT_SURE;
 use dlc_protocol::client::Refusal;
@@ -115,8 +115,7 @@ impl TrainRequest {
         let mut ranked = Vec::new();
         if !self.words.is_empty() {
             let zero_shot = self.words.iter().map(|label| LabelPrompts::new(label)).collect();
-            let zero_shot =
-                index.model.classifier.zero_shot(client, &index.model.backbone, zero_shot, 0.0)?;
+            let zero_shot = index.model.classifier.zero_shot(client, zero_shot)?.classifier;
             ranked = zero_shot.rank(unlabelled.to_vec());
             classifier = Some(zero_shot);
             self.add_pseudo_labels(&mut classes, &ranked);
@@ -125,18 +124,13 @@ impl TrainRequest {
             let probe = classifier.insert(train_probe(client, index, &classes, &embeddings));
             let mut zero_shot_results = ranked.into_iter();
             let choose = |new: Prediction| match zero_shot_results.next() {
-                Some(old)
-                    if top_prediction(&old).0 == NOT_SURE
-                        && top_prediction(&new).1 < OVERRIDE_PROBABILITY =>
-                {
-                    old
-                }
+                Some(old) if !overrides(&new, &old) => old,
                 _ => new,
             };
             ranked = probe.rank(unlabelled.to_vec()).into_iter().map(choose).collect();
         }
-        let (labels, head) =
-            classifier.expect("validated: it has words or two labels").into_parts();
+        let classifier = classifier.expect("validated: it has words or two labels");
+        let labels = classifier.labels();
         let propose = |(image, prediction): (&String, &Prediction)| {
             let (label, confidence) = top_prediction(prediction);
             json!({ "image": image, "label": label, "confidence": confidence })
@@ -149,7 +143,7 @@ impl TrainRequest {
             if backbone.model.embedding_digest != index.model.backbone.model.embedding_digest {
                 return Err(ClientError::from(Refusal::ModelReplaced(backbone.model.name)).into());
             }
-            probes::publish(client, name, "a page", backbone, labels, head)?;
+            probes::publish(client, name, "a page", backbone, &classifier)?;
         }
         Ok(response)
     }
@@ -172,6 +166,13 @@ impl TrainRequest {
     }
 }
 
+/// Returns whether the probe's prediction replaces the zero-shot one.
+fn overrides(probe: &Prediction, zero_shot: &Prediction) -> bool {
+    let (label, probability) = top_prediction(probe);
+    label != NOT_SURE
+        && (top_prediction(zero_shot).0 != NOT_SURE || probability >= OVERRIDE_PROBABILITY)
+}
+
 fn top_prediction(ranked: &Prediction) -> (&str, f32) {
     ranked.as_ref().map_or((NOT_SURE, 0.0), |labels| (&labels[0].0, labels[0].1))
 }
@@ -189,13 +190,8 @@ fn train_probe(
     });
     let (targets, examples): (Vec<usize>, Vec<Outcome>) = examples.unzip();
     let labels: Vec<String> = classes.keys().cloned().collect();
-    let label_embeddings = embed_class_names(client, &index.model.backbone, &labels, EMBEDDING_DIM);
-    index.model.classifier.with_head(
-        labels,
-        LinearHead::train(
-            &classifier::embedding_matrix(&examples, EMBEDDING_DIM),
-            &targets,
-            &label_embeddings,
-        ),
-    )
+    let backbone = &index.model.classifier;
+    let trainer = Trainer::new(client, backbone, &labels, EMBEDDING_DIM);
+    let probe = trainer.train(&classifier::embedding_matrix(&examples, EMBEDDING_DIM), &targets);
+    backbone.with_probe(labels, probe)
 }

@@ -7,6 +7,7 @@
 //! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
 //! - `peers`: the same from a cold start, and compared with Daft too;
 //! - `zero-shot`: zero-shot and linear probe accuracy;
+//! - `held-out`: labels, search, keywords and probes on photographs that no threshold has seen;
 //! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
 //! - `large-cache`: one new photograph beside a million cached ones;
 //! - `page`: responsiveness of the sorter page;
@@ -19,6 +20,7 @@
 
 mod baseline;
 mod cache;
+mod held_out;
 mod large;
 mod many;
 mod peers;
@@ -99,6 +101,9 @@ fn main() {
     }
     if is_selected("zero-shot") {
         zero_shot::measure_accuracy(dir.path());
+    }
+    if is_selected("held-out") {
+        held_out::measure(dir.path());
     }
     if is_selected("cold-cache")
         && let Some(script) = PythonBaseline::find()

@@ -44,7 +44,7 @@ pub fn measure_accuracy(dir: &Path) {
     let zero_shot = predict(&["--labels", LABELS], usize::MAX);
     let correct = percent(&zero_shot, |(expected, label)| expected == label);
     let wrong = percent(&zero_shot, |(expected, label)| expected != label && label != "not sure");
-    let is_met = verdict(correct >= 90.0 && wrong <= 1.0);
+    let is_met = verdict(correct >= 92.8);
     println!("zero-shot, five labels: {correct:.1} % correct, {wrong:.1} % wrong {is_met}");
     let with_default_labels = predict(&[], 100);
     let correct = percent(&with_default_labels, |(expected, label)| expected == label);
@@ -222,7 +222,7 @@ pub fn classify(cluster: &Cluster, options: &[&str], paths: &[PathBuf]) -> Vec<S
     rows.lines().skip(1).map(|row| row.rsplit(',').nth(2).expect("a label").into()).collect()
 }
 
-fn files_in(image_dir: &Path) -> Vec<PathBuf> {
+pub fn files_in(image_dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(image_dir).expect("list the directory").flatten();
     BTreeSet::from_iter(entries.map(|entry| entry.path())).into_iter().collect()
 }

@@ -3,6 +3,7 @@
 /** How many tiles a section shows until it is expanded. */
 const COLLAPSED_TILES = 20;
 const NOT_SURE = "not sure";
+const WEAK_MATCH = "weak match";
 
 const $ = (id) => document.getElementById(id);
 const formatNumber = (value) => value.toLocaleString("en");
@@ -28,7 +29,7 @@ const lazyLoader = new IntersectionObserver(
 
 /** Returns the text on the picture. It expresses doubt about the label in the heading. */
 function badgeText(label, confidence) {
-  if (confidence == null || confidence >= 0.9 || label === NOT_SURE) return "";
+  if (confidence == null || confidence >= 0.9 || [NOT_SURE, WEAK_MATCH].includes(label)) return "";
   return confidence >= 0.5 ? "likely" : "perhaps";
 }
 
@@ -124,7 +125,7 @@ function partition(members, keyOf) {
     if (!parts.has(key)) parts.set(key, []);
     parts.get(key).push(image);
   }
-  const rank = ([{ label }]) => [NOT_SURE, undefined].indexOf(label);
+  const rank = ([{ label }]) => [WEAK_MATCH, NOT_SURE, undefined].indexOf(label);
   return [...parts.values()].sort((a, b) => rank(a) - rank(b) || b.length - a.length);
 }
 

@@ -19,7 +19,7 @@ FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft -
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist image libtorch data data-flowers samples resnet50-weights models default-labels \
-	test cluster-test platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
+	test cluster-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
 	bench bench-models bench-jobs bench-sdfs bench-network bench-scale bench-takeover bench-membership
 
 help: ## lists the targets
@@ -82,6 +82,9 @@ test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=
 
 cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart
 	$(CARGO) test $(FLAGS) --test cluster
+
+chaos: build ## runs seven real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
+	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos
 
 platform-test: dist data ## installs and tests against Slurm, Compose, Kubernetes and Prometheus; PARTS= (http slurm compose kubernetes) (needs root)
 	@tests/platform/run.sh $(PARTS)

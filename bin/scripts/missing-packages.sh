@@ -9,11 +9,13 @@ REQUIREMENTS=(
     chromium:chromium
     curl:curl
     exiftool:libimage-exiftool-perl
+    faketime:faketime
     fsfreeze:util-linux
     ip:iproute2
     mkfs.ext4:e2fsprogs
     mount:mount
     nft:nftables
+    nsenter:util-linux
     useradd:passwd
 )
 

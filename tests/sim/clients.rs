@@ -13,13 +13,13 @@ use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply,
 use dlc_protocol::scheduler::{BatchJob, JobCommand, Model, ModelSource, OutputKind};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version};
+use test_checkers::history::{Histories, History};
+use test_checkers::linearizability::Response;
 
 use crate::datasets::DatasetHistory;
 use crate::event_loop::Sim;
-use crate::history::{Histories, History};
 use crate::host::ReplyHandler;
 use crate::job_controls::ControlHistory;
-use crate::linearizability::Response;
 use crate::network::HostId;
 
 /// How long a client waits for a reply.

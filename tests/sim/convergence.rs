@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dlc_protocol::types::{
-    BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, ServerId, Time, Version,
-};
+use dlc_protocol::types::{BlobId, DiskState, FileName, JobId, MemberState, ServerId, Time};
+use test_checkers::history::CatalogVersion;
+use test_checkers::linearizability::Verdict;
+use test_checkers::replicas::ReplicaCount;
 
 use crate::event_loop::Sim;
-use crate::history::PutOutcome;
 use crate::host::Host;
-use crate::linearizability::Verdict;
 use crate::network::HostId;
 use crate::workload::{CONVERGENCE_DEADLINE, RUN_DURATION_MIN};
 
@@ -149,7 +148,6 @@ impl Sim {
 
     fn find_wrong_replica_count(&self, leader: HostId) -> Option<Failure> {
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
-        let expected = REPLICAS.min(self.node_count);
         for record in catalog.records() {
             let intact_replicas = record.replicas.iter().filter(|server| {
                 self.hosts.iter().any(|host| {
@@ -164,13 +162,9 @@ impl Sim {
                 hosts.any(|host| host.disk.storage == server.storage)
             };
             let listed = record.replicas.iter().filter(exists).count();
-            if intact != expected || listed != expected {
-                let name = &record.blob.name;
-                let version = record.version.0;
-                let message = format!(
-                    "{name} version {version} has {intact} intact replicas and the catalog lists \
-                     {listed}, expected {expected} for both"
-                );
+            let count =
+                ReplicaCount { name: &record.blob.name, version: record.version, listed, intact };
+            if let Err(message) = count.check(self.node_count) {
                 return Some(("P5", message));
             }
         }
@@ -268,45 +262,20 @@ impl Sim {
         }
     }
 
-    /// Checks that the catalog lists every acknowledged put that was not deleted, and that
-    /// unanswered puts account for all gaps between versions.
+    /// Compares the catalog with the history of each file.
     fn find_catalog_error(&self, leader: HostId) -> Option<Failure> {
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
-        let mut versions: BTreeMap<&FileName, BTreeSet<Version>> = BTreeMap::new();
+        let mut versions: BTreeMap<&FileName, Vec<CatalogVersion>> = BTreeMap::new();
         for record in catalog.records().filter(|record| !record.deleted) {
-            versions.entry(&record.blob.name).or_default().insert(record.version);
+            let blob = &record.blob;
+            let listed =
+                CatalogVersion { version: record.version, blob: blob.id, digest: blob.digest };
+            versions.entry(&blob.name).or_default().push(listed);
         }
-        for (name, history) in self.clients.histories.iter() {
-            let mut answered = BTreeSet::new();
-            let mut unknown = 0;
-            for put in &history.puts {
-                match put.outcome {
-                    PutOutcome::Acknowledged(_, version, blob) => {
-                        answered.insert(version);
-                        let exists = catalog.record(&blob).is_some_and(|r| {
-                            !r.deleted && r.version == version && r.blob.digest == put.digest
-                        });
-                        if history.must_exist(put) && !exists {
-                            return Some(("P3", format!("{name} version {} is lost", version.0)));
-                        }
-                    }
-                    PutOutcome::Unknown => unknown += 1,
-                    PutOutcome::Failed => {}
-                }
-            }
-            let listed = versions.get(name).cloned().unwrap_or_default();
-            let all: BTreeSet<Version> = answered.union(&listed).copied().collect();
-            let next = all.last().map_or(0, |last| last.0 + 1);
-            let missing = next - all.len() as u64;
-            let unanswered = listed.difference(&answered).count() as u64;
-            if missing + unanswered > unknown {
-                let message = format!(
-                    "{name} has versions {listed:?}, but clients saw {answered:?} and only \
-                     {unknown} puts were unanswered"
-                );
-                return Some(("P4", message));
-            }
-        }
-        None
+        let histories = &self.clients.histories;
+        let failure = histories.iter().find_map(|(name, _)| {
+            histories.check_catalog(name, &versions.remove(name).unwrap_or_default()).err()
+        })?;
+        Some((failure.guarantee, failure.message))
     }
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use dlc_protocol::client::NodeRequest;
 use dlc_protocol::types::{Rng, ServerId, StorageId, Time};
 use dlc_raft::Role;
+use test_checkers::history::PutOutcome;
 
 use crate::event_loop::{BootId, Sim};
-use crate::history::PutOutcome;
 use crate::invariants::{CRASH_DETECTION_MAX, DETECTION_MAX};
 use crate::network::{HostId, Network};
 use crate::workload::{HEAL_AT, OPERATIONS_FROM};

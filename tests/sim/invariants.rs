@@ -23,11 +23,11 @@ use dlc_protocol::types::{
 };
 use dlc_raft::{Payload, Role};
 use dlc_scheduler::jobs::StoredInputs;
+use test_checkers::history::PutId;
 
 use crate::Counts;
 use crate::clients::FileContent;
 use crate::event_loop::{BootId, Sim};
-use crate::history::PutId;
 use crate::host::Process;
 use crate::network::HostId;
 use crate::workload::HEAL_AT;

@@ -1,8 +1,6 @@
 //! Checks of the files of jobs: each is committed with its replicas (P3), and the segments of a job
 //! have exactly one correct row per input (P7).
 
-use std::collections::BTreeMap;
-
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::decode;
 use dlc_protocol::log::{Change, LogCommand};
@@ -58,22 +56,15 @@ impl Sim {
         let summary: ResultSummary =
             decode(&self.read_stored(leader, &FileName::for_job_results(job))?)
                 .map_err(|error| format!("{job}.csv: {error}"))?;
-        let mut rows = BTreeMap::new();
+        let mut rows = Vec::new();
         for name in state.catalog.names_with_prefix(&segments_prefix(job), None) {
             let segment = decode::<Vec<Row>>(&self.read_stored(leader, name)?);
-            for row in segment.map_err(|error| format!("{name}: {error}"))? {
-                if let Some(row) = rows.insert(row.index, row) {
-                    return Err(format!("{name} repeats the row of {}", row.file));
-                }
-            }
+            rows.extend(segment.map_err(|error| format!("{name}: {error}"))?);
         }
         let found = rows.len() as u64;
         let inputs =
             if record.dataset == shares::ROOT { shares::FILES.into() } else { record.total };
-        if found != record.row_count
-            || found != summary.rows
-            || found != inputs && !record.cancelled
-        {
+        if found != record.row_count || found != summary.rows {
             return Err(format!("job {job} has {found} rows for {inputs} inputs: {summary:?}"));
         }
         if record.status(true) == JobStatus::Failed && !self.shares.was_unusable {
@@ -82,10 +73,9 @@ impl Sim {
         if state.catalog.newest(&page_name(job, 0)).is_some() {
             return Err(format!("the pages of job {job} outlive it"));
         }
-        match rows.values().find(|row| !self.is_correct(record, row)) {
-            Some(row) => Err(format!("job {job} has the wrong row {row:?}")),
-            None => Ok(()),
-        }
+        let inputs = Some(inputs).filter(|_| !record.cancelled);
+        test_checkers::rows::check(&rows, inputs, |row| self.is_correct(record, row))
+            .map_err(|problem| format!("job {job} {problem}"))
     }
 
     /// Reads a file of the leader's catalog from any disk that has it.

@@ -14,11 +14,11 @@ use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use dlc_sdfs::upload::{Upload, UploadOutput};
 use dlc_transport::push::Targets;
+use test_checkers::history::{PutId, ReadId};
 
 use crate::chain_replication::PushEvent;
 use crate::clients::FileContent;
 use crate::event_loop::Sim;
-use crate::history::{PutId, ReadId};
 use crate::network::{HostId, SLOW_LINK_MICROS_PER_BYTE};
 use crate::node_io::BlobPayload;
 

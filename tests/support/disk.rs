@@ -1,9 +1,19 @@
-//! Small file systems that tests can fill up and freeze.
+//! Small file systems that tests can fill up, freeze and cut the power of.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Seek as _, SeekFrom, Write};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use rustix::fs::FallocateFlags;
+
+use crate::{TIMEOUT, wait_until};
+
+/// `EXT4_IOC_SHUTDOWN` in Linux's `ext4.h`.
+const SHUTDOWN: libc::Ioctl = 0x8004_587d;
+/// Its flag `EXT4_GOING_FLAGS_NOLOGFLUSH`: neither data nor the journal are flushed.
+const NO_LOG_FLUSH: u32 = 2;
 
 /// A mounted file system. Dropping it unmounts it.
 pub struct Disk(PathBuf);
@@ -47,6 +57,11 @@ impl Disk {
     /// Fills the disk to the last byte, as another program might.
     pub fn fill(&self) {
         let mut file = File::create(self.0.join("filler")).unwrap();
+        let free = rustix::fs::fstatvfs(&file).unwrap();
+        // Much faster than writing. Another process may take the space first.
+        let bulk = (free.f_bavail * free.f_frsize).saturating_sub(1 << 20);
+        let _ = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bulk);
+        file.seek(SeekFrom::End(0)).unwrap();
         for length in [1 << 20, 4096, 1] {
             while file.write(&vec![7; length]).is_ok() {}
             // The sync frees blocks that the file system had allocated in advance.
@@ -58,6 +73,23 @@ impl Disk {
     pub fn clear(&self) {
         fs::remove_file(self.0.join("filler")).unwrap();
         File::open(&self.0).unwrap().sync_all().unwrap();
+    }
+
+    /// Stops an ext4 file system as a power failure would, so that unsynced writes are lost. All
+    /// operations fail until [`Disk::remount`].
+    pub fn cut_power(&self) {
+        let directory = File::open(&self.0).unwrap();
+        // SAFETY: the descriptor is open, and this request reads one `u32`.
+        let result = unsafe { libc::ioctl(directory.as_raw_fd(), SHUTDOWN, &NO_LOG_FLUSH) };
+        assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
+    }
+
+    /// Mounts an ext4 image again, which replays its journal. Waits until no process uses it.
+    pub fn remount(&self) {
+        let mount_point = self.0.to_str().unwrap();
+        wait_until("the disk is unmounted", TIMEOUT, || run("umount", &[mount_point]));
+        let image = self.0.with_extension("image");
+        assert!(run("mount", &["-oloop", image.to_str().unwrap(), mount_point]));
     }
 
     /// Blocks all writes until the guard is dropped.

@@ -192,6 +192,14 @@ pub fn command_in(index: usize, program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// Like [`command_in`], but without a private copy of the mounts. In a process that runs for long,
+/// that copy would keep unmounted disks busy.
+fn server_in(index: usize, program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net=/run/netns/{}", namespace(index))).arg(program);
+    command
+}
+
 /// Returns the listening address of the introducer.
 fn introducer() -> SocketAddr {
     SocketAddr::new(addr(1).ip(), 6000)
@@ -199,7 +207,7 @@ fn introducer() -> SocketAddr {
 
 /// Starts the introducer in the namespace of the first node.
 pub fn start_introducer(dir: &Path) -> Process {
-    let mut command = command_in(1, executable("introducer"));
+    let mut command = server_in(1, executable("introducer"));
     command.args(["--listen", &introducer().to_string()]);
     spawn(command, dir, "n0")
 }
@@ -225,12 +233,17 @@ pub fn cluster(dir: &Path, count: usize) -> Cluster {
 /// Starts a joining node in namespace `index`, with the subdirectory `data_dir` of `dir` as its
 /// data directory.
 pub fn start_node(dir: &Path, name: &str, data_dir: &str, index: usize) -> Process {
-    let mut command = command_in(index, executable("node"));
+    start(node_command(index, name), dir, data_dir)
+}
+
+/// Builds the command line of a joining node in namespace `index`, for [`start`].
+pub fn node_command(index: usize, name: &str) -> Command {
+    let mut command = server_in(index, executable("node"));
     command.args(["--join", "--name", name]);
     command.args(["--listen", &addr(index).to_string()]);
     command.args(["--introducer", &introducer().to_string()]);
     command.arg("--models").arg(crate::models::directory());
-    start(command, dir, data_dir)
+    command
 }
 
 /// Requests `url` from the machine of node `index` and returns the HTTP status, or `000` if the

@@ -146,64 +146,72 @@ impl Search<'_> {
     }
 }
 
-fn operation(started: u64, ended: Option<u64>, response: Response) -> Operation {
-    Operation { started: Time(started), ended: ended.map(Time), response }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn digest(content: u8) -> Digest {
-    Digest([content; 32])
-}
-
-fn put(started: u64, ended: Option<u64>, content: u8, version: u64) -> Operation {
-    let version = ended.map(|_| Version(version));
-    operation(started, ended, Response::Put(digest(content), version))
-}
-
-fn found(started: u64, ended: u64, version: u64, content: u8) -> Operation {
-    let response = Response::Found(Version(version), Some(digest(content)));
-    operation(started, Some(ended), response)
-}
-
-fn not_found(started: u64, ended: u64) -> Operation {
-    operation(started, Some(ended), Response::NotFound)
-}
-
-fn deleted(started: u64, ended: Option<u64>, count: u64) -> Operation {
-    operation(started, ended, Response::Deleted(ended.map(|_| count)))
-}
-
-/// Tests the checker itself on histories with known verdicts: a broken one might accept anything.
-#[test]
-fn checker_gives_the_known_verdicts() {
-    let first = || put(0, Some(1), 6, 0);
-    let linearizable = [
-        ("no operations", vec![]),
-        ("a put, then a get", vec![first(), found(2, 3, 0, 6)]),
-        ("gets during a put", vec![put(0, Some(9), 7, 0), not_found(1, 2), found(3, 4, 0, 7)]),
-        ("an unanswered put has a version", vec![put(0, None, 6, 0), put(1, Some(2), 7, 1)]),
-        (
-            "an unanswered delete takes effect late",
-            vec![first(), deleted(2, None, 0), found(3, 4, 0, 6), not_found(5, 6)],
-        ),
-        (
-            "versions continue after a delete",
-            vec![first(), deleted(2, Some(3), 1), put(4, Some(5), 7, 1)],
-        ),
-    ];
-    let not_linearizable = [
-        ("a lost put", vec![first(), not_found(2, 3)]),
-        ("a put that is undone", vec![put(0, Some(9), 7, 0), found(1, 2, 0, 7), not_found(3, 4)]),
-        ("wrong content", vec![first(), found(2, 3, 0, 8)]),
-        ("a missing version", vec![put(0, Some(1), 7, 1)]),
-        ("two puts with one version", vec![put(0, Some(5), 6, 0), put(1, Some(4), 7, 0)]),
-        ("a stale read", vec![first(), put(2, Some(3), 7, 1), found(4, 5, 0, 6)]),
-        ("a deleted file returns", vec![first(), deleted(2, Some(3), 1), found(4, 5, 0, 6)]),
-        ("a delete of more versions than there are", vec![first(), deleted(2, Some(3), 2)]),
-    ];
-    for (name, operations) in linearizable {
-        assert_eq!(check(&operations), Verdict::Linearizable, "{name}");
+    fn operation(started: u64, ended: Option<u64>, response: Response) -> Operation {
+        Operation { started: Time(started), ended: ended.map(Time), response }
     }
-    for (name, operations) in not_linearizable {
-        assert_eq!(check(&operations), Verdict::NotLinearizable, "{name}");
+
+    fn digest(content: u8) -> Digest {
+        Digest([content; 32])
+    }
+
+    fn put(started: u64, ended: Option<u64>, content: u8, version: u64) -> Operation {
+        let version = ended.map(|_| Version(version));
+        operation(started, ended, Response::Put(digest(content), version))
+    }
+
+    fn found(started: u64, ended: u64, version: u64, content: u8) -> Operation {
+        let response = Response::Found(Version(version), Some(digest(content)));
+        operation(started, Some(ended), response)
+    }
+
+    fn not_found(started: u64, ended: u64) -> Operation {
+        operation(started, Some(ended), Response::NotFound)
+    }
+
+    fn deleted(started: u64, ended: Option<u64>, count: u64) -> Operation {
+        operation(started, ended, Response::Deleted(ended.map(|_| count)))
+    }
+
+    /// Tests the checker itself on histories with known verdicts: a broken one might accept anything.
+    #[test]
+    fn checker_gives_the_known_verdicts() {
+        let first = || put(0, Some(1), 6, 0);
+        let linearizable = [
+            ("no operations", vec![]),
+            ("a put, then a get", vec![first(), found(2, 3, 0, 6)]),
+            ("gets during a put", vec![put(0, Some(9), 7, 0), not_found(1, 2), found(3, 4, 0, 7)]),
+            ("an unanswered put has a version", vec![put(0, None, 6, 0), put(1, Some(2), 7, 1)]),
+            (
+                "an unanswered delete takes effect late",
+                vec![first(), deleted(2, None, 0), found(3, 4, 0, 6), not_found(5, 6)],
+            ),
+            (
+                "versions continue after a delete",
+                vec![first(), deleted(2, Some(3), 1), put(4, Some(5), 7, 1)],
+            ),
+        ];
+        let not_linearizable = [
+            ("a lost put", vec![first(), not_found(2, 3)]),
+            (
+                "a put that is undone",
+                vec![put(0, Some(9), 7, 0), found(1, 2, 0, 7), not_found(3, 4)],
+            ),
+            ("wrong content", vec![first(), found(2, 3, 0, 8)]),
+            ("a missing version", vec![put(0, Some(1), 7, 1)]),
+            ("two puts with one version", vec![put(0, Some(5), 6, 0), put(1, Some(4), 7, 0)]),
+            ("a stale read", vec![first(), put(2, Some(3), 7, 1), found(4, 5, 0, 6)]),
+            ("a deleted file returns", vec![first(), deleted(2, Some(3), 1), found(4, 5, 0, 6)]),
+            ("a delete of more versions than there are", vec![first(), deleted(2, Some(3), 2)]),
+        ];
+        for (name, operations) in linearizable {
+            assert_eq!(check(&operations), Verdict::Linearizable, "{name}");
+        }
+        for (name, operations) in not_linearizable {
+            assert_eq!(check(&operations), Verdict::NotLinearizable, "{name}");
+        }
     }
 }

@@ -5,14 +5,14 @@
 //! may take effect at any later time.
 //!
 //! These cheap rules catch most errors when they occur. At the end of a run, `linearizability`
-//! checks the complete history and `convergence` looks for missing versions.
+//! checks the complete history and [`Histories::check_catalog`] looks for missing versions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
 
-use crate::linearizability;
 use crate::linearizability::{Operation, Response};
+use crate::{Failure, linearizability};
 
 #[derive(Clone, Copy, Debug)]
 pub struct PutId {
@@ -57,6 +57,13 @@ struct Delete {
     answered_at: Option<Time>,
     /// The file did not exist, so nothing was deleted.
     found_nothing: bool,
+}
+
+/// A version that the catalog lists.
+pub struct CatalogVersion {
+    pub version: Version,
+    pub blob: BlobId,
+    pub digest: Digest,
 }
 
 /// The operations on one file.
@@ -212,6 +219,48 @@ impl Histories {
 
     pub fn iter(&self) -> impl Iterator<Item = &(FileName, History)> {
         self.files.iter()
+    }
+
+    /// Checks that `catalog` has every acknowledged put of `name` that was not deleted, and that
+    /// unanswered puts account for all gaps between versions.
+    pub fn check_catalog(
+        &self,
+        name: &FileName,
+        catalog: &[CatalogVersion],
+    ) -> Result<(), Failure> {
+        let puts = self.names.get(name).map(|file| &self.files[*file].1);
+        let Some(history) = puts else { return Ok(()) };
+        let mut answered = BTreeSet::new();
+        let mut unknown = 0;
+        for put in &history.puts {
+            match put.outcome {
+                PutOutcome::Acknowledged(_, version, blob) => {
+                    answered.insert(version);
+                    let is_this = |it: &CatalogVersion| {
+                        it.version == version && it.blob == blob && it.digest == put.digest
+                    };
+                    if history.must_exist(put) && !catalog.iter().any(is_this) {
+                        let message = format!("{name} version {} is lost", version.0);
+                        return Err(Failure::new("P3", message));
+                    }
+                }
+                PutOutcome::Unknown => unknown += 1,
+                PutOutcome::Failed => {}
+            }
+        }
+        let listed: BTreeSet<Version> = catalog.iter().map(|it| it.version).collect();
+        let all: BTreeSet<Version> = answered.union(&listed).copied().collect();
+        let next = all.last().map_or(0, |last| last.0 + 1);
+        let missing = next - all.len() as u64;
+        let unanswered = listed.difference(&answered).count() as u64;
+        if missing + unanswered > unknown {
+            let message = format!(
+                "{name} has versions {listed:?}, but clients saw {answered:?} and only {unknown} \
+                 puts were unanswered"
+            );
+            return Err(Failure::new("P4", message));
+        }
+        Ok(())
     }
 
     /// Records a request to keep only the `newest` versions of each file.

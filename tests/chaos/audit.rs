@@ -1,0 +1,113 @@
+//! Checks of the healed cluster: membership, progress, replicas on the disks, and the logs.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use dlc_client::{ClientError, ask};
+use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, Role, StoredVersion, UnderReplicated};
+use dlc_protocol::types::{BlobId, Digest, DiskState, MemberState};
+use test_checkers::replicas::ReplicaCount;
+
+use crate::machines::NODES;
+use crate::run::{Run, client};
+
+/// Waits until all nodes are healthy members, and all files have their replicas. If the workload is
+/// running, it must make progress too. Calls `tick` meanwhile.
+pub fn wait_for_recovery(run: &Run, mut tick: impl FnMut()) {
+    let healed = run.now();
+    run.eventually("P1", || {
+        tick();
+        (1..=NODES).try_for_each(check_view)
+    });
+    run.eventually("P5", || {
+        tick();
+        match under_replicated()? {
+            UnderReplicated { total: 0, .. } => Ok(()),
+            UnderReplicated { total, files, .. } => {
+                Err(format!("{total} versions lack replicas, such as {:?}", files.first()))
+            }
+        }
+    });
+    run.eventually("P7", || {
+        tick();
+        match run.events().rows.last() {
+            Some((at, _)) if *at < healed => Err("no job makes progress".into()),
+            _ => Ok(()),
+        }
+    });
+}
+
+fn check_view(node: usize) -> Result<(), String> {
+    let mut client = client(node);
+    let members = ask!(client.request(NodeRequest::Members), Reply::Members);
+    let members = members.map_err(|error| format!("n{node}: {error}"))?;
+    let healthy = members.iter().filter(|it| {
+        it.state == MemberState::Alive && it.disk == DiskState::Ok && it.role != Role::Member
+    });
+    if healthy.count() == NODES && members.iter().any(|it| it.role == Role::Coordinator) {
+        return Ok(());
+    }
+    Err(format!("n{node} does not see seven healthy voters and a coordinator: {members:?}"))
+}
+
+fn under_replicated() -> Result<UnderReplicated, String> {
+    let mut client = client(1);
+    let reply = ask!(client.request(ReadRequest::UnderReplicated), Reply::UnderReplicated);
+    reply.map_err(|error: ClientError| error.to_string())
+}
+
+/// P5, P6: reads the disks. Each version must have four intact replicas, and nothing else may be
+/// left.
+pub fn check_replicas(run: &Run) {
+    run.eventually("P5", || {
+        let mut versions: BTreeMap<BlobId, (StoredVersion, Vec<bool>)> = BTreeMap::new();
+        for node in 1..=NODES {
+            for (stored, is_intact) in read_replicas(run, node)? {
+                versions.entry(stored.blob.id).or_insert((stored, Vec::new())).1.push(is_intact);
+            }
+        }
+        for (StoredVersion { version, blob }, replicas) in versions.values() {
+            let intact = replicas.iter().filter(|is_intact| **is_intact).count();
+            let listed = replicas.len();
+            ReplicaCount { name: &blob.name, version: *version, listed, intact }.check(NODES)?;
+        }
+        let expected = under_replicated()?.versions;
+        if versions.len() as u64 != expected {
+            return Err(format!("{} of {expected} versions have replicas", versions.len()));
+        }
+        run.events().counts.insert("versions with four intact replicas".into(), expected);
+        Ok(())
+    });
+}
+
+/// Returns the replicas that the catalog lists for `node`, each with whether its file is intact.
+fn read_replicas(run: &Run, node: usize) -> Result<Vec<(StoredVersion, bool)>, String> {
+    let mut client = client(node);
+    let listed = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions);
+    let listed = listed.map_err(|error| format!("n{node}: {error}"))?;
+    let entries = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
+    let files = entries(run.dir.join(format!("n{node}/blobs"))).flat_map(|it| entries(it.path()));
+    let mut files: BTreeMap<_, _> = files.map(|it| (it.file_name(), it.path())).collect();
+    let replicas = listed.into_iter().map(|stored| {
+        let path = files.remove(std::ffi::OsStr::new(&stored.blob.id.to_string()));
+        let bytes = path.and_then(|path| std::fs::read(path).ok()).unwrap_or_default();
+        let content = bytes.get(..stored.blob.bytes as usize);
+        let is_intact = content.is_some_and(|it| Digest::of(it) == stored.blob.digest);
+        (stored, is_intact)
+    });
+    let replicas = replicas.collect();
+    match files.values().next() {
+        Some(path) => Err(format!("the catalog does not list {}", path.display())),
+        None => Ok(replicas),
+    }
+}
+
+/// No thread may panic, even if its process survives.
+pub fn check_logs(run: &Run) {
+    for node in 0..=NODES {
+        let log = std::fs::read(run.dir.join(format!("n{node}.log"))).expect("read the log");
+        let log = String::from_utf8_lossy(&log);
+        let panic = log.lines().find(|line| line.contains("panicked"));
+        run.check("no panics", panic.map_or(Ok(()), |line| Err(format!("n{node}: {line}"))));
+    }
+}

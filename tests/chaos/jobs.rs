@@ -1,0 +1,160 @@
+//! Keeps one job over SDFS and one over a share running, and checks their rows (P7, P11).
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use dlc_client::jobs::{self, JobRequest};
+use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
+use dlc_protocol::results::Row;
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::{FileName, JobId};
+use image::{Rgb, RgbImage};
+use parking_lot::Mutex;
+use test_support::{namespaces, onnx};
+
+use crate::run::{RETRY_DELAY, Run, client, random_node};
+
+const INPUTS: u32 = 1_500;
+/// The model predicts the brightest of this many columns.
+const CLASSES: u32 = 16;
+/// Small tasks make a job last long enough to meet faults.
+const BATCH_SIZE: u32 = 4;
+const MODEL: &str = "columns";
+
+pub struct Jobs<'a> {
+    run: &'a Run,
+    /// The same images as an uploaded dataset, and in place.
+    datasets: [String; 2],
+    ledger: Mutex<Ledger>,
+}
+
+#[derive(Default)]
+struct Ledger {
+    /// Jobs whose submission was acknowledged, until their results are deleted.
+    pending: BTreeSet<JobId>,
+    /// Jobs whose rows are checked.
+    checked: BTreeSet<JobId>,
+    /// Those of them whose results are deleted.
+    deleted: BTreeSet<JobId>,
+}
+
+/// A hash, so that a row which is attributed to a neighboring input is noticed.
+fn class_of(input: u32) -> u32 {
+    (input.wrapping_mul(2_654_435_761) >> 16) % CLASSES
+}
+
+fn write_images(directory: &Path) {
+    std::fs::create_dir(directory).expect("create the directory");
+    for input in 0..INPUTS {
+        let pixel = |x, _| Rgb([if x == class_of(input) { 255 } else { 9 }; 3]);
+        let image = RgbImage::from_fn(CLASSES, CLASSES, pixel);
+        image.save(directory.join(format!("{input}.png"))).expect("write the image");
+    }
+}
+
+fn is_correct(row: &Row) -> bool {
+    let input = row.file.strip_suffix(".png").and_then(|it| it.parse().ok());
+    let expected = input.filter(|it| *it < INPUTS).map(|it| class_of(it).to_string());
+    expected.is_some_and(|expected| row.outcome.label().is_ok_and(|it| it.0 == expected))
+}
+
+impl<'a> Jobs<'a> {
+    /// Waits for the cluster, uploads the dataset and publishes the model.
+    pub fn prepare(run: &'a Run) -> Jobs<'a> {
+        let images = run.dir.join("share/images");
+        write_images(&images);
+        let model = onnx::columns(3, CLASSES.into());
+        std::fs::write(run.dir.join(format!("{MODEL}.onnx")), model).expect("write the model");
+        // By default, the edges would be cropped.
+        let config = format!(r#"{{"size": {CLASSES}}}"#);
+        std::fs::write(run.dir.join("preprocessor_config.json"), config).expect("write the file");
+        crate::audit::wait_for_recovery(run, || {});
+        let images = images.display().to_string();
+        for command in [&["upload_data", &images][..], &["infer", "columns.onnx", "images"]] {
+            let output = test_support::dlc(namespaces::addr(1), &run.dir, command);
+            assert_eq!(output.status, 0, "{command:?}: {output:?}");
+        }
+        Jobs { run, datasets: ["images".into(), images], ledger: Mutex::default() }
+    }
+
+    pub fn run_client(&self) {
+        let mut rng = self.run.rng(100);
+        while !self.run.is_stopped() {
+            let node = random_node(&mut rng);
+            if let Err(error) = self.replace_ended_jobs(&mut client(node)) {
+                self.run.log(&format!("job client at n{node}: {error}"));
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    fn replace_ended_jobs(&self, client: &mut Client) -> Result<(), ClientError> {
+        let running = self.check_ended_jobs(client)?;
+        for dataset in
+            self.datasets.iter().filter(|it| running.iter().all(|job| job.dataset != **it))
+        {
+            let request =
+                JobRequest { batch_size: Some(BATCH_SIZE), ..JobRequest::new(MODEL, dataset) };
+            let job = jobs::submit(client, request)?;
+            let is_new = !self.ledger.lock().checked.contains(&job)
+                && self.ledger.lock().pending.insert(job);
+            self.run.check("P11", is_new.then_some(()).ok_or(format!("job id {job} is reused")));
+        }
+        Ok(())
+    }
+
+    /// Checks and deletes the results of ended jobs, including those whose submission was not
+    /// acknowledged. Returns the other jobs.
+    fn check_ended_jobs(&self, client: &mut Client) -> Result<Vec<JobInfo>, ClientError> {
+        let listed = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
+        let mut ledger = self.ledger.lock();
+        if let Some(job) =
+            ledger.pending.iter().find(|job| listed.iter().all(|it| it.info.job != **job))
+        {
+            self.run.check("P11", Err(format!("job {job} was submitted, and is lost")));
+        }
+        let (ended, running): (Vec<_>, _) =
+            listed.into_iter().map(|it| it.info).partition(|it| it.status.has_ended());
+        for info in ended {
+            if !ledger.checked.contains(&info.job) {
+                self.check_rows(client, &info)?;
+                ledger.checked.insert(info.job);
+            }
+            if !ledger.deleted.contains(&info.job) {
+                match client
+                    .change(CatalogCommand::Delete(vec![FileName::for_job_results(info.job)]))
+                {
+                    Ok(_) | Err(ClientError::Refused(Refusal::NotFound(_))) => {}
+                    Err(error) => return Err(error),
+                }
+                ledger.deleted.insert(info.job);
+                ledger.pending.remove(&info.job);
+            }
+        }
+        Ok(running)
+    }
+
+    fn check_rows(&self, client: &mut Client, info: &JobInfo) -> Result<(), ClientError> {
+        let JobInfo { job, status, dataset, problem, .. } = info;
+        let result = if *status == JobStatus::Completed {
+            let rows: Vec<Row> = jobs::results(client, *job)?.collect::<Result<_, _>>()?;
+            test_checkers::rows::check(&rows, Some(INPUTS.into()), is_correct)
+        } else {
+            Err(format!("is {status:?}: {problem:?}"))
+        };
+        self.run.check("P7", result.map_err(|it| format!("job {job} over {dataset} {it}")));
+        let source = if *dataset == self.datasets[0] { "SDFS" } else { "the share" };
+        self.run.count(&format!("jobs checked: from {source}"));
+        Ok(())
+    }
+
+    /// Waits until all jobs have ended and are checked.
+    pub fn audit(&self) {
+        self.run.eventually("P7", || match self.check_ended_jobs(&mut client(1)) {
+            Ok(running) if running.is_empty() => Ok(()),
+            Ok(running) => Err(format!("jobs have not ended: {running:?}")),
+            Err(error) => Err(format!("results cannot be read: {error}")),
+        });
+    }
+}

@@ -1,0 +1,99 @@
+//! Samples each node's memory, descriptors, threads and disk use, and checks that none keeps growing.
+
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use dlc_protocol::types::Time;
+
+use crate::machines::Machines;
+use crate::nemesis::LONG_LIVED;
+use crate::run::Run;
+
+const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
+/// A shorter run is still warming up when it ends.
+const DURATION_MIN: Duration = Duration::from_secs(600);
+/// A resource may grow by this factor, plus its [`Resource::slack`].
+const GROWTH_MAX: f64 = 1.25;
+
+pub struct Resource {
+    pub name: &'static str,
+    /// How much its median varies without a leak.
+    slack: f64,
+}
+
+pub const RESOURCES: [Resource; 4] = [
+    Resource { name: "anonymous memory (MiB)", slack: 8.0 },
+    Resource { name: "file descriptors", slack: 10.0 },
+    Resource { name: "threads", slack: 5.0 },
+    Resource { name: "disk use (MiB)", slack: 20.0 },
+];
+
+pub struct Sample {
+    pub at: Time,
+    pub node: usize,
+    /// In the order of [`RESOURCES`].
+    pub values: [f64; 4],
+}
+
+#[derive(Default)]
+pub struct Sampler {
+    next: Time,
+}
+
+impl Sampler {
+    /// Samples those of `nodes` that run, if it is time.
+    pub fn poll(&mut self, run: &Run, machines: &mut Machines, nodes: &[usize]) {
+        let at = run.now();
+        if at < self.next {
+            return;
+        }
+        self.next = at + SAMPLE_PERIOD;
+        for &node in nodes {
+            let machine = machines.get(node);
+            let pid = machine.process.as_ref().map(|it| it.child.id());
+            let values = pid.and_then(|pid| measure(pid, &machine.disk.path()));
+            run.events().samples.extend(values.map(|values| Sample { at, node, values }));
+        }
+    }
+}
+
+fn measure(pid: u32, disk: &Path) -> Option<[f64; 4]> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let field = |name: &str| -> Option<f64> {
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        line.split_whitespace().next()?.parse().ok()
+    };
+    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count();
+    let disk = rustix::fs::statvfs(disk).ok()?;
+    let used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize;
+    let memory = (field("RssAnon:")? + field("VmSwap:")?) / 1024.0;
+    Some([memory, descriptors as f64, field("Threads:")?, used as f64 / f64::from(1 << 20)])
+}
+
+/// Returns the time from which the long-lived nodes keep running, unless the run is too short.
+pub fn steady_since(run: &Run) -> Option<Time> {
+    (run.duration >= DURATION_MIN).then(|| Time(0) + run.duration / 3)
+}
+
+/// Compares the medians of the long-lived nodes in the second and in the last quarter of their life.
+pub fn check_growth(run: &Run) {
+    let Some(start) = steady_since(run) else { return };
+    let quarter = (Time(0) + run.duration).since(start) / 4;
+    for node in LONG_LIVED {
+        for (index, Resource { name, slack }) in RESOURCES.iter().enumerate() {
+            let [early, late] = [1, 3]
+                .map(|n| median(run, node, index, start + quarter * n..start + quarter * (n + 1)));
+            let growth = format!("n{node}, {name}: from {early:.0} to {late:.0}");
+            println!("{growth}");
+            let is_bounded = late <= early * GROWTH_MAX + slack;
+            run.check("bounds", is_bounded.then_some(()).ok_or(growth));
+        }
+    }
+}
+
+fn median(run: &Run, node: usize, resource: usize, period: Range<Time>) -> f64 {
+    let events = run.events();
+    let samples = events.samples.iter().filter(|it| it.node == node && period.contains(&it.at));
+    test_support::measurements::median(samples.map(|it| it.values[resource]).collect())
+}

@@ -1,0 +1,28 @@
+//! Each input of a job has exactly one row, and that row is correct (P7).
+
+use std::collections::BTreeSet;
+
+use dlc_protocol::results::Row;
+
+/// Checks the `rows` of a job. `inputs` is their number, or `None` if the job was cancelled.
+///
+/// # Errors
+/// A row is repeated, missing or not correct.
+pub fn check(
+    rows: &[Row],
+    inputs: Option<u64>,
+    is_correct: impl Fn(&Row) -> bool,
+) -> Result<(), String> {
+    let mut indexes = BTreeSet::new();
+    let mut files = BTreeSet::new();
+    if let Some(row) = rows.iter().find(|it| !indexes.insert(it.index) || !files.insert(&it.file)) {
+        return Err(format!("repeats the row of {}", row.file));
+    }
+    if let Some(inputs) = inputs.filter(|inputs| *inputs != rows.len() as u64) {
+        return Err(format!("has {} rows for {inputs} inputs", rows.len()));
+    }
+    match rows.iter().find(|row| !is_correct(row)) {
+        Some(row) => Err(format!("has the wrong row {row:?}")),
+        None => Ok(()),
+    }
+}

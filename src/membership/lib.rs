@@ -548,9 +548,9 @@ impl Membership {
     /// members, and some former members that have not been seen since startup.
     pub fn member_addrs(&self) -> Vec<SocketAddr> {
         let members = self.members.successors_of(&self.me.node).map(|other| other.addr);
-        let former = self.contacts.former_members.iter().copied();
-        let former = former.take(config::FORMER_MEMBERS_SAVED_MAX);
-        std::iter::once(self.me.addr).chain(members).chain(former).collect()
+        let live: Vec<SocketAddr> = std::iter::once(self.me.addr).chain(members).collect();
+        let former = self.contacts.former_members.iter().filter(|addr| !live.contains(addr));
+        live.iter().chain(former.take(config::FORMER_MEMBERS_SAVED_MAX)).copied().collect()
     }
 
     /// Returns the events since the last call, oldest first.

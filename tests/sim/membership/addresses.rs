@@ -68,3 +68,17 @@ fn unreachable_node_is_not_admitted_and_reports_the_port_to_open() {
     cluster.probes_connect = true;
     assert!(cluster.run_until(secs(10), |cluster| cluster.has_converged(5)));
 }
+
+/// Found by the chaos test: each restart added the live members once more, and these duplicates
+/// took the places of the members that were really missing.
+#[test]
+fn a_restarted_node_saves_each_contact_once() {
+    let mut cluster = Cluster::formed(34_000, 5);
+    let addr = Cluster::addr(2);
+    cluster.crash(addr);
+    cluster.restart(addr, false);
+    assert!(cluster.run_until(secs(15), |it| it.membership(addr).view().members.len() == 5));
+    let mut contacts = cluster.membership(addr).member_addrs();
+    contacts.sort();
+    assert_eq!(contacts, Vec::from_iter((0..5).map(Cluster::addr)));
+}

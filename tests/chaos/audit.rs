@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use dlc_client::{ClientError, ask};
-use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, Role, StoredVersion, UnderReplicated};
+use dlc_protocol::client::{
+    MemberInfo, NodeRequest, ReadRequest, Reply, Role, StoredVersion, UnderReplicated,
+};
 use dlc_protocol::types::{BlobId, Digest, DiskState, MemberState};
 use test_checkers::replicas::ReplicaCount;
 
@@ -41,13 +43,16 @@ fn check_view(node: usize) -> Result<(), String> {
     let mut client = client(node);
     let members = ask!(client.request(NodeRequest::Members), Reply::Members);
     let members = members.map_err(|error| format!("n{node}: {error}"))?;
-    let healthy = members.iter().filter(|it| {
+    let is_healthy = |it: &&MemberInfo| {
         it.state == MemberState::Alive && it.disk == DiskState::Ok && it.role != Role::Member
-    });
-    if healthy.count() == NODES && members.iter().any(|it| it.role == Role::Coordinator) {
-        return Ok(());
+    };
+    if let Some(member) = members.iter().find(|it| !is_healthy(it)) {
+        return Err(format!("n{node} sees {member:?}, which is no healthy voter"));
     }
-    Err(format!("n{node} does not see seven healthy voters and a coordinator: {members:?}"))
+    if members.len() != NODES || members.iter().all(|it| it.role != Role::Coordinator) {
+        return Err(format!("n{node} sees only {} members, or no coordinator", members.len()));
+    }
+    Ok(())
 }
 
 fn under_replicated() -> Result<UnderReplicated, String> {

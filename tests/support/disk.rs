@@ -62,9 +62,10 @@ impl Disk {
         let bulk = (free.f_bavail * free.f_frsize).saturating_sub(1 << 20);
         let _ = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bulk);
         file.seek(SeekFrom::End(0)).unwrap();
-        for length in [1 << 20, 4096, 1] {
-            while file.write(&vec![7; length]).is_ok() {}
-            // The sync frees blocks that the file system had allocated in advance.
+        // The sync frees blocks that the file system had allocated in advance.
+        for _ in 0..2 {
+            // Back to large writes after each success, in case another process frees some space.
+            while [1 << 20, 4096, 1].iter().any(|length| file.write(&vec![7; *length]).is_ok()) {}
             file.sync_all().unwrap();
         }
     }

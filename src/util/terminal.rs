@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
+use indicatif::HumanCount;
 use parking_lot::Mutex;
 use rustix::stdio::{stdin, stdout};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
@@ -138,6 +139,11 @@ pub fn print(text: &str) -> std::io::Result<()> {
     let mut stdout = std::io::stdout().lock();
     writeln!(stdout, "{}", for_display(text))?;
     stdout.flush()
+}
+
+/// Formats a number with a noun that has a regular plural.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", HumanCount(count), if count == 1 { "" } else { "s" })
 }
 
 /// Prints a message for the user to stderr. Write errors are ignored, since stderr may be closed.

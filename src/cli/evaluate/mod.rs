@@ -9,11 +9,10 @@ use dlc_client::{Client, jobs};
 use dlc_protocol::results::ResultSummary;
 use dlc_protocol::types::JobId;
 use dlc_util::progress;
-use dlc_util::terminal::notice;
+use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-use self::text::counted;
 use crate::images::output::{open_report, record_digest};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 

@@ -1,7 +1,8 @@
 //! Formats an [`Evaluation`] for a terminal. The length does not depend on the number of classes.
 
 use dlc_client::evaluation::{Class, Evaluation, Mistake};
-use dlc_util::terminal;
+use dlc_model::manifest::NOT_SURE;
+use dlc_util::terminal::{self, counted};
 use indicatif::HumanCount;
 
 use crate::tables;
@@ -24,11 +25,6 @@ pub(super) fn precision(class: &Class) -> String {
     class.precision().map_or("-".into(), percent)
 }
 
-/// Formats a number with a noun that has a regular plural.
-pub(super) fn counted(count: u64, noun: &str) -> String {
-    format!("{} {noun}{}", HumanCount(count), if count == 1 { "" } else { "s" })
-}
-
 /// Formats the accuracy with its denominator. `noun` names what was evaluated, in the singular.
 pub(crate) fn accuracy(evaluation: &Evaluation, noun: &str) -> String {
     let accuracy = 100.0 * evaluation.accuracy();
@@ -43,12 +39,14 @@ pub(crate) fn class_table(evaluation: &Evaluation) -> String {
     let classes =
         if is_cut { evaluation.weakest_first() } else { evaluation.classes.iter().collect() };
     let rows = classes.into_iter().take(CLASSES_SHOWN_MAX).map(|class| {
+        let abstained = (class.not_sure > 0).then_some(NOT_SURE);
+        let mistaken_for = class.confused_with.as_deref().or(abstained);
         vec![
             shorten(&class.label, LABEL_CHARS_MAX),
             class.support.to_string(),
             precision(class),
             percent(class.recall()),
-            shorten(class.confused_with.as_deref().unwrap_or_default(), LABEL_CHARS_MAX),
+            shorten(mistaken_for.unwrap_or_default(), LABEL_CHARS_MAX),
         ]
     });
     let table = tables::table(&["Class", "Support", "Precision", "Recall", "Mistaken for"], rows);
@@ -149,6 +147,13 @@ mod tests {
         ];
         assert_eq!(fit_matrix(&evaluation, 30), Some(expected.join("\n")));
         assert_eq!(fit_matrix(&evaluation, 27), None);
+    }
+
+    #[test]
+    fn a_class_whose_misses_are_abstentions_is_mistaken_for_not_sure() {
+        let mut evaluator = Evaluator::new(1);
+        evaluator.add("a.png", "cat", Prediction::NotSure).unwrap();
+        assert!(class_table(&evaluator.finish()).contains(NOT_SURE));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use dlc_client::images::classifier::Classifier;
 use dlc_client::images::run::{CachedRun, FinishedFile};
 use dlc_client::images::session::JobSpec;
 use dlc_client::probe::examples::{Assignment, Examples, Split};
-use dlc_client::probe::validation::{LabeledImage, mislabeled, validate};
+use dlc_client::probe::validation::{FOLDS, LabeledImage, mislabeled, validate};
 use dlc_client::probe::{Trainer, examples};
 use dlc_client::registry::probes::{find_backbone, is_taken, publish};
 use dlc_client::{Client, ClientError};
@@ -66,10 +66,12 @@ pub(crate) fn train_probe(
     }
     publish(client, name, directory, backbone_model, &backbone.with_probe(classes.clone(), probe))?;
     let seconds = started.elapsed().as_secs_f64();
-    let mut lines = vec![
-        format!("{name} is ready. {}", text::accuracy(&evaluation, "held-out image")),
-        text::class_table(&evaluation),
-    ];
+    let accuracy = if assignments.iter().any(|it| it.split == Split::Test) {
+        text::accuracy(&evaluation, "held-out image")
+    } else {
+        format!("{} in {FOLDS}-fold cross-validation", text::accuracy(&evaluation, "image"))
+    };
+    let mut lines = vec![format!("{name} is ready. {accuracy}"), text::class_table(&evaluation)];
     lines.extend(text::mistakes("Probably mislabeled", mislabeled(&evaluation)));
     lines.push(format!("Training took {seconds:.0} s. Use it with `classify --model {name} PATH`"));
     let mut json = evaluation_json(&evaluation);

@@ -9,11 +9,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use dlc_util::progress;
-use dlc_util::terminal::notice;
+use dlc_util::terminal::{counted, notice};
 use unicode_normalization::UnicodeNormalization as _;
 
 use crate::images::files;
-use crate::images::files::{InputError, InputFile, is_ignored_directory};
+use crate::images::files::{InputError, InputFile, is_ignored_directory, is_ignored_name};
 
 /// Minimum number of training images per class.
 const IMAGES_MIN: usize = 5;
@@ -29,8 +29,8 @@ pub enum ExamplesError {
     ControlCharacter(PathBuf),
     /// There are fewer than two classes.
     #[error(
-        "{path} has {count} subdirectories with images, but at least 2 are needed: create one per \
-         class"
+        "{path} has {count} {} with images, but at least 2 are needed: create one per class",
+        if *.count == 1 { "subdirectory" } else { "subdirectories" }
     )]
     TooFewClasses {
         /// The file or directory.
@@ -40,8 +40,9 @@ pub enum ExamplesError {
     },
     /// A class has too few training images.
     #[error(
-        "in {path}, the class {class:?} has {count} images for training, but at least \
-         {IMAGES_MIN} are needed: add some, or remove its directory"
+        "in {path}, the class {class:?} has {} for training, but at least {IMAGES_MIN} are \
+         needed: add some, or remove its directory",
+        counted(*.count as u64, "image")
     )]
     TooFewImages {
         /// The file or directory.
@@ -165,10 +166,11 @@ fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, Split)>, Examples
     for link in paths.iter().filter(|path| !path.exists()) {
         notice(&format!("skipped a class: {} is a broken symbolic link", link.display()));
     }
-    if let stray @ 1.. = paths.iter().filter(|path| path.is_file()).count() {
+    let is_hidden = |path: &Path| is_ignored_name(path.file_name().unwrap_or_default());
+    if let stray @ 1.. = paths.iter().filter(|path| path.is_file() && !is_hidden(path)).count() {
         let directory = directory.display();
-        let noun = if stray == 1 { "file" } else { "files" };
-        notice(&format!("{directory}: skipped {stray} {noun} outside the class subdirectories"));
+        let stray = counted(stray as u64, "file");
+        notice(&format!("{directory}: skipped {stray} outside the class subdirectories"));
     }
     // An unpacked archive often has a single top-level directory.
     while let [only] = &children[..]
@@ -289,7 +291,7 @@ mod tests {
         let expected = ["oak", "Rosa/canina", "Rosa/gallica"].map(|it| (it.into(), 5, 0));
         assert_eq!(found, Ok(expected.into()));
         let alone = classes(&["a", "__MACOSX"]).expect_err("one class");
-        assert!(alone.contains("at least 2"), "{alone}");
+        assert!(alone.contains("1 subdirectory with"), "{alone}");
         // The same name in NFC (Linux) and NFD (macOS).
         let found = classes(&["caf\u{e9}", "cafe\u{301}", "bar"]);
         let expected = vec![("bar".into(), 5, 0), ("caf\u{e9}".into(), 10, 0)];

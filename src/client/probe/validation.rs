@@ -13,7 +13,7 @@ use crate::evaluation::{Evaluation, Evaluator, Mistake, Prediction, TooManyClass
 use crate::images::files::escape_path;
 
 /// Number of cross-validation folds. Each image is held out exactly once.
-const FOLDS: usize = 5;
+pub const FOLDS: usize = 5;
 /// An image is reported as mislabeled if another class gets a higher probability than this. On the
 /// flowers dataset, that flags 37 of 40 mislabeled images and 5 of the 760 others.
 const MISLABELED_THRESHOLD: f32 = 0.7;

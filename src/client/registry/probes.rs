@@ -11,7 +11,8 @@ use crate::error::RegistryError;
 use crate::images::classifier::Classifier;
 use crate::{Client, ClientError};
 
-/// Finds the backbone for a new probe `name`: the model that `backbone` names, or SigLIP.
+/// Finds the backbone for a new probe `name`: the model that `backbone` names, or SigLIP. A probe
+/// stands for its own backbone.
 ///
 /// # Errors
 /// A model that is not a probe has this name, or the backbone is not available.
@@ -30,6 +31,7 @@ pub fn find_backbone(
         }
         found => found?,
     };
+    let found = resolve_probe(client, found)?;
     // Checked last, because publishing the backbone may have taken the name.
     let is_conflict = |it: &PublishedModel| {
         it.model.name == *name && !matches!(it.model.source, ModelSource::Probe { .. })
@@ -38,6 +40,25 @@ pub fn find_backbone(
         return Err(RegistryError::NameTaken(name.clone()).into());
     }
     Ok(found)
+}
+
+/// Returns the backbone of `model` if it is a probe, and otherwise `model`. A probe has the same
+/// embeddings, but lacks the calibration for the class-name prior and for `not sure`.
+fn resolve_probe(
+    client: &mut Client,
+    model: PublishedModel,
+) -> Result<PublishedModel, ClientError> {
+    if !matches!(model.model.source, ModelSource::Probe { .. }) {
+        return Ok(model);
+    }
+    let Some(backbone) = super::read_manifest(client, &model)?.backbone else {
+        return Ok(model);
+    };
+    // The file from which a published backbone was imported may be gone.
+    match super::published(client)?.into_iter().find(|it| reference(it) == backbone) {
+        Some(published) => Ok(published),
+        None => super::find(client, &backbone),
+    }
 }
 
 /// Returns whether a published model, or a probe that this user has saved, has this name.

@@ -16,7 +16,7 @@ use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::patterns::compare_natural;
 use dlc_source::names::{is_ignored_directory, is_ignored_name, is_metadata};
 use dlc_util::progress;
-use dlc_util::terminal::notice;
+use dlc_util::terminal::{counted, notice};
 use indicatif::ProgressBar;
 
 use super::input::{Directory, InputError, InputFile};
@@ -278,7 +278,7 @@ fn name_paths(mut paths: Vec<PathBuf>, kind: &str) {
         ));
     }
     if let more @ 1.. = paths.len().saturating_sub(NAMED_MAX) {
-        notice(&format!("skipped {more} more paths for the same reason"));
+        notice(&format!("skipped {} for the same reason", counted(more as u64, "more path")));
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use dlc_client::images::files::{InputError, SORT_RECORD_FILE};
 use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
+use dlc_util::terminal::counted;
 
 const NO_SPACE_HINT: &str = "free some space, choose a folder on another disk, or use --link to \
                              create links instead of copies";
@@ -23,7 +24,10 @@ pub enum PhotoError {
     #[error(transparent)]
     Report(#[from] WriteError),
     /// The keywords of some photos could not be removed.
-    #[error("{failed} of {photos} photos may still have keywords: see the errors above")]
+    #[error(
+        "{failed} of {} may still have keywords: see the errors above",
+        counted(*.photos as u64, "photo")
+    )]
     KeywordsRemain {
         /// Number of photos that were left unchanged.
         failed: usize,

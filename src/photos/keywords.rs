@@ -287,6 +287,21 @@ pub fn remove(paths: &[PathBuf]) -> Result<usize, PhotoError> {
     Ok(photos)
 }
 
+/// Whether `--keywords` created the file `sidecar`, and nobody has edited it since.
+pub(crate) fn is_generated(sidecar: &Path) -> bool {
+    let is_small = sidecar.metadata().is_ok_and(|it| it.is_file() && it.len() <= SIDECAR_BYTES_MAX);
+    let read = || xmp::decode(&std::fs::read(sidecar).ok()?).ok();
+    is_small && read().is_some_and(|(packet, _)| is_sealed(&packet).unwrap_or(false))
+}
+
+fn is_sealed(packet: &str) -> Result<bool, XmpError> {
+    Ok(xmp::values(packet, SEAL)? == [digest(&xmp::seal(packet, None)?)])
+}
+
+fn digest(packet: &str) -> String {
+    Digest::of(packet.as_bytes()).to_string()
+}
+
 /// Returns the XMP packet `old` with its keywords updated, or `None` if no packet is needed.
 ///
 /// A packet that we created is sealed with its own digest. While the seal matches, nobody else has
@@ -296,13 +311,11 @@ fn update_packet(
     initial: impl FnOnce() -> Result<String, UpdateError>,
     keywords: &[&str],
 ) -> Result<Option<String>, UpdateError> {
-    let digest = |text: &str| Digest::of(text.as_bytes()).to_string();
-    if let Some(old) = old {
-        let unsealed = xmp::seal(old, None)?;
-        if xmp::values(old, SEAL)? != [digest(&unsealed)] {
-            let text = if keywords.is_empty() { &unsealed } else { old };
-            return Ok(Some(xmp::set_keywords(text, keywords)?));
-        }
+    if let Some(old) = old
+        && !is_sealed(old)?
+    {
+        let text = if keywords.is_empty() { &xmp::seal(old, None)? } else { old };
+        return Ok(Some(xmp::set_keywords(text, keywords)?));
     }
     if keywords.is_empty() {
         return Ok(None);

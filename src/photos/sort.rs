@@ -3,8 +3,9 @@
 //!
 //! An index in the output folder maps each original to its copy, so that a later run can move the
 //! photos whose label has changed. Copies that the user has edited, moved or deleted are left alone
-//! and are not copied again, unless the whole folder was emptied. No file is ever deleted, and only
-//! unmodified copies are overwritten.
+//! and are not copied again, unless the whole folder was emptied. Only unmodified copies are
+//! overwritten. The only files that are deleted are unedited sidecars of `--keywords` whose
+//! originals are gone.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -36,8 +37,8 @@ use self::companions::{Photo, is_sidecar, stem, with_extensions_of};
 use self::file_ops::{create_folder, has_same_content, has_same_image_data, is_linked, stamp};
 use self::folder_names::{LabelFolders, fold_case, folders_of, numbered};
 use self::index::{Index, IndexEntry};
-use crate::PhotoError;
 use crate::report::ClassifiedImage;
+use crate::{PhotoError, keywords};
 
 /// The number of components in a copy's relative path: `LABEL/FILE` or `GROUP/LABEL/FILE`.
 const COPY_DEPTHS: RangeInclusive<usize> = 2..=3;
@@ -70,6 +71,8 @@ pub struct OutputFolder {
     folders: LabelFolders,
     /// The number of photos that were skipped because the user has touched their copies.
     left_alone: usize,
+    /// The number of photos whose earlier copies were in another label's folder.
+    moved: usize,
 }
 
 impl OutputFolder {
@@ -106,6 +109,7 @@ impl OutputFolder {
             stem_owners: HashMap::new(),
             folders: LabelFolders::default(),
             left_alone: 0,
+            moved: 0,
         };
         // Once the index exists, directory scans for images skip this folder.
         sorted.save_index()?;
@@ -158,6 +162,9 @@ impl OutputFolder {
         let files = photos.iter().flat_map(|it| &it.files);
         index::track_moves(&mut self.copies, files, &parent);
         self.scan_stems();
+        for photo in &photos {
+            self.folders.announce(photo.label_group, photo.label());
+        }
         if self.placement == Placement::Copy {
             self.check_free_space(&photos)?;
         }
@@ -165,17 +172,23 @@ impl OutputFolder {
         let saved = self.save_index();
         let failed = result?;
         saved?;
-        let count = photos.len() - failed;
-        let folder = self.display_path.display();
-        let mut text = format!("Photos sorted into {folder}: {count}");
+        terminal::notice(&self.summary(photos.len() - failed));
+        Ok(failed)
+    }
+
+    fn summary(&self, count: usize) -> String {
+        let mut text = format!("Photos sorted into {}: {count}", self.display_path.display());
+        match self.moved {
+            0 => {}
+            1 => text += " (1 moved from another of its directories)",
+            moved => text += &format!(" ({moved} moved from its other directories)"),
+        }
         if self.left_alone > 0 {
             let count = self.left_alone;
-            text += &format!(
-                " ({count} left alone, because their copies were edited, moved or deleted)"
-            );
+            let copies = if count == 1 { "its copy was" } else { "their copies were" };
+            text += &format!(" ({count} left alone, because {copies} edited, moved or deleted)");
         }
-        terminal::notice(&text);
-        Ok(failed)
+        text
     }
 
     fn add_all(
@@ -237,6 +250,7 @@ impl OutputFolder {
         let owner = stem(&files[0]);
         let known = files.iter().filter_map(|file| self.copies.get(file));
         let mut names = known.map(|copy| stem(&copy.path));
+        let is_move = names.clone().any(|name| name.parent() != Some(&folder));
         let name = names.find(|name| name.parent() == Some(&folder));
         let name = name.unwrap_or_else(|| self.unused_stem(&folder, photo));
         let taken = self.stem_owners.entry(fold_case(&name)).or_default();
@@ -246,8 +260,49 @@ impl OutputFolder {
         }
         *taken = Some(owner);
         create_folder(&self.folder.join(&folder))?;
-        let mut files = files.iter();
-        files.try_for_each(|file| self.place(file, with_extensions_of(&name, file)))
+        for file in files {
+            self.place(file, with_extensions_of(&name, file))?;
+        }
+        for sidecar in self.lost_sidecars(photo) {
+            self.place_orphan(&sidecar, with_extensions_of(&name, &sidecar))?;
+        }
+        self.moved += usize::from(is_move);
+        Ok(())
+    }
+
+    /// Returns the sidecars of `photo` that were copied, but no longer exist.
+    fn lost_sidecars(&self, photo: &Photo) -> Vec<PathBuf> {
+        let owner = stem(&photo.files[0]);
+        let mut prefix = owner.clone().into_os_string();
+        prefix.push(".");
+        let has_prefix = |file: &&PathBuf| {
+            file.as_os_str().as_encoded_bytes().starts_with(prefix.as_encoded_bytes())
+        };
+        let is_lost = |file: &&PathBuf| {
+            let image = file.with_extension("");
+            is_sidecar(file)
+                && (image == owner || photo.files.contains(&image))
+                && self.original_path(file).try_exists().is_ok_and(|exists| !exists)
+        };
+        let files = self.copies.range(PathBuf::from(&prefix)..).map(|(file, _)| file);
+        files.take_while(has_prefix).filter(is_lost).cloned().collect()
+    }
+
+    /// Deletes the copy of a lost `sidecar` if it has only our stale keywords. Any other copy may
+    /// be all that is left of somebody's edits, and follows its photo to `path`.
+    fn place_orphan(&mut self, sidecar: &Path, path: PathBuf) -> io::Result<()> {
+        let entry = self.copies.get_mut(sidecar).expect("a lost sidecar is in the index");
+        let copy = self.folder.join(&entry.path);
+        if copy.try_exists()? && !keywords::is_generated(&copy) {
+            return move_copy(&self.folder, entry, &path);
+        }
+        // The user may have deleted it, or it may be a dangling link of `--link`.
+        if copy.symlink_metadata().is_ok() {
+            std::fs::remove_file(copy)?;
+        }
+        remove_empty_folders(&self.folder, &entry.path);
+        self.copies.remove(sidecar);
+        Ok(())
     }
 
     /// Whether `file` now holds a different picture than the one that was copied. Cameras reuse
@@ -320,14 +375,8 @@ impl OutputFolder {
         let original = self.original_path(file);
         let target = self.folder.join(&path);
         let mut old = self.copies.get_mut(file);
-        if let Some(old) = old.as_mut().filter(|old| old.path != path) {
-            let before = self.folder.join(&old.path);
-            file_ops::rename_no_replace(&before, &target)?;
-            for folder in folders_of(&old.path) {
-                // This only succeeds if the folder is now empty.
-                let _ = std::fs::remove_dir(self.folder.join(folder));
-            }
-            old.path = path.clone();
+        if let Some(old) = &mut old {
+            move_copy(&self.folder, old, &path)?;
         }
         let make = match self.placement {
             Placement::Link => file_ops::link,
@@ -402,6 +451,23 @@ impl OutputFolder {
         let _ = rustix::fs::syncfs(&*self.lock);
         let written = index::write(&self.folder, &self.copies);
         written.map_err(|cause| PhotoError::Index { path: self.display_path.clone(), cause })
+    }
+}
+
+/// Moves `copy` to `path`, which is relative to the output folder `root`, unless it is there.
+fn move_copy(root: &Path, copy: &mut IndexEntry, path: &Path) -> io::Result<()> {
+    if copy.path != path {
+        file_ops::rename_no_replace(&root.join(&copy.path), &root.join(path))?;
+        remove_empty_folders(root, &copy.path);
+        copy.path = path.into();
+    }
+    Ok(())
+}
+
+fn remove_empty_folders(root: &Path, former_copy: &Path) {
+    for folder in folders_of(former_copy) {
+        // This only succeeds if the folder is empty.
+        let _ = std::fs::remove_dir(root.join(folder));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Turns labels into folder names that are valid on Linux, Windows and macOS.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 /// File systems allow 255 bytes per name. This leaves room for a numeric suffix.
@@ -8,15 +8,27 @@ const NAME_BYTES_MAX: usize = 240;
 /// Device names that Windows reserves.
 const RESERVED_NAMES: [&str; 6] = ["aux", "com", "con", "lpt", "nul", "prn"];
 
-/// The folders in use, relative to the output folder and keyed by their lowercase form.
+/// Assigns folders to the labels of a run.
 #[derive(Default)]
-pub(crate) struct LabelFolders(HashMap<String, PathBuf>);
+pub(crate) struct LabelFolders {
+    /// The folders in use, relative to the output folder and keyed by their lowercase form.
+    folders: HashMap<String, PathBuf>,
+    /// The folder names of this run's labels and groups, keyed by their lowercase form.
+    spellings: HashMap<String, HashSet<String>>,
+}
 
 impl LabelFolders {
     /// Registers the folders that contain `copy`.
     pub(crate) fn add(&mut self, copy: &Path) {
         for folder in folders_of(copy) {
-            self.0.insert(fold_case(folder), folder.into());
+            self.folders.insert(fold_case(folder), folder.into());
+        }
+    }
+
+    /// Registers a label of this run. All must be known before the first [`Self::folder_for`].
+    pub(crate) fn announce(&mut self, group: Option<&str>, label: &str) {
+        for name in group.into_iter().chain([label]).map(folder_name) {
+            self.spellings.entry(name.to_lowercase()).or_default().insert(name);
         }
     }
 
@@ -27,12 +39,20 @@ impl LabelFolders {
         self.reserve(&parent.unwrap_or_default().join(folder_name(label)))
     }
 
-    /// Folders that differ only in case (the dog `Cardigan`, the garment `cardigan`) get a numeric
-    /// suffix, because they would collide on Windows and macOS.
+    /// Folders that differ only in case would collide on Windows and macOS. If one run has both
+    /// (the dog `Cardigan`, the garment `cardigan`), one gets a numeric suffix, and keeps it.
+    /// Otherwise the label was only respelled, and uses the folder of the earlier run.
     fn reserve(&mut self, folder: &Path) -> PathBuf {
+        let name = fold_case(Path::new(folder.file_name().unwrap_or_default()));
+        let has_rival = self.spellings.get(&name).is_some_and(|it| it.len() > 1);
+        let suffixed = numbered(folder, 2);
+        let has_suffix = self.folders.get(&fold_case(&suffixed)) == Some(&suffixed);
+        if !has_rival && !has_suffix {
+            return self.folders.entry(fold_case(folder)).or_insert_with(|| folder.into()).clone();
+        }
         let mut names = (1..).map(|number| numbered(folder, number));
         let is_free = |name: &PathBuf| {
-            let known = self.0.entry(fold_case(name));
+            let known = self.folders.entry(fold_case(name));
             known.or_insert_with(|| name.clone()) == name
         };
         names.find(is_free).expect("the sequence is infinite")

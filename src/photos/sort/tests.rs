@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use super::folder_names::folder_name;
 use super::*;
+use crate::keywords::{KeywordTarget, KeywordWriter};
 
 /// A temporary photo folder. Its subfolder `sorted` is the output folder.
 struct Library(TempDir);
@@ -319,6 +320,46 @@ fn labels_become_portable_folder_names() {
     for labels in [&labels[..], &labels[1..]] {
         library.sort(labels, Placement::Copy).expect("sorted");
         library.assert_output(&[("Cardigan-2/2.jpg", "2.jpg"), ("cardigan/1.jpg", "1.jpg")]);
+    }
+}
+
+#[test]
+fn a_respelled_label_keeps_its_folder() {
+    let library = Library::new(&["1.jpg"]);
+    for label in ["pets>dog", "pets>Dog", "Pets>Dog", "Pets>Dog", "pets>dog"] {
+        library.sort(&[("", label)], Placement::Copy).expect("sorted");
+        library.assert_output(&[("pets/dog/1.jpg", "1.jpg")]);
+    }
+}
+
+#[test]
+fn the_copy_of_a_lost_sidecar_is_deleted_only_if_it_has_nothing_but_our_keywords() {
+    for (label, placement) in
+        [("dog", Placement::Copy), ("puppy", Placement::Copy), ("puppy", Placement::Link)]
+    {
+        let library = Library::new(&["1.png", "2.png", "3.png", "3.xmp"]);
+        let writer = KeywordWriter::new(KeywordTarget::Beside, &[library.path("")]);
+        for photo in ["1.png", "2.png"] {
+            writer.write(&library.path(photo), &["dog"]).expect("written");
+        }
+        library.sort(&[("png", "dog")], placement).expect("sorted");
+        let edited = std::fs::read_to_string(library.path("2.png.xmp")).expect("there");
+        let edited = edited.replace(">dog<", ">Rex<");
+        library.write("sorted/dog/2.png.xmp", &edited);
+        for sidecar in ["1.png.xmp", "2.png.xmp", "3.xmp"] {
+            std::fs::remove_file(library.path(sidecar)).expect("there");
+        }
+        for label in [label, "not sure"] {
+            assert_eq!(library.sort(&[("png", label)], placement).expect("sorted"), 0);
+            assert_eq!(library.folders(), [label]);
+            library.assert_output(&[
+                (&format!("{label}/1.png"), "1.png"),
+                (&format!("{label}/2.png"), "2.png"),
+                (&format!("{label}/2.png.xmp"), &edited),
+                (&format!("{label}/3.png"), "3.png"),
+                (&format!("{label}/3.xmp"), "3.xmp"),
+            ]);
+        }
     }
 }
 

@@ -202,6 +202,9 @@ pub enum RegistryError {
     /// The model with this name has no text encoder.
     #[error("model {0} does not support zero-shot labels: use it without --labels")]
     NoZeroShot(ModelName),
+    /// A zero-shot label has the name of the abstention label.
+    #[error("the label `not sure` is reserved for images that match no label: remove or rename it")]
+    ReservedLabel,
     /// A prompt for the text encoder has this many bytes, which is too long.
     #[error(
         "a label or query makes a prompt of {0} bytes, and the limit is {TEXT_MAX}: shorten it"
@@ -427,6 +430,7 @@ impl RegistryError {
             | Import { .. }
             | NotClassifier(_)
             | NoZeroShot(_)
+            | ReservedLabel
             | PromptTooLong(_)
             | PromptWithoutWords(_) => ErrorKind::InvalidInput,
             Download { cause, .. } => match cause {

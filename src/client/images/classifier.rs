@@ -57,12 +57,16 @@ impl Classifier {
     /// Builds a zero-shot classifier that has `entries` in place of the model's own labels.
     ///
     /// # Errors
-    /// The model has no text encoder, a prompt is unusable, or the encoder fails.
+    /// A label is [`NOT_SURE`], the model has no text encoder, a prompt is unusable, or the encoder
+    /// fails.
     pub fn zero_shot(
         &self,
         client: &mut Client,
         entries: Vec<LabelPrompts>,
     ) -> Result<ZeroShot, ClientError> {
+        if entries.iter().any(|entry| entry.label.eq_ignore_ascii_case(NOT_SURE)) {
+            return Err(RegistryError::ReservedLabel.into());
+        }
         let entries = labels::merge_duplicates(entries);
         let texts: Vec<String> = entries.iter().flat_map(|entry| entry.prompts.clone()).collect();
         let (calibration, texts) = self.embed_texts(client, &texts)?;

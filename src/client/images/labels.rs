@@ -1,6 +1,6 @@
 //! Label lists for zero-shot classification, as `--labels` and `models/default-labels.txt` give them.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -24,6 +24,14 @@ pub enum LabelsError {
     /// The file has another encoding.
     #[error("{0} is not valid UTF-8: save it as UTF-8")]
     NotUtf8(PathBuf),
+    /// A label is repeated under another heading.
+    #[error("{path} has the label {label:?} in more than one group: keep one, or rename the other")]
+    SeveralGroups {
+        /// The label file.
+        path: PathBuf,
+        /// The repeated label.
+        label: String,
+    },
     /// There are no labels, or more than [`LABELS_MAX`].
     #[error(
         "{argument:?} has {count} labels: give 1 to {LABELS_MAX}, as in --labels \"rose, tulip\""
@@ -55,8 +63,16 @@ impl LabelPrompts {
 
     fn parse(label: &str, texts: &str) -> LabelPrompts {
         let texts = texts.split(',').map(str::trim).filter(|it| !it.is_empty());
-        let prompts = texts.map(String::from).collect();
+        let prompts: Vec<String> = texts.map(String::from).collect();
+        if prompts.is_empty() {
+            return LabelPrompts::new(label.trim());
+        }
         LabelPrompts { label: label.trim().into(), prompts, group: None }
+    }
+
+    /// Returns the label and its prompts in lowercase, because the text encoder ignores case.
+    fn fold_case(&self) -> (String, Vec<String>) {
+        (self.label.to_lowercase(), self.prompts.iter().map(|it| it.to_lowercase()).collect())
     }
 }
 
@@ -66,8 +82,8 @@ impl LabelPrompts {
 /// `[animals]` names the group of the labels below it.
 ///
 /// # Errors
-/// The file is unreadable, is not UTF-8 or has another extension, or the number of labels is not
-/// between 1 and [`LABELS_MAX`].
+/// The file is unreadable, is not UTF-8 or has another extension, a label is in two groups, or the
+/// number of labels is not between 1 and [`LABELS_MAX`].
 pub fn parse_labels(argument: &str) -> Result<Vec<LabelPrompts>, LabelsError> {
     let path = Path::new(argument);
     let is_file = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("txt"));
@@ -82,11 +98,24 @@ pub fn parse_labels(argument: &str) -> Result<Vec<LabelPrompts>, LabelsError> {
     } else {
         parse_label_list(argument)
     };
-    prompts.retain(|entry| !entry.label.is_empty() && !entry.prompts.is_empty());
+    prompts.retain(|entry| !entry.label.is_empty());
     if prompts.is_empty() || prompts.len() > LABELS_MAX {
         return Err(LabelsError::Count { argument: argument.into(), count: prompts.len() });
     }
+    if let Some(entry) = find_group_conflict(&prompts) {
+        return Err(LabelsError::SeveralGroups { path: path.into(), label: entry.label.clone() });
+    }
     Ok(prompts)
+}
+
+/// Finds an entry that [`merge_duplicates`] would merge into one of another group.
+fn find_group_conflict(entries: &[LabelPrompts]) -> Option<&LabelPrompts> {
+    let mut by_label = HashMap::new();
+    let mut by_meaning = HashMap::new();
+    entries.iter().find(|entry| {
+        *by_label.entry(&entry.label).or_insert(&entry.group) != &entry.group
+            || *by_meaning.entry(entry.fold_case()).or_insert(&entry.group) != &entry.group
+    })
 }
 
 fn parse_label_file(text: &str) -> Vec<LabelPrompts> {
@@ -115,8 +144,7 @@ pub(super) fn merge_duplicates(entries: Vec<LabelPrompts>) -> Vec<LabelPrompts> 
     let mut merged: Vec<LabelPrompts> = Vec::new();
     let mut seen = HashSet::new();
     for entry in entries {
-        let prompts: Vec<String> = entry.prompts.iter().map(|it| it.to_lowercase()).collect();
-        if !seen.insert((entry.label.to_lowercase(), prompts)) {
+        if !seen.insert(entry.fold_case()) {
             continue;
         }
         match merged.iter_mut().find(|known| known.label == entry.label) {
@@ -167,6 +195,26 @@ mod tests {
         let groups = serde_json::to_string(&groups(&entries)).expect("serialized");
         assert_eq!(groups, r#"{"animals":["dog","cat"],"food":["soup"]}"#);
         assert_eq!(entries.len(), 4);
+    }
+
+    #[test]
+    fn a_label_without_prompts_is_its_own_prompt() {
+        assert_eq!(parse_label_file("cat =\ndog = ,"), parse_label_list("cat, dog"));
+    }
+
+    #[test]
+    fn a_label_in_two_groups_is_refused() {
+        let directory = tempfile::tempdir().expect("created");
+        let path = directory.path().join("labels.txt").display().to_string();
+        let parse = |text: &str| {
+            std::fs::write(&path, text).expect("written");
+            parse_labels(&path)
+        };
+        for text in ["[a]\ndog\n[b]\ndog = puppy", "[a]\nDog\n[b]\ndog", "dog\n[a]\ndog"] {
+            let error = parse(text).expect_err(text).to_string();
+            assert!(error.contains("\"dog\" in more than one group"), "{error}");
+        }
+        parse("[a]\ndog\n\nTurkey = country\n[b]\n\nturkey = bird\n[a]\ndog").expect("valid");
     }
 
     #[test]

@@ -81,6 +81,9 @@ fn main() -> ExitCode {
         // Needs neither a key nor a node.
         return finish(Ok(run::help(text)), arguments.json);
     }
+    if let Err(error) = command.check_usage() {
+        return finish(Err(error.into()), arguments.json);
+    }
     if let Err(error) = signals::on_signals(|_| handle_signal()) {
         return fail(1, &format!("cannot handle signals: {error}"));
     }
@@ -246,8 +249,8 @@ fn connect(
             start_standalone()
         }
         (None, Err(error @ KeyError::Missing(_))) => bail!(
-            "no node is running on this machine. `classify`, `models`, `page` and `train NAME \
-             FOLDER` work without one, but the other commands need a cluster: {error}"
+            "no node is running on this machine. `classify`, `find`, `models`, `page` and `train \
+             NAME FOLDER` work without one, but the other commands need a cluster: {error}"
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(

@@ -9,6 +9,7 @@ use dlc_client::images::labels::{LabelPrompts, LabelsError, parse_labels};
 use dlc_client::table::{self, Columns};
 use dlc_protocol::types::{FileName, JobId};
 
+use crate::error::UsageError;
 use crate::images::{classify, find};
 
 /// The sections of `help`, each with the name of its first command.
@@ -297,6 +298,22 @@ impl std::str::FromStr for CancelTarget {
 }
 
 impl Command {
+    /// Checks what the argument parser cannot. It needs no node.
+    ///
+    /// # Errors
+    /// An argument is empty or missing, or options contradict each other.
+    pub fn check_usage(&self) -> Result<(), UsageError> {
+        match self {
+            Command::Classify(classify) => classify.check_usage()?,
+            Command::Find(find) => find.check_usage()?,
+            _ => return Ok(()),
+        }
+        if self.input_paths().iter().any(|path| path.as_os_str().is_empty()) {
+            return Err(UsageError::EmptyPath);
+        }
+        Ok(())
+    }
+
     /// Returns whether the command works only on the user's own images. Such a command need not
     /// wait for a cluster that has no coordinator.
     pub fn uses_only_local_images(&self) -> bool {
@@ -512,6 +529,29 @@ mod tests {
         let long = parse_line(&format!("put a {}", "x".repeat(1025)));
         assert!(long.expect_err("too long").contains("1024"));
         assert_eq!(parse_line("   "), Ok(None));
+    }
+
+    #[test]
+    fn arguments_that_do_not_fit_together_are_a_wrong_usage() {
+        for (line, expected) in [
+            ("find dog", "name the directory"),
+            ("find '' a", "text to search for"),
+            ("find dog ''", "PATH"),
+            ("find --like a ''", "PATH"),
+            ("classify a ''", "PATH"),
+            ("classify --keywords=remove --sort-into b a", "--sort-into"),
+            ("classify --keywords=remove --labels dog a", "--labels"),
+            ("classify --keywords=remove --out b.csv a", "--out"),
+        ] {
+            let error = crate::CommandError::from(parse(line).check_usage().expect_err(line));
+            assert!(error.to_string().contains(expected), "{line}: {error}");
+            assert_eq!(error.exit_status(), 2);
+        }
+        for line in
+            ["find --like a b", "classify --keywords=remove a", "classify --keywords --top 2 a"]
+        {
+            parse(line).check_usage().expect(line);
+        }
     }
 
     #[test]

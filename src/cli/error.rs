@@ -11,11 +11,15 @@ use dlc_client::{ClientError, ErrorKind};
 use dlc_photos::PhotoError;
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, NodeId};
 use dlc_util::atomic_file::WriteError;
+use dlc_util::terminal::counted;
 use indicatif::HumanCount;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
+    /// The arguments do not fit together.
+    #[error(transparent)]
+    Usage(#[from] UsageError),
     /// An operation on the cluster failed.
     #[error(transparent)]
     Client(#[from] ClientError),
@@ -105,15 +109,34 @@ pub enum CommandError {
     },
 }
 
+/// A wrong usage that the argument parser cannot detect.
+#[derive(Debug, thiserror::Error)]
+pub enum UsageError {
+    /// `find` got a text, but no path.
+    #[error("name the directory too, as in: find \"a dog on a beach\" ~/photos")]
+    NoSearchPath,
+    /// The text of `find` is empty.
+    #[error("the text to search for is empty: describe in words what the image shows")]
+    EmptyText,
+    /// An input path is empty.
+    #[error("a PATH is empty: name an image or a directory")]
+    EmptyPath,
+    /// `--keywords=remove` came with this option.
+    #[error(
+        "--keywords=remove classifies nothing, so it cannot be used with {0}: run two commands"
+    )]
+    RemoveWithOption(&'static str),
+}
+
 /// Why `classify` or `find` failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ImagesError {
     /// These paths contain files, but no images.
     #[error("there are no images in {0}")]
     NoImages(String),
-    /// `find` got a text, but no path.
-    #[error("name the directory too, as in: find \"a dog on a beach\" ~/photos")]
-    NoSearchPath,
+    /// All images in these paths have errors.
+    #[error("no image in {0} could be searched: run `classify` to see why")]
+    NothingSearched(String),
     /// The argument of `--like` is a directory.
     #[error("{0} is a directory: --like takes a single image")]
     ExampleIsDirectory(PathBuf),
@@ -141,13 +164,16 @@ pub enum ImagesError {
     #[error("{0} exists and was not written by this command: name another file, or remove it")]
     ForeignOutput(PathBuf),
     /// All rows were written, but this many images were not sorted or got no keywords.
-    #[error("{0} images could not be sorted or given keywords: see above")]
+    #[error("{} could not be sorted or given keywords: see above", counted(*.0 as u64, "image"))]
     NotSortedOrTagged(usize),
     /// All rows were written, but this many images were not sorted.
-    #[error("{0} images could not be sorted: see above")]
+    #[error("{} could not be sorted: see above", counted(*.0 as u64, "image"))]
     NotSorted(usize),
     /// All rows were written, but some of them are error rows.
-    #[error("{errors} of {images} images have no label: see the `error` column of their rows")]
+    #[error(
+        "{errors} of {} {} no label: see the `error` column",
+        counted(*.images as u64, "image"), if *.errors == 1 { "has" } else { "have" }
+    )]
     ErrorRows {
         /// Number of error rows.
         errors: usize,
@@ -176,10 +202,11 @@ pub enum RebuildError {
 }
 
 impl CommandError {
-    /// Returns the exit status of `dlc`: 2 if no node answers, 3 for error rows, 130 after an
-    /// interruption, and 1 otherwise.
+    /// Returns the exit status of `dlc`: 2 for a wrong usage or if no node answers, 3 for error
+    /// rows, 130 after an interruption, and 1 otherwise.
     pub fn exit_status(&self) -> u8 {
         match self {
+            Self::Usage(_) => 2,
             Self::Client(ClientError::NoNode { .. } | ClientError::KeyRefused { .. }) => 2,
             Self::Images(ImagesError::ErrorRows { .. }) | Self::JobErrorRows { .. } => 3,
             Self::Client(ClientError::Interrupted) | Self::Photos(PhotoError::Interrupted) => 130,
@@ -191,7 +218,8 @@ impl CommandError {
     pub(crate) fn kind(&self) -> ErrorKind {
         match self {
             Self::Client(error) => error.kind(),
-            Self::Name(_)
+            Self::Usage(_)
+            | Self::Name(_)
             | Self::Table(_)
             | Self::Input(_)
             | Self::Labels(_)

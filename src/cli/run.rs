@@ -29,6 +29,7 @@ pub fn run(
     command: &Command,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
+    command.check_usage()?;
     match command {
         Command::Join { new: false } => members::join(client, JoinMode::Existing),
         Command::Join { new: true } => members::join(client, JoinMode::New),

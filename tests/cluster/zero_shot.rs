@@ -40,6 +40,14 @@ fn check_search(cluster: &Cluster, photos: &Path) {
     assert!(sorted.stderr.contains("--top 24"), "{sorted:?}");
     assert_eq!(std::fs::read_dir(cluster.dir.join("found/cat")).unwrap().count(), 24);
     assert!(!cluster.dir.join("found/weak match").exists());
+    assert!(!sorted.stderr.contains("moved"), "{sorted:?}");
+    let again = cluster.dlc("n1", &["find", "--sort-into", "found", "tabby cat", "copies"]);
+    assert!(again.stderr.contains("23 (23 moved from"), "{again:?}");
+
+    std::fs::write(cluster.dir.join("bad.jpg"), "corrupt").unwrap();
+    assert!(cluster.refused("n1", &["find", "cat", "bad.jpg"]).contains("no image in bad.jpg"));
+    let partial = cluster.dlc("n1", &["find", "cat", "bad.jpg", directory]);
+    assert!(partial.status == 0 && partial.stderr.contains("1 image could not"), "{partial:?}");
 
     let long = "a cat and ".repeat(30);
     // The second use of a text finds its embedding in the cache, if that is allowed.
@@ -62,7 +70,15 @@ fn check_probe(cluster: &Cluster, photos: &str) {
             crop.save(directory.join(format!("{margin}.png"))).unwrap();
         }
     }
-    cluster.ok("n1", &["train", "two", "classes"]);
+    std::fs::write(cluster.dir.join("classes/.dlc-sorted.csv"), "").unwrap();
+    let trained = cluster.dlc("n1", &["train", "two", "classes"]);
+    assert!(trained.stdout.contains("cross-validation"), "{trained:?}");
+    assert!(!trained.stderr.contains("skipped"), "{trained:?}");
+    // A probe as the backbone stands for SigLIP, so the new one abstains too.
+    cluster.ok("n1", &["train", "second", "classes", "--model", "two"]);
+    let second = cluster.dlc("n1", &["classify", "--model", "second", photos]);
+    assert!(second.stderr.contains("2 of 4 images are `not sure`"), "{second:?}");
+    assert!(!second.stderr.contains("--labels"), "{second:?}");
     let job = cluster.json("n1", &["infer", "two", "photo"])["job"].to_string();
     cluster.ok("n1", &["wait", &job]);
     for command in [&["classify", "--model", "two", photos][..], &["results", &job, "-"]] {
@@ -100,6 +116,10 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
 
     let custom = labels(&["classify", "--labels", "Katze, rocket, castle"]);
     assert_eq!(custom, ["not sure", "Katze", "not sure", "rocket"]);
+    let hint = cluster.dlc("n1", &["classify", "--labels", "Katze", &photos]).stderr;
+    assert!(hint.contains("add or reword labels"), "{hint}");
+    let reserved = cluster.refused("n1", &["classify", "--labels", "cat, Not sure", &photos]);
+    assert!(reserved.contains("reserved"), "{reserved}");
     let file = dir.path().join("words.txt");
     std::fs::write(&file, "Tier = cat, dog\nGetränk = cup of coffee\n").unwrap();
     let translated = labels(&["classify", "--labels", file.to_str().unwrap()]);

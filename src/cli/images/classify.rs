@@ -13,11 +13,12 @@ use dlc_photos::keywords::{KeywordTarget, KeywordWriter, Rewrite};
 use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::Outcome;
+use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
 use super::output::{Artifacts, Destinations, OutputOptions, finish_table};
 use crate::command::InferenceOptions;
-use crate::error::ImagesError;
+use crate::error::{ImagesError, UsageError};
 use crate::table_output::{IfClosed, RowWriter};
 use crate::{Caller, CommandError, CommandOutput};
 
@@ -52,6 +53,29 @@ pub struct ClassifyArguments {
     /// The input paths and the output options.
     #[command(flatten)]
     pub output: OutputOptions,
+}
+
+impl ClassifyArguments {
+    /// Checks that `--keywords=remove` comes without the options that it would ignore.
+    pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
+        if self.keywords != Some(KeywordTarget::Remove) {
+            return Ok(());
+        }
+        let options = [
+            ("--model", self.model.is_some()),
+            ("--labels", self.options.labels.is_some()),
+            ("--top", self.options.top.is_some()),
+            ("--embeddings", self.options.embeddings),
+            ("--provenance", self.provenance),
+            ("--out", self.output.out.is_some()),
+            ("--sort-into", self.output.sort_into.is_some()),
+            ("--report", self.output.report.is_some()),
+        ];
+        match options.into_iter().find(|(_, is_given)| *is_given) {
+            Some((option, _)) => Err(UsageError::RemoveWithOption(option)),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Runs `classify`.
@@ -133,6 +157,19 @@ fn predictions_collapsed(shown: &[ClassifiedImage]) -> bool {
     best.len() >= COLLAPSE_IMAGES_MIN
         && best.iter().all(|it| it.0 == best[0].0)
         && variance.sqrt() < COLLAPSE_STD_MAX
+}
+
+/// Says how to get fewer images that are `not sure`.
+fn not_sure_advice(classifier: &Classifier, arguments: &ClassifyArguments) -> &'static str {
+    if classifier.calibration().is_none() {
+        "if such images belong to a class, add some to its examples and run `train` again"
+    } else if arguments.options.labels.is_some() {
+        "if such images should have a label, add or reword labels, or give ten examples per class \
+         to `train NAME FOLDER`"
+    } else {
+        "specify labels, as in --labels \"rose, tulip\", or give ten examples per class to `train \
+         NAME FOLDER`"
+    }
 }
 
 /// What the summary, the report and sorting need of a row.
@@ -227,7 +264,9 @@ impl ClassifyRun<'_, '_> {
         arguments: &ClassifyArguments,
     ) -> Result<CommandOutput, CommandError> {
         if let more @ 1.. = self.skipped.saturating_sub(SKIPPED_MAX) {
-            terminal::notice(&format!("skipped {more} more files that are not images"));
+            let files =
+                if more == 1 { "file that is not an image" } else { "files that are not images" };
+            terminal::notice(&format!("skipped {more} more {files}"));
         }
         let shown = self.predictions.iter().map(|TopPrediction { index, best }| ClassifiedImage {
             file: &self.inference.files[*index],
@@ -251,11 +290,10 @@ impl ClassifyRun<'_, '_> {
         }
         let unsure = shown.iter().filter(|it| it.prediction.is_ok_and(|best| best.0 == NOT_SURE));
         if let unsure @ 1.. = unsure.count() {
-            terminal::notice(&format!(
-                "{unsure} of {} images are `{NOT_SURE}`: specify labels, as in --labels \
-                 \"rose, tulip\", or give ten examples per class to `train NAME FOLDER`",
-                shown.len()
-            ));
+            let images = counted(shown.len() as u64, "image");
+            let verb = if unsure == 1 { "is" } else { "are" };
+            let advice = not_sure_advice(&self.classifier, arguments);
+            terminal::notice(&format!("{unsure} of {images} {verb} `{NOT_SURE}`: {advice}"));
         }
         if failed > 0 {
             return Err(ImagesError::NotSortedOrTagged(failed).into());

@@ -13,11 +13,12 @@ use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
+use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
 use super::output::{Destinations, OutputOptions, finish_table};
 use crate::command::positive;
-use crate::error::ImagesError;
+use crate::error::{ImagesError, UsageError};
 use crate::table_output::IfClosed;
 use crate::{Caller, CommandError, CommandOutput};
 
@@ -42,6 +43,17 @@ pub struct FindArguments {
     pub(crate) output: OutputOptions,
 }
 
+impl FindArguments {
+    /// Checks that there is a text and a path, unless `--like` replaces the text.
+    pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
+        match (&self.like, &self.output.paths[..]) {
+            (None, [text, ..]) if text.as_os_str().is_empty() => Err(UsageError::EmptyText),
+            (None, [_]) => Err(UsageError::NoSearchPath),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// Runs `find`, and writes a row for each of the nearest images, best first.
 ///
 /// # Errors
@@ -56,9 +68,6 @@ pub(crate) fn find(
         Some(image) => files::escape_path(image),
         None => files::escape_path(&output.paths.remove(0)),
     };
-    if output.paths.is_empty() {
-        return Err(ImagesError::NoSearchPath.into());
-    }
     let destinations = Destinations::open(&output, Columns::default(), caller)?;
     // The example is the first file of the same run, so that one model embeds all images.
     let mut inputs = arguments.like.as_deref().map_or(Ok(Vec::new()), find_example)?;
@@ -152,7 +161,7 @@ enum Target<'a> {
 
 /// Returns the index of each image of the run with its relevance, best first.
 ///
-/// Fails if `paths` had no images, which is not the same as no match.
+/// Fails if `paths` had no usable images, which is not the same as no match.
 fn rank(
     run: &mut CachedRun,
     target: Target,
@@ -172,9 +181,11 @@ fn rank(
         return Err(ImagesError::NoImages(files::title(paths)).into());
     }
     if let errors @ 1.. = search.errors {
-        terminal::notice(&format!(
-            "{errors} images could not be searched: run `classify` to see why"
-        ));
+        if search.scored.is_empty() {
+            return Err(ImagesError::NothingSearched(files::title(paths)).into());
+        }
+        let images = counted(errors as u64, "image");
+        terminal::notice(&format!("{images} could not be searched: run `classify` to see why"));
     }
     sort_by_relevance(&mut search.scored);
     Ok(search.scored)

@@ -6,6 +6,7 @@ use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use dlc_client::table::{self, Columns, TableFormat};
 use dlc_photos::report;
 use dlc_photos::report::ClassifiedImage;
@@ -40,6 +41,8 @@ pub struct OutputOptions {
     pub(crate) report: Option<String>,
     /// Image files and directories; put `--` before a path that begins with a dash
     #[arg(value_name = "PATH", required = true)]
+    // `Command::check_usage` rejects empty ones, because the first may be the text of `find`.
+    #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from))]
     pub paths: Vec<PathBuf>,
 }
 

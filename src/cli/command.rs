@@ -98,7 +98,7 @@ pub enum Command {
     },
     /// List under-replicated files and the progress of repair
     Under,
-    /// Verify every replica on every node, and repair corrupt ones
+    /// Verify every replica, name the damaged files, and repair them
     Fsck,
     /// Publish LeNet and ResNet-50, or train a model for your classes
     #[command(after_help = "Example: train pets ~/pets")]

@@ -72,6 +72,20 @@ pub enum CommandError {
          join before any new node, which would otherwise start a new cluster"
     )]
     SoleReplicas(u64),
+    /// `fsck` found this many corrupt replicas, all of versions that have an intact one.
+    #[error(
+        "{} corrupt or missing. No file is lost: the cluster is repairing the damage from intact \
+         replicas, and `under` shows its progress",
+        if *.0 == 1 { "1 replica was".into() } else { format!("{} replicas were", .0) }
+    )]
+    ReplicasCorrupt(u64),
+    /// `fsck` found no intact replica of this many file versions.
+    #[error(
+        "{} lost, because no live node has an intact replica: start any stopped node that has \
+         one, or delete each lost file and put it again",
+        if *.0 == 1 { "1 file version is".into() } else { format!("{} file versions are", .0) }
+    )]
+    VersionsLost(usize),
     /// The job of `wait` has failed.
     #[error("job {job} has failed: {reason}")]
     JobFailed {
@@ -235,6 +249,8 @@ impl CommandError {
             Self::Write(_)
             | Self::EncodeTable(_)
             | Self::Photos(_)
+            | Self::ReplicasCorrupt(_)
+            | Self::VersionsLost(_)
             | Self::OutputClosed
             | Self::Stdout(_) => ErrorKind::Internal,
         }

@@ -1,63 +1,186 @@
-//! `fsck`: makes all nodes verify their replicas in parallel, and sums up the results.
+//! `fsck`: makes all nodes verify their replicas in parallel, and names the damaged files.
 //!
 //! The daemon's scrubber does the verification, and the SDFS planner schedules the repairs.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    BLOB_SHARDS, ConnectionRequest, NodeRequest, ReadRequest, Reply, Verified,
+    BLOB_SHARDS, ConnectionRequest, LostReplicas, MemberInfo, NodeRequest, ReadRequest, Reply,
+    StoredVersion, UnderReplicated, Verified,
 };
+use dlc_protocol::types::{BlobId, FileName, NodeId, Version};
 use dlc_util::progress;
 use indicatif::{DecimalBytes, ProgressBar};
 use serde_json::json;
 
-use crate::{CommandError, CommandOutput, command_output};
+use crate::{Caller, CommandError, CommandOutput, tables};
+
+/// What one node found.
+struct NodeCheck {
+    node: NodeId,
+    client: Client,
+    verified: Verified,
+    /// The number of replicas that were found corrupt or missing during the verification.
+    corrupt: u64,
+    /// Their versions. There may be fewer: see [`LostReplicas::versions`].
+    damaged: Vec<StoredVersion>,
+}
+
+/// The state of one damaged version.
+#[derive(Default)]
+struct Damage {
+    /// The nodes whose replicas were corrupt or missing.
+    nodes: BTreeSet<NodeId>,
+    has_intact_replica: bool,
+}
+
+impl Damage {
+    fn state(&self) -> &'static str {
+        if self.has_intact_replica { "repairing" } else { "lost" }
+    }
+}
+
+type DamagedVersions = BTreeMap<(FileName, Version), Damage>;
 
 /// Runs `fsck`. A node that fails is reported as unchecked rather than failing the command.
-pub(crate) fn fsck(client: &mut Client) -> Result<CommandOutput, CommandError> {
+///
+/// # Errors
+/// After it has printed the report, fails if a replica was corrupt or a version is lost.
+pub(crate) fn fsck(
+    client: &mut Client,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
-    let addresses = members.iter().map(|member| member.addr).collect();
-    let shards = u64::from(BLOB_SHARDS) * members.len() as u64;
-    let bar = progress::steps(shards, "check");
+    let mut checks = Vec::new();
+    let mut unchecked = BTreeMap::new();
+    for (member, result) in members.iter().zip(check_members(client, &members)) {
+        match result {
+            Ok(check) => checks.push(check),
+            Err(error) => drop(unchecked.insert(&member.name, error)),
+        }
+    }
+    let under = ask!(client.request(ReadRequest::UnderReplicated), Reply::UnderReplicated)?;
+    let damaged = assess_damage(&mut checks, &under)?;
+    let output = report(&checks, &unchecked, &damaged, under.total);
+    let corrupt = checks.iter().map(|check| check.corrupt).sum();
+    let lost = damaged.values().filter(|damage| !damage.has_intact_replica).count();
+    let error = match (lost, corrupt) {
+        (0, 0) => return Ok(output),
+        (0, _) => CommandError::ReplicasCorrupt(corrupt),
+        _ => CommandError::VersionsLost(lost),
+    };
+    let text = if caller.wants_json { output.json.to_string() } else { output.text };
+    // The damage matters more than a closed output, and the exit status is the same.
+    let _ = (caller.print)(format!("{text}\n").as_bytes());
+    Err(error)
+}
+
+/// Makes each member verify its replicas, and returns the results in order.
+fn check_members(client: &Client, members: &[MemberInfo]) -> Vec<Result<NodeCheck, ClientError>> {
+    let bar = progress::steps(u64::from(BLOB_SHARDS) * members.len() as u64, "check");
     // Read every node's counter before any verification starts. Verification triggers repairs, and
     // a repair that reads a corrupt replica on another node increments that node's counter.
     let keyring = client.keyring().clone();
-    let baselines = in_parallel(addresses, |addr| {
-        let mut client = Client::new(addr, keyring.clone());
-        let request = NodeRequest::ShardReplicas(0);
-        let shard = ask!(client.request(request), Reply::ShardReplicas)?;
-        Ok::<_, ClientError>((client, shard.lost))
+    let baselines = in_parallel(members.iter().collect(), |member| {
+        let mut client = Client::new(member.addr, keyring.clone());
+        let lost_before = lost_replicas(&mut client, u64::MAX)?.total;
+        Ok::<_, ClientError>((member.name.clone(), client, lost_before))
     });
-    let results = in_parallel(baselines, |baselines| {
-        let (mut client, lost_before) = baselines?;
-        let mut verified = verify(&mut client, &bar)?;
-        verified.lost = verified.lost.saturating_sub(lost_before);
-        Ok::<_, ClientError>(verified)
+    let checks = in_parallel(baselines, |baseline| {
+        let (node, mut client, lost_before) = baseline?;
+        let verified = verify(&mut client, &bar)?;
+        let lost = lost_replicas(&mut client, lost_before)?;
+        let corrupt = lost.total.saturating_sub(lost_before);
+        Ok(NodeCheck { node, client, verified, corrupt, damaged: lost.versions })
     });
     bar.finish_and_clear();
-    let request = ReadRequest::UnderReplicated;
-    let under = ask!(client.request(request), Reply::UnderReplicated)?;
-    let sum = |field: fn(&Verified) -> u64| results.iter().flatten().map(field).sum::<u64>();
-    let checked = sum(|it| it.replicas);
-    let bytes = sum(|it| it.bytes);
-    let corrupt = sum(|it| it.lost);
-    let orphaned = sum(|it| it.orphaned);
-    let under = under.total;
+    checks
+}
+
+fn lost_replicas(client: &mut Client, skip: u64) -> Result<LostReplicas, ClientError> {
+    ask!(client.request(NodeRequest::LostReplicas { skip }), Reply::LostReplicas)
+}
+
+/// Returns the versions that had a corrupt replica, and those that were already without any.
+fn assess_damage(
+    checks: &mut [NodeCheck],
+    under: &UnderReplicated,
+) -> Result<DamagedVersions, ClientError> {
+    let mut damaged = DamagedVersions::new();
+    for file in under.files.iter().filter(|file| file.replicas == 0) {
+        damaged.insert((file.file.clone(), file.version), Damage::default());
+    }
+    // Ask the nodes, because the coordinator may not have learned of the latest losses yet.
+    let blobs = checks.iter().flat_map(|check| &check.damaged).map(|it| it.blob.id).collect();
+    let mut intact = BTreeSet::new();
+    for held in in_parallel(checks.iter_mut().collect(), |it| held_among(&mut it.client, &blobs)) {
+        intact.extend(held?);
+    }
+    for check in checks {
+        for StoredVersion { version, blob } in &check.damaged {
+            let damage = damaged.entry((blob.name.clone(), *version)).or_default();
+            damage.nodes.insert(check.node.clone());
+            damage.has_intact_replica = intact.contains(&blob.id);
+        }
+    }
+    Ok(damaged)
+}
+
+/// Returns those of `blobs` that the node of `client` holds.
+fn held_among(client: &mut Client, blobs: &BTreeSet<BlobId>) -> Result<Vec<BlobId>, ClientError> {
+    let shards = blobs.iter().map(|blob| (blob.counter % u64::from(BLOB_SHARDS)) as u8);
+    let mut held = Vec::new();
+    for shard in BTreeSet::from_iter(shards) {
+        let listed = ask!(client.request(NodeRequest::ShardReplicas(shard)), Reply::ShardReplicas)?;
+        held.extend(listed.replicas.iter().map(|(blob, _)| *blob).filter(|it| blobs.contains(it)));
+    }
+    Ok(held)
+}
+
+fn report(
+    checks: &[NodeCheck],
+    unchecked: &BTreeMap<&NodeId, ClientError>,
+    damaged: &DamagedVersions,
+    under: u64,
+) -> CommandOutput {
+    let sum = |field: fn(&NodeCheck) -> u64| checks.iter().map(field).sum::<u64>();
+    let checked = sum(|it| it.verified.replicas);
+    let bytes = sum(|it| it.verified.bytes);
+    let corrupt = sum(|it| it.corrupt);
+    let orphaned = sum(|it| it.verified.orphaned);
     let size = DecimalBytes(bytes);
     let mut text = format!(
         "{checked} replicas checked, {size}\nunder-replicated versions: {under}\ncorrupt \
          replicas: {corrupt}\norphaned replicas: {orphaned}"
     );
-    let mut unchecked = Vec::new();
-    for (member, result) in members.iter().zip(&results) {
-        if let Err(error) = result {
-            text += &format!("\n{} was not checked: {error}", member.name);
-            unchecked.push(&member.name);
-        }
+    if !damaged.is_empty() {
+        text += &format!("\n{}", damage_table(damaged));
     }
-    let json = json!({
-        "under": under, "corrupt": corrupt, "orphaned": orphaned, "checked": checked, "bytes": bytes, "unchecked": unchecked,
+    let unnamed = corrupt.saturating_sub(sum(|it| it.damaged.len() as u64));
+    if unnamed > 0 {
+        text += &format!("\ncorrupt replicas that are not listed: {unnamed}");
+    }
+    for (node, error) in unchecked {
+        text += &format!("\n{node} was not checked: {error}");
+    }
+    let damaged = damaged.iter().map(|((file, version), damage)| {
+        json!({ "file": file, "version": version, "nodes": damage.nodes, "state": damage.state() })
     });
-    command_output(text, json)
+    let json = json!({
+        "under": under, "corrupt": corrupt, "orphaned": orphaned, "checked": checked,
+        "bytes": bytes, "unchecked": Vec::from_iter(unchecked.keys()),
+        "damaged": Vec::from_iter(damaged),
+    });
+    CommandOutput { text, json }
+}
+
+fn damage_table(damaged: &DamagedVersions) -> String {
+    let rows = damaged.iter().map(|((file, version), damage)| {
+        let nodes = Vec::from_iter(damage.nodes.iter().map(NodeId::to_string)).join(", ");
+        vec![tables::versioned(file.as_str(), *version), nodes, damage.state().into()]
+    });
+    tables::table(&["SDFS File Names", "Corrupt or missing on", "State"], rows)
 }
 
 /// Runs `check` on each item in its own thread, and returns the results in order.

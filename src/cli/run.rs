@@ -60,7 +60,7 @@ pub fn run(
         Command::Store => files::store(client),
         Command::KeepVersions { retention } => files::keep_versions(client, *retention),
         Command::Under => files::under_replicated(client),
-        Command::Fsck => fsck::fsck(client),
+        Command::Fsck => fsck::fsck(client, caller),
         Command::Rebuild => rebuild::rebuild(client, caller.prompt),
         Command::UploadData { source, count, name } => {
             datasets::upload(client, source, *count, name.as_deref())

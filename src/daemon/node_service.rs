@@ -275,10 +275,6 @@ impl NodeService {
                 verified.bytes += bytes;
             }
         }
-        let Some(listing) = self.scrubber.shard_replicas(0) else {
-            return Ok(Reply::Refused(Refusal::Busy));
-        };
-        verified.lost = listing.lost;
         Ok(Reply::Verified(verified))
     }
 

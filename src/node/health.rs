@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{DiskState, Health, ServerId};
+use dlc_protocol::client::{LOST_REPLICAS_MAX, LostReplicas, StoredVersion};
+use dlc_protocol::types::{BlobId, DiskState, Health, ServerId, Time};
 
 use crate::Node;
 use crate::io::Output;
@@ -17,13 +18,19 @@ const LOSSES_MAX: usize = 5;
 /// Long enough for the scrubber to read every replica twice.
 const LOSS_WINDOW: Duration = Duration::from_secs(48 * 3600);
 
+/// A local replica that was found corrupt or missing.
+pub(super) struct Loss {
+    blob: BlobId,
+    at: Time,
+}
+
 impl Node {
     fn health(&self) -> Health {
-        let first_loss = self.loss_times.get(LOSSES_MAX - 1);
+        let first_loss = self.losses.get(LOSSES_MAX - 1);
         let disk = if self.ctx.raft.is_disk_stalled(self.ctx.now) {
             DiskState::Hanging
         } else if self.disk == DiskState::Ok
-            && first_loss.is_some_and(|at| self.ctx.now < *at + LOSS_WINDOW)
+            && first_loss.is_some_and(|loss| self.ctx.now < loss.at + LOSS_WINDOW)
         {
             DiskState::Failing
         } else {
@@ -33,10 +40,19 @@ impl Node {
     }
 
     /// Records that a local replica was found corrupt or missing.
-    pub(super) fn record_loss(&mut self) {
+    pub(super) fn record_loss(&mut self, blob: BlobId) {
         self.lost_replicas += 1;
-        self.loss_times.push_front(self.ctx.now);
-        self.loss_times.truncate(LOSSES_MAX);
+        self.losses.push_front(Loss { blob, at: self.ctx.now });
+        self.losses.truncate(LOST_REPLICAS_MAX);
+    }
+
+    /// Lists the losses after the first `skip`.
+    pub(super) fn list_losses(&self, skip: u64) -> LostReplicas {
+        let recent = self.losses.iter().take(self.lost_replicas.saturating_sub(skip) as usize);
+        let versions = recent
+            .filter_map(|loss| self.ctx.state.catalog.record(&loss.blob))
+            .map(|record| StoredVersion { version: record.version, blob: record.blob.clone() });
+        LostReplicas { total: self.lost_replicas, versions: versions.collect() }
     }
 
     /// Announces this node's health if it has changed. A view that was already in flight may still

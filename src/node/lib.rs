@@ -62,6 +62,7 @@ use dlc_sdfs::local_replicas::LocalReplicas;
 
 use self::context::Context;
 use self::gateway::Gateway;
+use self::health::Loss;
 use self::io::{NodeEvent, Output, RequestToken, StartupState};
 use self::joining::Joining;
 use self::leaving::Leaving;
@@ -89,8 +90,8 @@ pub struct Node {
     report_id: u64,
     /// The number of replicas found corrupt or missing since the start.
     lost_replicas: u64,
-    /// The times of the most recent of those losses, newest first.
-    loss_times: VecDeque<Time>,
+    /// The most recent of those losses, newest first.
+    losses: VecDeque<Loss>,
     /// The files of a discarded log that the cluster's catalog may never have contained.
     discarded: Vec<LocatedVersion>,
     /// The last [`NodeEvent::Disk`].
@@ -153,7 +154,7 @@ impl Node {
             report_id: seeds.next_u64(),
             lost_replicas: 0,
             discarded: Vec::new(),
-            loss_times: VecDeque::new(),
+            losses: VecDeque::new(),
             disk: DiskState::Ok,
             is_slow: false,
             snapshot_bytes: start.snapshot_bytes,
@@ -211,7 +212,7 @@ impl Node {
             NodeEvent::Corrupt(_) if failpoints::is_active(Failpoint::CorruptionIgnored) => {}
             NodeEvent::Corrupt(blob) => {
                 if self.replicas.handle_corrupt(blob) {
-                    self.record_loss();
+                    self.record_loss(blob);
                     self.report_missing(vec![blob]);
                 }
             }

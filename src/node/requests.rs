@@ -43,6 +43,9 @@ impl Node {
             Request::Node(NodeRequest::ShardReplicas(shard)) => {
                 Reply::ShardReplicas(self.shard_replicas(shard))
             }
+            Request::Node(NodeRequest::LostReplicas { skip }) => {
+                Reply::LostReplicas(self.list_losses(skip))
+            }
             Request::Node(NodeRequest::ReadStaged(ids)) => {
                 Reply::Staged(ids.into_iter().map(|id| self.staged_image(id).cloned()).collect())
             }
@@ -161,7 +164,7 @@ impl Node {
     fn shard_replicas(&self, shard: u8) -> ShardReplicas {
         let shards = u64::from(BLOB_SHARDS);
         let blobs = self.replicas.held();
-        let mut held = ShardReplicas { lost: self.lost_replicas, ..ShardReplicas::default() };
+        let mut held = ShardReplicas::default();
         for blob in blobs.filter(|blob| blob.counter % shards == u64::from(shard)) {
             let record = self.ctx.state.catalog.record(&blob);
             match record.filter(|record| record.replicas.contains(&self.ctx.me)) {

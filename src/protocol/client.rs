@@ -131,6 +131,11 @@ pub enum NodeRequest {
     TryModel(Box<ModelFiles>),
     /// Lists the replicas in one of the [`BLOB_SHARDS`] shards, according to the state machine.
     ShardReplicas(u8),
+    /// Lists the replicas that this node has found corrupt or missing.
+    LostReplicas {
+        /// The number of earlier losses to leave out: a previous [`LostReplicas::total`].
+        skip: u64,
+    },
     /// Returns these images, if this node holds them.
     ReadStaged(Vec<StagedId>),
     /// Prepares a graceful shutdown. The reply is `Done` once the cluster no longer needs this
@@ -231,6 +236,9 @@ impl_from_groups!(
 
 /// Maximum number of files in the reply to `UnderReplicated`.
 pub const UNDER_REPLICATED_MAX: usize = 10_000;
+/// Maximum number of versions in the reply to `LostReplicas`.
+pub const LOST_REPLICAS_MAX: usize = 1_000;
+
 /// The output of a node's text encoder.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TextEmbeddings {
@@ -377,8 +385,15 @@ pub struct ShardReplicas {
     pub replicas: Vec<(BlobId, u64)>,
     /// The number of replicas that it does not list.
     pub orphaned: u64,
-    /// The number of replicas, in all shards, found corrupt or missing since the node started.
-    pub lost: u64,
+}
+
+/// The replicas that a node has found corrupt or missing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostReplicas {
+    /// Their number since the node started, including the skipped ones.
+    pub total: u64,
+    /// The versions of the latest [`LOST_REPLICAS_MAX`], except those that no longer exist.
+    pub versions: Vec<StoredVersion>,
 }
 
 /// The result of verifying all replicas on a node.
@@ -388,8 +403,6 @@ pub struct Verified {
     pub replicas: u64,
     /// Their total size in bytes.
     pub bytes: u64,
-    /// [`ShardReplicas::lost`] after the verification.
-    pub lost: u64,
     /// The number of replicas that the catalog does not list. They belong to unfinished or
     /// abandoned uploads, and are garbage-collected automatically.
     pub orphaned: u64,
@@ -618,6 +631,8 @@ pub enum Reply {
     ShardBlobs(ServerId, Vec<Blob>),
     /// To `ShardReplicas`.
     ShardReplicas(ShardReplicas),
+    /// To `LostReplicas`.
+    LostReplicas(LostReplicas),
     /// To `Verify`: the number of shards verified so far.
     Verifying(u64),
     /// To `Verify`: the final result.

@@ -45,7 +45,7 @@ fn a_second_upload_sends_only_what_is_new() {
     // Lose the only replica of one file.
     let last = cluster.blobs("n1").into_iter().max().unwrap();
     fs::remove_file(last).unwrap();
-    cluster.ok("n1", &["fsck"]);
+    cluster.refused("n1", &["fsck"]);
     wait_until("the coordinator knows", TIMEOUT, || cluster.json("n1", &["under"])["total"] == 1);
     let second = cluster.json("n1", &["upload_data", "p.bin", "6"]);
     assert_eq!([&second["uploaded"], &second["skipped"], &second["replaced"]], [6, 2, 2]);

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use rustix::process::Signal;
+use serde_json::{Value, json};
 use test_support::{Cluster, TIMEOUT, wait_until};
 
 /// Starts a cluster of `count` nodes, each with these extra arguments.
@@ -74,6 +75,42 @@ fn leave_fails_if_no_other_live_node_has_a_replica() {
     assert!(status.unwrap().success());
 }
 
+/// Returns the JSON report and the error message of an `fsck` that finds damage.
+fn failing_fsck(cluster: &Cluster) -> (Value, String) {
+    let output = cluster.dlc("n2", &["--json", "fsck"]);
+    assert_eq!(output.status, 1, "{output:?}");
+    (serde_json::from_str(&output.stdout).unwrap(), output.stderr)
+}
+
+#[test]
+fn fsck_names_a_lost_version_until_its_file_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let cluster = cluster(dir, 2, &["--scrub", "0"]);
+    for bytes in [300_000, 600_000] {
+        std::fs::write(dir.join("local.bin"), vec![9; bytes]).unwrap();
+        cluster.ok("n1", &["put", "local.bin", "a.bin"]);
+    }
+    cluster.wait_for_replicas(4);
+    for node in ["n1", "n2"] {
+        let newest = cluster.blobs(node).into_iter().max_by_key(|it| it.metadata().unwrap().len());
+        flip_a_bit(&newest.unwrap());
+    }
+    let (found, error) = failing_fsck(&cluster);
+    let damage = json!({ "file": "a.bin", "version": 1, "nodes": ["n1", "n2"], "state": "lost" });
+    assert_eq!(found["damaged"], json!([damage]));
+    assert!(error.contains("1 file version is lost"), "{error}");
+
+    wait_until("the coordinator knows", TIMEOUT, || {
+        cluster.json("n1", &["under"])["files"][0]["copies"] == 0
+    });
+    let again = cluster.dlc("n1", &["fsck"]);
+    let is_named = again.stdout.lines().any(|it| it.contains("a_v1.bin") && it.contains("lost"));
+    assert!(again.status == 1 && is_named, "{again:?}");
+    cluster.ok("n1", &["delete", "a.bin"]);
+    assert_eq!(cluster.json("n1", &["fsck"])["damaged"], json!([]));
+}
+
 #[test]
 fn fsck_finds_a_corrupt_replica_which_is_then_replaced() {
     let dir = tempfile::tempdir().unwrap();
@@ -88,11 +125,14 @@ fn fsck_finds_a_corrupt_replica_which_is_then_replaced() {
     let holder = cluster.holders("n1", "a").remove(0);
     let file = cluster.blobs(&holder).remove(0);
     flip_a_bit(&file);
-    let found = cluster.json("n2", &["fsck"]);
+    let (found, error) = failing_fsck(&cluster);
     assert_eq!(found["corrupt"], 1, "{found}");
+    let damage = json!({ "file": "a", "version": 0, "nodes": [holder], "state": "repairing" });
+    assert_eq!(found["damaged"], json!([damage]));
+    assert!(error.contains("No file is lost"), "{error}");
     cluster.wait_for_replicas(4);
     wait_until("the replica is replaced", TIMEOUT, || {
-        cluster.json("n1", &["under"])["files"] == serde_json::json!([])
+        cluster.json("n1", &["under"])["files"] == json!([])
             && cluster.holders("n1", "a").len() == 4
     });
     assert_eq!(cluster.json("n3", &["fsck"])["corrupt"], 0);

@@ -198,8 +198,10 @@ fn lost_replicas_are_counted_and_repaired_while_one_is_left() {
         files.for_each(|file| std::fs::remove_file(file).unwrap());
     };
     remove_replicas(&cluster, &["n1", "n2", "n3"]);
-    let report = cluster.json("n1", &["fsck"]);
-    assert_eq!(report["corrupt"], 9, "{report}");
+    let found = cluster.dlc("n1", &["fsck"]);
+    assert!(found.status == 1 && found.stdout.contains("corrupt replicas: 9\n"), "{found:?}");
+    let row = |line: &&str| line.contains("n1, n2, n3") && line.contains("repairing");
+    assert_eq!(found.stdout.lines().filter(row).count(), 3, "{found:?}");
     cluster.wait_for_replicas(3 * 4);
 
     // A stray file in the blob directory does not prevent a node from starting.
@@ -215,7 +217,8 @@ fn lost_replicas_are_counted_and_repaired_while_one_is_left() {
     remove_replicas(&cluster, &["n1", "n2", "n3", "n4"]);
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("\"a\"") || error.contains("lost"), "{error}");
-    cluster.ok("n1", &["fsck"]);
+    let error = cluster.refused("n1", &["fsck"]);
+    assert!(error.contains("lost"), "{error}");
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("put the file again"), "{error}");
     wait_until("the coordinator knows", TIMEOUT, || {

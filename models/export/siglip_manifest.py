@@ -10,8 +10,9 @@ import sys
 from base64 import b64encode
 from pathlib import Path
 
-from graph import Safetensors
 from siglip import IMAGE_SIZE, rows
+
+from graph import Safetensors
 
 
 def main():

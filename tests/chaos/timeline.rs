@@ -17,7 +17,7 @@ const COLORS: [&str; 10] = [
 const MARGIN: f64 = 50.0;
 const WIDTH_MIN: f64 = 1_100.0;
 const PIXELS_PER_SECOND_MIN: f64 = 2.0;
-const LANE_HEIGHT: f64 = 30.0;
+const ROW_HEIGHT: f64 = 30.0;
 const CHART_HEIGHT: f64 = 90.0;
 /// Throughput is averaged over this many seconds.
 const BUCKET_SECONDS: f64 = 2.0;
@@ -53,7 +53,7 @@ pub fn render(run: &Run) -> String {
     let mut panels = vec![
         "<h2>Faults and coordinators</h2>".into(),
         legend(kinds.chain([("#000", "coordinator".into())])),
-        axis.lanes(&events),
+        axis.node_rows(&events),
         axis.chart("Job throughput (rows/s)", &[axis.rate(events.rows.iter().copied())]),
         axis.chart(
             "File operations per second",
@@ -107,9 +107,9 @@ impl Axis {
         )
     }
 
-    /// One lane per node: faults of the machine, then those of its network and clock, then its role.
-    fn lanes(&self, events: &Events) -> String {
-        let top = |node: usize| (node - 1) as f64 * LANE_HEIGHT;
+    /// One row per node: faults of the machine, then those of its network and clock, then its role.
+    fn node_rows(&self, events: &Events) -> String {
+        let top = |node: usize| (node - 1) as f64 * ROW_HEIGHT;
         let label = |node| format!(r#"<text y="{}">n{node}</text>"#, top(node) + 16.0);
         let mut shapes: Vec<String> = (1..=NODES).map(label).collect();
         for fault in &events.faults {
@@ -124,7 +124,7 @@ impl Axis {
             let period = [*at, *at + POLL_PERIOD].map(seconds);
             shapes.push(self.bar(period, top(*node) + 20.0, 4.0, "#000", "coordinator"));
         }
-        let height = NODES as f64 * LANE_HEIGHT;
+        let height = NODES as f64 * ROW_HEIGHT;
         for (at, message) in &events.violations {
             shapes.push(self.bar([seconds(*at); 2], 0.0, height, "#f00", message));
         }

@@ -13,10 +13,9 @@ use test_checkers::replicas::ReplicaCount;
 use crate::machines::NODES;
 use crate::run::{Run, client};
 
-/// Waits until all nodes are healthy members, and all files have their replicas. If the workload is
-/// running, it must make progress too. Calls `tick` meanwhile.
+/// Waits until all nodes are healthy members, and all files have their replicas. Calls `tick`
+/// meanwhile.
 pub fn wait_for_recovery(run: &Run, mut tick: impl FnMut()) {
-    let healed = run.now();
     run.eventually("P1", || {
         tick();
         (1..=NODES).try_for_each(check_view)
@@ -30,12 +29,22 @@ pub fn wait_for_recovery(run: &Run, mut tick: impl FnMut()) {
             }
         }
     });
-    run.eventually("P7", || {
+}
+
+/// Waits until a put is acknowledged and a job advances. A cluster that refuses everything would
+/// pass all other checks. Calls `tick` meanwhile.
+pub fn wait_for_progress(run: &Run, mut tick: impl FnMut()) {
+    let since = run.now();
+    run.eventually("progress", || {
         tick();
-        match run.events().rows.last() {
-            Some((at, _)) if *at < healed => Err("no job makes progress".into()),
-            _ => Ok(()),
+        let events = run.events();
+        if events.last_put < since {
+            return Err("no put is acknowledged".into());
         }
+        if events.rows.last().is_none_or(|(at, _)| *at < since) {
+            return Err("no job advances".into());
+        }
+        Ok(())
     });
 }
 

@@ -84,6 +84,8 @@ impl<'a> Files<'a> {
         let blob = stored.file.blob.id;
         self.run
             .check("P4", self.histories.lock().end_put(id, self.run.now(), stored.version, blob));
+        let now = self.run.now();
+        self.run.events().last_put = now;
         self.run.count("file operations: put");
         Ok(())
     }
@@ -169,14 +171,21 @@ impl<'a> Files<'a> {
             let unreadable = |error| format!("{name} cannot be read: {error}");
             self.run.eventually("P3", || self.audit_file(client, name).map_err(unreadable));
         }
+        let mut undecided = 0;
         for (name, history) in self.histories.lock().iter() {
             match history.check() {
                 Verdict::Linearizable => self.run.count("histories: linearizable"),
-                Verdict::Undecided => self.run.count("histories: undecided"),
+                Verdict::Undecided => {
+                    self.run.count("histories: undecided");
+                    undecided += 1;
+                }
                 Verdict::NotLinearizable => {
                     self.run.check("P4", Err(format!("{name} is not linearizable: {history:?}")));
                 }
             }
+        }
+        if 2 * undecided > names.len() {
+            self.run.check("P4", Err(format!("{undecided} histories are too complex to check")));
         }
     }
 }

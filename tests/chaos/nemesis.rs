@@ -113,6 +113,7 @@ impl<'a> Nemesis<'a> {
             self.heal_if(|_| true);
             let healed = self.run.now();
             audit::wait_for_recovery(self.run, || self.tick());
+            audit::wait_for_progress(self.run, || self.tick());
             let seconds = self.run.now().since(healed).as_secs_f64();
             let faults = self.run.events().faults.len();
             println!("{} s: {faults} faults; recovered in {seconds:.1} s", healed.millis() / 1000);

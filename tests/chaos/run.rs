@@ -39,6 +39,8 @@ pub struct Events {
     pub coordinators: Vec<(Time, usize)>,
     /// When file operations were answered.
     pub operations: Vec<Time>,
+    /// When the latest put was acknowledged.
+    pub last_put: Time,
     /// How many new rows the coordinator reported.
     pub rows: Vec<(Time, u64)>,
     /// The most rows that were reported for each job.

@@ -10,6 +10,7 @@ import { allPhotos, state } from "./state.js";
 /** Weak matches fill the results up to this many photos. Good matches are never cut off. */
 const RESULTS_MIN = 20;
 
+const toSentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
 const currentQuery = () => $("search").value.trim();
 
 /**
@@ -31,7 +32,7 @@ async function findByContent(text, candidates) {
   return {
     good: photosOf(found.filter((match) => !match.weak)),
     weak: photosOf(found.filter((match) => match.weak)),
-    notices,
+    notices: notices.map(toSentence),
   };
 }
 

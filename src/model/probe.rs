@@ -9,7 +9,7 @@
 use ndarray::{Array1, Array2, ArrayView1, Axis, aview1};
 
 use crate::linear::LinearHead;
-use crate::postprocess::sigmoid;
+use crate::postprocess::{normalize, sigmoid};
 use crate::zero_shot::Calibration;
 
 /// An image resembles a class if its projection on the class mean reaches this fraction of that of
@@ -97,9 +97,9 @@ fn typical_projection(examples: &Array2<f32>) -> Option<f32> {
     projections.mean().filter(|mean| *mean > projections.std(0.0))
 }
 
-fn unit(vector: Array1<f32>) -> Array1<f32> {
-    let norm = vector.dot(&vector).sqrt();
-    vector / norm.max(f32::MIN_POSITIVE)
+fn unit(mut vector: Array1<f32>) -> Array1<f32> {
+    normalize(vector.as_slice_mut().expect("the vector is contiguous"));
+    vector
 }
 
 #[cfg(test)]

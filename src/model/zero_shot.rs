@@ -105,8 +105,8 @@ mod tests {
         let raw = image.dot(&texts.t());
         assert!(raw[[0, 0]] < raw[[0, 1]]);
         let logits = calibration.label_head(&texts).logits(&image);
-        let [first, second, not_sure] = [0, 1, 2].map(|class| logits[[0, class]]);
-        assert!(first > not_sure && not_sure > second, "{logits}");
+        let not_sure = logits[[0, 2]];
+        assert!(logits[[0, 0]] > not_sure && not_sure > logits[[0, 1]], "{logits}");
         // It is a label, but too weak for a good match.
         assert!(calibration.search_head(&texts).logits(&image)[[0, 0]] < 0.0);
     }

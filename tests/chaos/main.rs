@@ -51,7 +51,7 @@ fn guarantees_hold_under_random_faults() {
     assert!(run.events().violations.is_empty(), "the logs are in {}", run.dir.display());
 }
 
-/// Creates an empty `target/chaos/SEED`, and sends the notices of the client library to a log there.
+/// Creates an empty `target/chaos/SEED`, and sends the client library's notices to a log there.
 fn prepare_directory(seed: u64) -> PathBuf {
     let node = executable("node");
     let target = node.parent().and_then(Path::parent).expect("it is in target/release");

@@ -162,7 +162,9 @@ impl<'a> Nemesis<'a> {
     fn draw_nodes(&mut self, kind: Kind) -> Vec<usize> {
         let mut nodes = vec![random_node(&mut self.rng)];
         let coordinator = self.run.events().coordinators.last().map(|(_, node)| *node);
-        if let (true, Some(coordinator)) = (self.rng.chance(35), coordinator) {
+        if self.rng.chance(35)
+            && let Some(coordinator) = coordinator
+        {
             nodes[0] = coordinator;
         }
         match kind {

@@ -1,4 +1,5 @@
-//! Samples each node's memory, descriptors, threads and disk use, and checks that none keeps growing.
+//! Samples each node's memory, descriptors, threads and disk use, and checks that none keeps
+//! growing.
 
 use std::ops::Range;
 use std::path::Path;
@@ -76,14 +77,14 @@ pub fn steady_since(run: &Run) -> Option<Time> {
     (run.duration >= DURATION_MIN).then(|| Time(0) + run.duration / 3)
 }
 
-/// Compares the medians of the long-lived nodes in the second and in the last quarter of their life.
+/// Compares the medians of the long-lived nodes in the second and last quarters of their life.
 pub fn check_growth(run: &Run) {
     let Some(start) = steady_since(run) else { return };
     let quarter = (Time(0) + run.duration).since(start) / 4;
     for node in LONG_LIVED {
         for (index, Resource { name, slack }) in RESOURCES.iter().enumerate() {
-            let [early, late] = [1, 3]
-                .map(|n| median(run, node, index, start + quarter * n..start + quarter * (n + 1)));
+            let early = median(run, node, index, start + quarter..start + quarter * 2);
+            let late = median(run, node, index, start + quarter * 3..start + quarter * 4);
             let growth = format!("n{node}, {name}: from {early:.0} to {late:.0}");
             println!("{growth}");
             let is_bounded = late <= early * GROWTH_MAX + slack;

@@ -91,7 +91,8 @@ impl Axis {
         let grid = (0..=self.seconds as u64).step_by(step).map(|second| {
             let x = self.x(second as f64);
             let y = height + 14.0;
-            format!(r#"<path class="grid" d="M{x:.1} 0V{height}"/><text x="{x:.1}" y="{y}">{second} s</text>"#)
+            let line = format!(r#"<path class="grid" d="M{x:.1} 0V{height}"/>"#);
+            format!(r#"{line}<text x="{x:.1}" y="{y}">{second} s</text>"#)
         });
         let content = grid.chain(shapes.iter().cloned()).collect::<String>();
         let width = self.x(self.seconds) + MARGIN;
@@ -101,10 +102,9 @@ impl Axis {
     fn bar(&self, [from, to]: [f64; 2], y: f64, height: f64, color: &str, title: &str) -> String {
         let x = self.x(from);
         let width = (self.x(to) - x).max(1.0);
-        format!(
-            r#"<rect x="{x:.1}" y="{y}" width="{width:.1}" height="{height}" fill="{color}"><title>{}, at {from:.1} s</title></rect>"#,
-            escape(title)
-        )
+        let shape = format!(r#"x="{x:.1}" y="{y}" width="{width:.1}" height="{height}""#);
+        let title = escape(title);
+        format!(r#"<rect {shape} fill="{color}"><title>{title}, at {from:.1} s</title></rect>"#)
     }
 
     /// One row per node: faults of the machine, then those of its network and clock, then its role.

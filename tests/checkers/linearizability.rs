@@ -176,7 +176,7 @@ mod tests {
         operation(started, ended, Response::Deleted(ended.map(|_| count)))
     }
 
-    /// Tests the checker itself on histories with known verdicts: a broken one might accept anything.
+    /// Tests the checker on histories with known verdicts: a broken one might accept anything.
     #[test]
     fn checker_gives_the_known_verdicts() {
         let first = || put(0, Some(1), 6, 0);

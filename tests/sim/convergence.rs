@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dlc_protocol::types::{BlobId, DiskState, FileName, JobId, MemberState, ServerId, Time};
+use test_checkers::Failure;
 use test_checkers::history::CatalogVersion;
 use test_checkers::linearizability::Verdict;
 use test_checkers::replicas::ReplicaCount;
@@ -20,21 +21,18 @@ use crate::workload::{CONVERGENCE_DEADLINE, RUN_DURATION_MIN};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A failed check: the guarantee and a description.
-type Failure = (&'static str, String);
-
 impl Sim {
     /// Polls until the cluster has converged, then starts the final audit.
     pub fn wait_for_convergence(&mut self) {
         let restarted = self.restart_node_with_failing_disk();
         match restarted.or_else(|| self.find_divergence()) {
             None => self.audit(),
-            Some((invariant, message)) if self.now > Time(0) + CONVERGENCE_DEADLINE => {
-                self.report_violation(invariant, message)
+            Some(Failure { guarantee, message }) if self.now > Time(0) + CONVERGENCE_DEADLINE => {
+                self.report_violation(guarantee, message)
             }
-            Some((invariant, message)) => {
+            Some(Failure { guarantee, message }) => {
                 self.trace
-                    .cluster_event(self.now, "converging", || format!("{invariant}: {message}"));
+                    .cluster_event(self.now, "converging", || format!("{guarantee}: {message}"));
                 self.after(POLL_INTERVAL, Sim::wait_for_convergence);
             }
         }
@@ -47,21 +45,24 @@ impl Sim {
         self.count("restarts for a failing disk");
         self.exit(id);
         self.start(id);
-        Some(("P6", format!("the disk of node-{id} is failing")))
+        Some(Failure::new("P6", format!("the disk of node-{id} is failing")))
     }
 
     fn find_divergence(&self) -> Option<Failure> {
         for id in 0..self.node_count {
             let members = self.current_members();
             if !members.contains(&id) {
-                return Some(("rejoin", format!("node-{id} is not a member")));
+                return Some(Failure::new("rejoin", format!("node-{id} is not a member")));
             }
             if self.health(id).is_leaving {
-                return Some(("rejoin", format!("node-{id} is still leaving")));
+                return Some(Failure::new("rejoin", format!("node-{id} is still leaving")));
             }
             let view = self.checker.view(id);
             if view.members.len() != self.node_count {
-                return Some(("P1", format!("node-{id} sees {:?}", view.members.keys())));
+                return Some(Failure::new(
+                    "P1",
+                    format!("node-{id} sees {:?}", view.members.keys()),
+                ));
             }
             for member in view.members.values() {
                 let Some(host) = self.host_at(member.addr) else {
@@ -73,28 +74,34 @@ impl Sim {
                     || actual.incarnation != member.incarnation
                 {
                     let message = format!("node-{id} has a stale incarnation of node-{host}");
-                    return Some(("P1", message));
+                    return Some(Failure::new("P1", message));
                 }
                 if member.state != MemberState::Alive {
-                    return Some(("P2", format!("node-{id} suspects node-{host}")));
+                    return Some(Failure::new("P2", format!("node-{id} suspects node-{host}")));
                 }
             }
         }
         let Some(leader) = self.leader() else {
-            return Some(("P10", "there is no leader".into()));
+            return Some(Failure::new("P10", "there is no leader".into()));
         };
         let has_pending =
             |id: &HostId| self.hosts[*id].process().map_or(0, |it| it.node.pending_requests()) > 0;
         if let Some(id) = (0..self.node_count).find(has_pending) {
-            return Some(("bounds", format!("requests are still pending on node-{id}")));
+            return Some(Failure::new(
+                "bounds",
+                format!("requests are still pending on node-{id}"),
+            ));
         }
         if self.clients.classifying > 0 {
-            return Some(("P7", "a client of `classify` is still waiting for rows".into()));
+            return Some(Failure::new(
+                "P7",
+                "a client of `classify` is still waiting for rows".into(),
+            ));
         }
         let has_staged =
             |id: &HostId| self.hosts[*id].process().is_some_and(|it| it.node.has_staged_jobs());
         if let Some(id) = (0..self.node_count).find(has_staged) {
-            return Some(("bounds", format!("node-{id} still holds staged images")));
+            return Some(Failure::new("bounds", format!("node-{id} still holds staged images")));
         }
         self.find_log_mismatch(leader)
             .or_else(|| self.find_wrong_replica_count(leader))
@@ -103,7 +110,10 @@ impl Sim {
             .or_else(|| {
                 let jobs = &self.hosts[leader].process()?.node.state().jobs;
                 let unfinished = jobs.jobs().find(|job| job.completed.is_none())?;
-                Some(("P7", format!("job {} is {:?}", unfinished.id, unfinished.status(true))))
+                Some(Failure::new(
+                    "P7",
+                    format!("job {} is {:?}", unfinished.id, unfinished.status(true)),
+                ))
             })
     }
 
@@ -115,14 +125,17 @@ impl Sim {
             let node = &self.hosts[id].process()?.node;
             if node.state().applied != last {
                 let applied = node.state().applied.0;
-                return Some(("P10", format!("node-{id} has applied {applied} of {}", last.0)));
+                return Some(Failure::new(
+                    "P10",
+                    format!("node-{id} has applied {applied} of {}", last.0),
+                ));
             }
             if node.state().encode() != state.encode() {
                 let message = format!(
                     "node-{id} and the coordinator applied the same entries, but their states \
                      differ"
                 );
-                return Some(("P10", message));
+                return Some(Failure::new("P10", message));
             }
         }
         None
@@ -140,7 +153,7 @@ impl Sim {
             };
             if let Some(blob) = self.hosts[id].disk.blob_ids().into_iter().find(is_surplus) {
                 let message = format!("node-{id} stores {blob}, but the catalog does not list it");
-                return Some(("P5", message));
+                return Some(Failure::new("P5", message));
             }
         }
         None
@@ -165,7 +178,7 @@ impl Sim {
             let count =
                 ReplicaCount { name: &record.blob.name, version: record.version, listed, intact };
             if let Err(message) = count.check(self.node_count) {
-                return Some(("P5", message));
+                return Some(Failure::new("P5", message));
             }
         }
         None
@@ -186,7 +199,7 @@ impl Sim {
             if used.len() < holders.len() && used.len() < all.len() {
                 let message =
                     format!("{} has replicas only on {used:?} of {all:?}", record.blob.name);
-                return Some(("P5", message));
+                return Some(Failure::new("P5", message));
             }
         }
         None
@@ -197,8 +210,8 @@ impl Sim {
     fn audit(&mut self) {
         self.trace.cluster_event(self.now, "converged", String::new);
         let Some(leader) = self.leader() else { return };
-        if let Some((invariant, message)) = self.find_catalog_error(leader) {
-            return self.report_violation(invariant, message);
+        if let Some(Failure { guarantee, message }) = self.find_catalog_error(leader) {
+            return self.report_violation(guarantee, message);
         }
         for id in 0..self.node_count {
             if let Some(process) = self.hosts[id].process() {
@@ -273,9 +286,8 @@ impl Sim {
             versions.entry(&blob.name).or_default().push(listed);
         }
         let histories = &self.clients.histories;
-        let failure = histories.iter().find_map(|(name, _)| {
+        histories.iter().find_map(|(name, _)| {
             histories.check_catalog(name, &versions.remove(name).unwrap_or_default()).err()
-        })?;
-        Some((failure.guarantee, failure.message))
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! Applies a model's linear head on the client.
 //!
-//! The head is made of text embeddings (zero-shot), or trained on examples (a linear probe). Because
-//! image embeddings are cached, changing the head needs no second inference.
+//! The head is made of text embeddings (zero-shot), or trained on examples (a linear probe).
+//! Because image embeddings are cached, changing the head needs no second inference.
 
 use dlc_model::manifest::{Manifest, NOT_SURE};
 use dlc_model::postprocess::dequantize_embedding;

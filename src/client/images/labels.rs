@@ -1,4 +1,4 @@
-//! Label lists for zero-shot classification, as `--labels` and `models/default-labels.txt` give them.
+//! Lists of zero-shot labels, as `--labels` and `models/default-labels.txt` give them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;

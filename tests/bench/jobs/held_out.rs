@@ -233,7 +233,8 @@ fn measure_keywords(cluster: &Cluster, all: &[Photograph]) {
 fn read_keywords(sidecar: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(sidecar).unwrap_or_default();
     let between = |text: &str, tag: &str| -> Vec<String> {
-        let (open, close) = (format!("<{tag}>"), format!("</{tag}>"));
+        let open = format!("<{tag}>");
+        let close = format!("</{tag}>");
         let parts = text.split(&open).skip(1);
         parts.filter_map(|part| Some(part.split_once(&close)?.0.into())).collect()
     };

@@ -189,7 +189,7 @@ fn check_weak_matches(page: &mut Browser) {
             if (url !== '/api/find') return realFetch(url, options);
             const { text, images } = JSON.parse(options.body);
             const found = images.map((image, n) => ({ image, weak: n > 0 || text === 'none' }));
-            return Response.json({ found, notices: ['A notice.'] });
+            return Response.json({ found, notices: ['a notice'] });
         }",
     );
     let sections = "allSections().map(it => `${it.kind} ${it.photos.length}`).join()";

@@ -20,7 +20,7 @@ export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist image libtorch data data-flowers samples resnet50-weights models default-labels \
 	test cluster-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
-	bench bench-models bench-jobs bench-sdfs bench-network bench-scale bench-takeover bench-membership
+	bench bench-models bench-jobs bench-peers bench-sdfs bench-network bench-scale bench-takeover bench-membership
 
 help: ## lists the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -110,17 +110,20 @@ train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist
 train-resnet50: build data-flowers resnet50-weights ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
 	@models/train-resnet50.sh $(BIN)
 
-bench: bench-models bench-jobs bench-sdfs bench-network bench-scale bench-takeover bench-membership ## runs all benchmarks
+bench: bench-models bench-jobs bench-peers bench-sdfs bench-network bench-scale bench-takeover bench-membership ## runs all benchmarks
 
 bench-models: libtorch models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); MODEL=lenet
 	@tests/bench/resnet18.sh
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
-	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
+	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (large many photographs peers zero-shot held-out cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (large many photographs zero-shot held-out cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@tests/bench/resnet18.sh
 	-@$(MAKE) --silent data/scenes data/held-out
-	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
+	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
+
+bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
+	@tests/bench/peers/run.sh $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs -- $(PARTS)

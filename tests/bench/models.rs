@@ -60,7 +60,7 @@ fn ours(backend: Box<dyn Backend>, manifest: &Manifest) -> Runner {
 fn peer(python: &Path, name: &'static str, model_file: &Path, threads: usize) -> Result<Runner> {
     let start = |_| {
         let mut command = Command::new(python);
-        command.arg(root().join("tests/bench/peers.py"));
+        command.arg(root().join("tests/bench/runtimes.py"));
         command.arg(name).arg(model_file);
         let process = Process::spawn(command).map_err(anyhow::Error::msg)?;
         let first = process.read_line(TIMEOUT);

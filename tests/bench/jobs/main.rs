@@ -5,7 +5,6 @@
 //!
 //! - `lenet`, `resnet50`: jobs, compared with our own backend on one thread per core;
 //! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
-//! - `peers`: the same from a cold start, and compared with Daft too;
 //! - `zero-shot`: zero-shot and linear probe accuracy;
 //! - `held-out`: labels, search, keywords and probes on photographs that no threshold has seen;
 //! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
@@ -23,7 +22,6 @@ mod cache;
 mod held_out;
 mod large;
 mod many;
-mod peers;
 mod photographs;
 mod zero_shot;
 
@@ -93,11 +91,6 @@ fn main() {
         && let Some(script) = PythonBaseline::find()
     {
         photographs::measure(dir.path(), &script);
-    }
-    if is_selected("peers")
-        && let Some(python) = PythonBaseline::find()
-    {
-        peers::measure(dir.path(), &python);
     }
     if is_selected("zero-shot") {
         zero_shot::measure_accuracy(dir.path());

@@ -74,18 +74,9 @@ impl PythonBaseline {
     /// Classifies the images in `image_dir`. The shorter side of each is resized to `resize`
     /// pixels, and a square of `crop` pixels is the model's input.
     pub fn run(&self, model: &Path, crop: u32, resize: u32, image_dir: &Path) {
-        self.run_script("baseline.py", model, crop, resize, image_dir);
-    }
-
-    /// The same with Daft.
-    pub fn run_daft(&self, model: &Path, crop: u32, resize: u32, image_dir: &Path) {
-        self.run_script("daft_baseline.py", model, crop, resize, image_dir);
-    }
-
-    fn run_script(&self, script: &str, model: &Path, crop: u32, resize: u32, image_dir: &Path) {
         let status = Command::new(&self.0)
             .arg("-B")
-            .arg(root().join("tests/bench/jobs").join(script))
+            .arg(root().join("tests/bench/jobs/baseline.py"))
             .arg(model)
             .args([crop.to_string(), resize.to_string()])
             .arg(image_dir)

@@ -1,6 +1,6 @@
 """Single-threaded ONNX Runtime and OpenVINO baselines for `make bench-models`.
 
-Usage: peers.py onnxruntime|openvino MODEL.onnx
+Usage: runtimes.py onnxruntime|openvino MODEL.onnx
 
 Prints `ready` once the model is loaded. For each line `BATCH_SIZE SECONDS` on stdin, it then runs
 batches for that long, and prints the median time per image in milliseconds. As in models.rs,

@@ -1,0 +1,46 @@
+"""Updates tests/bench/figures.json, as `record` in tests/support/measurements.rs does."""
+
+import datetime
+import json
+import re
+import subprocess
+from pathlib import Path
+
+from programs.classifier import cores
+
+FILE = Path(__file__).resolve().parents[1] / "figures.json"
+# By the last component of an id.
+UNITS = {
+    "fairness": "",
+    "images": "images",
+    "memory": "MB",
+    "rate": "images/s",
+    "rows": "%",
+    "seconds": "s",
+}
+
+
+def machine():
+    cpu = Path("/proc/cpuinfo").read_text()
+    name = re.search(r"model name\s*: (.*)", cpu)[1]
+    vectors = "AVX-512" if "avx512f" in cpu else "AVX2" if "avx2" in cpu else "no AVX2"
+    return f"{name}, {cores()} cores, {vectors}"
+
+
+def commit():
+    head = subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], text=True).strip()
+    difference = subprocess.run(["git", "diff", "--quiet", "HEAD", "--", "*.rs", "Cargo.lock"])
+    return f"{head}-dirty" if difference.returncode else head
+
+
+def record(path, values):
+    """Replaces the figures with these ids. The value None removes one."""
+    origin = {"commit": commit(), "machine": machine(), "date": datetime.date.today().isoformat()}
+    figures = json.loads(path.read_text()) if path.exists() else {}
+    for name, value in values.items():
+        if value is None:
+            figures.pop(name, None)
+        else:
+            unit = UNITS[name.split(".")[-1]]
+            figures[name] = {"value": float(f"{value:.5g}"), "unit": unit, **origin}
+    path.write_text(json.dumps(figures, indent=2, sort_keys=True, ensure_ascii=False) + "\n")

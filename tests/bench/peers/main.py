@@ -1,0 +1,79 @@
+"""`make bench-peers`: dlc, Ray Data, Daft and a plain script, in turns. See README.md.
+
+Usage: main.py [PART...], with the variables DLC_BIN, and optionally ROUNDS, SIZE and FIGURES.
+"""
+
+import functools
+import os
+import statistics
+import sys
+from pathlib import Path
+
+import figures
+import hosts
+import one_machine
+import scenarios
+import workloads
+
+WORKLOAD_ROUNDS = int(os.environ.get("ROUNDS") or 3)
+SCENARIO_ROUNDS = int(os.environ.get("ROUNDS") or 1)
+SIZE = float(os.environ.get("SIZE") or 1)
+
+
+def median(values):
+    """Returns None if the job failed in any round."""
+    return None if None in values else statistics.median(values)
+
+
+def take_turns(prefix, systems, rounds, measure):
+    """Returns the median of each metric by its id. Each round begins with another system."""
+    samples = {}
+    for number in range(rounds):
+        print(f"{prefix}: round {number + 1} of {rounds}")
+        first = number % len(systems)
+        for system in systems[first:] + systems[:first]:
+            for metric, value in measure(system).items():
+                samples.setdefault(f"{prefix}.{system}.{metric}", []).append(value)
+    return {name: median(values) for name, values in samples.items()}
+
+
+def compare_workload(name):
+    workload = workloads.prepare(name, SIZE)
+    one_machine.warm_up(workload)
+    measure = functools.partial(one_machine.measure, workload=workload)
+    values = take_turns(f"peers.{name}", one_machine.SYSTEMS, WORKLOAD_ROUNDS, measure)
+    return {f"peers.{name}.images": len(workload.labels), **values}
+
+
+def compare_scenario(name):
+    workload = workloads.prepare("small", SIZE)
+    measure = functools.partial(scenarios.measure, scenario=name, workload=workload)
+    return take_turns(f"peers.cluster.{name}", list(scenarios.CLUSTERS), SCENARIO_ROUNDS, measure)
+
+
+def data_file():
+    """Returns None for a trial, whose figures stay out of the report."""
+    if os.environ.get("FIGURES"):
+        return Path(os.environ["FIGURES"])
+    return None if os.environ.get("ROUNDS") or os.environ.get("SIZE") else figures.FILE
+
+
+def main():
+    parts = {
+        **dict.fromkeys(workloads.IMAGE_COUNTS, compare_workload),
+        **dict.fromkeys(scenarios.SCENARIOS, compare_scenario),
+    }
+    selected = sys.argv[1:] or list(parts)
+    if not set(selected) <= set(parts):
+        sys.exit(f"error: PARTS selects from: {' '.join(parts)}")
+    hosts.create_bridge()
+    path = data_file()
+    for name in selected:
+        values = parts[name](name)
+        if path:
+            figures.record(path, values)
+    print(f"The medians are in {path}." if path else "This was a trial, so nothing is stored.")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,109 @@
+"""One machine on which nothing runs yet: from the command to the Parquet file."""
+
+import contextlib
+import os
+import threading
+import time
+from dataclasses import dataclass
+
+import psutil
+
+import tables
+from hosts import Host, executable, python
+
+SYSTEMS = ["dlc", "ray", "daft", "script"]
+# The last arguments of each peer's program. README.md says what else was tried.
+DIGIT_SETTINGS = {"ray": [256, 1], "daft": [256, "processes"], "script": [256]}
+PHOTOGRAPH_SETTINGS = {"ray": [1, 1], "daft": [4, "threads"], "script": [1]}
+PERCENT_RIGHT_MIN = 95
+SAMPLE_SECONDS = 0.25
+# The growth of the resident set after which the proportional one is measured again.
+MEMORY_STEP = 1.05
+
+
+@dataclass
+class Run:
+    images: int
+    seconds: float
+    megabytes: float
+    percent_right: float
+
+
+def command(system, workload, images, output):
+    if system == "dlc":
+        options = ["--model", workload.model, "--out", output / "rows.parquet"]
+        return [executable("dlc"), "classify", *options, images]
+    settings = DIGIT_SETTINGS if workload.name == "digits" else PHOTOGRAPH_SETTINGS
+    return [*python(f"with_{system}.py"), workload.model, images, output, *settings[system]]
+
+
+def total(processes, measure):
+    size = 0
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            size += measure(process)
+    return size
+
+
+class MemorySampler(threading.Thread):
+    """Finds the peak of the proportional set size (PSS) of a host's processes.
+
+    PSS counts shared pages once, but reading it walks the page tables, which would slow down a
+    system with many processes. It is therefore read only when the cheaper RSS has grown.
+    """
+
+    def __init__(self, host):
+        super().__init__(daemon=True)
+        self.host = host
+        self.stopped = threading.Event()
+        self.peak = 0
+
+    def run(self):
+        threshold = 0
+        while not self.stopped.wait(SAMPLE_SECONDS):
+            processes = self.host.processes()
+            resident = total(processes, lambda it: it.memory_info().rss)
+            if resident > threshold:
+                threshold = resident * MEMORY_STEP
+                self.peak = max(self.peak, total(processes, lambda it: it.memory_full_info().pss))
+
+
+def run(system, workload, images):
+    """Classifies the images on a new host. Raises an error unless the table is right."""
+    with Host() as host:
+        output = host.home / "output"
+        output.mkdir()
+        sampler = MemorySampler(host)
+        sampler.start()
+        started = time.time()
+        host.run(command(system, workload, images, output))
+        sampler.stopped.set()
+        sampler.join()
+        labels = tables.read_labels(output)
+        if not tables.has_one_row_each(labels, images):
+            raise AssertionError(f"{system} did not write exactly one row per image")
+        percent_right = tables.percent_right(labels, images, workload)
+        if percent_right < PERCENT_RIGHT_MIN:
+            raise AssertionError(f"only {percent_right:.1f} % of {system}'s labels are right")
+        seconds = tables.last_written(output) - started
+        return Run(len(os.listdir(images)), seconds, sampler.peak / 1e6, percent_right)
+
+
+def warm_up(workload):
+    """Brings the images, and the programs with their libraries, into the page cache."""
+    for path in workload.images.iterdir():
+        path.read_bytes()
+    for system in SYSTEMS:
+        run(system, workload, workload.first_images)
+
+
+def measure(system, workload):
+    """Returns one round's metrics. The start costs the same in both runs, so it cancels out."""
+    short = run(system, workload, workload.first_images)
+    full = run(system, workload, workload.images)
+    rate = (full.images - short.images) / (full.seconds - short.seconds)
+    print(
+        f"  {system:6} {full.seconds:5.1f} s ({short.images} images: {short.seconds:4.1f} s)"
+        f" {rate:7.1f} images/s {full.megabytes:5.0f} MB {full.percent_right:6.2f} % right"
+    )
+    return {"seconds": full.seconds, "rate": rate, "memory": full.megabytes}

@@ -1,0 +1,70 @@
+"""The preprocessing and the inference that Ray Data, Daft and the plain script share."""
+
+import functools
+import os
+
+import numpy
+import onnxruntime
+from PIL import Image
+
+# From ResNet-18's config.json, in pixels.
+CROP = 224
+SHORTER_SIDE = 235
+IMAGENET_MEAN = numpy.float32([0.485, 0.456, 0.406]).reshape(3, 1, 1)
+IMAGENET_STD = numpy.float32([0.229, 0.224, 0.225]).reshape(3, 1, 1)
+# From models/lenet.toml.
+MNIST_MEAN = 0.1307
+MNIST_STD = 0.3081
+
+
+def cores():
+    return len(os.sched_getaffinity(0))
+
+
+def list_files(directory):
+    return [os.path.join(directory, name) for name in sorted(os.listdir(directory))]
+
+
+def load_digits(files):
+    pixels = numpy.stack([numpy.asarray(Image.open(file)) for file in files])
+    return (pixels[:, None].astype(numpy.float32) / 255 - MNIST_MEAN) / MNIST_STD
+
+
+def crop_photograph(file):
+    """Resizes the shorter side and crops the center, in a single step."""
+    image = Image.open(file)
+    image.draft("RGB", (SHORTER_SIDE, SHORTER_SIDE))
+    width, height = (side * SHORTER_SIDE // min(image.size) for side in image.size)
+    left = round((width - CROP) / 2)
+    top = round((height - CROP) / 2)
+    scales = [image.width / width, image.height / height] * 2
+    box = numpy.multiply([left, top, left + CROP, top + CROP], scales)
+    return image.convert("RGB").resize((CROP, CROP), Image.BICUBIC, tuple(box))
+
+
+def load_photographs(files):
+    pixels = numpy.stack([numpy.asarray(crop_photograph(file)) for file in files])
+    pixels = pixels.transpose(0, 3, 1, 2).astype(numpy.float32, order="C")
+    return (pixels / 255 - IMAGENET_MEAN) / IMAGENET_STD
+
+
+@functools.cache
+def load_session(model):
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    return onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+
+
+def compute_logits(model, files):
+    """Runs one batch of paths or file objects on one thread. A process loads each model once."""
+    session = load_session(model)
+    (image,) = session.get_inputs()
+    load = load_digits if image.shape[1] == 1 else load_photographs
+    return session.run(None, {image.name: load(files)})[0]
+
+
+def classify(model, files):
+    """Returns the columns `label` and `confidence` for one batch."""
+    logits = compute_logits(model, files)
+    exponentials = numpy.exp(logits - logits.max(axis=1, keepdims=True))
+    return {"label": logits.argmax(axis=1), "confidence": 1 / exponentials.sum(axis=1)}

@@ -15,12 +15,13 @@ FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
+BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-network bench-takeover bench-models bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist image libtorch data data-flowers samples resnet50-weights models default-labels \
 	test cluster-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
-	bench bench-models bench-jobs bench-peers bench-sdfs bench-network bench-scale bench-takeover bench-membership
+	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -110,33 +111,40 @@ train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist
 train-resnet50: build data-flowers resnet50-weights ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
 	@models/train-resnet50.sh $(BIN)
 
-bench: bench-models bench-jobs bench-peers bench-sdfs bench-network bench-scale bench-takeover bench-membership ## runs all benchmarks
+# `ip`, `tc`, `nft` and `mkfs` are there.
+bench-network bench-scale bench-takeover bench-membership: export PATH := $(PATH):/usr/sbin:/sbin
 
-bench-models: libtorch models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); MODEL=lenet
-	@tests/bench/resnet18.sh
+bench: ## runs all benchmarks, also after one has failed, and then bench-report (takes hours; needs root)
+	@$(MAKE) --keep-going $(BENCHMARKS); status=$$?; $(MAKE) bench-report && exit $$status
+
+bench-report: ## writes tests/bench/README.md, the charts and the README's figures from tests/bench/figures.json
+	@$(or $(PYTHON),python3) -B tests/bench/report/generate.py
+
+bench-models: libtorch models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); PARTS= (lenet resnet50 resnet18), MODEL=FILE.onnx, BATCHES=, THREADS=
+	-@tests/bench/resnet18.sh
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
-	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
+	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (large many photographs zero-shot held-out cold-cache warm-cache large-cache page lenet resnet50), NODES=, BATCHES=, ROUNDS=
-	@tests/bench/resnet18.sh
+bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache page large many), NODES=, BATCHES=, ROUNDS=
+	-@tests/bench/resnet18.sh
 	-@$(MAKE) --silent data/scenes data/held-out
-	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
+	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@tests/bench/peers/run.sh $(PARTS)
 
-bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1
-	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs -- $(PARTS)
+bench-sdfs: build data ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1
+	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs
 
-bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen), ROUNDS= (needs root and tc)
-	@tests/bench/resnet18.sh
+bench-network: build models data ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen partition slow-link), ROUNDS= (needs root and tc)
+	-@tests/bench/resnet18.sh
 	@$(CARGO) run --quiet $(FLAGS) --example bench-network
 
-bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera in-place bucket busy locality traffic), SLOWDOWN= (needs root, tc, cc and minio)
-	@$(CARGO) run --quiet $(FLAGS) --example bench-scale
+bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera in-place bucket busy locality traffic), SLOWDOWN= (needs root, tc and cc)
+	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-scale
 
-bench-takeover: build models data ## time to recover after the coordinator of seven nodes fails while jobs run; ROUNDS=, KINDS=
+bench-takeover: build models data ## time to recover after one of seven nodes fails while jobs run; PARTS= (killed stopped worker-killed worker-stopped cut), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-takeover
 
-bench-membership: build ## failure detection time with ten nodes; ROUNDS=
+bench-membership: build ## failure detection time, false removals and idle traffic; PARTS= (killed stopped cut loss traffic), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-membership

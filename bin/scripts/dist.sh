@@ -40,7 +40,7 @@ mkdir -p "$root"/{bin/deploy,completions,docs,lib,models,licences}
 cp -r bin/deploy/{install,start,uninstall,common.sh,services} LICENSE "$root"
 # The guides' images move to `docs`, because `data` is reserved: `start` has the node create it as
 # its private data directory, and `install` replaces it with a link.
-cp data/docs/*.png "$root/docs"
+cp data/docs/*.{png,svg} "$root/docs"
 for guide in README.md bin/README.md bin/deploy/README.md; do
     sed 's|data/docs/|docs/|g' "$guide" >"$root/$guide"
 done

@@ -36,6 +36,11 @@ check_scripts() {
         xargs "$tools/bin/shellcheck" --external-sources --source-path=SCRIPTDIR
 }
 
+check_report() {
+    "$PYTHON" -B -m doctest tests/bench/report/placeholders.py
+    "$PYTHON" -B tests/bench/report/generate.py --check
+}
+
 check_dependencies() {
     local report
     if ! "$CARGO" deny --version >/dev/null 2>&1; then
@@ -60,6 +65,7 @@ check_dependencies() {
 }
 
 "$PYTHON" -B bin/scripts/check_vocabulary.py
+check_report
 check_scripts
 check_browser_code
 check_rust

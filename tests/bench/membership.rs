@@ -1,45 +1,58 @@
 //! `make bench-membership`: failure detection time (guarantee P1) on real processes, measured until
 //! all other members know of the failure.
 //!
-//! One node, or three neighbours on the ring, are killed or stopped, or their links are cut between
-//! network namespaces. `ROUNDS` (default 20) is the number of failures of each kind.
+//! One node, or three neighbours on the ring, are `killed` or `stopped`, or their links are `cut`
+//! between network namespaces. `ROUNDS` (default 12) is the number of failures of each kind.
+//! `PARTS` selects from these three, `loss` (guarantee P2) and `traffic`.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::Path;
+use std::process::ExitCode;
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
 use dlc_protocol::client::{NodeRequest, Reply};
 use dlc_protocol::types::{Rng, ring_position};
-use test_support::measurements::{env_number, median, verdict};
-use test_support::namespaces::run_in_hub;
+use test_support::measurements::{env_number, record, record_spread};
+use test_support::namespaces::{is_in_hub, run_in_hub, set_filter};
+use test_support::parts::run_parts;
 use test_support::{Cluster, Failure, namespaces};
 
-/// The argument that marks the re-execution of this program inside the hub's network namespace.
-const INSIDE: &str = "membership-inside-the-hub";
 const NODES: usize = 10;
+/// The size of the cluster for `loss` and `traffic`.
+const FEW_NODES: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn main() {
-    let dir = tempfile::tempdir().expect("create a temporary directory");
-    if std::env::args().nth(1).as_deref() == Some(INSIDE) {
-        return measure(&mut namespaces::cluster(dir.path(), NODES), Failure::LinkDown, 5.0);
+fn main() -> ExitCode {
+    if is_in_hub() {
+        return run_parts(&[
+            ("cut", |dir| measure(&mut namespaces::cluster(dir, NODES), "cut", Failure::LinkDown)),
+            ("loss", measure_false_removals),
+        ]);
     }
-    println!("Failure detection time with {NODES} members (seconds)        p50    max   target");
-    let mut cluster = Cluster::without_models(dir.path());
-    cluster.start_nodes(NODES);
-    measure(&mut cluster, Failure::Killed, 1.0);
-    measure(&mut cluster, Failure::Stopped, 5.0);
-    drop(cluster);
-    run_in_hub("A cut link", INSIDE, NODES);
+    run_parts(&[
+        ("killed", |dir| measure(&mut start_cluster(dir, NODES), "killed", Failure::Killed)),
+        ("stopped", |dir| measure(&mut start_cluster(dir, NODES), "stopped", Failure::Stopped)),
+        ("cut", |_| run_in_hub("A cut link", "cut", NODES)),
+        ("loss", |_| run_in_hub("Packet loss", "loss", FEW_NODES)),
+        ("traffic", measure_idle_traffic),
+    ])
 }
 
-fn measure(cluster: &mut Cluster, failure: Failure, limit: f64) {
+fn start_cluster(dir: &Path, nodes: usize) -> Cluster {
+    let mut cluster = Cluster::without_models(dir);
+    cluster.start_nodes(nodes);
+    cluster
+}
+
+fn measure(cluster: &mut Cluster, name: &str, failure: Failure) {
     let mut ring: Vec<String> = cluster.nodes.keys().cloned().collect();
     ring.sort_by_key(|name| ring_position(name));
     let mut rng = Rng::new(4);
-    for count in [1, 3] {
+    for (count, label) in [(1, "one"), (3, "three")] {
         let mut round = |_| {
             ring.rotate_left(rng.below(NODES as u64) as usize);
             // Nodes ping once per second, so fail at a random phase of that period.
@@ -50,14 +63,8 @@ fn measure(cluster: &mut Cluster, failure: Failure, limit: f64) {
             cluster.wait_for_members(NODES);
             seconds
         };
-        let times: Vec<f64> = (0..env_number("ROUNDS", 20)).map(&mut round).collect();
-        let max = times.iter().copied().fold(0.0, f64::max);
-        println!(
-            "{:<52} {:>6.2} {max:>6.2}   max {limit}: {}",
-            format!("{failure:?}, {count} at once"),
-            median(times),
-            verdict(max <= limit)
-        );
+        let times: Vec<f64> = (0..env_number("ROUNDS", 12)).map(&mut round).collect();
+        record_spread(&format!("membership.{name}.{label}"), &times, "s");
     }
 }
 
@@ -96,6 +103,49 @@ fn time_detection(
         let last = detected_at.max().expect("another node");
         last.duration_since(failed).as_secs_f64()
     })
+}
+
+/// Records the share of members that some node removes while every link drops packets.
+fn measure_false_removals(dir: &Path) {
+    let cluster = namespaces::cluster(dir, FEW_NODES);
+    let connect = |node: &test_support::Process| Client::new(node.addr, test_support::keyring());
+    let mut clients: Vec<Client> = cluster.nodes.values().map(connect).collect();
+    let duration = Duration::from_secs(env_number("DURATION", 60));
+    for percent in [3, 30] {
+        let rule = format!("numgen random mod 100 < {percent} drop");
+        (1..=FEW_NODES).for_each(|node| set_filter(node, &rule).expect("a valid rule"));
+        let mut removed = BTreeSet::new();
+        let started = Instant::now();
+        while started.elapsed() < duration {
+            for seen in clients.iter_mut().map(members) {
+                removed.extend(cluster.nodes.keys().filter(|name| !seen.contains(name)));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let share = 100.0 * removed.len() as f64 / FEW_NODES as f64;
+        record(&format!("membership.false-removals.loss-{percent}"), share, "%");
+    }
+}
+
+/// Records the payload that a member of an idle cluster sends, on average.
+fn measure_idle_traffic(dir: &Path) {
+    const COUNTERS: [&str; 2] = ["datagram_bytes_sent", "raft_bytes_sent"];
+    let cluster = start_cluster(dir, FEW_NODES);
+    let read = || {
+        let stats = Vec::from_iter(cluster.nodes.keys().map(|it| cluster.json(it, &["stats"])));
+        COUNTERS
+            .map(|name| stats.iter().map(|it| it[name].as_f64().expect("a number")).sum::<f64>())
+    };
+    // The gossip about the joins must die down first.
+    std::thread::sleep(Duration::from_secs(10));
+    let started = Instant::now();
+    let before = read();
+    std::thread::sleep(Duration::from_secs(env_number("DURATION", 30)));
+    let seconds = started.elapsed().as_secs_f64();
+    for ((name, before), after) in ["detector", "raft"].iter().zip(before).zip(read()) {
+        let rate = (after - before) / seconds / FEW_NODES as f64;
+        record(&format!("membership.traffic.{name}"), rate, "bytes/s");
+    }
 }
 
 fn members(client: &mut Client) -> Vec<String> {

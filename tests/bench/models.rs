@@ -2,10 +2,12 @@
 //! Runtime and OpenVINO as a script would use them: in one single-threaded Python process per core.
 //!
 //! All runners use the same weights. Their runs are interleaved, so that noise affects them
-//! equally, and the median round is reported. `MODEL` may also be an ONNX file.
+//! equally, and the median round is reported. `PARTS` selects from `lenet`, `resnet50` and
+//! `resnet18`, and `BATCHES` and `THREADS` set the sizes. `MODEL` names an ONNX file to measure
+//! instead.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -13,7 +15,8 @@ use dlc_inference::{ModelLoader, torch};
 use dlc_model::backend::{Backend, ModelOutput};
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
-use test_support::measurements::{env_number, env_numbers, median};
+use test_support::measurements::{env_number, env_numbers, mark_as_trial, median, record};
+use test_support::parts::run_parts;
 use test_support::{Process, models, root};
 
 /// Pause before each run, because the other runners' thread pools spin for a while after their last
@@ -107,35 +110,35 @@ fn runners(
     Ok(runners)
 }
 
-fn main() -> Result<()> {
+fn main() -> ExitCode {
     // Start up as `node` does.
     dlc_inference::sandboxed::run_if_sandboxed();
     torch::reexec_with_library_env().ok();
-    let only = std::env::args().nth(1);
-    if let Some(file) = only.as_ref().filter(|only| only.ends_with(".onnx")) {
-        return measure_onnx(Path::new(file));
+    if let Some(file) = std::env::var_os("MODEL").filter(|file| !file.is_empty()) {
+        mark_as_trial();
+        measure_onnx("file", Path::new(&file));
+        return ExitCode::SUCCESS;
     }
-    let models = models::directory();
-    for (model, counts, seconds) in [
-        ("lenet", [1, 2, 4, 8, 16, 64, 256].as_slice(), 0.1),
-        ("imagenet", [1, 2, 4, 8, 16].as_slice(), 0.5),
-    ] {
-        if only.as_ref().is_some_and(|only| only != model) {
-            continue;
-        }
-        let manifest = Manifest::read(&models.join(format!("{model}.toml")))?;
-        measure(&manifest, &models.join(&manifest.weights), counts, seconds)?;
-    }
-    if only.is_none_or(|only| only == "resnet18")
-        && let Some(file) = models::resnet18_onnx()
-    {
-        measure_onnx(&file)?;
-    }
-    Ok(())
+    run_parts(&[
+        ("lenet", |_| measure_built_in("lenet", "lenet.toml", 0.1)),
+        ("resnet50", |_| measure_built_in("resnet50", "imagenet.toml", 0.5)),
+        ("resnet18", |_| {
+            if let Some(file) = models::resnet18_onnx() {
+                measure_onnx("resnet18", &file);
+            }
+        }),
+    ])
 }
 
-fn measure_onnx(file: &Path) -> Result<()> {
-    measure(&manifest_for(file)?, file, &[1, 2, 4, 8, 16], 0.3)
+fn measure_built_in(name: &str, manifest: &str, seconds: f64) {
+    let models = models::directory();
+    let manifest = Manifest::read(&models.join(manifest)).expect("a valid manifest");
+    measure(name, &manifest, &models.join(&manifest.weights), seconds).expect("the model runs");
+}
+
+fn measure_onnx(name: &str, file: &Path) {
+    let manifest = manifest_for(file).expect("an ONNX classifier");
+    measure(name, &manifest, file, 0.3).expect("the model runs");
 }
 
 /// Builds a manifest without labels for an ONNX file.
@@ -150,31 +153,26 @@ fn manifest_for(file: &Path) -> Result<Manifest> {
     Ok(Manifest::parse(text.as_bytes(), "user.toml")?)
 }
 
-/// Prints a table for one thread and one for two.
-fn measure(manifest: &Manifest, weights: &Path, counts: &[usize], seconds: f64) -> Result<()> {
+/// Records the time of each runner at each batch size, on all cores.
+fn measure(model: &str, manifest: &Manifest, weights: &Path, seconds: f64) -> Result<()> {
     let python = std::env::var_os("PEERS_PYTHON").filter(|path| !path.is_empty());
     let python = python.map(PathBuf::from);
-    for threads in [1, 2] {
-        let pool = rayon::ThreadPoolBuilder::new().num_threads(threads);
-        pool.build()?.install(|| {
-            let mut runners = runners(manifest, weights, python.as_deref(), threads)?;
-            let model = &manifest.name;
-            let size = manifest.input.height;
-            println!("\n{model}, {size} x {size}, threads: {threads}");
-            println!("milliseconds per image (and the ratio to ours)");
-            let names = runners.iter().map(|(name, _)| format!("{name:>18}"));
-            println!("batch{}", names.collect::<String>());
-            for count in env_numbers("BATCHES", counts) {
-                println!("{count:>5}{}", row(&mut runners, count, seconds)?);
+    let threads = env_number("THREADS", std::thread::available_parallelism()?.get());
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).build()?;
+    pool.install(|| {
+        let mut runners = runners(manifest, weights, python.as_deref(), threads)?;
+        for count in env_numbers("BATCHES", &[1, 8]) {
+            let times = median_times(&mut runners, count, seconds)?;
+            for ((runner, _), time) in runners.iter().zip(times) {
+                record(&format!("models.{model}.batch-{count}.{runner}"), time, "ms");
             }
-            Ok::<(), anyhow::Error>(())
-        })?;
-    }
-    Ok(())
+        }
+        Ok(())
+    })
 }
 
-/// Returns the table row with each runner's time at a batch size of `count`.
-fn row(runners: &mut [(&str, Runner)], count: usize, seconds: f64) -> Result<String> {
+/// Returns each runner's milliseconds per image at a batch size of `count`.
+fn median_times(runners: &mut [(&str, Runner)], count: usize, seconds: f64) -> Result<Vec<f64>> {
     let mut times = vec![Vec::new(); runners.len()];
     for _ in 0..env_number("ROUNDS", 7) {
         for ((_, run), times) in runners.iter_mut().zip(&mut times) {
@@ -182,8 +180,5 @@ fn row(runners: &mut [(&str, Runner)], count: usize, seconds: f64) -> Result<Str
             times.push(run(count, seconds)?);
         }
     }
-    let medians: Vec<f64> = times.into_iter().map(median).collect();
-    let cells = medians.iter();
-    let cells = cells.map(|time| format!("{time:>11.4} ({:.2})", time / medians[0]));
-    Ok(cells.collect())
+    Ok(times.into_iter().map(median).collect())
 }

@@ -1,7 +1,7 @@
 //! `make bench-takeover`: failover time of ten jobs on seven real nodes after the coordinator or a
 //! worker fails.
 //!
-//! `ROUNDS` (default 20) is the number of failures of each kind. `KINDS` selects from `killed`,
+//! `ROUNDS` (default 12) is the number of failures of each kind. `PARTS` selects from `killed`,
 //! `stopped`, `worker-killed`, `worker-stopped` and `cut`. Links are cut between network
 //! namespaces.
 //!
@@ -11,6 +11,8 @@
 //! - when throughput has recovered: the start of the first second in which the survivors reach 95 %
 //!   of their steady-state rate, which is measured from four to eight seconds after the failure.
 
+use std::path::Path;
+use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -18,12 +20,11 @@ use std::time::{Duration, Instant};
 use dlc_client::Client;
 use dlc_protocol::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::{env_number, median, verdict};
-use test_support::namespaces::run_in_hub;
+use test_support::measurements::{env_number, record_spread};
+use test_support::namespaces::{is_in_hub, run_in_hub};
+use test_support::parts::run_parts;
 use test_support::{Cluster, Failure, namespaces, wait_until};
 
-/// The argument that marks the re-execution of this program inside the hub's network namespace.
-const INSIDE: &str = "takeover-inside-the-hub";
 const NODES: usize = 7;
 /// The whole training set.
 const INPUTS: usize = 60_000;
@@ -34,91 +35,65 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// Jobs are stuck if they finish no query within this time.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A kind of failure.
-struct Scenario {
-    /// Its name in the `KINDS` environment variable.
-    name: &'static str,
-    failure: Failure,
-    /// Whether a worker fails instead of the coordinator.
-    targets_worker: bool,
-    /// The upper limit for both measurements, in seconds.
-    limit: f64,
+/// The node that fails.
+#[derive(Clone, Copy)]
+enum Victim {
+    Coordinator,
+    Worker,
 }
-
-const fn kind(name: &'static str, failure: Failure, targets_worker: bool, limit: f64) -> Scenario {
-    Scenario { name, failure, targets_worker, limit }
-}
-
-const KINDS: [Scenario; 4] = [
-    kind("killed", Failure::Killed, false, 1.5),
-    kind("stopped", Failure::Stopped, false, 4.0),
-    kind("worker-killed", Failure::Killed, true, 1.5),
-    kind("worker-stopped", Failure::Stopped, true, 3.5),
-];
-const CUT: Scenario = kind("cut", Failure::LinkDown, false, 4.0);
 
 /// The count of finished queries at a time.
 type Sample = (Instant, u64);
 
-fn main() {
-    let dir = tempfile::tempdir().expect("create a temporary directory");
-    let dir = dir.path();
+fn main() -> ExitCode {
+    use Victim::{Coordinator, Worker};
+    if is_in_hub() {
+        return run_parts(&[("cut", |dir| run(dir, "cut", Coordinator, Failure::LinkDown))]);
+    }
+    run_parts(&[
+        ("killed", |dir| run(dir, "killed", Coordinator, Failure::Killed)),
+        ("stopped", |dir| run(dir, "stopped", Coordinator, Failure::Stopped)),
+        ("worker-killed", |dir| run(dir, "worker-killed", Worker, Failure::Killed)),
+        ("worker-stopped", |dir| run(dir, "worker-stopped", Worker, Failure::Stopped)),
+        ("cut", |_| run_in_hub("A cut link", "cut", NODES)),
+    ])
+}
+
+fn run(dir: &Path, name: &str, victim: Victim, failure: Failure) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
         return;
     }
-    if std::env::args().nth(1).as_deref() == Some(INSIDE) {
-        return run(namespaces::cluster(dir, NODES), &[&CUT]);
-    }
-    let selected = std::env::var("KINDS").unwrap_or_default();
-    let is_selected =
-        |kind: &&Scenario| selected.is_empty() || selected.split(',').any(|it| it == kind.name);
-    println!(
-        "One of {NODES} real nodes fails while ten jobs run: the coordinator or a worker (seconds)"
-    );
-    println!("                                    p50    max   target");
-    let kinds: Vec<&Scenario> = KINDS.iter().filter(is_selected).collect();
-    if !kinds.is_empty() {
-        run(Cluster::with_nodes(dir, NODES), &kinds);
-    }
-    if is_selected(&&CUT) {
-        run_in_hub("A cut link", INSIDE, NODES);
-    }
-}
-
-fn run(mut cluster: Cluster, kinds: &[&Scenario]) {
-    let rounds: usize = env_number("ROUNDS", 20);
+    let mut cluster = match failure {
+        Failure::LinkDown => namespaces::cluster(dir, NODES),
+        _ => Cluster::with_nodes(dir, NODES),
+    };
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", &INPUTS.to_string()]);
     let mut jobs = 0;
-    for kind in kinds {
-        let mut results = Vec::new();
-        let Scenario { name: what, limit, .. } = kind;
-        for number in 1..=rounds {
-            let [count, rate] = round(&mut cluster, kind, &mut jobs);
-            eprintln!("{what}, round {number}: count rises {count:.2}, rate recovers {rate:.2}");
-            results.push([count, rate]);
-        }
-        for (index, name) in ["count rises", "rate recovers"].iter().enumerate() {
-            let times: Vec<f64> = results.iter().map(|result| result[index]).collect();
-            let max = times.iter().copied().fold(0.0, f64::max);
-            println!(
-                "{what}: {name:<16} {:>6.2} {max:>6.2}   max {limit}: {} ({rounds} rounds)",
-                median(times),
-                verdict(max <= *limit)
-            );
-        }
+    let mut resumed = Vec::new();
+    let mut recovered = Vec::new();
+    for number in 1..=env_number("ROUNDS", 12) {
+        let [count, rate] = round(&mut cluster, victim, failure, &mut jobs);
+        eprintln!("round {number}: count rises {count:.2}, rate recovers {rate:.2}");
+        resumed.push(count);
+        recovered.push(rate);
     }
     check_results(&cluster, jobs);
+    record_spread(&format!("takeover.{name}.resumed"), &resumed, "s");
+    record_spread(&format!("takeover.{name}.recovered"), &recovered, "s");
 }
 
 /// Injects one failure and repairs it. Returns when the count rose and when the rate recovered.
-fn round(cluster: &mut Cluster, kind: &Scenario, jobs: &mut u64) -> [f64; 2] {
+fn round(cluster: &mut Cluster, victim: Victim, failure: Failure, jobs: &mut u64) -> [f64; 2] {
     let names: Vec<String> = cluster.nodes.keys().cloned().collect();
     keep_jobs_running(cluster, &names[0], jobs);
     let leader = cluster.coordinator(&names[0]).expect("a coordinator");
     let others: Vec<&String> = names.iter().filter(|name| **name != leader).collect();
     let observer = others[0].clone();
-    let victim = if kind.targets_worker { others[others.len() - 1].clone() } else { leader };
+    let victim = match victim {
+        Victim::Worker => others[others.len() - 1].clone(),
+        Victim::Coordinator => leader.clone(),
+    };
     let addr = cluster.nodes[&observer].addr;
     let samples = Mutex::new(Vec::new());
     let stop = AtomicBool::new(false);
@@ -126,12 +101,12 @@ fn round(cluster: &mut Cluster, kind: &Scenario, jobs: &mut u64) -> [f64; 2] {
         scope.spawn(|| sample(Client::new(addr, test_support::keyring()), &samples, &stop));
         std::thread::sleep(Duration::from_secs(2));
         let failed = Instant::now();
-        cluster.fail(&victim, kind.failure);
+        cluster.fail(&victim, failure);
         std::thread::sleep(Duration::from_secs(9));
         stop.store(true, Ordering::Relaxed);
         failed
     });
-    cluster.recover(&victim, kind.failure);
+    cluster.recover(&victim, failure);
     cluster.wait_for_members(NODES);
     // Let the restored node load the model and become a standby.
     std::thread::sleep(Duration::from_secs(2));

@@ -23,19 +23,24 @@ pub struct Attackers {
 impl Attackers {
     /// Attacks `targets` with `connections` slow connections and datagrams at full speed.
     pub fn attack(targets: &[SocketAddr], connections: usize) -> Attackers {
+        let mut attackers = Attackers::besiege(targets, connections);
+        let targets = targets.to_vec();
+        let stop_flag = attackers.is_stopped.clone();
+        let sent = attackers.sent.clone();
+        let flood = std::thread::spawn(move || flood_datagrams(&targets, &stop_flag, &sent));
+        attackers.threads.push(flood);
+        attackers
+    }
+
+    /// Like [`Attackers::attack`], without the datagrams.
+    pub fn besiege(targets: &[SocketAddr], connections: usize) -> Attackers {
         raise_descriptor_limit();
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let sent = Arc::default();
         let targets = targets.to_vec();
         let stop_flag = is_stopped.clone();
-        let slow = std::thread::spawn({
-            let targets = targets.clone();
-            let stop_flag = stop_flag.clone();
-            move || hold_slow_connections(&targets, connections, &stop_flag)
-        });
-        let counted = Arc::clone(&sent);
-        let flood = std::thread::spawn(move || flood_datagrams(&targets, &stop_flag, &counted));
-        Attackers { is_stopped, sent, threads: vec![slow, flood] }
+        let slow =
+            std::thread::spawn(move || hold_slow_connections(&targets, connections, &stop_flag));
+        Attackers { is_stopped, sent: Arc::default(), threads: vec![slow] }
     }
 
     /// Returns the number of datagrams sent so far.

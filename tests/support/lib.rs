@@ -13,6 +13,7 @@ pub mod models;
 pub mod namespaces;
 mod numbered_files;
 pub mod onnx;
+pub mod parts;
 mod photographs;
 mod process;
 pub mod synthetic_flowers;

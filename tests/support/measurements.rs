@@ -1,24 +1,116 @@
-//! Benchmark helpers: parameters from the environment, statistics and memory usage.
+//! Benchmark helpers: the data file of the report, parameters from the environment, statistics and
+//! memory usage.
 
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::process::Command;
 use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Parses the environment variable `name`, or returns `default` if it is unset or empty.
+use serde_json::Value;
+
+use crate::root;
+
+/// Whether a parameter differs from the defaults that the report describes.
+static IS_TRIAL: AtomicBool = AtomicBool::new(false);
+
+/// Prints a figure, and stores it under `id` in `tests/bench/figures.json`, or in the file that
+/// `FIGURES` names. Its description and its target are in `tests/bench/report/template.md`.
+///
+/// A trial, in which a parameter such as `ROUNDS` is set, is stored only if `FIGURES` is set too.
+///
+/// # Panics
+///
+/// Panics if `value` is not finite, or the file cannot be updated.
+pub fn record(id: &str, value: f64, unit: &str) {
+    assert!(value.is_finite(), "{id} is {value}");
+    let value: f64 = format!("{value:.4e}").parse().expect("a number");
+    let path = match env_text("FIGURES") {
+        Some(path) => PathBuf::from(path),
+        None if IS_TRIAL.load(Ordering::Relaxed) => {
+            return println!("{id:<48} {value} {unit} (a trial, not stored)");
+        }
+        None => root().join("tests/bench/figures.json"),
+    };
+    println!("{id:<48} {value} {unit}");
+    let mut entries: BTreeMap<String, BTreeMap<String, Value>> = match std::fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => BTreeMap::new(),
+        bytes => serde_json::from_slice(&bytes.expect("read the data file")).expect("valid JSON"),
+    };
+    let entry = [
+        ("value", Value::from(value)),
+        ("unit", unit.into()),
+        ("commit", commit().into()),
+        ("machine", machine().into()),
+        ("date", jiff::Timestamp::now().strftime("%F").to_string().into()),
+    ];
+    entries.insert(id.into(), entry.map(|(key, value)| (key.into(), value)).into());
+    let text = serde_json::to_string_pretty(&entries).expect("serializable");
+    std::fs::write(&path, text + "\n").expect("write the data file");
+}
+
+/// Records the median and the maximum of `values` as `ID.median` and `ID.max`.
+pub fn record_spread(id: &str, values: &[f64], unit: &str) {
+    record(&format!("{id}.median"), median(values.to_vec()), unit);
+    record(&format!("{id}.max"), max(values), unit);
+}
+
+/// Keeps the figures that this process records from now on out of the report.
+pub fn mark_as_trial() {
+    IS_TRIAL.store(true, Ordering::Relaxed);
+}
+
+/// Returns the checked-out commit, with `-dirty` if Rust sources differ from it.
+fn commit() -> String {
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git").current_dir(root()).args(arguments).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_string())
+    };
+    let Some(commit) = git(&["rev-parse", "--short=7", "HEAD"]) else {
+        return "unknown".into();
+    };
+    let is_clean = git(&["diff", "--quiet", "HEAD", "--", "*.rs", "Cargo.lock"]).is_some();
+    if is_clean { commit } else { commit + "-dirty" }
+}
+
+/// Describes the processor, as in "AMD EPYC, 2 cores, AVX2".
+fn machine() -> String {
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").expect("read /proc/cpuinfo");
+    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+    let model = model.map_or("unknown processor", |(_, model)| model.trim());
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let has_flag = |flag: &str| cpuinfo.split_whitespace().any(|word| word == flag);
+    let extensions = [("avx512f", "AVX-512"), ("avx2", "AVX2")];
+    let widest = extensions.iter().find(|(flag, _)| has_flag(flag));
+    format!("{model}, {cores} cores, {}", widest.map_or("no AVX2", |(_, name)| name))
+}
+
+/// Parses the environment variable `name`, which makes the run a trial, or returns `default` if it
+/// is unset or empty.
 pub fn env_number<T: FromStr>(name: &str, default: T) -> T {
-    let text = std::env::var(name).ok().filter(|text| !text.is_empty());
-    text.map_or(default, |text| parse(name, &text))
+    env_parameter(name).map_or(default, |text| parse(name, &text))
 }
 
 /// Like [`env_number`], for a comma-separated list.
 pub fn env_numbers(name: &str, default: &[usize]) -> Vec<usize> {
-    let text = std::env::var(name).ok().filter(|text| !text.is_empty());
+    let text = env_parameter(name);
     text.map_or(default.to_vec(), |text| text.split(',').map(|word| parse(name, word)).collect())
+}
+
+fn env_parameter(name: &str) -> Option<String> {
+    env_text(name).inspect(|_| mark_as_trial())
+}
+
+fn env_text(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
 fn parse<T: FromStr>(name: &str, text: &str) -> T {
     text.parse().unwrap_or_else(|_| panic!("{name}: {text:?} is not a number"))
 }
 
-/// Returns the word that reports whether a benchmark met its target.
+/// Returns the word that reports whether a target that is not in the report was met.
 pub fn verdict(is_met: bool) -> &'static str {
     if is_met { "met" } else { "MISSED" }
 }
@@ -27,6 +119,11 @@ pub fn verdict(is_met: bool) -> &'static str {
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
+}
+
+/// Returns the largest of `values`, or minus infinity if there is none.
+pub fn max(values: &[f64]) -> f64 {
+    values.iter().copied().fold(f64::NEG_INFINITY, f64::max)
 }
 
 /// Returns a field such as `VmRSS` from `/proc/PROCESS/status`, in KiB.

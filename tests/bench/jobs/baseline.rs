@@ -13,7 +13,7 @@ use dlc_model::preprocess::preprocess_image;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use test_support::models;
 
-use crate::Workload;
+use crate::throughput::Workload;
 
 pub struct Baseline {
     manifest: Manifest,

@@ -11,7 +11,7 @@ use dlc_client::registry::{self, DEFAULT_MODEL, EMBEDDING_DIM};
 use dlc_model::postprocess::{normalize, quantize_embedding};
 use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::{Digest, Rng};
-use test_support::measurements::{median, verdict};
+use test_support::measurements::{max, median, record};
 use test_support::{Cluster, dlc_command, sample_images};
 
 use crate::zero_shot::{classify, run_standalone, seconds};
@@ -20,43 +20,39 @@ const LARGE_CACHE_IMAGES: u32 = 1_000_000;
 /// Seeding commits after this many images.
 const COMMIT_IMAGES: u32 = 20_000;
 const ROUNDS: usize = 9;
+/// The queries over cached images. `ROUND` stands for a new prompt.
+const COMMANDS: [&[&str]; 3] =
+    [&["classify"], &["classify", "--labels", "ROUND, tulip"], &["find", "ROUND"]];
 
-/// Measures the latency of commands over images whose embeddings are cached.
+/// Measures the latency of the slowest command over images whose embeddings are cached.
 pub fn time_warm_cache(dir: &Path) {
     let cluster = Cluster::with_nodes(&dir.join("second"), 1);
     let cache = cluster.dir.join("cache");
     if classify(&cluster, &["--labels", "rose"], &sample_images(1)).is_empty() {
         return;
     }
-    for (count, limits) in [(10_000, [1.0, 4.0]), (100_000, [1.5, 5.0])] {
+    for count in [10_000, 100_000] {
         let image_dir = cluster.dir.join(count.to_string());
         seed_cache(&cluster, &image_dir, count);
         // Files get a fingerprint once they are two seconds old. Later runs need not read them.
         std::thread::sleep(Duration::from_secs(2));
         classify(&cluster, &[], std::slice::from_ref(&image_dir));
-        for command in
-            [&["classify"][..], &["classify", "--labels", "ROUND, tulip"], &["find", "ROUND"]]
-        {
-            let time_command = |round: usize, is_running: bool| {
-                // Use a new prompt each time, so that its embedding is not cached.
-                let prompt = format!("rose {count} {round} {is_running} {}", command.len());
-                let args: Vec<String> =
-                    command.iter().map(|it| it.replace("ROUND", &prompt)).collect();
-                let args: Vec<&str> = args.iter().map(String::as_str).collect();
-                let path = image_dir.display().to_string();
-                seconds(|| match is_running {
-                    true => drop(cluster.ok("n1", &[&args[..], &[&path]].concat())),
-                    false => run_standalone(&cache, &args, &image_dir),
-                })
-            };
-            let times = [true, false].map(|is_running| {
-                median((0..5).map(|round| time_command(round, is_running)).collect())
+        let time_command = |command: &[&str], round: usize, is_running: bool| {
+            // Use a new prompt each time, so that its embedding is not cached.
+            let prompt = format!("rose {count} {round} {is_running} {}", command.len());
+            let args: Vec<String> = command.iter().map(|it| it.replace("ROUND", &prompt)).collect();
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            let path = image_dir.display().to_string();
+            seconds(|| match is_running {
+                true => drop(cluster.ok("n1", &[&args[..], &[&path]].concat())),
+                false => run_standalone(&cache, &args, &image_dir),
+            })
+        };
+        for (node, is_running) in [("running", true), ("temporary", false)] {
+            let times = COMMANDS.map(|command| {
+                median((0..5).map(|round| time_command(command, round, is_running)).collect())
             });
-            let is_met = verdict(times[0] < limits[0] && times[1] < limits[1]);
-            println!(
-                "{count} cached, {command:?}: {:.2} s, {:.2} s without a running node {is_met}",
-                times[0], times[1]
-            );
+            record(&format!("jobs.warm-cache.{count}.{node}"), max(&times), "s");
         }
     }
 }
@@ -95,15 +91,10 @@ pub fn time_large_cache(dir: &Path) {
     let time = |mut command: Command| seconds(|| assert!(command.status().expect("run").success()));
     let rounds = (0..ROUNDS).map(|_| (time(command("cache")), time(command("empty"))));
     let (large, empty): (Vec<f64>, Vec<f64>) = rounds.unzip();
-    let slowest_empty = empty.iter().copied().fold(0.0, f64::max);
-    let large = median(large);
-    println!(
-        "one photograph: {large:.3} s; empty cache: {:.3} s, at most {slowest_empty:.3} s {}",
-        median(empty),
-        verdict(large <= slowest_empty)
-    );
+    record("jobs.large-cache.seconds", median(large), "s");
+    record("jobs.large-cache.slowest-empty", max(&empty), "s");
     let megabytes = peak_memory_kib(command("cache")) * 1024 / 1_000_000;
-    println!("peak memory of `dlc`: {megabytes} MB {}", verdict(megabytes <= 100));
+    record("jobs.large-cache.memory", megabytes as f64, "MB");
 }
 
 /// Runs `command`, and samples its high-water mark every millisecond. `getrusage` would count the

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use test_support::measurements::verdict;
+use test_support::measurements::{record, verdict};
 use test_support::{Cluster, flowers_dir, root};
 
 use crate::zero_shot::{classify, copy_files, files_in};
@@ -148,6 +148,8 @@ fn measure_broad_labels(cluster: &Cluster, all: &[Photograph]) {
     let predicted = predict(cluster, &["--labels", &labels], &photographs);
     let [right, wrong] = print_labels("broad labels", &truth, &predicted);
     println!(" {}", verdict(right.percent() >= 80.0 && wrong.percent() <= 8.0));
+    record("accuracy.held-out.right", right.percent(), "%");
+    record("accuracy.held-out.wrong", wrong.percent(), "%");
     let people = truth.iter().zip(&predicted).filter(|(truth, _)| **truth == "people");
     let people = Ratio::of(people.map(|(truth, label)| truth == label));
     println!("  people: {people} {}", verdict(people.percent() >= 75.0));
@@ -228,6 +230,8 @@ fn measure_keywords(cluster: &Cluster, all: &[Photograph]) {
     let precision = Ratio::of(accepted);
     let is_met = verdict(coverage.percent() >= 60.0 && precision.percent() >= 90.0);
     println!("keywords: coverage {coverage}, precision {precision} {is_met}");
+    record("accuracy.keywords.coverage", coverage.percent(), "%");
+    record("accuracy.keywords.precision", precision.percent(), "%");
 }
 
 fn read_keywords(sidecar: &Path) -> Vec<String> {

@@ -13,7 +13,7 @@ use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
 use image::{Rgb, RgbImage};
 use test_support::Cluster;
-use test_support::measurements::{env_number, memory_kib, verdict};
+use test_support::measurements::{env_number, memory_kib, record};
 use test_support::onnx::{columns, file, graph, node, value};
 
 /// The number of distinct images. Every directory of a job links to all of them.
@@ -22,8 +22,6 @@ const IMAGES: usize = 1_000;
 const SIDE: u32 = 16;
 const BASELINE_INPUTS: usize = 100_000;
 const BATCH: &str = "1000";
-const RATIO_MIN: f64 = 0.8;
-const MEGABYTES_MAX: u64 = 1_000;
 
 /// What a job computes.
 struct Output {
@@ -67,13 +65,12 @@ pub fn measure(dir: &Path) {
         // The first job loads the model.
         let [_, baseline, rate] = [10 * IMAGES, BASELINE_INPUTS, inputs]
             .map(|inputs| run_job(&cluster, output, &link_images(&share, inputs), inputs));
-        let ratio = rate / baseline;
-        let is_met = verdict(ratio >= RATIO_MIN);
-        println!("{ratio:.2} of the rate of {BASELINE_INPUTS} (at least {RATIO_MIN}): {is_met}");
+        let id = format!("jobs.large.{}", output.name);
+        record(&format!("{id}.rate"), rate, "images/s");
+        record(&format!("{id}.baseline"), baseline, "images/s");
         let peak = |node: &test_support::Process| memory_kib(&node.child.id().to_string(), "VmHWM");
         let megabytes = cluster.nodes.values().map(peak).max().unwrap_or(0) * 1_024 / 1_000_000;
-        let is_met = verdict(megabytes <= MEGABYTES_MAX);
-        println!("the largest node has used {megabytes} MB (at most {MEGABYTES_MAX}): {is_met}");
+        record(&format!("{id}.memory"), megabytes as f64, "MB");
     }
     println!("this process has read all rows with {} MB", memory_kib("self", "VmHWM") / 1_000);
 }

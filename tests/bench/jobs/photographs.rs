@@ -6,13 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use test_support::measurements::{env_number, median, verdict};
+use test_support::measurements::{env_number, median, record};
 use test_support::{Cluster, models, root, sample_images, upscale_to_camera_size};
 
 const LARGE_COUNT: usize = 80;
 
 /// Measures the end-to-end time of both sides in alternating runs.
-pub fn measure(dir: &Path, script: &PythonBaseline) {
+pub fn measure(dir: &Path) {
+    let Some(script) = PythonBaseline::find() else {
+        return;
+    };
     let small = sample_images(500);
     if small.is_empty() {
         return println!("photographs: SKIPPED, data/flowers is missing; `make data` fetches it");
@@ -24,11 +27,7 @@ pub fn measure(dir: &Path, script: &PythonBaseline) {
     // Publish the model first, so that no round includes that cost.
     let first = small[0].to_string_lossy();
     cluster.ok("n1", &["classify", "--model", &model.to_string_lossy(), &first]);
-    println!(
-        "photographs: end-to-end seconds of ResNet-18 and of the Python baseline (median ratio; \
-         target: at most 1)"
-    );
-    for (size, count) in [("500 pixels", small.len()), ("12 megapixels", LARGE_COUNT)] {
+    for (size, count) in [("small", small.len()), ("camera", LARGE_COUNT)] {
         let image_dir = cluster.dir.join(size);
         std::fs::create_dir(&image_dir).expect("create the directory");
         let read = |path: &PathBuf| std::fs::read(path).expect("read the file");
@@ -53,8 +52,8 @@ pub fn measure(dir: &Path, script: &PythonBaseline) {
             println!("  {ours:.1} {baseline:.1}");
             ours / baseline
         };
-        let ratio = median((0..env_number("ROUNDS", 5)).map(round).collect());
-        println!("{count} of {size}: {ratio:.2} {}", verdict(ratio <= 1.0));
+        let ratio = median((0..env_number("ROUNDS", 3)).map(round).collect());
+        record(&format!("jobs.photographs.{size}.ratio"), ratio, "");
     }
 }
 

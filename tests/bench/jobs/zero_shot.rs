@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use dlc_protocol::types::Rng;
-use test_support::measurements::{env_number, median, memory_kib, verdict};
+use test_support::measurements::{env_number, max, median, memory_kib, record};
 use test_support::{Browser, Cluster, executable, flowers_dir, root, sample_images};
 
 use crate::cache::seed_cache;
@@ -44,27 +44,23 @@ pub fn measure_accuracy(dir: &Path) {
     let zero_shot = predict(&["--labels", LABELS], usize::MAX);
     let correct = percent(&zero_shot, |(expected, label)| expected == label);
     let wrong = percent(&zero_shot, |(expected, label)| expected != label && label != "not sure");
-    let is_met = verdict(correct >= 92.8);
-    println!("zero-shot, five labels: {correct:.1} % correct, {wrong:.1} % wrong {is_met}");
+    record("accuracy.zero-shot.right", correct, "%");
+    record("accuracy.zero-shot.wrong", wrong, "%");
     let with_default_labels = predict(&[], 100);
     let correct = percent(&with_default_labels, |(expected, label)| expected == label);
     let distinct_labels =
         BTreeSet::from_iter(with_default_labels.iter().map(|(_, label)| label)).len();
-    let is_met = verdict(correct >= 85.0 && distinct_labels <= 25);
-    println!("default labels: {correct:.1} % correct, {distinct_labels} distinct labels {is_met}");
+    record("accuracy.default-labels.right", correct, "%");
+    record("accuracy.default-labels.distinct", distinct_labels as f64, "");
 
     let ten_shot =
         |shift: usize| (0..5).map(move |class| (CLASSES[(class + shift) % 5].1, class, 10));
     let accuracy = evaluate_probe(&cluster, &class_files, &ten_shot(0).collect::<Vec<_>>(), 5);
-    println!("linear probe, ten examples per class: {accuracy:.1} % {}", verdict(accuracy >= 97.0));
+    record("accuracy.probe.balanced", accuracy, "%");
     let permuted = evaluate_probe(&cluster, &class_files, &ten_shot(1).collect::<Vec<_>>(), 5);
-    let is_met = verdict(permuted >= accuracy - 1.0);
-    println!("the same with permuted class names: {permuted:.1} % {is_met}");
+    record("accuracy.probe.permuted", permuted, "%");
     let imbalanced = evaluate_probe(&cluster, &class_files, &[("tulip", 4, 8), ("rose", 2, 40)], 1);
-    println!(
-        "imbalanced, 8 tulips and 40 roses: {imbalanced:.1} % {}",
-        verdict(imbalanced >= 92.0)
-    );
+    record("accuracy.probe.imbalanced", imbalanced, "%");
 }
 
 /// Trains a linear probe on `classes`, each a name, an index into `class_files` and a number of
@@ -98,7 +94,10 @@ fn evaluate_probe(
 
 /// Compares the end-to-end time from a cold start with the Python baseline. Then measures the
 /// speedup of two nodes over one, and the peak memory of a node with many threads.
-pub fn time_cold_cache(dir: &Path, script: &PythonBaseline) {
+pub fn time_cold_cache(dir: &Path) {
+    let Some(script) = PythonBaseline::find() else {
+        return;
+    };
     let image_dir = dir.join("first");
     copy_files(&sample_images(env_number("PHOTOGRAPHS", 500)), &image_dir);
     let round = |_| {
@@ -110,11 +109,8 @@ pub fn time_cold_cache(dir: &Path, script: &PythonBaseline) {
         println!("  {ours:.1} s, {baseline:.1} s");
         ours / baseline
     };
-    let ratio = median((0..env_number("ROUNDS", 5)).map(round).collect());
-    println!(
-        "cold start, end to end: {ratio:.2} times as long as the Python baseline {}",
-        verdict(ratio <= 1.1)
-    );
+    let ratio = median((0..env_number("ROUNDS", 3)).map(round).collect());
+    record("jobs.cold-cache.ratio", ratio, "");
 
     let run_on = |nodes: usize, threads: &str| {
         let mut cluster = Cluster::new(&dir.join(format!("first-{nodes}-{threads}")));
@@ -127,15 +123,9 @@ pub fn time_cold_cache(dir: &Path, script: &PythonBaseline) {
         (time, memory_kib(&cluster.nodes["n1"].child.id().to_string(), "VmHWM") >> 10)
     };
     let ratio = run_on(1, "1").0 / run_on(2, "1").0;
-    println!(
-        "two nodes with one thread each: {ratio:.2} times as fast as one {}",
-        verdict(ratio >= 1.8)
-    );
+    record("jobs.cold-cache.two-nodes", ratio, "");
     let (_, megabytes) = run_on(1, "16");
-    println!(
-        "peak memory with --threads 16 (at most one compute thread per core): {megabytes} MiB {}",
-        verdict(megabytes < 3800)
-    );
+    record("jobs.cold-cache.memory", megabytes as f64, "MiB");
 }
 
 /// Measures reloading, scrolling and searching the sorter page with 10,000 cached images.
@@ -175,7 +165,7 @@ pub fn time_page(dir: &Path) {
         page.expose_modules();
         page.wait_for("photos.size > 10000 && !$('save-table').disabled");
     });
-    println!("reload with 10,000 images, until they are sorted: {reload:.1} s");
+    record("jobs.page.reload", reload, "s");
     let long_tasks = page.evaluate(
         "(async () => {
             const frame = () => new Promise(requestAnimationFrame), long = [];
@@ -188,10 +178,7 @@ pub fn time_page(dir: &Path) {
             return long;
         })()",
     );
-    println!(
-        "tasks over 50 ms in 600 steps of scrolling: {long_tasks} {}",
-        verdict(long_tasks == serde_json::json!([]))
-    );
+    record("jobs.page.long-tasks", long_tasks.as_array().expect("a list").len() as f64, "");
     let search = |number| {
         // Focus the field and type, as a user would.
         page.evaluate(&format!(
@@ -203,7 +190,8 @@ pub fn time_page(dir: &Path) {
         })
     };
     let times: Vec<f64> = (0..8).map(search).collect();
-    println!("searches: {times:.2?} s {}", verdict(times[1..].iter().all(|it| *it < 0.3)));
+    // The first search loads the text encoder.
+    record("jobs.page.search", max(&times[1..]), "s");
 }
 
 /// Runs `dlc` without a running node, so that it starts a temporary one.

@@ -10,37 +10,27 @@ mod rig;
 mod stand_ins;
 mod timeline;
 
+use std::process::ExitCode;
+
 use test_support::namespaces::{is_in_hub, run_in_hub};
+use test_support::parts::run_parts;
 
 use self::cores::{CORES, DECODING_SECONDS_PER_BYTE, INFERENCE_SECONDS, SHARE_GIGABITS};
 
-const PARTS: [(&str, fn()); 6] = [
-    ("camera", parts::camera),
-    ("in-place", parts::in_place),
-    ("bucket", parts::bucket),
-    ("busy", parts::busy),
-    ("locality", parts::locality),
-    ("traffic", parts::traffic),
-];
-
-fn main() {
-    let selected = std::env::var("PARTS").unwrap_or_default();
-    let selected: Vec<&str> = selected.split_whitespace().collect();
-    let names = PARTS.map(|(name, _)| name);
-    if let Some(unknown) = selected.iter().find(|name| !names.contains(name)) {
-        eprintln!("error: there is no part `{unknown}`: choose from {}", names.join(", "));
-        std::process::exit(2);
-    }
+fn main() -> ExitCode {
     if !is_in_hub() {
-        return run_in_hub("simulated machines", "scale-inside-the-hub", parts::MACHINES_MAX);
+        run_in_hub("simulated machines", "", parts::MACHINES_MAX);
+        return ExitCode::SUCCESS;
     }
     print_what_is_simulated();
-    for (name, measure) in PARTS {
-        if selected.is_empty() || selected.contains(&name) {
-            println!();
-            measure();
-        }
-    }
+    run_parts(&[
+        ("camera", |_| parts::camera()),
+        ("in-place", |_| parts::in_place()),
+        ("bucket", |_| parts::bucket()),
+        ("busy", |_| parts::busy()),
+        ("locality", |_| parts::locality()),
+        ("traffic", |_| parts::traffic()),
+    ])
 }
 
 fn print_what_is_simulated() {

@@ -1,4 +1,4 @@
-//! The measurements, and their targets.
+//! The measurements.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::{Counter, encode};
 use rayon::prelude::*;
 use serde_json::Value;
-use test_support::measurements::{env_number, verdict};
+use test_support::measurements::{env_number, record};
 use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
 use test_support::namespaces::HUB_ADDR;
 
@@ -22,72 +22,47 @@ pub const MACHINES_MAX: usize = 30;
 const CAMERA_BYTES: u64 = 4_000_000;
 const WEB_BYTES: u64 = 100_000;
 
-fn at_least(description: &str, value: f64, target: f64) {
-    println!("    {description:<60} {value:>7.2}  at least {target}: {}", verdict(value >= target));
-}
-
-fn at_most(description: &str, value: f64, target: f64) {
-    println!("    {description:<60} {value:>7.2}  at most {target}: {}", verdict(value <= target));
-}
-
-/// Throughput in images/s.
-struct Rates {
-    steady: f64,
-    /// From the command to the table.
-    overall: f64,
-}
-
 /// Checks that more machines are faster although the originals would saturate the client's link.
+/// Six are more than the client can decode for.
 pub fn camera() {
     println!("`classify` on photographs of 4 MB");
-    let one = camera_rates(1);
-    for (machines, target) in [(2, 1.8), (4, 3.3)] {
-        let rates = camera_rates(machines);
-        at_least("speedup in the steady state", rates.steady / one.steady, target);
-        at_least("speedup from the command to the table", rates.overall / one.overall, target);
-    }
-    // More machines than the client can decode for.
-    let nodes = camera_rates(6).steady * INFERENCE_SECONDS / CORES as f64;
-    println!("    one client of {CORES} cores feeds {nodes:.1} nodes");
-}
-
-fn camera_rates(machines: usize) -> Rates {
-    let rig = Rig::start(Hardware { machines, gigabits: 1.0, slowdown: 1.0 });
-    rig.warm_up(EMBEDDER);
-    // Each run takes about the same time.
-    let count = 500 * machines.min(4);
-    let timeline = rig.classify(EMBEDDER, &rig.photographs("photos", count, CAMERA_BYTES)).timeline;
     let image_seconds = Work::for_photographs(1, CAMERA_BYTES).total();
-    let steady = timeline.steady_cores() / image_seconds;
-    let overall = timeline.overall_cores() / image_seconds;
-    println!("    {count} images: {timeline}");
-    println!("    {steady:.1} images/s in the steady state, {overall:.1} overall");
-    Rates { steady, overall }
+    for machines in [1, 2, 4, 6] {
+        let rig = Rig::start(Hardware { machines, gigabits: 1.0, slowdown: 1.0 });
+        rig.warm_up(EMBEDDER);
+        // Each run takes about the same time.
+        let count = 500 * machines.min(4);
+        let photographs = rig.photographs("photos", count, CAMERA_BYTES);
+        let timeline = rig.classify(EMBEDDER, &photographs).timeline;
+        println!("    {count} images: {timeline}");
+        let id = format!("scale.camera.{machines}");
+        record(&format!("{id}.steady"), timeline.steady_cores() / image_seconds, "images/s");
+        record(&format!("{id}.overall"), timeline.overall_cores() / image_seconds, "images/s");
+    }
 }
 
 /// Checks that files which are read in place keep the cores busy, until the share is the limit.
 pub fn in_place() {
     println!("`infer` on photographs of 4 MB below a share of {SHARE_GIGABITS} Gbit/s");
     let image_seconds = Work::for_photographs(1, CAMERA_BYTES).total();
-    let cores = in_place_cores(Hardware { machines: 5, gigabits: 1.0, slowdown: 1.0 });
-    at_least("busy cores in the steady state, in %", 100.0 * cores / (5 * CORES) as f64, 90.0);
-    let cores = in_place_cores(Hardware { machines: 20, gigabits: 1.0, slowdown: 2.0 });
-    let gigabits = cores / image_seconds * CAMERA_BYTES as f64 * 8e-9;
-    at_least("needed bytes in % of the share's bandwidth", 100.0 * gigabits / SHARE_GIGABITS, 85.0);
-}
-
-/// Returns the number of cores that do needed work in the steady state.
-fn in_place_cores(hardware: Hardware) -> f64 {
-    const IMAGES: usize = 5_000;
-    let rig = Rig::start(hardware);
-    rig.warm_up(RANKER);
-    let photographs = rig.photographs(&format!("{SHARE}/photos"), IMAGES, CAMERA_BYTES);
-    let before = rig.client_machine_bytes();
-    let timeline = rig.infer(RANKER, &photographs.dir.to_string_lossy(), &photographs);
-    let sent = (rig.client_machine_bytes() - before) / (IMAGES as f64 * CAMERA_BYTES as f64);
-    println!("    {IMAGES} images: {timeline}");
-    at_most("bytes that the client's machine sends, in % of the files", 100.0 * sent, 1.0);
-    timeline.steady_cores()
+    for (machines, slowdown) in [(1, 1.0), (2, 1.0), (5, 1.0), (10, 2.0), (20, 2.0)] {
+        let rig = Rig::start(Hardware { machines, gigabits: 1.0, slowdown });
+        rig.warm_up(RANKER);
+        let count = 1_000 * machines.min(5);
+        let photographs = rig.photographs(&format!("{SHARE}/photos"), count, CAMERA_BYTES);
+        let before = rig.client_machine_bytes();
+        let timeline = rig.infer(RANKER, &photographs.dir.to_string_lossy(), &photographs);
+        let sent = (rig.client_machine_bytes() - before) / (count as f64 * CAMERA_BYTES as f64);
+        println!("    {count} images: {timeline}");
+        let cores = timeline.steady_cores();
+        let rate = cores / image_seconds;
+        let gigabits = rate * CAMERA_BYTES as f64 * 8e-9;
+        let id = format!("scale.in-place.{machines}");
+        record(&format!("{id}.steady"), rate, "images/s");
+        record(&format!("{id}.busy"), 100.0 * cores / (machines * CORES) as f64, "%");
+        record(&format!("{id}.share"), 100.0 * gigabits / SHARE_GIGABITS, "%");
+        record(&format!("{id}.client"), 100.0 * sent, "%");
+    }
 }
 
 /// Checks that prefetching hides the latency of a real S3 server. `LATENCY_MS` overrides it.
@@ -120,8 +95,8 @@ pub fn bucket() {
         println!("    {rate:.0} images/s in real time from {dataset}\n      {timeline}");
         rate
     };
-    let local = rate(&photographs.dir.to_string_lossy());
-    at_least("rate from the bucket, relative to the directory", rate(&address) / local, 0.9);
+    record("scale.bucket.directory", rate(&photographs.dir.to_string_lossy()), "images/s");
+    record("scale.bucket.rate", rate(&address), "images/s");
 }
 
 /// Checks that one client keeps a large cluster busy.
@@ -138,8 +113,8 @@ pub fn busy() {
     let percent = |cores: f64| 100.0 * cores / (MACHINES * CORES) as f64;
     println!("    {IMAGES} images: {timeline}");
     println!("    {:.1} images per task", IMAGES as f64 / tasks);
-    at_least("busy cores in the steady state, in %", percent(timeline.steady_cores()), 85.0);
-    at_least("the same from the command to the table", percent(timeline.overall_cores()), 85.0);
+    record("scale.busy.steady", percent(timeline.steady_cores()), "%");
+    record("scale.busy.overall", percent(timeline.overall_cores()), "%");
 }
 
 /// Checks that most inputs run on a node that holds a replica. The nodes have loaded the model
@@ -155,7 +130,7 @@ pub fn locality() {
     let timeline = rig.infer(RANKER, "photo.jpg", &photographs);
     let reads = rig.counters().since(&before, Counter::BlobBytesRead) / photographs.bytes as f64;
     println!("    {IMAGES} images in batches of up to {BATCH}: {timeline}");
-    at_most("remote reads per input", reads / IMAGES as f64, 0.3);
+    record("scale.locality.remote-reads", reads / IMAGES as f64, "");
 }
 
 /// Checks that the log carries no bulk data, and that each row reaches the client once.
@@ -170,7 +145,7 @@ pub fn traffic() {
     let report_log = |output: &str, before: &Counters, after: &Counters| {
         // The coordinator sends nothing to itself.
         let bytes = after.since(before, Counter::RaftBytesSent) / (IMAGES * (MACHINES - 1)) as f64;
-        at_most(&format!("{output}: log bytes per image and member"), bytes, 64.0);
+        record(&format!("scale.traffic.{output}.log"), bytes, "bytes");
     };
     let report_classify = |output: &str, model: &str, outcome_of: fn(&Value) -> Outcome| {
         rig.warm_up(model);
@@ -181,12 +156,7 @@ pub fn traffic() {
         // A row is an input's index and its outcome.
         let row_bytes: usize = rows.iter().map(|row| encode(&(0u32, outcome_of(row))).len()).sum();
         let ratio = after.since(&before, Counter::ReplyBytesSent) / row_bytes as f64;
-        let size = row_bytes / IMAGES;
-        at_most(
-            &format!("{output}: bytes to the client per byte of rows ({size} each)"),
-            ratio,
-            1.2,
-        );
+        record(&format!("scale.traffic.{output}.client"), ratio, "");
     };
     report_classify("embeddings", EMBEDDER, embedding);
     report_classify("rankings", RANKER, ranking);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dlc_client::Client;
 use dlc_protocol::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::verdict;
+use test_support::measurements::record;
 use test_support::{Cluster, wait_until};
 
 use crate::NODES;
@@ -22,7 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the rate is measured after the repair.
 const BASELINE_DURATION: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(120);
-const MIN_RATIO: f64 = 0.8;
 
 pub fn measure(dir: &Path) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
@@ -59,12 +58,10 @@ pub fn measure(dir: &Path) {
     assert!(end < total, "the jobs ended before the rate after the repair was measured");
     let during = (repaired - before) as f64 / seconds;
     let after = (end - repaired) as f64 / BASELINE_DURATION.as_secs_f64();
-    let ratio = during / after;
-    println!(
-        "jobs while {replicas} replicas are repaired in {seconds:.1} s: {during:.0} queries/s, \
-         then {after:.0}; ratio {ratio:.2}, at least {MIN_RATIO}: {}",
-        verdict(ratio >= MIN_RATIO)
-    );
+    println!("{during:.0} queries/s during the repair, then {after:.0}");
+    record("sdfs.jobs-during-repair.replicas", replicas as f64, "");
+    record("sdfs.jobs-during-repair.seconds", seconds, "s");
+    record("sdfs.jobs-during-repair.ratio", during / after, "");
 }
 
 fn missing_replicas(client: &mut Client) -> u64 {

@@ -2,7 +2,7 @@
 //! file operations, measured in the same run.
 //!
 //! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair`, `jobs-during-repair` and
-//! `restart`. `ROUNDS` (default 5) is the number of repetitions, of which the median is reported.
+//! `restart`. `ROUNDS` is the number of repetitions, of which the median is reported.
 //! The times include the startup of `dlc`.
 
 mod baseline;
@@ -15,19 +15,16 @@ mod small;
 mod sparse;
 
 use std::path::Path;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use test_support::measurements::verdict;
+use test_support::parts::run_parts;
 use test_support::{Cluster, measurements};
 
 const NODES: usize = 6;
-/// Maximum growth of a node's memory while files stream through it, in MiB.
-const GROWTH_MAX: u64 = 64;
 
-fn main() {
-    let selected: Vec<String> = std::env::args().skip(1).collect();
-    type Measure = fn(&Path);
-    let parts: [(&str, Measure); 7] = [
+fn main() -> ExitCode {
+    run_parts(&[
         ("files", files::measure),
         ("sparse", sparse::measure),
         ("small", small::measure),
@@ -35,14 +32,7 @@ fn main() {
         ("repair", repair::measure),
         ("jobs-during-repair", jobs_during_repair::measure),
         ("restart", restart::measure),
-    ];
-    println!("benchmark                                   ours  baseline     ratio  target");
-    for (name, measure) in parts {
-        if selected.is_empty() || selected.iter().any(|part| part == name) {
-            let dir = tempfile::tempdir().expect("create a temporary directory");
-            measure(dir.path());
-        }
-    }
+    ])
 }
 
 fn start_cluster(dir: &Path) -> Cluster {
@@ -62,20 +52,11 @@ fn time(work: impl FnOnce()) -> f64 {
     start.elapsed().as_secs_f64()
 }
 
-/// Prints a row of the table. `target` is the largest acceptable value of `ours`.
-fn report(description: &str, ours: f64, baseline: f64, target: f64) {
-    println!(
-        "{description:<40} {ours:>7.3} s {baseline:>7.3} s {:>7.2}  at most {target:.3} s: {}",
-        ours / baseline,
-        verdict(ours <= target)
-    );
-}
-
 /// Returns the largest growth of any node's memory since `before`, in MiB.
-fn memory_growth(cluster: &Cluster, before: &[u64]) -> u64 {
+fn memory_growth(cluster: &Cluster, before: &[u64]) -> f64 {
     let now = memory(cluster).into_iter().zip(before);
     let growth = now.map(|(now, before)| now.saturating_sub(*before));
-    growth.max().unwrap_or(0)
+    growth.max().unwrap_or(0) as f64
 }
 
 /// Returns the anonymous resident memory of each node in MiB, which excludes mapped files.

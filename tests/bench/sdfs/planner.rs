@@ -11,12 +11,11 @@ use dlc_protocol::types::{
 };
 use dlc_sdfs::planner::{Planner, PullCommands};
 use dlc_sdfs::{Candidates, Catalog};
-use test_support::measurements::verdict;
+use test_support::measurements::{max, record};
 
 use crate::{NODES, time};
 
 const FILES: usize = 200_000;
-const ITERATION_SECONDS_MAX: f64 = 0.010;
 
 pub fn measure(_: &Path) {
     let members: Vec<Member> = (0..NODES as u8).map(member).collect();
@@ -50,15 +49,7 @@ pub fn measure(_: &Path) {
         catalog.apply(&CatalogCommand::ChangeReplicas(changes));
     }
     assert!(catalog.records().all(|it| planner.shortage(it, &view).is_none()));
-    let longest = iterations.iter().copied().fold(0.0, f64::max);
-    println!(
-        "planner with {FILES} files: {} iterations in {:.2} s, the longest {:.1} ms; at most 10 \
-         ms: {}",
-        iterations.len(),
-        iterations.iter().sum::<f64>(),
-        longest * 1e3,
-        verdict(longest <= ITERATION_SECONDS_MAX)
-    );
+    record("sdfs.planner.longest-step", 1e3 * max(&iterations), "ms");
 }
 
 fn member(number: u8) -> Member {

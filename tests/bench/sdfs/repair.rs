@@ -4,15 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use test_support::Cluster;
-use test_support::measurements::verdict;
+use test_support::measurements::record;
 
 use crate::{NODES, baseline, poll, start_cluster};
 
 const LARGE_BYTES: usize = 40_000_000;
 const SMALL_FILES: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum repair time of the large file after the failure is detected, in seconds.
-const LARGE_REPAIR_SECONDS_MAX: f64 = 0.5;
 
 pub fn measure(dir: &Path) {
     let mut cluster = start_cluster(dir);
@@ -20,13 +18,8 @@ pub fn measure(dir: &Path) {
     std::fs::write(&source, vec![5; LARGE_BYTES]).expect("write the file");
     cluster.ok("n1", &["put", source.to_str().expect("a UTF-8 path"), "large"]);
     let repair = kill_holder(&mut cluster, "large");
-    println!(
-        "a 40 MB file after a crash: detected after {:.2} s, repaired {:.2} s later (at most \
-         {LARGE_REPAIR_SECONDS_MAX}): {}",
-        repair.detected,
-        repair.seconds,
-        verdict(repair.seconds <= LARGE_REPAIR_SECONDS_MAX)
-    );
+    record("sdfs.repair.40mb.detection", repair.detected, "s");
+    record("sdfs.repair.40mb.seconds", repair.seconds, "s");
     for number in 0..100 {
         let content = vec![number as u8; 300];
         std::fs::write(dir.join(format!("digit{number}.png")), content).expect("write the file");
@@ -40,12 +33,8 @@ pub fn measure(dir: &Path) {
     std::fs::create_dir_all(&baseline_dir).expect("create the directory");
     let plain = baseline::write_small_files(&baseline_dir, repair.replicas as usize, 300, 1);
     let baseline = repair.replicas / plain.as_secs_f64();
-    println!(
-        "{:.0} replicas of small files after a crash: {rate:.0} files/s (plain files and one \
-         syncfs: {baseline:.0}), at least half of that: {}",
-        repair.replicas,
-        verdict(rate >= baseline / 2.0)
-    );
+    record("sdfs.repair.small.rate", rate, "files/s");
+    record("sdfs.repair.small.baseline", baseline, "files/s");
 }
 
 struct Repair {

@@ -6,13 +6,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use test_support::measurements::{env_number, median, verdict};
+use test_support::measurements::{env_number, median, record};
 use test_support::{Cluster, wait_until};
 
 use crate::rounds;
 
-/// The target, which holds for up to a million files.
-const SECONDS_MAX: f64 = 15.0;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 const CONTENT: [u8; 300] = [7; 300];
 
@@ -46,15 +44,9 @@ pub fn measure(dir: &Path) {
         assert_eq!(std::fs::read(dir.join("got")).expect("read the file"), CONTENT);
     }
     eprintln!("restart: {times:.2?}");
-    let seconds = median(times);
-    let cache = if is_cold { "cold" } else { "warm" };
-    println!(
-        "restart with {files} files, {cache} cache: first `get` after {seconds:.2} s, at most \
-         {SECONDS_MAX} s: {}",
-        verdict(seconds <= SECONDS_MAX)
-    );
+    record("sdfs.restart.first-get", median(times), "s");
     wait_until("the node has checked its replicas", TIMEOUT, || {
         std::fs::read_to_string(&log).is_ok_and(|log| log.contains("checked the trailers"))
     });
-    println!("all trailers were checked within {:.2} s", started.elapsed().as_secs_f64());
+    record("sdfs.restart.trailers-checked", started.elapsed().as_secs_f64(), "s");
 }

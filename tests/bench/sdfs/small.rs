@@ -2,13 +2,11 @@
 
 use std::path::Path;
 
-use test_support::measurements::{median, verdict};
+use test_support::measurements::{median, record};
 
 use crate::{baseline, rounds, start_cluster, time};
 
 const FILES: usize = 10_000;
-/// Required upload throughput in files per second.
-const MIN_RATE: f64 = 2_000.0;
 
 pub fn measure(dir: &Path) {
     let cluster = start_cluster(dir);
@@ -21,7 +19,7 @@ pub fn measure(dir: &Path) {
     let mut upload_baselines = Vec::new();
     let mut downloads = Vec::new();
     let mut download_baselines = Vec::new();
-    for _ in 0..rounds(5) {
+    for _ in 0..rounds(3) {
         let baseline_dir = dir.join("limits");
         std::fs::create_dir_all(&baseline_dir).expect("create the directory");
         let seconds = baseline::write_small_files(&baseline_dir, FILES, 300, 4).as_secs_f64();
@@ -40,17 +38,8 @@ pub fn measure(dir: &Path) {
         // Otherwise the next round would skip them.
         cluster.ok("n1", &["delete", "--dataset", "digit.png"]);
     }
-    let rate = median(uploads);
-    let baseline = median(upload_baselines);
-    println!(
-        "upload of {FILES} small files, four replicas: {rate:.0} files/s (plain files and one \
-         syncfs: {baseline:.0}), at least {MIN_RATE}: {}",
-        verdict(rate >= MIN_RATE)
-    );
-    let rate = median(downloads);
-    let baseline = median(download_baselines);
-    println!(
-        "download of {FILES} small files: {rate:.0} files/s (warm copy and hash of the files, one \
-         by one: {baseline:.0})"
-    );
+    record("sdfs.small.upload.rate", median(uploads), "files/s");
+    record("sdfs.small.upload.baseline", median(upload_baselines), "files/s");
+    record("sdfs.small.download.rate", median(downloads), "files/s");
+    record("sdfs.small.download.baseline", median(download_baselines), "files/s");
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use test_support::Cluster;
-use test_support::measurements::verdict;
+use test_support::measurements::record;
 
-use crate::{GROWTH_MAX, memory, memory_growth, time};
+use crate::{memory, memory_growth, time};
 
 const BYTES: u64 = 10 << 30;
 
@@ -22,10 +22,6 @@ pub fn measure(dir: &Path) {
     assert_eq!((&receipt["bytes"], &receipt["digest"]), (&BYTES.into(), &download["digest"]));
     let length = std::fs::metadata(dir.join("got")).expect("the downloaded file").len();
     assert_eq!(length, BYTES);
-    let growth = memory_growth(&cluster, &before);
-    println!(
-        "sparse file of 10 GiB, one replica: put {put:.1} s, get {get:.1} s; the node's memory \
-         grew by {growth} MiB (at most {GROWTH_MAX}): {}",
-        verdict(growth <= GROWTH_MAX)
-    );
+    println!("one replica: put {put:.1} s, get {get:.1} s");
+    record("sdfs.memory-growth.10gib", memory_growth(&cluster, &before), "MiB");
 }

@@ -2,21 +2,27 @@
 //! time that plain TCP takes to send the same bytes once, measured in the same run.
 //!
 //! `PARTS` selects from `put`, `many` (5,000 images), `classify`, `killed` (a replica holder dies
-//! during a put) and `frozen` (its disk hangs). `ROUNDS` (default 3) is the number of repetitions,
-//! of which the median is reported.
+//! during a put), `frozen` (its disk hangs), `partition` and `slow-link`. `ROUNDS` is the number of
+//! repetitions.
+
+mod partition;
+mod slow_link;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
-use test_support::measurements::{env_number, median, verdict};
-use test_support::namespaces::{addr, cluster, command_in, limit_to_gigabit, run_in_hub};
+use test_support::measurements::{env_number, median, record};
+use test_support::namespaces::{
+    addr, cluster, command_in, is_in_hub, limit_to_gigabit, run_in_hub, set_filter,
+};
+use test_support::parts::run_parts;
 use test_support::{Cluster, Disk, Process, dlc_command, sample_images, upscale_to_camera_size};
 
 /// The arguments that select this program's role when it re-executes itself.
-const INSIDE: &str = "network-inside-the-hub";
 const RECEIVE: &str = "receive";
 const SEND: &str = "send";
 
@@ -28,35 +34,36 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The port of the TCP baseline's receiver.
 const PORT: u16 = 9000;
 
-fn main() {
+fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.first().map(String::as_str) {
-        Some(INSIDE) => run(),
         Some(RECEIVE) => receive(),
         Some(SEND) => send(arguments[1].parse().expect("a number")),
-        _ => run_in_hub("1 Gbit/s links", INSIDE, CLIENT_HOST),
-    }
-}
-
-fn run() {
-    (0..=CLIENT_HOST).for_each(limit_to_gigabit);
-    let selected = std::env::var("PARTS").unwrap_or_default();
-    println!("over 1 Gbit/s links                         ours  baseline     ratio  target");
-    type Measure = fn(&Path);
-    let parts: [(&str, Measure); 5] = [
-        ("put", put),
-        ("many", many),
-        ("classify", classify),
-        ("killed", killed),
-        ("frozen", frozen),
-    ];
-    for (name, measure) in parts {
-        if selected.is_empty() || selected.split(' ').any(|part| part == name) {
-            // Use tmpfs: six real machines have six disks, but these would contend for one.
-            let tmpfs = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-            measure(tmpfs.expect("create a temporary directory").path());
+        _ if !is_in_hub() => run_in_hub("1 Gbit/s links", "", CLIENT_HOST),
+        _ => {
+            return run_parts(&[
+                ("put", |_| on_fresh_hosts(put)),
+                ("many", |_| on_fresh_hosts(many)),
+                ("classify", |_| on_fresh_hosts(classify)),
+                ("killed", |_| on_fresh_hosts(killed)),
+                ("frozen", |_| on_fresh_hosts(frozen)),
+                ("partition", |_| on_fresh_hosts(partition::measure)),
+                ("slow-link", |_| on_fresh_hosts(slow_link::measure)),
+            ]);
         }
     }
+    ExitCode::SUCCESS
+}
+
+/// Resets all links, and runs `measure` in a directory in memory: six real machines have six disks,
+/// but these would contend for one.
+fn on_fresh_hosts(measure: fn(&Path)) {
+    for host in 0..=CLIENT_HOST {
+        limit_to_gigabit(host);
+        set_filter(host, "").expect("remove the filter");
+    }
+    let tmpfs = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+    measure(tmpfs.expect("create a temporary directory").path());
 }
 
 fn receive() {
@@ -99,27 +106,25 @@ fn tcp_baseline(bytes: usize) -> f64 {
     seconds.parse().expect("a number")
 }
 
-/// Runs a command on `host` and returns the elapsed seconds. It connects to that host's node, or to
-/// the first node if the host has none.
-fn time(host: usize, dir: &Path, args: &[&str]) -> f64 {
-    let node = if host == CLIENT_HOST { 1 } else { host };
+/// Builds a `dlc` command that runs on `host`, and connects to `node`.
+fn dlc_on(host: usize, node: usize, dir: &Path, args: &[&str]) -> Command {
     let template = dlc_command(addr(node), dir, args);
     let mut command = command_in(host, template.get_program());
     command.args(template.get_args()).current_dir(dir);
     // Use a fresh result cache, or `classify` would skip the images of earlier runs.
     command.env("XDG_CACHE_HOME", dir);
+    command
+}
+
+/// Runs a command on `host` and returns the elapsed seconds. It connects to that host's node, or to
+/// the first node if the host has none.
+fn time(host: usize, dir: &Path, args: &[&str]) -> f64 {
+    let node = if host == CLIENT_HOST { 1 } else { host };
+    let mut command = dlc_on(host, node, dir, args);
     let start = Instant::now();
     let output = command.output().expect("dlc runs");
     assert!(output.status.success(), "{args:?}: {output:?}");
     start.elapsed().as_secs_f64()
-}
-
-fn report(description: &str, ours: f64, baseline: f64, limit: f64) {
-    println!(
-        "{description:<40} {ours:>7.2} s {baseline:>7.2} s {:>7.2}  at most {limit}: {}",
-        ours / baseline,
-        verdict(ours <= limit * baseline)
-    );
 }
 
 /// Writes a file of incompressible bytes.
@@ -133,9 +138,9 @@ fn put(dir: &Path) {
     let _cluster = cluster(dir, NODES);
     let bytes = 200 * MEGABYTE;
     random_file(&dir.join("large"), bytes);
-    let baseline = tcp_baseline(bytes);
-    for (description, host) in [("from outside", CLIENT_HOST), ("from a member", 1)] {
-        let rounds = 0..env_number("ROUNDS", 3);
+    record("network.put.baseline", tcp_baseline(bytes), "s");
+    for (origin, host) in [("outside", CLIENT_HOST), ("member", 1)] {
+        let rounds = 0..env_number("ROUNDS", 5);
         let put = |round| {
             let name = format!("large{round}");
             let seconds = time(host, dir, &["put", "large", &name]);
@@ -144,7 +149,7 @@ fn put(dir: &Path) {
             seconds
         };
         let times = rounds.map(put).collect();
-        report(&format!("put of 200 MB {description}"), median(times), baseline, 1.15);
+        record(&format!("network.put.{origin}"), median(times), "s");
     }
 }
 
@@ -156,7 +161,7 @@ fn many(dir: &Path) {
     test_support::repeat_files(&dir.join("photo.jpg"), 100, 5000);
     let baseline = tcp_baseline(1000 * MEGABYTE);
     let ours = time(CLIENT_HOST, dir, &["upload_data", "photo.jpg", "5000"]);
-    report("5,000 images of 200 KB", ours, baseline, 1.3);
+    record("network.many.ratio", ours / baseline, "");
 }
 
 /// Checks that `classify` overlaps transfer and inference. Its baseline is the longer of sending
@@ -185,14 +190,12 @@ fn classify(dir: &Path) {
     let inference = inference + time(1, dir, &["wait", "1"]);
     println!("sending 500 images of 12 megapixels: {sending:.2} s, inference: {inference:.2} s");
     let ours = time(CLIENT_HOST, dir, &["classify", "--model", "resnet18", "photos"]);
-    report("`classify` on them", ours, sending.max(inference), 1.2);
+    record("network.classify.ratio", ours / sending.max(inference), "");
 }
 
 fn killed(dir: &Path) {
     let mut cluster = cluster(dir, NODES);
-    put_interrupted(&mut cluster, "a holder is killed", 1.0, |cluster, victim| {
-        cluster.kill(victim)
-    });
+    put_interrupted(&mut cluster, "killed", |cluster, victim| cluster.kill(victim));
 }
 
 fn frozen(dir: &Path) {
@@ -202,17 +205,14 @@ fn frozen(dir: &Path) {
         return;
     };
     let mut cluster = cluster(dir, NODES);
-    put_interrupted(&mut cluster, "the disk of a holder hangs", 5.0, |_, victim| {
-        disks[victim].freeze()
-    });
+    put_interrupted(&mut cluster, "frozen", |_, victim| disks[victim].freeze());
 }
 
 /// Compares a normal put with one during which `interrupt` hits a replica holder halfway. The guard
 /// that it returns is held until the put has ended.
 fn put_interrupted<T>(
     cluster: &mut Cluster,
-    description: &str,
-    limit: f64,
+    name: &str,
     interrupt: impl FnOnce(&mut Cluster, &str) -> T,
 ) {
     let dir = cluster.dir.clone();
@@ -234,9 +234,5 @@ fn put_interrupted<T>(
         let _interruption = interrupt(cluster, victim);
         put.join().expect("the put succeeds")
     });
-    println!(
-        "put of 200 MB, {description} halfway: {:.2} s longer  at most {limit}: {}",
-        ours - baseline,
-        verdict(ours - baseline <= limit)
-    );
+    record(&format!("network.{name}.delay"), ours - baseline, "s");
 }

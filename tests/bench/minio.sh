@@ -1,0 +1,14 @@
+#!/usr/bin/env bash
+# Prints a directory that has `minio`, for `make bench-scale`. Installs it into the user's cache
+# unless it is in PATH.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. bin/scripts/common.sh
+
+if command -v minio >/dev/null; then
+    dirname "$(command -v minio)"
+    exit
+fi
+prefix=$(cache_dir)/minio
+(conda_install "$prefix" minio-server) || say "MinIO cannot be installed, so \`bucket\` is skipped"
+echo "$prefix/bin"

@@ -1,0 +1,73 @@
+"""Writes the benchmark report, the charts and the README's figures from tests/bench/figures.json.
+
+`make bench-report` runs this. With `--check`, as in `make lint`, it writes nothing, and fails if a
+generated file is stale.
+"""
+
+import argparse
+import json
+import sys
+from pathlib import Path
+
+import charts
+from placeholders import Renderer
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+NOTICE = "<!-- `make bench-report` writes this from tests/bench/report/{}. Edit it there. -->\n"
+README_START = "<!-- figures: start -->\n"
+README_END = "<!-- figures: end -->\n"
+README_BYTES_MAX = 12_000
+
+
+def render(renderer, template):
+    return NOTICE.format(template) + renderer.render((HERE / template).read_text("utf-8"))
+
+
+def readme(figures):
+    """Returns the README with new text between its markers."""
+    before, _, rest = (ROOT / "README.md").read_text("utf-8").partition(README_START)
+    _, end, after = rest.partition(README_END)
+    if not end:
+        sys.exit(f"error: README.md lacks {README_START.strip()} or {README_END.strip()}")
+    text = before + README_START + render(Renderer(figures), "summary.md") + README_END + after
+    size = len(text.encode())
+    if size > README_BYTES_MAX:
+        sys.exit(f"error: README.md would have {size} bytes: shorten it to {README_BYTES_MAX}")
+    return text
+
+
+def print_summary(renderer, figures):
+    for comparison in renderer.missed:
+        print(f"missed: {comparison}")
+    absent = renderer.ids - figures.keys()
+    print(
+        f"tests/bench/README.md: targets met: {len(renderer.met)}, missed: {len(renderer.missed)}; "
+        f"figures not measured: {len(absent)} of {len(renderer.ids)}"
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="fail if a generated file is stale")
+    arguments = parser.parse_args()
+    figures = json.loads((ROOT / "tests/bench/figures.json").read_text("utf-8"))
+    renderer = Renderer(figures)
+    files = {
+        "tests/bench/README.md": render(renderer, "template.md"),
+        "README.md": readme(figures),
+        "data/docs/peers.svg": charts.peers(figures),
+        "data/docs/scale.svg": charts.scale(figures),
+    }
+    for name, text in files.items():
+        path = ROOT / name
+        if not arguments.check:
+            path.write_text(text, "utf-8")
+        elif not path.exists() or path.read_text("utf-8") != text:
+            sys.exit(f"error: {name} is stale or was edited by hand: run `make bench-report`")
+    if not arguments.check:
+        print_summary(renderer, figures)
+
+
+if __name__ == "__main__":
+    main()

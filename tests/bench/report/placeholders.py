@@ -1,0 +1,117 @@
+"""Fills the placeholders of a Markdown template with figures.
+
+- `{{VALUE}}` is a figure's id, or a Python expression over ids, such as `a.put / a.baseline`. Put
+  spaces around a minus sign, because ids contain hyphens. A quotient has no unit.
+- `{{VALUE | <= LIMIT}}` yields two table cells: the value, and the target with "met" or "missed".
+  LIMIT is an expression too, and `>=` is the other comparison.
+- `{{ID or TEXT}}` yields TEXT if the figure is absent although its siblings were measured.
+- `{{source}}` names the commits and machines of the figures since the previous `{{source}}`.
+
+>>> source = {"commit": "abc1234", "machine": "M", "date": "2026-01-02"}
+>>> figures = {
+...     "put.ours": {"value": 1.234, "unit": "s", **source},
+...     "put.plain": {"value": 0.5, "unit": "s", **source},
+... }
+>>> render = Renderer(figures).render
+>>> render("{{put.ours}}, {{get.ours}}. {{source}} {{source}}")
+'1.23 s, not measured. Measured at commit abc1234 on M (2026-01-02). Not measured yet.'
+>>> render("{{put.ours / put.plain | <= 2}}")
+'2.47 | ≤ 2: **missed**'
+>>> render("{{put.ours | >= 2 * put.plain}}")
+'1.23 s | ≥ 1 s: met'
+>>> render("{{get.ours / put.plain | <= 2}}")
+'not measured | ≤ 2'
+>>> render("{{put.peer or failed}}, {{get.peer or failed}}")
+'failed, not measured'
+"""
+
+import math
+import operator
+import re
+
+PLACEHOLDER = re.compile(r"\{\{(.*?)\}\}")
+ID = re.compile(r"[a-z][\w-]*(?:\.[\w-]+)+")
+COMPARISONS = {"<=": ("≤", operator.le), ">=": ("≥", operator.ge)}
+ABSENT = "not measured"
+
+
+def format_number(value):
+    """Rounds to three significant digits. Whole numbers and those from 100 on get no decimals.
+
+    >>> [format_number(it) for it in (0, 8, 0.06123, 0.9996, 93.99, 20634.4)]
+    ['0', '8', '0.0612', '1.00', '94.0', '20,634']
+    """
+    if value == int(value):
+        return f"{value:,.0f}"
+    magnitude = math.floor(math.log10(abs(float(f"{value:.3g}"))))
+    return f"{value:,.{max(0, 2 - magnitude)}f}"
+
+
+def describe_sources(figures):
+    """Returns a sentence that names each commit and machine of `figures`, with the last date."""
+    dates = {}
+    for figure in sorted(figures, key=lambda it: (it["date"], it["commit"], it["machine"])):
+        dates[figure["commit"], figure["machine"]] = figure["date"]
+    sources = [
+        f"commit {commit} on {machine} ({date})" for (commit, machine), date in dates.items()
+    ]
+    return f"Measured at {'; '.join(sources)}." if sources else "Not measured yet."
+
+
+class Renderer:
+    def __init__(self, figures):
+        self.figures = figures
+        # The ids that templates have named, and the comparisons by their result.
+        self.ids = set()
+        self.met = []
+        self.missed = []
+        self.since_source = []
+
+    def render(self, template):
+        return PLACEHOLDER.sub(lambda match: self.expand(match[1]), template)
+
+    def expand(self, text):
+        if text == "source":
+            figures, self.since_source = self.since_source, []
+            return describe_sources(figures)
+        if " | " in text:
+            return self.compare(*text.split(" | "))
+        expression, _, fallback = text.partition(" or ")
+        siblings = expression.rpartition(".")[0] + "."
+        has_siblings = any(name.startswith(siblings) for name in self.figures)
+        return self.show(expression) or (fallback if fallback and has_siblings else ABSENT)
+
+    def compare(self, expression, target):
+        comparison, limit_expression = target.split(" ", 1)
+        sign, is_met = COMPARISONS[comparison]
+        value = self.evaluate(expression)
+        limit = self.evaluate(limit_expression)
+        shown = self.show(expression) or ABSENT
+        if limit is None:
+            return f"{shown} | {ABSENT}"
+        target = f"{sign} {float(f'{limit:.3g}'):,g} {self.unit(expression)}".strip()
+        if value is None:
+            return f"{shown} | {target}"
+        if is_met(value, limit):
+            self.met.append(expression)
+            return f"{shown} | {target}: met"
+        self.missed.append(f"{expression} is {shown}, target {target}")
+        return f"{shown} | {target}: **missed**"
+
+    def show(self, expression):
+        """Returns the value with its unit, or None if a figure is absent."""
+        value = self.evaluate(expression)
+        return None if value is None else f"{format_number(value)} {self.unit(expression)}".strip()
+
+    def unit(self, expression):
+        first = self.figures.get(ID.search(expression)[0], {})
+        return "" if "/" in expression else first.get("unit", "")
+
+    def evaluate(self, expression):
+        ids = ID.findall(expression)
+        self.ids.update(ids)
+        if not all(name in self.figures for name in ids):
+            return None
+        self.since_source += [self.figures[name] for name in ids]
+        arithmetic = ID.sub(lambda name: repr(float(self.figures[name[0]]["value"])), expression)
+        return eval(arithmetic, {"__builtins__": {"min": min, "max": max}})

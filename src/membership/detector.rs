@@ -30,7 +30,7 @@ use crate::events::ProbeFailure;
 /// How long the result of an indirect probe is retained. A failure confirms any accusation that
 /// arrives within this time.
 const RESULT_LIFETIME: Duration = Duration::from_secs(2);
-/// Delay before a refused connection is retried. It takes two refusals to fail a probe.
+/// Delay before a refused or broken connection is retried. It takes two refusals to fail a probe.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// Sequence numbers cycle from 1 to this value, so that they encode as a single byte.
 const SEQUENCE_MAX: u64 = 250;
@@ -320,6 +320,15 @@ impl Detector {
         }
         self.counts.missed += 1;
         self.actions.push(target.fail(now, ProbeFailure::Refused));
+    }
+
+    /// Handles a TCP probe whose connection broke. If the target has just closed another one, it is
+    /// probably exiting with its listener still open, and will refuse the next attempt.
+    pub(crate) fn handle_broken_connection(&mut self, now: Time, server: &ServerId, sequence: u64) {
+        let probe = target_mut(&mut self.targets, server).and_then(|it| it.probe.as_mut());
+        if let Some(probe) = probe.filter(|it| it.sequence == sequence && it.urgent) {
+            probe.connect_at = now + RECONNECT_DELAY;
+        }
     }
 
     /// Returns when `node` last acked one of this node's probes, if that is still recorded.

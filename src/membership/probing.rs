@@ -102,7 +102,10 @@ impl Membership {
             Ok(_) | Err(ExchangeError::Refused) => {
                 self.detector.handle_refusal(now, target, sequence);
             }
-            Err(ExchangeError::Unreachable | ExchangeError::TimedOut) => {}
+            Err(ExchangeError::Unreachable) => {
+                self.detector.handle_broken_connection(now, target, sequence);
+            }
+            Err(ExchangeError::TimedOut) => {}
         }
         self.run_probe_actions(now);
     }

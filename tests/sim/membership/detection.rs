@@ -61,6 +61,17 @@ fn a_killed_process_is_detected_by_all_within_a_second() {
 }
 
 #[test]
+fn a_probe_that_a_dying_process_resets_does_not_delay_its_removal() {
+    for seed in 0..20 {
+        let mut cluster = Cluster::formed(430 + seed, 7);
+        cluster.run(millis(seed * 41));
+        let victim = Cluster::addr(0);
+        cluster.crash(victim);
+        assert!(cluster.measure_detection(&[victim], millis(200)).is_some(), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_killed_process_is_detected_in_a_second_without_confirmation() {
     for seed in 0..20 {
         let mut cluster = Cluster::formed(450 + seed, 4);

@@ -49,6 +49,8 @@ pub fn new_identity(node: &str, storage: StorageId) -> Identity {
 
 /// Two members have a control connection once they have been in each other's view for this long.
 const CONNECTED_AFTER: Duration = Duration::from_millis(100);
+/// A dying process closes its sockets one after another, which takes at most this long.
+const EXIT_TIME_MAX: Duration = Duration::from_millis(10);
 
 /// Determines what happens to packets sent to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +66,8 @@ pub struct Process {
     pub membership: Membership,
     pub state: ProcessState,
     pub paused_until: Time,
+    /// Until then, the listener of a crashed process is still open, and resets its connections.
+    exiting_until: Time,
     /// All outputs except datagrams, requests and view changes.
     pub outputs: Vec<Output>,
     /// The members in its last view, and when each appeared.
@@ -226,6 +230,7 @@ impl Cluster {
             membership,
             state: ProcessState::Running,
             paused_until: Time(0),
+            exiting_until: Time(0),
             boot,
             outputs: Vec::new(),
             view: BTreeMap::new(),
@@ -274,6 +279,8 @@ impl Cluster {
     pub fn crash(&mut self, addr: SocketAddr) {
         self.trace.record(self.now, addr, &ProcessState::Crashed);
         self.node(addr).state = ProcessState::Crashed;
+        let exit_time = self.rng.duration_between(Duration::ZERO, EXIT_TIME_MAX);
+        self.node(addr).exiting_until = self.now + exit_time;
         let node = self.nodes[&addr].membership.me().node.clone();
         let others: Vec<SocketAddr> = self.nodes.keys().copied().collect();
         for to in others {

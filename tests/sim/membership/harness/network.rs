@@ -166,12 +166,15 @@ impl Cluster {
         }
     }
 
-    /// Handles an event whose destination has no running process: requests are refused.
+    /// Handles an event whose destination has no running process: requests are refused, or reset
+    /// while the process is exiting.
     fn refuse(&mut self, event: NetworkEvent) {
-        if let NetworkEvent::Request(_, pending, _) = event {
+        if let NetworkEvent::Request(to, pending, _) = event {
+            let is_exiting = self.nodes.get(&to).is_some_and(|it| self.now < it.exiting_until);
+            let error =
+                if is_exiting { ExchangeError::Unreachable } else { ExchangeError::Refused };
             let delay = self.rng.duration_between(self.delay.0, self.delay.1);
-            let refused = NetworkEvent::Result(pending, Err(ExchangeError::Refused));
-            self.schedule_after(delay, refused);
+            self.schedule_after(delay, NetworkEvent::Result(pending, Err(error)));
         }
     }
 

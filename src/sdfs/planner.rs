@@ -27,8 +27,9 @@ use crate::catalog::{Catalog, VersionRecord};
 use crate::placement::{Candidates, Preference, Ring};
 use crate::transfers::{Load, TransferState, TransferTable};
 
-/// Maximum number of blobs in flight to one member for repair.
-pub(crate) const TARGET_BLOBS_MAX: usize = 64;
+/// Maximum number of blobs in flight to one member for repair. Each pull has fixed costs: its
+/// connections, its syncs, and a log entry.
+pub(crate) const TARGET_BLOBS_MAX: usize = 256;
 /// Maximum number of bytes in flight to one member for repair. A larger blob is pulled alone.
 pub(crate) const TARGET_BYTES_MAX: u64 = 64 << 20;
 /// Maximum numbers of blobs checked and dequeued per call to `plan`, which bound its latency.

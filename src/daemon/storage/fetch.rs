@@ -77,6 +77,8 @@ fn fetch_blobs(
         log::warn!("cannot store a fetched replica: {error}");
     }
     sink.batch.commit()?;
+    // For small files, the commit is most of the work.
+    sink.throttle.pause();
     Ok(pulled.results.iter().map(Result::is_ok).collect())
 }
 

@@ -231,7 +231,7 @@ fn replica_is_released_only_if_unlisted_and_surplus() {
 
 #[test]
 fn pulls_are_bounded_by_blobs_and_by_bytes() {
-    let mut leader = Leader::new(&[&[0][..]; 200], &[0, 1]);
+    let mut leader = Leader::new(&[&[0][..]; 2 * TARGET_BLOBS_MAX], &[0, 1]);
     let first = &leader.plan().pulls[&1];
     assert_eq!(first.len(), TARGET_BLOBS_MAX);
     assert_eq!(leader.complete_pulls(1, &first[..10]), [], "no refill above half of the window");

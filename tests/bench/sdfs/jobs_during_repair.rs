@@ -1,5 +1,7 @@
 //! Job throughput while the replicas of a dead node are re-created, compared with that of the same
 //! jobs on the same survivors after the repair (guarantee P5).
+//!
+//! Each of `ROUNDS` (default 3) rounds has a new cluster. The median one is reported.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,73 +12,98 @@ use test_support::digits::{Split, write_digits};
 use test_support::measurements::record;
 use test_support::{Cluster, wait_until};
 
-use crate::NODES;
+use crate::{NODES, rounds};
 
-const INPUTS: usize = 60_000;
-const JOBS: usize = 40;
+const INPUTS: usize = 10_000;
+/// Jobs are submitted until this many queries are waiting.
+const BACKLOG: u64 = 100_000;
 const BATCH: &str = "1";
 const LARGE_FILES: usize = 10;
 const LARGE_BYTES: usize = 25_000_000;
 /// Each poll costs the coordinator a few milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the rate is measured after the repair.
-const BASELINE_DURATION: Duration = Duration::from_secs(30);
-const TIMEOUT: Duration = Duration::from_secs(120);
+const BASELINE_DURATION: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// What one round has measured.
+struct Repair {
+    replicas: u64,
+    seconds: f64,
+    /// The jobs' rate during the repair, relative to their rate after it.
+    ratio: f64,
+}
 
 pub fn measure(dir: &Path) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
         return;
     }
-    let mut cluster = Cluster::with_nodes(dir, NODES);
+    let mut repairs: Vec<Repair> = (0..rounds(3)).map(|_| measure_round(dir)).collect();
+    repairs.sort_by(|a, b| a.ratio.total_cmp(&b.ratio));
+    let median = &repairs[repairs.len() / 2];
+    record("sdfs.jobs-during-repair.replicas", median.replicas as f64, "");
+    record("sdfs.jobs-during-repair.seconds", median.seconds, "s");
+    record("sdfs.jobs-during-repair.ratio", median.ratio, "");
+}
+
+/// Starts a cluster in `dir`, which stores the digits and the large files.
+fn start_cluster(digits: &Path, dir: &Path) -> Cluster {
+    let cluster = Cluster::with_nodes(dir, NODES);
+    let pattern = digits.join("digit.png");
     cluster.ok("n1", &["train", "lenet"]);
-    cluster.ok("n1", &["upload_data", "digit.png", &INPUTS.to_string()]);
+    cluster.ok("n1", &["upload_data", &pattern.to_string_lossy(), &INPUTS.to_string()]);
     for number in 0..LARGE_FILES {
         std::fs::write(dir.join("large"), vec![number as u8; LARGE_BYTES]).expect("write the file");
         cluster.ok("n1", &["put", "large", &format!("large{number}")]);
     }
-    for _ in 0..JOBS {
-        cluster.ok("n1", &["infer", "lenet", "digit.png", BATCH]);
-    }
-    std::thread::sleep(Duration::from_secs(2));
-    let leader = cluster.coordinator("n1").expect("a coordinator");
-    let names: Vec<String> = cluster.nodes.keys().cloned().collect();
-    let victim = names.iter().find(|name| **name != leader).expect("others");
+    cluster
+}
+
+fn measure_round(digits: &Path) -> Repair {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut cluster = start_cluster(digits, dir.path());
+    let leader = cluster.wait_for_coordinator("n1");
+    let victim = cluster.nodes.keys().find(|name| **name != leader).expect("others").clone();
     let mut client = Client::new(cluster.nodes[&leader].addr, test_support::keyring());
-    cluster.kill(victim);
+    keep_jobs_running(&cluster, &leader);
+    cluster.kill(&victim);
     wait_until("the failure is detected", TIMEOUT, || missing_replicas(&mut client) > 0);
     let replicas = missing_replicas(&mut client);
-    let (before, _) = progress(&mut client);
     let start = Instant::now();
-    wait_until("the replicas are repaired", TIMEOUT, || {
-        std::thread::sleep(POLL_INTERVAL);
-        missing_replicas(&mut client) == 0
-    });
+    let during = job_rate_until(&cluster, &leader, || missing_replicas(&mut client) == 0);
     let seconds = start.elapsed().as_secs_f64();
-    let (repaired, _) = progress(&mut client);
-    std::thread::sleep(BASELINE_DURATION);
-    let (end, total) = progress(&mut client);
-    assert!(end < total, "the jobs ended before the rate after the repair was measured");
-    let during = (repaired - before) as f64 / seconds;
-    let after = (end - repaired) as f64 / BASELINE_DURATION.as_secs_f64();
-    println!("{during:.0} queries/s during the repair, then {after:.0}");
-    record("sdfs.jobs-during-repair.replicas", replicas as f64, "");
-    record("sdfs.jobs-during-repair.seconds", seconds, "s");
-    record("sdfs.jobs-during-repair.ratio", during / after, "");
+    let end = Instant::now() + BASELINE_DURATION;
+    let after = job_rate_until(&cluster, &leader, || Instant::now() >= end);
+    println!("{replicas} replicas in {seconds:.0} s: {during:.0} queries/s, then {after:.0}");
+    Repair { replicas, seconds, ratio: during / after }
+}
+
+/// Returns the queries per second from now until `is_over`.
+fn job_rate_until(cluster: &Cluster, node: &str, mut is_over: impl FnMut() -> bool) -> f64 {
+    let before = keep_jobs_running(cluster, node);
+    let start = Instant::now();
+    let mut finished = before;
+    wait_until("the measurement is over", TIMEOUT, || {
+        std::thread::sleep(POLL_INTERVAL);
+        finished = keep_jobs_running(cluster, node);
+        is_over()
+    });
+    (finished - before) as f64 / start.elapsed().as_secs_f64()
+}
+
+/// Refills the backlog, and returns the number of finished queries.
+fn keep_jobs_running(cluster: &Cluster, node: &str) -> u64 {
+    let counts = cluster.finished_queries(node);
+    let waiting: u64 = counts.iter().map(|count| INPUTS as u64 - count).sum();
+    for _ in (waiting..BACKLOG).step_by(INPUTS) {
+        cluster.ok(node, &["infer", "lenet", "digit.png", BATCH]);
+    }
+    counts.iter().sum()
 }
 
 fn missing_replicas(client: &mut Client) -> u64 {
     match client.request(ReadRequest::UnderReplicated) {
         Ok(Reply::UnderReplicated(under)) => under.total,
-        other => panic!("{other:?}"),
-    }
-}
-
-/// Returns the total numbers of finished queries and of inputs over all jobs.
-fn progress(client: &mut Client) -> (u64, u64) {
-    match client.request(ReadRequest::Jobs) {
-        Ok(Reply::Jobs(jobs)) => {
-            jobs.iter().fold((0, 0), |sum, job| (sum.0 + job.stats.count, sum.1 + job.stats.total))
-        }
         other => panic!("{other:?}"),
     }
 }

@@ -140,7 +140,7 @@ bench-network: build models data ## SDFS between hosts with links of 1 Gbit; PAR
 	-@tests/bench/resnet18.sh
 	@$(CARGO) run --quiet $(FLAGS) --example bench-network
 
-bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera in-place bucket busy locality traffic), SLOWDOWN= (needs root, tc and cc)
+bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera in-place bucket busy locality takeover traffic), SLOWDOWN= (needs root, tc and cc)
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-scale
 
 bench-takeover: build models data ## time to recover after one of seven nodes fails while jobs run; PARTS= (none killed stopped worker-killed worker-stopped cut), ROUNDS=

@@ -1,11 +1,13 @@
 //! `make bench-scale`: whether more machines are faster. It runs the real `node` and `dlc` on up to
 //! 30 simulated machines.
 //!
-//! `PARTS` selects from `camera`, `in-place`, `bucket`, `busy`, `locality` and `traffic`. They are in
-//! [`parts`], and the other modules are the rig.
+//! `PARTS` selects from `camera`, `in-place`, `bucket`, `busy`, `locality`, `takeover` and
+//! `traffic`. They are in [`parts`], and the other modules are the rig.
 
 mod cores;
 mod parts;
+#[path = "../recovery.rs"]
+mod recovery;
 mod rig;
 mod stand_ins;
 mod timeline;
@@ -29,6 +31,7 @@ fn main() -> ExitCode {
         ("bucket", |_| parts::bucket()),
         ("busy", |_| parts::busy()),
         ("locality", |_| parts::locality()),
+        ("takeover", |_| parts::takeover()),
         ("traffic", |_| parts::traffic()),
     ])
 }

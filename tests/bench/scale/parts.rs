@@ -14,6 +14,7 @@ use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
 use test_support::namespaces::HUB_ADDR;
 
 use crate::cores::{CORES, INFERENCE_SECONDS, SHARE, SHARE_GIGABITS, Work};
+use crate::recovery::Recovery;
 use crate::rig::{BATCH, Counters, Hardware, Rig};
 use crate::stand_ins::{EMBEDDER, Photographs, RANKER};
 
@@ -131,6 +132,20 @@ pub fn locality() {
     let reads = rig.counters().since(&before, Counter::BlobBytesRead) / photographs.bytes as f64;
     println!("    {IMAGES} images in batches of up to {BATCH}: {timeline}");
     record("scale.locality.remote-reads", reads / IMAGES as f64, "");
+}
+
+/// Repeats `make bench-takeover PARTS=killed` on cores whose speed does not vary. Tasks are short,
+/// so that none bridges the election.
+pub fn takeover() {
+    println!("The coordinator is killed during ten jobs on stored photographs of 10 KB");
+    let round = |_| {
+        let rig = Rig::start(Hardware { machines: 7, gigabits: 1.0, slowdown: 1.0 });
+        rig.warm_up(RANKER);
+        rig.upload(&rig.photographs("photos", 5_000, Photographs::BYTES_MIN));
+        rig.kill_coordinator_during(10, &[RANKER, "photo.jpg", "2"])
+    };
+    let rounds: Vec<Recovery> = (0..env_number("ROUNDS", 12)).map(round).collect();
+    Recovery::record("scale.takeover", &rounds);
 }
 
 /// Checks that the log carries no bulk data, and that each row reaches the client once.

@@ -14,6 +14,7 @@ use test_support::namespaces::{addr, command_in, set_qdisc, start, start_introdu
 use test_support::{Cluster, dlc_command, executable, in_new_session};
 
 use crate::cores::{CORES, Cores, SHARE, Work};
+use crate::recovery::Recovery;
 use crate::stand_ins::{Photographs, write_models};
 use crate::timeline::Timeline;
 
@@ -174,6 +175,17 @@ impl Rig {
             wait.stdout(Stdio::null());
             wait
         })
+    }
+
+    /// Submits `jobs` jobs with these arguments of `infer`, and kills the coordinator meanwhile.
+    pub fn kill_coordinator_during(mut self, jobs: usize, arguments: &[&str]) -> Recovery {
+        for _ in 0..jobs {
+            self.run(&[&["infer"], arguments].concat());
+        }
+        let coordinator = self.cluster.wait_for_coordinator(&node_name(1));
+        let observer = (1..=self.machines).find(|it| node_name(*it) != coordinator);
+        let observer = addr(observer.expect("another machine"));
+        Recovery::measure(observer, || self.cluster.kill(&coordinator))
     }
 
     /// Returns the bytes that the client's machine has sent, to others and to itself.

@@ -1,7 +1,7 @@
 //! Job throughput while the replicas of a dead node are re-created, compared with that of the same
 //! jobs on the same survivors after the repair (guarantee P5).
 //!
-//! Each of `ROUNDS` (default 3) rounds has a new cluster. The median one is reported.
+//! Each of `ROUNDS` (default 1) rounds has a new cluster. The median one is reported.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,17 +14,17 @@ use test_support::{Cluster, wait_until};
 
 use crate::{NODES, rounds};
 
-const INPUTS: usize = 10_000;
+const INPUTS: usize = 60_000;
 /// Jobs are submitted until this many queries are waiting.
-const BACKLOG: u64 = 100_000;
+const BACKLOG: u64 = 600_000;
 const BATCH: &str = "1";
 const LARGE_FILES: usize = 10;
 const LARGE_BYTES: usize = 25_000_000;
 /// Each poll costs the coordinator a few milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the rate is measured after the repair.
-const BASELINE_DURATION: Duration = Duration::from_secs(20);
-const TIMEOUT: Duration = Duration::from_secs(300);
+const BASELINE_DURATION: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// What one round has measured.
 struct Repair {
@@ -38,7 +38,7 @@ pub fn measure(dir: &Path) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
         return;
     }
-    let mut repairs: Vec<Repair> = (0..rounds(3)).map(|_| measure_round(dir)).collect();
+    let mut repairs: Vec<Repair> = (0..rounds(1)).map(|_| measure_round(dir)).collect();
     repairs.sort_by(|a, b| a.ratio.total_cmp(&b.ratio));
     let median = &repairs[repairs.len() / 2];
     record("sdfs.jobs-during-repair.replicas", median.replicas as f64, "");

@@ -67,11 +67,11 @@ def main():
         run = runner_for(shape)
         run(batch)
         times = []
-        end = time.perf_batch_sizeer() + float(seconds)
-        while not times or time.perf_batch_sizeer() < end:
-            start = time.perf_batch_sizeer()
+        end = time.perf_counter() + float(seconds)
+        while not times or time.perf_counter() < end:
+            start = time.perf_counter()
             run(batch)
-            times.append(time.perf_batch_sizeer() - start)
+            times.append(time.perf_counter() - start)
         print(1e3 * statistics.median(times) / shape[0], flush=True)
 
 

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -229,6 +229,32 @@ fn fetch_uses_the_first_source_with_a_matching_digest() {
     assert!(blobs.read(blob(5)).is_err());
     let incoming = std::fs::read_dir(dir.path().join("incoming")).expect("listed");
     assert_eq!(incoming.count(), 0);
+}
+
+#[test]
+fn a_repair_during_inference_also_pauses_for_its_work_after_the_last_chunk() {
+    const WORK: Duration = Duration::from_millis(100);
+    const DUTY_CYCLE: u32 = 10;
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let source = member("slow", listener.local_addr().expect("bound"));
+    // No chunk arrives, so the wait for this holder stands in for the commit of small files.
+    let holder = std::thread::spawn(move || {
+        let _connection = listener.accept().expect("accepted");
+        std::thread::sleep(WORK);
+    });
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
+    let (shared, _exit_reasons) = shared("me");
+    shared.inference.begin_batch();
+    let (requests, request_queue) = bounded(1);
+    let (results, _done) = bounded(1);
+    requests.send(vec![located(1, b"content", vec![source])]).expect("sent");
+    drop(requests);
+
+    let started = Instant::now();
+    fetch::run(request_queue, Arc::new(blobs), shared, DUTY_CYCLE, results);
+    assert!(started.elapsed() >= WORK * 100 / DUTY_CYCLE);
+    holder.join().expect("no panic");
 }
 
 /// A 2 x 2 grey PNG of one brightness.

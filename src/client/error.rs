@@ -11,6 +11,7 @@ use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::DatasetRefusal;
 use dlc_protocol::scheduler::{LoadFailure, TEXT_MAX};
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, Version};
+use dlc_transport::pull::PullError;
 use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
@@ -143,7 +144,7 @@ pub enum TransferError {
     #[error(
         "every replica of {name:?} version {} is corrupt or unreachable. Corrupt replicas are \
          repaired as long as an intact one exists: try again later, start the stopped nodes, or \
-         put the file again",
+         put the file again. The last error was: {last_error}",
         .version.0
     )]
     UnreadableVersion {
@@ -151,6 +152,8 @@ pub enum TransferError {
         name: FileName,
         /// The unreadable version.
         version: Version,
+        /// Why the last replica that was tried could not be read.
+        last_error: PullError,
     },
 }
 

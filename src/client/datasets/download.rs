@@ -8,9 +8,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::datasets::DatasetFile;
-use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{FileName, FileRole};
 use dlc_source::LABELS_FILE;
+use dlc_transport::pull::PullError;
 use dlc_util::atomic_file;
 use indicatif::ProgressBar;
 use rayon::prelude::*;
@@ -79,18 +80,19 @@ fn download_page(
         page.files.retain(|it| !saved.contains(&it.located.file.blob.name));
         let results = save_all(client, directory, &page, bar)?;
         let mut failed = None;
-        for (DatasetFile { located, .. }, is_saved) in page.files.into_iter().zip(results) {
-            if is_saved {
-                saved.insert(located.file.blob.name);
+        for (DatasetFile { located, .. }, result) in page.files.into_iter().zip(results) {
+            if let Err(error) = result {
+                failed.get_or_insert((error, located));
             } else {
-                failed.get_or_insert(located);
+                saved.insert(located.file.blob.name);
             }
         }
         match failed {
             None => return Ok(page.next),
-            Some(LocatedVersion { version, file }) if attempts == LOCATE_ATTEMPTS_MAX => {
-                let name = file.blob.name;
-                return Err(TransferError::UnreadableVersion { name, version }.into());
+            Some((last_error, located)) if attempts == LOCATE_ATTEMPTS_MAX => {
+                let name = located.file.blob.name;
+                let version = located.version;
+                return Err(TransferError::UnreadableVersion { name, version, last_error }.into());
             }
             // The replicas may have moved, so locate the files again.
             Some(_) => std::thread::sleep(LOCATE_RETRY_DELAY),
@@ -99,13 +101,13 @@ fn download_page(
     }
 }
 
-/// Tries each file of `page` once, and returns whether it was saved.
+/// Tries each file of `page` once, and returns a result per file.
 fn save_all(
     client: &Client,
     directory: &Path,
     page: &Page,
     bar: &ProgressBar,
-) -> Result<Vec<bool>, ClientError> {
+) -> Result<Vec<Result<(), PullError>>, ClientError> {
     let files: Vec<LocatedBlob> = page.files.iter().map(|it| it.located.file.clone()).collect();
     let paths = prepare_paths(directory, &page.prefix, &files)?;
     let dialer = client.dialer();
@@ -114,7 +116,7 @@ fn save_all(
     let chunk_size = files.len().div_ceil(rayon::current_num_threads()).max(1);
     let chunks = files.par_chunks(chunk_size).zip(paths.par_chunks(chunk_size));
     let results: Vec<Vec<_>> = chunks.map(save).collect::<Result<_, _>>()?;
-    Ok(results.iter().flatten().map(Result::is_ok).collect())
+    Ok(results.concat())
 }
 
 /// Returns the local path of each file, and creates the directories. Follows no link below

@@ -73,9 +73,10 @@ pub fn get(
                 return Ok(versions);
             }
             Some(_) if attempts < LOCATE_ATTEMPTS_MAX => {}
-            Some((_, LocatedVersion { version, file })) => {
-                let name = file.blob.name.clone();
-                return Err(TransferError::UnreadableVersion { name, version: *version }.into());
+            Some((last_error, located)) => {
+                let name = located.file.blob.name.clone();
+                let version = located.version;
+                return Err(TransferError::UnreadableVersion { name, version, last_error }.into());
             }
         }
     }

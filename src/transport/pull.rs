@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dlc_protocol::peer::{BlobReply, BlobRequest};
 use dlc_protocol::sdfs::LocatedBlob;
@@ -25,6 +25,8 @@ pub const ATTEMPTS_MAX: usize = 4;
 /// Maximum number of blobs to ask for in one request.
 const BLOBS_PER_REQUEST_MAX: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Upper limit of [`stall_timeout`].
+const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of idle connections that a [`Puller`] caches.
 const CONNECTIONS_MAX: usize = 8;
 
@@ -299,8 +301,9 @@ fn receive<S: PullSink>(
     sink.begin(index, located.blob.bytes).map_err(Interruption::Sink)?;
     let mut remaining = located.blob.bytes;
     let mut hasher = blake3::Hasher::new();
+    let started = Instant::now();
     while remaining > 0 {
-        match read_frame(channel)? {
+        match read_frame_within(channel, stall_timeout(started.elapsed()))? {
             Frame::Chunk(chunk) if !chunk.is_empty() && chunk.len() as u64 <= remaining => {
                 remaining -= chunk.len() as u64;
                 hasher.update(&chunk);
@@ -317,11 +320,82 @@ fn receive<S: PullSink>(
     Ok(Received::Intact)
 }
 
+/// Returns how long to wait for the next chunk of a blob that has been downloading for `elapsed`.
+///
+/// A busy disk can stall for seconds. Giving up discards the download so far, so waiting as long as
+/// that took at most doubles the loss (the break-even rule of the ski rental problem).
+fn stall_timeout(elapsed: Duration) -> Duration {
+    elapsed.clamp(READ_TIMEOUT, STALL_TIMEOUT_MAX)
+}
+
+/// Reads a frame with `timeout` instead of [`READ_TIMEOUT`].
+fn read_frame_within(channel: &mut Channel, timeout: Duration) -> Result<Frame, WireError> {
+    // Most blobs arrive sooner, and need no system calls for this.
+    if timeout == READ_TIMEOUT {
+        return read_frame(channel);
+    }
+    channel.stream().set_read_timeout(Some(timeout))?;
+    let frame = read_frame(channel)?;
+    channel.stream().set_read_timeout(Some(READ_TIMEOUT))?;
+    Ok(frame)
+}
+
 #[cfg(test)]
 mod tests {
-    use test_fixtures::{blob, content, view};
+    use std::io::Write as _;
+    use std::net::TcpListener;
+    use std::path::Path;
+
+    use dlc_protocol::peer::Hello;
+    use dlc_protocol::types::{Blob, Digest};
+    use dlc_protocol::write_chunk;
+    use test_fixtures::{blob, content, member, view};
 
     use super::*;
+    use crate::secure::{Key, Keyring};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Downloads a blob from a holder that sleeps for each of `pauses`, and then sends one byte.
+    fn download_with_pauses(pauses: Vec<Duration>) -> Result<(), PullError> {
+        let keyring = Keyring::new(Path::new("test"), vec![Key::new([1; 32])]);
+        let mut puller = Puller::new(Dialer::for_member(keyring.clone()), None);
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+        let addr = listener.local_addr().expect("bound");
+        let bytes = pauses.len() as u64;
+        let digest = Digest::of(&vec![7; pauses.len()]);
+        let located = LocatedBlob {
+            blob: Blob { bytes, digest, ..content("a", blob(1, 1)) },
+            sources: vec![Member { addr, ..member(1, MemberState::Alive) }],
+        };
+        std::thread::spawn(move || -> Result<(), WireError> {
+            let stream = Arc::new(listener.accept()?.0);
+            let mut channel = Channel::accept(&stream, &keyring, 10 * SECOND)?;
+            let _: Hello = read_message(&mut channel)?;
+            let _: BlobRequest = read_message(&mut channel)?;
+            send_message(&mut channel, &BlobReply::Sending(bytes))?;
+            for pause in pauses {
+                std::thread::sleep(pause);
+                write_chunk(&mut channel, &[7])?;
+                channel.flush()?;
+            }
+            Ok(())
+        });
+        puller.read(&[located], &mut vec![Vec::new()]).results.remove(0)
+    }
+
+    #[test]
+    fn a_stall_ends_a_download_that_has_just_begun() {
+        let result = download_with_pauses(vec![Duration::ZERO, 10 * SECOND]);
+        assert!(matches!(result, Err(PullError::Connection(_))), "{result:?}");
+    }
+
+    #[test]
+    fn a_long_download_outlasts_a_stall_that_would_end_a_short_one() {
+        let mut pauses = vec![SECOND / 10; 60];
+        pauses.push(READ_TIMEOUT + SECOND);
+        download_with_pauses(pauses).expect("downloaded");
+    }
 
     #[test]
     fn sources_rotate_by_blob_and_suspects_come_last() {

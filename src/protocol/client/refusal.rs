@@ -146,7 +146,10 @@ pub enum Refusal {
         limit: usize,
     },
     /// The dataset pattern matches nothing.
-    #[error("dataset {0:?} matches no file in SDFS: upload it with `upload_data`")]
+    #[error(
+        "dataset {0:?} matches no file in SDFS: upload it with `upload_data`, or give the absolute \
+         path of a directory that the nodes share"
+    )]
     EmptyDataset(String),
     /// The dataset is an absolute path or an S3 address, but neither below a share nor in SDFS.
     #[error(

@@ -40,7 +40,7 @@ impl Baseline {
         Baseline { manifest, workers }
     }
 
-    /// Classifies the files in `dir` once per job of the workload. Returns queries per second.
+    /// Classifies the files of the workload in `dir`. Returns queries per second.
     pub fn run(&self, workload: &Workload, dir: &Path, batch: usize) -> f64 {
         let names = (0..workload.count)
             .map(|number| format!("{}{number}.{}", workload.stem, workload.extension));
@@ -50,18 +50,15 @@ impl Baseline {
             for (worker, (pool, backend)) in self.workers.iter().enumerate() {
                 let batches = names.chunks(batch).skip(worker).step_by(self.workers.len());
                 let classify = move || {
-                    for _ in 0..workload.jobs {
-                        let rows = batches.clone();
-                        let rows = rows.map(|names| self.classify(backend.as_ref(), dir, names));
-                        let rows: String = rows.collect();
-                        std::fs::write(dir.join(format!("{worker}.csv")), rows)
-                            .expect("write the file");
-                    }
+                    let rows = batches.map(|names| self.classify(backend.as_ref(), dir, names));
+                    let rows: String = rows.collect();
+                    std::fs::write(dir.join(format!("{worker}.csv")), rows)
+                        .expect("write the file");
                 };
                 scope.spawn(|| pool.install(classify));
             }
         });
-        (workload.count * workload.jobs) as f64 / start.elapsed().as_secs_f64()
+        workload.count as f64 / start.elapsed().as_secs_f64()
     }
 
     /// Returns the CSV rows of one batch.

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
-use dlc_protocol::client::{JobStats, ReadRequest, Reply};
+use dlc_protocol::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
 use test_support::measurements::{env_number, env_numbers, record};
 use test_support::{Cluster, wait_until};
@@ -24,8 +24,6 @@ pub struct Workload {
     pub stem: &'static str,
     pub extension: &'static str,
     pub count: usize,
-    /// Number of concurrent jobs over the same files. The baseline reads the files as many times.
-    pub jobs: usize,
     batches: &'static [usize],
 }
 
@@ -34,18 +32,11 @@ const LENET: Workload = Workload {
     stem: "digit",
     extension: "png",
     count: 60_000,
-    jobs: 4,
     batches: &[1, 5, 32],
 };
 
-const RESNET: Workload = Workload {
-    model: "imagenet",
-    stem: "flower",
-    extension: "jpg",
-    count: 240,
-    jobs: 1,
-    batches: &[1, 10],
-};
+const RESNET: Workload =
+    Workload { model: "imagenet", stem: "flower", extension: "jpg", count: 240, batches: &[1, 10] };
 
 pub fn measure_lenet(dir: &Path) {
     if write_digits(&dir.join("files"), Split::Training, LENET.count).is_some() {
@@ -85,7 +76,7 @@ fn compare(name: &str, workload: &Workload, dir: &Path) {
     cluster.ok("n1", &["upload_data", &pattern, &count]);
     for batch in env_numbers("BATCHES", workload.batches) {
         let round = |_| {
-            let cluster_rate = run_jobs(&cluster, workload, batch);
+            let cluster_rate = run_job(&cluster, workload, batch);
             let baseline_rate = baseline.run(workload, &files, batch);
             eprintln!("  batch {batch}: {cluster_rate:.0} {baseline_rate:.0}");
             [cluster_rate / baseline_rate, cluster_rate, baseline_rate]
@@ -98,28 +89,25 @@ fn compare(name: &str, workload: &Workload, dir: &Path) {
     }
 }
 
-/// Returns the queries per second from the first submission to the last row.
-fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
+/// Returns the queries per second from the submission to the last row.
+fn run_job(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
     let mut client = Client::new(cluster.nodes["n1"].addr, test_support::keyring());
     let dataset = format!("{}.{}", workload.stem, workload.extension);
     let args = ["infer", workload.model, &dataset, &batch.to_string()];
     let start = Instant::now();
-    let submit = || cluster.json("n1", &args)["job"].as_u64().expect("a number");
-    let submitted: Vec<u64> = (0..workload.jobs).map(|_| submit()).collect();
+    let submitted = cluster.json("n1", &args)["job"].as_u64().expect("a number");
     let mut elapsed = Duration::ZERO;
     wait_until("every input has its row", TIMEOUT, || {
         std::thread::sleep(POLL_INTERVAL);
         elapsed = start.elapsed();
         match client.request(ReadRequest::Jobs) {
             Ok(Reply::Jobs(jobs)) => {
-                let jobs = jobs.iter().map(|job| &job.stats);
-                let own_jobs = jobs.filter(|job| submitted.contains(&job.job.0));
-                let is_done = |job: &JobStats| job.errors == 0 && job.count == job.total;
-                own_jobs.filter(|job| is_done(job)).count() == submitted.len()
+                let mut jobs = jobs.iter().map(|job| &job.stats);
+                jobs.any(|job| job.job.0 == submitted && job.errors == 0 && job.count == job.total)
             }
             other => panic!("{other:?}"),
         }
     });
     cluster.wait_for_jobs("n1", TIMEOUT);
-    (workload.count * workload.jobs) as f64 / elapsed.as_secs_f64()
+    workload.count as f64 / elapsed.as_secs_f64()
 }

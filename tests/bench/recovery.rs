@@ -15,13 +15,14 @@ const SECOND: Duration = Duration::from_secs(1);
 type Sample = (Instant, u64);
 
 /// Seconds since a failure. They are infinite if the event did not happen.
-#[derive(Debug)]
 pub struct Recovery {
     /// When the count of finished queries rose again.
     resumed: f64,
     /// The start of the first second in which the survivors reached 95 % of their steady rate,
     /// which is measured from four to eight seconds after the failure.
     recovered: f64,
+    /// The rate in each of the first seconds after the failure, relative to the steady rate.
+    relative_rates: [f64; 4],
 }
 
 impl Recovery {
@@ -37,7 +38,11 @@ impl Recovery {
             std::thread::sleep(9 * SECOND);
             stop.store(true, Ordering::Relaxed);
             let recovery = Recovery::new(&sampler.join().expect("no panic"), failed);
-            println!("  {recovery:.2?}");
+            let Recovery { resumed, recovered, relative_rates } = recovery;
+            println!(
+                "  resumed: {resumed:.2} s, recovered: {recovered:.2} s, \
+                 relative rate per second: {relative_rates:.2?}"
+            );
             recovery
         })
     }
@@ -61,12 +66,14 @@ impl Recovery {
         let until = failed + 8 * SECOND;
         let rate = (at(until) - at(from)) as f64 / 4.0;
         assert!(rate > 0.0, "the jobs have no steady rate");
+        let relative_rate = |start: Instant| (at(start + SECOND) - at(start)) as f64 / rate;
         let recovered = moments()
             .filter(|when| (failed..=until).contains(when))
-            .find(|when| (at(*when + SECOND) - at(*when)) as f64 >= 0.95 * rate);
+            .find(|when| relative_rate(*when) >= 0.95);
         Recovery {
             resumed: resumed.map_or(f64::INFINITY, since),
             recovered: recovered.map_or(f64::INFINITY, since),
+            relative_rates: [0, 1, 2, 3].map(|second| relative_rate(failed + second * SECOND)),
         }
     }
 }

@@ -355,7 +355,8 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::CoordinatorOnly => ErrorKind::InvalidInput,
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }
-            | Refusal::EmptyDataset { .. }
+            | Refusal::EmptyDataset(_)
+            | Refusal::NoInputs(_)
             | Refusal::NotShared(_)
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum

@@ -357,7 +357,9 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Downloads a blob from a holder that sleeps for each of `pauses`, and then sends one byte.
-    fn download_with_pauses(pauses: Vec<Duration>) -> Result<(), PullError> {
+    ///
+    /// Returns the connection that is cached for the next download.
+    fn download_with_pauses(pauses: Vec<Duration>) -> Result<Channel, PullError> {
         let keyring = Keyring::new(Path::new("test"), vec![Key::new([1; 32])]);
         let mut puller = Puller::new(Dialer::for_member(keyring.clone()), None);
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
@@ -381,20 +383,28 @@ mod tests {
             }
             Ok(())
         });
-        puller.read(&[located], &mut vec![Vec::new()]).results.remove(0)
+        puller.read(&[located], &mut vec![Vec::new()]).results.remove(0)?;
+        Ok(puller.connections.remove(0).1)
     }
 
     #[test]
     fn a_stall_ends_a_download_that_has_just_begun() {
-        let result = download_with_pauses(vec![Duration::ZERO, 10 * SECOND]);
-        assert!(matches!(result, Err(PullError::Connection(_))), "{result:?}");
+        let error = download_with_pauses(vec![Duration::ZERO, 10 * SECOND]).err();
+        assert!(matches!(error, Some(PullError::Connection(_))), "{error:?}");
     }
 
     #[test]
     fn a_long_download_outlasts_a_stall_that_would_end_a_short_one() {
         let mut pauses = vec![SECOND / 10; 60];
         pauses.push(READ_TIMEOUT + SECOND);
-        download_with_pauses(pauses).expect("downloaded");
+        let channel = download_with_pauses(pauses).expect("downloaded");
+        let next_timeout = channel.stream().read_timeout().expect("a socket option");
+        assert_eq!(next_timeout, Some(READ_TIMEOUT), "the next download starts afresh");
+    }
+
+    #[test]
+    fn a_holder_that_hangs_after_an_hour_is_replaced_within_a_minute() {
+        assert!(stall_timeout(3600 * SECOND) < 60 * SECOND);
     }
 
     #[test]

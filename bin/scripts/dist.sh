@@ -41,7 +41,8 @@ cp -r bin/deploy/{install,start,uninstall,common.sh,services} LICENSE "$root"
 # The guides' images move to `docs`, because `data` is reserved: `start` has the node create it as
 # its private data directory, and `install` replaces it with a link.
 cp data/docs/*.{png,svg} "$root/docs"
-for guide in README.md bin/README.md bin/deploy/README.md; do
+cp bin/deploy/archive.md "$root/README.md"
+for guide in bin/README.md bin/deploy/README.md; do
     sed 's|data/docs/|docs/|g' "$guide" >"$root/$guide"
 done
 echo "$archive" >"$root/archive"

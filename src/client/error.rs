@@ -355,8 +355,7 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::CoordinatorOnly => ErrorKind::InvalidInput,
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }
-            | Refusal::EmptyDataset(_)
-            | Refusal::NoInputs(_)
+            | Refusal::EmptyDataset { .. }
             | Refusal::NotShared(_)
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum

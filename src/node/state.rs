@@ -427,7 +427,7 @@ impl ReplicatedState {
         let blobs = self.catalog.matching(dataset);
         if blobs.is_empty() {
             let is_root = dataset.starts_with('/') || is_in_bucket(dataset);
-            let refusal = if is_root { Refusal::NotShared } else { Refusal::NoInputs };
+            let refusal = if is_root { Refusal::NotShared } else { Refusal::EmptyDataset };
             return Err(refusal(dataset.into()));
         }
         Ok(StoredInputs { files: describe(&blobs), ..StoredInputs::default() })

@@ -26,8 +26,9 @@ fn a_job_classifies_digits_and_reports_invalid_inputs() {
     let trained = trained["models"].as_array().unwrap().iter();
     let names: Vec<&str> = trained.map(|model| model["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["lenet", "resnet50"]);
-    let missing = cluster.refused("n1", &["infer", "lenet", "digit.png", "5"]);
-    assert!(missing.contains("matches no file") && missing.contains("upload_data"), "{missing}");
+    assert!(
+        cluster.refused("n1", &["infer", "lenet", "digit.png", "5"]).contains("matches no file")
+    );
     assert!(cluster.refused("n1", &["infer", "vgg", "digit.png", "5"]).contains("lenet"));
     upload_labels_and_bad_files(&cluster, dir);
     assert_eq!(cluster.json("n3", &["infer", "lenet", "digit.png", "8"])["job"], 0);
@@ -76,7 +77,7 @@ fn a_job_classifies_digits_and_reports_invalid_inputs() {
     let files = cluster.json("n1", &["ls"]).to_string();
     assert!(!files.contains("digit") && !files.contains(".csv"), "{files}");
     let gone = cluster.refused("n1", &["delete", "--dataset", "digit.png"]);
-    assert!(gone.contains("matches no file") && !gone.contains("upload_data"), "{gone}");
+    assert!(gone.contains("matches no file"), "{gone}");
 }
 
 /// Tests only the commands. The simulator and the scheduler's tests cover their effect on a job.

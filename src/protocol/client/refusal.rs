@@ -145,15 +145,12 @@ pub enum Refusal {
         /// The maximum number of published names.
         limit: usize,
     },
-    /// The dataset pattern of a listing, download or deletion matches nothing.
-    #[error("dataset {0:?} matches no file in SDFS: `ls` lists the stored files")]
-    EmptyDataset(String),
-    /// The dataset pattern of a job matches nothing.
+    /// The dataset pattern matches nothing.
     #[error(
         "dataset {0:?} matches no file in SDFS: upload it with `upload_data`, or give the absolute \
          path of a directory that the nodes share"
     )]
-    NoInputs(String),
+    EmptyDataset(String),
     /// The dataset is an absolute path or an S3 address, but neither below a share nor in SDFS.
     #[error(
         "no live node shares {0}: start the nodes that can read it with `--share {share}`, or store it \

@@ -32,6 +32,14 @@ pub enum CommandError {
     /// A table cannot be written in the requested format.
     #[error(transparent)]
     Table(#[from] TableError),
+    /// The output would replace an unrelated file.
+    #[error(
+        "{0} exists, and is not an earlier output of this kind: name another file, or remove it"
+    )]
+    ForeignOutput(PathBuf),
+    /// An earlier output file was edited since.
+    #[error("{0} has changed since `dlc` wrote it: name another file, or remove it")]
+    OutputEdited(PathBuf),
     /// The encoder of a table failed.
     #[error("cannot encode the table: {0}: report this as a bug")]
     EncodeTable(io::Error),
@@ -171,12 +179,6 @@ pub enum ImagesError {
          options, or use a classifier"
     )]
     NoLabels(ModelName),
-    /// An earlier output file was edited since.
-    #[error("{0} has changed since `dlc` wrote it: name another file, or remove it")]
-    OutputEdited(PathBuf),
-    /// The output would replace an unrelated file.
-    #[error("{0} exists and was not written by this command: name another file, or remove it")]
-    ForeignOutput(PathBuf),
     /// All rows were written, but this many images were not sorted or got no keywords.
     #[error("{} could not be sorted or given keywords: see above", counted(*.0 as u64, "image"))]
     NotSortedOrTagged(usize),
@@ -235,6 +237,8 @@ impl CommandError {
             Self::Usage(_)
             | Self::Name(_)
             | Self::Table(_)
+            | Self::ForeignOutput(_)
+            | Self::OutputEdited(_)
             | Self::Input(_)
             | Self::Labels(_)
             | Self::Examples(_)

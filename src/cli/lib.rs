@@ -16,6 +16,7 @@ pub mod images;
 mod jobs;
 pub mod members;
 mod models;
+mod output_file;
 mod rebuild;
 mod results;
 pub mod run;

@@ -6,12 +6,12 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use dlc_client::table::{Columns, TableFormat, TableLayout, TableWriter};
+use dlc_client::table::{self, Columns, TableFormat, TableLayout, TableWriter};
 use dlc_protocol::scheduler::{ModelKey, Outcome};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
 
-use crate::{Caller, CommandError};
+use crate::{Caller, CommandError, output_file};
 
 /// The path that means standard output.
 pub(crate) const STDOUT: &str = "-";
@@ -58,15 +58,11 @@ impl<'a> TablePath<'a> {
         Ok(TablePath { path, kind, format })
     }
 
-    /// Returns the path if the table will replace what is there, rather than flow through it.
-    pub(crate) fn as_file(&self) -> Option<&'a str> {
-        Some(self.path).filter(|_| self.kind == PathKind::File)
-    }
-
     /// Checks that the table can be written. For a named pipe, this waits for its reader.
     ///
     /// # Errors
-    /// The format cannot hold the columns, or the destination is not writable.
+    /// The format cannot hold the columns, or the destination is not writable, or is a file of
+    /// the user's.
     pub(crate) fn open(self, columns: Columns) -> Result<TableOutput, CommandError> {
         let layout = TableLayout::new(self.format, columns)?;
         let destination = match self.kind {
@@ -76,7 +72,10 @@ impl<'a> TablePath<'a> {
                 let pipe = pipe.map_err(|error| WriteError::Io(self.path.into(), error))?;
                 Destination::Pipe { path: self.path.into(), pipe }
             }
-            PathKind::File => Destination::File(prepare_file(self.path)?.into()),
+            PathKind::File => {
+                let is_table = |file| table::is_table(file, self.format);
+                Destination::File(output_file::prepare(self.path, is_table)?.into())
+            }
         };
         Ok(TableOutput { layout, destination })
     }
@@ -86,16 +85,6 @@ impl<'a> TablePath<'a> {
 fn is_stdout(found: &Metadata) -> bool {
     let stdout = rustix::fs::fstat(rustix::stdio::stdout());
     stdout.is_ok_and(|it| it.st_dev == found.dev() && it.st_ino == found.ino())
-}
-
-/// Checks that a file can be created at `path`, but leaves nothing that a scan could find.
-///
-/// # Errors
-/// The path cannot be a regular file, or its directory is missing or not writable.
-pub(crate) fn prepare_file(path: &str) -> Result<AtomicFile, WriteError> {
-    let _watch = progress::watch(path.as_ref());
-    AtomicFile::new(path)?.create()?;
-    AtomicFile::new(path)
 }
 
 enum Destination {
@@ -233,6 +222,7 @@ impl RowWriter<'_> {
                 // A network file system may report a full disk only now.
                 file.sync_all().map_err(|error| target.error(error))?;
                 target.commit()?;
+                output_file::record_digest(&target.display_path);
                 target.display_path.clone()
             }
         };

@@ -180,6 +180,40 @@ fn tables_flow_through_pipes_and_standard_output() {
 }
 
 #[test]
+fn only_an_empty_file_or_an_unedited_table_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+    let cluster = start(dir.path());
+    std::fs::write(dir.path().join("net.onnx"), columns(3, 4)).unwrap();
+    run(&cluster, "infer net.onnx bar.png");
+    run(&cluster, "wait 0");
+    for (number, command) in ["classify --model net bars --out", "results 0"].iter().enumerate() {
+        for (name, text) in [
+            ("labels.csv", "file,label\nbar0.png,cat\n"),
+            ("checked.csv", "file,label,confidence,error,checked\n"),
+            ("metadata.jsonl", "{\"file\":\"bar0.png\",\"label\":\"cat\"}\n"),
+            ("notes.parquet", "notes"),
+        ] {
+            write(name, text);
+            assert_refused(&cluster, &format!("{command} {name}"), "not an earlier output");
+            assert_eq!(read(name), text);
+        }
+        // The cache has no record of these files.
+        for (name, text) in [("empty", ""), ("copied", "file,label,confidence,error\na,b,1,\n")] {
+            let name = format!("{name}{number}.csv");
+            write(&name, text);
+            run(&cluster, &format!("{command} {name}"));
+            assert_eq!(read(&name).lines().count(), 6);
+            write(&name, &read(&name).replace("bar0", "corrected"));
+            assert_refused(&cluster, &format!("{command} {name}"), "has changed since");
+        }
+    }
+    let report = "classify --model net bars --report labels.csv";
+    assert_refused(&cluster, report, "not an earlier output");
+}
+
+#[test]
 fn results_refuses_a_running_job_and_says_that_a_cancelled_one_is_incomplete() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::with_nodes(dir.path(), 1);

@@ -13,7 +13,7 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-use crate::images::output::{open_report, record_digest};
+use crate::output_file::{open_report, record_digest};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// Maximum number of unknown labels that the text and the report name. `--json` has all.

@@ -1,24 +1,21 @@
 //! The output of `classify` and `find`: a table of result rows, and optionally an HTML report and a
 //! sorted directory.
 
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
-use dlc_client::table::{self, Columns, TableFormat};
+use dlc_client::table::{Columns, TableFormat};
 use dlc_photos::report;
 use dlc_photos::report::ClassifiedImage;
 use dlc_photos::sort::{OutputFolder, Placement};
-use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::signals::Interruptible;
-use dlc_util::{atomic_file, dirs, progress, terminal};
+use dlc_util::{progress, terminal};
 use serde_json::json;
 
 use crate::error::ImagesError;
-use crate::table_output::{RowWriter, STDOUT, TableOutput, TablePath, prepare_file};
+use crate::output_file::{open_report, record_digest};
+use crate::table_output::{RowWriter, STDOUT, TableOutput, TablePath};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// The input paths and output options of `classify` and `find`.
@@ -70,9 +67,6 @@ impl Destinations {
             return Err(ImagesError::SameOutput(path.into()).into());
         }
         let table_path = TablePath::new(output.out.as_deref().unwrap_or(STDOUT), caller)?;
-        if let Some(path) = table_path.as_file() {
-            check_replaceable(path, table::is_table)?;
-        }
         // The objects of `--json` always name their model.
         columns.has_provenance |= caller.wants_json && table_path.format == TableFormat::JsonLines;
         let rows = table_path.open(columns)?;
@@ -139,105 +133,5 @@ pub(crate) fn finish_table(rows: RowWriter) -> Result<CommandOutput, CommandErro
     let Some(written) = rows.finish()? else {
         return command_output("", json!(null));
     };
-    record_digest(&written.path);
     command_output(written.to_text(), json!({ "images": written.rows, "out": written.path }))
-}
-
-/// Returns the path of the cache file that records the digest of the output file `result`.
-fn record_path(result: &str) -> Option<PathBuf> {
-    let path = std::path::absolute(result).ok()?;
-    let name = Digest::of(path.as_os_str().as_bytes()).to_string();
-    let directory = dirs::cache_dir("outputs")?;
-    dirs::create_private(&directory).ok()?;
-    Some(directory.join(name))
-}
-
-/// Opens `path` only if it is a regular file, because reading a pipe would block.
-fn open_regular(path: &str) -> Option<File> {
-    std::fs::metadata(path).ok().filter(|it| it.is_file()).and_then(|_| File::open(path).ok())
-}
-
-fn digest(result: &str) -> Option<String> {
-    let mut hasher = blake3::Hasher::new();
-    Some(hasher.update_reader(open_regular(result)?).ok()?.finalize().to_string())
-}
-
-/// Records the digest of an output file, so that a later run does not overwrite the user's edits.
-pub(crate) fn record_digest(result: &str) {
-    if let (Some(record_file), Some(digest)) = (record_path(result), digest(result))
-        && atomic_file::write(&record_file, digest.as_bytes()).is_err()
-    {
-        // Without a record, the file is not protected. With a stale one, it would look edited.
-        let _ = std::fs::remove_file(record_file);
-    }
-}
-
-fn starts_with(file: &File, signature: &str) -> io::Result<bool> {
-    let mut start = Vec::new();
-    file.take(signature.len() as u64).read_to_end(&mut start)?;
-    Ok(start == signature.as_bytes())
-}
-
-/// Prepares an HTML report, which may replace an earlier one that begins with `signature`.
-///
-/// # Errors
-/// The path is not writable, or names a file of the user's.
-pub(crate) fn open_report(path: &str, signature: &str) -> Result<AtomicFile, CommandError> {
-    check_replaceable(path, |file| starts_with(file, signature))?;
-    Ok(prepare_file(path)?)
-}
-
-/// Allows an existing file to be replaced only if it is empty, or is unmodified earlier output, as
-/// `is_output` recognizes it. Otherwise `--report *.jpg` would destroy an image.
-fn check_replaceable(
-    path: &str,
-    is_output: impl Fn(&File) -> io::Result<bool>,
-) -> Result<(), ImagesError> {
-    let _watch = progress::watch(path.as_ref());
-    // `AtomicFile` reports what cannot be replaced at all.
-    let Some(file) = open_regular(path).filter(|it| it.metadata().is_ok_and(|it| it.len() > 0))
-    else {
-        return Ok(());
-    };
-    if !is_output(&file).unwrap_or(false) {
-        return Err(ImagesError::ForeignOutput(path.into()));
-    }
-    let recorded =
-        record_path(path).and_then(|record_file| std::fs::read_to_string(record_file).ok());
-    if recorded.is_some() && recorded != digest(path) {
-        return Err(ImagesError::OutputEdited(path.into()));
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_unmodified_earlier_output_is_replaced() {
-        let directory = tempfile::tempdir().expect("created");
-        let path = directory.path().join("out").display().to_string();
-        let is_writable = || {
-            check_replaceable(&path, table::is_table).is_ok()
-                || open_report(&path, report::SIGNATURE).is_ok()
-        };
-        assert!(is_writable());
-        for (content, may_be_replaced) in [
-            ("", true),
-            ("file,label,confidence,error\n", true),
-            (report::SIGNATURE, true),
-            ("<!doctype html>\n<html>", false),
-            ("\u{fffd}JFIF", false),
-            ("notes", false),
-        ] {
-            std::fs::write(&path, content).expect("written");
-            assert_eq!(is_writable(), may_be_replaced, "{content}");
-        }
-        std::fs::write(&path, "file,label,confidence,error\n").expect("written");
-        record_digest(&path);
-        assert!(is_writable());
-        std::fs::write(&path, "file,label,confidence,error,mine\n").expect("written");
-        assert!(!is_writable());
-    }
 }

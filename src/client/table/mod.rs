@@ -9,14 +9,13 @@
 //! | `embedding` | a unit vector; null after an error | [`Columns::has_embedding`] |
 //! | `model`, `digest` | the model's name and digest | [`Columns::has_provenance`] |
 
+mod existing;
 mod parquet_encoder;
 #[cfg(test)]
 mod tests;
 mod text;
 
-use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_model::postprocess::dequantize_embedding;
@@ -24,13 +23,12 @@ use dlc_protocol::results::ResultSummary;
 use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind, RANKING_MAX};
 use serde_json::Value;
 
+pub use self::existing::is_table;
 use self::parquet_encoder::ParquetEncoder;
 use crate::images::files::escape_path;
 
 /// Encoded rows are passed on once they amount to this many bytes.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Bytes at each end of a file by which [`is_table`] recognizes it.
-const SIGNATURE_BYTES: u64 = 256;
 
 /// Why a table cannot be written as requested.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -264,24 +262,4 @@ pub fn row_json(
     let schema = Schema::new(columns, model);
     let row = text::JsonRow { schema: &schema, file, cells: schema.cells(outcome) };
     serde_json::to_value(row).expect("all keys are strings")
-}
-
-/// Returns whether `file` resembles the output of a [`TableWriter`].
-///
-/// # Errors
-/// The file cannot be read.
-pub fn is_table(file: &File) -> io::Result<bool> {
-    let length = file.metadata()?.len();
-    let read_at = |offset| {
-        let mut bytes = vec![0; length.min(SIGNATURE_BYTES) as usize];
-        file.read_exact_at(&mut bytes, offset).map(|()| bytes)
-    };
-    let start = read_at(0)?;
-    if start.starts_with(b"PAR1") {
-        // The footer names the writer near its end.
-        let writer = parquet_encoder::CREATED_BY.as_bytes();
-        let end = read_at(length.saturating_sub(SIGNATURE_BYTES))?;
-        return Ok(end.windows(writer.len()).any(|it| it == writer));
-    }
-    Ok(start.starts_with(b"file,") || start.starts_with(b"{\""))
 }

@@ -20,7 +20,7 @@ use parquet::schema::types::ColumnPath;
 use super::{Cells, Schema, provenance};
 
 /// How the footer names the program that wrote the file, before its version.
-pub(super) const CREATED_BY: &str = "dlc version";
+const CREATED_BY: &str = "dlc version";
 /// A row group ends when it takes about this much memory.
 const ROW_GROUP_BYTES: usize = 32 << 20;
 

@@ -1,4 +1,6 @@
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Seek as _;
 use std::os::unix::ffi::OsStrExt as _;
 
 use dlc_model::postprocess::quantize_embedding;
@@ -34,7 +36,7 @@ fn write_examples(format: TableFormat, columns: Columns) -> Vec<u8> {
 
 fn to_file(bytes: &[u8]) -> File {
     let mut file = tempfile::tempfile().expect("created");
-    file.write_all(bytes).expect("written");
+    file.write_all(bytes).and_then(|()| file.rewind()).expect("written");
     file
 }
 
@@ -114,13 +116,12 @@ fn a_large_parquet_table_is_streamed_in_row_groups() {
 }
 
 #[test]
-fn only_our_own_tables_are_recognized() {
-    let is_table = |bytes: &[u8]| is_table(&to_file(bytes)).expect("readable");
-    let layout = TableLayout::new(TableFormat::Parquet, ALL_COLUMNS).expect("valid");
-    let empty = TableWriter::new(Vec::new(), layout, &model()).finish().expect("written");
-    assert!(is_table(&empty));
+fn all_our_tables_are_recognized() {
     for format in [TableFormat::Csv, TableFormat::JsonLines, TableFormat::Parquet] {
-        assert!(is_table(&write_examples(format, Columns::default())), "{format:?}");
+        let all = Columns { has_embedding: format != TableFormat::Csv, ..ALL_COLUMNS };
+        for columns in [Columns::default(), all] {
+            let file = to_file(&write_examples(format, columns));
+            assert!(is_table(file, format), "{format:?}, {columns:?}");
+        }
     }
-    assert!(!is_table(b"PAR1 of another program PAR1") && !is_table(b"notes"));
 }

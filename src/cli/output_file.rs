@@ -1,0 +1,75 @@
+//! Keeps tables and reports from overwriting a file of the user's.
+//!
+//! An existing file is replaced only if it is empty, or if its content shows that it is an earlier
+//! output of the same kind. The content does not show that a user has corrected some labels, so the
+//! cache also records the digest of each output.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+
+use dlc_protocol::types::Digest;
+use dlc_util::atomic_file::{self, AtomicFile};
+use dlc_util::{dirs, progress};
+
+use crate::CommandError;
+
+/// Checks that an output can be written to `path`, but leaves nothing that a scan could find.
+/// `is_output` recognizes an earlier output.
+///
+/// # Errors
+/// The path is not writable, or names a file of the user's.
+pub(crate) fn prepare(
+    path: &str,
+    is_output: impl FnOnce(File) -> bool,
+) -> Result<AtomicFile, CommandError> {
+    let _watch = progress::watch(path.as_ref());
+    // `AtomicFile` refuses what is not a regular file.
+    if std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() > 0) {
+        if !File::open(path).is_ok_and(is_output) {
+            return Err(CommandError::ForeignOutput(path.into()));
+        }
+        let recorded = record_path(path).and_then(|record| std::fs::read_to_string(record).ok());
+        if recorded.is_some() && recorded != digest(path) {
+            return Err(CommandError::OutputEdited(path.into()));
+        }
+    }
+    AtomicFile::new(path)?.create()?;
+    Ok(AtomicFile::new(path)?)
+}
+
+/// Prepares an HTML report, which may replace an earlier one that begins with `signature`.
+///
+/// # Errors
+/// As for [`prepare`].
+pub(crate) fn open_report(path: &str, signature: &str) -> Result<AtomicFile, CommandError> {
+    prepare(path, |mut file| {
+        let mut start = vec![0; signature.len()];
+        file.read_exact(&mut start).is_ok() && start == signature.as_bytes()
+    })
+}
+
+/// Records the digest of an output file, so that a later run does not overwrite the user's edits.
+pub(crate) fn record_digest(path: &str) {
+    if let (Some(record), Some(digest)) = (record_path(path), digest(path))
+        && atomic_file::write(&record, digest.as_bytes()).is_err()
+    {
+        // With a stale record, the file would look edited.
+        let _ = std::fs::remove_file(record);
+    }
+}
+
+/// Returns the cache file that records the digest of the output file `path`.
+fn record_path(path: &str) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let name = Digest::of(path.as_os_str().as_bytes()).to_string();
+    let directory = dirs::cache_dir("outputs")?;
+    dirs::create_private(&directory).ok()?;
+    Some(directory.join(name))
+}
+
+fn digest(path: &str) -> Option<String> {
+    let mut hasher = blake3::Hasher::new();
+    Some(hasher.update_reader(File::open(path).ok()?).ok()?.finalize().to_string())
+}

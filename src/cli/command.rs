@@ -400,7 +400,7 @@ fn retention(word: &str) -> Result<Retention, &'static str> {
     }
 }
 
-/// Parses the name or path of a dataset. Rejects an empty name, which would match every file.
+/// Parses the name or path of a dataset. Rejects an empty name, which would list every file.
 fn dataset(word: &str) -> Result<String, &'static str> {
     if word.is_empty() { Err("use a dataset such as lenet.png") } else { Ok(word.into()) }
 }

@@ -356,6 +356,7 @@ impl From<&Refusal> for ErrorKind {
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }
             | Refusal::EmptyDataset { .. }
+            | Refusal::NoInputs(_)
             | Refusal::NotShared(_)
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum

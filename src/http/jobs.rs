@@ -136,7 +136,6 @@ impl LabelList {
 pub(crate) fn submit(inference: &Inference, body: &[u8]) -> Result<Value, HttpError> {
     let Submission { model, dataset, batch_size, weight, top, labels, embeddings } =
         serde_json::from_slice(body).map_err(JobsError::from)?;
-    // An empty pattern would match every file.
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
     }

@@ -424,12 +424,10 @@ impl ReplicatedState {
             let prefix = uploaded.prefix.clone();
             return Ok(StoredInputs { files, truths: uploaded.truths(), prefix });
         }
-        let blobs = self.catalog.matching(dataset);
-        if blobs.is_empty() {
+        let blobs = self.catalog.matching(dataset).map_err(|error| {
             let is_root = dataset.starts_with('/') || is_in_bucket(dataset);
-            let refusal = if is_root { Refusal::NotShared } else { Refusal::EmptyDataset };
-            return Err(refusal(dataset.into()));
-        }
+            if is_root { Refusal::NotShared(dataset.into()) } else { Refusal::NoInputs(error) }
+        })?;
         Ok(StoredInputs { files: describe(&blobs), ..StoredInputs::default() })
     }
 }

@@ -1,6 +1,9 @@
 //! Natural sort order (`lenet2` before `lenet10`) and dataset patterns for SDFS file names.
 
 use std::cmp::Ordering;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 /// Compares two names in natural order.
 ///
@@ -38,49 +41,96 @@ fn split_number(text: &[u8]) -> (&[u8], &[u8]) {
     (&text[zeros..end], &text[end..])
 }
 
-/// A dataset pattern: `DIR/STEM.EXT` matches the names `DIR/STEM*.EXT`.
+/// Why a name that is not that of an uploaded dataset selects no SDFS files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum PatternError {
+    /// It is not a [`Pattern`].
+    #[error(
+        "no dataset is named {0:?}, and a pattern needs an extension, a `*` or a final `/`: \
+         `datasets` lists the names"
+    )]
+    NotAPattern(String),
+    /// It is a pattern that matches nothing.
+    #[error("dataset {0:?} matches no file in SDFS: `ls` lists the files")]
+    NoMatch(String),
+}
+
+/// A dataset pattern. A wildcard matches any text, also an empty one or one that contains `/`.
 ///
-/// The wildcard may be empty or contain `/`. A pattern without an extension matches by prefix.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// | written | matches |
+/// |---|---|
+/// | `cat*` | `cat*` |
+/// | `cat.jpg` | `cat*.jpg` |
+/// | `cats/` | `cats/*` |
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern<'a> {
-    stem: &'a str,
-    extension: &'a str,
+    prefix: &'a str,
+    /// The texts between the wildcards.
+    infixes: Vec<&'a str>,
+    suffix: &'a str,
 }
 
 impl<'a> Pattern<'a> {
-    /// Parses `dataset`. The extension starts at the last dot of the last path component.
-    pub fn new(dataset: &'a str) -> Pattern<'a> {
-        let component = dataset.rfind('/').map_or(0, |slash| slash + 1);
-        let dot = dataset[component..].rfind('.').map(|dot| component + dot);
-        let (stem, extension) = dataset.split_at(dot.unwrap_or(dataset.len()));
-        Pattern { stem, extension }
+    /// Parses `text`. The extension starts at the last dot of the last path component.
+    ///
+    /// # Errors
+    /// `text` has no extension, `*` or final `/`. Such a word is more likely a mistyped name.
+    pub fn new(text: &'a str) -> Result<Pattern<'a>, PatternError> {
+        let mut parts: Vec<&str> = text.split('*').collect();
+        if text.ends_with('/') {
+            parts.push("");
+        }
+        if let [prefix, infixes @ .., suffix] = &parts[..] {
+            return Ok(Pattern { prefix, infixes: infixes.into(), suffix });
+        }
+        match text.rfind('.').map(|dot| text.split_at(dot)) {
+            Some((prefix, suffix)) if suffix != "." && !suffix.contains('/') => {
+                Ok(Pattern { prefix, infixes: Vec::new(), suffix })
+            }
+            _ => Err(PatternError::NotAPattern(text.into())),
+        }
     }
 
-    /// Returns everything before the extension, including directories.
-    pub fn stem(&self) -> &'a str {
-        self.stem
+    /// Returns the text before the first wildcard.
+    pub fn prefix(&self) -> &'a str {
+        self.prefix
     }
 
-    /// Returns the extension with its dot, or an empty string if there is none.
-    pub fn extension(&self) -> &'a str {
-        self.extension
+    /// Returns the text after the last wildcard.
+    pub fn suffix(&self) -> &'a str {
+        self.suffix
     }
 
-    /// Parses the part of `name` between stem and extension as a number without leading zeros.
+    /// Parses the part of `name` between prefix and suffix as a number without leading zeros.
     ///
     /// Sorting such names by this number yields their natural order.
     pub fn number(&self, name: &str) -> Option<u64> {
-        let rest = name.strip_prefix(self.stem)?;
-        let digits = rest.strip_suffix(self.extension)?;
+        let digits = self.middle(name)?;
         let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
         let zeros = digits.len() > 1 && digits.starts_with('0');
         // 19 digits always fit in a `u64`.
         (plain && !zeros && digits.len() <= 19).then(|| digits.parse().ok())?
     }
 
-    /// Returns whether `name` matches. Stem and extension must not overlap in it.
+    /// Returns whether `name` matches.
     pub fn matches(&self, name: &str) -> bool {
-        name.strip_prefix(self.stem).is_some_and(|rest| rest.ends_with(self.extension))
+        // The first occurrence of an infix leaves the most room for the others.
+        let mut rest = self.middle(name);
+        for infix in &self.infixes {
+            rest = rest.and_then(|rest| rest.split_once(infix)).map(|(_, after)| after);
+        }
+        rest.is_some()
+    }
+
+    fn middle<'n>(&self, name: &'n str) -> Option<&'n str> {
+        name.strip_prefix(self.prefix)?.strip_suffix(self.suffix)
+    }
+}
+
+/// Shows the pattern with all its wildcards.
+impl fmt::Display for Pattern<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.write_str(&[&[self.prefix], &self.infixes[..], &[self.suffix]].concat().join("*"))
     }
 }
 

@@ -12,7 +12,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::patterns::{Pattern, compare_natural};
+use dlc_protocol::patterns::{Pattern, PatternError, compare_natural};
 use dlc_protocol::results::segments_prefix;
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, ServerId, Version};
@@ -140,28 +140,34 @@ impl Catalog {
     /// Returns the newest blob of each file that matches the dataset `pattern`.
     ///
     /// The blobs are in natural order of their names. Job results and deleted files never match.
-    pub fn matching(&self, pattern: &str) -> Vec<BlobId> {
-        let parsed = Pattern::new(pattern);
+    ///
+    /// # Errors
+    /// `pattern` is not a pattern, or matches nothing.
+    pub fn matching(&self, pattern: &str) -> Result<Vec<BlobId>, PatternError> {
+        let parsed = Pattern::new(pattern)?;
         let files = || {
-            let files = self.files_after(pattern, None);
+            let files = self.files_after(&parsed, None);
             files.filter(|(name, _)| name.role() == FileRole::User)
         };
+        if files().next().is_none() {
+            return Err(PatternError::NoMatch(pattern.into()));
+        }
         let numbered = files().map(|(name, blob)| Some((parsed.number(name.as_str())?, *blob)));
         // Fast path: usually the names differ only in a number.
         if let Some(mut numbered) = numbered.collect::<Option<Vec<(u64, _)>>>() {
             numbered.sort_unstable_by_key(|(number, _)| *number);
-            return numbered.into_iter().map(|(_, blob)| blob).collect();
+            return Ok(numbered.into_iter().map(|(_, blob)| blob).collect());
         }
         let mut found: Vec<(&FileName, &BlobId)> = files().collect();
         found.sort_by(|(a, _), (b, _)| compare_natural(a.as_str(), b.as_str()));
-        found.into_iter().map(|(_, blob)| *blob).collect()
+        Ok(found.into_iter().map(|(_, blob)| *blob).collect())
     }
 
     /// Like [`Catalog::matching`], but includes `JOB.csv` files, sorts names bytewise, and starts after
     /// the name `after`.
     pub fn matching_after<'a>(
         &'a self,
-        pattern: &str,
+        pattern: &Pattern,
         after: Option<&FileName>,
     ) -> impl Iterator<Item = &'a VersionRecord> {
         let files = self.files_after(pattern, after);
@@ -184,24 +190,23 @@ impl Catalog {
     /// Iterates over the names after `after` that match `pattern`, each with its newest blob.
     fn files_after<'a>(
         &'a self,
-        pattern: &str,
+        pattern: &Pattern,
         after: Option<&FileName>,
     ) -> impl Iterator<Item = (&'a FileName, &'a BlobId)> {
-        let pattern = Pattern::new(pattern);
-        // Names are sorted, so those with the same stem are adjacent.
-        let start = match FileName::new(pattern.stem()) {
-            Ok(stem) => Some(Included(stem)),
-            // An empty stem matches every name. An invalid name matches none.
-            Err(_) => pattern.stem().is_empty().then_some(Unbounded),
+        // Names are sorted, so those with the same prefix are adjacent.
+        let start = match FileName::new(pattern.prefix()) {
+            Ok(prefix) => Some(Included(prefix)),
+            // An empty prefix matches every name. An invalid name matches none.
+            Err(_) => pattern.prefix().is_empty().then_some(Unbounded),
         };
         let start = match after {
-            Some(name) if name.as_str() >= pattern.stem() => Some(Excluded(name.clone())),
+            Some(name) if name.as_str() >= pattern.prefix() => Some(Excluded(name.clone())),
             _ => start,
         };
         let from = start.map(|start| self.files.range((start, Unbounded)));
         from.into_iter()
             .flatten()
-            .take_while(move |(name, _)| name.as_str().starts_with(pattern.stem()))
+            .take_while(move |(name, _)| name.as_str().starts_with(pattern.prefix()))
             .filter(move |(name, _)| pattern.matches(name.as_str()))
             .filter_map(|(name, file)| Some((name, file.versions.last()?)))
     }

@@ -92,7 +92,7 @@ impl Datasets {
     /// Looks up a dataset as a user names it, with or without a trailing slash.
     ///
     /// # Errors
-    /// Its first upload is incomplete. As a pattern, the name would match a part of the files.
+    /// Its first upload is incomplete. As a pattern, the name might match a part of the files.
     pub fn find(&self, dataset: &str) -> Result<Option<&Dataset>, Refusal> {
         let Some(name) = parse_name(dataset) else {
             return Ok(None);
@@ -249,16 +249,14 @@ impl Datasets {
     /// never match.
     ///
     /// # Errors
-    /// Nothing matches, or a file of a dataset does: deleting `val` twice must not hit `val_hard`.
+    /// It is not a pattern, nothing matches, or a file of a dataset does: deleting `val.png` twice
+    /// must not hit `val_hard.png`.
     pub fn files_to_delete(
         &self,
         catalog: &Catalog,
         pattern: &FileName,
     ) -> Result<Vec<FileName>, Refusal> {
-        let blobs = BTreeSet::from_iter(catalog.matching(pattern.as_str()));
-        if blobs.is_empty() {
-            return Err(Refusal::EmptyDataset(pattern.to_string()));
-        }
+        let blobs = BTreeSet::from_iter(catalog.matching(pattern.as_str())?);
         let overlaps = |dataset: &Dataset| dataset.blobs.iter().any(|blob| blobs.contains(blob));
         if let Some((name, _)) = self.all().find(|(_, dataset)| overlaps(dataset)) {
             let pattern = pattern.clone();

@@ -53,7 +53,7 @@ fn each_user_error_gets_a_specific_message() {
         &["put", "in", "f"],
         &["get", "f", "out"],
         &["get-versions", "f", "2", "out"],
-        &["upload_data", "in", "3"],
+        &["upload_data", "in*", "3"],
         &["download_data", "in", "."],
     ] {
         let output = dlc(closed_port, dir, args);

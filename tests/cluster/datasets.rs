@@ -57,6 +57,37 @@ fn a_pattern_dataset_is_exactly_its_last_upload() {
 }
 
 #[test]
+fn a_mistyped_name_is_not_taken_for_a_pattern() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    let files = ["notes.txt", "pets-test/1.png", "pets-train/1.png"];
+    write_files(dir.path(), &files);
+    for file in files {
+        cluster.ok("n1", &["put", file, file]);
+    }
+    for (line, reason) in [
+        ("delete --dataset n", "needs an extension"),
+        ("delete --dataset x*", "matches no file"),
+        ("download_data pets got", "needs an extension"),
+        ("download_data pets/ got", "matches no file"),
+        ("upload_data n 1", "needs an extension"),
+        ("infer lenet pets", "needs an extension"),
+        ("infer lenet pets.jpg", "matches no file"),
+    ] {
+        let error = cluster.refused("n1", &Vec::from_iter(line.split(' ')));
+        assert!(error.contains(reason), "{line}: {error}");
+        assert_eq!(error.contains("nodes share"), line.starts_with("infer"), "{line}: {error}");
+    }
+    assert_eq!(list(&cluster, &[]), json!(files));
+
+    assert_eq!(cluster.json("n1", &["download_data", "pets-*/1.png", "got"])["downloaded"], 2);
+    assert!(dir.path().join("got/pets-train/1.png").exists());
+    cluster.ok("n1", &["delete", "--dataset", "*-test/"]);
+    cluster.ok("n1", &["delete", "--dataset", "n*"]);
+    assert_eq!(list(&cluster, &[]), json!(["pets-train/1.png"]));
+}
+
+#[test]
 fn a_tree_keeps_its_paths_and_a_refused_upload_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

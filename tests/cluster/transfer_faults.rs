@@ -250,7 +250,7 @@ fn an_error_names_the_disk_that_is_full() {
     let error = cluster.refused("n1", &["get", "fits", "small/out"]);
     assert!(error.contains("small/out") && error.contains("space"), "{error}");
     assert_eq!(std::fs::read_dir(dir.join("small")).unwrap().count(), 0);
-    let error = cluster.refused("n1", &["download_data", "fits", "small"]);
+    let error = cluster.refused("n1", &["download_data", "fits*", "small"]);
     assert!(error.contains("small/fits") && error.contains("space"), "{error}");
     assert_eq!(std::fs::read_dir(dir.join("small")).unwrap().count(), 0);
     cluster.ok("n1", &["get", "fits", "out"]);

@@ -79,7 +79,7 @@ fn check_probe(cluster: &Cluster, photos: &str) {
     let second = cluster.dlc("n1", &["classify", "--model", "second", photos]);
     assert!(second.stderr.contains("2 of 4 images are `not sure`"), "{second:?}");
     assert!(!second.stderr.contains("--labels"), "{second:?}");
-    let job = cluster.json("n1", &["infer", "two", "photo"])["job"].to_string();
+    let job = cluster.json("n1", &["infer", "two", "photo*"])["job"].to_string();
     cluster.ok("n1", &["wait", &job]);
     for command in [&["classify", "--model", "two", photos][..], &["results", &job, "-"]] {
         let labels = Vec::from_iter(rows(cluster, command).into_iter().map(|(_, label)| label));
@@ -138,7 +138,7 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     for (number, name) in names.enumerate() {
         cluster.ok("n1", &["put", &format!("{photos}/{name}"), &format!("photo{number}")]);
     }
-    let infer = ["infer", "siglip", "photo", "--labels", "Katze, rocket, castle"];
+    let infer = ["infer", "siglip", "photo*", "--labels", "Katze, rocket, castle"];
     let job = cluster.json("n1", &infer)["job"].to_string();
     cluster.ok("n1", &["wait", &job]);
     let stored = rows(&cluster, &["results", &job, "-"]).into_iter().map(|(_, label)| label);

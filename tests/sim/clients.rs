@@ -229,7 +229,7 @@ impl Sim {
             let submissions = &mut sim.clients.submissions;
             if let Some(Reply::Refused(
                 Refusal::UnknownModel { .. }
-                | Refusal::EmptyDataset(_)
+                | Refusal::NoInputs(_)
                 | Refusal::NotShared(_)
                 | Refusal::Dataset(_),
             )) = reply

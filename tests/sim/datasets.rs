@@ -227,9 +227,7 @@ impl Sim {
                 truth: inputs.truths.get(index).and_then(Option::as_deref).map(String::from),
             };
             let is_upload = |upload: &Upload| upload.is((0..inputs.files.len()).map(entry));
-            // Without a dataset, the name is a pattern over the files that uploads have left.
-            let is_pattern = inputs.prefix.is_empty() && history.has_deletes;
-            if !is_pattern && !history.uploads.iter().any(is_upload) {
+            if !history.uploads.iter().any(is_upload) {
                 return Err(format!("job {} has no complete upload: {inputs:?}", job.id));
             }
         }

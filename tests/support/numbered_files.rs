@@ -6,8 +6,8 @@ use dlc_protocol::patterns::Pattern;
 
 /// Returns the path of the file with this number.
 pub(crate) fn numbered(pattern: &Path, number: usize) -> PathBuf {
-    let pattern = Pattern::new(pattern.to_str().expect("a UTF-8 path"));
-    format!("{}{number}{}", pattern.stem(), pattern.extension()).into()
+    let pattern = Pattern::new(pattern.to_str().expect("a UTF-8 path")).expect("a pattern");
+    format!("{}{number}{}", pattern.prefix(), pattern.suffix()).into()
 }
 
 /// Extends the first `distinct` files of `pattern` to `count` files, which repeat them as hard

@@ -154,7 +154,7 @@ fn find_matching(
     limit: usize,
 ) -> Result<Vec<Candidate>, DatasetError> {
     let list_error = |cause| DatasetError::List { path: directory.into(), cause };
-    let pattern = Pattern::new(pattern);
+    let pattern = Pattern::new(pattern).map_err(|_| DatasetError::NotAPattern(pattern.into()))?;
     let mut names: Vec<OsString> = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(list_error)? {
         let name = entry.map_err(list_error)?.file_name();
@@ -175,8 +175,7 @@ fn find_matching(
     };
     let candidates: Vec<Candidate> = names.into_iter().filter_map(candidate).take(limit).collect();
     if candidates.is_empty() {
-        let glob = format!("{}*{}", pattern.stem(), pattern.extension());
-        return Err(DatasetError::NoFiles { path: directory.into(), glob });
+        return Err(DatasetError::NoFiles { path: directory.into(), glob: pattern.to_string() });
     }
     Ok(candidates)
 }
@@ -211,6 +210,8 @@ mod tests {
         };
         assert_eq!(select("a.png", None, 9).unwrap(), ["a.png=", "a2.png=two", "a10.png="]);
         assert_eq!(select("a.png", Some("set/"), 2).unwrap(), ["set/a.png=", "set/a2.png=two"]);
+        assert_eq!(select("*1.*", None, 9).unwrap(), ["a1.jpg=", "b1.png="]);
+        assert!(select("a", None, 9).unwrap_err().contains("needs an extension"));
         assert!(select("rose.png", None, 9).unwrap_err().contains("rose*.png"));
         for name in ["", "/data", "s3://bucket", "a\nb", "../up", "0.csv"] {
             assert!(select("a.png", Some(name), 9).unwrap_err().contains("--name"), "{name}");

@@ -1,6 +1,7 @@
 //! Uploads, lists and downloads datasets.
 //!
-//! Where a function takes the name of a dataset, any other name is a pattern over the SDFS files.
+//! Where a function takes the name of a dataset, it also takes a
+//! [pattern](dlc_protocol::patterns::Pattern) over the SDFS files.
 
 mod download;
 mod local;

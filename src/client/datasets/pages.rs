@@ -83,8 +83,9 @@ fn read_matching(
     let request = ReadRequest::LocateMatching { pattern: pattern.into(), after: after.clone() };
     let versions = ask!(client.request(request), Reply::Located)?;
     let last = versions.last().map(|it| it.file.blob.name.clone());
+    let fixed = pattern.split('*').next().unwrap_or_default();
     Ok(Page {
-        prefix: pattern[..pattern.rfind('/').map_or(0, |slash| slash + 1)].into(),
+        prefix: fixed[..fixed.rfind('/').map_or(0, |slash| slash + 1)].into(),
         files: versions.into_iter().map(|located| DatasetFile { located, truth: None }).collect(),
         next: Cursor::Matching { after: last.or_else(|| after.clone()) },
         again: Cursor::Matching { after },

@@ -26,6 +26,9 @@ pub enum DatasetError {
         /// The underlying error.
         cause: io::Error,
     },
+    /// This argument of an upload is neither a directory nor a pattern.
+    #[error("{0:?} is not a directory, and a pattern needs an extension or a `*`, as in cat.jpg")]
+    NotAPattern(String),
     /// No local file matches the pattern.
     #[error("{path} has no file {glob}: check the directory and the dataset's name")]
     NoFiles {

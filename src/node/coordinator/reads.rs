@@ -6,6 +6,7 @@ use dlc_protocol::client::{
 };
 use dlc_protocol::datasets::{DatasetFile, DatasetPage};
 use dlc_protocol::log::Change;
+use dlc_protocol::patterns::{Pattern, PatternError};
 use dlc_protocol::results::segments_prefix;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
@@ -28,7 +29,7 @@ impl Coordinator {
         Ok(match request {
             ReadRequest::Locate { name, max_versions: newest } => ctx.locate(name, *newest),
             ReadRequest::LocateMatching { pattern, after } => {
-                self.locate_matching(ctx, pattern, after.as_ref())
+                self.locate_matching(ctx, pattern, after.as_ref())?
             }
             ReadRequest::LocateDataset { dataset, offset } => {
                 let dataset = ctx.state.datasets.find(dataset)?;
@@ -68,15 +69,20 @@ impl Coordinator {
         LocatedVersion { version: record.version, file }
     }
 
-    fn locate_matching(&self, ctx: &Context, pattern: &str, after: Option<&FileName>) -> Reply {
-        let found = ctx.state.catalog.matching_after(pattern, after);
+    fn locate_matching(
+        &self,
+        ctx: &Context,
+        pattern: &str,
+        after: Option<&FileName>,
+    ) -> Result<Reply, PatternError> {
+        let parsed = Pattern::new(if pattern.is_empty() { "*" } else { pattern })?;
+        let found = ctx.state.catalog.matching_after(&parsed, after);
         let located =
             Vec::from_iter(found.take(LOCATED_MAX).map(|record| self.locate_readable(ctx, record)));
         if located.is_empty() && after.is_none() && !pattern.is_empty() {
-            Reply::Refused(Refusal::EmptyDataset(pattern.into()))
-        } else {
-            Reply::Located(located)
+            return Err(PatternError::NoMatch(pattern.into()));
         }
+        Ok(Reply::Located(located))
     }
 
     fn locate_dataset(&self, ctx: &Context, dataset: &Dataset, offset: usize) -> DatasetPage {

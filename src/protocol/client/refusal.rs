@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::datasets::DatasetRefusal;
 use crate::listing::is_in_bucket;
 use crate::membership::{JoinRefusal, JoinStatus};
+use crate::patterns::PatternError;
 use crate::scheduler::LoadFailure;
 use crate::text::list;
 use crate::types::{FileName, JobId, ModelName, NodeId, Version};
@@ -145,12 +146,15 @@ pub enum Refusal {
         /// The maximum number of published names.
         limit: usize,
     },
-    /// The dataset pattern matches nothing.
+    /// The dataset to list, download or delete has no files.
+    #[error(transparent)]
+    EmptyDataset(#[from] PatternError),
+    /// The dataset of a job has no files.
     #[error(
-        "dataset {0:?} matches no file in SDFS: upload it with `upload_data`, or give the absolute \
-         path of a directory that the nodes share"
+        "{0}. For local images, use `upload_data`, or give the absolute path of a directory that \
+         the nodes share"
     )]
-    EmptyDataset(String),
+    NoInputs(PatternError),
     /// The dataset is an absolute path or an S3 address, but neither below a share nor in SDFS.
     #[error(
         "no live node shares {0}: start the nodes that can read it with `--share {share}`, or store it \

@@ -3,7 +3,7 @@ use std::cmp::Ordering;
 
 use proptest::prelude::*;
 
-use crate::patterns::{Pattern, compare_natural};
+use crate::patterns::{Pattern, PatternError, compare_natural};
 
 #[test]
 fn numbers_in_names_compare_by_value() {
@@ -40,7 +40,7 @@ fn names_that_differ_only_in_zeros_are_not_equal() {
 }
 
 #[test]
-fn a_pattern_matches_anything_between_stem_and_extension() {
+fn a_pattern_matches_anything_in_place_of_its_wildcards() {
     let check = |dataset: &str, names: &[&str]| {
         let all = [
             "lenet.png",
@@ -55,29 +55,40 @@ fn a_pattern_matches_anything_between_stem_and_extension() {
             "lenet1.png.txt",
             ".png",
         ];
-        let pattern = Pattern::new(dataset);
+        let pattern = Pattern::new(dataset).unwrap();
         let found: Vec<_> = all.into_iter().filter(|name| pattern.matches(name)).collect();
         assert_eq!(found, names, "{dataset}");
     };
     check("lenet.png", &["lenet.png", "lenet0.png", "lenet12.png", "lenet/3.png"]);
     check("lenet1.jpg", &["lenet1.jpg"]);
-    check("lenet1", &["lenet12.png", "lenet1.jpg", "lenet1.png.txt"]);
-    check("d.x/lenet", &["d.x/lenet1.png", "d.x/lenet"]);
+    check("lenet1*", &["lenet12.png", "lenet1.jpg", "lenet1.png.txt"]);
+    check("d.x/", &["d.x/lenet1.png", "d.x/lenet"]);
     check("d.x/lenet.png", &["d.x/lenet1.png"]);
-    check("*.png", &[]);
-    // Stem and extension never share characters.
-    assert!(!Pattern::new("a.aa.aa").matches("a.aa"));
+    check("*1.png", &["d.x/lenet1.png"]);
+    check("l*1*.png", &["lenet12.png"]);
+    check("l*t/", &["lenet/3.png"]);
+    // The parts of a pattern never share characters.
+    for pattern in ["a.aa.aa", "a.*a*aa"] {
+        assert!(!Pattern::new(pattern).unwrap().matches("a.aa"), "{pattern}");
+    }
+}
+
+#[test]
+fn a_bare_word_is_not_a_pattern() {
+    for text in ["", "n", "n.", "..", "pets/cat", "d.x/lenet"] {
+        assert_eq!(Pattern::new(text), Err(PatternError::NotAPattern(text.into())));
+    }
 }
 
 proptest! {
     #[test]
     fn numbers_of_matches_are_in_the_natural_order_of_the_names(
-        stem in "[a-c0-2/]{0,4}", extension in "(\\.[a-z0-9]{0,3})?",
+        stem in "[a-c0-2/]{0,4}", extension in "\\.[a-z0-9]{1,3}|\\*[a0-9]{0,2}",
         a in "[0-9]{0,20}", b in "[0-9]{0,20}",
     ) {
         let dataset = format!("{stem}{extension}");
-        let pattern = Pattern::new(&dataset);
-        let names = [&a, &b].map(|middle| format!("{}{middle}{}", pattern.stem(), pattern.extension()));
+        let pattern = Pattern::new(&dataset).unwrap();
+        let names = [&a, &b].map(|middle| format!("{}{middle}{}", pattern.prefix(), pattern.suffix()));
         let numbers = names.each_ref().map(|name| pattern.number(name));
         if let [Some(x), Some(y)] = numbers {
             prop_assert_eq!(x.cmp(&y), compare_natural(&names[0], &names[1]));

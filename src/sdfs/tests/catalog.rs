@@ -94,7 +94,7 @@ fn dataset_lists_newest_versions_in_natural_order() {
     catalog.apply(&put("lenet3.png", blob(2, 1), &[1]));
     catalog.apply(&CatalogCommand::Delete(vec![name("lenet3.png")]));
     let found = |pattern: &str| -> Vec<(String, BlobId)> {
-        let blobs = catalog.matching(pattern);
+        let blobs = catalog.matching(pattern).unwrap_or_default();
         let name = |blob: &BlobId| catalog.record(blob).expect("known").blob.name.to_string();
         blobs.iter().map(|blob| (name(blob), *blob)).collect()
     };
@@ -103,9 +103,9 @@ fn dataset_lists_newest_versions_in_natural_order() {
     assert_eq!(found("lenet.png"), expected);
     assert_eq!(found("3.csv"), [("3x.csv".to_string(), blob(1, 6))]);
     assert_eq!(found(".png").len(), 3);
-    assert_eq!(found("").len(), 5);
+    assert_eq!(found("*").len(), 5);
     assert_eq!(found("lenet\n.png"), []);
-    assert_eq!(found(&"x".repeat(2000)), []);
+    assert_eq!(found(&"x/".repeat(1000)), []);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::{DatasetEntry, DatasetRefusal, DatasetUpload};
+use dlc_protocol::patterns::{Pattern, PatternError};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::RequestId;
 use test_fixtures::{blob, name, put};
@@ -54,7 +55,8 @@ impl State {
     }
 
     fn files(&self) -> Vec<&str> {
-        self.catalog.matching_after("", None).map(|it| it.blob.name.as_str()).collect()
+        let all = Pattern::new("*").unwrap();
+        self.catalog.matching_after(&all, None).map(|it| it.blob.name.as_str()).collect()
     }
 }
 
@@ -138,9 +140,10 @@ fn a_deletion_spares_the_files_of_other_datasets() {
     assert_eq!(state.files(), ["f2", "f3", "f4", "f5"]);
     assert_eq!(state.datasets.delete(&mut state.catalog, "f"), None);
     let matching = |pattern| state.datasets.files_to_delete(&state.catalog, &name(pattern));
-    let overlap = DatasetRefusal::PatternOverlaps { pattern: name("f"), dataset: name("g") };
-    assert_eq!(matching("f"), Err(overlap.into()));
-    assert_eq!(matching("f4"), Ok(vec![name("f4")]));
+    let overlap = DatasetRefusal::PatternOverlaps { pattern: name("f*"), dataset: name("g") };
+    assert_eq!(matching("f*"), Err(overlap.into()));
+    assert_eq!(matching("f4"), Err(PatternError::NotAPattern("f4".into()).into()));
+    assert_eq!(matching("f4*"), Ok(vec![name("f4")]));
 }
 
 #[test]

@@ -16,12 +16,11 @@ use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, list_commands};
 use dlc_cli::slurm::{self, Leader};
 use dlc_cli::temporary_node::TemporaryNode;
-use dlc_cli::{Caller, CommandError, CommandOutput, console, members, run, temporary_node};
+use dlc_cli::{Caller, CommandError, CommandOutput, console, run, temporary_node};
 use dlc_client::registry::saved_probes;
 use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
 use dlc_daemon::config::KeyArgument;
-use dlc_photos::keywords::KeywordTarget;
 use dlc_protocol::WireError;
 use dlc_protocol::client::{EventFilter, ReadRequest, Refusal};
 use dlc_protocol::peer::Purpose;
@@ -87,14 +86,6 @@ fn main() -> ExitCode {
     if let Err(error) = signals::on_signals(|_| handle_signal()) {
         return fail(1, &format!("cannot handle signals: {error}"));
     }
-    if let Command::Classify(classify) = command
-        && classify.keywords == Some(KeywordTarget::Remove)
-    {
-        return finish(
-            dlc_cli::images::classify::remove_keywords(&classify.output.paths),
-            arguments.json,
-        );
-    }
     if arguments.node.is_none()
         && !command.input_paths().is_empty()
         && let Some(task) = slurm::Task::current()
@@ -136,9 +127,7 @@ fn execute(
         wants_json,
         events: EventFilter::All,
     };
-    let is_page = matches!(command, Command::Page { .. });
     let result = match node {
-        Some(_) if is_page => members::serve_page(&mut client, &mut caller),
         // Once the temporary node exits, the saved manifest is all that remains of a probe.
         Some(_) if matches!(command, Command::Train { .. }) => saved_probes::check_writable()
             .map_err(CommandError::from)
@@ -249,8 +238,8 @@ fn connect(
             start_standalone()
         }
         (None, Err(error @ KeyError::Missing(_))) => bail!(
-            "no node is running on this machine. `classify`, `find`, `models`, `page` and `train \
-             NAME FOLDER` work without one, but the other commands need a cluster: {error}"
+            "no node is running on this machine. `classify`, `find`, `models` and `train NAME \
+             FOLDER` work without one, but the other commands need a cluster: {error}"
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(

@@ -4,7 +4,6 @@ use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use dlc_cli::console::StartMode;
@@ -13,9 +12,6 @@ use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments, parse_arguments};
 use dlc_daemon::{Daemon, ExitReason};
 use dlc_inference::{ModelLoader, sandboxed, torch};
-use dlc_photos::api::ImageApi;
-use dlc_protocol::client::Refusal;
-use dlc_source::Shares;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::{atomic_file, terminal};
 
@@ -64,14 +60,14 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
     let directory = dlc_daemon::open_directory(arguments, &sockets)?;
     let mut running =
-        dlc_daemon::start(arguments, directory, keyring.clone(), sockets, loader, shares.clone())?;
+        dlc_daemon::start(arguments, directory, keyring.clone(), sockets, loader, shares)?;
     if let Some(sockets) = introducer_sockets {
         running.host_introducer(sockets)?;
     }
     dlc_daemon::stop_on_signals(running.stop_handle())?;
     let addr = running.addr();
     running.set_encoder(sandboxed::text_encoder(&arguments.models));
-    start_http(arguments, keyring.clone(), shares, &running);
+    start_http(arguments, keyring.clone(), &running);
     let is_temporary = arguments.temporary;
     let stopper = running.stop_handle();
     let start = console_start(arguments);
@@ -134,34 +130,21 @@ fn load_key(arguments: &NodeArguments) -> Result<Keyring, KeyError> {
     loaded
 }
 
-/// Starts the HTTP server. Other users of this machine can reach it, so a temporary node starts it
-/// only on `dlc page`.
-fn start_http(arguments: &NodeArguments, keyring: Keyring, shares: Shares, running: &Daemon) {
+/// Starts the HTTP server. A temporary node has none, because other users of this machine could
+/// reach it.
+fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
     let address = match arguments.http {
+        _ if arguments.temporary => return,
         Some(HttpOption::Off) => return,
         Some(HttpOption::Address(addr)) => Some(addr),
         None => None,
     };
     let client = Client::in_process(running.addr(), keyring, running.handle.clone());
-    let sorter = Arc::new(ImageApi::new(shares));
-    let external_address = running.external_ip();
-    let server = LazyLock::new(move || {
-        dlc_http::start(address, external_address, client, api::handle_request, sorter)
-    });
-    if !arguments.temporary {
-        match &*server {
-            Ok(server) => {
-                eprintln!("dashboard {}", server.dashboard_banner(&arguments.token_file()))
-            }
-            // The node can run without the HTTP server.
-            Err(reason) => return log::warn!("{reason}"),
-        }
+    match dlc_http::start(address, running.external_ip(), client, api::handle_request) {
+        Ok(server) => eprintln!("dashboard {}", server.dashboard_banner(&arguments.token_file())),
+        // The node can run without the HTTP server.
+        Err(reason) => log::warn!("{reason}"),
     }
-    let page = move |action, to| {
-        let server = server.as_ref().map_err(|error| Refusal::Failed(error.to_string()))?;
-        server.set_page_access(action, to).map_err(|error| Refusal::Failed(error.to_string()))
-    };
-    running.set_page_handler(Box::new(page));
 }
 
 /// Replaces this process with a new node that has the same port, data directory and stdin. The

@@ -35,7 +35,7 @@ BANNED_NEAR_MODELS = {
     "network": "model",
     "networks": "models",
 }
-MODEL_CODE = ("src/client/", "src/daemon/worker/", "src/inference/", "src/model/", "src/photos/")
+MODEL_CODE = ("src/client/", "src/daemon/worker/", "src/inference/", "src/model/")
 # Names from the standard library.
 ALLOWED = {"NetworkDown", "NetworkUnreachable"}
 

@@ -241,13 +241,6 @@ pub enum Command {
     },
     /// Show the counters of this node
     Stats,
-    /// Serve the photo sorter page, and print its address
-    #[command(after_help = "Example: page off")]
-    Page {
-        /// Revoke the page's address for other machines
-        #[arg(value_parser = ["off"])]
-        off: Option<String>,
-    },
     /// List all commands, or show the arguments of one
     Help {
         // The value parser replaces the command's name with its rendered help.
@@ -301,10 +294,10 @@ impl Command {
     /// Checks what the argument parser cannot. It needs no node.
     ///
     /// # Errors
-    /// An argument is empty or missing, or options contradict each other.
+    /// An argument is empty or missing.
     pub fn check_usage(&self) -> Result<(), UsageError> {
         match self {
-            Command::Classify(classify) => classify.check_usage()?,
+            Command::Classify(_) => {}
             Command::Find(find) => find.check_usage()?,
             _ => return Ok(()),
         }
@@ -317,7 +310,7 @@ impl Command {
     /// Returns whether the command works only on the user's own images. Such a command need not
     /// wait for a cluster that has no coordinator.
     pub fn uses_only_local_images(&self) -> bool {
-        matches!(self, Command::Classify(_) | Command::Find(_) | Command::Page { off: None })
+        matches!(self, Command::Classify(_) | Command::Find(_))
     }
 
     /// Returns whether the command needs no existing cluster state, so that a temporary node can
@@ -539,19 +532,12 @@ mod tests {
             ("find dog ''", "PATH"),
             ("find --like a ''", "PATH"),
             ("classify a ''", "PATH"),
-            ("classify --keywords=remove --sort-into b a", "--sort-into"),
-            ("classify --keywords=remove --labels dog a", "--labels"),
-            ("classify --keywords=remove --out b.csv a", "--out"),
         ] {
             let error = crate::CommandError::from(parse(line).check_usage().expect_err(line));
             assert!(error.to_string().contains(expected), "{line}: {error}");
             assert_eq!(error.exit_status(), 2);
         }
-        for line in
-            ["find --like a b", "classify --keywords=remove a", "classify --keywords --top 2 a"]
-        {
-            parse(line).check_usage().expect(line);
-        }
+        parse("find --like a b").check_usage().expect("valid");
     }
 
     #[test]
@@ -576,7 +562,6 @@ mod tests {
             model: Some("lenet".into()),
             options: InferenceOptions { top: Some(3), ..InferenceOptions::default() },
             provenance: false,
-            keywords: None,
             output: OutputOptions {
                 sort_into: None,
                 link: false,

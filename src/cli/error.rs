@@ -8,7 +8,6 @@ use dlc_client::images::labels::LabelsError;
 use dlc_client::probe::examples::ExamplesError;
 use dlc_client::table::TableError;
 use dlc_client::{ClientError, ErrorKind};
-use dlc_photos::PhotoError;
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, NodeId};
 use dlc_util::atomic_file::WriteError;
 use dlc_util::terminal::counted;
@@ -52,9 +51,6 @@ pub enum CommandError {
     /// The directory of `train` is not a usable dataset.
     #[error(transparent)]
     Examples(#[from] ExamplesError),
-    /// Sorting, the report or the removal of keywords failed.
-    #[error(transparent)]
-    Photos(#[from] PhotoError),
     /// `classify` or `find` failed.
     #[error(transparent)]
     Images(#[from] ImagesError),
@@ -143,11 +139,6 @@ pub enum UsageError {
     /// An input path is empty.
     #[error("a PATH is empty: name an image or a directory")]
     EmptyPath,
-    /// `--keywords=remove` came with this option.
-    #[error(
-        "--keywords=remove classifies nothing, so it cannot be used with {0}: run two commands"
-    )]
-    RemoveWithOption(&'static str),
 }
 
 /// Why `classify` or `find` failed.
@@ -175,13 +166,21 @@ pub enum ImagesError {
     SameOutput(PathBuf),
     /// An output that needs labels was requested from this model, which has none.
     #[error(
-        "model {0} has no labels, which --sort-into, --report and --keywords need: omit these \
-         options, or use a classifier"
+        "model {0} has no labels, which --sort-into and --report need: omit these options, or \
+         use a classifier"
     )]
     NoLabels(ModelName),
-    /// All rows were written, but this many images were not sorted or got no keywords.
-    #[error("{} could not be sorted or given keywords: see above", counted(*.0 as u64, "image"))]
-    NotSortedOrTagged(usize),
+    /// The directory of `--sort-into` contains one of the input paths.
+    #[error("{0} contains the images to be sorted: choose another directory for --sort-into")]
+    SortedContainsInput(PathBuf),
+    /// The directory of `--sort-into` is not writable, or its disk is full.
+    #[error("cannot sort into {path}: {cause}: choose another directory, or fix this one")]
+    Sort {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
     /// All rows were written, but this many images were not sorted.
     #[error("{} could not be sorted: see above", counted(*.0 as u64, "image"))]
     NotSorted(usize),
@@ -225,7 +224,7 @@ impl CommandError {
             Self::Usage(_) => 2,
             Self::Client(ClientError::NoNode { .. } | ClientError::KeyRefused { .. }) => 2,
             Self::Images(ImagesError::ErrorRows { .. }) | Self::JobErrorRows { .. } => 3,
-            Self::Client(ClientError::Interrupted) | Self::Photos(PhotoError::Interrupted) => 130,
+            Self::Client(ClientError::Interrupted) => 130,
             _ => 1,
         }
     }
@@ -252,7 +251,6 @@ impl CommandError {
             | Self::JobCancelled { .. } => ErrorKind::Conflict,
             Self::Write(_)
             | Self::EncodeTable(_)
-            | Self::Photos(_)
             | Self::ReplicasCorrupt(_)
             | Self::VersionsLost(_)
             | Self::OutputClosed

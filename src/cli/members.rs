@@ -1,21 +1,20 @@
 //! The commands for membership and for the node itself: `join`, `leave`, `list_mem`, `list_self`,
-//! `why`, `stats` and `page`.
+//! `why` and `stats`.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, EventFilter, MemberInfo, NodeRequest, PageAction, Refusal, Reply, Role,
+    ConnectionRequest, EventFilter, MemberInfo, NodeRequest, Refusal, Reply, Role,
 };
 use dlc_protocol::types::{DiskState, NodeId, SLOW_LINK_WARNING};
 use dlc_util::progress;
-use dlc_util::signals::Interruptible;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::{Caller, CommandError, CommandOutput, command_output, tables};
+use crate::{CommandError, CommandOutput, command_output, tables};
 
-/// Interval between checks for Ctrl-C in `page`, and between retries of `join`.
+/// Interval between retries of `join`.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// How long `join` waits for a node that restarts.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
@@ -98,55 +97,6 @@ pub(crate) fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> 
     }
 }
 
-/// `page`: opens the node's web server to other machines, or closes it.
-///
-/// # Errors
-/// The node is unreachable, or refuses the request.
-pub(crate) fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, CommandError> {
-    let addresses = ask!(client.request(ConnectionRequest::Page(action)), Reply::Page)?;
-    let here = &addresses.local_url;
-    let text = match addresses.remote_url.as_ref().zip(addresses.fingerprint.as_ref()) {
-        Some((elsewhere, fingerprint)) => format!(
-            "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other \
-             machines warn once, because this node's certificate is self-signed. Its fingerprint \
-             (SHA-256) is\n{fingerprint}\nAnyone with one of these addresses can use the cluster. \
-             `page off` revokes both"
-        ),
-        None if action == PageAction::Open => format!(
-            "Other machines cannot open the page, because this machine has no network route to \
-             them. On this machine: {here}"
-        ),
-        None => format!(
-            "The page is closed to other machines, and its addresses are revoked. The new address \
-             for this machine: {here}"
-        ),
-    };
-    command_output(text, json!(addresses))
-}
-
-/// `page` on a temporary node: prints the local address, and blocks until Ctrl-C.
-///
-/// # Errors
-/// The node is unreachable, or refuses the request.
-pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<CommandOutput, CommandError> {
-    let interruptible = Interruptible::begin();
-    let CommandOutput { json, .. } = page(client, PageAction::Show)?;
-    let text = match caller.wants_json {
-        true => format!("{json}\n"),
-        false => format!(
-            "Open this address in a browser on this machine. Ctrl-C stops the page:\n{}\n",
-            json["here"].as_str().unwrap_or_default()
-        ),
-    };
-    (caller.print)(text.as_bytes()).map_err(|_| CommandError::OutputClosed)?;
-    while interruptible.check().is_ok() {
-        // Fails if the node has exited.
-        client.request(ConnectionRequest::Stats)?;
-        std::thread::sleep(POLL_PERIOD);
-    }
-    command_output("", Value::Null)
-}
-
 /// `list_self`: prints the node's process id.
 ///
 /// # Errors
@@ -184,7 +134,7 @@ pub(crate) fn list_members(client: &mut Client) -> Result<CommandOutput, Command
         }
     }
     if !members.iter().any(|it| it.role == Role::Coordinator) {
-        text += "\nNo coordinator is known: only `classify`, `find`, `page` and `get --stale` work";
+        text += "\nNo coordinator is known: only `classify`, `find` and `get --stale` work";
     }
     command_output(text, json!({ "members": members }))
 }

@@ -3,7 +3,6 @@
 use dlc_client::Client;
 use dlc_client::jobs::JobRequest;
 use dlc_client::transfer::Consistency;
-use dlc_protocol::client::PageAction;
 use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::FileName;
 use serde_json::json;
@@ -40,8 +39,6 @@ pub fn run(
         Command::Status { watch: false } => status::show(client, caller.events),
         Command::Status { watch: true } => status::watch(client, caller),
         Command::Stats => members::stats(client),
-        Command::Page { off: None } => members::page(client, PageAction::Open),
-        Command::Page { .. } => members::page(client, PageAction::Close),
 
         Command::Put { local, sdfs } => files::put(client, local, sdfs),
         Command::Get { stale, sdfs, local } => {

@@ -103,8 +103,7 @@ impl Snapshot {
         let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
         let jobs = jobs.map(|JobSummary { info, stats, .. }| {
             json!({
-                "job": info.job, "page": info.group.map(|group| group.id),
-                "type": info.model, "dataset": info.dataset,
+                "job": info.job, "type": info.model, "dataset": info.dataset,
                 "status": info.status, "batch_size": info.batch, "weight": info.weight,
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
@@ -150,7 +149,7 @@ impl CoordinatorView {
         let under = ReadRequest::UnderReplicated;
         Ok(CoordinatorView {
             files: ask!(client.request(under), Reply::UnderReplicated)?,
-            jobs: merge_groups(ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?),
+            jobs: ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?,
             late: ask!(client.request(ReadRequest::Stragglers), Reply::Stragglers)?,
         })
     }
@@ -215,27 +214,6 @@ impl CoordinatorView {
         let titles = ["Job", "Model", "Status", "Done", "Images/s", "Time left"];
         tables::table(&titles, rows)
     }
-}
-
-/// Merges the jobs of each group into one entry, because users think of them as one job.
-fn merge_groups(jobs: Vec<JobSummary>) -> Vec<JobSummary> {
-    let mut merged: Vec<JobSummary> = Vec::new();
-    for JobSummary { info, mut stats, task_times } in jobs {
-        if let Some(group) = info.group {
-            let is_same =
-                |job: &&mut JobSummary| job.info.group.is_some_and(|it| it.id == group.id);
-            if let Some(JobSummary { stats: first, .. }) = merged.iter_mut().find(is_same) {
-                first.count += stats.count;
-                first.total = group.total_inputs.into();
-                first.rate_10s += stats.rate_10s;
-                continue;
-            }
-            stats.count += u64::from(group.earlier_inputs);
-            stats.total = group.total_inputs.into();
-        }
-        merged.push(JobSummary { info, stats, task_times });
-    }
-    merged
 }
 
 /// Estimates the remaining time of a running job from its throughput over the last 10 s.

@@ -121,7 +121,6 @@ pub use self::disk::{DataDirectory, DiskError, IdentityError, Journal, LogDamage
 pub use self::membership::introducer::start_introducer;
 pub use self::net::address::external_ip;
 pub use self::process::{Daemon, StartError, StopHandle, stop_on_signals};
-pub use self::shared::PageHandler;
 pub use self::start::{initial_address, open_directory, replace_identity, start};
 pub use self::supervisor::{ExitReason, ThreadError, ThreadFailure};
 pub use self::system::SystemError;

@@ -15,8 +15,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
-    BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, PageAction, Refusal,
-    Reply, Request, TEXTS_MAX, UploadRequest, Verified,
+    BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
+    Request, TEXTS_MAX, UploadRequest, Verified,
 };
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
 use dlc_protocol::scheduler::TEXT_MAX;
@@ -32,7 +32,6 @@ use crate::audit;
 use crate::disk::{BlobBatch, BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver, read_staged};
 use crate::history::Topic;
-use crate::net::address::external_ip;
 use crate::net::bandwidth;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
 use crate::ping_handle::{PingCommand, PingHandle};
@@ -211,21 +210,11 @@ impl NodeService {
                 Reply::Events(self.shared.history.lines(node.as_deref(), filter))
             }
             ConnectionRequest::LocalModels => self.models.list(),
-            ConnectionRequest::Page(action) => self.page(action),
             ConnectionRequest::ListShard(shard) => self.survey(shard),
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
             ConnectionRequest::EmbedTexts(texts) => self.encode(&texts),
         }))
-    }
-
-    fn page(&self, action: PageAction) -> Reply {
-        let Some(handler) = self.shared.page_handler.get() else {
-            let reason = "this node has no HTTP server: start it without --http off";
-            return Reply::Refused(Refusal::Failed(reason.into()));
-        };
-        let ip = external_ip(self.shared.advertised_addr.read().ip());
-        handler(action, ip).map_or_else(Reply::Refused, Reply::Page)
     }
 
     fn encode(&self, texts: &[String]) -> Reply {

@@ -14,7 +14,7 @@ use dlc_util::signals;
 use crate::disk::DiskError;
 use crate::net::address::external_ip;
 use crate::ping_handle::{PingCommand, PingHandle};
-use crate::shared::{PageHandler, Shared};
+use crate::shared::Shared;
 use crate::supervisor::{ExitReason, ThreadSupervisor};
 use crate::system::SystemError;
 
@@ -89,12 +89,6 @@ impl Daemon {
     /// The IP address at which other machines reach this one, or `None` if it is offline.
     pub fn external_ip(&self) -> Option<IpAddr> {
         external_ip(self.shared.advertised_addr.read().ip())
-    }
-
-    /// Registers the handler of `page` requests once the HTTP server has started. Later calls are
-    /// ignored.
-    pub fn set_page_handler(&self, handler: PageHandler) {
-        let _ = self.shared.page_handler.set(handler);
     }
 
     /// Registers the text encoder. Later calls are ignored.

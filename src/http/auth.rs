@@ -5,30 +5,23 @@
 //!
 //! | secret | held by | valid |
 //! |---|---|---|
-//! | page token | anyone with a link from `dlc page` | until `page off`, or the node exits |
 //! | API token | anyone who can read `token` in a data directory | as long as the cluster key |
 //! | metrics token | anyone who can read `metrics-token` there | the same, for `/metrics` only |
-//! | browser storage key | an open page, in memory only | as long as the cluster key |
 //!
 //! Without a token, local clients have read-only access to metrics and statistics, and others only
-//! to the probes. Jobs always need the API token. The page sends no data until the server has
-//! proved, by an HMAC challenge-response, that it knows the page token; see `web/api.js`.
+//! to the probes. Jobs and inference always need the API token. The dashboard does not send it until
+//! the server has proved, by an HMAC challenge-response, that it knows it; see `web/api.js`.
 
 use dlc_transport::secure::{Keyring, TokenScope};
-use parking_lot::RwLock;
 use ring::hmac;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::HttpError;
 use crate::message::{Method, Request, Response};
 
-/// The BLAKE3 key derivation context. Changing it makes existing browser storage unreadable.
-const STORAGE_KEY_CONTEXT: &str = "dlc 2026-12 what a browser keeps";
-
 /// Holds the valid tokens and authorizes requests.
 pub(crate) struct Authenticator {
     keyring: Keyring,
-    page_token: RwLock<String>,
 }
 
 /// What the sender of a request may see, from least to most.
@@ -40,8 +33,6 @@ pub(crate) enum Clearance {
     Metrics,
     /// No valid token, on a loopback port.
     Local,
-    /// The page token.
-    Page,
     /// The API token.
     Api,
 }
@@ -69,33 +60,10 @@ fn is_loopback_host(host: &str) -> bool {
     ["localhost", "127.0.0.1", "[::1]"].contains(&name)
 }
 
-fn new_token() -> String {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).expect("the system's random source worked at startup");
-    hex(&bytes)
-}
-
 impl Authenticator {
-    /// Accepts the API tokens derived from `keyring`, and a new random page token.
+    /// Accepts the tokens derived from `keyring`.
     pub(crate) fn new(keyring: Keyring) -> Authenticator {
-        Authenticator { keyring, page_token: RwLock::new(new_token()) }
-    }
-
-    /// Returns the current page token.
-    pub(crate) fn page_token(&self) -> String {
-        self.page_token.read().clone()
-    }
-
-    /// Replaces the page token, which revokes all links to the page.
-    pub(crate) fn rotate_page_token(&self) {
-        *self.page_token.write() = new_token();
-    }
-
-    /// Derives the key that encrypts one browser's storage, as `{"key": HEX}`. Each browser has its
-    /// own `salt`, so one guest cannot obtain another's key.
-    pub(crate) fn storage_key(&self, salt: &[u8]) -> Value {
-        let material = [self.keyring.keys()[0].bytes(), salt].concat();
-        json!({ "key": hex(&blake3::derive_key(STORAGE_KEY_CONTEXT, &material)) })
+        Authenticator { keyring }
     }
 
     /// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
@@ -105,7 +73,7 @@ impl Authenticator {
             let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
             hex(hmac::sign(&key, format!("{port} {nonce}").as_bytes()).as_ref())
         };
-        let tokens = self.keyring.tokens(TokenScope::Api).into_iter().chain([self.page_token()]);
+        let tokens = self.keyring.tokens(TokenScope::Api).into_iter();
         Response::json(200, &json!({ "proofs": tokens.map(sign).collect::<Vec<_>>() }))
     }
 
@@ -131,14 +99,14 @@ impl Authenticator {
         let needed = match path[..] {
             _ if is_probe => Clearance::Unauthenticated,
             ["api", "jobs", ..] => Clearance::Api,
-            _ if !is_read => Clearance::Page,
+            _ if !is_read => Clearance::Api,
             // A browser sends no token for assets, and a page withholds it until it has the proof.
             ["static", ..] | ["api", "proof"] => Clearance::Unauthenticated,
             ["metrics"] => Clearance::Metrics,
             _ => Clearance::Local,
         };
         let clearance = self.clearance(request, connection);
-        if clearance >= needed { Ok(clearance) } else { Err(refusal(needed, clearance)) }
+        if clearance >= needed { Ok(clearance) } else { Err(refusal(needed)) }
     }
 
     fn clearance(&self, request: &Request, connection: ConnectionInfo) -> Clearance {
@@ -147,8 +115,6 @@ impl Authenticator {
         let is_presented = |token: &String| blake3::hash(token.as_bytes()) == presented;
         if self.keyring.tokens(TokenScope::Api).iter().any(is_presented) {
             Clearance::Api
-        } else if is_presented(&self.page_token()) {
-            Clearance::Page
         } else if connection.is_loopback_only {
             Clearance::Local
         } else if self.keyring.tokens(TokenScope::Metrics).iter().any(is_presented) {
@@ -177,16 +143,15 @@ fn check_origin(request: &Request, connection: ConnectionInfo) -> Result<(), Res
     Ok(())
 }
 
-fn refusal(needed: Clearance, presented: Clearance) -> Response {
-    let jobs = "jobs need the API token: send `Authorization: Bearer` with the content of the file \
-                `token` in the node's data directory";
+fn refusal(needed: Clearance) -> Response {
+    let api = "this needs the API token: send `Authorization: Bearer` with the content of the file \
+               `token` in the node's data directory";
     let metrics = "send `Authorization: Bearer` with the content of the file `metrics-token` in the \
                    node's data directory\n";
-    let page = "This link is incomplete or has expired. Run `dlc page` to get a new one.\n";
-    match (needed, presented) {
-        (Clearance::Api, Clearance::Page) => HttpError::new(403, "forbidden", jobs).into(),
-        (Clearance::Api, _) => HttpError::new(401, "unauthorized", jobs).into(),
-        (Clearance::Metrics, _) => Response::text(401, metrics),
+    let page = "append ?token= and the content of the file `token` in the node's data directory\n";
+    match needed {
+        Clearance::Api => HttpError::new(401, "unauthorized", api).into(),
+        Clearance::Metrics => Response::text(401, metrics),
         _ => Response::text(401, page),
     }
 }

@@ -37,21 +37,16 @@ impl<K: Clone + PartialEq, I, R: Clone> Batcher<K, I, R> {
         Batcher { queues: Mutex::default() }
     }
 
-    /// Blocks until a batch that contains `inputs` has run, and returns its result. The first
+    /// Blocks until a batch that contains `input` has run, and returns its result. The first
     /// request to acquire the lock calls its `run` on behalf of all queued requests.
     ///
     /// Returns `None` if another request panicked while it ran the batch.
-    pub(crate) fn submit(
-        &self,
-        key: &K,
-        inputs: Vec<I>,
-        run: impl FnOnce(Vec<I>) -> R,
-    ) -> Option<R> {
+    pub(crate) fn submit(&self, key: &K, input: I, run: impl FnOnce(Vec<I>) -> R) -> Option<R> {
         let queue = self.queue_for(key);
         let (sender, receiver) = bounded(1);
         {
             let mut batch = queue.next_batch.lock();
-            batch.inputs.extend(inputs);
+            batch.inputs.push(input);
             batch.waiters.push(sender);
         }
         let _running = queue.running.lock();
@@ -96,7 +91,7 @@ mod tests {
         thread::scope(|scope| {
             let running = queue.running.lock();
             let requests =
-                [1, 2].map(|input| scope.spawn(move || batcher.submit(&"key", vec![input], run)));
+                [1, 2].map(|input| scope.spawn(move || batcher.submit(&"key", input, run)));
             while queue.next_batch.lock().waiters.len() < 2 {
                 thread::yield_now();
             }

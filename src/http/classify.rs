@@ -2,7 +2,6 @@
 
 use dlc_client::ClientError;
 use dlc_client::error::RegistryError;
-use dlc_client::images::files::Image;
 use dlc_client::images::labels;
 use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::table::{self, Columns};
@@ -44,16 +43,12 @@ pub(crate) fn classify(
     let name = request.parameter("model").unwrap_or(DEFAULT_MODEL);
     let published = inference.find_model(name)?;
     let image = upload::to_image(body)?;
-    let infer = |published: &PublishedModel, output_kind, image: Image| {
-        let spec = inference.job_spec(published, output_kind, None)?;
-        inference.infer(&spec, vec![image]).map(|mut outcomes| outcomes.swap_remove(0))
-    };
     let row = |outcome: &Outcome, published: &PublishedModel| {
         let columns = Columns { top, has_embedding: false, has_provenance: true };
         table::row_json(None, outcome, columns, Some(&published.model.key()))
     };
     let Some(prompts) = request.parameter("labels").map(labels::parse_label_list) else {
-        let ranking = infer(&published, OutputKind::Ranking, image)?;
+        let ranking = inference.infer(&published, OutputKind::Ranking, image)?;
         return Ok(row(&ranking, &published));
     };
     if prompts.is_empty() {
@@ -64,6 +59,6 @@ pub(crate) fn classify(
     }
     let model = inference.default_model()?;
     let zero_shot = model.classifier.zero_shot(&mut inference.client(), prompts)?.classifier;
-    let embedding = infer(&model.backbone, OutputKind::Embedding, image)?;
+    let embedding = inference.infer(&model.backbone, OutputKind::Embedding, image)?;
     Ok(row(&zero_shot.add_labels(vec![embedding])[0], &model.backbone))
 }

@@ -11,23 +11,17 @@ use crate::message::Response;
 ///
 /// The body is `{"error": MESSAGE, "code": CODE}`. Clients match on the code, never on the message.
 #[derive(Clone, Debug)]
-pub struct HttpError {
+pub(crate) struct HttpError {
     /// The status code: 4xx for a fault of the request, 503 if a retry may succeed, otherwise 500.
     pub(crate) status: u16,
     /// The JSON body.
-    pub body: Value,
+    pub(crate) body: Value,
 }
 
 impl HttpError {
     /// Creates an error response. `code` identifies the kind of error, in snake case.
-    pub fn new(status: u16, code: &'static str, message: impl Display) -> HttpError {
+    pub(crate) fn new(status: u16, code: &'static str, message: impl Display) -> HttpError {
         HttpError { status, body: json!({ "error": message.to_string(), "code": code }) }
-    }
-
-    /// Adds a field to the body.
-    pub fn with_field(mut self, name: &str, value: Value) -> HttpError {
-        self.body[name] = value;
-        self
     }
 }
 

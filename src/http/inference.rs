@@ -1,4 +1,4 @@
-//! Online inference for the `POST` endpoints: model lookup, and batched jobs.
+//! Online inference for `POST /api/classify`: model lookup, and batched jobs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use dlc_client::registry::{self, DEFAULT_MODEL};
 use dlc_client::{Client, ClientError};
 use dlc_model::manifest::InputSpec;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{JobGroup, ModelKey, Outcome, OutputKind};
+use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind};
 use dlc_protocol::types::{Digest, ModelName};
 use parking_lot::Mutex;
 
@@ -24,8 +24,8 @@ const JOB_TITLE: &str = "images from HTTP";
 /// The outcome for each image of a batch, by content hash.
 type BatchResult = Result<Arc<HashMap<Digest, Outcome>>, HttpError>;
 
-/// Runs models on uploaded images. The server shares it with its application.
-pub struct Inference {
+/// Runs models on uploaded images.
+pub(crate) struct Inference {
     client: Client,
     /// The client for model lookups. It is locked so that only one request publishes a model.
     registry_client: Mutex<Client>,
@@ -36,11 +36,11 @@ pub struct Inference {
 }
 
 /// A model that computes embeddings.
-pub struct EmbeddingModel {
+pub(crate) struct EmbeddingModel {
     /// The published model.
-    pub backbone: PublishedModel,
+    pub(crate) backbone: PublishedModel,
     /// Its zero-shot classifier for the default labels.
-    pub classifier: Classifier,
+    pub(crate) classifier: Classifier,
 }
 
 /// A fault of the server while it ran a job.
@@ -80,7 +80,7 @@ impl Inference {
     }
 
     /// Returns a new client of the server's node.
-    pub fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         self.client.clone()
     }
 
@@ -103,7 +103,7 @@ impl Inference {
     /// # Errors
     ///
     /// Fails if the model cannot be published, or its manifest cannot be read.
-    pub fn default_model(&self) -> Result<Arc<EmbeddingModel>, ClientError> {
+    pub(crate) fn default_model(&self) -> Result<Arc<EmbeddingModel>, ClientError> {
         let backbone = self.find_by_name(&ModelName::resolve(DEFAULT_MODEL)?)?;
         let mut cached = self.default_model.lock();
         if let Some(model) = cached.as_ref().filter(|it| it.backbone.model == backbone.model) {
@@ -118,11 +118,10 @@ impl Inference {
     /// # Errors
     ///
     /// Fails if the model's manifest cannot be read.
-    pub fn job_spec(
+    fn job_spec(
         &self,
         model: &PublishedModel,
         output_kind: OutputKind,
-        group: Option<JobGroup>,
     ) -> Result<JobSpec, ClientError> {
         let key = model.model.key();
         let mut inputs = self.inputs.lock();
@@ -135,25 +134,27 @@ impl Inference {
                 input
             }
         };
-        Ok(JobSpec { model: key, input, title: JOB_TITLE.into(), group, output_kind })
+        Ok(JobSpec { model: key, input, title: JOB_TITLE.into(), output_kind })
     }
 
-    /// Returns the outcome of each image, in order. Concurrent calls with the same `spec` share a
-    /// job.
+    /// Runs `model` on `image`. Concurrent calls for the same model and output share a job.
     ///
     /// # Errors
     ///
     /// Fails if the job is refused, fails or times out.
-    pub fn infer(&self, spec: &JobSpec, images: Vec<Image>) -> Result<Vec<Outcome>, HttpError> {
-        let digests: Vec<Digest> = images.iter().map(|image| image.digest).collect();
+    pub(crate) fn infer(
+        &self,
+        model: &PublishedModel,
+        output_kind: OutputKind,
+        image: Image,
+    ) -> Result<Outcome, HttpError> {
+        let spec = self.job_spec(model, output_kind)?;
+        let digest = image.digest;
         let run_job = |batch: Vec<Image>| -> BatchResult {
-            Ok(Arc::new(pipeline::infer(&mut self.client(), spec, batch)?))
+            Ok(Arc::new(pipeline::infer(&mut self.client(), &spec, batch)?))
         };
-        let result = self.batcher.submit(spec, images, run_job);
+        let result = self.batcher.submit(&spec, image, run_job);
         let outcomes = result.ok_or(InferenceError::BatchAbandoned)??;
-        let outcome_of = |digest: Digest| {
-            outcomes.get(&digest).cloned().ok_or(InferenceError::MissingOutcome(digest))
-        };
-        Ok(digests.into_iter().map(outcome_of).collect::<Result<_, _>>()?)
+        Ok(outcomes.get(&digest).cloned().ok_or(InferenceError::MissingOutcome(digest))?)
     }
 }

@@ -25,13 +25,13 @@ pub(crate) enum Method {
 }
 
 /// The parsed head of a request.
-pub struct Request {
+pub(crate) struct Request {
     /// The request method.
     pub(crate) method: Method,
     /// The non-empty path segments, percent-decoded.
-    pub path: Vec<String>,
+    pub(crate) path: Vec<String>,
     /// The query parameters, decoded as form data.
-    pub query: BTreeMap<String, String>,
+    query: BTreeMap<String, String>,
     /// The `Host` header.
     pub(crate) host: Option<String>,
     /// The `Origin` header.
@@ -48,14 +48,14 @@ pub struct Request {
 
 impl Request {
     /// Returns the value of a query parameter.
-    pub fn parameter(&self, name: &str) -> Option<&str> {
+    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
         self.query.get(name).map(String::as_str)
     }
 }
 
 /// A fully buffered response. Clones share the body.
 #[derive(Clone)]
-pub struct Response {
+pub(crate) struct Response {
     /// The status code.
     pub(crate) status: u16,
     /// The `Content-Type` header.
@@ -68,13 +68,17 @@ pub struct Response {
 
 impl Response {
     /// Creates a response with any content type.
-    pub fn new(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> Response {
+    pub(crate) fn new(
+        status: u16,
+        content_type: &'static str,
+        body: impl Into<Vec<u8>>,
+    ) -> Response {
         let body = body.into().into();
         Response { status, content_type, body, import_map_hash: None }
     }
 
     /// Creates an `application/json` response.
-    pub fn json(status: u16, json: &Value) -> Response {
+    pub(crate) fn json(status: u16, json: &Value) -> Response {
         Response::new(status, "application/json", json.to_string())
     }
 
@@ -121,7 +125,7 @@ impl Response {
              Connection: close\r\nCache-Control: no-store\r\nReferrer-Policy: \
              no-referrer\r\nX-Content-Type-Options: nosniff\r\nContent-Security-Policy: \
              default-src 'none'; style-src 'self'; script-src 'self'{import_map}; \
-             connect-src 'self'; img-src data: blob:; frame-ancestors 'none'\r\n\r\n"
+             connect-src 'self'; img-src data:; frame-ancestors 'none'\r\n\r\n"
         )
     }
 }

@@ -1,6 +1,6 @@
-//! HTML pages and their static assets, which are compiled into the program.
+//! The dashboard's page and its static assets, which are compiled into the program.
 //!
-//! A page pins every asset by its hash (Subresource Integrity), and loads all of them at startup.
+//! The page pins every asset by its hash (Subresource Integrity), and loads all of them at startup.
 //! Another account that binds the port before or after the node can therefore neither serve code to
 //! a genuine page, nor plant it in the browser's cache.
 
@@ -15,54 +15,40 @@ use crate::message::Response;
 
 /// The line of a page's HTML that is replaced by the elements that load its assets.
 pub const ASSETS_PLACEHOLDER: &str = "<!-- assets -->";
-/// The style sheet that all pages share.
+/// The style sheet that the dashboard shares with the report of `classify`.
 pub const BASE_STYLE: &str = include_str!("web/base.css");
 
-/// Embeds files of the calling crate's `web` directory as a `&[Asset]`.
-#[macro_export]
+const HTML: &str = include_str!("web/dashboard/index.html");
+
+/// Embeds files of the directory `web` as a `&[Asset]`.
 macro_rules! assets {
     ($($path:literal),* $(,)?) => {
-        &[$($crate::page::Asset {
-            path: $path,
-            content: include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/web/", $path)),
-        }),*]
+        &[$(Asset { path: $path, content: include_str!(concat!("web/", $path)) }),*]
     };
 }
 
-/// The assets that every page loads.
-const SHARED_ASSETS: &[Asset] = assets!["base.css", "api.js", "bytes.js", "dom.js"];
-
-pub(crate) static DASHBOARD: Page = Page {
-    path: "",
-    html: include_str!("web/dashboard/index.html"),
-    assets: assets![
-        "dashboard/events.js",
-        "dashboard/files.js",
-        "dashboard/format.js",
-        "dashboard/jobs.js",
-        "dashboard/main.js",
-        "dashboard/rates.js",
-        "dashboard/ring.js",
-        "dashboard/style.css",
-    ],
-};
+/// Style sheets apply in this order, and `main.js` is the entry point.
+const ASSETS: &[Asset] = assets![
+    "base.css",
+    "api.js",
+    "bytes.js",
+    "dom.js",
+    "dashboard/events.js",
+    "dashboard/files.js",
+    "dashboard/format.js",
+    "dashboard/jobs.js",
+    "dashboard/main.js",
+    "dashboard/rates.js",
+    "dashboard/ring.js",
+    "dashboard/style.css",
+];
 
 /// A style sheet or an ES module. Assets hold no secrets, and are served without a token.
-pub struct Asset {
+struct Asset {
     /// The URL path below `/static/`.
-    pub path: &'static str,
+    path: &'static str,
     /// The source text.
-    pub content: &'static str,
-}
-
-/// An HTML page.
-pub struct Page {
-    /// The URL path, without the leading slash.
-    pub path: &'static str,
-    /// The document, which contains [`ASSETS_PLACEHOLDER`].
-    pub html: &'static str,
-    /// Its own assets. Style sheets apply in this order, and `main.js` is the entry point.
-    pub assets: &'static [Asset],
+    content: &'static str,
 }
 
 impl Asset {
@@ -88,7 +74,7 @@ impl Asset {
         }
     }
 
-    pub(crate) fn response(&self) -> Response {
+    fn response(&self) -> Response {
         let content_type = if self.is_style_sheet() {
             "text/css; charset=utf-8"
         } else {
@@ -98,25 +84,26 @@ impl Asset {
     }
 }
 
-impl Page {
-    /// Returns the shared assets, followed by the page's own.
-    pub(crate) fn all_assets(&self) -> impl Iterator<Item = &'static Asset> {
-        SHARED_ASSETS.iter().chain(self.assets)
+/// Returns the page or the asset at `path`, which has no leading slash, if there is one.
+pub(crate) fn respond(path: &str) -> Option<Response> {
+    match path.strip_prefix("static/") {
+        Some(path) => ASSETS.iter().find(|asset| asset.path == path).map(Asset::response),
+        None => path.is_empty().then(dashboard),
     }
+}
 
-    pub(crate) fn response(&self) -> Response {
-        // Only an import map can state the hash for an `import`. A preload is not enough: if its
-        // check fails, Chromium fetches the module again without one.
-        let modules = self.all_assets().filter(|asset| !asset.is_style_sheet());
-        let hashes: BTreeMap<String, String> =
-            modules.map(|asset| (asset.url(), hash_source(asset.content))).collect();
-        let import_map = json!({ "integrity": hashes }).to_string();
-        let mut elements = vec![format!(r#"<script type="importmap">{import_map}</script>"#)];
-        elements.extend(self.all_assets().map(Asset::element));
-        let html = self.html.replace(ASSETS_PLACEHOLDER, &elements.join("\n  "));
-        let response = Response::new(200, "text/html; charset=utf-8", html);
-        Response { import_map_hash: Some(hash_source(&import_map)), ..response }
-    }
+fn dashboard() -> Response {
+    // Only an import map can state the hash for an `import`. A preload is not enough: if its
+    // check fails, Chromium fetches the module again without one.
+    let modules = ASSETS.iter().filter(|asset| !asset.is_style_sheet());
+    let hashes: BTreeMap<String, String> =
+        modules.map(|asset| (asset.url(), hash_source(asset.content))).collect();
+    let import_map = json!({ "integrity": hashes }).to_string();
+    let mut elements = vec![format!(r#"<script type="importmap">{import_map}</script>"#)];
+    elements.extend(ASSETS.iter().map(Asset::element));
+    let html = HTML.replace(ASSETS_PLACEHOLDER, &elements.join("\n  "));
+    let response = Response::new(200, "text/html; charset=utf-8", html);
+    Response { import_map_hash: Some(hash_source(&import_map)), ..response }
 }
 
 /// Returns the hash of `text` in the format of Subresource Integrity and Content Security Policy.

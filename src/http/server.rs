@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
 
+use dlc_client::Client;
+use dlc_model::preprocess::FILE_BYTES_MAX;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
-use socket2::SockRef;
 
 use crate::HttpError;
 use crate::admission::{INITIAL_TIMEOUT, STALL_MAX, Slot, Slots};
-use crate::application::Application;
 use crate::auth::{Authenticator, Clearance, ConnectionInfo};
 use crate::classify::classify;
 use crate::inference::Inference;
 use crate::jobs::{self, JobRoute, TableRequest};
 use crate::message::{ChunkedBody, HeadError, Method, Request, Response, read_head};
-use crate::page::{Asset, DASHBOARD, Page};
-use crate::routes::Routes;
+use crate::page;
+use crate::routes::{CommandRunner, Routes};
 
 /// The size of each read from a request body, in bytes.
 const READ_CHUNK_BYTES: usize = 64 << 10;
@@ -40,31 +40,14 @@ enum Answer {
     Table(TableRequest),
 }
 
-/// The request handlers.
-pub(crate) struct Handler {
-    /// The read-only endpoints.
-    pub(crate) routes: Routes,
-    /// Runs the jobs of `POST` requests.
-    pub(crate) inference: Inference,
-    /// Handles all other requests.
-    pub(crate) application: Arc<dyn Application>,
-}
-
-/// A handle that stops the server when dropped. Requests in progress still complete.
-pub(crate) struct Listener(TcpListener);
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        // Releases the port and wakes the accept thread. This cannot fail on a listening socket.
-        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
-    }
-}
-
 struct Server {
     /// `None` if the server listens on loopback only.
     tls: Option<Arc<ServerConfig>>,
-    auth: Arc<Authenticator>,
-    handler: Arc<Handler>,
+    auth: Authenticator,
+    /// The read-only endpoints.
+    routes: Routes,
+    /// Runs the jobs of `POST` requests.
+    inference: Inference,
     slots: Slots,
 }
 
@@ -73,14 +56,17 @@ struct Server {
 pub(crate) fn start(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
-    auth: Arc<Authenticator>,
-    handler: Arc<Handler>,
-) -> io::Result<Listener> {
-    let accepting = listener.try_clone()?;
-    let slots = Slots::default();
-    let server = Arc::new(Server { tls, auth, handler, slots });
-    Builder::new().name("http".into()).spawn(move || server.accept(&accepting))?;
-    Ok(Listener(listener))
+    client: Client,
+    commands: CommandRunner,
+) -> io::Result<()> {
+    let server = Arc::new(Server {
+        tls,
+        auth: Authenticator::new(client.keyring().clone()),
+        routes: Routes::new(client.clone(), commands),
+        inference: Inference::new(client),
+        slots: Slots::default(),
+    });
+    Builder::new().name("http".into()).spawn(move || server.accept(&listener)).map(drop)
 }
 
 impl Server {
@@ -95,8 +81,6 @@ impl Server {
                         .spawn(move || server.serve(&slot));
                 }
                 Ok(None) => {}
-                // The `Listener` was dropped.
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
                 // Probably out of file descriptors.
                 Err(_) => std::thread::sleep(Duration::from_millis(100)),
             }
@@ -157,7 +141,7 @@ impl Server {
         });
         let response = match answer {
             Ok(Answer::Buffered(response)) | Err(response) => response,
-            Ok(Answer::Table(table)) => match table.open(&mut self.handler.inference.client()) {
+            Ok(Answer::Table(table)) => match table.open(&mut self.inference.client()) {
                 Ok(table) => {
                     let mut output = StallLimited { stream, slot };
                     output.write_all(Response::chunked_head(table.content_type()).as_bytes())?;
@@ -186,7 +170,7 @@ impl Server {
         port: u16,
         clearance: Clearance,
     ) -> Result<Answer, HttpError> {
-        let inference = &self.handler.inference;
+        let inference = &self.inference;
         let json = |value| Response::json(200, &value);
         let response = match (JobRoute::of(request)?, request.method) {
             (Some(JobRoute::Results(table)), _) => return Ok(Answer::Table(table)),
@@ -194,7 +178,13 @@ impl Server {
             (Some(JobRoute::List), _) => json(jobs::list(&mut inference.client())?),
             (Some(JobRoute::Status(job)), _) => json(jobs::status(&mut inference.client(), job)?),
             (Some(JobRoute::Cancel(job)), _) => json(jobs::cancel(&mut inference.client(), job)?),
-            (None, Method::Post) => self.post(request, body)?,
+            (None, Method::Post) if request.path == ["api", "classify"] => {
+                json(classify(inference, request, body)?)
+            }
+            (None, Method::Post) => {
+                let reason = "no such endpoint: POST to /api/classify or /api/jobs";
+                return Err(HttpError::new(404, "not_found", reason));
+            }
             (None, Method::Get | Method::Head) => self.get(request, port, clearance),
             (None, Method::Delete) => Response::text(405, "only jobs can be deleted\n"),
         };
@@ -210,29 +200,8 @@ impl Server {
                 .auth
                 .answer_challenge(port, request.parameter("nonce").unwrap_or_default());
         }
-        self.static_content(&request.path.join("/"))
-            .unwrap_or_else(|| self.handler.routes.respond(&request.path, clearance))
-    }
-
-    fn post(&self, request: &Request, body: Vec<u8>) -> Result<Response, HttpError> {
-        let Handler { inference, application, .. } = &*self.handler;
-        match request.path.join("/").as_str() {
-            "api/key" => Ok(Response::json(200, &self.auth.storage_key(&body))),
-            "api/classify" => Ok(Response::json(200, &classify(inference, request, body)?)),
-            _ => application.post(inference, request, body),
-        }
-    }
-
-    /// Returns the page or the asset at `path`, if there is one.
-    fn static_content(&self, path: &str) -> Option<Response> {
-        let mut pages = [&DASHBOARD, self.handler.application.page()].into_iter();
-        match path.strip_prefix("static/") {
-            Some(path) => {
-                let mut assets = pages.flat_map(Page::all_assets);
-                assets.find(|asset| asset.path == path).map(Asset::response)
-            }
-            None => pages.find(|page| page.path == path).map(Page::response),
-        }
+        page::respond(&request.path.join("/"))
+            .unwrap_or_else(|| self.routes.respond(&request.path, clearance))
     }
 
     /// Reads the rest of the request body. `body` holds the bytes that arrived with the head.
@@ -248,7 +217,7 @@ impl Server {
         let length = request.content_length.ok_or_else(|| Response::text(411, missing_length))?;
         let limit = match request.path == ["api", "jobs"] {
             true => jobs::BODY_BYTES_MAX,
-            false => self.handler.application.body_bytes_max(request),
+            false => FILE_BYTES_MAX,
         };
         if length > limit {
             let reason = format!("the body is larger than the limit of {} MiB\n", limit >> 20);

@@ -10,7 +10,7 @@ use crate::HttpError;
 
 /// Why an uploaded file cannot be used as an image.
 #[derive(Debug, thiserror::Error)]
-pub enum UploadError {
+pub(crate) enum UploadError {
     /// The file is not a supported image, or cannot be decoded.
     #[error(transparent)]
     Image(#[from] ImageError),
@@ -47,7 +47,7 @@ impl From<UploadError> for HttpError {
 /// # Errors
 ///
 /// Fails if nodes cannot process the file.
-pub fn to_image(file: Vec<u8>) -> Result<Image, UploadError> {
+pub(crate) fn to_image(file: Vec<u8>) -> Result<Image, UploadError> {
     files::image(file, HeifDecoder::Sandboxed).map_err(|error| match error {
         ConvertError::Image(error) => error.into(),
         ConvertError::Heif(error) => error.into(),

@@ -25,10 +25,9 @@ mod pixels;
 mod raw;
 
 pub use self::decode::{Format, decode};
-pub use self::orientation::tiff_value;
 pub(crate) use self::pixels::composite_on_white;
 use self::pixels::from_pixels;
-pub use self::raw::{extract_preview, jpeg_end, jpeg_segments};
+pub use self::raw::extract_preview;
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// to invalidate cached results.

@@ -1,4 +1,4 @@
-//! Calibrated zero-shot classification: one rule for labels, keywords and search.
+//! Calibrated zero-shot classification: one rule for labels and search.
 //!
 //! The raw cosine similarity of an image and a text (Radford et al., CLIP, 2021) cannot be compared
 //! with a fixed threshold: a broad label such as "people" scores low with every image, and some
@@ -11,7 +11,7 @@
 //! This is linear in the image embedding, so it fits a [`LinearHead`]. A label matches if its logit
 //! exceeds a threshold. The constants were chosen on `data/scenes`; see `models/siglip.md`.
 
-use ndarray::{Array2, ArrayView1, aview1};
+use ndarray::{Array2, aview1};
 use serde::{Deserialize, Serialize};
 
 use crate::linear::LinearHead;
@@ -22,14 +22,8 @@ const LOGIT_SCALE: f32 = 100.0;
 const IMAGE_MEAN_WEIGHT: f32 = 0.7;
 /// The logit above which a label matches.
 const MATCH_THRESHOLD: f32 = 3.75;
-/// The logit above which a single label is a good match.
+/// The logit above which an image is a good match in a search.
 const GOOD_MATCH_THRESHOLD: f32 = 5.0;
-/// The best of many wrong labels scores higher than a single one, by this many logits times the
-/// natural logarithm of their number.
-const MULTIPLE_COMPARISONS_SLOPE: f32 = 0.74;
-/// A keyword is at most this many logits below the best label. This drops the neighbors of the
-/// right label: a dog also scores well as a wolf.
-const KEYWORD_MARGIN: f32 = 1.75;
 
 /// The means by which embeddings are centered. They are constants of the model, so that the result
 /// for an image never depends on the other images.
@@ -64,7 +58,7 @@ impl Calibration {
     /// As for [`Calibration::label_head`].
     pub fn search_head(&self, texts: &Array2<f32>) -> LinearHead {
         let mut head = self.centered_head(texts);
-        head.biases.iter_mut().for_each(|bias| *bias -= good_match_threshold(1));
+        head.biases.iter_mut().for_each(|bias| *bias -= GOOD_MATCH_THRESHOLD);
         head
     }
 
@@ -73,21 +67,6 @@ impl Calibration {
         let biases = weights.dot(&aview1(&self.image_mean)) * -IMAGE_MEAN_WEIGHT;
         LinearHead { weights, biases: biases.to_vec() }
     }
-}
-
-fn good_match_threshold(labels: usize) -> f32 {
-    GOOD_MATCH_THRESHOLD + MULTIPLE_COMPARISONS_SLOPE * (labels as f32).ln()
-}
-
-/// Returns the indexes of the labels that are certain enough to be keywords, best first. `logits`
-/// is one output row of a [`Calibration::label_head`].
-pub fn keywords(logits: ArrayView1<f32>) -> Vec<usize> {
-    let labels = logits.len().saturating_sub(1);
-    let best = logits.iter().take(labels).copied().fold(f32::MIN, f32::max);
-    let threshold = good_match_threshold(labels).max(best - KEYWORD_MARGIN);
-    let mut keywords: Vec<usize> = (0..labels).filter(|it| logits[*it] > threshold).collect();
-    keywords.sort_by(|a, b| logits[*b].total_cmp(&logits[*a]));
-    keywords
 }
 
 #[cfg(test)]
@@ -109,14 +88,5 @@ mod tests {
         assert!(logits[[0, 0]] > not_sure && not_sure > logits[[0, 1]], "{logits}");
         // It is a label, but too weak for a good match.
         assert!(calibration.search_head(&texts).logits(&image)[[0, 0]] < 0.0);
-    }
-
-    #[test]
-    fn keywords_are_stricter_than_labels_and_stricter_in_long_lists() {
-        let keywords_of = |labels: &[f32]| keywords(aview1(&[labels, &[MATCH_THRESHOLD]].concat()));
-        assert_eq!(keywords_of(&[7.0, 8.0]), [1, 0]);
-        assert_eq!(keywords_of(&[7.0, 11.0]), [1]);
-        assert!(keywords_of(&[MATCH_THRESHOLD + 0.5, 0.0]).is_empty());
-        assert!(keywords_of(&[&[7.0, 8.0], &[0.0; 300][..]].concat()).is_empty());
     }
 }

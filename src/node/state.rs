@@ -255,20 +255,12 @@ impl ReplicatedState {
                 }
             }
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
-            JobCommand::SubmitEphemeral {
-                model,
-                output_kind,
-                title,
-                group,
-                expected_inputs,
-                at,
-            } => {
+            JobCommand::SubmitEphemeral { model, output_kind, title, expected_inputs, at } => {
                 let model = self.exact_model(&model)?;
                 let inputs = Inputs::Staged { holder: None, expected: expected_inputs };
                 self.check_capacity(&inputs)?;
                 let base = Submission::new(model, inputs);
-                let job =
-                    self.jobs.submit(Submission { dataset: title, output_kind, group, at, ..base });
+                let job = self.jobs.submit(Submission { dataset: title, output_kind, at, ..base });
                 return Ok(ApplyOutcome::Submitted(job));
             }
             JobCommand::AddInputs { job, holder, total } => {
@@ -316,8 +308,7 @@ impl ReplicatedState {
         };
         self.check_capacity(&inputs)?;
         let models = self.jobs.model_blobs();
-        let submission =
-            Submission { model, dataset, inputs, output_kind, top, group: None, batch, weight, at };
+        let submission = Submission { model, dataset, inputs, output_kind, top, batch, weight, at };
         let job = self.jobs.submit(submission);
         // The first job over a file list pins its blobs. The last job to finish unpins them.
         self.catalog.pin(&Vec::from_iter(self.jobs.pinned_blobs(job)));

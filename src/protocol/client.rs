@@ -17,7 +17,7 @@ use crate::counter::Counter;
 use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::log::Change;
 use crate::results::Row;
-use crate::scheduler::{Accuracy, JobGroup, Model, ModelFiles};
+use crate::scheduler::{Accuracy, Model, ModelFiles};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::staging::{Delivery, Exchange, StagedId, StagedImage};
 use crate::task_times::TaskTimes;
@@ -78,8 +78,6 @@ pub enum ConnectionRequest {
     },
     /// Lists the models in this node's model directory.
     LocalModels,
-    /// Opens or closes the sorter page, and returns its URLs.
-    Page(PageAction),
     /// Reads up to [`crate::CHUNK_MAX`] bytes of a file in the model directory.
     ReadLocalModel {
         /// The manifest or weights file.
@@ -427,31 +425,6 @@ pub struct LogState {
     pub is_rebuilding: bool,
 }
 
-/// What to do with the sorter page before returning its URLs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PageAction {
-    /// Changes nothing.
-    Show,
-    /// Opens the page to other machines.
-    Open,
-    /// Closes it to other machines, and revokes all URLs issued so far.
-    Close,
-}
-
-/// The URLs of the sorter page, including the access token. The JSON field names are part of
-/// `page --json`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PageUrls {
-    /// The URL for this machine.
-    #[serde(rename = "here")]
-    pub local_url: String,
-    /// The URL for other machines, if the page is open to them.
-    #[serde(rename = "elsewhere")]
-    pub remote_url: Option<String>,
-    /// The SHA-256 fingerprint of the TLS certificate at `remote_url`.
-    pub fingerprint: Option<String>,
-}
-
 /// A model in a node's model directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalModel {
@@ -520,8 +493,6 @@ pub struct JobInfo {
     pub is_listing: bool,
     /// Why the job has failed, or why it waits.
     pub problem: Option<String>,
-    /// The larger run that the job is part of, if any.
-    pub group: Option<JobGroup>,
     /// Of the rows that are sealed so far, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
 }
@@ -623,8 +594,6 @@ pub enum Reply {
     Events(Vec<String>),
     /// To `LocalModels`.
     LocalModels(Vec<LocalModel>),
-    /// To `Page`.
-    Page(PageUrls),
     /// To `LogState`.
     LogState(LogState),
     /// To `ListShard`: the node, and its blobs in that shard.

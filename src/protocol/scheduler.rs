@@ -97,17 +97,6 @@ impl Model {
     }
 }
 
-/// Marks an ephemeral job as one part of a larger run, which `status` shows as a single job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobGroup {
-    /// Chosen at random by the client, and the same for all jobs of the run.
-    pub id: u32,
-    /// The number of the run's inputs that were in earlier jobs.
-    pub earlier_inputs: u32,
-    /// The number of all inputs of the run that are known so far.
-    pub total_inputs: u32,
-}
-
 /// Maximum length of a label or error message from a worker, in bytes. Longer ones are truncated.
 pub const TEXT_MAX: usize = 1_024;
 /// Maximum size of an [`Outcome::Embedding`] in bytes, at two bytes per dimension.
@@ -387,8 +376,6 @@ pub enum JobCommand {
         output_kind: OutputKind,
         /// What `job_info` shows as its dataset.
         title: String,
-        /// The larger run that the job is part of, if any.
-        group: Option<JobGroup>,
         /// How many inputs the client expects to supply, for progress displays.
         expected_inputs: u32,
         /// The submission time. The leader overwrites the client's value with its own clock.

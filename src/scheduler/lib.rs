@@ -307,7 +307,6 @@ impl Scheduler {
             dataset: job.dataset.clone(),
             is_listing: job.is_listing(),
             problem: job.failure.clone().or_else(|| self.explain_wait(job)),
-            group: job.group,
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
         }
     }

@@ -3,17 +3,9 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// The file in a `--sort-into` directory that records the origin of each copy.
-pub const SORT_RECORD_FILE: &str = ".dlc-sorted.csv";
-
 /// Returns whether a file with this name describes the neighboring images.
 pub fn is_metadata(name: &OsStr) -> bool {
-    name.as_encoded_bytes().ends_with(b".xmp") || name == SORT_RECORD_FILE
-}
-
-/// Returns whether a walk skips this directory, for its name or as the output of `--sort-into`.
-pub fn is_ignored_directory(path: &Path) -> bool {
-    is_ignored_name(path.file_name().unwrap_or_default()) || path.join(SORT_RECORD_FILE).exists()
+    name.as_encoded_bytes().ends_with(b".xmp")
 }
 
 /// Returns whether `name` is hidden, or is that of a thumbnail cache, a trash or a snapshot
@@ -34,7 +26,7 @@ pub fn has_image_extension(path: &Path) -> bool {
 }
 
 /// Returns whether `path` has the extension of a camera raw format.
-pub fn has_raw_extension(path: &Path) -> bool {
+fn has_raw_extension(path: &Path) -> bool {
     const EXTENSIONS: [&str; 26] = [
         "3fr", "arw", "cr2", "cr3", "crw", "dcr", "dng", "erf", "fff", "iiq", "kdc", "mef", "mos",
         "mrw", "nef", "nrw", "orf", "pef", "raf", "raw", "rw2", "rwl", "sr2", "srf", "srw", "x3f",

@@ -92,11 +92,6 @@ impl Shares {
         Ok(Shares { directories: shares.into(), buckets: buckets.map(Arc::new), private })
     }
 
-    /// Returns the absolute paths of the shared directories, normalized like the root of a job.
-    pub fn directories(&self) -> Vec<String> {
-        self.directories.iter().map(|share| share.path.clone()).collect()
-    }
-
     /// Returns the shared directories, and then the S3 addresses.
     pub fn paths(&self) -> Vec<String> {
         let prefixes = self.buckets.iter().flat_map(|buckets| &buckets.prefixes);

@@ -66,9 +66,9 @@ fn read(root: &Root, path: &str) -> Result<Vec<u8>, SourceError> {
 #[test]
 fn a_walk_has_one_order_and_resumes_after_any_path() {
     let expected = ["a2/x.png", "a2/y/1.png", "a2.png", "a10.png", "b/no extension", "c.NEF"];
-    let tree = Tree::with_images(&["share/.hidden.png", "share/@eaDir/a.png", "share/s/a.png"]);
+    let tree = Tree::with_images(&["share/.hidden.png", "share/@eaDir/a.png"]);
     expected.iter().for_each(|path| tree.write(&format!("share/{path}"), PNG));
-    for path in ["share/notes", "share/s/.dlc-sorted.csv", "share/c.NEF"] {
+    for path in ["share/notes", "share/c.NEF"] {
         tree.write(path, b"text");
     }
     assert_eq!(walk(tree.root("share"), None), expected);

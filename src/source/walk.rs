@@ -13,7 +13,7 @@ use rustix::fs::{AtFlags, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;
 
 use crate::error::{FileError, RootError, SourceError};
-use crate::names::{SORT_RECORD_FILE, has_image_extension, is_ignored_name, is_metadata};
+use crate::names::{has_image_extension, is_ignored_name, is_metadata};
 use crate::open;
 use crate::root::{Root, as_path, stamp_of};
 use crate::threads::record_progress;
@@ -268,9 +268,6 @@ impl Walk {
         let failed = |cause| self.root.blame(cause);
         let directory = self.root.open_at(&parent.directory, name, flags).map_err(failed)?;
         let children = list(&directory).map_err(failed)?;
-        if children.iter().any(|child| *child.name == *SORT_RECORD_FILE.as_bytes()) {
-            return Ok(Visit::Skip);
-        }
         Ok(Visit::Directory(Frame { directory, prefix, children: in_order(children), link_target }))
     }
 }

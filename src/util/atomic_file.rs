@@ -70,11 +70,8 @@ pub struct AtomicFile {
     /// The destination, with a symbolic link resolved.
     path: PathBuf,
     temporary: PathBuf,
-    /// The file whose owner to inherit: the one being replaced, or the one given to
-    /// `inherit_from`.
-    template: Option<Metadata>,
-    /// The permissions, if they are not the default.
-    mode: Option<u32>,
+    /// The file that is being replaced, if there is one.
+    replaced: Option<Metadata>,
 }
 
 impl AtomicFile {
@@ -107,23 +104,7 @@ impl AtomicFile {
             return Err(WriteError::NotRegular(target_path.into()));
         }
         let temporary = path.with_file_name(temporary_name());
-        Ok(AtomicFile {
-            display_path: target_path,
-            path,
-            temporary,
-            mode: replaced.as_ref().map(Metadata::mode),
-            template: replaced,
-        })
-    }
-
-    /// Gives a new file the owner and the read and write permissions of `template`, and makes it
-    /// readable and writable for that owner. Has no effect if an existing file is replaced.
-    pub fn inherit_from(mut self, template: Metadata) -> AtomicFile {
-        if self.template.is_none() {
-            self.mode = Some(template.mode() & 0o666 | 0o600);
-            self.template = Some(template);
-        }
-        self
+        Ok(AtomicFile { display_path: target_path, path, temporary, replaced })
     }
 
     /// Converts an I/O error into one that names the file, with advice if the disk is full.
@@ -144,14 +125,14 @@ impl AtomicFile {
             UNFINISHED.lock().insert(self.temporary.clone());
             // Exists if this is called again, as when a download switches to another replica.
             let _ = std::fs::remove_file(&self.temporary);
-            let mode = self.mode.unwrap_or(0o666);
+            let mode = self.replaced.as_ref().map_or(0o666, Metadata::mode);
             let mut options = File::options();
             let file = options.write(true).create_new(true).mode(mode);
             let file = file.open(&self.temporary)?;
-            if let Some(template) = &self.template {
-                let chown_result = copy_owner(&file, template);
-                // Only a replaced file must keep its owner. A new one may belong to this user.
-                if self.path.exists() && file.metadata()?.uid() != template.uid() {
+            if let Some(replaced) = &self.replaced {
+                let chown_result = copy_owner(&file, replaced);
+                // The owner must stay. The group need not.
+                if file.metadata()?.uid() != replaced.uid() {
                     chown_result?;
                 }
                 file.set_permissions(Permissions::from_mode(mode))?;
@@ -197,7 +178,7 @@ fn copy_owner(file: &File, template: &Metadata) -> io::Result<()> {
 
 /// Copies the extended attributes, in which file managers store tags and ratings. Errors are
 /// ignored, because the destination file system may not support them.
-pub fn copy_xattrs(from: &Path, to: &File) {
+fn copy_xattrs(from: &Path, to: &File) {
     let mut names = vec![0; XATTR_BYTES_MAX];
     let mut value = vec![0; XATTR_BYTES_MAX];
     let length = listxattr(from, &mut names[..]).unwrap_or_default();

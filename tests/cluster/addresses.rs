@@ -44,17 +44,10 @@ fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
 
 /// Machine 3 gets a new, unused address while its node is running.
 fn check_address_change(cluster: &mut Cluster) {
-    let page_opens = |cluster: &Cluster| {
-        let page = cluster.json("n3", &["page"])["elsewhere"].take();
-        let url = page.as_str().unwrap();
-        assert_eq!(namespaces::http_status(1, url), "200", "{url}");
-    };
-    page_opens(cluster);
     set_address(3, 3, false);
     set_address(3, 9, true);
     cluster.nodes.get_mut("n3").unwrap().addr = addr(9);
     assert_works(cluster, &["n3", "n1"], "moved");
-    page_opens(cluster);
 }
 
 /// Machine 5 is a clone of machine 4, including its data directory.

@@ -67,20 +67,19 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     let second = cluster.dlc("n1", &classify);
     assert_eq!(second.stdout.lines().count(), rows.len() + 1);
     assert_eq!(inferences(&cluster), 61);
-    // The output folder may be inside an input directory, even once it contains images.
+    // The sorted directory may be inside an input directory, even once it contains images.
     let sort = ["--sort-into", "my digits/sorted"];
     for _ in 0..2 {
         let sorted = cluster.dlc("n1", &[&classify[..], &sort[..]].concat());
         assert_eq!(sorted.stdout, second.stdout);
         let links = list_files(&[at("my digits/sorted")]);
-        // The extra file is the index.
-        assert_eq!(links.len(), 141 + 1, "{links:?}");
+        assert_eq!(links.len(), 141, "{links:?}");
         let row = good[0].split(',').nth(1).unwrap();
         assert!(links.contains(&at(&format!("my digits/sorted/{row}/digit0.png"))));
     }
     assert_eq!(inferences(&cluster), 61);
     let refused = cluster.refused("n1", &["classify", "--sort-into", ".", "my digits"]);
-    assert!(refused.contains("choose another folder"), "{refused}");
+    assert!(refused.contains("choose another directory"), "{refused}");
     let jobs = cluster.json("n1", &["job_info"]);
     assert_eq!(jobs["jobs"], serde_json::json!([]), "no job is left behind");
 }

@@ -2,11 +2,13 @@
 //! browser.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{BufRead as _, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use test_support::digits::{Split, write_digits};
 use test_support::{Browser, Cluster, TIMEOUT, wait_until};
@@ -14,6 +16,11 @@ use test_support::{Browser, Cluster, TIMEOUT, wait_until};
 /// Starts the node `name` with `--http`. Returns the address that it prints, and the API token.
 pub fn start(cluster: &mut Cluster, dir: &Path, name: &str, http: &str) -> (SocketAddr, String) {
     cluster.start_with(name, &["--join", "--http", http]).unwrap();
+    address_and_token(dir, name)
+}
+
+/// Waits for the HTTP address that the node `name` prints, and for its API token.
+pub fn address_and_token(dir: &Path, name: &str) -> (SocketAddr, String) {
     let read = |file| std::fs::read_to_string(dir.join(file)).unwrap_or_default();
     let mut found = None;
     wait_until("the node prints the address", TIMEOUT, || {
@@ -233,4 +240,73 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
         page.check_accessibility("at rest");
         assert!(page.console.is_empty(), "{:?}", page.console);
     }
+}
+
+/// Starts a node, and opens its dashboard with the token. Returns `None` if the test is skipped.
+fn open_with_token(cluster: &mut Cluster, dir: &Path) -> Option<(Browser, SocketAddr, String)> {
+    let (addr, token) = start(cluster, dir, "n1", "127.0.0.1:0");
+    let Some(mut page) = Browser::open(&format!("http://{addr}/?token={token}"), 1280) else {
+        test_support::skipped("chromium is not installed");
+        return None;
+    };
+    page.wait_for("health.textContent === 'healthy'");
+    Some((page, addr, token))
+}
+
+/// Another account may serve an asset, or may have left one in the browser's cache.
+#[test]
+fn the_dashboard_does_not_run_a_module_that_was_tampered_with() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::without_models(dir.path());
+    let Some((mut page, ..)) = open_with_token(&mut cluster, dir.path()) else { return };
+    let tampered = "window.isCompromised = true; export let utf8, toHex, randomBytes;";
+    page.reload_with_script("*/static/bytes.js", tampered);
+    assert_eq!(page.evaluate("window.isCompromised === undefined"), true);
+    assert!(page.console.iter().any(|entry| entry.to_string().contains("integrity")));
+}
+
+/// Impersonates a node by answering every request with `{}`. Returns the request heads received.
+fn impersonate_node(listener: TcpListener) -> Arc<Mutex<String>> {
+    let received = Arc::new(Mutex::new(String::new()));
+    let shared = received.clone();
+    let serve = move |mut stream: TcpStream, received: Arc<Mutex<String>>| {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        lines
+            .take_while(|line| !line.is_empty())
+            .for_each(|line| *received.lock() += &(line + "\n"));
+        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}");
+        let _ = stream.read(&mut [0]);
+    };
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let received = shared.clone();
+            std::thread::spawn(move || serve(stream, received));
+        }
+    });
+    received
+}
+
+#[test]
+fn another_account_that_takes_over_the_port_does_not_get_the_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::without_models(dir.path());
+    let Some((mut page, addr, token)) = open_with_token(&mut cluster, dir.path()) else { return };
+    let is_refused = "health.textContent.includes('does not know this token')";
+    // A proof that was relayed from a node on another port has another signed text.
+    page.evaluate(
+        "crypto.subtle.sign = (algorithm, key, text) => SubtleCrypto.prototype.sign.call(
+            crypto.subtle, algorithm, key,
+            new TextEncoder().encode(new TextDecoder().decode(text).replace(/^\\d+/, '1')))",
+    );
+    page.wait_for(is_refused);
+    page.evaluate("delete crypto.subtle.sign");
+    page.wait_for("health.textContent === 'healthy'");
+
+    cluster.kill("n1");
+    page.wait_for("health.textContent.includes('does not respond')");
+    let received = impersonate_node(TcpListener::bind(addr).unwrap());
+    page.wait_for(is_refused);
+    page.reload();
+    let received = received.lock();
+    assert!(received.contains("GET / ") && !received.contains(&token), "{received}");
 }

@@ -94,8 +94,6 @@ fn every_route_needs_the_api_token_and_takes_only_names() {
     let mut cluster = Cluster::new(dir.path());
     let (addr, token) = start(&mut cluster, dir.path(), "n1", "127.0.0.1:0");
     cluster.wait_for_members(1);
-    let page = cluster.json("n1", &["page", "off"]);
-    let page_token = page["here"].as_str().unwrap().split_once("token=").unwrap().1;
 
     let description: Value = serde_json::from_str(&get(addr, "/api/openapi.json").1).unwrap();
     let paths = description["paths"].as_object().unwrap();
@@ -103,7 +101,6 @@ fn every_route_needs_the_api_token_and_takes_only_names() {
         for method in item.as_object().unwrap().keys().filter(|key| *key != "parameters") {
             let route = format!("{} {}", method.to_uppercase(), path.replace("{job}", "7"));
             assert_eq!(call(addr, "", &route, &Value::Null).0, 401, "{route}");
-            assert_eq!(call(addr, page_token, &route, &Value::Null).0, 403, "{route}");
             let (status, body) = call(addr, &token, &route, &Value::Null);
             assert!(item[method]["responses"].get(status.to_string()).is_some(), "{route}: {body}");
             assert!(status != 404 || body.to_string().contains("job 7"), "{route}: {body}");

@@ -30,7 +30,6 @@ mod repair;
 mod security;
 mod shares;
 mod slurm;
-mod sorter;
 mod standalone;
 mod tables;
 mod terminal;

@@ -1,9 +1,8 @@
 //! `dlc` without a running cluster: it starts a temporary node, and cleans up after it.
 
-use std::io::{BufRead, BufReader};
-use std::net::TcpStream;
+use std::io::Read as _;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::digits::{Split, write_digits};
@@ -37,34 +36,35 @@ pub fn directories(home: &Path) -> usize {
     names.filter(|name| name.to_string_lossy().starts_with("dlc-node-")).count()
 }
 
-/// A running `dlc page`, which keeps its node until it gets a signal.
-struct PageCommand {
+/// A `classify` that keeps its node, because its rows do not fit into the pipe that nobody reads.
+struct BlockedCommand {
     command: Child,
     node: Pid,
-    addr: String,
 }
 
-impl PageCommand {
-    fn start(home: &Path) -> PageCommand {
+impl BlockedCommand {
+    /// Needs 100 images in `home/digits`.
+    fn start(home: &Path) -> BlockedCommand {
         let others = nodes(home);
-        let mut command = dlc(home, &["page"]).spawn().unwrap();
-        let lines = BufReader::new(command.stdout.as_mut().unwrap()).lines();
-        let url = lines.map_while(Result::ok).find(|it| it.contains("://")).unwrap();
-        let addr = url.split('/').nth(2).unwrap().into();
-        let Some(node) = nodes(home).into_iter().find(|node| !others.contains(node)) else {
+        let long_path = format!("{}digits", "./".repeat(1000));
+        let mut command = dlc(home, &["classify", "--model", "lenet", &long_path]).spawn().unwrap();
+        // The header follows the start of the node.
+        let header = command.stdout.as_mut().unwrap().read_exact(&mut [0]);
+        let node = nodes(home).into_iter().find(|node| !others.contains(node));
+        let (Ok(()), Some(node)) = (header, node) else {
             let _ = command.kill().and_then(|()| command.wait());
             panic!("the command did not start a temporary node");
         };
-        PageCommand { command, node, addr }
+        BlockedCommand { command, node }
     }
 
-    fn stop(&mut self, signal: Signal) -> ExitStatus {
+    fn stop(&mut self, signal: Signal) {
         kill_process(Pid::from_child(&self.command), signal).unwrap();
-        self.command.wait().unwrap()
+        self.command.wait().unwrap();
     }
 }
 
-impl Drop for PageCommand {
+impl Drop for BlockedCommand {
     fn drop(&mut self) {
         let _ = self.command.kill().and_then(|()| self.command.wait());
     }
@@ -110,7 +110,10 @@ fn one_command_is_enough_and_nothing_is_left_running() {
 fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    let [mut first, mut second, mut survivor] = [(); 3].map(|()| PageCommand::start(home));
+    if write_digits(&home.join("digits"), Split::Test, 100).is_none() {
+        return;
+    }
+    let [mut first, mut second, mut survivor] = [(); 3].map(|()| BlockedCommand::start(home));
     assert_eq!(directories(home), 3);
 
     // A node outlives its command only to remove its directory.
@@ -128,8 +131,10 @@ fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
     assert!(output.status.success(), "{output:?}");
     assert_eq!(directories(home), 1);
 
-    TcpStream::connect(&survivor.addr).unwrap();
-    assert!(survivor.stop(Signal::INT).success());
+    assert_eq!(nodes(home), [survivor.node]);
+    let rows = std::io::read_to_string(survivor.command.stdout.take().unwrap()).unwrap();
+    assert_eq!(rows.lines().count(), 101);
+    assert!(survivor.command.wait().unwrap().success());
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
 }
 
@@ -236,7 +241,7 @@ fn check_report_groups(report: &Path) {
     assert_eq!(page.evaluate(&texts("nav button")), all);
     assert_eq!(page.evaluate(&texts("h2, h3")), all);
     page.check_accessibility("a report with groups");
-    page.click("nav [title=cat]", 1);
+    page.click("nav [title=cat]");
     assert_eq!(page.evaluate("document.activeElement.matches('h3[title=cat]')"), true);
     page.evaluate("words.value = 'dog'; words.oninput()");
     assert_eq!(page.evaluate(&texts("nav button")), "animals 2,dog 2");

@@ -1,4 +1,4 @@
-//! The HTTP API: authentication, limits, remote access over HTTPS, and the image endpoints.
+//! The HTTP API: authentication, limits, remote access over HTTPS, and `/api/classify`.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,7 +8,9 @@ use std::process::Command;
 use serde_json::Value;
 use test_support::digits::{Split, write_digits};
 use test_support::namespaces::{command_in, run_in_hub};
-use test_support::{Cluster, Process, TIMEOUT, executable, namespaces, wait_until, write_examples};
+use test_support::{Cluster, Process, TIMEOUT, executable, namespaces, wait_until};
+
+use crate::dashboard::start;
 
 /// A raw `POST` request.
 struct Post<'a> {
@@ -56,11 +58,9 @@ fn classifying_over_http_requires_a_token() {
         return;
     };
     let mut cluster = Cluster::new(dir);
-    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).unwrap();
+    let (addr, token) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
+    let addr = &addr.to_string();
     cluster.wait_for_members(1);
-    let page = cluster.json("n1", &["page"]);
-    let here = page["here"].as_str().unwrap().strip_prefix("http://");
-    let (addr, token) = here.unwrap().split_once("/sort?token=").unwrap();
     let image = |number: usize| {
         std::fs::read(dir.join(format!("digits/digit{number}.png"))).expect("a digit")
     };
@@ -113,32 +113,18 @@ fn classifying_over_http_requires_a_token() {
     assert_eq!(status, 200, "{response}");
     drop(slow);
 
-    let Some(elsewhere) = page["elsewhere"].as_str() else {
-        return test_support::skipped("this machine has no external address for the page");
-    };
-    let curl = |url: &str| {
-        let args = ["--silent", "--insecure", "--output", "/dev/null", "--write-out"];
-        let mut curl = Command::new("curl");
-        let output = curl.args(args).args(["%{http_code}", url]).output().ok()?;
-        Some(String::from_utf8_lossy(&output.stdout).into_owned())
-    };
-    let Some(status) = curl(elsewhere) else {
-        return test_support::skipped("curl is not installed");
-    };
-    assert_eq!(status, "200");
-    let without = elsewhere.split('?').next().unwrap();
-    assert_eq!(curl(without).unwrap(), "401");
-    let closed = cluster.json("n1", &["page", "off"]);
-    assert_eq!(closed["elsewhere"], Value::Null);
-    // Another node on this machine may have taken the port by now.
-    assert_ne!(curl(elsewhere).unwrap(), "200");
-    // `page off` has revoked the old token.
-    assert_eq!(post(&with_token, "", &image(0)).0, 401);
-    let again = cluster.json("n1", &["page"]);
-    let new = again["elsewhere"].as_str().unwrap();
-    assert_eq!(curl(new).unwrap(), "200");
-    assert_eq!(curl(&format!("{}?{with_token}", new.split('?').next().unwrap())).unwrap(), "401");
-    assert_eq!(again["fingerprint"].as_str().map(str::len), Some(95));
+    // HEIC is decoded in a subprocess, so a truncated file cannot harm the node.
+    let heic = include_bytes!("../../data/fixtures/half-red.heic");
+    let (status, truncated) = post(&with_token, "", &heic[..heic.len() / 2]);
+    if truncated["code"] == "heif_unavailable" {
+        assert_eq!(status, 500);
+        test_support::skipped("libheif is not installed");
+    } else {
+        assert_eq!(status, 400, "{truncated}");
+        let (status, row) = post(&with_token, "", heic);
+        assert_eq!(status, 200, "{row}");
+    }
+    assert_eq!(send(addr, format!("/api/nothing?{with_token}"), "", b"").0, 404);
 }
 
 /// An option for the node on machine 1, and the host that it must then print for machine 2.
@@ -171,39 +157,19 @@ fn other_machines_open_the_printed_addresses() {
     for (option, expected) in ADVERTISED_HOSTS {
         let dir = tempfile::tempdir().unwrap();
         let (_node, dashboard) = start_public_node(dir.path(), option);
-        let opened = page(dir.path(), &[]);
-        let elsewhere = opened["elsewhere"].as_str().unwrap();
         let token = std::fs::read_to_string(dir.path().join("n1/token")).unwrap();
-        let dashboard = format!("{dashboard}?token={}", token.trim());
-        for url in [elsewhere, &dashboard] {
-            assert!(url.starts_with(&format!("https://{expected}:")), "{option}: {url}");
-            assert_eq!(namespaces::http_status(2, url), "200", "{option}: {url}");
-            assert_eq!(
-                namespaces::http_status(2, &url.replace("https:", "http:")),
-                "403",
-                "{option}: {url}"
-            );
+        let url = format!("{dashboard}?token={}", token.trim());
+        assert!(url.starts_with(&format!("https://{expected}:")), "{option}: {url}");
+        for (url, status) in
+            [(&url, "200"), (&dashboard, "401"), (&url.replace("https:", "http:"), "403")]
+        {
+            assert_eq!(namespaces::http_status(2, url), status, "{option}: {url}");
         }
-        page(dir.path(), &["off"]);
-        assert_eq!(namespaces::http_status(2, elsewhere), "000", "{option}: the port is closed");
     }
     ip(1, "link set eth0 down");
     let dir = tempfile::tempdir().unwrap();
-    let _node = start_public_node(dir.path(), "--introducer=127.0.0.1:6000");
-    assert_eq!(page(dir.path(), &[])["elsewhere"], Value::Null);
-}
-
-/// Runs `dlc --json page` on machine 1.
-fn page(dir: &Path, arguments: &[&str]) -> Value {
-    let mut dlc = command_in(1, executable("dlc"));
-    dlc.current_dir(dir).args(["--cluster-key", "cluster.key", "--json"]).args([
-        "--node",
-        "127.0.0.1:7000",
-        "page",
-    ]);
-    let output = dlc.args(arguments).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    serde_json::from_slice(&output.stdout).unwrap()
+    let (_node, dashboard) = start_public_node(dir.path(), "--introducer=127.0.0.1:6000");
+    assert!(dashboard.starts_with("https://127.0.0.1:"), "{dashboard}");
 }
 
 /// Starts a node on machine 1 that listens on all interfaces. Also returns its dashboard URL.
@@ -219,143 +185,4 @@ fn start_public_node(dir: &Path, option: &str) -> (Process, String) {
         dashboard.is_some()
     });
     (node, dashboard.unwrap())
-}
-
-/// The page can use photos that only the node can read, but no other files on its machine.
-#[test]
-fn a_node_serves_photos_only_from_the_allowed_directories() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let directory = dir.join("photos");
-    std::fs::create_dir_all(directory.join("inner")).unwrap();
-    let image = image::RgbImage::from_pixel(400, 300, image::Rgb([200, 0, 0]));
-    for file in ["photos/inner/red.png", "secret.png"] {
-        image.save(dir.join(file)).unwrap();
-    }
-    std::fs::write(directory.join("notes.txt"), "no photograph").unwrap();
-    std::os::unix::fs::symlink(dir.join("secret.png"), directory.join("link.png")).unwrap();
-    let mut cluster = Cluster::without_models(dir);
-    let photos = directory.to_str().unwrap();
-    let options = ["--join", "--http", "127.0.0.1:0", "--share", photos];
-    cluster.start_with("n1", &options).unwrap();
-    cluster.wait_for_members(1);
-    let page = cluster.json("n1", &["page", "off"]);
-    let here = page["here"].as_str().unwrap().strip_prefix("http://");
-    let (addr, token) = here.unwrap().split_once("/sort?token=").unwrap();
-    let request = |path: &str| {
-        let target = format!("/api/photos?token={token}&path={photos}{path}");
-        send(addr, target, "", b"")
-    };
-    let all = send(addr, format!("/api/photos?token={token}"), "", b"");
-    assert_eq!(all.1["folders"], serde_json::json!([photos]));
-    let (status, found) = request("");
-    assert_eq!(status, 200, "{found}");
-    let found = found["photographs"].as_array().unwrap();
-    let files: Vec<_> = found.iter().map(|it| it["file"].as_str().unwrap()).collect();
-    assert_eq!(files, [format!("{photos}/inner/red.png")]);
-    for (path, status) in [
-        ("/inner/red.png", 200),
-        ("/notes.txt", 400),
-        ("/none.png", 403),
-        ("/link.png", 403),
-        ("/../secret.png", 403),
-        ("/..", 403),
-    ] {
-        assert_eq!(request(path).0, status, "{path}");
-    }
-    assert_eq!(send(addr, "/api/photos".into(), "", b"").0, 401);
-}
-
-/// Replays the requests of a sorter page on which a user labels two kinds of flowers.
-#[test]
-fn a_few_labelled_images_give_predictions_for_the_others() {
-    if !test_support::root().join("models/siglip.onnx").exists() {
-        return test_support::skipped("models/siglip.onnx is missing; `make models` fetches it");
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::new(dir.path());
-    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).unwrap();
-    cluster.wait_for_members(1);
-    let page = cluster.json("n1", &["page", "off"]);
-    let here = page["here"].as_str().unwrap().strip_prefix("http://");
-    let (addr, token) = here.unwrap().split_once("/sort?token=").unwrap();
-    let post = |path: &str, body: &[u8]| {
-        let (status, json) = send(addr, format!("/api/{path}?token={token}"), "", body);
-        (status, json)
-    };
-    let images = ["daisy", "tulips"].map(|kind| {
-        let add = |file| {
-            let (status, json) = post("examples", &std::fs::read(file).unwrap());
-            assert_eq!(status, 200, "{json}");
-            json["image"].as_str().unwrap().to_string()
-        };
-        let files = write_examples(kind, 12, &dir.path().join(kind));
-        files.iter().map(add).collect::<Vec<String>>()
-    });
-    let [daisies, tulips] = &images;
-    let train_request = |count: usize, name: Option<&str>| {
-        let others = [&daisies[count..], &tulips[count..]].concat();
-        let train_request = serde_json::json!({
-            "labels": { "daisy": daisies[..count], "tulip": tulips[..count] },
-            "images": others, "name": name,
-        });
-        post("train", train_request.to_string().as_bytes())
-    };
-    let (status, trained) = train_request(5, Some("flowers"));
-    assert_eq!(status, 200, "{trained}");
-    let proposals = trained["proposals"].as_array().unwrap();
-    let labels = proposals.iter().map(|it| it["label"].as_str().unwrap());
-    let correct = labels.enumerate().filter(|(n, label)| *label == ["daisy", "tulip"][n / 7]);
-    assert!(correct.count() >= 12, "{trained}");
-    let rows = cluster.ok("n1", &["classify", "--model", "flowers", "daisy"]);
-    assert!(rows.matches(",daisy,").count() > rows.lines().count() / 2);
-
-    assert_eq!(train_request(2, None).0, 200);
-    for invalid in ["imagenet", "", "../x", "a b", "x.onnx", "resnet"] {
-        assert_eq!(train_request(5, Some(invalid)).0, 400, "{invalid}");
-    }
-    assert_eq!(train_request(4, Some("flowers")).0, 409);
-    let again = serde_json::json!({ "labels": { "a": daisies, "b": tulips }, "name": "flowers", "replace": true });
-    assert_eq!(post("train", again.to_string().as_bytes()).0, 200);
-
-    // Another user removes the model. The copies cached by the node and by this user must not
-    // resurrect it.
-    let daisy =
-        std::fs::read(dir.path().join("daisy").read_dir().unwrap().next().unwrap().unwrap().path())
-            .unwrap();
-    let classify =
-        || send(addr, format!("/api/classify?model=flowers&token={token}"), "", &daisy).0;
-    assert_eq!(classify(), 200);
-    let mut remove = test_support::dlc_command(
-        cluster.nodes["n1"].addr,
-        dir.path(),
-        &["models", "remove", "flowers"],
-    );
-    assert!(
-        remove.env("XDG_DATA_HOME", dir.path().join("other")).output().unwrap().status.success()
-    );
-    assert_eq!(classify(), 404);
-    cluster.refused("n1", &["classify", "--model", "flowers", "daisy"]);
-    assert!(!cluster.ok("n1", &["models"]).contains("flowers"));
-
-    // HEIC is decoded in a subprocess, so a truncated file cannot harm the node.
-    let heic = include_bytes!("../../data/fixtures/half-red.heic");
-    let (status, truncated) = post("examples", &heic[..heic.len() / 2]);
-    if truncated["code"] == "heif_unavailable" {
-        assert_eq!(status, 500);
-        test_support::skipped("libheif is not installed");
-    } else {
-        assert_eq!(status, 400, "{truncated}");
-        let (status, json) = post("examples", heic);
-        assert_eq!(status, 200, "{json}");
-    }
-    for (train_request, status) in [
-        ("{}", 400),
-        (r#"{"labels": {"a": ["x"]}}"#, 400),
-        (r#"{"words": ["a\tb"]}"#, 400),
-        (r#"{"labels": {"a\n": ["x"], "b": ["y"]}}"#, 400),
-        (r#"{"labels": {"a": ["x"], "b": ["y"]}}"#, 409),
-    ] {
-        assert_eq!(post("train", train_request.as_bytes()).0, status, "{train_request}");
-    }
 }

@@ -3,7 +3,6 @@
 
 use std::path::Path;
 
-use serde_json::json;
 use test_support::Cluster;
 
 /// Runs a command, and returns the file name and label of each CSV row.
@@ -40,9 +39,6 @@ fn check_search(cluster: &Cluster, photos: &Path) {
     assert!(sorted.stderr.contains("--top 24"), "{sorted:?}");
     assert_eq!(std::fs::read_dir(cluster.dir.join("found/cat")).unwrap().count(), 24);
     assert!(!cluster.dir.join("found/weak match").exists());
-    assert!(!sorted.stderr.contains("moved"), "{sorted:?}");
-    let again = cluster.dlc("n1", &["find", "--sort-into", "found", "tabby cat", "copies"]);
-    assert!(again.stderr.contains("23 (23 moved from"), "{again:?}");
 
     std::fs::write(cluster.dir.join("bad.jpg"), "corrupt").unwrap();
     assert!(cluster.refused("n1", &["find", "cat", "bad.jpg"]).contains("no image in bad.jpg"));
@@ -70,7 +66,6 @@ fn check_probe(cluster: &Cluster, photos: &str) {
             crop.save(directory.join(format!("{margin}.png"))).unwrap();
         }
     }
-    std::fs::write(cluster.dir.join("classes/.dlc-sorted.csv"), "").unwrap();
     let trained = cluster.dlc("n1", &["train", "two", "classes"]);
     assert!(trained.stdout.contains("cross-validation"), "{trained:?}");
     assert!(!trained.stderr.contains("skipped"), "{trained:?}");
@@ -85,6 +80,18 @@ fn check_probe(cluster: &Cluster, photos: &str) {
         let labels = Vec::from_iter(rows(cluster, command).into_iter().map(|(_, label)| label));
         assert_eq!(labels, ["not sure", "cat", "cup", "not sure"], "{command:?}");
     }
+}
+
+/// Another user removes the probe `two`. The copies of the node and of this user must not revive it.
+fn check_removal(cluster: &Cluster, photos: &str, status_over_http: impl Fn() -> u16) {
+    assert_eq!(status_over_http(), 200);
+    let addr = cluster.nodes["n1"].addr;
+    let mut remove = test_support::dlc_command(addr, &cluster.dir, &["models", "remove", "two"]);
+    let removed = remove.env("XDG_DATA_HOME", cluster.dir.join("other")).output().unwrap();
+    assert!(removed.status.success(), "{removed:?}");
+    assert_eq!(status_over_http(), 404);
+    cluster.refused("n1", &["classify", "--model", "two", photos]);
+    assert!(!cluster.ok("n1", &["models"]).contains(" two "));
 }
 
 #[test]
@@ -128,7 +135,7 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     assert_eq!(person[..3], ["people", "animals", "food"]);
     let sorted = dir.path().join("sorted");
     labels(&["classify", "--sort-into", sorted.to_str().unwrap()]);
-    assert!(sorted.join("animals/cat/chelsea.png").exists());
+    assert!(sorted.join("cat/chelsea.png").exists());
     check_search(&cluster, Path::new(&photos));
     let cat = format!("{photos}/chelsea.png");
     assert_eq!(cluster.json("n1", &["stats"])["images_classified"], inferences);
@@ -147,12 +154,10 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     check_probe(&cluster, &photos);
 
     // The HTTP API gives the same results.
-    let here = cluster.json("n1", &["page", "off"])["here"].take();
-    let here = here.as_str().unwrap().strip_prefix("http://").unwrap();
-    let (addr, token) = here.split_once("/sort?token=").unwrap();
+    let (addr, token) = crate::dashboard::address_and_token(dir.path(), "n1");
     let post = |path: &str, body: &[u8]| {
         let (status, response) =
-            crate::web::send(addr, format!("/api/{path}token={token}"), "", body);
+            crate::web::send(&addr.to_string(), format!("/api/{path}token={token}"), "", body);
         assert_eq!(status, 200, "{path}: {response}");
         response
     };
@@ -160,13 +165,8 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     assert_eq!(post("classify?", &image)["label"], "cat");
     assert_eq!(post("classify?labels=dog,animal&", &image)["label"], "animal");
     assert_eq!(post("classify?labels=dog,small+cat&", &image)["label"], "small cat");
-    let example = post("examples?", &image);
-    assert_eq!(example["label"], "cat");
-    let search = |text: &str| {
-        let search = json!({ "text": text, "images": [example["image"]] });
-        post("find?", search.to_string().as_bytes())["found"].take()
-    };
-    assert_eq!(search("a cat")[0]["image"], example["image"]);
-    assert_eq!(search("a cat")[0]["weak"], false);
-    assert_eq!(search("a train")[0]["weak"], true);
+    check_removal(&cluster, &photos, || {
+        let target = format!("/api/classify?model=two&token={token}");
+        crate::web::send(&addr.to_string(), target, "", &image).0
+    });
 }

@@ -65,7 +65,6 @@ impl Sim {
             },
             output_kind: OutputKind::Ranking,
             title: "photographs".into(),
-            group: None,
             expected_inputs: 0,
             at: WallTime(0),
         };

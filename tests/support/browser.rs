@@ -1,7 +1,6 @@
 //! Drives a page in headless Chromium, using the Chrome DevTools Protocol over a pipe.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use base64::Engine as _;
@@ -69,7 +68,7 @@ impl Browser {
     }
 
     /// Calls a DevTools method and returns its result.
-    pub fn call(&mut self, method: &str, params: Value) -> Value {
+    fn call(&mut self, method: &str, params: Value) -> Value {
         self.send(method, params);
         loop {
             let mut reply = self.read();
@@ -124,30 +123,11 @@ impl Browser {
         }
     }
 
-    /// Makes the exports of the page's ES modules available as globals, until the next reload.
-    /// `import()` returns the instances that the page itself uses.
-    pub fn expose_modules(&mut self) {
-        let exposed = self.evaluate(
-            "Promise.all([...document.querySelectorAll('link[rel=modulepreload]')]
-                .map(link => import(link.href)))
-                .then(modules => Object.assign(window, ...modules) && modules.length > 0)",
-        );
-        assert_eq!(exposed, true, "the page's modules failed to load: {:?}", self.console);
-    }
-
     /// Evaluates a JavaScript expression on the page, awaiting it if it is a promise.
     pub fn evaluate(&mut self, expression: &str) -> Value {
         let params =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
         self.call("Runtime.evaluate", params)["result"]["value"].take()
-    }
-
-    /// Selects `files` in the file input `selector`, as a user would in the file dialog.
-    pub fn choose_files(&mut self, selector: &str, files: &[PathBuf]) {
-        let expression = format!("document.querySelector('{selector}')");
-        let found = self.call("Runtime.evaluate", json!({ "expression": expression }));
-        let input = &found["result"]["objectId"];
-        self.call("DOM.setFileInputFiles", json!({ "files": files, "objectId": input }));
     }
 
     /// Scrolls the first element that matches `selector` into view and returns its centre.
@@ -161,65 +141,15 @@ impl Browser {
         (found[0].as_f64().expect(selector), found[1].as_f64().expect(selector))
     }
 
-    /// Clicks an element `times` times in a row.
-    pub fn click(&mut self, selector: &str, times: u8) {
+    /// Clicks the first element that matches `selector`.
+    pub fn click(&mut self, selector: &str) {
         let (x, y) = self.centre_of(selector);
-        for count in 1..=times {
-            for kind in ["mousePressed", "mouseReleased"] {
-                self.call(
-                    "Input.dispatchMouseEvent",
-                    json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": count }),
-                );
-            }
-        }
-    }
-
-    /// Touches an element, drags `right` pixels to the right, and releases once the expression
-    /// `until` is true.
-    pub fn touch(&mut self, selector: &str, right: f64, until: &str) {
-        let (x, y) = self.centre_of(selector);
-        for (kind, x) in [("touchStart", x), ("touchMove", x + right)] {
+        for kind in ["mousePressed", "mouseReleased"] {
             self.call(
-                "Input.dispatchTouchEvent",
-                json!({ "type": kind, "touchPoints": [{ "x": x, "y": y }] }),
+                "Input.dispatchMouseEvent",
+                json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 }),
             );
         }
-        self.wait_for(until);
-        self.call("Input.dispatchTouchEvent", json!({ "type": "touchEnd", "touchPoints": [] }));
-    }
-
-    /// Presses `Enter`, `Escape` or `ArrowRight`.
-    pub fn press(&mut self, key: &str) {
-        let (code, text) = match key {
-            "Enter" => (13, "\r"),
-            "Escape" => (27, ""),
-            _ => (39, ""),
-        };
-        for kind in ["keyDown", "keyUp"] {
-            self.call(
-                "Input.dispatchKeyEvent",
-                json!({ "type": kind, "key": key, "windowsVirtualKeyCode": code, "text": text }),
-            );
-        }
-    }
-
-    /// Replaces the content of a field with `text` and presses Enter.
-    pub fn enter(&mut self, selector: &str, text: &str) {
-        self.click(selector, 3);
-        self.call("Input.insertText", json!({ "text": text }));
-        self.press("Enter");
-    }
-
-    /// Runs `trigger`, waits for the browser to download a file to `path`, and returns its content.
-    pub fn download(&mut self, path: &Path, trigger: impl FnOnce(&mut Browser)) -> Vec<u8> {
-        let _ = std::fs::remove_file(path);
-        self.call(
-            "Page.setDownloadBehavior",
-            json!({ "behavior": "allow", "downloadPath": path.parent() }),
-        );
-        trigger(self);
-        wait_until("the download", TIMEOUT, || path.metadata().is_ok_and(|it| it.len() > 0));
-        std::fs::read(path).expect("failed to read the download")
     }
 
     /// Checks the current page against WCAG 2.2 AA with axe-core, in both colour schemes.

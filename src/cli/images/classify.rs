@@ -2,23 +2,19 @@
 
 use dlc_client::images::classifier::Classifier;
 use dlc_client::images::files;
-use dlc_client::images::files::{InputError, InputFile};
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
 use dlc_client::registry::{DEFAULT_MODEL, IMAGENET};
 use dlc_client::table::Columns;
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
-use dlc_photos::keywords;
-use dlc_photos::keywords::{KeywordTarget, KeywordWriter, Rewrite};
-use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::Outcome;
 use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
-use super::output::{Artifacts, Destinations, OutputOptions, finish_table};
+use super::output::{Artifacts, ClassifiedImage, Destinations, OutputOptions, finish_table};
 use crate::command::InferenceOptions;
-use crate::error::{ImagesError, UsageError};
+use crate::error::ImagesError;
 use crate::table_output::{IfClosed, RowWriter};
 use crate::{Caller, CommandError, CommandOutput};
 
@@ -46,36 +42,9 @@ pub struct ClassifyArguments {
     /// Add columns with the model's name and digest
     #[arg(long)]
     pub(crate) provenance: bool,
-    /// Write the matching labels as XMP keywords: beside the image in IMG.jpg.xmp, or inside it if
-    /// it is a JPEG file. `remove` deletes the keywords of earlier runs
-    #[arg(long, value_name = "PLACE", num_args = 0..=1, require_equals = true, default_missing_value = "beside")]
-    pub keywords: Option<KeywordTarget>,
     /// The input paths and the output options.
     #[command(flatten)]
-    pub output: OutputOptions,
-}
-
-impl ClassifyArguments {
-    /// Checks that `--keywords=remove` comes without the options that it would ignore.
-    pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
-        if self.keywords != Some(KeywordTarget::Remove) {
-            return Ok(());
-        }
-        let options = [
-            ("--model", self.model.is_some()),
-            ("--labels", self.options.labels.is_some()),
-            ("--top", self.options.top.is_some()),
-            ("--embeddings", self.options.embeddings),
-            ("--provenance", self.provenance),
-            ("--out", self.output.out.is_some()),
-            ("--sort-into", self.output.sort_into.is_some()),
-            ("--report", self.output.report.is_some()),
-        ];
-        match options.into_iter().find(|(_, is_given)| *is_given) {
-            Some((option, _)) => Err(UsageError::RemoveWithOption(option)),
-            None => Ok(()),
-        }
-    }
+    pub(crate) output: OutputOptions,
 }
 
 /// Runs `classify`.
@@ -89,37 +58,25 @@ pub(crate) fn classify(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let paths = &arguments.output.paths;
-    if arguments.keywords == Some(KeywordTarget::Remove) {
-        return remove_keywords(paths);
-    }
     let prompts = arguments.options.prompts()?;
     let columns = Columns { has_provenance: arguments.provenance, ..arguments.options.columns() };
     let Destinations { rows, artifacts } = Destinations::open(&arguments.output, columns, caller)?;
-    let files = files::find(paths)?;
+    let files = artifacts.find_inputs(paths)?;
     let model = find_model(client, arguments)?;
     let mut classifier = Classifier::load(client, &model)?;
     if let Some(prompts) = prompts {
         classifier = classifier.zero_shot(client, prompts)?.with_notices();
     }
     let spec = classifier.job_spec_for(columns, &model.model, files::title(paths))?;
-    let has_other_outputs = artifacts.are_wanted() || arguments.keywords.is_some();
-    if has_other_outputs && columns.has_embedding && !classifier.has_labels() {
+    if artifacts.are_wanted() && columns.has_embedding && !classifier.has_labels() {
         return Err(ImagesError::NoLabels(model.model.name).into());
     }
     let inference = CachedRun::start(client, &model.model, spec, files)?;
     // The header is written only now, when the run can already fail over to other nodes.
-    let if_closed = if has_other_outputs { IfClosed::Continue } else { IfClosed::Stop };
+    let if_closed = if artifacts.are_wanted() { IfClosed::Continue } else { IfClosed::Stop };
     let rows = rows.begin(&model.model.key(), if_closed, caller)?;
-    let mut run = ClassifyRun {
-        inference,
-        classifier,
-        predictions: Vec::new(),
-        images: 0,
-        skipped: 0,
-        failed: 0,
-        rows,
-        keywords: arguments.keywords.map(|target| KeywordWriter::new(target, paths)),
-    };
+    let mut run =
+        ClassifyRun { inference, classifier, predictions: Vec::new(), images: 0, skipped: 0, rows };
     while let Some(batch) = run.inference.next_batch()? {
         run.write_batch(batch)?;
     }
@@ -190,14 +147,11 @@ struct ClassifyRun<'a, 'b> {
     images: usize,
     /// Number of files that are not images.
     skipped: usize,
-    /// Number of images whose keywords could not be written.
-    failed: usize,
     rows: RowWriter<'b>,
-    keywords: Option<KeywordWriter>,
 }
 
 impl ClassifyRun<'_, '_> {
-    /// Writes the rows and keywords of finished files.
+    /// Writes the rows of finished files.
     fn write_batch(&mut self, batch: Vec<FinishedFile>) -> Result<(), CommandError> {
         let files = self.inference.files.clone();
         let mut indexes = Vec::new();
@@ -219,9 +173,6 @@ impl ClassifyRun<'_, '_> {
         }
         self.images += indexes.len();
         for (index, outcome) in indexes.into_iter().zip(self.classifier.add_labels(outcomes)) {
-            if outcome.label().is_ok() {
-                self.write_keywords(&files[index], &outcome)?;
-            }
             self.rows.write(&files[index].path, &outcome)?;
             if !matches!(outcome, Outcome::Embedding(_)) {
                 let best = outcome.label().map(|(label, confidence)| (label.into(), confidence));
@@ -229,32 +180,6 @@ impl ClassifyRun<'_, '_> {
             }
         }
         self.rows.flush()
-    }
-
-    /// Reports and counts the failure of a single file. Only a lost directory is an error.
-    fn write_keywords(&mut self, file: &InputFile, outcome: &Outcome) -> Result<(), InputError> {
-        let Some(writer) = &self.keywords else {
-            return Ok(());
-        };
-        let keywords = self.classifier.keywords(outcome);
-        let problem = match file.check_unchanged().map(|()| writer.write(&file.path, &keywords)) {
-            Ok(Ok(None)) => return Ok(()),
-            Ok(Ok(Some(Rewrite { before, after }))) => {
-                let results = &self.inference.results;
-                if let Some(outcome) = results.get_one(before) {
-                    results.insert(&after, &outcome);
-                }
-                return Ok(());
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(lost @ InputError::Lost { .. }) => return Err(lost),
-            Err(error) => error.to_string(),
-        };
-        self.failed += 1;
-        if self.failed <= SKIPPED_MAX {
-            progress::notice(&problem);
-        }
-        Ok(())
     }
 
     fn finish(
@@ -279,10 +204,9 @@ impl ClassifyRun<'_, '_> {
             return Err(ImagesError::NoImages(paths).into());
         }
         let summary = finish_table(self.rows)?;
-        // Sort only now, so that the sidecars already contain their keywords.
         let interruptible = &self.inference.interruptible;
         artifacts.write_report(model, &shown, interruptible)?;
-        let failed = self.failed + artifacts.sort(&shown, interruptible)?;
+        let failed = artifacts.sort(&shown, interruptible)?;
         if self.classifier.is_imported() && predictions_collapsed(&shown) {
             terminal::notice(&format!(
                 "{model} gives nearly the same prediction for all these images. {COLLAPSE_ADVICE}"
@@ -296,21 +220,11 @@ impl ClassifyRun<'_, '_> {
             terminal::notice(&format!("{unsure} of {images} {verb} `{NOT_SURE}`: {advice}"));
         }
         if failed > 0 {
-            return Err(ImagesError::NotSortedOrTagged(failed).into());
+            return Err(ImagesError::NotSorted(failed).into());
         }
         match shown.iter().filter(|it| it.prediction.is_err()).count() {
             0 => Ok(summary),
             errors => Err(ImagesError::ErrorRows { errors, images: self.images }.into()),
         }
     }
-}
-
-/// Runs `classify --keywords=remove`, which needs no cluster.
-///
-/// # Errors
-/// A path is unavailable, or some photos could not be updated.
-pub fn remove_keywords(paths: &[std::path::PathBuf]) -> Result<CommandOutput, CommandError> {
-    let photographs = keywords::remove(paths)?;
-    let text = format!("Photos that no longer have keywords from `dlc`: {photographs}");
-    crate::command_output(text, serde_json::json!({ "photographs": photographs }))
 }

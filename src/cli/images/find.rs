@@ -9,14 +9,13 @@ use dlc_client::images::search::{Query, Relevance, sort_by_relevance};
 use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::table::Columns;
 use dlc_client::{Client, registry};
-use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
 use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
-use super::output::{Destinations, OutputOptions, finish_table};
+use super::output::{ClassifiedImage, Destinations, OutputOptions, finish_table};
 use crate::command::positive;
 use crate::error::{ImagesError, UsageError};
 use crate::table_output::IfClosed;
@@ -71,7 +70,7 @@ pub(crate) fn find(
     let destinations = Destinations::open(&output, Columns::default(), caller)?;
     // The example is the first file of the same run, so that one model embeds all images.
     let mut inputs = arguments.like.as_deref().map_or(Ok(Vec::new()), find_example)?;
-    inputs.extend(files::find(&output.paths)?);
+    inputs.extend(destinations.artifacts.find_inputs(&output.paths)?);
     let model = registry::find(client, DEFAULT_MODEL)?;
     let classifier = Classifier::load(client, &model)?;
     let target = match &arguments.like {

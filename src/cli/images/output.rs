@@ -4,15 +4,15 @@
 use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
+use dlc_client::images::files::{self, InputError, InputFile};
 use dlc_client::table::{Columns, TableFormat};
-use dlc_photos::report;
-use dlc_photos::report::ClassifiedImage;
-use dlc_photos::sort::{OutputFolder, Placement};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::signals::Interruptible;
-use dlc_util::{progress, terminal};
+use dlc_util::terminal;
 use serde_json::json;
 
+use super::report;
+use super::sort::{Placement, SortedDirectory};
 use crate::error::ImagesError;
 use crate::output_file::{open_report, record_digest};
 use crate::table_output::{RowWriter, STDOUT, TableOutput, TablePath};
@@ -24,8 +24,8 @@ pub struct OutputOptions {
     /// Write the rows to this file or pipe: NAME.csv, NAME.jsonl or NAME.parquet
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<String>,
-    /// Copy each image into a subdirectory of DIR named after its label. An earlier copy is moved
-    /// if its label has changed
+    /// Copy each image into a subdirectory of DIR named after its label. Nothing in DIR is
+    /// overwritten or deleted
     #[arg(long, value_name = "DIR")]
     pub(crate) sort_into: Option<PathBuf>,
     /// Create hard links instead of copies. They take no space, but editing an image in DIR may
@@ -40,7 +40,17 @@ pub struct OutputOptions {
     #[arg(value_name = "PATH", required = true)]
     // `Command::check_usage` rejects empty ones, because the first may be the text of `find`.
     #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from))]
-    pub paths: Vec<PathBuf>,
+    pub(crate) paths: Vec<PathBuf>,
+}
+
+/// An image and its classification result.
+pub(super) struct ClassifiedImage<'a> {
+    /// The image file.
+    pub(super) file: &'a InputFile,
+    /// The top label and its probability, or the reason why classification failed.
+    pub(super) prediction: Result<&'a (String, f32), &'a str>,
+    /// The group of the top label, such as `animals` for `dog`. Only default labels have one.
+    pub(super) group: Option<&'a str>,
 }
 
 /// The validated destinations of a command. Nothing is replaced until the results are complete.
@@ -72,18 +82,15 @@ impl Destinations {
         let rows = table_path.open(columns)?;
         let report = report.map(|path| open_report(path, report::SIGNATURE)).transpose()?;
         let placement = if output.link { Placement::Link } else { Placement::Copy };
-        let open_folder = |directory: &PathBuf| {
-            let _watch = progress::watch(directory);
-            OutputFolder::open(directory, &output.paths, placement)
-        };
-        let sorted = output.sort_into.as_ref().map(open_folder).transpose()?;
+        let open = |path| SortedDirectory::open(path, &output.paths, placement);
+        let sorted = output.sort_into.as_deref().map(open).transpose()?;
         Ok(Destinations { rows, artifacts: Artifacts { sorted, report } })
     }
 }
 
 /// The report and the sorted directory, which are written once all images have labels.
 pub(crate) struct Artifacts {
-    sorted: Option<OutputFolder>,
+    sorted: Option<SortedDirectory>,
     report: Option<AtomicFile>,
 }
 
@@ -93,11 +100,23 @@ impl Artifacts {
         self.sorted.is_some() || self.report.is_some()
     }
 
+    /// Lists the files under `paths`, without those in the sorted directory.
+    ///
+    /// # Errors
+    /// As for [`files::find`].
+    pub(super) fn find_inputs(&self, paths: &[PathBuf]) -> Result<Vec<InputFile>, InputError> {
+        let mut files = files::find(paths)?;
+        if let Some(sorted) = &self.sorted {
+            sorted.exclude_from(&mut files);
+        }
+        Ok(files)
+    }
+
     /// Writes the report, if the user asked for one.
     ///
     /// # Errors
     /// It is not writable, an input directory is lost, or the user interrupts the command.
-    pub(crate) fn write_report(
+    pub(super) fn write_report(
         &mut self,
         model: &str,
         images: &[ClassifiedImage],
@@ -115,12 +134,12 @@ impl Artifacts {
     ///
     /// # Errors
     /// As for [`Artifacts::write_report`].
-    pub(crate) fn sort(
+    pub(super) fn sort(
         self,
         images: &[ClassifiedImage],
         interruptible: &Interruptible,
     ) -> Result<usize, CommandError> {
-        let sorted = self.sorted.map(|it| it.sort(images, interruptible));
+        let sorted = self.sorted.map(|directory| directory.sort(images, interruptible));
         Ok(sorted.transpose()?.unwrap_or_default())
     }
 }

@@ -43,7 +43,7 @@ pub struct Cache(Arc<Mutex<Store>>);
 
 impl Cache {
     /// Returns the cache in the user's cache directory. All calls share one connection.
-    pub fn of_user() -> Cache {
+    pub(crate) fn of_user() -> Cache {
         static CACHE: LazyLock<Cache> = LazyLock::new(|| {
             let store = Store::new(dlc_util::dirs::cache_dir("results"), configured_limit());
             Cache(Arc::new(Mutex::new(store)))
@@ -132,7 +132,7 @@ pub struct ResultCache {
 
 impl ResultCache {
     /// Returns the outcome of each image that has one.
-    pub fn get(&self, images: &[Digest]) -> Vec<Option<Outcome>> {
+    pub(crate) fn get(&self, images: &[Digest]) -> Vec<Option<Outcome>> {
         let decode = |value: Vec<u8>| match self.output_kind {
             OutputKind::Embedding => Some(Outcome::Embedding(value)),
             OutputKind::LabeledEmbedding => dlc_protocol::decode(&value).ok(),
@@ -144,7 +144,7 @@ impl ResultCache {
     }
 
     /// Like [`ResultCache::get`], for one image.
-    pub fn get_one(&self, image: Digest) -> Option<Outcome> {
+    pub(crate) fn get_one(&self, image: Digest) -> Option<Outcome> {
         self.get(&[image]).pop().flatten()
     }
 

@@ -6,7 +6,7 @@
 use dlc_model::manifest::{Manifest, NOT_SURE};
 use dlc_model::postprocess::dequantize_embedding;
 use dlc_model::probe::Probe;
-use dlc_model::zero_shot::{self, Calibration};
+use dlc_model::zero_shot::Calibration;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
 use dlc_util::progress;
@@ -22,9 +22,6 @@ use crate::{Client, ClientError, registry};
 
 /// Images per matrix multiplication.
 const BLOCK_ROWS: usize = 256;
-
-/// The matching labels of an image with their probabilities, best first, or an error message.
-pub type Prediction = Result<Vec<(String, f32)>, String>;
 
 /// The result of [`Classifier::zero_shot`].
 pub struct ZeroShot {
@@ -114,11 +111,6 @@ impl Classifier {
         })
     }
 
-    /// Returns the name of each output.
-    pub fn labels(&self) -> &[String] {
-        &self.0.labels
-    }
-
     /// Returns the group of `label`, if it has one.
     pub fn group(&self, label: &str) -> Option<&str> {
         let group = self.0.groups.iter().find(|(_, labels)| labels.iter().any(|it| it == label));
@@ -168,7 +160,7 @@ impl Classifier {
             Some(_) => OutputKind::Embedding,
             None => OutputKind::Ranking,
         };
-        JobSpec { model: model.key(), input: self.0.input, title, group: None, output_kind }
+        JobSpec { model: model.key(), input: self.0.input, title, output_kind }
     }
 
     /// Like [`Classifier::job_spec`], for a table with these `columns`.
@@ -207,38 +199,10 @@ impl Classifier {
         });
         labeled.collect()
     }
-
-    /// Converts the cluster's outcomes to ranked labels, in the same order.
-    pub fn rank(&self, outcomes: Vec<Outcome>) -> Vec<Prediction> {
-        self.add_labels(outcomes).into_iter().map(into_prediction).collect()
-    }
-
-    /// Selects the labels that are certain enough to be written as keywords. `outcome` is a result
-    /// of [`Classifier::add_labels`].
-    ///
-    /// A zero-shot classifier applies [`zero_shot::keywords`]. Any other keeps its best label, and
-    /// those with a probability above 0.5, which only a multi-label model can have several of.
-    pub fn keywords<'a>(&'a self, outcome: &'a Outcome) -> Vec<&'a str> {
-        let labels: Vec<&str> = match self.0.head.as_ref().filter(|_| self.0.zero_shot.is_some()) {
-            Some(head) => {
-                let embedding =
-                    embedding_matrix(std::slice::from_ref(outcome), head.weights.ncols());
-                let classes = zero_shot::keywords(head.logits(&embedding).row(0));
-                classes.into_iter().map(|class| self.0.labels[class].as_str()).collect()
-            }
-            None => {
-                let ranked = outcome.labels().into_iter().enumerate();
-                let certain =
-                    ranked.filter(|(rank, (_, confidence))| *rank == 0 || *confidence > 0.5);
-                certain.map(|(_, (label, _))| label).collect()
-            }
-        };
-        labels.into_iter().filter(|label| *label != NOT_SURE).collect()
-    }
 }
 
 /// Dequantizes embeddings into a matrix `[outcomes, columns]`. Other outcomes get a row of zeros.
-pub fn embedding_matrix(outcomes: &[Outcome], columns: usize) -> Array2<f32> {
+pub(crate) fn embedding_matrix(outcomes: &[Outcome], columns: usize) -> Array2<f32> {
     let mut matrix = Array2::zeros((outcomes.len(), columns));
     for (mut row, outcome) in matrix.outer_iter_mut().zip(outcomes) {
         if let Some(embedding) = outcome.embedding() {
@@ -249,14 +213,6 @@ pub fn embedding_matrix(outcomes: &[Outcome], columns: usize) -> Array2<f32> {
     matrix
 }
 
-/// Extracts the ranking, or else the error message.
-fn into_prediction(outcome: Outcome) -> Prediction {
-    match outcome {
-        Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } => Ok(labels),
-        other => Err(other.label().err().unwrap_or("the model returned no labels").into()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use dlc_model::postprocess::quantize_embedding;
@@ -265,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_matching_labels_are_reported_and_only_good_ones_are_keywords() {
+    fn all_matching_labels_are_reported() {
         let text = r#"
             name = "net"
             architecture = "onnx"
@@ -281,19 +237,15 @@ mod tests {
             zero_shot: Some(calibration),
             ..Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
         });
-        for (embedding, labels, keywords) in [
-            ([0.8, 0.9], "b,a", "b,a"),
-            ([0.9, 0.4], "a,b", "a"),
-            ([0.45, 0.44], "a,b", ""),
-            ([0.45, 0.3], "a", ""),
-            ([0.1, 0.2], NOT_SURE, ""),
-        ] {
+        for (embedding, labels) in
+            [([0.8, 0.9], "b,a"), ([0.9, 0.4], "a,b"), ([0.45, 0.3], "a"), ([0.1, 0.2], NOT_SURE)]
+        {
             let outcome = Outcome::Embedding(quantize_embedding(&embedding));
             let outcome = &classifier.add_labels(vec![outcome])[0];
             let ranked: Vec<&str> = outcome.labels().into_iter().map(|it| it.0).collect();
             assert_eq!(ranked.join(","), labels);
-            assert_eq!(classifier.keywords(outcome).join(","), keywords, "{embedding:?}");
         }
-        assert_eq!(classifier.rank(vec![Outcome::Error("bad".into())]), [Err("bad".into())]);
+        let errors = vec![Outcome::Error("bad".into())];
+        assert_eq!(classifier.add_labels(errors.clone()), errors);
     }
 }

@@ -16,9 +16,7 @@ use dlc_model::manifest::InputSpec;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Format, ImageError, crop, crop_pixels, decode};
 use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
 use dlc_protocol::types::Digest;
-pub use dlc_source::names::{
-    SORT_RECORD_FILE, has_image_extension, has_raw_extension, is_ignored_directory, is_ignored_name,
-};
+pub(crate) use dlc_source::names::{has_image_extension, is_ignored_name};
 use dlc_util::progress;
 use parking_lot::Mutex;
 
@@ -234,13 +232,6 @@ mod tests {
         std::fs::write(at("c/.thumbnails/small.png"), "x").unwrap();
         assert!(find(&[at("c")]).is_err());
         assert_eq!(find(&[at("c/.thumbnails")]).unwrap().len(), 1);
-        // The same holds for the output of `--sort-into`.
-        std::fs::create_dir_all(at("d/sorted/rose")).unwrap();
-        for name in ["d/a", "d/sorted/.dlc-sorted.csv", "d/sorted/rose/a"] {
-            std::fs::write(at(name), "x").unwrap();
-        }
-        assert_eq!(find(&[at("d")]).unwrap().len(), 1);
-        assert_eq!(find(&[at("d/sorted")]).unwrap().len(), 1);
     }
 
     #[test]

@@ -96,7 +96,7 @@ pub struct CachedRun<'a> {
     /// The inputs.
     pub files: Arc<[InputFile]>,
     /// The results of this run and of earlier ones.
-    pub results: ResultCache,
+    results: ResultCache,
     /// Turns Ctrl-C into an error for as long as the run exists.
     pub interruptible: Interruptible,
     cache: Cache,

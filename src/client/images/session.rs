@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use dlc_model::manifest::InputSpec;
 use dlc_protocol::client::{LEASE_TTL, Refusal, Reply};
-use dlc_protocol::scheduler::{JobCommand, JobGroup, ModelKey, Outcome, OutputKind};
+use dlc_protocol::scheduler::{JobCommand, ModelKey, Outcome, OutputKind};
 use dlc_protocol::staging::{
     CommonShares, Delivery, EXCHANGE_BYTES_MAX, EXCHANGE_IMAGES_MAX, Exchange, RowCursor,
     StagedImage,
@@ -43,8 +43,6 @@ pub struct JobSpec {
     pub input: InputSpec,
     /// Shown in the `Dataset` column of `job_info`.
     pub title: String,
-    /// The larger run that the job is part of, if any.
-    pub group: Option<JobGroup>,
     /// The output to compute for each image.
     pub output_kind: OutputKind,
 }
@@ -243,12 +241,11 @@ impl<'a> Session<'a> {
     }
 
     fn submit(&mut self) -> Result<OpenJob, ClientError> {
-        let JobSpec { model, title, group, output_kind, .. } = self.spec.clone();
+        let JobSpec { model, title, output_kind, .. } = self.spec.clone();
         let command = JobCommand::SubmitEphemeral {
             model,
             output_kind,
             title,
-            group,
             expected_inputs: u32::try_from(self.expected_rows).unwrap_or(u32::MAX),
             at: WallTime(0),
         };

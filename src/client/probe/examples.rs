@@ -13,7 +13,7 @@ use dlc_util::terminal::{counted, notice};
 use unicode_normalization::UnicodeNormalization as _;
 
 use crate::images::files;
-use crate::images::files::{InputError, InputFile, is_ignored_directory, is_ignored_name};
+use crate::images::files::{InputError, InputFile, is_ignored_name};
 
 /// Minimum number of training images per class.
 const IMAGES_MIN: usize = 5;
@@ -246,7 +246,8 @@ fn subdirectories(directory: &Path) -> Result<Vec<PathBuf>, ExamplesError> {
     let list = || directory.read_dir()?.map(|entry| Ok(entry?.path())).collect();
     let paths: io::Result<Vec<PathBuf>> = list();
     let paths = paths.map_err(|cause| InputError::Unreadable { path: directory.into(), cause })?;
-    let is_included = |path: &PathBuf| path.is_dir() && !is_ignored_directory(path);
+    let is_included =
+        |path: &PathBuf| path.is_dir() && !is_ignored_name(path.file_name().unwrap_or_default());
     let mut paths: Vec<PathBuf> = paths.into_iter().filter(is_included).collect();
     paths.sort();
     Ok(paths)

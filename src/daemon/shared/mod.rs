@@ -4,13 +4,12 @@ mod connections;
 mod handshakes;
 mod inference_activity;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::Receiver;
 use dlc_model::backend::TextEncoderFn;
 use dlc_protocol::WireError;
-use dlc_protocol::client::{PageAction, PageUrls, Refusal};
 use dlc_protocol::types::{ClusterId, ServerId};
 use dlc_transport::secure::Keyring;
 use parking_lot::RwLock;
@@ -38,14 +37,8 @@ pub(crate) struct Shared {
     /// `None` until this node has joined a cluster.
     pub(crate) cluster: RwLock<Option<ClusterId>>,
     pub(crate) keyring: Keyring,
-    pub(crate) page_handler: OnceLock<PageHandler>,
     pub(crate) encoder: OnceLock<TextEncoderFn>,
 }
-
-/// Enables or disables remote access to the sorter page. The second argument is this machine's
-/// external IP address, if it has one.
-pub type PageHandler =
-    Box<dyn Fn(PageAction, Option<IpAddr>) -> Result<PageUrls, Refusal> + Send + Sync>;
 
 impl Shared {
     /// Creates the shared state, and the channel that receives the exit reason.
@@ -68,7 +61,6 @@ impl Shared {
             advertised_addr: RwLock::new(advertised_addr),
             cluster: RwLock::new(cluster),
             keyring,
-            page_handler: OnceLock::new(),
             encoder: OnceLock::new(),
         };
         (Arc::new(shared), exit_reasons)

@@ -6,7 +6,7 @@
 import { randomBytes, toHex, utf8 } from "./bytes.js";
 
 /** The access token from the page's URL, if it has one. */
-export const token = /[?#]token=(\w+)/.exec(location.href)?.[1];
+const token = /[?#]token=(\w+)/.exec(location.href)?.[1];
 
 // A reload does not send the fragment. With HTTPS, the certificate protects the token instead.
 if (token && location.protocol === "http:") {
@@ -15,19 +15,11 @@ if (token && location.protocol === "http:") {
 // The user has pasted a URL with a new token.
 addEventListener("hashchange", () => location.reload());
 
-/** An error response. It has the fields of the JSON body, such as `code`. */
-class ApiError extends Error {
-  constructor(status, body) {
-    super(body.error);
-    Object.assign(this, body, { status });
-  }
-}
-
 /**
  * Rejects unless the server knows the token (HMAC challenge-response). The signed text includes the
  * port, so an impostor cannot relay the challenge to a real node.
  */
-export async function authenticateServer(signal) {
+async function authenticateServer(signal) {
   const nonce = toHex(randomBytes(16));
   const port = location.port || (location.protocol === "http:" ? 80 : 443);
   const algorithm = { name: "HMAC", hash: "SHA-256" };
@@ -36,23 +28,19 @@ export async function authenticateServer(signal) {
   const response = await fetch(`/api/proof?nonce=${nonce}`, { signal });
   const body = await response.json().catch(() => null);
   if (!body?.proofs?.includes?.(expected)) {
-    throw new ApiError(401, { error: "this link has expired: `dlc page` prints a new one" });
+    throw new Error("the server does not know this token: see `token` in its data directory");
   }
 }
 
 /**
- * Calls `/api/PATH`, and resolves with the parsed JSON or a JPEG blob. Every request uses a new
- * connection, so the server is authenticated each time.
+ * Gets `/api/PATH`, and resolves with the parsed JSON. Every request uses a new connection, so the
+ * server is authenticated each time.
  */
-export async function request(path, body, { method = "POST", signal } = {}) {
+export async function request(path, signal) {
   if (token) await authenticateServer(signal);
-  else if (method === "POST") throw new ApiError(401, { error: "this link has no token" });
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
-  const response = await fetch(`/api/${path}`, { method, body, signal, headers });
-  if (response.ok) {
-    const isImage = response.headers.get("Content-Type") === "image/jpeg";
-    return isImage ? response.blob() : response.json();
-  }
+  const response = await fetch(`/api/${path}`, { signal, headers });
+  if (response.ok) return response.json();
   const text = await response.text();
-  throw new ApiError(response.status, text.startsWith("{") ? JSON.parse(text) : { error: text });
+  throw new Error(text.startsWith("{") ? JSON.parse(text).error : text);
 }

@@ -5,6 +5,4 @@ export const utf8 = (text) => new TextEncoder().encode(text);
 export const toHex = (bytes) =>
   Array.from(new Uint8Array(bytes), (byte) => byte.toString(16).padStart(2, "0")).join("");
 
-export const fromHex = (text) => Uint8Array.from(text.match(/../g), (pair) => parseInt(pair, 16));
-
 export const randomBytes = (length) => crypto.getRandomValues(new Uint8Array(length));

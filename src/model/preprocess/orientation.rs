@@ -54,7 +54,7 @@ fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
 
 /// Returns the raw value of a TIFF tag, searching the first image file directory (IFD) and then the
 /// EXIF IFD.
-pub fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
+fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
     const EXIF_IFD: u32 = 0x8769;
     let first = read_integer(bytes, bytes.get(4..8)?);
     let value = find_in_ifd(bytes, first, tag_id);

@@ -64,7 +64,7 @@ fn pixel_count(jpeg: &[u8]) -> Option<u64> {
 /// Iterates over the segments of a JPEG file, yielding each marker and the range of its payload.
 ///
 /// Callers should stop at the start-of-scan marker (0xDA), which entropy-coded data follows.
-pub fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
+fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
     let mut offset = 2;
     std::iter::from_fn(move || {
         // A marker may be preceded by 0xFF fill bytes.
@@ -84,7 +84,7 @@ pub fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
 /// length of the slice if there is no such marker.
 ///
 /// Within entropy-coded data, 0xFF is followed only by 0x00 or a restart marker.
-pub fn jpeg_end(jpeg: &[u8]) -> usize {
+fn jpeg_end(jpeg: &[u8]) -> usize {
     let mut offset = 2;
     while let Some(&[0xff, marker, high, low]) = jpeg.get(offset..offset + 4) {
         offset += 2 + usize::from(u16::from_be_bytes([high, low]));

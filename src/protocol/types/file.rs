@@ -204,12 +204,6 @@ impl Digest {
     pub fn of(bytes: &[u8]) -> Digest {
         Digest(*blake3::hash(bytes).as_bytes())
     }
-
-    /// Parses the 64 hexadecimal digits that `Display` prints.
-    pub fn parse(text: &str) -> Option<Digest> {
-        let hash = blake3::Hash::from_hex(text).ok()?;
-        Some(Digest(*hash.as_bytes()))
-    }
 }
 
 impl fmt::Display for Digest {

@@ -10,7 +10,7 @@ use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::scheduler::{
-    Accuracy, FinishedTask, JobGroup, LoggedPage, LoggedRow, LoggedSegment, Model, OutputKind,
+    Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, Model, OutputKind,
 };
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
@@ -34,8 +34,6 @@ pub struct Submission {
     pub output_kind: OutputKind,
     /// The number of labels per row in the column `top`, if the job's tables have it.
     pub top: Option<u8>,
-    /// The larger run that the job is part of, if any.
-    pub group: Option<JobGroup>,
     /// The batch size, unless the scheduler chooses it.
     pub batch: Option<u32>,
     /// The fair-share weight.
@@ -54,7 +52,6 @@ impl Submission {
             inputs,
             output_kind: OutputKind::Label,
             top: None,
-            group: None,
             batch: None,
             weight: 1,
             at: WallTime(0),
@@ -71,8 +68,6 @@ pub struct Job {
     pub model: Model,
     /// The dataset, as the user typed it.
     pub dataset: String,
-    /// The larger run that the job is part of, if any.
-    pub(crate) group: Option<JobGroup>,
     /// Maximum number of inputs in one task, at least 1. If `None`, the scheduler chooses.
     pub(crate) batch: Option<u32>,
     /// The job's share of the cluster relative to other jobs, at least 1.
@@ -229,13 +224,11 @@ impl Job {
 /// The effects of log entries on a job that has not ended. See the methods of `Jobs`.
 impl Job {
     pub(super) fn new(id: JobId, submission: Submission, uptime: Duration) -> Job {
-        let Submission { model, dataset, inputs, output_kind, top, group, batch, weight, at } =
-            submission;
+        let Submission { model, dataset, inputs, output_kind, top, batch, weight, at } = submission;
         Job {
             id,
             model,
             dataset,
-            group,
             batch: batch.map(|batch| batch.clamp(1, BATCH_MAX)),
             weight: weight.clamp(1, WEIGHT_MAX),
             submitted: at,

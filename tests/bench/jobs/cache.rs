@@ -136,19 +136,15 @@ impl Seeder {
     }
 }
 
-/// Writes `count` distinct fake images, and caches an embedding for each. Returns their digests.
-pub fn seed_cache(cluster: &Cluster, image_dir: &Path, count: usize) -> Vec<String> {
+/// Writes `count` distinct fake images, and caches an embedding for each.
+fn seed_cache(cluster: &Cluster, image_dir: &Path, count: usize) {
     let Seeder { cache, results, embedding } = Seeder::new(cluster);
-    let write = |number| {
+    for number in 0..count {
         let bytes = [b"\xff\xd8\xff\xe0", format!("{count} {number:64}").as_bytes()].concat();
         let album = image_dir.join(format!("album {}", number / 500));
         std::fs::create_dir_all(&album).expect("create the directory");
         std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("write the file");
-        let digest = Digest::of(&bytes);
-        results.insert(&digest, &embedding);
-        digest.to_string()
-    };
-    let digests = (0..count).map(write).collect();
+        results.insert(&Digest::of(&bytes), &embedding);
+    }
     cache.commit();
-    digests
 }

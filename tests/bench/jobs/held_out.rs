@@ -1,4 +1,4 @@
-//! Precision and coverage of labels, search, keywords and probes on ordinary photographs.
+//! Precision and coverage of labels, search and probes on ordinary photographs.
 //!
 //! No threshold was chosen on `data/held-out`. Keep it so: tune on `data/scenes`.
 
@@ -98,7 +98,6 @@ pub fn measure(dir: &Path) {
     measure_broad_labels(&cluster, &photographs);
     measure_fine_labels(&cluster, &photographs);
     measure_search(&cluster, &photographs);
-    measure_keywords(&cluster, &photographs);
     measure_probes(&cluster, &photographs);
 }
 
@@ -203,46 +202,6 @@ fn measure_search(cluster: &Cluster, all: &[Photograph]) {
     let failed: Vec<&str> = ANIMAL_QUERIES.into_iter().filter(finds_person).collect();
     let is_met = verdict(failed.is_empty());
     println!("of 20 animal queries, these have a person as a good match: {failed:?} {is_met}");
-}
-
-/// A keyword counts as accepted only if `data/held-out-keywords.tsv` says so.
-fn measure_keywords(cluster: &Cluster, all: &[Photograph]) {
-    let copies = cluster.dir.join("keywords");
-    copy_files(&Vec::from_iter(all.iter().map(|it| it.path.clone())), &copies);
-    // A photograph whose metadata forbids a sidecar counts as one without a keyword.
-    print!("{}", cluster.dlc("n1", &["classify", "--keywords", &copies.to_string_lossy()]).stderr);
-    let judgments = read_table("held-out-keywords.tsv");
-    let mut has_keyword = Vec::new();
-    let mut accepted = Vec::new();
-    for (number, photograph) in all.iter().enumerate() {
-        let keywords = read_keywords(&copies.join(format!("{number}.jpg.xmp")));
-        has_keyword.push(!keywords.is_empty());
-        for keyword in keywords {
-            let is_this = |it: &&Vec<String>| photograph.path.ends_with(&it[0]) && it[1] == keyword;
-            let judgment = judgments.iter().find(is_this);
-            if judgment.is_none() {
-                println!("  not judged yet: {}\t{keyword}", photograph.path.display());
-            }
-            accepted.push(judgment.is_some_and(|it| it[2] == "yes"));
-        }
-    }
-    let coverage = Ratio::of(has_keyword);
-    let precision = Ratio::of(accepted);
-    let is_met = verdict(coverage.percent() >= 60.0 && precision.percent() >= 90.0);
-    println!("keywords: coverage {coverage}, precision {precision} {is_met}");
-    record("accuracy.keywords.coverage", coverage.percent(), "%");
-    record("accuracy.keywords.precision", precision.percent(), "%");
-}
-
-fn read_keywords(sidecar: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(sidecar).unwrap_or_default();
-    let between = |text: &str, tag: &str| -> Vec<String> {
-        let open = format!("<{tag}>");
-        let close = format!("</{tag}>");
-        let parts = text.split(&open).skip(1);
-        parts.filter_map(|part| Some(part.split_once(&close)?.0.into())).collect()
-    };
-    between(&text, "dc:subject").iter().flat_map(|list| between(list, "rdf:li")).collect()
 }
 
 /// Trains on `data/scenes` and on flowers. Every `not sure` in a probe's own classes counts as a

@@ -9,10 +9,9 @@
 //! - `siege`: the rate of a job during an attack by unauthenticated clients;
 //! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
 //! - `zero-shot`: zero-shot and linear probe accuracy;
-//! - `held-out`: labels, search, keywords and probes on photographs that no threshold has seen;
+//! - `held-out`: labels, search and probes on photographs that no threshold has seen;
 //! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
 //! - `large-cache`: one new photograph beside a million cached ones;
-//! - `page`: responsiveness of the sorter page;
 //! - `large`: ten million inputs in one job over a share;
 //! - `many`: a million inputs, and a thousand concurrent jobs.
 
@@ -48,7 +47,6 @@ fn main() -> ExitCode {
         ("cold-cache", zero_shot::time_cold_cache),
         ("warm-cache", cache::time_warm_cache),
         ("large-cache", cache::time_large_cache),
-        ("page", zero_shot::time_page),
         ("large", large::measure),
         ("many", many::measure),
     ])

@@ -1,5 +1,5 @@
 //! Zero-shot and few-shot classification: accuracy on the flowers dataset, and latency with a cold
-//! embedding cache and in the sorter page.
+//! embedding cache.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use dlc_protocol::types::Rng;
-use test_support::measurements::{env_number, max, median, memory_kib, record};
-use test_support::{Browser, Cluster, executable, flowers_dir, root, sample_images};
+use test_support::measurements::{env_number, median, memory_kib, record};
+use test_support::{Cluster, executable, flowers_dir, root, sample_images};
 
-use crate::cache::seed_cache;
 use crate::photographs::PythonBaseline;
 
 /// The directory and the label of each class in the flowers dataset.
@@ -126,72 +125,6 @@ pub fn time_cold_cache(dir: &Path) {
     record("jobs.cold-cache.two-nodes", ratio, "");
     let (_, megabytes) = run_on(1, "16");
     record("jobs.cold-cache.memory", megabytes as f64, "MiB");
-}
-
-/// Measures reloading, scrolling and searching the sorter page with 10,000 cached images.
-pub fn time_page(dir: &Path) {
-    let mut cluster = Cluster::new(&dir.join("page"));
-    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).expect("start the process");
-    cluster.wait_for_members(1);
-    let photograph: Vec<PathBuf> =
-        sample_images(1).iter().take(1).flat_map(|it| it.canonicalize()).collect();
-    if classify(&cluster, &[], &photograph).is_empty() {
-        return;
-    }
-    let images = seed_cache(&cluster, &cluster.dir.join("made-up"), 10_000);
-    let address = cluster.json("n1", &["page", "off"])["here"].take();
-    let Some(mut page) = Browser::open(address.as_str().expect("an address"), 1600) else {
-        return test_support::skipped("chromium is not installed");
-    };
-    page.expose_modules();
-    page.wait_for("sessionReady.then(() => true)");
-    page.choose_files("#files", &photograph);
-    page.wait_for("photos.size === 1 && !$('save-table').disabled");
-    page.evaluate(&format!(
-        "(async () => {{
-            const [first] = allPhotos();
-            const template = {{ ...first, thumbnail: await loadThumbnail(first), tile: null }};
-            const clones = {images:?}.map((digest, n) =>
-                ({{ ...template, id: `${{n}}`, key: `${{n}}`, digest }}));
-            for (const photo of clones) photos.set(photo.key, photo);
-            savePhotos(clones);
-            saveThumbnails(clones);
-            await setZeroShotLabels('daisy, rose');
-            await storage.flushed;
-        }})()"
-    ));
-    let reload = seconds(|| {
-        page.reload();
-        page.expose_modules();
-        page.wait_for("photos.size > 10000 && !$('save-table').disabled");
-    });
-    record("jobs.page.reload", reload, "s");
-    let long_tasks = page.evaluate(
-        "(async () => {
-            const frame = () => new Promise(requestAnimationFrame), long = [];
-            document.querySelector('.more').click();
-            await frame(); await frame();
-            new PerformanceObserver(list => long.push(...list.getEntries().map(it => \
-         it.duration))).observe({ type: 'longtask' });
-            for (let step = 0; step < 600; step++) { scrollBy(0, step % 100 ? 100 : 20000); await \
-         frame(); }
-            return long;
-        })()",
-    );
-    record("jobs.page.long-tasks", long_tasks.as_array().expect("a list").len() as f64, "");
-    let search = |number| {
-        // Focus the field and type, as a user would.
-        page.evaluate(&format!(
-            "$('search').focus(); $('search').value = 'a white flower, {number}'"
-        ));
-        std::thread::sleep(std::time::Duration::from_secs(1));
-        seconds(|| {
-            drop(page.evaluate("runSearch().then(() => new Promise(requestAnimationFrame))"))
-        })
-    };
-    let times: Vec<f64> = (0..8).map(search).collect();
-    // The first search loads the text encoder.
-    record("jobs.page.search", max(&times[1..]), "s");
 }
 
 /// Runs `dlc` without a running node, so that it starts a temporary one.

@@ -20,8 +20,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the database is bypassed after a failure.
 const RETRY_PERIOD: Duration = Duration::from_secs(10);
-/// The limit of the write buffer, beyond which its oldest entries are dropped. Without a writable
-/// database, it has to hold the 100,000 embeddings of a sorter page.
+/// The limit of the write buffer, beyond which its oldest entries are dropped.
 const BUFFER_BYTES_MAX: usize = 192 << 20;
 /// The approximate memory of a buffered entry, apart from its value.
 const ENTRY_OVERHEAD_BYTES: usize = 200;

@@ -87,7 +87,7 @@ pub struct InputFile {
     directory: Arc<Directory>,
     /// Set if the directory walk already failed on this entry.
     pub(super) problem: Option<Box<FileContent>>,
-    /// The modification time of the content that was classified. Writing keywords preserves it.
+    /// The modification time of the content that was classified.
     classified: Mutex<Option<SystemTime>>,
 }
 

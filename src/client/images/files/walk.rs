@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::patterns::compare_natural;
-use dlc_source::names::{is_ignored_directory, is_ignored_name, is_metadata};
+use dlc_source::names::{is_ignored_name, is_metadata};
 use dlc_util::progress;
 use dlc_util::terminal::{counted, notice};
 use indicatif::ProgressBar;
@@ -181,10 +181,6 @@ impl Walk {
         let entry = if file_type.is_dir() || file_type.is_symlink() {
             let watch = progress::watch(&file.path);
             match file.path.metadata() {
-                Ok(target) if target.is_dir() && is_ignored_directory(&file.path) => {
-                    self.ignored += 1;
-                    return Ok(());
-                }
                 _ if file_type.is_dir() => {
                     drop(watch);
                     let canonical = file.canonical_path();

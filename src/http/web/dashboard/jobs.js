@@ -13,7 +13,6 @@ const details = (job) => errorSuffix(job) + accuracySuffix(job);
 const spans = (...texts) => texts.map((text) => element("span", {}, text));
 
 function title(job) {
-  if (job.page != null) return "Photos from the sorter";
   // Without a token, the dataset's name is redacted.
   return [job.job, job.type, job.dataset].filter((part) => part != null).join(" · ");
 }

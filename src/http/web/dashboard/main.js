@@ -1,6 +1,6 @@
 // The dashboard: polls `/api/status` and renders it.
 
-import { request, token } from "../api.js";
+import { request } from "../api.js";
 import { $ } from "../dom.js";
 import { departedMembers, renderEvents } from "./events.js";
 import { renderFiles } from "./files.js";
@@ -33,8 +33,6 @@ function renderHealth(status, departed) {
 function render(status) {
   document.title = `Cluster, seen by ${status.node}`;
   $("title").textContent = document.title;
-  // A sorter page submits many short jobs, which are shown as one.
-  for (const job of status.jobs) job.job = job.page ?? job.job;
   const departed = departedMembers(status);
   renderRing(status.members, departed);
   renderJobs(status);
@@ -45,8 +43,8 @@ function render(status) {
 }
 
 async function poll() {
-  const options = { method: "GET", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) };
-  const status = await request("status", undefined, options).catch((error) => {
+  const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+  const status = await request("status", signal).catch((error) => {
     // `fetch` reports a network failure as a `TypeError`.
     const unreachable = "this node does not respond: open the dashboard of another node";
     setHealth("bad", error instanceof TypeError ? unreachable : error.message);
@@ -56,5 +54,4 @@ async function poll() {
   if (status) render(status);
 }
 
-Object.assign($("sorter-link"), { search: `token=${token}`, hidden: !token });
 poll();

@@ -4,6 +4,7 @@ use std::io::{BufWriter, Write as _};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use dlc_client::ClientError;
 use dlc_client::images::files;
 use dlc_client::images::files::{FileContent, InputError, InputFile};
 use dlc_http::page::{ASSETS_PLACEHOLDER, BASE_STYLE};
@@ -13,13 +14,15 @@ use dlc_util::signals::Interruptible;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 
-use crate::PhotoError;
+use super::output::ClassifiedImage;
+use crate::CommandError;
 
-const TEMPLATE: &str = include_str!("web/report/index.html");
-const STYLE: &str = concat!(include_str!("web/gallery.css"), include_str!("web/report/style.css"));
-const SCRIPT: &str = include_str!("web/report/main.js");
+const TEMPLATE: &str = include_str!("../web/report/index.html");
+const STYLE: &str =
+    concat!(include_str!("../web/gallery.css"), include_str!("../web/report/style.css"));
+const SCRIPT: &str = include_str!("../web/report/main.js");
 /// The first bytes of every report. They identify a file as a report that may be overwritten.
-pub const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc classify` -->";
+pub(super) const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc classify` -->";
 /// The template's placeholder for the JSON data.
 const PLACEHOLDER: &str = "DATA";
 /// The side of a thumbnail, in pixels. 10,000 thumbnails take about 60 MB.
@@ -28,28 +31,18 @@ const JPEG_QUALITY: u8 = 50;
 /// How many thumbnails are held in memory at once.
 const CHUNK_IMAGES: usize = 256;
 
-/// An image and its classification result.
-pub struct ClassifiedImage<'a> {
-    /// The image file.
-    pub file: &'a InputFile,
-    /// The top label and its probability, or the reason why classification failed.
-    pub prediction: Result<&'a (String, f32), &'a str>,
-    /// The group of the top label, such as `animals` for `dog`. Only default labels have one.
-    pub group: Option<&'a str>,
-}
-
 /// Writes the report atomically. `model` names the model that produced the labels.
 ///
 /// # Errors
 ///
 /// Fails if the file cannot be written, an input directory is lost, or the user interrupts the
 /// command.
-pub fn write(
+pub(super) fn write(
     target: &AtomicFile,
     model: &str,
     images: &[ClassifiedImage],
     interruptible: &Interruptible,
-) -> Result<(), PhotoError> {
+) -> Result<(), CommandError> {
     let bar = progress::files(images.len() as u64, "report");
     let mut file = BufWriter::new(target.create()?);
     let (start, end) = TEMPLATE.split_once(PLACEHOLDER).expect("the template has the placeholder");
@@ -67,7 +60,7 @@ pub fn write(
     let write_error = |error| target.error(error);
     file.write_all(start.as_bytes()).map_err(write_error)?;
     for (index, chunk) in images.chunks(CHUNK_IMAGES).enumerate() {
-        interruptible.check()?;
+        interruptible.check().map_err(ClientError::from)?;
         let describe = |image| {
             let text = describe(image).map(|json| to_script_json(&json));
             bar.inc(1);

@@ -9,8 +9,8 @@
 //! | metrics token | anyone who can read `metrics-token` there | the same, for `/metrics` only |
 //!
 //! Without a token, local clients have read-only access to metrics and statistics, and others only
-//! to the probes. Jobs and inference always need the API token. The dashboard does not send it until
-//! the server has proved, by an HMAC challenge-response, that it knows it; see `web/api.js`.
+//! to the probes. Jobs and inference always need the API token. The dashboard withholds it until
+//! the server has proved that it knows it, by an HMAC challenge-response; see `web/api.js`.
 
 use dlc_transport::secure::{Keyring, TokenScope};
 use ring::hmac;

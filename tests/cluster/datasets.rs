@@ -78,6 +78,8 @@ fn a_mistyped_name_is_not_taken_for_a_pattern() {
         assert!(error.contains(reason), "{line}: {error}");
         assert_eq!(error.contains("nodes share"), line.starts_with("infer"), "{line}: {error}");
     }
+    // `infer` has published its model.
+    cluster.ok("n1", &["delete", "--dataset", "models/"]);
     assert_eq!(list(&cluster, &[]), json!(files));
 
     assert_eq!(cluster.json("n1", &["download_data", "pets-*/1.png", "got"])["downloaded"], 2);

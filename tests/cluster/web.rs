@@ -10,7 +10,7 @@ use test_support::digits::{Split, write_digits};
 use test_support::namespaces::{command_in, run_in_hub};
 use test_support::{Cluster, Process, TIMEOUT, executable, namespaces, wait_until};
 
-use crate::dashboard::start;
+use crate::dashboard::{address_and_token, start};
 
 /// A raw `POST` request.
 struct Post<'a> {
@@ -157,8 +157,8 @@ fn other_machines_open_the_printed_addresses() {
     for (option, expected) in ADVERTISED_HOSTS {
         let dir = tempfile::tempdir().unwrap();
         let (_node, dashboard) = start_public_node(dir.path(), option);
-        let token = std::fs::read_to_string(dir.path().join("n1/token")).unwrap();
-        let url = format!("{dashboard}?token={}", token.trim());
+        let (_, token) = address_and_token(dir.path(), "n1");
+        let url = format!("{dashboard}?token={token}");
         assert!(url.starts_with(&format!("https://{expected}:")), "{option}: {url}");
         for (url, status) in
             [(&url, "200"), (&dashboard, "401"), (&url.replace("https:", "http:"), "403")]

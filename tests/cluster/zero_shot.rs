@@ -82,7 +82,7 @@ fn check_probe(cluster: &Cluster, photos: &str) {
     }
 }
 
-/// Another user removes the probe `two`. The copies of the node and of this user must not revive it.
+/// Another user removes the probe `two`. The node's and this user's copies must not revive it.
 fn check_removal(cluster: &Cluster, photos: &str, status_over_http: impl Fn() -> u16) {
     assert_eq!(status_over_http(), 200);
     let addr = cluster.nodes["n1"].addr;

@@ -36,7 +36,7 @@ pub fn is_table(file: File, format: TableFormat) -> bool {
     }
 }
 
-/// Returns whether `names` are the required columns and whole groups of optional ones, in any order.
+/// Returns whether `names` are the required columns and whole groups of optional ones.
 fn are_our_columns<'a>(names: impl IntoIterator<Item = &'a str>, format: TableFormat) -> bool {
     let mut rest = BTreeSet::new();
     if !names.into_iter().all(|name| rest.insert(name)) {

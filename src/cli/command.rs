@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use clap::{ArgAction, CommandFactory as _, Parser};
 use dlc_client::images::labels::{LabelPrompts, LabelsError, parse_labels};
-use dlc_client::table::{self, Columns};
+use dlc_model::postprocess::classification::parse_top;
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::error::UsageError;
@@ -258,7 +259,7 @@ pub struct InferenceOptions {
     #[arg(long, value_name = "LIST")]
     pub(crate) labels: Option<String>,
     /// List up to K labels per row, from 1 to 5
-    #[arg(long, value_name = "K", value_parser = table::parse_top)]
+    #[arg(long, value_name = "K", value_parser = parse_top)]
     pub(crate) top: Option<u8>,
     /// Add each image's embedding to its row. The table must be Parquet or JSON Lines
     #[arg(long)]
@@ -267,8 +268,8 @@ pub struct InferenceOptions {
 
 impl InferenceOptions {
     /// Returns the columns that these options ask for.
-    pub(crate) fn columns(&self) -> Columns {
-        Columns { top: self.top, has_embedding: self.embeddings, has_provenance: false }
+    pub(crate) fn output(&self) -> OutputSpec {
+        OutputSpec { top: self.top, has_embedding: self.embeddings, ..OutputSpec::default() }
     }
 
     /// Returns the zero-shot labels, if any.

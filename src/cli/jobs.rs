@@ -2,13 +2,14 @@
 
 use std::io::IsTerminal;
 
-use dlc_client::jobs::{self, JobRequest};
-use dlc_client::{Client, ask};
+use dlc_client::{Client, ask, jobs, registry};
 use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ReadRequest, Reply};
+use dlc_protocol::job::JobSpec;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use serde_json::{Value, json};
 
+use crate::command::InferenceOptions;
 use crate::{CommandError, CommandOutput, command_output, tables};
 
 const INFO_COLUMNS: [(&str, &str); 5] = [
@@ -34,9 +35,17 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
 /// `infer`: submits a job, and publishes its model first if necessary.
 pub(crate) fn infer(
     client: &mut Client,
-    request: JobRequest,
+    model: &str,
+    dataset: &str,
+    batch_size: Option<u32>,
+    weight: u32,
+    options: &InferenceOptions,
 ) -> Result<CommandOutput, CommandError> {
-    let job = jobs::submit(client, request)?;
+    let labels = options.prompts()?;
+    let model = registry::find(client, model)?;
+    let output = jobs::prepare_output(client, &model, options.output(), labels)?;
+    let spec = JobSpec { output, batch_size, weight, ..JobSpec::new(model.model.key(), dataset) };
+    let job = jobs::submit(client, spec)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
         text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");

@@ -4,10 +4,12 @@ use std::fs::File;
 use std::io::{self, Write};
 
 use dlc_client::error::JobError;
-use dlc_client::table::{self, Columns, TableWriter};
+use dlc_client::jobs::{JobResults, Rows};
 use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::ModelKey;
 use dlc_protocol::types::{FileName, JobId};
+use dlc_table::{Schema, TableLayout, TableWriter};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
@@ -31,11 +33,10 @@ pub(crate) fn results(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let path = TablePath::new(path, caller)?;
-    let rows = jobs::results(client, job)?;
-    let summary = rows.summary.clone();
-    let output = path.open(Columns::from(&summary))?;
+    let JobResults { summary, rows } = jobs::results(client, job)?;
+    let output = path.open(rows.schema.clone())?;
     let interruptible = Interruptible::begin();
-    let mut table = output.begin(&summary.model, IfClosed::Stop, caller)?;
+    let mut table = output.begin(&rows.model, IfClosed::Stop, caller)?;
     let bar = progress::files(summary.rows, "writing");
     for row in bar.wrap_iter(rows) {
         interruptible.check().map_err(ClientError::from)?;
@@ -68,7 +69,7 @@ pub(crate) fn download_csv(
             text += &format!(" (the rows of job {job} so far)");
             write_csv(jobs::rows_so_far(client, job)?, None, local)?
         }
-        results => write_csv(results?, Some(0), local)?,
+        results => write_csv(results?.rows, Some(0), local)?,
     };
     json["file"] = json!(FileName::for_job_results(job));
     command_output(text, json)
@@ -80,21 +81,18 @@ pub(crate) fn download_csv_version(
     job: JobId,
     path: &str,
 ) -> Result<CommandOutput, CommandError> {
-    let mut version = write_csv(jobs::results(client, job)?, Some(0), path)?;
+    let mut version = write_csv(jobs::results(client, job)?.rows, Some(0), path)?;
     version["path"] = json!(path);
     let json = json!({ "file": FileName::for_job_results(job), "versions": [version] });
     command_output(format!("File downloaded successfully\nversion 0: {path}"), json)
 }
 
 /// Writes `rows` to the file `local`, and describes it as `get` does.
-fn write_csv(
-    rows: impl Iterator<Item = Result<Row, ClientError>>,
-    version: Option<u64>,
-    local: &str,
-) -> Result<Value, CommandError> {
+fn write_csv(rows: Rows, version: Option<u64>, local: &str) -> Result<Value, CommandError> {
     let target = AtomicFile::new(local)?;
     let file = HashedFile { file: target.create()?, hasher: blake3::Hasher::new() };
-    let mut table = TableWriter::plain_csv(file);
+    let mut table =
+        TableWriter::new(file, TableLayout::plain_csv(rows.schema.clone()), &rows.model);
     for row in rows {
         let row = row?;
         table.write(row.file.as_ref(), &row.outcome).map_err(|error| target.error(error))?;
@@ -129,19 +127,22 @@ pub(crate) fn tail(
     job: JobId,
     count: u32,
 ) -> Result<CommandOutput, CommandError> {
-    let rows = jobs::rows_so_far(client, job)?.last_rows(count as usize)?;
+    let rows = jobs::rows_so_far(client, job)?;
+    let schema = rows.schema.clone().scalars();
+    let model = rows.model.clone();
+    let rows = rows.last_rows(count as usize)?;
     let text = match rows.is_empty() {
         true => format!("job {job} has no rows yet"),
-        false => csv_without_header(&rows).map_err(CommandError::EncodeTable)?,
+        false => csv_without_header(&rows, &schema, &model).map_err(CommandError::EncodeTable)?,
     };
-    let describe =
-        |row: &Row| table::row_json(Some(&row.file), &row.outcome, Columns::default(), None);
-    let rows: Vec<Value> = rows.iter().map(describe).collect();
+    let describe = |row: &Row| dlc_table::row_json(Some(&row.file), &row.outcome, &schema, &model);
+    let rows: io::Result<Vec<Value>> = rows.iter().map(describe).collect();
+    let rows = rows.map_err(CommandError::EncodeTable)?;
     command_output(text, json!({ "rows": rows, "may_lack_rows": false }))
 }
 
-fn csv_without_header(rows: &[Row]) -> io::Result<String> {
-    let mut table = TableWriter::plain_csv(Vec::new());
+fn csv_without_header(rows: &[Row], schema: &Schema, model: &ModelKey) -> io::Result<String> {
+    let mut table = TableWriter::new(Vec::new(), TableLayout::plain_csv(schema.clone()), model);
     rows.iter().try_for_each(|row| table.write(row.file.as_ref(), &row.outcome))?;
     let text = String::from_utf8(table.finish()?).map_err(io::Error::other)?;
     Ok(text.split_once('\n').unwrap_or_default().1.trim_end().into())

@@ -1,7 +1,6 @@
 //! Dispatches a parsed [`Command`] to its implementation, for both the console and `dlc`.
 
 use dlc_client::Client;
-use dlc_client::jobs::JobRequest;
 use dlc_client::transfer::Consistency;
 use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::FileName;
@@ -74,11 +73,7 @@ pub fn run(
             models::remove(client, name)
         }
         Command::Infer { model, dataset, batch, options, weight } => {
-            let labels = options.prompts()?;
-            let columns = options.columns();
-            let request =
-                JobRequest { model, dataset, batch_size: *batch, weight: *weight, labels, columns };
-            jobs::infer(client, request)
+            jobs::infer(client, model, dataset, *batch, *weight, options)
         }
         Command::Results { job, file } => results::results(client, *job, file, caller),
         Command::Classify(arguments) => classify(client, arguments, caller),

@@ -6,8 +6,10 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use dlc_client::table::{self, Columns, TableFormat, TableLayout, TableWriter};
-use dlc_protocol::scheduler::{ModelKey, Outcome};
+use dlc_model::postprocess::known_schemas;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::ModelKey;
+use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
 
@@ -63,8 +65,8 @@ impl<'a> TablePath<'a> {
     /// # Errors
     /// The format cannot hold the columns, or the destination is not writable, or is a file of
     /// the user's.
-    pub(crate) fn open(self, columns: Columns) -> Result<TableOutput, CommandError> {
-        let layout = TableLayout::new(self.format, columns)?;
+    pub(crate) fn open(self, schema: Schema) -> Result<TableOutput, CommandError> {
+        let layout = TableLayout::new(self.format, schema.clone())?;
         let destination = match self.kind {
             PathKind::Stdout => Destination::Stdout,
             PathKind::Pipe => {
@@ -73,7 +75,9 @@ impl<'a> TablePath<'a> {
                 Destination::Pipe { path: self.path.into(), pipe }
             }
             PathKind::File => {
-                let is_table = |file| table::is_table(file, self.format);
+                let mut known = known_schemas();
+                known.push(schema);
+                let is_table = |file| dlc_table::is_table(file, self.format, &known);
                 Destination::File(output_file::prepare(self.path, is_table)?.into())
             }
         };

@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dlc_model::manifest::{ManifestError, RankError};
+use dlc_model::manifest::ManifestError;
+use dlc_model::postprocess::classification::ClassificationError;
 use dlc_protocol::WireError;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::DatasetRefusal;
-use dlc_protocol::scheduler::{LoadFailure, TEXT_MAX};
+use dlc_protocol::outcome::TEXT_MAX;
+use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, Version};
 use dlc_transport::pull::PullError;
 use dlc_util::atomic_file::WriteError;
@@ -162,7 +164,7 @@ pub enum TransferError {
 pub enum RegistryError {
     /// Labels were requested from a model that computes only embeddings.
     #[error(transparent)]
-    NotClassifier(RankError),
+    NotClassifier(ClassificationError),
     /// `--model` names a local file of another format.
     #[error("{0} is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx")]
     NotOnnx(PathBuf),

@@ -5,84 +5,49 @@ mod results;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::scheduler::{BatchJob, JobCommand};
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::JobId;
 
 pub use self::results::{JobResults, Rows, results, rows_so_far};
 use crate::failover::Failover;
 use crate::images::classifier::Classifier;
 use crate::images::labels::LabelPrompts;
-use crate::table::Columns;
 use crate::{Client, ClientError, ask, registry};
 
 /// Interval between polls for a job's progress.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 
-/// The parameters of a job.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JobRequest<'a> {
-    /// Anything that [`registry::find`] accepts: a model's name, a file `NAME.onnx`, or a
-    /// repository on Hugging Face.
-    pub model: &'a str,
-    /// A directory or an S3 address below a share, an uploaded dataset, or a pattern over SDFS
-    /// files: `lenet.png` means all files `lenet*.png`.
-    pub dataset: &'a str,
-    /// The maximum number of inputs per task. If `None`, the scheduler chooses.
-    pub batch_size: Option<u32>,
-    /// The job's share of the cluster relative to other jobs, at least 1.
-    pub weight: u32,
-    /// Zero-shot labels that replace the model's own for this job.
-    pub labels: Option<Vec<LabelPrompts>>,
-    /// Whether the rows have several labels, and embeddings.
-    pub columns: Columns,
-}
-
-impl<'a> JobRequest<'a> {
-    /// Describes a job with one label per input, weight 1, and an automatic batch size.
-    pub fn new(model: &'a str, dataset: &'a str) -> JobRequest<'a> {
-        JobRequest {
-            model,
-            dataset,
-            batch_size: None,
-            weight: 1,
-            labels: None,
-            columns: Columns::default(),
-        }
-    }
-}
-
-/// Submits a job, and publishes its model first if necessary.
+/// Completes the output that a user has asked of `model`, for [`JobSpec::output`]. Zero-shot
+/// `labels` replace the model's own: their head is stored in SDFS until the job has ended.
 ///
 /// # Errors
-/// The model is not available or cannot fill the columns, the dataset is empty, a parameter is out
-/// of range, or the request fails.
-pub fn submit(client: &mut Client, request: JobRequest) -> Result<JobId, ClientError> {
-    let model = registry::find(client, request.model)?;
-    submit_with(client, &model, request)
-}
-
-/// Like [`submit`], if the caller has resolved the request's `model`.
-///
-/// # Errors
-/// As for [`submit`].
-pub fn submit_with(
+/// The model cannot fill the columns, a label is unusable, or a request fails.
+pub fn prepare_output(
     client: &mut Client,
     model: &PublishedModel,
-    request: JobRequest,
-) -> Result<JobId, ClientError> {
-    let JobRequest { dataset, batch_size: batch, weight, labels, columns, .. } = request;
-    let job = BatchJob::new(model.model.name.clone(), dataset);
-    let mut job = BatchJob { batch, weight, top: columns.top, ..job };
+    mut output: OutputSpec,
+    labels: Option<Vec<LabelPrompts>>,
+) -> Result<OutputSpec, ClientError> {
     // An ordinary job is accepted even while the model's files cannot be read.
-    if labels.is_some() || columns != Columns::default() || model.model.labels == 0 {
-        let mut classifier = Classifier::load(client, model)?;
-        if let Some(labels) = labels {
-            classifier = classifier.zero_shot(client, labels)?.with_notices();
-            job.manifest = Some(registry::store_manifest(client, classifier.manifest())?);
-        }
-        job.output_kind = classifier.output_kind(columns)?;
+    if labels.is_none() && output == OutputSpec::default() && model.model.labels > 0 {
+        return Ok(output);
     }
-    ask!(client.change(JobCommand::Submit(job)), Reply::Submitted)
+    let mut classifier = Classifier::load(client, model)?;
+    if let Some(labels) = labels {
+        classifier = classifier.zero_shot(client, labels)?.with_notices();
+        output.parameters = Some(registry::store_labels(client, classifier.manifest())?);
+    }
+    classifier.resolve_output(output)
+}
+
+/// Submits a job.
+///
+/// # Errors
+/// The model has been replaced, the dataset is empty, a parameter is out of range, or the request
+/// fails.
+pub fn submit(client: &mut Client, spec: JobSpec) -> Result<JobId, ClientError> {
+    ask!(client.change(JobCommand::from(spec)), Reply::Submitted)
 }
 
 /// Returns the current state of a job.

@@ -6,7 +6,6 @@
 //! |---|---|
 //! | [`jobs`] | submits jobs, waits for them and reads their results |
 //! | [`datasets`] | uploads, lists and downloads datasets |
-//! | [`table`] | writes result rows as CSV, JSON Lines or Parquet |
 //! | [`transfer`] | uploads and downloads SDFS files |
 //! | [`registry`] | resolves, imports and publishes models |
 //! | [`images`] | runs inference on local images, caches the results and assigns labels |
@@ -20,22 +19,23 @@
 //! Classifies the SDFS files `lenet*.png` with LeNet, and prints the result rows:
 //!
 //! ```no_run
-//! use dlc_client::jobs::{self, JobRequest};
-//! use dlc_client::{Client, Keyring};
+//! use dlc_client::{Client, Keyring, jobs, registry};
+//! use dlc_model::postprocess::classification::prediction;
+//! use dlc_protocol::job::JobSpec;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let keyring = Keyring::load("cluster.key".as_ref())?;
 //! let mut client = Client::new("127.0.0.1:7001".parse()?, keyring);
 //!
-//! let job = jobs::submit(&mut client, JobRequest::new("lenet", "lenet.png"))?;
+//! let model = registry::find(&mut client, "lenet")?.model.key();
+//! let job = jobs::submit(&mut client, JobSpec::new(model, "lenet.png"))?;
 //! let stats = jobs::wait(&mut client, job)?.stats;
 //! println!("job {job} has {} rows for {} inputs", stats.count, stats.total);
 //!
-//! for row in jobs::results(&mut client, job)? {
+//! for row in jobs::results(&mut client, job)?.rows {
 //!     let row = row?;
-//!     match row.outcome.label() {
-//!         Ok((label, confidence)) => println!("{}: {label} ({confidence:.2})", row.file),
-//!         Err(reason) => println!("{}: {reason}", row.file),
+//!     if let Some((label, confidence)) = prediction(&row.outcome)? {
+//!         println!("{}: {label} ({confidence:.2})", row.file);
 //!     }
 //! }
 //! # Ok(())
@@ -50,7 +50,6 @@ pub mod images;
 pub mod jobs;
 pub mod probe;
 pub mod registry;
-pub mod table;
 pub mod transfer;
 
 use std::io::{self, Write};

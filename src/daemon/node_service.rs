@@ -18,8 +18,8 @@ use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
     Request, TEXTS_MAX, UploadRequest, Verified,
 };
+use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
-use dlc_protocol::scheduler::TEXT_MAX;
 use dlc_protocol::types::{BlobId, ServerId};
 use dlc_protocol::{
     CHUNK_MAX, Counter, Frame, WireError, decode, frame_size, read_frame, read_message,

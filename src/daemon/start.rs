@@ -323,6 +323,7 @@ impl Wiring<'_> {
             results: results.clone(),
             infer,
             models: models.clone(),
+            label_sets: Default::default(),
             prefetcher: Prefetcher::default(),
             in_place: InPlaceReader::new(sources),
         };

@@ -11,13 +11,16 @@ use clap::Parser;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_model::backend::{Backend, BackendError, BackendLoader, ImageOutput, ModelOutput};
 use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::classification;
 use dlc_node::io::NodeEvent;
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, InputRef, ModelFiles, ModelKey, Outcome, OutputKind,
-    PrefetchHint, TaskResult,
+    AssignedInput, Assignment, AssignmentId, InputRef, ModelFiles, ModelKey, PrefetchHint,
+    TaskResult,
 };
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
@@ -296,6 +299,7 @@ fn preprocess_thread(
         results,
         infer,
         models: ModelCache::default(),
+        label_sets: Default::default(),
         prefetcher: Default::default(),
         in_place: InPlaceReader::new(Default::default()),
     };
@@ -347,7 +351,8 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
         job: JobId(0),
         model: model_key(),
         inputs,
-        output_kind: OutputKind::Label,
+        output: OutputSpec::default(),
+        parameters: None,
         hints: Vec::new(),
         holders,
     }
@@ -416,7 +421,8 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
     else {
         panic!("no rows");
     };
-    let label = |text: &str| Outcome::Label { label: text.into(), confidence: 0.75 };
+    let label =
+        |text: &str| classification::row(&OutputSpec::default(), vec![(text.into(), 0.75)], None);
     assert!(!waited.is_zero(), "two inputs came from another node");
     assert_eq!(rows.len(), 7, "{rows:?}");
     assert_eq!(rows[0], (3, label("bright")));

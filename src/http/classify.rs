@@ -4,9 +4,12 @@ use dlc_client::ClientError;
 use dlc_client::error::RegistryError;
 use dlc_client::images::labels;
 use dlc_client::registry::DEFAULT_MODEL;
-use dlc_client::table::{self, Columns};
+use dlc_model::postprocess;
+use dlc_model::postprocess::classification::{TOP_MAX, parse_top};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, OutputKind, RANKING_MAX};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::Outcome;
+use dlc_table::Schema;
 use serde_json::Value;
 
 use crate::inference::Inference;
@@ -16,7 +19,7 @@ use crate::{HttpError, upload};
 /// An invalid query parameter.
 #[derive(Debug, thiserror::Error)]
 enum ParameterError {
-    #[error("top must be an integer from 1 to {RANKING_MAX}")]
+    #[error("top must be an integer from 1 to {TOP_MAX}")]
     InvalidTop,
     #[error("labels is empty: give a list such as labels=rose,tulip")]
     NoLabels,
@@ -38,18 +41,21 @@ pub(crate) fn classify(
     request: &Request,
     body: Vec<u8>,
 ) -> Result<Value, HttpError> {
-    let top = request.parameter("top").map(table::parse_top).transpose();
+    let top = request.parameter("top").map(parse_top).transpose();
     let top = top.map_err(|_| ParameterError::InvalidTop)?;
     let name = request.parameter("model").unwrap_or(DEFAULT_MODEL);
     let published = inference.find_model(name)?;
     let image = upload::to_image(body)?;
+    let output = OutputSpec { top, ..OutputSpec::default() };
+    let schema = Schema { has_provenance: true, ..postprocess::schema(&output) };
     let row = |outcome: &Outcome, published: &PublishedModel| {
-        let columns = Columns { top, has_embedding: false, has_provenance: true };
-        table::row_json(None, outcome, columns, Some(&published.model.key()))
+        let row = dlc_table::row_json(None, outcome, &schema, &published.model.key());
+        row.map_err(|error| HttpError::new(500, "internal", error))
     };
     let Some(prompts) = request.parameter("labels").map(labels::parse_label_list) else {
-        let ranking = inference.infer(&published, OutputKind::Ranking, image)?;
-        return Ok(row(&ranking, &published));
+        // Requests with any `top` share a job.
+        let ranking = OutputSpec { top: Some(TOP_MAX), ..OutputSpec::default() };
+        return row(&inference.infer(&published, ranking, image)?, &published);
     };
     if prompts.is_empty() {
         return Err(ParameterError::NoLabels.into());
@@ -59,6 +65,6 @@ pub(crate) fn classify(
     }
     let model = inference.default_model()?;
     let zero_shot = model.classifier.zero_shot(&mut inference.client(), prompts)?.classifier;
-    let embedding = inference.infer(&model.backbone, OutputKind::Embedding, image)?;
-    Ok(row(&zero_shot.add_labels(vec![embedding])[0], &model.backbone))
+    let embedding = inference.infer(&model.backbone, OutputSpec::embedding(), image)?;
+    row(&zero_shot.apply_head(&output, &[embedding])[0], &model.backbone)
 }

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use dlc_client::images::classifier::Classifier;
 use dlc_client::images::files::Image;
 use dlc_client::images::pipeline;
-use dlc_client::images::session::JobSpec;
 use dlc_client::registry::{self, DEFAULT_MODEL};
 use dlc_client::{Client, ClientError};
 use dlc_model::manifest::InputSpec;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind};
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::ModelKey;
 use dlc_protocol::types::{Digest, ModelName};
 use parking_lot::Mutex;
 
@@ -113,28 +114,21 @@ impl Inference {
         Ok(cached.insert(Arc::new(EmbeddingModel { backbone, classifier })).clone())
     }
 
-    /// Describes a job that runs `model` on uploaded images.
+    /// Returns the size of the input of `model`.
     ///
     /// # Errors
     ///
     /// Fails if the model's manifest cannot be read.
-    fn job_spec(
-        &self,
-        model: &PublishedModel,
-        output_kind: OutputKind,
-    ) -> Result<JobSpec, ClientError> {
+    fn input(&self, model: &PublishedModel) -> Result<InputSpec, ClientError> {
         let key = model.model.key();
         let mut inputs = self.inputs.lock();
-        let input = match inputs.get(&key) {
-            Some(input) => *input,
-            None => {
-                let input = registry::read_manifest(&mut self.client(), model)?.input;
-                inputs.retain(|known, _| known.name != key.name);
-                inputs.insert(key.clone(), input);
-                input
-            }
-        };
-        Ok(JobSpec { model: key, input, title: JOB_TITLE.into(), output_kind })
+        if let Some(input) = inputs.get(&key) {
+            return Ok(*input);
+        }
+        let input = registry::read_manifest(&mut self.client(), model)?.input;
+        inputs.retain(|known, _| known.name != key.name);
+        inputs.insert(key, input);
+        Ok(input)
     }
 
     /// Runs `model` on `image`. Concurrent calls for the same model and output share a job.
@@ -145,13 +139,14 @@ impl Inference {
     pub(crate) fn infer(
         &self,
         model: &PublishedModel,
-        output_kind: OutputKind,
+        output: OutputSpec,
         image: Image,
     ) -> Result<Outcome, HttpError> {
-        let spec = self.job_spec(model, output_kind)?;
+        let input = self.input(model)?;
+        let spec = JobSpec::ephemeral(model.model.key(), JOB_TITLE, output);
         let digest = image.digest;
         let run_job = |batch: Vec<Image>| -> BatchResult {
-            Ok(Arc::new(pipeline::infer(&mut self.client(), &spec, batch)?))
+            Ok(Arc::new(pipeline::infer(&mut self.client(), &spec, &input, batch)?))
         };
         let result = self.batcher.submit(&spec, image, run_job);
         let outcomes = result.ok_or(InferenceError::BatchAbandoned)??;

@@ -6,15 +6,18 @@ use std::io::{self, Write};
 use std::num::NonZero;
 
 use dlc_client::images::labels::{LABELS_MAX, LabelPrompts, parse_label_list};
-use dlc_client::jobs::{self, JobRequest, JobResults};
-use dlc_client::table::{Columns, TableError, TableFormat, TableLayout, TableWriter};
+use dlc_client::jobs::{self, Rows};
 use dlc_client::{Client, ClientError, ask};
 use dlc_model::manifest::{InvalidLabel, check_label};
+use dlc_model::postprocess::classification::TOP_MAX;
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
-use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, RANKING_MAX};
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
 use dlc_protocol::types::JobId;
+use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
 
 use crate::HttpError;
 use crate::inference::Inference;
@@ -36,15 +39,21 @@ enum JobsError {
     WrongMethod,
     #[error("the request is not valid: {0}")]
     InvalidJson(#[from] serde_json::Error),
+    #[error("the request is not valid: missing field `{0}`")]
+    MissingField(&'static str),
+    #[error("the request is not valid: unknown field `{0}`. /api/openapi.json lists the fields")]
+    UnknownField(String),
+    #[error("the request is not valid: field `{name}`: {cause}")]
+    InvalidField { name: &'static str, cause: serde_json::Error },
     #[error("dataset must have 1 to {DATASET_BYTES_MAX} bytes")]
     InvalidDataset,
-    #[error("top must be an integer from 1 to {RANKING_MAX}")]
+    #[error("top must be an integer from 1 to {TOP_MAX}")]
     InvalidTop,
     #[error("labels must list 1 to {LABELS_MAX} labels")]
     LabelCount,
     #[error(transparent)]
     InvalidLabel(#[from] InvalidLabel),
-    #[error("CSV cannot hold embeddings: ask for results.parquet or results.jsonl")]
+    #[error("CSV cannot hold lists, such as embeddings: ask for results.parquet or results.jsonl")]
     Layout(#[from] TableError),
 }
 
@@ -53,7 +62,10 @@ impl From<JobsError> for HttpError {
         let (status, code) = match error {
             JobsError::UnknownPath => (404, "not_found"),
             JobsError::WrongMethod => (405, "wrong_method"),
-            JobsError::InvalidJson(_) => (400, "invalid_json"),
+            JobsError::InvalidJson(_)
+            | JobsError::MissingField(_)
+            | JobsError::UnknownField(_)
+            | JobsError::InvalidField { .. } => (400, "invalid_json"),
             _ => (400, "invalid_parameter"),
         };
         HttpError::new(status, code, error)
@@ -93,19 +105,25 @@ impl JobRoute {
     }
 }
 
-/// The body of `POST /api/jobs`: the arguments of `infer`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Submission {
-    model: String,
-    dataset: String,
-    #[serde(alias = "batch")]
-    batch_size: Option<NonZero<u32>>,
-    weight: Option<NonZero<u32>>,
-    top: Option<u8>,
-    labels: Option<LabelList>,
-    #[serde(default)]
-    embeddings: bool,
+/// The fields of a JSON object that have not been read yet.
+struct Fields(Map<String, Value>);
+
+impl Fields {
+    fn optional<T: DeserializeOwned>(
+        &mut self,
+        name: &'static str,
+    ) -> Result<Option<T>, JobsError> {
+        let value = self.0.remove(name).unwrap_or_default();
+        serde_json::from_value(value).map_err(|cause| JobsError::InvalidField { name, cause })
+    }
+
+    fn required<T: DeserializeOwned>(&mut self, name: &'static str) -> Result<T, JobsError> {
+        self.optional(name)?.ok_or(JobsError::MissingField(name))
+    }
+
+    fn finish(self) -> Result<(), JobsError> {
+        self.0.into_iter().next().map_or(Ok(()), |(name, _)| Err(JobsError::UnknownField(name)))
+    }
 }
 
 /// Zero-shot labels. Unlike `--labels`, a text never names a file.
@@ -132,26 +150,31 @@ impl LabelList {
     }
 }
 
-/// `POST /api/jobs`.
+/// `POST /api/jobs`. The body has the arguments of `infer`.
 pub(crate) fn submit(inference: &Inference, body: &[u8]) -> Result<Value, HttpError> {
-    let Submission { model, dataset, batch_size, weight, top, labels, embeddings } =
-        serde_json::from_slice(body).map_err(JobsError::from)?;
+    let mut fields = Fields(serde_json::from_slice(body).map_err(JobsError::from)?);
+    let model: String = fields.required("model")?;
+    let dataset: String = fields.required("dataset")?;
+    let batch_size = fields.optional("batch_size")?.or(fields.optional("batch")?).map(NonZero::get);
+    let weight = fields.optional("weight")?.map_or(1, NonZero::get);
+    let labels = fields.optional("labels")?.map(LabelList::into_prompts).transpose()?;
+    let output = OutputSpec {
+        top: fields.optional("top")?,
+        has_embedding: fields.optional("embeddings")?.unwrap_or(false),
+        ..OutputSpec::default()
+    };
+    fields.finish()?;
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
     }
-    if top.is_some_and(|top| !(1..=RANKING_MAX).contains(&top.into())) {
+    if output.top.is_some_and(|top| !(1..=TOP_MAX).contains(&top)) {
         return Err(JobsError::InvalidTop.into());
     }
-    let request = JobRequest {
-        model: &model,
-        dataset: &dataset,
-        batch_size: batch_size.map(NonZero::get),
-        weight: weight.map_or(1, NonZero::get),
-        labels: labels.map(LabelList::into_prompts).transpose()?,
-        columns: Columns { top, has_embedding: embeddings, has_provenance: false },
-    };
-    let published = inference.find_model(&model)?;
-    Ok(json!({ "job": jobs::submit_with(&mut inference.client(), &published, request)? }))
+    let model = inference.find_model(&model)?;
+    let mut client = inference.client();
+    let output = jobs::prepare_output(&mut client, &model, output, labels)?;
+    let spec = JobSpec { output, batch_size, weight, ..JobSpec::new(model.model.key(), &dataset) };
+    Ok(json!({ "job": jobs::submit(&mut client, spec)? }))
 }
 
 /// `GET /api/jobs`.
@@ -205,16 +228,22 @@ pub(crate) struct TableRequest {
 
 /// A table that can be sent.
 pub(crate) struct Table<'a> {
-    rows: JobResults<'a>,
+    job: JobId,
+    rows: Rows<'a>,
     format: TableFormat,
     layout: TableLayout,
 }
 
 impl TableRequest {
     pub(crate) fn open(self, client: &mut Client) -> Result<Table<'_>, HttpError> {
-        let rows = jobs::results(client, self.job)?;
-        let layout = TableLayout::new(self.format, Columns::from(&rows.summary));
-        Ok(Table { rows, format: self.format, layout: layout.map_err(JobsError::from)? })
+        let rows = jobs::results(client, self.job)?.rows;
+        let layout = TableLayout::new(self.format, rows.schema.clone());
+        Ok(Table {
+            job: self.job,
+            rows,
+            format: self.format,
+            layout: layout.map_err(JobsError::from)?,
+        })
     }
 }
 
@@ -229,8 +258,8 @@ impl Table<'_> {
 
     /// Writes all rows, and returns the output. After an error, the table is incomplete.
     pub(crate) fn write<W: Write>(self, output: W) -> io::Result<W> {
-        let job = self.rows.summary.job;
-        let mut table = TableWriter::new(output, self.layout, &self.rows.summary.model);
+        let job = self.job;
+        let mut table = TableWriter::new(output, self.layout, &self.rows.model);
         for row in self.rows {
             let row = row.inspect_err(|error| log::warn!("cannot send job {job}'s table: {error}"));
             let row = row.map_err(io::Error::other)?;

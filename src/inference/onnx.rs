@@ -13,7 +13,7 @@ use dlc_model::backend::{
 };
 use dlc_model::manifest::{InputSpec, LABELS_MAX};
 use dlc_model::onnx;
-use dlc_model::postprocess::softmax;
+use dlc_model::vector::softmax;
 use dlc_protocol::types::{Digest, Rng};
 use dlc_util::memory::{available_memory, process_memory};
 use dlc_util::sandbox::CpuTimeLimit;

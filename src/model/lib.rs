@@ -13,5 +13,7 @@ pub mod onnx;
 pub mod postprocess;
 pub mod preprocess;
 pub mod probe;
+pub mod tensor;
 pub mod tokenizer;
+pub mod vector;
 pub mod zero_shot;

@@ -9,7 +9,7 @@ use ndarray::linalg::general_mat_mul;
 use ndarray::{Array, Array1, Array2, ArrayView1, Axis, Dimension, Zip, aview1};
 use serde::{Deserialize, Serialize};
 
-use crate::postprocess::softmax;
+use crate::vector::softmax;
 
 /// Gradient descent iterations. More do not improve accuracy.
 const ITERATIONS: usize = 100;

@@ -11,13 +11,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
-use ndarray::Array2;
 use serde::{Deserialize, Serialize};
 
-pub use self::error::{FieldError, InvalidLabel, ManifestError, RankError};
+pub use self::error::{FieldError, InvalidLabel, ManifestError};
 use crate::linear::LinearHead;
-use crate::postprocess::rank;
-use crate::probe::detect_outliers;
 use crate::zero_shot::Calibration;
 
 /// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
@@ -30,9 +27,6 @@ const INPUT_PIXELS_MAX: u32 = 2 << 20;
 /// Maximum number of labels of a model.
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
-
-/// Labels with their probabilities, in descending order.
-pub type Ranking = Vec<(String, f32)>;
 
 /// Validates a label.
 ///
@@ -235,7 +229,12 @@ impl Manifest {
         Ok(manifest)
     }
 
-    fn validate(&self, path: &str) -> Result<(), ManifestError> {
+    /// Validates the fields. `path` is used only in error messages.
+    ///
+    /// # Errors
+    ///
+    /// Names the first invalid field.
+    pub fn validate(&self, path: &str) -> Result<(), ManifestError> {
         let checks = [
             ("weights", self.check_weights()),
             ("digest", self.check_digest()),
@@ -365,64 +364,6 @@ impl Manifest {
 
     fn check_groups(&self) -> Result<(), FieldError> {
         Ok(self.groups.keys().try_for_each(|name| check_label(name))?)
-    }
-
-    /// Applies the linear head to unit embeddings, `[images, dimensions]`, and returns a result of
-    /// [`Manifest::rank`] for each. An image outside a probe's support is [`NOT_SURE`].
-    ///
-    /// # Panics
-    ///
-    /// Panics if there is no head, or if it takes another dimension.
-    pub fn rank_embeddings(&self, embeddings: &Array2<f32>) -> Vec<Result<Ranking, RankError>> {
-        let head = self.head.as_ref().expect("the model has a linear head");
-        let outliers = detect_outliers(self.support.as_ref(), embeddings);
-        let images = head.probabilities(embeddings).into_iter().zip(outliers);
-        let rankings = images.map(|(probabilities, outlier)| match outlier {
-            Some(confidence) => Ok(vec![(NOT_SURE.into(), confidence)]),
-            None => self.rank(&probabilities),
-        });
-        rankings.collect()
-    }
-
-    /// Returns the top labels with their probabilities in descending order. The list is never
-    /// empty.
-    ///
-    /// If the model has the class [`NOT_SURE`], the list has only the labels that rank above it, or
-    /// that class alone.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the model is not a classifier, if `probabilities` is empty or not finite, or if a
-    /// top output has no label.
-    pub fn rank(&self, probabilities: &[f32]) -> Result<Ranking, RankError> {
-        self.check_classifier()?;
-        let ranked = rank(probabilities).filter(|ranked| !ranked.is_empty());
-        let ranked = ranked.ok_or_else(|| RankError::NotFinite(self.name.clone()))?;
-        let labeled = ranked.into_iter().map(|(class, probability)| {
-            let label = match self.labels.get(class) {
-                _ if self.labels.is_empty() => class.to_string(),
-                Some(label) => label.clone(),
-                None => return Err(RankError::Unlabeled { model: self.name.clone(), class }),
-            };
-            Ok((label, probability))
-        });
-        let mut labeled: Vec<_> = labeled.collect::<Result<_, _>>()?;
-        if let Some(position) = labeled.iter().position(|(label, _)| label == NOT_SURE) {
-            labeled.truncate(position.max(1));
-        }
-        Ok(labeled)
-    }
-
-    /// Checks that the model predicts classes.
-    ///
-    /// # Errors
-    ///
-    /// Fails for an embedding model without a linear head.
-    pub fn check_classifier(&self) -> Result<(), RankError> {
-        if self.outputs_embedding && self.head.is_none() {
-            return Err(RankError::EmbeddingModel(self.name.clone()));
-        }
-        Ok(())
     }
 
     /// Returns whether the weights are built in. User files are never published under such a name.

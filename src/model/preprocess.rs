@@ -141,6 +141,15 @@ fn corrupt(format: &'static str, message: &str) -> ImageError {
     ImageError::Corrupt { format, reason }
 }
 
+/// What preprocessing discards, and a postprocessor needs to map coordinates back to the image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Geometry {
+    /// The width of the upright, full-size image, in pixels.
+    pub width: u32,
+    /// Its height.
+    pub height: u32,
+}
+
 /// Decodes an image file and converts it to the input tensor that `manifest` describes.
 ///
 /// The result has the shape `[channels, height, width]`. Memory use is bounded for any input.
@@ -149,12 +158,21 @@ fn corrupt(format: &'static str, message: &str) -> ImageError {
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn preprocess_image(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError> {
-    let image = crop(bytes, &manifest.input)?;
+    preprocess(bytes, manifest).map(|(tensor, _)| tensor)
+}
+
+/// Like [`preprocess_image`], and also returns the geometry of the image.
+///
+/// # Errors
+///
+/// As for [`preprocess_image`].
+pub fn preprocess(bytes: &[u8], manifest: &Manifest) -> Result<(Vec<f32>, Geometry), ImageError> {
+    let (image, geometry) = crop(bytes, &manifest.input)?;
     let channels = image.color().channel_count();
     let Manifest { mean, std, .. } = manifest;
     let mut tensor = Vec::with_capacity(manifest.input.len());
     append_planes(image.as_bytes(), channels, mean, std, &mut tensor);
-    Ok(tensor)
+    Ok((tensor, geometry))
 }
 
 /// Returns the image as the model sees it: upright, resized and cropped, but not normalized.
@@ -162,11 +180,14 @@ pub fn preprocess_image(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, I
 /// # Errors
 ///
 /// As for [`preprocess_image`].
-pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<DynamicImage, ImageError> {
+pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<(DynamicImage, Geometry), ImageError> {
     let decoded = decode::decode_as_stored(bytes, Some(input))?;
     // Hold the permit until the full-size image has been dropped.
     let _permit = decoded.permit;
-    resize_and_crop(decoded.image, decoded.original_size, decoded.orientation, input)
+    let (transposed, ..) = decompose_orientation(decoded.orientation);
+    let (width, height) = swap_if(decoded.original_size, transposed);
+    let image = resize_and_crop(decoded.image, decoded.original_size, decoded.orientation, input)?;
+    Ok((image, Geometry { width, height }))
 }
 
 /// Returns the bytes of [`crop`] without alpha: `[height, width, channels]`, with 1 or 3 channels.
@@ -177,13 +198,14 @@ pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<DynamicImage, ImageError>
 /// # Errors
 ///
 /// As for [`preprocess_image`].
-pub fn crop_pixels(bytes: &[u8], input: &InputSpec) -> Result<Vec<u8>, ImageError> {
-    let image = crop(bytes, input)?;
-    Ok(if image.color().has_color() {
+pub fn crop_pixels(bytes: &[u8], input: &InputSpec) -> Result<(Vec<u8>, Geometry), ImageError> {
+    let (image, geometry) = crop(bytes, input)?;
+    let pixels = if image.color().has_color() {
         image.into_rgb8().into_raw()
     } else {
         image.into_luma8().into_raw()
-    })
+    };
+    Ok((pixels, geometry))
 }
 
 /// Converts the result of [`crop_pixels`] to the input tensor that `manifest` describes. Returns

@@ -9,7 +9,7 @@
 use ndarray::{Array1, Array2, ArrayView1, Axis, aview1};
 
 use crate::linear::LinearHead;
-use crate::postprocess::{normalize, sigmoid};
+use crate::vector::{normalize, sigmoid};
 use crate::zero_shot::Calibration;
 
 /// An image resembles a class if its projection on the class mean reaches this fraction of that of

@@ -8,7 +8,7 @@ use std::time::Duration;
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Model, ModelFiles};
+use dlc_protocol::scheduler::{FileRef, Model, ModelFiles};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, SdfsMessage};
 use dlc_protocol::types::{FileName, RequestId, ServerId, Time, View, WallTime};
 use dlc_raft::Raft;
@@ -109,14 +109,18 @@ impl Context {
         LocatedVersion { version: record.version, file: self.locate_blob(record) }
     }
 
+    /// Locates one version of a file. Returns `None` if the catalog no longer has it.
+    pub(crate) fn locate_file(&self, file: &FileRef) -> Option<LocatedBlob> {
+        Some(self.locate_blob(self.state.catalog.record(&file.blob)?))
+    }
+
     /// Locates the files of a published model. Returns `None` if the catalog no longer has them.
     pub(crate) fn model_files(&self, model: &Model) -> Option<ModelFiles> {
-        let located = |blob| Some(self.locate_blob(self.state.catalog.record(blob)?));
         Some(ModelFiles {
             name: model.name.clone(),
             digest: model.digest,
-            manifest: located(&model.manifest.blob)?,
-            weights: located(&model.weights.blob)?,
+            manifest: self.locate_file(&model.manifest)?,
+            weights: self.locate_file(&model.weights)?,
         })
     }
 

@@ -8,10 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{Placement, Reply, Request};
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source};
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult};
+use dlc_protocol::scheduler::{
+    Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult,
+};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, ServerId, View, WallTime,
@@ -110,7 +113,12 @@ pub enum NodeEvent {
     Fetched(Vec<(BlobId, bool)>),
     /// Completes an [`Output::Push`]: the file, and the targets that have stored it, which may be
     /// none.
-    Pushed(UploadedFile),
+    Pushed {
+        /// The file, with the nodes that have stored it.
+        file: UploadedFile,
+        /// How the rows of a segment compare with the ground truth.
+        accuracy: Accuracy,
+    },
     /// Completes an [`Output::ReadPage`].
     PageRead {
         /// The job.
@@ -169,8 +177,10 @@ pub struct JobFileUpload {
     pub file: Arc<JobFile>,
     /// Its blob id and its targets.
     pub placement: Placement,
-    /// The manifest of the job's model, if the file needs its labels.
-    pub manifest: Option<LocatedBlob>,
+    /// How to read the job's rows.
+    pub output: OutputSpec,
+    /// The file that completes a summary: the job's parameters, or else its model's manifest.
+    pub description: Option<LocatedBlob>,
 }
 
 /// An action for the driver to perform.

@@ -207,7 +207,9 @@ impl Node {
             NodeEvent::Persisted(ticket) => self.ctx.raft.handle_persisted(now, ticket),
             NodeEvent::FetchProgress(bytes) => self.handle_fetch_progress(bytes),
             NodeEvent::Fetched(results) => self.handle_fetched(results),
-            NodeEvent::Pushed(file) => self.with_coordinator(|it, ctx| it.handle_pushed(ctx, file)),
+            NodeEvent::Pushed { file, accuracy } => self.with_coordinator(|coordinator, ctx| {
+                coordinator.handle_pushed(ctx, file, accuracy)
+            }),
             NodeEvent::Removed(blobs) => self.replicas.handle_removed(&blobs),
             NodeEvent::Corrupt(_) if failpoints::is_active(Failpoint::CorruptionIgnored) => {}
             NodeEvent::Corrupt(blob) => {

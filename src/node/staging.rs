@@ -94,9 +94,11 @@ impl Staging {
 mod tests {
     use std::ops::Range;
 
+    use dlc_protocol::job::{JobSpec, OutputSpec};
     use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedRow};
     use dlc_protocol::staging::{ImageEncoding, RowCursor};
-    use dlc_scheduler::jobs::{Inputs, Submission};
+    use dlc_protocol::types::WallTime;
+    use dlc_scheduler::jobs::Inputs;
     use test_fixtures::{model, server};
 
     use super::*;
@@ -141,11 +143,12 @@ mod tests {
         add(&mut staging, 0..3).unwrap();
         staging.prune(Time(0), &jobs);
         assert_eq!(held(&staging), [0, 1, 2], "this node's log may lag");
-        let inputs = Inputs::Staged { holder: None, expected: 0 };
-        jobs.submit(Submission::new(model("lenet"), inputs));
+        let inputs = Inputs::Staged { holder: None };
+        let spec = JobSpec::ephemeral(model("lenet").key(), "", OutputSpec::default());
+        jobs.submit(spec, model("lenet"), inputs, WallTime(0));
         jobs.add_inputs(JOB, &server(0), 3);
         let rows = vec![(1, LoggedRow::Delivered { is_error: false })];
-        jobs.record_rows(&FinishedTask { job: JOB, elapsed: 0, rows });
+        jobs.record_rows(&FinishedTask { job: JOB, node: server(0).node, elapsed: 0, rows });
         staging.prune(Time(0), &jobs);
         assert_eq!(held(&staging), [0, 2]);
         jobs.control(JOB, JobControl::Cancel).unwrap();

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::{is_in_bucket, normalize_root};
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::results::page_name;
-use dlc_protocol::scheduler::{BatchJob, FileRef, JobCommand, JobControl, Model, ModelKey};
+use dlc_protocol::scheduler::{FileRef, JobCommand, JobControl, Model, ModelKey};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{
     BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
@@ -21,7 +22,7 @@ use dlc_protocol::types::{
 use dlc_protocol::{WireError, failpoints};
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::{
-    Inputs, Jobs, MODELS_MAX, StoredInputs, Submission, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
+    Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
 };
 use dlc_sdfs::Datasets;
 use dlc_sdfs::catalog::Catalog;
@@ -242,7 +243,9 @@ impl ReplicatedState {
                 }
                 self.pin_models(&before);
             }
-            JobCommand::Submit(job) => return self.submit(job).map(ApplyOutcome::Submitted),
+            JobCommand::Submit { spec, at } => {
+                return self.submit(spec, at).map(ApplyOutcome::Submitted);
+            }
             JobCommand::AddPage(page) => {
                 if self.jobs.add_page(&page) {
                     self.put_job_file(page.file);
@@ -255,14 +258,6 @@ impl ReplicatedState {
                 }
             }
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
-            JobCommand::SubmitEphemeral { model, output_kind, title, expected_inputs, at } => {
-                let model = self.exact_model(&model)?;
-                let inputs = Inputs::Staged { holder: None, expected: expected_inputs };
-                self.check_capacity(&inputs)?;
-                let base = Submission::new(model, inputs);
-                let job = self.jobs.submit(Submission { dataset: title, output_kind, at, ..base });
-                return Ok(ApplyOutcome::Submitted(job));
-            }
             JobCommand::AddInputs { job, holder, total } => {
                 self.jobs.add_inputs(job, &holder, total)
             }
@@ -292,38 +287,32 @@ impl ReplicatedState {
         Ok(ApplyOutcome::Done)
     }
 
-    fn submit(&mut self, job: BatchJob) -> Result<JobId, Refusal> {
-        let BatchJob { model, manifest, dataset, is_shared, batch, weight, output_kind, top, at } =
-            job;
-        let mut model = self.model_for_job(&model)?;
-        if let Some(manifest) = manifest {
-            model = self.with_manifest(model, manifest)?;
-        }
-        let inputs = match normalize_root(&dataset).filter(|_| is_shared) {
-            Some(root) => Inputs::below(&root),
-            None => {
-                let list = self.resolve_inputs(&dataset)?;
+    fn submit(&mut self, spec: JobSpec, at: WallTime) -> Result<JobId, Refusal> {
+        let model = self.exact_model(&spec.model)?;
+        spec.output.parameters.iter().try_for_each(|file| self.check_exists(file))?;
+        let inputs = match (spec.source, normalize_root(&spec.dataset)) {
+            (SourceSpec::Client { .. }, _) => Inputs::Staged { holder: None },
+            (SourceSpec::Share, Some(root)) => Inputs::below(&root),
+            (SourceSpec::Share | SourceSpec::Sdfs, _) => {
+                let list = self.resolve_inputs(&spec.dataset)?;
                 Inputs::Stored(self.jobs.shared_inputs(&list).unwrap_or_else(|| Arc::new(list)))
             }
         };
-        self.check_capacity(&inputs)?;
+        if !self.jobs.has_room(&spec, &inputs) {
+            let inputs_max = UNFINISHED_INPUTS_MAX;
+            return Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max });
+        }
         let models = self.jobs.model_blobs();
-        let submission = Submission { model, dataset, inputs, output_kind, top, batch, weight, at };
-        let job = self.jobs.submit(submission);
+        let job = self.jobs.submit(spec, model, inputs, at);
         // The first job over a file list pins its blobs. The last job to finish unpins them.
         self.catalog.pin(&Vec::from_iter(self.jobs.pinned_blobs(job)));
         self.pin_models(&models);
         Ok(job)
     }
 
-    /// Derives a model that has the same weights and another manifest.
-    fn with_manifest(&self, model: Model, manifest: FileRef) -> Result<Model, Refusal> {
-        let digest = |file: &FileRef| {
-            let record = self.catalog.record(&file.blob);
-            record.map(|it| it.blob.digest).ok_or_else(|| Refusal::NotFound(file.name.clone()))
-        };
-        let digest = Model::digest_of(digest(&manifest)?, digest(&model.weights)?);
-        Ok(Model { manifest, digest, ..model })
+    fn check_exists(&self, file: &FileRef) -> Result<(), Refusal> {
+        let record = self.catalog.record(&file.blob);
+        record.map(drop).ok_or_else(|| Refusal::NotFound(file.name.clone()))
     }
 
     fn put_job_file(&mut self, file: UploadedFile) {
@@ -351,11 +340,8 @@ impl ReplicatedState {
         if known.is_some_and(|known| known.model.digest != model.digest) {
             return Err(Refusal::ModelReplaced(model.name));
         }
-        for file in [&model.manifest, &model.weights] {
-            if self.catalog.record(&file.blob).is_none() {
-                return Err(Refusal::NotFound(file.name.clone()));
-            }
-        }
+        self.check_exists(&model.manifest)?;
+        self.check_exists(&model.weights)?;
         let before = self.jobs.model_blobs();
         let version =
             self.jobs.publish(model).ok_or(Refusal::TooManyModels { limit: MODELS_MAX })?;
@@ -378,29 +364,17 @@ impl ReplicatedState {
         Refusal::UnknownModel { model: model.to_string(), known: known.collect() }
     }
 
-    fn model_for_job(&self, model: &ModelName) -> Result<Model, Refusal> {
-        let published = self.jobs.model(model).ok_or_else(|| self.unknown_model(model))?;
-        Ok(published.model.clone())
-    }
-
     /// Finds one version of a model. It need not be published if a job still uses it, so that a run
     /// can continue in a new job after its model was replaced.
     fn exact_model(&self, key: &ModelKey) -> Result<Model, Refusal> {
         if let Some(job) = self.jobs.unfinished().find(|job| job.model.key() == *key) {
             return Ok(job.model.clone());
         }
-        let published = self.model_for_job(&key.name)?;
-        if published.digest != key.digest {
-            return Err(Refusal::ModelReplaced(published.name));
+        let published = self.jobs.model(&key.name).ok_or_else(|| self.unknown_model(&key.name))?;
+        if published.model.digest != key.digest {
+            return Err(Refusal::ModelReplaced(key.name.clone()));
         }
-        Ok(published)
-    }
-
-    fn check_capacity(&self, inputs: &Inputs) -> Result<(), Refusal> {
-        if self.jobs.has_room(inputs) {
-            return Ok(());
-        }
-        Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max: UNFINISHED_INPUTS_MAX })
+        Ok(published.model.clone())
     }
 
     /// Resolves `dataset` to the files of the uploaded dataset, or else to the newest versions that
@@ -446,6 +420,7 @@ mod tests {
             embedding_digest: Digest::of(&[]),
             source: ModelSource::ModelDirectory,
             labels: 0,
+            input_bytes: 4,
             manifest,
             weights,
         }
@@ -464,8 +439,8 @@ mod tests {
     }
 
     fn submit(state: &mut ReplicatedState) -> JobId {
-        let outcome = state.apply_job(JobCommand::Submit(BatchJob::new(model_name("m"), "x.png")));
-        match outcome {
+        let model = state.jobs.model(&model_name("m")).expect("published").model.key();
+        match state.apply_job(JobSpec::new(model, "x.png").into()) {
             Ok(ApplyOutcome::Submitted(job)) => job,
             other => panic!("{other:?}"),
         }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use self::refusal::Refusal;
 use crate::counter::Counter;
 use crate::datasets::{DatasetInfo, DatasetPage};
+use crate::job::OutputSpec;
 use crate::log::Change;
 use crate::results::Row;
 use crate::scheduler::{Accuracy, Model, ModelFiles};
@@ -86,7 +87,7 @@ pub enum ConnectionRequest {
         offset: u64,
     },
     /// Computes text embeddings in the image embedding space. Takes at most [`TEXTS_MAX`] texts of
-    /// at most [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes each. Without texts, it only
+    /// at most [`TEXT_MAX`](crate::outcome::TEXT_MAX) bytes each. Without texts, it only
     /// identifies the encoder.
     EmbedTexts(Vec<String>),
     /// Lists the blobs in one of the [`BLOB_SHARDS`] shard directories on this node's disk.
@@ -473,7 +474,7 @@ impl JobStatus {
 }
 
 /// A row of `job_info`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JobInfo {
     /// The job's id.
     pub job: JobId,
@@ -489,6 +490,8 @@ pub struct JobInfo {
     pub weight: u32,
     /// The dataset, as the user typed it.
     pub dataset: String,
+    /// The columns of its rows.
+    pub output: OutputSpec,
     /// Whether a node is still listing its inputs, so that their number may grow.
     pub is_listing: bool,
     /// Why the job has failed, or why it waits.
@@ -637,7 +640,7 @@ pub enum Reply {
     RemovedModels(Vec<ModelName>),
     /// To `Publish`: the model's version.
     Published(u64),
-    /// To `Submit` and `SubmitEphemeral`: the new job.
+    /// To `Submit`: the new job.
     Submitted(JobId),
     /// To `Control`: the job's new status.
     Status(JobStatus),

@@ -10,6 +10,8 @@
 //! | [`raft`] | Raft messages and log entries |
 //! | [`sdfs`] | catalog commands and replication messages |
 //! | [`datasets`] | uploaded datasets |
+//! | [`job`] | the specification of a job |
+//! | [`outcome`] | the opaque row or the error of one input |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`staging`] | the images and rows of ephemeral jobs |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
@@ -34,9 +36,11 @@ mod counter;
 pub mod datasets;
 pub mod failpoints;
 mod frame;
+pub mod job;
 pub mod listing;
 pub mod log;
 pub mod membership;
+pub mod outcome;
 pub mod patterns;
 pub mod peer;
 pub mod raft;

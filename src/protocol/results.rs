@@ -6,7 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::scheduler::{ModelKey, Outcome, OutputKind};
+use crate::job::JobSpec;
+use crate::outcome::Outcome;
 use crate::types::{FileName, JobId};
 
 /// Returns the name of the page of inputs that begins with input `first`.
@@ -26,9 +27,21 @@ pub fn segments_prefix(job: JobId) -> FileName {
     FileName::for_job_part(job, "rows-")
 }
 
-/// Returns the first input of the page that the segment `name` belongs to.
-pub fn page_of_segment(name: &FileName) -> Option<u32> {
-    name.as_str().split('-').nth(1)?.parse().ok()
+/// Where a segment begins. Segments of one page may interleave.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SegmentStart {
+    /// The first input of its page.
+    pub page: u32,
+    /// Its own first input.
+    pub first: u32,
+}
+
+impl SegmentStart {
+    /// Parses the result of [`segment_name`].
+    pub fn of(name: &FileName) -> Option<SegmentStart> {
+        let mut numbers = name.as_str().split('-').skip(1).map(|number| number.parse().ok());
+        Some(SegmentStart { page: numbers.next()??, first: numbers.next()?? })
+    }
 }
 
 /// A result row.
@@ -40,7 +53,7 @@ pub struct Row {
     pub file: String,
     /// Its ground-truth label when the job began, if it had one.
     pub truth: Option<String>,
-    /// The prediction or error for it.
+    /// The encoded values, or the error.
     pub outcome: Outcome,
 }
 
@@ -54,22 +67,16 @@ pub enum FileLocation {
 }
 
 /// Describes the rows of an ended job. It outlives the job's model, dataset and history entry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ResultSummary {
     /// The job.
     pub job: JobId,
-    /// The model that computed the rows.
-    pub model: ModelKey,
-    /// The labels in its manifest.
+    /// Its parameters.
+    pub spec: JobSpec,
+    /// The labels that it could predict.
     pub labels: Vec<String>,
-    /// The dataset, as the user typed it.
-    pub dataset: String,
     /// Where its files were.
     pub location: FileLocation,
-    /// What was computed for each input.
-    pub output_kind: OutputKind,
-    /// The number of labels per row in the column `top`, if the job's tables have it.
-    pub top: Option<u8>,
     /// The number of rows in all segments.
     pub rows: u64,
     /// Whether every input has a row, as opposed to a job that was cancelled or has failed.

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::job::{JobSpec, OutputSpec};
 use crate::listing::{Access, ListRequest, ListedPage, RelativePath, SharedFile, Witness};
+use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::staging::StagedId;
 use crate::types::{
-    Blob, BlobId, Digest, FileName, JobId, Member, ModelName, ServerId, Term, WallTime,
+    Blob, BlobId, Digest, FileName, JobId, Member, ModelName, NodeId, ServerId, Term, WallTime,
 };
 
 /// Identifies one version of a model.
@@ -83,6 +85,8 @@ pub struct Model {
     pub source: ModelSource,
     /// The number of its labels; 0 for an embedding model.
     pub labels: u32,
+    /// The size of the tensor of one image, in bytes.
+    pub input_bytes: u32,
 }
 
 impl Model {
@@ -97,125 +101,18 @@ impl Model {
     }
 }
 
-/// Maximum length of a label or error message from a worker, in bytes. Longer ones are truncated.
-pub const TEXT_MAX: usize = 1_024;
-/// Maximum size of an [`Outcome::Embedding`] in bytes, at two bytes per dimension.
-pub const EMBEDDING_BYTES_MAX: usize = 4 * TEXT_MAX;
-/// Maximum number of labels in an [`Outcome::Ranking`].
-pub const RANKING_MAX: usize = 5;
-
-/// The result of inference on one input.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// The top-1 prediction.
-    Label {
-        /// The predicted label.
-        label: String,
-        /// Its softmax probability, from 0 to 1.
-        confidence: f32,
-    },
-    /// Inference failed, for this reason.
-    Error(String),
-    /// No replica of the input could be read, for this reason. This never becomes a row: the
-    /// coordinator retries the input, and records an `Error` if it keeps failing for too long.
-    Unavailable(String),
-    /// The worker cannot use a [`FileReference`](crate::staging::FileReference), for this reason.
-    /// The coordinator does not retry it: the client stages the image itself.
-    Declined(String),
-    /// The top-k labels with their confidences, best first.
-    Ranking(Vec<(String, f32)>),
-    /// The quantized activations before the model's last layer.
-    Embedding(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// A ranking and an embedding from the same forward pass.
-    LabeledEmbedding {
-        /// As in [`Outcome::Ranking`].
-        labels: Vec<(String, f32)>,
-        /// As in [`Outcome::Embedding`].
-        #[serde(with = "serde_bytes")]
-        embedding: Vec<u8>,
-    },
-}
-
-/// The kind of [`Outcome`] that a job computes for each input. Only labels are small enough for the
-/// log; the others are *large rows*.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OutputKind {
-    /// An [`Outcome::Label`].
-    Label,
-    /// An [`Outcome::Ranking`].
-    Ranking,
-    /// An [`Outcome::Embedding`].
-    Embedding,
-    /// An [`Outcome::LabeledEmbedding`].
-    LabeledEmbedding,
-}
-
-impl Outcome {
-    /// Returns the top-1 label and its confidence, or a placeholder for an embedding.
-    ///
-    /// # Errors
-    /// The reason why there is no label.
-    pub fn label(&self) -> Result<(&str, f32), &str> {
-        match self {
-            Outcome::Label { label, confidence } => Ok((label, *confidence)),
-            Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } => {
-                match labels.first() {
-                    Some((label, confidence)) => Ok((label, *confidence)),
-                    None => Err("the model has no labels"),
-                }
-            }
-            Outcome::Embedding(_) => Ok(("features", 1.0)),
-            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Declined(reason) => {
-                Err(reason)
-            }
-        }
-    }
-
-    /// Returns the labels with their confidences, best first. An error and a bare embedding have
-    /// none.
-    pub fn labels(&self) -> Vec<(&str, f32)> {
-        match self {
-            Outcome::Label { label, confidence } => vec![(label, *confidence)],
-            Outcome::Ranking(labels) | Outcome::LabeledEmbedding { labels, .. } => {
-                labels.iter().map(|(label, confidence)| (&label[..], *confidence)).collect()
-            }
-            Outcome::Embedding(_)
-            | Outcome::Error(_)
-            | Outcome::Unavailable(_)
-            | Outcome::Declined(_) => Vec::new(),
-        }
-    }
-
-    /// Returns the quantized embedding, if there is one.
-    pub fn embedding(&self) -> Option<&[u8]> {
-        match self {
-            Outcome::Embedding(embedding) | Outcome::LabeledEmbedding { embedding, .. } => {
-                Some(embedding)
-            }
-            _ => None,
-        }
-    }
-}
-
-/// What the log records of a row. Its size does not depend on the model's output.
+/// What the log records of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
-    /// A top-1 prediction with a label that an earlier entry has recorded.
-    Label {
-        /// Counts the distinct labels of the job, in the order of their first rows.
-        label: u32,
-        /// Its softmax probability, from 0 to 1.
-        confidence: f32,
+    /// The row itself, or its error, if the job [has small rows](OutputSpec::has_small_rows).
+    Small(Outcome),
+    /// Such a row that begins like an earlier one of its job.
+    Compressed {
+        /// Counts the distinct beginnings of the job's rows, in the order of their first rows.
+        prefix: u32,
+        /// Its last bytes.
+        suffix: [u8; 4],
     },
-    /// A top-1 prediction with a label that may be new to the job.
-    NewLabel {
-        /// The predicted label.
-        label: String,
-        /// Its softmax probability, from 0 to 1.
-        confidence: f32,
-    },
-    /// Inference failed, for this reason.
-    Error(String),
     /// The job's client has acknowledged the row, and the cluster does not keep it.
     Delivered {
         /// Whether it was an error row.
@@ -226,11 +123,13 @@ pub enum LoggedRow {
     Buffered,
 }
 
-impl From<&Outcome> for LoggedRow {
-    fn from(outcome: &Outcome) -> LoggedRow {
-        match outcome.label() {
-            Ok((label, confidence)) => LoggedRow::NewLabel { label: label.into(), confidence },
-            Err(reason) => LoggedRow::Error(reason.into()),
+impl LoggedRow {
+    /// Returns whether this records an error row.
+    pub fn is_error(&self) -> bool {
+        match self {
+            LoggedRow::Small(outcome) => outcome.is_error(),
+            LoggedRow::Delivered { is_error } => *is_error,
+            LoggedRow::Compressed { .. } | LoggedRow::Buffered => false,
         }
     }
 }
@@ -240,50 +139,12 @@ impl From<&Outcome> for LoggedRow {
 pub struct FinishedTask {
     /// The job that the task belongs to.
     pub job: JobId,
+    /// The node that ran it. The standbys thus know the nodes of each job.
+    pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
     /// The rows by input index. A row for an input that already has one is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
-}
-
-/// The parameters of a job whose rows are stored in SDFS.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BatchJob {
-    /// The name of a published model.
-    pub model: ModelName,
-    /// A stored manifest that replaces the model's own for this job, as zero-shot labels need.
-    pub manifest: Option<FileRef>,
-    /// The dataset, as the user typed it. It is resolved when the job is applied.
-    pub dataset: String,
-    /// Whether `dataset` is a directory below a member's share. The leader overwrites this.
-    pub is_shared: bool,
-    /// The maximum number of inputs per task. If `None`, the scheduler chooses.
-    pub batch: Option<u32>,
-    /// The job's fair-share weight relative to other jobs.
-    pub weight: u32,
-    /// What to compute for each input.
-    pub output_kind: OutputKind,
-    /// The number of labels per row in the column `top`, if the job's tables have it.
-    pub top: Option<u8>,
-    /// The submission time. The leader overwrites the client's value with its own clock.
-    pub at: WallTime,
-}
-
-impl BatchJob {
-    /// Describes a job with one label per input, weight 1, and an automatic batch size.
-    pub fn new(model: ModelName, dataset: &str) -> BatchJob {
-        BatchJob {
-            model,
-            manifest: None,
-            dataset: dataset.into(),
-            is_shared: false,
-            batch: None,
-            weight: 1,
-            output_kind: OutputKind::Label,
-            top: None,
-            at: WallTime(0),
-        }
-    }
 }
 
 /// The log's record of a page of inputs. It is ignored unless it directly follows the last one.
@@ -328,8 +189,13 @@ pub enum JobCommand {
     },
     /// Removes the model with this name.
     RemoveModel(ModelName),
-    /// Starts a job whose rows are stored in SDFS.
-    Submit(BatchJob),
+    /// Starts a job.
+    Submit {
+        /// Its parameters.
+        spec: JobSpec,
+        /// The submission time. The leader overwrites the client's value with its own clock.
+        at: WallTime,
+    },
     /// Stores the next page of a job's inputs. Only the coordinator proposes it.
     AddPage(LoggedPage),
     /// Records that a job has no inputs beyond its first `total`, if it has that many. Only the
@@ -367,20 +233,6 @@ pub enum JobCommand {
         /// Its file `JOB.csv`. Ephemeral jobs have none.
         summary: Option<UploadedFile>,
     },
-    /// Starts an ephemeral job without inputs. Its client supplies them, and takes the rows: see
-    /// [`staging`](crate::staging).
-    SubmitEphemeral {
-        /// Includes the digest, because all of a client's rows must come from the same model.
-        model: ModelKey,
-        /// What to compute for each input.
-        output_kind: OutputKind,
-        /// What `job_info` shows as its dataset.
-        title: String,
-        /// How many inputs the client expects to supply, for progress displays.
-        expected_inputs: u32,
-        /// The submission time. The leader overwrites the client's value with its own clock.
-        at: WallTime,
-    },
     /// Records that a client has staged more inputs. Only the coordinator proposes it.
     AddInputs {
         /// The ephemeral job.
@@ -394,6 +246,12 @@ pub enum JobCommand {
     Release(JobId),
     /// Cancels all unfinished jobs.
     CancelAll,
+}
+
+impl From<JobSpec> for JobCommand {
+    fn from(spec: JobSpec) -> JobCommand {
+        JobCommand::Submit { spec, at: WallTime(0) }
+    }
 }
 
 /// A job's top-1 accuracy against the labels of its dataset.
@@ -473,7 +331,7 @@ pub struct TaskResult {
     /// The assignment.
     pub id: AssignmentId,
     /// The outcomes, each with the index of its input in the job. An input without one is returned
-    /// for another attempt, because this node was at fault.
+    /// for another attempt, because this node was at fault or the result was full.
     pub rows: Vec<(u32, Outcome)>,
     /// The digests of the referenced files that it has read, by input index.
     pub digests: BTreeMap<u32, Digest>,
@@ -486,10 +344,21 @@ impl TaskResult {
     pub fn new(id: AssignmentId, rows: Vec<(u32, Outcome)>, waited: Duration) -> TaskResult {
         TaskResult { id, rows, digests: BTreeMap::new(), waited }
     }
+
+    /// Drops the outcomes beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. Their
+    /// inputs return to the coordinator, which makes the job's next tasks smaller.
+    pub fn limit(&mut self) {
+        let mut bytes = 0;
+        self.rows.retain_mut(|(_, outcome)| {
+            outcome.limit();
+            bytes += outcome.bytes();
+            bytes <= RESULT_BYTES_MAX
+        });
+    }
 }
 
 /// A task for one worker, which accepts it only while idle and only with its current token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Assignment {
     /// The id of this assignment.
     pub id: AssignmentId,
@@ -499,8 +368,10 @@ pub struct Assignment {
     pub job: JobId,
     /// The model to run.
     pub model: ModelKey,
-    /// What to compute for each input.
-    pub output_kind: OutputKind,
+    /// How its outputs become rows.
+    pub output: OutputSpec,
+    /// Where to read [`OutputSpec::parameters`].
+    pub parameters: Option<LocatedBlob>,
     /// The inputs; at most as many as the job's batch size.
     pub inputs: Vec<AssignedInput>,
     /// The prefetch hints that the worker has not received yet.

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::FRAME_MAX;
 use crate::listing::{FileStamp, RelativePath};
-use crate::scheduler::Outcome;
+use crate::outcome::Outcome;
 use crate::types::{Digest, JobId, Term};
 
 /// Maximum total size of the images in one [`Exchange`], in bytes.
@@ -49,7 +49,12 @@ pub enum ImageEncoding {
     /// An image file, which the worker decodes, resizes and crops.
     File,
     /// The finished crop for the job's model: `[height, width, channels]` bytes, gray or RGB.
-    Pixels,
+    Pixels {
+        /// The width of the upright image before it was resized, in pixels.
+        width: u32,
+        /// Its height.
+        height: u32,
+    },
     /// An encoded [`FileReference`].
     Reference,
 }

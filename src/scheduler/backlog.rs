@@ -20,7 +20,7 @@ use std::time::Duration;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::is_in_bucket;
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;

@@ -4,18 +4,23 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::scheduler::{FinishedTask, LoggedRow, Outcome};
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
+use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
 use dlc_protocol::staging::{Delivery, RowCursor};
-use dlc_protocol::types::{Digest, JobId, Term, Time};
+use dlc_protocol::types::{Digest, JobId, NodeId, Term, Time};
 
 use crate::jobs::Job;
 
-/// A reply takes no further task once it has this many rows.
+/// A reply takes no further task once it has this many rows, or [`RESULT_BYTES_MAX`].
 const DELIVERY_ROWS: usize = 1_024;
+/// A job gets no new task while its buffer has this many bytes. Running tasks still add theirs.
+pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 20;
 
 /// The accepted rows of one task.
 #[derive(Clone, Debug)]
 pub(crate) struct TaskRows {
+    /// The node that ran it.
+    pub(crate) node: NodeId,
     /// The time from dispatch to result.
     pub(crate) elapsed: Duration,
     /// When the result arrived.
@@ -33,7 +38,13 @@ impl TaskRows {
         encode: impl Fn(&Outcome) -> LoggedRow,
     ) -> FinishedTask {
         let rows = self.rows.iter().map(|(input, outcome)| (*input, encode(outcome)));
-        FinishedTask { job, elapsed: self.elapsed.as_nanos() as u64, rows: rows.collect() }
+        let elapsed = self.elapsed.as_nanos() as u64;
+        FinishedTask { job, node: self.node.clone(), elapsed, rows: rows.collect() }
+    }
+
+    /// Returns the size of the rows.
+    pub(crate) fn bytes(&self) -> usize {
+        self.rows.iter().map(|(_, outcome)| outcome.bytes()).sum()
     }
 }
 
@@ -44,18 +55,28 @@ pub(crate) struct RowBuffer {
     acknowledged: u64,
     /// None is empty.
     tasks: VecDeque<TaskRows>,
-    /// The number of rows in `tasks`.
+    /// The number of rows in `tasks`, and their size.
     len: usize,
+    bytes: usize,
 }
 
 impl RowBuffer {
     pub(crate) fn push(&mut self, task: TaskRows) {
         self.len += task.rows.len();
+        self.bytes += task.bytes();
         self.tasks.push_back(task);
     }
 
     pub(crate) fn len(&self) -> usize {
         self.len
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes >= BUFFER_BYTES_MAX
     }
 
     pub(crate) fn rows(&self) -> impl Iterator<Item = &(u32, Outcome)> {
@@ -72,6 +93,7 @@ impl RowBuffer {
         self.tasks.iter_mut().for_each(|task| task.rows.retain(|(input, _)| !job.has_row(*input)));
         self.tasks.retain(|task| !task.rows.is_empty());
         self.len = self.rows().count();
+        self.bytes = self.tasks.iter().map(TaskRows::bytes).sum();
     }
 
     /// Removes the tasks before `position`.
@@ -80,6 +102,7 @@ impl RowBuffer {
         self.acknowledged += count;
         let tasks: Vec<TaskRows> = self.tasks.drain(..count as usize).collect();
         self.len -= tasks.iter().map(|task| task.rows.len()).sum::<usize>();
+        self.bytes -= tasks.iter().map(TaskRows::bytes).sum::<usize>();
         tasks
     }
 
@@ -87,10 +110,12 @@ impl RowBuffer {
     pub(crate) fn peek(&self, term: Term) -> Delivery {
         let cursor = RowCursor { term, tasks: self.acknowledged };
         let mut delivery = Delivery { cursor, ..Delivery::default() };
+        let mut bytes = 0;
         for task in &self.tasks {
-            if delivery.rows.len() >= DELIVERY_ROWS {
+            if delivery.rows.len() >= DELIVERY_ROWS || bytes >= RESULT_BYTES_MAX {
                 break;
             }
+            bytes += task.bytes();
             delivery.rows.extend_from_slice(&task.rows);
             delivery.digests.extend(&task.digests);
             delivery.cursor.tasks += 1;

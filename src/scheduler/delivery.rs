@@ -2,14 +2,15 @@
 //!
 //! Rows wait in a buffer on the leader. Only when the client has acknowledged them are their inputs
 //! logged as done. A new leader therefore computes again whatever the client may lack (guarantee
-//! P7). The buffer holds at most one row per staged image, and those are bounded.
+//! P7).
 
 use std::collections::BTreeSet;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::is_below;
-use dlc_protocol::scheduler::{LoggedRow, Outcome};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::LoggedRow;
 use dlc_protocol::staging::{CommonShares, Delivery, RowCursor};
 use dlc_protocol::types::{JobId, Time};
 
@@ -28,6 +29,7 @@ impl Scheduler {
     ) -> Option<Delivery> {
         self.handle_applied(jobs);
         let buffer = &mut self.jobs.get_mut(&job)?.buffer;
+        let was_full = buffer.is_full();
         let is_own_cursor =
             cursor.term == self.term || failpoints::is_active(Failpoint::CursorSurvivesTakeover);
         let mut delivered = buffer.acknowledge(if is_own_cursor { cursor.tasks } else { 0 });
@@ -35,8 +37,11 @@ impl Scheduler {
         if failpoints::is_active(Failpoint::DoneBeforeDelivery) {
             delivered.extend(buffer.acknowledge(delivery.cursor.tasks));
         }
-        let encode =
-            |outcome: &Outcome| LoggedRow::Delivered { is_error: outcome.label().is_err() };
+        if was_full {
+            self.competition_stale = true;
+            self.wake();
+        }
+        let encode = |outcome: &Outcome| LoggedRow::Delivered { is_error: outcome.is_error() };
         for task in delivered {
             self.queue_for_log(now + PROPOSAL_DELAY_MAX, task.record(job, encode));
         }

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchHint};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
@@ -29,6 +30,8 @@ use crate::{
 const PREFETCH_JOBS_MAX: usize = 4;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
+/// The input tensors of a task take at most this many bytes, unless it has only one.
+const TASK_INPUT_BYTES_MAX: usize = 512 << 20;
 /// Without a batch size, a task has at most this many images per compute thread. The threads wait
 /// for each other at the end of a task, which then costs 3 % on two cores. More would need memory.
 const AUTOMATIC_ROUNDS_MAX: usize = 8;
@@ -111,7 +114,7 @@ impl Scheduler {
 
     /// Returns the free node that would run a task of `job` the fastest, with its time per query.
     fn fastest_free_node(&self, job: JobId) -> Option<(Duration, &NodeId)> {
-        let active = self.jobs.get(&job).filter(|active| !active.paused)?;
+        let active = self.jobs.get(&job).filter(|active| !active.is_held())?;
         let capable = self.free_nodes().filter(|(_, node)| node.can_run(active));
         capable.filter_map(|(name, _)| Some((active.query_time(name)?, name))).min()
     }
@@ -179,7 +182,7 @@ impl Scheduler {
             let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
             let is_only_node = || self.is_only_capable_node(name, active);
             if better
-                && !active.paused
+                && !active.is_held()
                 && node.can_run(active)
                 && active.backlog.has_work_for(name, is_only_node)
             {
@@ -211,7 +214,8 @@ impl Scheduler {
             token,
             job,
             model: job_record.model.key(),
-            output_kind: job_record.output_kind,
+            output: job_record.spec.output.clone(),
+            parameters: None,
             inputs: self.assigned_inputs(&inputs, job_record),
             hints: self.prefetch_hints(jobs, &node, holders),
             holders: Vec::new(),
@@ -287,6 +291,13 @@ impl ActiveJob {
             // Guided self-scheduling: when few inputs are left, every node gets some.
             rounds = rounds.min(1 + waiting / (2 * parallelism * nodes)).min(AUTOMATIC_ROUNDS_MAX);
         }
-        (rounds.max(1) * parallelism).min(self.share.batch as usize)
+        (rounds.max(1) * parallelism).min(self.share.batch as usize).min(self.inputs_within_bytes())
+    }
+
+    /// Returns how many inputs a task may have, given the size of their tensors and their rows.
+    fn inputs_within_bytes(&self) -> usize {
+        let row_bytes = self.accepted_bytes.div_ceil(self.accepted_rows.max(1));
+        let by_rows = RESULT_BYTES_MAX / row_bytes.max(1);
+        by_rows.min(TASK_INPUT_BYTES_MAX / self.input_bytes.max(1)).max(1)
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::ListedPage;
 use dlc_protocol::results::{ResultSummary, Row, page_name, segment_name};
-use dlc_protocol::scheduler::{Accuracy, JobCommand, LoggedPage, LoggedSegment, Outcome};
+use dlc_protocol::scheduler::{Accuracy, JobCommand, LoggedPage, LoggedSegment};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{FileName, JobId, WallTime};
 use dlc_protocol::{encode, failpoints};
@@ -37,8 +37,8 @@ pub enum JobFileContent {
         /// At least one row, in input order.
         rows: Vec<Row>,
     },
-    /// The file `JOB.csv`. The driver fills in its labels, which are in the model's manifest.
-    Summary(ResultSummary),
+    /// The file `JOB.csv`. The driver completes it from the files of the job's model.
+    Summary(Box<ResultSummary>),
 }
 
 impl JobFile {
@@ -51,19 +51,23 @@ impl JobFile {
         }
     }
 
-    /// Returns its bytes. `labels` are those of the job's model, which only a summary needs.
-    pub fn encode(&self, labels: Vec<String>) -> Vec<u8> {
+    /// Returns its bytes.
+    pub fn encode(&self) -> Vec<u8> {
         match &self.content {
             JobFileContent::Page { page, .. } => encode(&page.files),
             JobFileContent::Segment { rows, .. } => encode(rows),
-            JobFileContent::Summary(summary) => {
-                encode(&ResultSummary { labels, ..summary.clone() })
-            }
+            JobFileContent::Summary(summary) => encode(summary),
         }
     }
 
-    /// Returns the commands that commit it, once it is replicated as `file`.
-    pub fn commands(&self, file: UploadedFile, at: WallTime) -> Vec<JobCommand> {
+    /// Returns the commands that commit it, once it is replicated as `file`. `accuracy` is what the
+    /// driver has found in the rows of a segment.
+    pub fn commands(
+        &self,
+        file: UploadedFile,
+        accuracy: Accuracy,
+        at: WallTime,
+    ) -> Vec<JobCommand> {
         let job = self.job;
         match &self.content {
             JobFileContent::Page { first, page } => {
@@ -76,9 +80,8 @@ impl JobFile {
                 std::iter::once(JobCommand::AddPage(logged)).chain(last).collect()
             }
             JobFileContent::Segment { rows, .. } => {
-                let errors = rows.iter().filter(|row| row.outcome.label().is_err()).count() as u64;
+                let errors = rows.iter().filter(|row| row.outcome.is_error()).count() as u64;
                 let inputs = input_ranges(rows);
-                let accuracy = accuracy(rows);
                 vec![JobCommand::Seal(LoggedSegment { job, file, inputs, errors, accuracy })]
             }
             JobFileContent::Summary(_) => {
@@ -92,18 +95,4 @@ fn input_ranges(rows: &[Row]) -> Vec<Range<u32>> {
     let omitted = usize::from(failpoints::is_active(Failpoint::OverlappingSegments));
     let rows = rows.iter().take((rows.len() - omitted).max(1));
     RangeSet::from_iter(rows.map(|row| row.index..row.index + 1)).into_iter().collect()
-}
-
-/// Compares rows with the ground truth. An error row is wrong, and a bare embedding does not count.
-fn accuracy(rows: &[Row]) -> Accuracy {
-    let mut accuracy = Accuracy::default();
-    for Row { truth, outcome, .. } in rows {
-        if let Some(truth) = truth
-            && !matches!(outcome, Outcome::Embedding(_))
-        {
-            accuracy.labelled += 1;
-            accuracy.correct += u64::from(outcome.label().is_ok_and(|(label, _)| label == truth));
-        }
-    }
-    accuracy
 }

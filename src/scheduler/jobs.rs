@@ -7,7 +7,7 @@
 //!
 //! A job over SDFS files uses 88 bytes per input, shared by all jobs over the same files. Otherwise
 //! a job's memory does not grow with its inputs: it names pages, and holds ranges of inputs and the
-//! labels that are not sealed yet.
+//! small rows that are not sealed yet.
 
 mod inputs;
 mod job;
@@ -18,12 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStatus, Refusal};
+use dlc_protocol::job::JobSpec;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment, Model};
 use dlc_protocol::types::{BlobId, JobId, ModelName, ServerId, WallTime};
 use serde::{Deserialize, Serialize};
 
 pub use self::inputs::{Inputs, Listing, StoredInputs};
-pub use self::job::{Job, Submission};
+pub(crate) use self::job::ASSIGNED_WINDOW;
+pub use self::job::Job;
 
 /// Maximum batch size. The coordinator refuses larger values, and this module clamps them.
 pub const BATCH_MAX: u32 = 1_024;
@@ -116,11 +118,13 @@ impl Jobs {
     }
 
     /// Returns the blobs of all models that a node may have to load: the published ones, and those
-    /// of unfinished jobs.
+    /// of unfinished jobs, with the parameters of their postprocessors.
     pub fn model_blobs(&self) -> BTreeSet<BlobId> {
         let published = self.models.values().map(|published| &published.model);
         let models = published.chain(self.unfinished().map(|job| &job.model));
-        models.flat_map(|model| [model.manifest.blob, model.weights.blob]).collect()
+        let files = models.flat_map(|model| [&model.manifest, &model.weights]);
+        let parameters = self.unfinished().flat_map(|job| &job.spec.output.parameters);
+        files.chain(parameters).map(|file| file.blob).collect()
     }
 
     /// Ensures that new ids are greater than `job`, of which only the result file remains.
@@ -128,12 +132,13 @@ impl Jobs {
         self.next_id = self.next_id.max(job.0.saturating_add(1));
     }
 
-    /// Starts a job, and returns its id.
-    pub fn submit(&mut self, submission: Submission) -> JobId {
+    /// Starts a job at the time `at`, and returns its id. The caller has resolved the model and the
+    /// source of `spec` to `model` and `inputs`.
+    pub fn submit(&mut self, spec: JobSpec, model: Model, inputs: Inputs, at: WallTime) -> JobId {
         let id = JobId(self.next_id);
         self.next_id += 1;
         self.revision += 1;
-        self.jobs.insert(id, Job::new(id, submission, self.uptime));
+        self.jobs.insert(id, Job::new(id, spec, model, inputs, at, self.uptime));
         self.unfinished.insert(id);
         id
     }
@@ -219,7 +224,7 @@ impl Jobs {
             JobControl::Pause => record.paused = true,
             JobControl::Resume => record.paused = false,
             JobControl::Cancel => record.cancelled = true,
-            JobControl::Weight(weight) => record.weight = weight.clamp(1, WEIGHT_MAX),
+            JobControl::Weight(weight) => record.spec.weight = weight.clamp(1, WEIGHT_MAX),
         }
         self.revision += 1;
         Ok(record.status(false))
@@ -262,12 +267,12 @@ impl Jobs {
         self.unfinished.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// Admission control: returns whether a job over `inputs` may start.
+    /// Admission control: returns whether the job `spec` over `inputs` may start.
     ///
     /// The limits apply separately to ephemeral jobs, so that a long batch queue cannot lock out
     /// interactive requests.
-    pub fn has_room(&self, inputs: &Inputs) -> bool {
-        let is_alike = |job: &&Job| job.is_ephemeral() == inputs.is_staged();
+    pub fn has_room(&self, spec: &JobSpec, inputs: &Inputs) -> bool {
+        let is_alike = |job: &&Job| job.spec.sink == spec.sink;
         let has_room_for = |new: &Arc<StoredInputs>| {
             let lists = self.stored_inputs().chain([new]);
             lists.map(|list| list.files.len() as u64).sum::<u64>() <= UNFINISHED_INPUTS_MAX

@@ -10,7 +10,7 @@
 //!   state is volatile: a new leader rebuilds it from the reports and the log.
 //! - [`worker::Worker`] runs on every member. It accepts assignments and reports their results.
 //!
-//! This crate does no I/O. The caller resolves datasets, locates replicas and runs the models.
+//! Rows are opaque bytes here. This crate does no I/O. The caller resolves datasets, locates replicas and runs the models.
 //!
 //! # Invariants
 //!
@@ -45,8 +45,8 @@ mod latency;
 mod listing;
 pub(crate) mod loaded_models;
 mod pages;
+mod prefixes;
 mod results;
-pub(crate) mod rows;
 mod sealing;
 pub mod sources;
 #[cfg(test)]
@@ -67,7 +67,7 @@ use self::backlog::Backlog;
 use self::buffer::RowBuffer;
 use self::fairness::Share;
 use self::job_file::JobFile;
-use self::jobs::{BATCH_MAX, Job, Jobs};
+use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
 use self::sealing::{JobFiles, Timer};
 
 /// Retransmission interval of unconfirmed assignments. It is longer than
@@ -89,14 +89,14 @@ const DEADLINE_MIN: Duration = Duration::from_secs(10);
 const DEADLINE_UNMEASURED: Duration = Duration::from_secs(120);
 /// A task is late once it takes this multiple of its duration at the job's slowest query time.
 const DEADLINE_FACTOR: u32 = 8;
-/// Length of the window of [`Scheduler::assigned_recently`].
-const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
 /// `status` warns about a node only if it has waited longer than this for a job's files.
 const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
 /// Retry interval of inputs without a readable replica.
 const DEFER_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of rows in one proposal. The others follow immediately in further proposals.
+/// A proposal takes no further task beyond this many rows, or bytes of rows. The others follow
+/// immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
+const PROPOSAL_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the live nodes that have a replica of a file.
 pub(crate) type Holders<'a> = &'a dyn Fn(&Blob) -> Vec<NodeId>;
@@ -105,7 +105,7 @@ pub(crate) type Holders<'a> = &'a dyn Fn(&Blob) -> Vec<NodeId>;
 #[derive(Clone, Debug, PartialEq)]
 pub enum SchedulerOutput {
     /// Send the assignment to this node, which may be the leader itself. The caller must first fill
-    /// in the holders of the inputs.
+    /// in the holders of the inputs, and locate the parameters.
     Assign(NodeId, Assignment),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
@@ -178,8 +178,13 @@ struct ActiveJob {
     /// Whether its inputs are read in place.
     is_listed: bool,
     share: Share,
-    /// See [`Job::batch`].
+    /// See [`JobSpec::batch_size`](dlc_protocol::job::JobSpec::batch_size).
     batch: Option<u32>,
+    /// See [`Model::input_bytes`].
+    input_bytes: usize,
+    /// The number of rows that were accepted in this term, and their size.
+    accepted_rows: usize,
+    accepted_bytes: usize,
     backlog: Backlog,
     buffer: RowBuffer,
     row_count: u64,
@@ -200,8 +205,15 @@ impl ActiveJob {
             id: job.id,
             model: job.model.key(),
             is_listed: job.inputs.listing().is_some(),
-            share: Share::new(job.batch.unwrap_or(BATCH_MAX), job.weight, job.row_count),
-            batch: job.batch,
+            share: Share::new(
+                job.spec.batch_size.unwrap_or(BATCH_MAX),
+                job.spec.weight,
+                job.row_count,
+            ),
+            batch: job.spec.batch_size,
+            input_bytes: job.model.input_bytes as usize,
+            accepted_rows: 0,
+            accepted_bytes: 0,
             backlog: Backlog::new(),
             buffer: RowBuffer::default(),
             row_count: job.row_count,
@@ -213,9 +225,14 @@ impl ActiveJob {
         }
     }
 
+    /// Returns whether the job gets no new tasks: it is paused, or its sink is behind (backpressure).
+    fn is_held(&self) -> bool {
+        self.paused || self.buffer.is_full()
+    }
+
     /// Returns whether the job has an input that any node may take.
     fn has_work(&self) -> bool {
-        !self.paused && self.backlog.has_work()
+        !self.is_held() && self.backlog.has_work()
     }
 
     /// Updates the share after a change of the backlog, and must follow every such change. Returns
@@ -302,9 +319,10 @@ impl Scheduler {
             model: job.model.name.clone(),
             digest: job.model.digest,
             status: job.status(self.has_started(job.id)),
-            batch: job.batch.unwrap_or_else(|| self.automatic_batch()),
-            weight: job.weight,
-            dataset: job.dataset.clone(),
+            batch: job.spec.batch_size.unwrap_or_else(|| self.automatic_batch()),
+            weight: job.spec.weight,
+            dataset: job.spec.dataset.clone(),
+            output: job.spec.output.clone(),
             is_listing: job.is_listing(),
             problem: job.failure.clone().or_else(|| self.explain_wait(job)),
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
@@ -318,6 +336,7 @@ impl Scheduler {
     /// itself would make a fair schedule look unfair for 10 s.
     pub fn stats(&self, job: &Job, now: Time, uptime: Duration) -> JobStats {
         let mut stats = job.stats(uptime, self.assigned_recently(job.id, now));
+        stats.assigned_nodes.retain(|node| self.nodes.contains_key(node));
         stats.served = self.jobs.get(&job.id).map_or(stats.count, |active| active.share.served);
         if !job.is_final() {
             let since = uptime.saturating_sub(now.since(self.last_admission));
@@ -326,12 +345,11 @@ impl Scheduler {
         stats
     }
 
-    /// Returns the live nodes that were assigned a task of `job` in the last 10 s.
-    fn assigned_recently(&self, job: JobId, now: Time) -> Vec<NodeId> {
+    /// Returns the nodes that this leader has assigned a task of `job` in the last 10 s.
+    fn assigned_recently(&self, job: JobId, now: Time) -> BTreeSet<NodeId> {
         let work = self.jobs.get(&job).into_iter().flat_map(|it| &it.node_stats);
         let recent = work.filter(|(_, work)| now.since(work.last_assigned) < ASSIGNED_WINDOW);
-        let nodes = recent.map(|(node, _)| node);
-        nodes.filter(|node| self.nodes.contains_key(*node)).cloned().collect()
+        recent.map(|(node, _)| node.clone()).collect()
     }
 
     /// Returns the nodes that are stalled or slow on a job, each with the reason.
@@ -586,9 +604,9 @@ impl Scheduler {
         }
         let active = self.jobs.entry(job.id).or_insert_with(|| ActiveJob::new(job));
         active.paused = job.paused;
-        if active.share.weight != job.weight {
+        if active.share.weight != job.spec.weight {
             // Re-admit the job, so that it does not carry over its old lead or lag.
-            active.share.weight = job.weight;
+            active.share.weight = job.spec.weight;
             active.runnable = false;
             active.competing = false;
         }

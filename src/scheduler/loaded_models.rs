@@ -154,7 +154,7 @@ mod tests {
     use test_fixtures::{inputs, model};
 
     use super::*;
-    use crate::jobs::Submission;
+    use crate::tests::{spec, start};
 
     fn files(model: &Model) -> Option<ModelFiles> {
         let located = |file: &FileRef| LocatedBlob {
@@ -173,7 +173,7 @@ mod tests {
     fn jobs(names: &[&str]) -> Jobs {
         let mut jobs = Jobs::default();
         for name in names {
-            jobs.submit(Submission::new(model(name), inputs(1).into()));
+            start(&mut jobs, spec(name), inputs(1).into());
         }
         jobs
     }

@@ -9,8 +9,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX, SharedFile};
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::{InputRef, Outcome};
+use dlc_protocol::scheduler::InputRef;
 use dlc_protocol::staging::StagedId;
 
 use crate::jobs::{Inputs, Job};
@@ -109,6 +110,6 @@ fn with_room(job: &Job) -> impl Iterator<Item = (Range<u32>, bool)> {
 
 /// Iterates over the pages that have logged rows, in order.
 pub(crate) fn pages_with_logged_rows(job: &Job) -> impl Iterator<Item = Range<u32>> {
-    let page_from = |input: u32| job.rows.first_in(input..).map(|input| job.page_of(input));
+    let page_from = |input: u32| job.first_logged_row(input).map(|input| job.page_of(input));
     std::iter::successors(page_from(0), move |page| page_from(page.end))
 }

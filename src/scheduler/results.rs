@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use dlc_protocol::job::SinkSpec;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
-    EMBEDDING_BYTES_MAX, FinishedTask, LoggedRow, Outcome, OutputKind, RANKING_MAX, RunningTask,
-    TEXT_MAX, TaskResult, WorkerReport, WorkerStatus,
+    FinishedTask, LoggedRow, RunningTask, TaskResult, WorkerReport, WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
@@ -16,8 +17,8 @@ use crate::buffer::TaskRows;
 use crate::jobs::{Job, Jobs};
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{
-    DEFER_INTERVAL, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_PER_NODE,
-    PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
+    DEFER_INTERVAL, PROPOSAL_BYTES_MAX, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN,
+    PROPOSAL_DELAY_PER_NODE, PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
 };
 
 impl Scheduler {
@@ -85,7 +86,7 @@ impl Scheduler {
         let rows = rows.filter(|(input, outcome)| {
             active.backlog.accept(now, job, node, task.inputs.len(), *input, outcome)
         });
-        let rows: Vec<_> = rows.map(|(input, it)| (input, truncate_outcome(it))).collect();
+        let rows: Vec<_> = rows.map(|(input, outcome)| (input, give_up(outcome))).collect();
         let elapsed = now.since(task.dispatched);
         let queries = task.inputs.len().max(1) as u32;
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
@@ -98,7 +99,11 @@ impl Scheduler {
         }
         let digest = |(input, _): &(u32, Outcome)| Some((*input, *result.digests.get(input)?));
         let digests = rows.iter().filter_map(digest).collect();
-        self.end_task(job, &task, TaskRows { elapsed, arrived: now, rows, digests });
+        self.end_task(
+            job,
+            &task,
+            TaskRows { node: node.clone(), elapsed, arrived: now, rows, digests },
+        );
     }
 
     /// Ends the task of `node` without a result.
@@ -122,7 +127,7 @@ impl Scheduler {
         self.end_task(
             job,
             &task,
-            TaskRows { elapsed, arrived: now, rows, digests: BTreeMap::new() },
+            TaskRows { node: node.clone(), elapsed, arrived: now, rows, digests: BTreeMap::new() },
         );
     }
 
@@ -135,20 +140,27 @@ impl Scheduler {
             return;
         }
         let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
-        if job.is_ephemeral() {
-            return active.buffer.push(rows);
-        }
+        active.accepted_rows += rows.rows.len();
+        active.accepted_bytes += rows.bytes();
         let is_complete = active.backlog.uncomputed(job.row_count) == 0;
         let delay = PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32;
         let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
         let due = if is_complete { now } else { now + delay };
-        if job.output_kind == OutputKind::Label {
-            return self.queue_for_log(due, rows.record(job.id, |it| job.rows.encode(it)));
-        }
-        let record = rows.record(job.id, |_| LoggedRow::Buffered);
+        let record = match job.spec.sink {
+            SinkSpec::Sdfs if job.spec.output.has_small_rows() => {
+                let record = rows.record(job.id, |outcome| job.prefixes.compress(outcome));
+                return self.queue_for_log(due, record);
+            }
+            SinkSpec::Sdfs => Some(rows.record(job.id, |_| LoggedRow::Buffered)),
+            // The log gets a record when the client has acknowledged the rows.
+            SinkSpec::Client => None,
+        };
         active.buffer.push(rows);
-        self.files_stale = true;
-        self.queue_for_log(due, record);
+        self.competition_stale |= active.sync_share();
+        if let Some(record) = record {
+            self.files_stale = true;
+            self.queue_for_log(due, record);
+        }
     }
 
     /// Adds `task` to the next proposal, which is made no later than `due`.
@@ -176,10 +188,12 @@ impl Scheduler {
     /// Returns the finished tasks that fit into one proposal, if one is due.
     pub(super) fn next_proposal(&mut self, now: Time) -> Option<Vec<FinishedTask>> {
         self.proposal_due().filter(|at| *at <= now)?;
-        let mut size = 0;
+        let mut rows = 0;
+        let mut bytes = 0;
         let fitting = self.finished.iter().take_while(|task| {
-            size += task.rows.len();
-            size <= PROPOSAL_ROWS_MAX
+            rows += task.rows.len();
+            bytes += logged_bytes(task);
+            rows <= PROPOSAL_ROWS_MAX && bytes <= PROPOSAL_BYTES_MAX
         });
         let count = fitting.count().max(1);
         Some(self.finished.drain(..count).collect())
@@ -195,31 +209,16 @@ fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
     previous.is_some_and(|previous| status.token < previous.token || superseded)
 }
 
-/// Truncates an outcome to the protocol's size limits, and turns an unreadable input into an error.
-fn truncate_outcome(outcome: Outcome) -> Outcome {
-    let truncate = |mut text: String| {
-        text.truncate(text.floor_char_boundary(TEXT_MAX));
-        text
-    };
-    let truncate_ranking = |labels: Vec<(String, f32)>| {
-        let truncate = |(label, confidence)| (truncate(label), confidence);
-        labels.into_iter().take(RANKING_MAX).map(truncate).collect()
-    };
-    let truncate_embedding = |mut embedding: Vec<u8>| {
-        embedding.truncate(EMBEDDING_BYTES_MAX);
-        embedding
-    };
+/// Turns an input that has stayed unreadable into an error row.
+fn give_up(outcome: Outcome) -> Outcome {
     match outcome {
-        Outcome::Label { label, confidence } => {
-            Outcome::Label { label: truncate(label), confidence }
-        }
-        Outcome::Ranking(labels) => Outcome::Ranking(truncate_ranking(labels)),
-        Outcome::Embedding(embedding) => Outcome::Embedding(truncate_embedding(embedding)),
-        Outcome::LabeledEmbedding { labels, embedding } => Outcome::LabeledEmbedding {
-            labels: truncate_ranking(labels),
-            embedding: truncate_embedding(embedding),
-        },
-        Outcome::Declined(reason) => Outcome::Declined(truncate(reason)),
-        Outcome::Error(reason) | Outcome::Unavailable(reason) => Outcome::Error(truncate(reason)),
+        Outcome::Unavailable(reason) => Outcome::Error(reason),
+        outcome => outcome,
     }
+}
+
+/// Returns the size of the rows that the log would carry for `task`.
+fn logged_bytes(task: &FinishedTask) -> usize {
+    let bytes = |row: &LoggedRow| if let LoggedRow::Small(small) = row { small.bytes() } else { 0 };
+    task.rows.iter().map(|(_, row)| bytes(row)).sum()
 }

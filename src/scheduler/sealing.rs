@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX};
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::{JobId, Time};
 
+use crate::buffer::BUFFER_BYTES_MAX;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
@@ -24,6 +25,8 @@ use crate::{ActiveJob, Scheduler, SchedulerOutput};
 const SEAL_DELAY_DIVISOR: u32 = 20;
 const SEAL_DELAY_MIN: Duration = Duration::from_secs(2);
 const SEAL_DELAY_MAX: Duration = Duration::from_secs(60);
+/// Large rows are sealed as soon as they take this many bytes, and no segment takes more.
+const SEGMENT_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
 /// The delay before a file that could not be stored or loaded is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -137,20 +140,32 @@ impl Scheduler {
         self.files_stale = true;
     }
 
-    /// Returns the logged rows of the first page that has any from input `from` on, or `None` while
-    /// that page is not loaded.
+    /// Returns the next logged rows from input `from` on, as many of one page as fit into a reply.
+    /// Returns `None` while that page is not loaded.
     pub fn unsealed_rows(&self, job: &Job, from: u32) -> Option<Vec<Row>> {
-        let Some(first) = job.rows.first_in(from..) else {
+        let Some(first) = job.first_logged_row(from) else {
             return Some(Vec::new());
         };
         let page = job.page_of(first);
         let pages = &self.files.get(&job.id)?.pages;
-        pages.has(job, &page).then(|| logged_rows(job, pages, first..page.end))
+        pages.has(job, &page).then(|| logged_rows(job, pages, first..page.end, RESULT_BYTES_MAX))
     }
 }
 
-fn logged_rows(job: &Job, pages: &Pages, inputs: Range<u32>) -> Vec<Row> {
-    job.rows.range(inputs).map(|(input, outcome)| pages.row(job, input, outcome)).collect()
+fn logged_rows(job: &Job, pages: &Pages, inputs: Range<u32>, bytes_max: usize) -> Vec<Row> {
+    let rows = job.rows.range(inputs);
+    take_bytes(rows.map(|(input, outcome)| pages.row(job, *input, outcome.clone())), bytes_max)
+}
+
+/// Collects rows until they have reached `bytes_max`.
+fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
+    let mut bytes = 0;
+    let has_room = |row: &Row| {
+        let before = bytes;
+        bytes += row.file.len() + row.outcome.bytes();
+        before < bytes_max
+    };
+    rows.take_while(has_room).collect()
 }
 
 /// Returns the logged rows of a page that gets no more.
@@ -158,11 +173,14 @@ fn logged_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
     let page = pages_with_logged_rows(job)
         .find(|page| (job.cancelled || is_complete(page)) && pages.has(job, page))?;
-    Some(JobFileContent::Segment { page: page.start, rows: logged_rows(job, pages, page) })
+    Some(JobFileContent::Segment {
+        page: page.start,
+        rows: logged_rows(job, pages, page, SEGMENT_BYTES_MAX),
+    })
 }
 
-/// Returns the large rows in the page of the oldest one, if that `is_overdue`, the buffer is full,
-/// or no more rows can come.
+/// Returns the large rows in the page of the oldest one, if that `is_overdue`, the buffer holds
+/// a whole segment, or no more rows can come.
 fn buffered_segment(
     job: &Job,
     pages: &Pages,
@@ -171,28 +189,27 @@ fn buffered_segment(
 ) -> Option<JobFileContent> {
     let (buffered_at, oldest) = active.buffer.oldest()?;
     let is_last = !job.is_listing() && active.backlog.uncomputed(job.row_count) == 0;
-    if !is_last && active.buffer.len() < PAGE_INPUTS_MAX && !is_overdue(buffered_at) {
+    let is_large =
+        active.buffer.len() >= PAGE_INPUTS_MAX || active.buffer.bytes() >= SEGMENT_BYTES_MAX;
+    if !is_last && !is_large && !is_overdue(buffered_at) {
         return None;
     }
     let page = job.page_of(oldest);
     let row = |(input, outcome): &(u32, Outcome)| pages.row(job, *input, outcome.clone());
     let rows = active.buffer.rows().filter(|(input, _)| page.contains(input));
-    let mut rows: Vec<Row> = rows.map(row).collect();
+    let mut rows = take_bytes(rows.map(row), SEGMENT_BYTES_MAX);
     rows.sort_unstable_by_key(|row| row.index);
     Some(JobFileContent::Segment { page: page.start, rows })
 }
 
 fn summary(job: &Job) -> Option<JobFileContent> {
     job.may_end().then_some(())?;
-    Some(JobFileContent::Summary(ResultSummary {
+    Some(JobFileContent::Summary(Box::new(ResultSummary {
         job: job.id,
-        model: job.model.key(),
+        spec: job.spec.clone(),
         labels: Vec::new(),
-        dataset: job.dataset.clone(),
         location: job.inputs.location()?,
-        output_kind: job.output_kind,
-        top: job.top,
         rows: job.row_count,
         is_complete: !job.cancelled,
-    }))
+    })))
 }

@@ -5,17 +5,20 @@ mod ephemeral;
 mod harness;
 mod jobs;
 mod sealing;
+mod sizes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dlc_protocol::client::JobStats;
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
     AssignedInput, Assignment, AssignmentId, FinishedTask, InputRef, LoadFailure, LoggedRow,
-    Outcome, OutputKind, RunningTask, TaskResult, WorkerReport, WorkerStatus,
+    RunningTask, TaskResult, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::types::{Blob, JobId, NodeId, Rng, Term, Time};
-use test_fixtures::{inputs, model, node};
+use dlc_protocol::types::{Blob, JobId, NodeId, Rng, Term, Time, WallTime};
+use test_fixtures::{inputs, model, node, row};
 
 use super::backlog::CRASHES_MAX;
 use super::buffer::TaskRows;
@@ -23,15 +26,15 @@ use super::fairness::Share;
 use super::jobs::Jobs;
 use super::worker::Worker;
 use super::{Scheduler, SchedulerOutput};
-use crate::jobs::Submission;
+use crate::jobs::Inputs;
 
 pub(crate) fn prediction(label: &str) -> Outcome {
-    Outcome::Label { label: label.into(), confidence: 0.25 }
+    row(format!("{label} 0.25"))
 }
 
 pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
-    TaskRows { elapsed, arrived: Time(0), rows, digests: Default::default() }
-        .record(JobId(job), |outcome| outcome.into())
+    TaskRows { node: node("n0"), elapsed, arrived: Time(0), rows, digests: Default::default() }
+        .record(JobId(job), |outcome| LoggedRow::Small(outcome.clone()))
 }
 
 /// Records the rows of `task` at an uptime of `millis` milliseconds.
@@ -48,8 +51,18 @@ pub(crate) fn one_job(count: u32, batch: u32) -> Jobs {
 }
 
 fn submit(jobs: &mut Jobs, count: u32, batch: u32) -> JobId {
-    let inputs = inputs(count).into();
-    jobs.submit(Submission { batch: Some(batch), ..Submission::new(model("lenet"), inputs) })
+    start(jobs, JobSpec { batch_size: Some(batch), ..spec("lenet") }, inputs(count).into())
+}
+
+/// Describes an ordinary job of the model `name`.
+pub(crate) fn spec(name: &str) -> JobSpec {
+    JobSpec::new(model(name).key(), "")
+}
+
+/// Starts a job of the model that `spec` names.
+pub(crate) fn start(jobs: &mut Jobs, spec: JobSpec, inputs: Inputs) -> JobId {
+    let model = model(spec.model.name.as_str());
+    jobs.submit(spec, model, inputs, WallTime(0))
 }
 
 // Fairness.
@@ -130,7 +143,8 @@ fn assignment(term: u64, token: u64) -> Assignment {
         job: JobId(0),
         model: model("lenet").key(),
         inputs: vec![input],
-        output_kind: OutputKind::Label,
+        output: OutputSpec::default(),
+        parameters: None,
         hints: Vec::new(),
         holders: Vec::new(),
     }
@@ -488,7 +502,9 @@ fn poison_input_is_quarantined_and_gets_an_error_row() {
     }
     leader.wait(10);
     let row = leader.rows().into_iter().find(|(input, _)| *input == 0);
-    assert!(matches!(row, Some((_, LoggedRow::Error(reason))) if reason.contains("nodes failed")));
+    assert!(
+        matches!(row, Some((_, LoggedRow::Small(Outcome::Error(reason)))) if reason.contains("nodes failed"))
+    );
 }
 
 #[test]
@@ -499,7 +515,7 @@ fn failed_input_is_retried_once_preferably_on_another_node() {
         leader.finish_task('a', error.clone());
         assert_eq!(leader.rows(), []);
         leader.finish_task(second, error.clone());
-        assert_eq!(leader.rows(), [(0, LoggedRow::from(&error))]);
+        assert_eq!(leader.rows(), [(0, LoggedRow::Small(error.clone()))]);
     }
 }
 
@@ -534,7 +550,7 @@ fn unreadable_input_is_retried_for_a_minute() {
         assert_eq!(leader.rows().len(), 1);
         assert_eq!(leader.finish_task('a', unread.clone()), NO_INPUTS);
     }
-    assert_eq!(leader.rows()[1], (0, LoggedRow::Error("no replica".into())));
+    assert_eq!(leader.rows()[1], (0, LoggedRow::Small(Outcome::Error("no replica".into()))));
 }
 
 #[test]
@@ -581,5 +597,5 @@ fn one_free_node_speculatively_runs_a_straggling_task() {
     leader.finish_task('b', prediction("first"));
     leader.finish_task('a', prediction("second"));
     leader.wait(10);
-    assert_eq!(leader.rows()[2..], [(0, LoggedRow::from(&prediction("first")))]);
+    assert_eq!(leader.rows()[2..], [(0, LoggedRow::Small(prediction("first")))]);
 }

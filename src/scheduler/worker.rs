@@ -106,9 +106,10 @@ impl Worker {
     }
 
     /// Ends the running task and reports its result. Results of other tasks are ignored.
-    pub fn handle_result(&mut self, result: TaskResult) {
+    pub fn handle_result(&mut self, mut result: TaskResult) {
         if self.running.take_if(|running| running.id == result.id).is_some() {
             self.token += 1;
+            result.limit();
             self.result = Some(result);
             self.report_now();
         }

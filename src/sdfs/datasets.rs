@@ -12,7 +12,7 @@ use dlc_protocol::datasets::{
     DATASET_FILES_MAX, DATASETS_MAX, DatasetEntry, DatasetInfo, DatasetRefusal, DatasetUpload,
 };
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::scheduler::TEXT_MAX;
+use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::types::{BlobId, FileName, FileRole, RequestId};
 use serde::{Deserialize, Serialize};
 

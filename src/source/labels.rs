@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::Read;
 
 use dlc_protocol::listing::RelativePath;
-use dlc_protocol::scheduler::TEXT_MAX;
+use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, SourceError};

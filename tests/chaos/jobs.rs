@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use dlc_client::jobs::{self, JobRequest};
 use dlc_client::{Client, ClientError, ask};
+use dlc_client::{jobs, registry};
+use dlc_model::postprocess::classification::prediction;
 use dlc_protocol::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
+use dlc_protocol::job::JobSpec;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{FileName, JobId};
@@ -56,7 +58,8 @@ fn write_images(directory: &Path) {
 fn is_correct(row: &Row) -> bool {
     let input = row.file.strip_suffix(".png").and_then(|it| it.parse().ok());
     let expected = input.filter(|it| *it < INPUTS).map(|it| class_of(it).to_string());
-    expected.is_some_and(|expected| row.outcome.label().is_ok_and(|it| it.0 == expected))
+    let label = prediction(&row.outcome).ok().flatten().map(|(label, _)| label);
+    expected.is_some() && label == expected
 }
 
 impl<'a> Jobs<'a> {
@@ -94,9 +97,8 @@ impl<'a> Jobs<'a> {
         for dataset in
             self.datasets.iter().filter(|it| running.iter().all(|job| job.dataset != **it))
         {
-            let request =
-                JobRequest { batch_size: Some(BATCH_SIZE), ..JobRequest::new(MODEL, dataset) };
-            let job = jobs::submit(client, request)?;
+            let spec = JobSpec::new(registry::find(client, MODEL)?.model.key(), dataset);
+            let job = jobs::submit(client, JobSpec { batch_size: Some(BATCH_SIZE), ..spec })?;
             let is_new = !self.ledger.lock().checked.contains(&job)
                 && self.ledger.lock().pending.insert(job);
             self.run.check("P11", is_new.then_some(()).ok_or(format!("job id {job} is reused")));
@@ -138,7 +140,7 @@ impl<'a> Jobs<'a> {
     fn check_rows(&self, client: &mut Client, info: &JobInfo) -> Result<(), ClientError> {
         let JobInfo { job, status, dataset, problem, .. } = info;
         let result = if *status == JobStatus::Completed {
-            let rows: Vec<Row> = jobs::results(client, *job)?.collect::<Result<_, _>>()?;
+            let rows: Vec<Row> = jobs::results(client, *job)?.rows.collect::<Result<_, _>>()?;
             test_checkers::rows::check(&rows, Some(INPUTS.into()), is_correct)
         } else {
             Err(format!("is {status:?}: {problem:?}"))

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::ptr::null;
 
 use dlc_client::{Client, jobs};
-use dlc_protocol::scheduler::Outcome;
+use dlc_model::postprocess::classification::prediction;
+use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
 use dlc_transport::secure::Keyring;
 use image::imageops::FilterType;
@@ -197,16 +198,17 @@ fn each_file_has_its_row_after_a_worker_and_the_coordinator_are_killed() {
     lab.cluster.ok(&survivor, &["wait", "0"]);
 
     let mut client = lab.client(&survivor);
-    let rows: Vec<_> = jobs::results(&mut client, JobId(0)).unwrap().map(Result::unwrap).collect();
+    let rows: Vec<_> =
+        jobs::results(&mut client, JobId(0)).unwrap().rows.map(Result::unwrap).collect();
     assert_eq!(rows.len(), DIRECTORIES * DIGITS + 1);
+    let label = |row: &Row| prediction(&row.outcome).unwrap().unwrap().0;
     let mut correct = 0;
     for (index, row) in rows[..DIRECTORIES * DIGITS].iter().enumerate() {
         let directory = (index / DIGITS).to_string();
         assert_eq!(row.file, format!("{directory}/digit{}.png", index % DIGITS));
         assert_eq!(row.truth, Some(directory));
-        let Outcome::Ranking(ranking) = &row.outcome else { panic!("{row:?}") };
-        assert_eq!(ranking[0].0, rows[index % DIGITS].outcome.label().unwrap().0, "{row:?}");
-        correct += usize::from(ranking[0].0 == labels[index % DIGITS].to_string());
+        assert_eq!(label(row), label(&rows[index % DIGITS]), "{row:?}");
+        correct += usize::from(label(row) == labels[index % DIGITS].to_string());
     }
     assert!(correct > rows.len() * 95 / 100, "{correct} of {}", rows.len());
 }

@@ -17,9 +17,9 @@ use dlc_node::state::ReplicatedState;
 use dlc_protocol::client::{ConnectionRequest, Reply, Request};
 use dlc_protocol::log::LogCommand;
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
+use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, PeerMessage, Purpose};
 use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
@@ -71,7 +71,7 @@ pub const DECODERS: [Decoder; 10] = [
         name: "segment",
         decode: |bytes| drop(dlc_protocol::decode::<Vec<Row>>(bytes)),
         seeds: || {
-            let outcome = Outcome::Ranking(vec![("rose".into(), 0.5)]);
+            let outcome = Outcome::Row(RowBytes(b"rose"[..].into()));
             let row = Row { index: 0, file: "a.png".into(), truth: Some("rose".into()), outcome };
             vec![dlc_protocol::encode(&vec![row])]
         },

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::scheduler::{BatchJob, JobCommand, Model, ModelSource, OutputKind};
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::scheduler::{JobCommand, Model, ModelKey, ModelSource};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version};
 use test_checkers::history::{Histories, History};
@@ -199,6 +200,7 @@ impl Sim {
                     embedding_digest: digest,
                     source: ModelSource::ModelDirectory,
                     labels: 0,
+                    input_bytes: 4,
                 };
                 let publish = JobCommand::Publish { model, is_new: false };
                 let request = Request::Change(sim.next_request_id(), publish.into());
@@ -217,13 +219,13 @@ impl Sim {
         let name = Digest::of(format!("{id:?}").as_bytes());
         let submissions = &mut self.clients.submissions;
         let submission = submissions.begin(started, Some(Response::Put(name, None)));
-        // The simulated models return the same outcome for both, but rankings bypass the log.
+        // The simulated models return the same outcome for both, but embeddings bypass the log.
         let is_large = self.streams.workload.chance(50);
-        let submit = JobCommand::Submit(BatchJob {
-            batch: Some(batch),
+        let submit = JobCommand::from(JobSpec {
+            batch_size: Some(batch),
             weight,
-            output_kind: if is_large { OutputKind::Ranking } else { OutputKind::Label },
-            ..BatchJob::new(ModelName::new(model).expect("valid name"), &dataset)
+            output: if is_large { OutputSpec::embedding() } else { OutputSpec::default() },
+            ..JobSpec::new(model_key(model), &dataset)
         });
         self.send_request(host, Request::Change(id, submit.into()), move |sim, reply| {
             let submissions = &mut sim.clients.submissions;
@@ -318,6 +320,11 @@ impl Sim {
             self.report_violation(invariant, message);
         }
     }
+}
+
+/// The model that [`Sim::publish_model`] publishes as `name`.
+pub fn model_key(name: &str) -> ModelKey {
+    ModelKey { name: ModelName::new(name).expect("valid name"), digest: model_digest(name) }
 }
 
 /// The digest of the weights that [`Sim::publish_model`] stores.

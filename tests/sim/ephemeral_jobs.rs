@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply, Request};
-use dlc_protocol::scheduler::{JobCommand, ModelKey, Outcome, OutputKind};
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::staging::{Delivery, Exchange, ImageEncoding, RowCursor, StagedImage};
-use dlc_protocol::types::{JobId, ModelName, WallTime};
+use dlc_protocol::types::JobId;
 
-use crate::clients::model_digest;
+use crate::clients::model_key;
 use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::node_io::expected_outcome;
@@ -58,16 +60,8 @@ impl Sim {
         client.pending = (0..).zip(client.pending.into_values()).collect();
         client.staged = 0;
         client.cursor = RowCursor::default();
-        let submit = JobCommand::SubmitEphemeral {
-            model: ModelKey {
-                name: ModelName::new("lenet").expect("valid name"),
-                digest: model_digest("lenet"),
-            },
-            output_kind: OutputKind::Ranking,
-            title: "photographs".into(),
-            expected_inputs: 0,
-            at: WallTime(0),
-        };
+        let spec = JobSpec::ephemeral(model_key("lenet"), "photographs", OutputSpec::default());
+        let submit = JobCommand::from(spec);
         let request = Request::Change(self.next_request_id(), submit.into());
         self.send_request(client.host, request, move |sim, reply| match reply {
             Some(Reply::Submitted(job)) => sim.exchange_images(client, job),

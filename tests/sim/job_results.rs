@@ -63,7 +63,7 @@ impl Sim {
         }
         let found = rows.len() as u64;
         let inputs =
-            if record.dataset == shares::ROOT { shares::FILES.into() } else { record.total };
+            if record.spec.dataset == shares::ROOT { shares::FILES.into() } else { record.total };
         if found != record.row_count || found != summary.rows {
             return Err(format!("job {job} has {found} rows for {inputs} inputs: {summary:?}"));
         }
@@ -91,8 +91,8 @@ impl Sim {
     fn is_correct(&self, job: &Job, Row { index, file, truth, outcome }: &Row) -> bool {
         // The scheduler gives up on an input after five nodes have failed while classifying it.
         let is_blamed = self.checker.times_assigned(job.id, *index) >= 5
-            && outcome.label().is_err_and(|it| it.contains("nodes failed while classifying"));
-        if job.dataset == shares::ROOT {
+            && outcome.row().is_err_and(|it| it.contains("nodes failed while classifying"));
+        if job.spec.dataset == shares::ROOT {
             return *file == shares::file_name(*index)
                 && *truth == Some(shares::truth(*index))
                 && (is_blamed || self.shares.is_correct(job.id, *index, outcome));

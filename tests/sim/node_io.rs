@@ -13,8 +13,9 @@ use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::client::Placement;
 use dlc_protocol::decode;
 use dlc_protocol::listing::Access;
+use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, InputRef, LoadFailure, ModelFiles, ModelKey, Outcome, TaskResult,
+    Accuracy, AssignedInput, Assignment, InputRef, LoadFailure, ModelFiles, ModelKey, TaskResult,
 };
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, Digest, JobId, NodeId, Time};
@@ -43,12 +44,9 @@ pub struct Devices {
     pub pushed_at: BTreeMap<BlobId, Time>,
 }
 
-/// The correct prediction for an input.
+/// The correct row for an input. Like real rows, many differ only in their last bytes.
 pub fn expected_outcome(digest: Digest) -> Outcome {
-    Outcome::Label {
-        label: (digest.0[0] % 10).to_string(),
-        confidence: 0.5 + f32::from(digest.0[1]) / 512.0,
-    }
+    Outcome::Row(RowBytes([&[digest.0[0] % 10], &digest.0[1..5]].concat().into()))
 }
 
 /// What a node has made of the inputs of a task.
@@ -210,7 +208,7 @@ impl Sim {
         id: HostId,
         JobFileUpload { file, placement, .. }: JobFileUpload,
     ) {
-        let content = file.encode(Vec::new());
+        let content = file.encode();
         let name = file.name();
         self.devices.pushed_at.insert(placement.blob, self.now);
         let boot = self.boot_id(id);
@@ -228,7 +226,7 @@ impl Sim {
                 let file = UploadedFile { blob: blob.clone(), replicas: replicas.collect() };
                 let delay = sim.channel_delay();
                 sim.after_in_process(delay, boot, move |sim| {
-                    sim.handle_node(id, NodeEvent::Pushed(file))
+                    sim.handle_node(id, NodeEvent::Pushed { file, accuracy: Accuracy::default() })
                 });
             }
         };
@@ -321,7 +319,7 @@ impl Sim {
         for (input, outcome) in &mut rows {
             if !is_loaded {
                 *outcome = Outcome::Unavailable("the model is not loaded".into());
-            } else if outcome.label().is_err() {
+            } else if outcome.is_error() {
                 let nodes = self.devices.failed_inputs.entry((assignment.job, *input)).or_default();
                 nodes.insert(self.hosts[id].name.clone());
             }

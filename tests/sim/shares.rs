@@ -11,7 +11,7 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::listing::{
     Access, FileStamp, ListRequest, ListedFile, ListedPage, RelativePath, SharedFile, Source,
 };
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::{Digest, JobId, Rng, Time};
 
 use crate::event_loop::Sim;

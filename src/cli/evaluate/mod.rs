@@ -31,10 +31,9 @@ pub(crate) fn evaluate(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let target = report_path.map(|path| open_report(path, report::SIGNATURE)).transpose()?;
-    let results = jobs::results(client, job)?;
-    let summary = results.summary.clone();
+    let jobs::JobResults { summary, rows } = jobs::results(client, job)?;
     let bar = progress::files(summary.rows, "evaluate");
-    let evaluation = job::evaluate(&summary, bar.wrap_iter(results));
+    let evaluation = job::evaluate(&summary, bar.wrap_iter(rows));
     bar.finish_and_clear();
     let evaluation = evaluation?;
     if let Some(target) = target {
@@ -100,7 +99,7 @@ fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
         warnings.push(format!(
             "The model {} lacks {}: {list}. Labels must match exactly, so these images \
              count as wrong.",
-            summary.model.name,
+            summary.spec.model.name,
             counted(unknown.len() as u64, "true label")
         ));
     }

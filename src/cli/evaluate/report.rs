@@ -11,6 +11,7 @@ use dlc_client::Client;
 use dlc_client::evaluation::job::read_image;
 use dlc_client::evaluation::{Class, Evaluation, Mistake};
 use dlc_client::images::files;
+use dlc_protocol::job::JobSpec;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
@@ -63,7 +64,7 @@ fn escape(text: &str) -> String {
 }
 
 fn page(summary: &ResultSummary, evaluation: &Evaluation, cards: &str) -> String {
-    let ResultSummary { job, model, dataset, .. } = summary;
+    let ResultSummary { job, spec: JobSpec { model, dataset, .. }, .. } = summary;
     let title = escape(&format!("Evaluation of job {job}: {} on {dataset}", model.name));
     let digest = model.digest;
     let accuracy = text::accuracy(evaluation, "labelled image");

@@ -4,11 +4,13 @@ use dlc_client::images::classifier::Classifier;
 use dlc_client::images::files;
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
 use dlc_client::registry::{DEFAULT_MODEL, IMAGENET};
-use dlc_client::table::Columns;
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
+use dlc_model::postprocess::{self, classification};
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::outcome::Outcome;
+use dlc_table::Schema;
 use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
@@ -59,24 +61,34 @@ pub(crate) fn classify(
 ) -> Result<CommandOutput, CommandError> {
     let paths = &arguments.output.paths;
     let prompts = arguments.options.prompts()?;
-    let columns = Columns { has_provenance: arguments.provenance, ..arguments.options.columns() };
-    let Destinations { rows, artifacts } = Destinations::open(&arguments.output, columns, caller)?;
+    let output = arguments.options.output();
+    let schema = Schema { has_provenance: arguments.provenance, ..postprocess::schema(&output) };
+    let Destinations { rows, artifacts } = Destinations::open(&arguments.output, schema, caller)?;
     let files = artifacts.find_inputs(paths)?;
     let model = find_model(client, arguments)?;
     let mut classifier = Classifier::load(client, &model)?;
     if let Some(prompts) = prompts {
         classifier = classifier.zero_shot(client, prompts)?.with_notices();
     }
-    let spec = classifier.job_spec_for(columns, &model.model, files::title(paths))?;
-    if artifacts.are_wanted() && columns.has_embedding && !classifier.has_labels() {
+    let output = classifier.resolve_output(output)?;
+    if artifacts.are_wanted() && output.has_embedding && !classifier.has_labels() {
         return Err(ImagesError::NoLabels(model.model.name).into());
     }
-    let inference = CachedRun::start(client, &model.model, spec, files)?;
+    let computed = classifier.reusable_output(&output);
+    let spec = JobSpec::ephemeral(model.model.key(), &files::title(paths), computed);
+    let inference = CachedRun::start(client, &model.model, spec, classifier.input(), files)?;
     // The header is written only now, when the run can already fail over to other nodes.
     let if_closed = if artifacts.are_wanted() { IfClosed::Continue } else { IfClosed::Stop };
     let rows = rows.begin(&model.model.key(), if_closed, caller)?;
-    let mut run =
-        ClassifyRun { inference, classifier, predictions: Vec::new(), images: 0, skipped: 0, rows };
+    let mut run = ClassifyRun {
+        inference,
+        classifier,
+        output,
+        predictions: Vec::new(),
+        images: 0,
+        skipped: 0,
+        rows,
+    };
     while let Some(batch) = run.inference.next_batch()? {
         run.write_batch(batch)?;
     }
@@ -141,6 +153,7 @@ struct TopPrediction {
 struct ClassifyRun<'a, 'b> {
     inference: CachedRun<'a>,
     classifier: Classifier,
+    output: OutputSpec,
     /// One for each image so far that has a label or an error.
     predictions: Vec<TopPrediction>,
     /// Number of rows so far.
@@ -172,10 +185,10 @@ impl ClassifyRun<'_, '_> {
             indexes.push(index);
         }
         self.images += indexes.len();
-        for (index, outcome) in indexes.into_iter().zip(self.classifier.add_labels(outcomes)) {
+        let outcomes = self.classifier.apply_head(&self.output, &outcomes);
+        for (index, outcome) in indexes.into_iter().zip(outcomes) {
             self.rows.write(&files[index].path, &outcome)?;
-            if !matches!(outcome, Outcome::Embedding(_)) {
-                let best = outcome.label().map(|(label, confidence)| (label.into(), confidence));
+            if let Some(best) = classification::prediction(&outcome).transpose() {
                 self.predictions.push(TopPrediction { index, best: best.map_err(String::from) });
             }
         }

@@ -7,10 +7,10 @@ use dlc_client::images::files::{self, InputFile};
 use dlc_client::images::run::{CachedRun, FileOutcome, FinishedFile};
 use dlc_client::images::search::{Query, Relevance, sort_by_relevance};
 use dlc_client::registry::DEFAULT_MODEL;
-use dlc_client::table::Columns;
 use dlc_client::{Client, registry};
+use dlc_model::postprocess::{self, classification};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
@@ -67,7 +67,8 @@ pub(crate) fn find(
         Some(image) => files::escape_path(image),
         None => files::escape_path(&output.paths.remove(0)),
     };
-    let destinations = Destinations::open(&output, Columns::default(), caller)?;
+    let schema = postprocess::schema(&OutputSpec::default());
+    let destinations = Destinations::open(&output, schema, caller)?;
     // The example is the first file of the same run, so that one model embeds all images.
     let mut inputs = arguments.like.as_deref().map_or(Ok(Vec::new()), find_example)?;
     inputs.extend(destinations.artifacts.find_inputs(&output.paths)?);
@@ -77,8 +78,8 @@ pub(crate) fn find(
         Some(image) => Target::Image(image),
         None => Target::Text(Query::text(client, &classifier, &text)?),
     };
-    let spec = classifier.job_spec(&model.model, text.clone());
-    let mut run = CachedRun::start(client, &model.model, spec, inputs)?;
+    let spec = JobSpec::ephemeral(model.model.key(), &text, OutputSpec::embedding());
+    let mut run = CachedRun::start(client, &model.model, spec, classifier.input(), inputs)?;
     let ranked = rank(&mut run, target, &output.paths)?;
     let top = arguments.top.map(|top| top as usize);
     write_results(&run, &ranked, &text, top, destinations, &model, caller)
@@ -105,7 +106,8 @@ fn write_results(
     let if_closed = if artifacts.are_wanted() { IfClosed::Continue } else { IfClosed::Stop };
     let mut rows = rows.begin(&model.model.key(), if_closed, caller)?;
     for ((index, _), prediction) in ranked.iter().zip(&predictions[..listed]) {
-        rows.write(&run.files[*index].path, &Outcome::Ranking(vec![prediction.clone()]))?;
+        let row = classification::row(&OutputSpec::default(), vec![prediction.clone()], None);
+        rows.write(&run.files[*index].path, &row)?;
     }
     let summary = finish_table(rows)?;
     terminal::notice(&describe(ranked.len(), good, listed));
@@ -221,27 +223,26 @@ impl Search {
             ImagesError::UnusableExample { path: path.into(), reason: reason.into() }
         })?;
         let example = Example { digest, canonical_path: path.canonicalize().ok() };
-        Ok(Search::new(Query::image(embedding), Some(example)))
+        Ok(Search::new(Query::image(&embedding), Some(example)))
     }
 
     fn add(&mut self, batch: Vec<FinishedFile>, files: &[InputFile]) {
-        let mut indexes = Vec::new();
-        let mut embeddings = Vec::new();
         for FinishedFile { index, outcome } in batch {
             let is_example =
                 |digest| self.example.as_ref().is_some_and(|it| it.is(&files[index], digest));
             match outcome {
                 FileOutcome::NotImage(_) => continue,
                 FileOutcome::Image { digest, .. } if is_example(digest) => {}
-                FileOutcome::Image { outcome: outcome @ Outcome::Embedding(_), .. } => {
-                    indexes.push(index);
-                    embeddings.push(outcome);
+                FileOutcome::Image { .. } | FileOutcome::Invalid(_) => {
+                    let embedding = outcome.embedding().ok();
+                    match embedding.and_then(|(_, embedding)| self.query.score(&embedding)) {
+                        Some(relevance) => self.scored.push((index, relevance)),
+                        None => self.errors += 1,
+                    }
                 }
-                FileOutcome::Image { .. } | FileOutcome::Invalid(_) => self.errors += 1,
             }
             self.images += 1;
         }
-        self.scored.extend(indexes.into_iter().zip(self.query.score(&embeddings)));
     }
 }
 

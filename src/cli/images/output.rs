@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use dlc_client::images::files::{self, InputError, InputFile};
-use dlc_client::table::{Columns, TableFormat};
+use dlc_table::{Schema, TableFormat};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal;
@@ -63,11 +63,11 @@ impl Destinations {
     /// Validates the destinations, so that the command fails before any inference.
     ///
     /// # Errors
-    /// The format is unknown or cannot hold `columns`, or a destination is not writable or would
+    /// The format is unknown or cannot hold `schema`, or a destination is not writable or would
     /// replace a file of the user's.
     pub(crate) fn open(
         output: &OutputOptions,
-        mut columns: Columns,
+        mut schema: Schema,
         caller: &Caller,
     ) -> Result<Destinations, CommandError> {
         let report = output.report.as_deref();
@@ -78,8 +78,8 @@ impl Destinations {
         }
         let table_path = TablePath::new(output.out.as_deref().unwrap_or(STDOUT), caller)?;
         // The objects of `--json` always name their model.
-        columns.has_provenance |= caller.wants_json && table_path.format == TableFormat::JsonLines;
-        let rows = table_path.open(columns)?;
+        schema.has_provenance |= caller.wants_json && table_path.format == TableFormat::JsonLines;
+        let rows = table_path.open(schema)?;
         let report = report.map(|path| open_report(path, report::SIGNATURE)).transpose()?;
         let placement = if output.link { Placement::Link } else { Placement::Copy };
         let open = |path| SortedDirectory::open(path, &output.paths, placement);

@@ -10,16 +10,14 @@ use std::time::Instant;
 use dlc_client::evaluation::Evaluation;
 use dlc_client::images::classifier::Classifier;
 use dlc_client::images::run::{CachedRun, FinishedFile};
-use dlc_client::images::session::JobSpec;
 use dlc_client::probe::examples::{Assignment, Examples, Split};
 use dlc_client::probe::validation::{FOLDS, LabeledImage, mislabeled, validate};
 use dlc_client::probe::{Trainer, examples};
 use dlc_client::registry::probes::{find_backbone, is_taken, publish};
 use dlc_client::{Client, ClientError};
 use dlc_model::linear::stack_rows;
-use dlc_model::postprocess::dequantize_embedding;
 use dlc_model::probe::{Probe, SUPPORT_EXAMPLES_MIN};
-use dlc_protocol::scheduler::OutputKind;
+use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::types::ModelName;
 use dlc_util::{progress, terminal};
 use ndarray::{Array2, Axis};
@@ -49,9 +47,8 @@ pub(crate) fn train_probe(
     let started = Instant::now();
     let title = format!("classes of {name}");
     let backbone = Classifier::load(client, &backbone_model)?;
-    let spec = backbone.job_spec(&backbone_model.model, title);
-    let spec = JobSpec { output_kind: OutputKind::Embedding, ..spec };
-    let run = CachedRun::start(client, &backbone_model.model, spec, files)?;
+    let spec = JobSpec::ephemeral(backbone_model.model.key(), &title, OutputSpec::embedding());
+    let run = CachedRun::start(client, &backbone_model.model, spec, backbone.input(), files)?;
     let (images, embeddings) = collect_embeddings(run, &assignments, &classes)?;
     let assignments: Vec<Assignment> = images.iter().map(|image| image.assignment).collect();
     examples::check_counts(Path::new(directory), &classes, &assignments)?;
@@ -136,16 +133,25 @@ fn collect_embeddings(
 ) -> Result<(Vec<LabeledImage>, Array2<f32>), ClientError> {
     let mut class_of = HashMap::new();
     let mut images = Vec::new();
-    let mut rows = Vec::new();
+    let mut rows: Vec<Vec<f32>> = Vec::new();
     while let Some(batch) = run.next_batch()? {
         for FinishedFile { index, outcome } in batch {
             let path = &run.files[index].path;
             let assignment = assignments[index];
             let reason = match outcome.embedding() {
+                Ok((_, embedding))
+                    if let Some(first) = rows.first()
+                        && first.len() != embedding.values().len() =>
+                {
+                    format!(
+                        "its embedding does not have the {} dimensions of the first",
+                        first.len()
+                    )
+                }
                 Ok((image, embedding)) => {
                     let class = *class_of.entry(image).or_insert(assignment.class);
                     if class == assignment.class {
-                        rows.push(dequantize_embedding(embedding).collect());
+                        rows.push(embedding.values().collect());
                         images.push(LabeledImage { path: path.clone(), assignment });
                         continue;
                     }

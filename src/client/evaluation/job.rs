@@ -5,8 +5,9 @@ use std::path::{Component, Path};
 
 use dlc_model::convert::{HeifDecoder, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::NOT_SURE;
+use dlc_model::postprocess::classification;
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::results::{FileLocation, ResultSummary, Row};
-use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::{FileName, JobId, ModelName};
 use dlc_source::{Labels, LabelsError, Root};
 use dlc_util::progress;
@@ -76,15 +77,16 @@ pub fn evaluate(
     if summary.rows == 0 {
         return Err(EvaluationError::NoRows(job).into());
     }
-    if summary.output_kind == OutputKind::Embedding {
-        let model = summary.model.name.clone();
+    if summary.spec.output.kind != OutputKind::Classification {
+        let model = summary.spec.model.name.clone();
         return Err(EvaluationError::NoPredictions { job, model }.into());
     }
     let mut evaluator = Evaluator::new(MISTAKES_MAX);
     for row in rows {
         let row = row?;
         if let Some(truth) = row.truth.filter(|truth| !truth.trim().is_empty()) {
-            evaluator.add(&row.file, &truth, prediction(&row.outcome))?;
+            let best = classification::prediction(&row.outcome).ok().flatten();
+            evaluator.add(&row.file, &truth, prediction(best.as_ref()))?;
         }
     }
     let evaluation = evaluator.finish();
@@ -103,14 +105,14 @@ fn explain_missing_truth(summary: &ResultSummary) -> EvaluationError {
             return EvaluationError::UnusableLabels { job, root: root.clone(), cause };
         }
     }
-    EvaluationError::NoTruth { job, dataset: summary.dataset.clone() }
+    EvaluationError::NoTruth { job, dataset: summary.spec.dataset.clone() }
 }
 
-fn prediction(outcome: &Outcome) -> Prediction<'_> {
-    match outcome.label() {
-        Ok((NOT_SURE, _)) => Prediction::NotSure,
-        Ok((label, confidence)) => Prediction::Label { label, confidence },
-        Err(_) => Prediction::Error,
+fn prediction(best: Option<&classification::Prediction>) -> Prediction<'_> {
+    match best {
+        Some((label, _)) if label == NOT_SURE => Prediction::NotSure,
+        Some((label, confidence)) => Prediction::Label { label, confidence: *confidence },
+        None => Prediction::Error,
     }
 }
 

@@ -1,7 +1,10 @@
 //! Hand-computed cases. `tests/cluster/evaluation.rs` has the comparison with scikit-learn.
 
+use dlc_model::postprocess::classification;
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{FileLocation, ResultSummary, Row};
-use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind};
+use dlc_protocol::scheduler::ModelKey;
 use dlc_protocol::types::{Digest, JobId, ModelName};
 
 use super::job::{evaluate, similar_label, unknown_labels};
@@ -9,14 +12,12 @@ use super::*;
 use crate::ClientError;
 
 fn summary(rows: usize) -> ResultSummary {
+    let model = ModelKey { name: ModelName::new("pets").unwrap(), digest: Digest::of(b"") };
     ResultSummary {
         job: JobId(3),
-        model: ModelKey { name: ModelName::new("pets").unwrap(), digest: Digest::of(b"") },
+        spec: JobSpec::new(model, "val"),
         labels: Vec::new(),
-        dataset: "val".into(),
         location: FileLocation::Stored("val/".into()),
-        output_kind: OutputKind::Label,
-        top: None,
         rows: rows as u64,
         is_complete: true,
     }
@@ -26,7 +27,7 @@ fn summary(rows: usize) -> ResultSummary {
 fn row(truth: &str, label: &str) -> Result<Row, ClientError> {
     let outcome = match label {
         "!" => Outcome::Error("not an image".into()),
-        label => Outcome::Label { label: label.into(), confidence: 0.5 },
+        label => classification::row(&OutputSpec::default(), vec![(label.into(), 0.5)], None),
     };
     Ok(Row { index: 0, file: "a.png".into(), truth: (truth != "-").then(|| truth.into()), outcome })
 }
@@ -99,7 +100,8 @@ fn a_job_that_cannot_be_evaluated_says_why() {
     let message = |result: Result<Evaluation, ClientError>| result.unwrap_err().to_string();
     assert!(message(evaluate_pairs(&[])).contains("without any rows"));
     assert!(message(evaluate_pairs(&[("-", "cat"), ("", "cat")])).contains("labels.csv"));
-    let embeddings = ResultSummary { output_kind: OutputKind::Embedding, ..summary(1) };
+    let mut embeddings = summary(1);
+    embeddings.spec.output = OutputSpec::embedding();
     assert!(message(evaluate(&embeddings, std::iter::empty())).contains("only embeddings"));
     let truncated = [row("cat", "cat"), Err(ClientError::Interrupted)];
     assert!(message(evaluate(&summary(2), truncated.into_iter())).contains("interrupted"));

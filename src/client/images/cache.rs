@@ -2,7 +2,7 @@
 //!
 //! | entry | key | value |
 //! |---|---|---|
-//! | an image's result | its content, and the model's weights and preprocessing | the output |
+//! | an image's result | its content, and the model's weights, preprocessing and columns | the row |
 //! | a file | its fingerprint, and the same model | its content digest |
 //! | a text's embedding | the text encoder, and the prompt | the embedding |
 //!
@@ -21,7 +21,9 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
 use dlc_model::preprocess::DECODER_VERSION;
-use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
+use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::outcome::{Outcome, RowBytes};
+use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
 use dlc_util::progress;
 use parking_lot::Mutex;
@@ -56,15 +58,13 @@ impl Cache {
         Cache(Arc::new(Mutex::new(Store::new(Some(directory), bytes_max))))
     }
 
-    /// Returns the part of the cache for this model and output kind. Models with the same embedding
+    /// Returns the part of the cache for these rows of `model`. Models with the same embedding
     /// digest share their embeddings.
-    pub fn results(&self, model: &Model, output_kind: OutputKind) -> ResultCache {
-        let name = match output_kind {
-            OutputKind::Embedding => format!("embeddings {}", model.embedding_digest),
-            OutputKind::Ranking | OutputKind::Label => format!("labels {}", model.digest),
-            OutputKind::LabeledEmbedding => format!("labeled embeddings {}", model.digest),
-        };
-        ResultCache { output_kind, entries: self.namespace(&format!("{name} {DECODER_VERSION}")) }
+    pub fn results(&self, model: &Model, output: &OutputSpec) -> ResultCache {
+        let is_embedding = output.kind == OutputKind::Embedding;
+        let model = if is_embedding { model.embedding_digest } else { model.digest };
+        let output = Digest::of(&dlc_protocol::encode(output));
+        ResultCache(self.namespace(&format!("rows {model} {output} {DECODER_VERSION}")))
     }
 
     /// Returns the part of the cache for the text encoder with this digest.
@@ -125,22 +125,13 @@ impl Namespace {
 
 /// The cached outputs of one model, keyed by image digest.
 #[derive(Clone)]
-pub struct ResultCache {
-    output_kind: OutputKind,
-    entries: Namespace,
-}
+pub struct ResultCache(Namespace);
 
 impl ResultCache {
     /// Returns the outcome of each image that has one.
-    pub(crate) fn get(&self, images: &[Digest]) -> Vec<Option<Outcome>> {
-        let decode = |value: Vec<u8>| match self.output_kind {
-            OutputKind::Embedding => Some(Outcome::Embedding(value)),
-            OutputKind::LabeledEmbedding => dlc_protocol::decode(&value).ok(),
-            OutputKind::Ranking | OutputKind::Label => {
-                serde_json::from_slice(&value).ok().map(Outcome::Ranking)
-            }
-        };
-        self.entries.get(Table::Results, images).map(|value| decode(value?)).collect()
+    pub fn get(&self, images: &[Digest]) -> Vec<Option<Outcome>> {
+        let values = self.0.get(Table::Results, images);
+        values.map(|value| Some(Outcome::Row(RowBytes(value?.into())))).collect()
     }
 
     /// Like [`ResultCache::get`], for one image.
@@ -151,26 +142,20 @@ impl ResultCache {
     /// Stores the outcome for `image`, unless it is an error. That may be transient, such as a lack
     /// of memory on one node.
     pub fn insert(&self, image: &Digest, outcome: &Outcome) {
-        let value = match outcome {
-            Outcome::Embedding(embedding) => embedding.clone(),
-            Outcome::Ranking(labels) if !labels.is_empty() => {
-                serde_json::to_vec(labels).expect("a ranking is serializable")
-            }
-            Outcome::LabeledEmbedding { .. } => dlc_protocol::encode(outcome),
-            _ => return,
-        };
-        self.entries.insert(Table::Results, image, value);
+        if let Outcome::Row(RowBytes(bytes)) = outcome {
+            self.0.insert(Table::Results, image, bytes.to_vec());
+        }
     }
 
     /// Returns the image digest of each file that had a result in an earlier run.
     pub(crate) fn get_files(&self, fingerprints: &[Digest]) -> Vec<Option<Digest>> {
-        let values = self.entries.get(Table::Files, fingerprints);
+        let values = self.0.get(Table::Files, fingerprints);
         values.map(|value| value?.try_into().ok().map(Digest)).collect()
     }
 
     /// Records that the file with this fingerprint holds `image`, which has a result.
     pub fn insert_file(&self, fingerprint: &Digest, image: &Digest) {
-        self.entries.insert(Table::Files, fingerprint, image.0.into());
+        self.0.insert(Table::Files, fingerprint, image.0.into());
     }
 }
 

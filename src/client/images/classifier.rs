@@ -3,21 +3,19 @@
 //! The head is made of text embeddings (zero-shot), or trained on examples (a linear probe).
 //! Because image embeddings are cached, changing the head needs no second inference.
 
-use dlc_model::manifest::{Manifest, NOT_SURE};
-use dlc_model::postprocess::dequantize_embedding;
+use dlc_model::manifest::{InputSpec, Manifest, NOT_SURE};
+use dlc_model::postprocess::classification::{Classification, TOP_MAX, check_classifier};
 use dlc_model::probe::Probe;
 use dlc_model::zero_shot::Calibration;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
+use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::outcome::Outcome;
 use dlc_util::progress;
-use ndarray::Array2;
 use rayon::prelude::*;
 
 use super::labels::{self, LabelPrompts};
 use super::prompts::{self, EmbeddedTexts, PromptWarning};
-use super::session::JobSpec;
 use crate::error::RegistryError;
-use crate::table::Columns;
 use crate::{Client, ClientError, registry};
 
 /// Images per matrix multiplication.
@@ -132,120 +130,45 @@ impl Classifier {
         &self.0
     }
 
-    /// Returns what the cluster must compute to fill `columns` by itself.
+    /// Returns the size of the model's input.
+    pub fn input(&self) -> InputSpec {
+        self.0.input
+    }
+
+    /// Chooses the postprocessor for the columns that a user has asked for.
     ///
     /// With embeddings, a model without labels gets none: its output may well be an embedding that
     /// was not recognized as one.
     ///
     /// # Errors
     /// The model computes only embeddings, and the columns have none.
-    pub(crate) fn output_kind(&self, columns: Columns) -> Result<OutputKind, ClientError> {
-        if !columns.has_embedding {
-            self.0.check_classifier().map_err(RegistryError::NotClassifier)?;
-            return Ok(if columns.top.is_some() { OutputKind::Ranking } else { OutputKind::Label });
+    pub fn resolve_output(&self, output: OutputSpec) -> Result<OutputSpec, ClientError> {
+        if output.kind != OutputKind::Classification || output.has_embedding && self.has_labels() {
+            return Ok(output);
         }
-        if self.has_labels() {
-            return Ok(OutputKind::LabeledEmbedding);
+        if !output.has_embedding {
+            check_classifier(&self.0).map_err(RegistryError::NotClassifier)?;
+            return Ok(output);
         }
         if !self.0.outputs_embedding {
             let name = &self.0.name;
             progress::notice(&format!("{name} has no labels, so the rows have only embeddings"));
         }
-        Ok(OutputKind::Embedding)
+        Ok(OutputSpec { kind: OutputKind::Embedding, ..output })
     }
 
-    /// Describes the job that computes this classifier's inputs with `model`.
-    pub fn job_spec(&self, model: &Model, title: String) -> JobSpec {
-        let output_kind = match self.0.head {
-            Some(_) => OutputKind::Embedding,
-            None => OutputKind::Ranking,
-        };
-        JobSpec { model: model.key(), input: self.0.input, title, output_kind }
-    }
-
-    /// Like [`Classifier::job_spec`], for a table with these `columns`.
-    ///
-    /// # Errors
-    /// The model computes only embeddings, and the columns have none.
-    pub fn job_spec_for(
-        &self,
-        columns: Columns,
-        model: &Model,
-        title: String,
-    ) -> Result<JobSpec, ClientError> {
-        let mut spec = self.job_spec(model, title);
-        let output_kind = self.output_kind(columns)?;
-        if columns.has_embedding && self.0.head.is_none() {
-            spec.output_kind = output_kind;
+    /// Returns the rows to compute and cache for `output`. They also serve other labels, and any
+    /// `--top`. Pass them through [`Classifier::apply_head`].
+    pub fn reusable_output(&self, output: &OutputSpec) -> OutputSpec {
+        if self.0.head.is_some() || output.kind == OutputKind::Embedding {
+            return OutputSpec::embedding();
         }
-        Ok(spec)
+        OutputSpec { top: Some(TOP_MAX), ..output.clone() }
     }
 
-    /// Adds the labels of the linear head to embeddings. Other outcomes stay as they are.
-    pub fn add_labels(&self, outcomes: Vec<Outcome>) -> Vec<Outcome> {
-        let Some(head) = &self.0.head else {
-            return outcomes;
-        };
-        let rank_block = |outcomes: &[Outcome]| {
-            self.0.rank_embeddings(&embedding_matrix(outcomes, head.weights.ncols()))
-        };
-        let rankings: Vec<_> = outcomes.par_chunks(BLOCK_ROWS).flat_map_iter(rank_block).collect();
-        let labeled = outcomes.into_iter().zip(rankings).map(|pair| match pair {
-            (Outcome::Embedding(embedding), Ok(labels)) => {
-                Outcome::LabeledEmbedding { labels, embedding }
-            }
-            (Outcome::Embedding(_), Err(error)) => Outcome::Error(error.to_string()),
-            (other, _) => other,
-        });
-        labeled.collect()
-    }
-}
-
-/// Dequantizes embeddings into a matrix `[outcomes, columns]`. Other outcomes get a row of zeros.
-pub(crate) fn embedding_matrix(outcomes: &[Outcome], columns: usize) -> Array2<f32> {
-    let mut matrix = Array2::zeros((outcomes.len(), columns));
-    for (mut row, outcome) in matrix.outer_iter_mut().zip(outcomes) {
-        if let Some(embedding) = outcome.embedding() {
-            let pairs = row.iter_mut().zip(dequantize_embedding(embedding));
-            pairs.for_each(|(slot, value)| *slot = value);
-        }
-    }
-    matrix
-}
-
-#[cfg(test)]
-mod tests {
-    use dlc_model::postprocess::quantize_embedding;
-    use ndarray::array;
-
-    use super::*;
-
-    #[test]
-    fn all_matching_labels_are_reported() {
-        let text = r#"
-            name = "net"
-            architecture = "onnx"
-            weights = "net.onnx"
-            input = { channels = 1, height = 1, width = 1 }
-            mean = [0.0]
-            std = [1.0]
-        "#;
-        let calibration = Calibration { image_mean: vec![0.0; 2], text_mean: vec![0.0; 2] };
-        let classifier = Classifier(Manifest {
-            labels: ["a", "b", NOT_SURE].map(String::from).into(),
-            head: Some(calibration.label_head(&array![[0.1, 0.0], [0.0, 0.1]])),
-            zero_shot: Some(calibration),
-            ..Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
-        });
-        for (embedding, labels) in
-            [([0.8, 0.9], "b,a"), ([0.9, 0.4], "a,b"), ([0.45, 0.3], "a"), ([0.1, 0.2], NOT_SURE)]
-        {
-            let outcome = Outcome::Embedding(quantize_embedding(&embedding));
-            let outcome = &classifier.add_labels(vec![outcome])[0];
-            let ranked: Vec<&str> = outcome.labels().into_iter().map(|it| it.0).collect();
-            assert_eq!(ranked.join(","), labels);
-        }
-        let errors = vec![Outcome::Error("bad".into())];
-        assert_eq!(classifier.add_labels(errors.clone()), errors);
+    /// Converts rows of [`Classifier::reusable_output`] to those of `output`, in the same order.
+    pub fn apply_head(&self, output: &OutputSpec, rows: &[Outcome]) -> Vec<Outcome> {
+        let classification = Classification::new(output, &self.0, None);
+        rows.par_chunks(BLOCK_ROWS).flat_map_iter(|rows| classification.apply_head(rows)).collect()
     }
 }

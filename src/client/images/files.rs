@@ -13,7 +13,9 @@ use std::sync::Arc;
 use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
 use dlc_model::jpeg_encoder::to_jpeg;
 use dlc_model::manifest::InputSpec;
-use dlc_model::preprocess::{FILE_BYTES_MAX, Format, ImageError, crop, crop_pixels, decode};
+use dlc_model::preprocess::{
+    FILE_BYTES_MAX, Format, Geometry, ImageError, crop, crop_pixels, decode,
+};
 use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
 use dlc_protocol::types::Digest;
 pub(crate) use dlc_source::names::{has_image_extension, is_ignored_name};
@@ -51,7 +53,9 @@ impl Image {
             return file();
         }
         match crop_pixels(&self.bytes, input) {
-            Ok(pixels) => Ok(StagedImage::new(ImageEncoding::Pixels, &pixels)),
+            Ok((pixels, Geometry { width, height })) => {
+                Ok(StagedImage::new(ImageEncoding::Pixels { width, height }, &pixels))
+            }
             // This machine's fault, which a node may not have.
             Err(ImageError::NoDecoder(_) | ImageError::OutOfMemory(_))
                 if self.bytes.len() <= EXCHANGE_BYTES_MAX =>
@@ -177,7 +181,7 @@ pub fn image(file: Vec<u8>, heif: HeifDecoder) -> Result<Image, ConvertError> {
 /// The image cannot be decoded.
 pub fn square_thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
     let input = InputSpec { channels: 3, height: side, width: side, ..InputSpec::default() };
-    Ok(to_jpeg(crop(image, &input)?, quality))
+    Ok(to_jpeg(crop(image, &input)?.0, quality))
 }
 
 /// Returns the uncropped image as JPEG, with a longer side of at most `side` pixels.

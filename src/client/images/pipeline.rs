@@ -5,13 +5,15 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
-use dlc_protocol::scheduler::Outcome;
+use dlc_model::manifest::InputSpec;
+use dlc_protocol::job::JobSpec;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::Digest;
 
 use super::files::{FileContent, Image};
 use super::readers::{PreparedFile, ReadFile, Readers};
 use super::references::{InPlaceProgress, References};
-use super::session::{JobSpec, Session};
+use super::session::Session;
 use crate::error::JobError;
 use crate::failover::Failover;
 use crate::{Client, ClientError};
@@ -26,13 +28,14 @@ const INFER_POLL_PERIOD: Duration = Duration::from_millis(10);
 const INFER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs inference on a few images, and blocks until all have an outcome, keyed by image digest.
-/// There is no failover.
+/// Large images are cropped to `input` before they are sent. There is no failover.
 ///
 /// # Errors
 /// The job is refused or cancelled, the node is unreachable, or two minutes have passed.
 pub fn infer(
     client: &mut Client,
     spec: &JobSpec,
+    input: &InputSpec,
     images: Vec<Image>,
 ) -> Result<HashMap<Digest, Outcome>, ClientError> {
     let deadline = Instant::now() + INFER_TIMEOUT;
@@ -45,7 +48,7 @@ pub fn infer(
             && Instant::now() < next_poll
             && let Some(image) = images.next()
         {
-            match image.for_model(&spec.input) {
+            match image.for_model(input) {
                 Ok(staged) => session.push(image.digest, staged),
                 Err(error) => {
                     drop(outcomes.insert(image.digest, Outcome::Error(error.to_string())))

@@ -3,9 +3,10 @@
 use std::fmt;
 
 use dlc_model::linear::stack_rows;
-use dlc_model::postprocess::{dequantize_embedding, normalize, quantize_embedding};
+use dlc_model::vector::normalize;
 use dlc_protocol::client::{ConnectionRequest, Reply, TEXTS_MAX, TextEmbeddings};
-use dlc_protocol::scheduler::TEXT_MAX;
+use dlc_protocol::outcome::TEXT_MAX;
+use dlc_table::UnitVector;
 use dlc_util::progress;
 use ndarray::Array2;
 
@@ -129,7 +130,7 @@ pub(crate) fn embed_texts(
             return Err(RegistryError::TextEncoderReplaced.into());
         }
         for (&index, embedding) in chunk.iter().zip(reply.embeddings) {
-            let quantized = embeddings[index].insert(quantize_embedding(&embedding.vector));
+            let quantized = embeddings[index].insert(UnitVector::quantize(&embedding.vector).0);
             if embedding.is_truncated {
                 // It stays out of the cache, so that the next use warns again.
                 let text = texts[index].clone();
@@ -141,7 +142,7 @@ pub(crate) fn embed_texts(
         cache.commit();
         bar.inc(chunk.len() as u64);
     }
-    let rows = embeddings.iter().flatten().map(|it| dequantize_embedding(it).collect());
+    let rows = embeddings.into_iter().flatten().map(|bytes| UnitVector(bytes).values().collect());
     let embeddings = stack_rows(&rows.collect::<Vec<_>>()).map_err(|_| client.unexpected())?;
     Ok(EmbeddedTexts { embeddings, warnings })
 }

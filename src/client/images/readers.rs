@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased, unbounded};
 use dlc_model::manifest::InputSpec;
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::staging::StagedImage;
 use dlc_protocol::types::Digest;
 use parking_lot::Mutex;

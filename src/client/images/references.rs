@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::staging::{CommonShares, StagedImage};
 use dlc_protocol::types::Digest;
 use dlc_util::progress;
@@ -118,7 +118,7 @@ impl References {
             }
             (Outcome::Error(reason), None) => FileOutcome::Invalid(reason),
             (outcome, _) => {
-                self.record_decline(outcome.label().err().unwrap_or("a node read another file"));
+                self.record_decline(outcome.row().err().unwrap_or("a node read another file"));
                 return files.into_iter().map(|file| file.index).collect();
             }
         };
@@ -131,7 +131,7 @@ impl References {
     fn finish(&self, file: WaitingFile, outcome: FileOutcome) -> FinishedFile {
         if let Some(fingerprint) = file.fingerprint
             && let FileOutcome::Image { digest, outcome } = &outcome
-            && outcome.label().is_ok()
+            && !outcome.is_error()
         {
             self.results.insert_file(&fingerprint, digest);
         }

@@ -11,8 +11,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use crossbeam_channel::{Receiver, bounded};
-use dlc_protocol::scheduler::{Model, Outcome};
+use dlc_model::manifest::InputSpec;
+use dlc_model::postprocess::embedding;
+use dlc_protocol::job::JobSpec;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
+use dlc_table::UnitVector;
 use dlc_util::progress::{self, SkippingBar};
 use dlc_util::signals::Interruptible;
 use rayon::prelude::*;
@@ -22,7 +27,6 @@ use super::files::{FileContent, InputFile, has_image_extension};
 use super::pipeline::{InferencePipeline, Progress};
 use super::readers::{Claims, ReadFile, Reader};
 use super::references::{CurrentShares, References};
-use super::session::JobSpec;
 use crate::error::JobError;
 use crate::{Client, ClientError};
 
@@ -51,18 +55,13 @@ pub enum FileOutcome {
 }
 
 impl FileOutcome {
-    /// Returns the image's digest and its quantized embedding.
+    /// Returns the image's digest and its embedding.
     ///
     /// # Errors
     /// Why the file has no embedding, as it would appear in an error row.
-    pub fn embedding(&self) -> Result<(Digest, &[u8]), &str> {
+    pub fn embedding(&self) -> Result<(Digest, UnitVector), &str> {
         match self {
-            FileOutcome::Image { digest, outcome: Outcome::Embedding(embedding) } => {
-                Ok((*digest, embedding))
-            }
-            FileOutcome::Image { outcome, .. } => {
-                Err(outcome.label().err().unwrap_or("the model returned no embedding"))
-            }
+            FileOutcome::Image { digest, outcome } => Ok((*digest, embedding::of_row(outcome)?)),
             FileOutcome::Invalid(reason) | FileOutcome::NotImage(reason) => Err(reason),
         }
     }
@@ -122,7 +121,8 @@ pub struct CachedRun<'a> {
 }
 
 impl<'a> CachedRun<'a> {
-    /// Starts the job `spec` of `model` on the files without a cached result.
+    /// Starts the job `spec` of `model` on the files without a cached result. Large images are
+    /// cropped to `input` before they are sent.
     ///
     /// # Errors
     /// The node is unreachable or has not joined a cluster, or the job is refused.
@@ -130,11 +130,12 @@ impl<'a> CachedRun<'a> {
         client: &'a mut Client,
         model: &Model,
         spec: JobSpec,
+        input: InputSpec,
         files: Vec<InputFile>,
     ) -> Result<CachedRun<'a>, ClientError> {
         let files: Arc<[InputFile]> = files.into();
         let cache = Cache::of_user();
-        let results = cache.results(model, spec.output_kind);
+        let results = cache.results(model, &spec.output);
         let progress = SkippingBar::new(files.len() as u64, "inference");
         let scan = |files| {
             let known = find_known(files, &results);
@@ -149,7 +150,7 @@ impl<'a> CachedRun<'a> {
         let references = References::new(results.clone(), shares.clone());
         let reader = Reader {
             files: files.clone(),
-            input: spec.input,
+            input,
             results: results.clone(),
             claims: claims.clone(),
             shares,
@@ -303,7 +304,7 @@ impl<'a> CachedRun<'a> {
         if self.claims.remove(digest) {
             self.outcomes.remove(&digest);
         }
-        if let Some(fingerprint) = fingerprint.filter(|_| outcome.label().is_ok()) {
+        if let Some(fingerprint) = fingerprint.filter(|_| !outcome.is_error()) {
             self.results.insert_file(&fingerprint, &digest);
         }
         FileOutcome::Image { digest, outcome }

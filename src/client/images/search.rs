@@ -1,10 +1,11 @@
 //! Ranks images by the similarity of their embeddings to a text or to an example image.
 
 use dlc_model::linear::{LinearHead, stack_rows};
-use dlc_model::postprocess::{dequantize_embedding, sigmoid};
-use dlc_protocol::scheduler::Outcome;
+use dlc_model::vector::sigmoid;
+use dlc_table::UnitVector;
+use ndarray::Array1;
 
-use super::classifier::{Classifier, embedding_matrix};
+use super::classifier::Classifier;
 use super::prompts::PromptWarning;
 use crate::{Client, ClientError};
 
@@ -31,18 +32,21 @@ impl Query {
         Ok(Query { head: calibration.search_head(&text.embeddings), warnings: text.warnings })
     }
 
-    /// Searches for images like the one with this quantized `embedding`.
-    pub fn image(embedding: &[u8]) -> Query {
-        let row = dequantize_embedding(embedding).map(|it| it * SIMILARITY_SCALE).collect();
+    /// Searches for images like the one with this `embedding`.
+    pub fn image(embedding: &UnitVector) -> Query {
+        let row = embedding.values().map(|value| value * SIMILARITY_SCALE).collect();
         let weights = stack_rows(&[row]).expect("one row cannot be ragged");
         let biases = vec![-SIMILARITY_SCALE * SIMILARITY_THRESHOLD];
         Query { head: LinearHead { weights, biases }, warnings: Vec::new() }
     }
 
-    /// Returns the relevance of each of `embeddings`, in the same order.
-    pub fn score(&self, embeddings: &[Outcome]) -> Vec<Relevance> {
-        let logits = self.head.logits(&embedding_matrix(embeddings, self.head.weights.ncols()));
-        logits.into_iter().map(Relevance).collect()
+    /// Returns the relevance of an image, or `None` if its embedding has another length than the
+    /// query's.
+    pub fn score(&self, embedding: &UnitVector) -> Option<Relevance> {
+        let weights = self.head.weights.row(0);
+        let values = Array1::from_iter(embedding.values());
+        (values.len() == weights.len())
+            .then(|| Relevance(weights.dot(&values) + self.head.biases[0]))
     }
 }
 

@@ -7,14 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use dlc_model::manifest::InputSpec;
 use dlc_protocol::client::{LEASE_TTL, Refusal, Reply};
-use dlc_protocol::scheduler::{JobCommand, ModelKey, Outcome, OutputKind};
+use dlc_protocol::job::{JobSpec, SourceSpec};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::staging::{
     CommonShares, Delivery, EXCHANGE_BYTES_MAX, EXCHANGE_IMAGES_MAX, Exchange, RowCursor,
     StagedImage,
 };
-use dlc_protocol::types::{Digest, JobId, WallTime};
+use dlc_protocol::types::{Digest, JobId};
 
 use crate::error::JobError;
 use crate::failover::Failover;
@@ -33,19 +34,6 @@ const EXCHANGE_TIME_TARGET: Duration = Duration::from_millis(500);
 const FIRST_EXCHANGE_BYTES: usize = 256 << 10;
 /// The session fails if this many jobs in a row are lost without a single row.
 const RESTARTS_MAX: u32 = 5;
-
-/// The parameters of an ephemeral job.
-#[derive(Clone, PartialEq)]
-pub struct JobSpec {
-    /// Name and digest of the model.
-    pub model: ModelKey,
-    /// The model's input, to which large images are cropped before they are sent.
-    pub input: InputSpec,
-    /// Shown in the `Dataset` column of `job_info`.
-    pub title: String,
-    /// The output to compute for each image.
-    pub output_kind: OutputKind,
-}
 
 /// An image that has no row yet.
 struct PendingImage {
@@ -241,14 +229,9 @@ impl<'a> Session<'a> {
     }
 
     fn submit(&mut self) -> Result<OpenJob, ClientError> {
-        let JobSpec { model, title, output_kind, .. } = self.spec.clone();
-        let command = JobCommand::SubmitEphemeral {
-            model,
-            output_kind,
-            title,
-            expected_inputs: u32::try_from(self.expected_rows).unwrap_or(u32::MAX),
-            at: WallTime(0),
-        };
+        let expected = u32::try_from(self.expected_rows).unwrap_or(u32::MAX);
+        let spec = JobSpec { source: SourceSpec::Client { expected }, ..self.spec.clone() };
+        let command = JobCommand::from(spec);
         let renewed = Instant::now();
         let submit = |client: &mut Client| ask!(client.change(command.clone()), Reply::Submitted);
         let id = self.failover.run(self.client, submit)?;

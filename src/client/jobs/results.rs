@@ -1,11 +1,15 @@
-//! Streams the rows of a job from its segments in SDFS, one page of inputs at a time.
+//! Streams the rows of a job from its segments in SDFS, one segment at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use dlc_model::postprocess;
 use dlc_protocol::client::{ReadRequest, Refusal, Reply};
-use dlc_protocol::results::{ResultSummary, Row, page_of_segment};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::results::{ResultSummary, Row, SegmentStart};
+use dlc_protocol::scheduler::ModelKey;
 use dlc_protocol::types::{FileName, JobId};
+use dlc_table::Schema;
 use serde::de::DeserializeOwned;
 
 use crate::error::JobError;
@@ -17,14 +21,22 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// How long to wait for that.
 const POLL_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The rows of a job in input order. At most one page of segments is in memory.
+/// The rows of a job in input order. Only the segments that overlap the current row are in memory.
 pub struct Rows<'a> {
+    /// The model that computed them.
+    pub model: ModelKey,
+    /// Their columns.
+    pub schema: Schema,
     client: &'a mut Client,
     failover: Failover,
-    /// The unread segments, by the first input of their page.
-    segments: BTreeMap<u32, Vec<FileName>>,
+    /// The unread segments.
+    segments: BTreeSet<(SegmentStart, FileName)>,
     /// Rows that were read and not returned yet, by input.
     ready: BTreeMap<u32, Row>,
+    job: JobId,
+    /// The number of rows that the summary of an ended job promises.
+    expected: Option<u64>,
+    returned: u64,
 }
 
 impl<'a> Rows<'a> {
@@ -33,21 +45,35 @@ impl<'a> Rows<'a> {
     fn new(
         client: &'a mut Client,
         job: JobId,
+        model: ModelKey,
+        output: &OutputSpec,
         unsealed: Vec<Row>,
     ) -> Result<Rows<'a>, ClientError> {
-        let mut segments: BTreeMap<u32, Vec<FileName>> = BTreeMap::new();
+        let mut segments = BTreeSet::new();
         let mut after = None;
         loop {
             let names =
                 ask!(client.request(ReadRequest::Segments { job, after }), Reply::Segments)?;
             after = names.last().cloned();
             for name in names {
-                let page = page_of_segment(&name).ok_or_else(|| client.unexpected())?;
-                segments.entry(page).or_default().push(name);
+                segments
+                    .insert((SegmentStart::of(&name).ok_or_else(|| client.unexpected())?, name));
             }
             if after.is_none() {
                 let ready = unsealed.into_iter().map(|row| (row.index, row)).collect();
-                return Ok(Rows { failover: Failover::discover(client)?, client, segments, ready });
+                let schema = postprocess::schema(output);
+                let failover = Failover::discover(client)?;
+                return Ok(Rows {
+                    model,
+                    schema,
+                    failover,
+                    client,
+                    segments,
+                    ready,
+                    job,
+                    expected: None,
+                    returned: 0,
+                });
             }
         }
     }
@@ -57,9 +83,14 @@ impl<'a> Rows<'a> {
     /// # Errors
     /// A segment has no readable replica, or no node is reachable.
     pub fn last_rows(mut self, count: usize) -> Result<Vec<Row>, ClientError> {
-        while let Some((page, names)) = self.segments.pop_last() {
-            self.read(&names)?;
-            if self.ready.range(page..).count() >= count {
+        while let Some((SegmentStart { page, .. }, name)) = self.segments.pop_last() {
+            self.read(&name)?;
+            while self.ready.len() > count {
+                self.ready.pop_first();
+            }
+            // Another segment of the same page may have later rows.
+            let is_page_read = self.segments.last().is_none_or(|(next, _)| next.page < page);
+            if is_page_read && self.ready.range(page..).count() >= count {
                 break;
             }
         }
@@ -67,11 +98,9 @@ impl<'a> Rows<'a> {
         Ok(self.ready.into_values().skip(skipped).collect())
     }
 
-    fn read(&mut self, segments: &[FileName]) -> Result<(), ClientError> {
-        for name in segments {
-            let rows: Vec<Row> = self.failover.run(self.client, |it| read_file(it, name))?;
-            self.ready.extend(rows.into_iter().map(|row| (row.index, row)));
-        }
+    fn read(&mut self, segment: &FileName) -> Result<(), ClientError> {
+        let rows: Vec<Row> = self.failover.run(self.client, |client| read_file(client, segment))?;
+        self.ready.extend(rows.into_iter().map(|row| (row.index, row)));
         Ok(())
     }
 }
@@ -80,45 +109,29 @@ impl Iterator for Rows<'_> {
     type Item = Result<Row, ClientError>;
 
     fn next(&mut self) -> Option<Result<Row, ClientError>> {
-        while let Some(page) = self.segments.first_entry()
-            && self.ready.first_key_value().is_none_or(|(next, _)| page.key() <= next)
+        while let Some((start, _)) = self.segments.first()
+            && self.ready.first_key_value().is_none_or(|(next, _)| start.first <= *next)
         {
-            let names = page.remove();
-            if let Err(error) = self.read(&names) {
+            let (_, name) = self.segments.pop_first()?;
+            if let Err(error) = self.read(&name) {
                 return Some(Err(error));
             }
         }
-        self.ready.pop_first().map(|(_, row)| Ok(row))
+        if let Some((_, row)) = self.ready.pop_first() {
+            self.returned += 1;
+            return Some(Ok(row));
+        }
+        let expected = self.expected.take().filter(|expected| *expected != self.returned)?;
+        Some(Err(JobError::RowsMissing { job: self.job, found: self.returned, expected }.into()))
     }
 }
 
-/// The results of an ended job. It iterates over the rows in input order, and ends with an error if
-/// any is missing.
+/// The results of an ended job.
 pub struct JobResults<'a> {
     /// What the rows are.
     pub summary: ResultSummary,
-    rows: Rows<'a>,
-    /// The number of rows so far; `None` after the end.
-    returned: Option<u64>,
-}
-
-impl Iterator for JobResults<'_> {
-    type Item = Result<Row, ClientError>;
-
-    fn next(&mut self) -> Option<Result<Row, ClientError>> {
-        let found = self.returned.take()?;
-        let ResultSummary { job, rows: expected, .. } = self.summary;
-        match self.rows.next() {
-            Some(Ok(row)) => {
-                self.returned = Some(found + 1);
-                Some(Ok(row))
-            }
-            None if found != expected => {
-                Some(Err(JobError::RowsMissing { job, found, expected }.into()))
-            }
-            end => end,
-        }
-    }
+    /// They end with an error if any is missing.
+    pub rows: Rows<'a>,
 }
 
 /// Opens the results of a job that has completed, was cancelled or has failed.
@@ -134,8 +147,10 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
         false if super::progress(client, job)?.info.status.has_ended() => Ok(None),
         false => Err(JobError::NotEnded(job).into()),
     })?;
-    let summary = read_file(client, &name)?;
-    Ok(JobResults { summary, rows: Rows::new(client, job, Vec::new())?, returned: Some(0) })
+    let summary: ResultSummary = read_file(client, &name)?;
+    let spec = &summary.spec;
+    let rows = Rows::new(client, job, spec.model.clone(), &spec.output, Vec::new())?;
+    Ok(JobResults { rows: Rows { expected: Some(summary.rows), ..rows }, summary })
 }
 
 /// Opens the rows that a job has done so far, whether it has ended or not.
@@ -143,9 +158,12 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
 /// # Errors
 /// The job is unknown or ephemeral, its results were deleted, or the request fails.
 pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientError> {
+    if is_stored(client, job)? {
+        return Ok(results(client, job)?.rows);
+    }
+    let info = super::progress(client, job)?.info;
     let mut unsealed: Vec<Row> = Vec::new();
-    let mut has_more = !is_stored(client, job)?;
-    while has_more {
+    loop {
         let from = unsealed.last().map_or(0, |row| row.index + 1);
         let rows =
             poll(job, || match client.request(ReadRequest::UnsealedRows { job, from })? {
@@ -153,10 +171,12 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
                 Reply::Pending => Ok(None),
                 _ => Err(client.unexpected()),
             })?;
-        has_more = !rows.is_empty();
+        if rows.is_empty() {
+            let model = ModelKey { name: info.model, digest: info.digest };
+            return Rows::new(client, job, model, &info.output, unsealed);
+        }
         unsealed.extend(rows);
     }
-    Rows::new(client, job, unsealed)
 }
 
 /// Returns whether `job` has written its result file, as opposed to being yet to write it.

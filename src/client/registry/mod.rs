@@ -27,6 +27,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::scheduler::{FileRef, JobCommand, Model, ModelFiles, ModelSource};
 use dlc_protocol::sdfs::LocatedBlob;
@@ -197,17 +198,18 @@ pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Mani
     Ok(manifest.map_err(RegistryError::Manifest)?)
 }
 
-/// Stores a manifest that a job uses in place of its model's own, and returns its file.
+/// Stores the labels and the head of a zero-shot `manifest`, as the parameters of a job.
 ///
 /// # Errors
-/// The manifest is invalid, or cannot be stored.
-pub(crate) fn store_manifest(
+/// A label is invalid, or the file cannot be stored.
+pub(crate) fn store_labels(
     client: &mut Client,
     manifest: &Manifest,
 ) -> Result<FileRef, ClientError> {
-    let bytes = manifest.to_bytes();
-    Manifest::parse(&bytes, manifest.name.as_str()).map_err(RegistryError::Manifest)?;
-    Ok((&StoredFiles::default().store(client, bytes, "toml")?.blob).into())
+    let Manifest { name, labels, head, .. } = manifest.clone();
+    manifest.validate(name.as_str()).map_err(RegistryError::Manifest)?;
+    let labels = LabelSet { labels, head: head.ok_or(RegistryError::NoZeroShot(name))? };
+    Ok((&StoredFiles::default().store(client, labels.to_bytes(), "toml")?.blob).into())
 }
 
 /// What publishing does if another model has the name.
@@ -242,6 +244,7 @@ fn publish(
         embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
         source,
         labels: manifest.labels.len() as u32,
+        input_bytes: (manifest.input.len() * size_of::<f32>()) as u32,
     };
     warm_up(client, &files)?;
     let publish = JobCommand::Publish { model: model.clone(), is_new: if_taken == IfTaken::Refuse };

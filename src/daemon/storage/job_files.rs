@@ -6,10 +6,14 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::classification::{self, LabelSet};
 use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::client::Placement;
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::peer::BlobHeader;
+use dlc_protocol::results::ResultSummary;
+use dlc_protocol::scheduler::Accuracy;
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{Blob, Digest, JobId, ServerId};
 use dlc_scheduler::job_file::JobFileContent;
@@ -50,7 +54,7 @@ impl JobFileThread {
     pub(crate) fn run(mut self, commands: Receiver<JobFileCommand>) {
         for command in commands {
             let event = match command {
-                JobFileCommand::Push(upload) => NodeEvent::Pushed(self.store(upload)),
+                JobFileCommand::Push(upload) => self.store(upload),
                 JobFileCommand::ReadPage { job, first, file } => {
                     NodeEvent::PageRead { job, first, files: self.read_page(&file) }
                 }
@@ -60,21 +64,30 @@ impl JobFileThread {
         }
     }
 
-    fn store(
-        &mut self,
-        JobFileUpload { file, placement, manifest }: JobFileUpload,
-    ) -> UploadedFile {
-        let labels = manifest.map(|manifest| self.read_labels(&manifest));
-        // A job that was cancelled because its model is lost must still be able to end.
-        let must_retry = matches!(labels, Some(None))
-            && matches!(&file.content, JobFileContent::Summary(it) if it.is_complete);
-        let content = file.encode(labels.flatten().unwrap_or_default());
+    fn store(&mut self, upload: JobFileUpload) -> NodeEvent {
+        let JobFileUpload { file, placement, output, description } = upload;
+        let mut accuracy = Accuracy::default();
+        let mut is_ready = true;
+        let content = match &file.content {
+            JobFileContent::Page { .. } => file.encode(),
+            JobFileContent::Segment { rows, .. } => {
+                accuracy = classification::accuracy(&output, rows);
+                file.encode()
+            }
+            JobFileContent::Summary(summary) => {
+                let labels = description.map(|file| self.read_labels(&output, &file));
+                // A job that was cancelled because its model is lost must still be able to end.
+                is_ready = !matches!(labels, Some(None)) || !summary.is_complete;
+                let labels = labels.flatten().unwrap_or_default();
+                dlc_protocol::encode(&ResultSummary { labels, ..(**summary).clone() })
+            }
+        };
         let digest = Digest::of(&content);
         let blob =
             Blob { id: placement.blob, name: file.name(), bytes: content.len() as u64, digest };
         let encoded = EncodedFile { content, digest };
-        let replicas = if must_retry { Vec::new() } else { self.push(&blob, &placement, &encoded) };
-        UploadedFile { blob, replicas }
+        let replicas = if is_ready { self.push(&blob, &placement, &encoded) } else { Vec::new() };
+        NodeEvent::Pushed { file: UploadedFile { blob, replicas }, accuracy }
     }
 
     /// Returns the targets that have stored the file.
@@ -92,10 +105,14 @@ impl JobFileThread {
         content.inspect_err(|error| log::warn!("cannot read {}: {error}", file.blob.name)).ok()
     }
 
-    /// A manifest that cannot be parsed has no labels, and no node has computed a row with it.
-    fn read_labels(&mut self, manifest: &LocatedBlob) -> Option<Vec<String>> {
-        let parsed = Manifest::parse(&self.read(manifest)?, manifest.blob.name.as_str());
-        Some(parsed.map(|manifest| manifest.labels).unwrap_or_default())
+    /// A file that cannot be parsed has no labels, and no node has computed a row with it.
+    fn read_labels(&mut self, output: &OutputSpec, file: &LocatedBlob) -> Option<Vec<String>> {
+        let content = self.read(file)?;
+        let labels = match output.parameters {
+            Some(_) => LabelSet::parse(&content).map(|set| set.labels),
+            None => Manifest::parse(&content, "").ok().map(|manifest| manifest.labels),
+        };
+        Some(labels.unwrap_or_default())
     }
 
     fn read_page(&mut self, file: &LocatedBlob) -> Option<Arc<[ListedFile]>> {

@@ -288,7 +288,7 @@ fn read_file(root: &JobRoot, expected: &ExpectedFile) -> Result<Vec<u8>, Failure
 
 fn decode(file: &ExpectedFile, content: &[u8], manifest: &Manifest) -> Decoded {
     match decode_file(content, manifest) {
-        Ok(tensor) => Ok(Prepared { tensor, digest: file.header.map(|_| Digest::of(content)) }),
+        Ok(image) => Ok(Prepared { digest: file.header.map(|_| Digest::of(content)), ..image }),
         Err(error) if error.is_missing_decoder() => Err(Failure::Node(NodeFault::Decoder(error))),
         Err(error) => Err(Failure::error_row(error)),
     }

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use dlc_model::backend::InputTensor;
 use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{FILE_BYTES_MAX, normalize_pixels, preprocess_image};
+use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry, normalize_pixels, preprocess};
 use dlc_protocol::listing::{RelativePath, SharedFile};
-use dlc_protocol::scheduler::{AssignedInput, InputRef, Outcome};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::{AssignedInput, InputRef};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::staging::{FileReference, ImageEncoding, StagedId, StagedImage};
 use dlc_protocol::types::{BlobId, Digest, JobId, Member};
@@ -20,14 +21,9 @@ use crate::storage::reader::{ReadError, ReplicaReader, StagedError, read_local};
 /// An input that is ready for the model.
 pub(crate) struct Prepared {
     pub(crate) tensor: InputTensor,
+    pub(crate) geometry: Geometry,
     /// The digest of the file, if its client has sent only a reference to it.
     pub(crate) digest: Option<Digest>,
-}
-
-impl From<InputTensor> for Prepared {
-    fn from(tensor: InputTensor) -> Prepared {
-        Prepared { tensor, digest: None }
-    }
 }
 
 /// Why an input has no tensor.
@@ -201,7 +197,7 @@ fn decode_stored(
 
 fn decode_replica(content: Result<Vec<u8>, ReadError>, manifest: &Manifest) -> Decoded {
     match content.map(|content| decode_file(&content, manifest)) {
-        Ok(Ok(tensor)) => Ok(tensor.into()),
+        Ok(Ok(prepared)) => Ok(prepared),
         Ok(Err(error)) if error.is_missing_decoder() => Err(Failure::unavailable(error)),
         Ok(Err(error)) => Err(Failure::error_row(error)),
         // This is permanent. Other reads may succeed once a holder is back.
@@ -218,17 +214,20 @@ fn decode_staged(
 ) -> Vec<Fetched> {
     let decode = |image: &Result<StagedImage, StagedError>| {
         let image = image.as_ref().map_err(Failure::unavailable)?;
-        let tensor = match image.encoding {
+        let decoded = match image.encoding {
             ImageEncoding::File => decode_file(&image.bytes, manifest).map_err(Failure::error_row),
-            ImageEncoding::Pixels => normalize_pixels(&image.bytes, manifest).ok_or_else(|| {
-                Failure::error_row("the client cropped this image for another model: update it")
-            }),
+            ImageEncoding::Pixels { width, height } => {
+                let tensor = normalize_pixels(&image.bytes, manifest).ok_or_else(|| {
+                    Failure::error_row("the client cropped this image for another model: update it")
+                })?;
+                Ok(Prepared { tensor, geometry: Geometry { width, height }, digest: None })
+            }
             ImageEncoding::Reference => {
                 let reference = dlc_protocol::decode(&image.bytes).map_err(Failure::error_row)?;
                 return Ok(Fetched::InPlace(InPlaceInput::Referenced(reference)));
             }
         };
-        Ok(Fetched::Decoded(tensor.map(Prepared::from)))
+        Ok(Fetched::Decoded(decoded))
     };
     let decode = |image| decode(image).unwrap_or_else(|failure| Fetched::Decoded(Err(failure)));
     if images.iter().flatten().all(|image| image.encoding == ImageEncoding::Reference) {
@@ -239,6 +238,7 @@ fn decode_staged(
 }
 
 /// Converts an image file if necessary, and preprocesses it.
-pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<InputTensor, ConvertError> {
-    Ok(preprocess_image(&convert(file, HeifDecoder::Sandboxed)?, manifest)?)
+pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<Prepared, ConvertError> {
+    let (tensor, geometry) = preprocess(&convert(file, HeifDecoder::Sandboxed)?, manifest)?;
+    Ok(Prepared { tensor, geometry, digest: None })
 }

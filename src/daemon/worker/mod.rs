@@ -3,6 +3,7 @@
 pub(crate) mod in_place;
 pub(crate) mod infer;
 pub(crate) mod inputs;
+pub(crate) mod label_sets;
 pub(crate) mod load;
 pub(crate) mod local_models;
 pub(crate) mod prefetch;

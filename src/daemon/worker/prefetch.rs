@@ -137,7 +137,7 @@ impl Prefetcher {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::scheduler::{AssignmentId, InputRef, OutputKind, PrefetchHint};
+    use dlc_protocol::scheduler::{AssignmentId, InputRef, PrefetchHint};
     use dlc_protocol::staging::StagedId;
     use dlc_protocol::types::{Digest, JobId, Term};
 
@@ -158,7 +158,8 @@ mod tests {
             token: 0,
             job: JobId(0),
             model: model(1),
-            output_kind: OutputKind::Label,
+            output: Default::default(),
+            parameters: None,
             inputs: Vec::new(),
             hints: vec![PrefetchHint { model: model(1), inputs: inputs.map(input).collect() }],
             holders: Vec::new(),
@@ -175,7 +176,9 @@ mod tests {
         for input in inputs {
             let InputId::Staged(StagedId { index, .. }) = input.id() else { panic!("not staged") };
             let key = InputKey { id: input.id(), model: model.digest };
-            prefetcher.add_decoded(key, now, vec![index as f32; count].into());
+            let tensor = vec![index as f32; count];
+            let geometry = dlc_model::preprocess::Geometry { width: 1, height: 1 };
+            prefetcher.add_decoded(key, now, Prepared { tensor, geometry, digest: None });
         }
     }
 

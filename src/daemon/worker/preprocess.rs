@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, never};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey, Outcome, TaskResult};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey, TaskResult};
 use dlc_protocol::types::Time;
 
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
@@ -18,6 +19,7 @@ use super::infer::DecodedTask;
 use super::inputs::{
     Decoded, Failure, Fetched, InputId, InputKey, LocatedInput, Prepared, read_and_decode,
 };
+use super::label_sets::LabelSets;
 use super::load::{LoadedModel, ModelCache};
 use super::prefetch::Prefetcher;
 use crate::shared::Shared;
@@ -36,6 +38,7 @@ pub(crate) struct PreprocessThread {
     pub(crate) results: Sender<NodeEvent>,
     pub(crate) infer: Sender<DecodedTask>,
     pub(crate) models: ModelCache,
+    pub(crate) label_sets: LabelSets,
     pub(crate) prefetcher: Prefetcher,
     pub(crate) in_place: InPlaceReader,
 }
@@ -66,9 +69,11 @@ impl PreprocessThread {
         let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
             // The model's sandbox has just exited, or the model was evicted.
             let reason = format!("model {} is not loaded on this node", assignment.model.name);
-            let row = |input: &AssignedInput| (input.index, Outcome::Unavailable(reason.clone()));
-            result.rows.extend(assignment.inputs.iter().map(row));
-            return self.results.send(NodeEvent::TaskDone(result)).is_ok();
+            return self.report_unavailable(&assignment, &reason);
+        };
+        let labels = match self.label_sets.get(&mut self.reader, &assignment) {
+            Ok(labels) => labels,
+            Err(error) => return self.report_unavailable(&assignment, &error.to_string()),
         };
         let Some(decoded) = self.decode_inputs(&mut assignment, &loaded) else {
             return false;
@@ -76,13 +81,15 @@ impl PreprocessThread {
         result.waited = self.reader.waited_since(assigned_at);
         let mut indices = Vec::new();
         let mut images = Vec::new();
+        let mut geometries = Vec::new();
         let mut fault = None;
         for (position, decoded) in decoded {
             let index = assignment.inputs[position].index;
             match decoded {
-                Ok(Prepared { tensor, digest }) => {
+                Ok(Prepared { tensor, geometry, digest }) => {
                     indices.push(index);
                     images.push(tensor);
+                    geometries.push(geometry);
                     result.digests.extend(digest.map(|digest| (index, digest)));
                 }
                 Err(Failure::Outcome(outcome)) => result.rows.push((index, outcome)),
@@ -96,9 +103,27 @@ impl PreprocessThread {
         if indices.is_empty() {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
-        let Assignment { model, output_kind, .. } = assignment;
-        let task = DecodedTask { result, model, loaded, output_kind, indices, images, assigned_at };
+        let Assignment { model, output, .. } = assignment;
+        let task = DecodedTask {
+            result,
+            model,
+            loaded,
+            output,
+            labels,
+            indices,
+            images,
+            geometries,
+            assigned_at,
+        };
         self.infer.send(task).is_ok()
+    }
+
+    /// Returns all inputs of a task to the coordinator. Returns `false` on shutdown.
+    fn report_unavailable(&self, assignment: &Assignment, reason: &str) -> bool {
+        let row = |input: &AssignedInput| (input.index, Outcome::Unavailable(reason.into()));
+        let rows = assignment.inputs.iter().map(row).collect();
+        let result = TaskResult::new(assignment.id, rows, Duration::ZERO);
+        self.results.send(NodeEvent::TaskDone(result)).is_ok()
     }
 
     /// Returns all inputs of a task by position, or `None` on shutdown.

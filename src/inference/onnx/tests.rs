@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use dlc_model::postprocess::rank;
+use dlc_model::vector::top_k;
 use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
 
 use super::*;
@@ -38,7 +38,7 @@ fn outputs_keep_input_order_with_any_thread_count() {
         };
         for batch in threads.expect("started").install(classify) {
             for (image, output) in batch.iter().enumerate() {
-                let best = rank(&output.probabilities).expect("finite")[0].0;
+                let best = top_k(&output.probabilities, 5).expect("finite")[0].0;
                 assert_eq!(best, image % side);
             }
         }

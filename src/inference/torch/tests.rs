@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use dlc_model::linear::stack_rows;
-use dlc_model::postprocess::{normalize, rank};
 use dlc_model::preprocess::preprocess_image;
+use dlc_model::vector::{normalize, top_k};
 use tch::nn::{self, ModuleT, VarStore};
 use test_support::digits::{Split, read_digits};
 use test_support::{models, root};
@@ -52,7 +52,7 @@ pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) 
         None => outputs.map(|it| it.probabilities).collect(),
     };
     let top_label =
-        |probabilities: &Vec<f32>| &manifest.labels[rank(probabilities).expect("finite")[0].0];
+        |probabilities: &Vec<f32>| &manifest.labels[top_k(probabilities, 5).expect("finite")[0].0];
     let pairs = outputs.iter().map(top_label).zip(images);
     pairs.filter(|(actual, (label, _))| *actual == label).count()
 }

@@ -178,25 +178,3 @@ pub struct InvalidLabel {
     /// The maximum length of a label.
     pub(crate) bytes_max: usize,
 }
-
-/// Why a model's output for one image cannot be converted to labels.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RankError {
-    /// The output of this model is an embedding.
-    #[error(
-        "model {0} outputs an embedding, and has no labels: use --embeddings. If it is a \
-         classifier, put a labels.txt with one label per output beside its file"
-    )]
-    EmbeddingModel(ModelName),
-    /// The output of this model is empty, or contains NaN or infinity.
-    #[error("model {0} produced no finite output for this image: train the model again")]
-    NotFinite(ModelName),
-    /// The model has more outputs than labels.
-    #[error("model {model} predicted class {class}, which has no label: correct the labels")]
-    Unlabeled {
-        /// The model.
-        model: ModelName,
-        /// The index of the output.
-        class: usize,
-    },
-}

@@ -515,7 +515,7 @@ fn cropping_elsewhere_yields_exactly_the_same_tensor() {
     ];
     for (index, file) in files.iter().enumerate() {
         for manifest in [manifest(3, 24, 20, 32), manifest(1, 24, 20, 32)] {
-            let pixels = crop_pixels(file, &manifest.input).expect("cropped");
+            let (pixels, _) = crop_pixels(file, &manifest.input).expect("cropped");
             let direct = preprocess_image(file, &manifest).expect("decoded");
             assert_eq!(normalize_pixels(&pixels, &manifest), Some(direct), "file {index}");
             assert_eq!(normalize_pixels(&pixels[1..], &manifest), None);

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest};
 use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
-use dlc_protocol::scheduler::{BatchJob, JobCommand, JobControl};
+use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
 use dlc_protocol::{FRAME_MAX, failpoints};
@@ -104,10 +105,13 @@ impl Coordinator {
                 send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             }
             Request::Change(id, mut change) => {
-                if let Change::Job(JobCommand::Submit(job)) = &mut change {
+                if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change
+                    && spec.source == SourceSpec::Sdfs
+                {
                     let is_shared = |root: String| self.scheduler.is_shared(ctx.now, &root);
-                    match normalize_root(&job.dataset).map_or(Some(false), is_shared) {
-                        Some(is_shared) => job.is_shared = is_shared,
+                    match normalize_root(&spec.dataset).map_or(Some(false), is_shared) {
+                        Some(true) => spec.source = SourceSpec::Share,
+                        Some(false) => {}
                         None => return send_retry(ctx, to),
                     }
                 }
@@ -215,9 +219,7 @@ impl Coordinator {
             Change::Job(Control { control: JobControl::Weight(weight), .. }) => {
                 check_weight(*weight)
             }
-            Change::Job(Submit(BatchJob { batch, weight, .. })) => {
-                batch.map_or(Ok(()), check_batch_size).and(check_weight(*weight))
-            }
+            Change::Job(Submit { spec, .. }) => check_job(spec),
             Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
@@ -230,12 +232,7 @@ impl Coordinator {
             ) => Err(Refusal::CoordinatorOnly),
             Change::Catalog(EndRebuild | SetRetention(_))
             | Change::Job(
-                Publish { .. }
-                | RemoveModel(_)
-                | SubmitEphemeral { .. }
-                | Control { .. }
-                | Release(_)
-                | CancelAll,
+                Publish { .. } | RemoveModel(_) | Control { .. } | Release(_) | CancelAll,
             ) => Ok(()),
         }
     }
@@ -315,10 +312,7 @@ fn send_retry(ctx: &mut Context, ForwardId { server, token }: ForwardId) {
 
 /// Proposes a client's change. A job gets its submission time from the coordinator's clock.
 fn propose_change(ctx: &mut Context, id: RequestId, mut change: Change) {
-    if let Change::Job(
-        JobCommand::Submit(BatchJob { at, .. }) | JobCommand::SubmitEphemeral { at, .. },
-    ) = &mut change
-    {
+    if let Change::Job(JobCommand::Submit { at, .. }) = &mut change {
         *at = ctx.wall_now();
     }
     ctx.propose(Some(id), change);
@@ -345,6 +339,14 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
         Some(name) => Err(Refusal::Reserved(name.clone())),
         None => Ok(()),
     }
+}
+
+fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
+    if !spec.is_consistent() {
+        return Err(Refusal::ProtocolViolation);
+    }
+    spec.batch_size.map_or(Ok(()), check_batch_size)?;
+    check_weight(spec.weight)
 }
 
 fn check_batch_size(value: u32) -> Result<(), Refusal> {

@@ -14,9 +14,10 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
 use dlc_protocol::peer::ForwardId;
 use dlc_protocol::results::page_name;
+use dlc_protocol::scheduler::Accuracy;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, Index, JobId};
-use dlc_scheduler::job_file::{JobFile, JobFileContent};
+use dlc_scheduler::job_file::JobFile;
 use dlc_sdfs::Candidates;
 
 use super::{CommitOwner, Coordinator};
@@ -26,7 +27,8 @@ use crate::io::{JobFileUpload, Output};
 /// The files that are being stored.
 #[derive(Default)]
 pub(super) struct PendingFiles {
-    files: BTreeMap<BlobId, Arc<JobFile>>,
+    /// Each with the accuracy of its rows, once it is uploaded.
+    files: BTreeMap<BlobId, (Arc<JobFile>, Accuracy)>,
     /// The last log entry of each file that is proposed.
     proposed: BTreeMap<Index, BlobId>,
     /// Counts the uploads. The gateway's tokens start at a random value, so they do not collide.
@@ -36,15 +38,16 @@ pub(super) struct PendingFiles {
 impl Coordinator {
     /// Starts uploading `file`.
     pub(super) fn store(&mut self, ctx: &mut Context, file: JobFile) {
-        let Ok(placement) = self.place(ctx, &file) else {
+        let (Some(job), Ok(placement)) = (ctx.state.jobs.job(file.job), self.place(ctx, &file))
+        else {
             return self.scheduler.handle_stored(ctx.now, &file, false);
         };
-        let job = ctx.state.jobs.job(file.job);
-        let job = job.filter(|_| matches!(file.content, JobFileContent::Summary(_)));
-        let manifest = job.and_then(|job| ctx.model_files(&job.model)).map(|it| it.manifest);
+        let output = job.spec.output.clone();
+        let description =
+            ctx.locate_file(output.parameters.as_ref().unwrap_or(&job.model.manifest));
         let file = Arc::new(file);
-        self.job_files.files.insert(placement.blob, file.clone());
-        ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, manifest }));
+        self.job_files.files.insert(placement.blob, (file.clone(), Accuracy::default()));
+        ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, output, description }));
     }
 
     fn place(&mut self, ctx: &Context, file: &JobFile) -> Result<Placement, Refusal> {
@@ -64,11 +67,17 @@ impl Coordinator {
     }
 
     /// Handles a finished upload, and has the missing replicas created.
-    pub(crate) fn handle_pushed(&mut self, ctx: &mut Context, file: UploadedFile) {
+    pub(crate) fn handle_pushed(
+        &mut self,
+        ctx: &mut Context,
+        file: UploadedFile,
+        accuracy: Accuracy,
+    ) {
         let blob = file.blob.id;
-        if !self.job_files.files.contains_key(&blob) {
+        let Some((_, recorded)) = self.job_files.files.get_mut(&blob) else {
             return;
-        }
+        };
+        *recorded = accuracy;
         let files = vec![file];
         if let Err(refusal) = self.uploads.commit(ctx.now, &files) {
             return self.handle_replicated(ctx, blob, Err(refusal));
@@ -89,7 +98,8 @@ impl Coordinator {
         let Ok(mut files) = result else {
             return self.finish_file(ctx, blob, false);
         };
-        for command in self.job_files.files[&blob].commands(files.remove(0), ctx.wall_now()) {
+        let (file, accuracy) = &self.job_files.files[&blob];
+        for command in file.commands(files.remove(0), *accuracy, ctx.wall_now()) {
             ctx.propose(None, command);
         }
         self.job_files.proposed.insert(ctx.raft.last_index(), blob);
@@ -104,7 +114,7 @@ impl Coordinator {
 
     fn finish_file(&mut self, ctx: &Context, blob: BlobId, is_applied: bool) {
         self.uploads.finish(&[blob]);
-        if let Some(file) = self.job_files.files.remove(&blob) {
+        if let Some((file, _)) = self.job_files.files.remove(&blob) {
             self.scheduler.handle_stored(ctx.now, &file, is_applied);
         }
     }

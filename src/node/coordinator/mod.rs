@@ -357,6 +357,8 @@ impl Coordinator {
         match output {
             SchedulerOutput::Assign(to, mut assignment) => {
                 add_sources(&mut assignment, &ctx.state, &ctx.view);
+                let parameters = assignment.output.parameters.as_ref();
+                assignment.parameters = parameters.and_then(|file| ctx.locate_file(file));
                 send_to_worker(ctx, &to, SchedulerMessage::Assign(assignment));
             }
             SchedulerOutput::List(to, request) => {

@@ -18,13 +18,10 @@ pub enum Inputs {
     Stored(#[serde(skip)] Arc<StoredInputs>),
     /// The files below a shared directory.
     Listed(Listing),
-    /// Images in the memory of a node. A client holds a lease on the job, supplies its inputs and
-    /// takes its rows. Such an *ephemeral* job stores nothing, and is removed when it ends.
+    /// Images that a client stages in the memory of a node.
     Staged {
         /// That node, once there are any.
         holder: Option<ServerId>,
-        /// The number of inputs that the client expects to supply.
-        expected: u32,
     },
 }
 
@@ -73,10 +70,6 @@ impl Inputs {
     /// Returns the listing, if the inputs are read in place.
     pub fn listing(&self) -> Option<&Listing> {
         if let Inputs::Listed(listing) = self { Some(listing) } else { None }
-    }
-
-    pub(super) fn is_staged(&self) -> bool {
-        matches!(self, Inputs::Staged { .. })
     }
 
     pub(crate) fn location(&self) -> Option<FileLocation> {

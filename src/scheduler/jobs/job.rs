@@ -3,14 +3,17 @@
 //! An input is *done* once its row is logged, delivered or sealed. It is *sealed* once its row is in
 //! a segment in SDFS, and no member then holds the row in memory.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
-    Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, Model, OutputKind,
+    Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, Model,
 };
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
@@ -19,68 +22,26 @@ use serde::{Deserialize, Serialize};
 
 use super::{BATCH_MAX, Inputs, WEIGHT_MAX};
 use crate::latency::LatencyHistogram;
-use crate::rows::LoggedRows;
+use crate::prefixes::Prefixes;
 
-/// The parameters of a new job. See the fields of [`Job`] for details.
-#[derive(Clone, Debug)]
-pub struct Submission {
-    /// The model to run.
-    pub model: Model,
-    /// The dataset, or the title of an ephemeral job.
-    pub dataset: String,
-    /// The inputs.
-    pub inputs: Inputs,
-    /// What to compute for each input.
-    pub output_kind: OutputKind,
-    /// The number of labels per row in the column `top`, if the job's tables have it.
-    pub top: Option<u8>,
-    /// The batch size, unless the scheduler chooses it.
-    pub batch: Option<u32>,
-    /// The fair-share weight.
-    pub weight: u32,
-    /// The submission time.
-    pub at: WallTime,
-}
-
-impl Submission {
-    /// Describes a job with one label per input and weight 1, whose batch size the scheduler
-    /// chooses.
-    pub fn new(model: Model, inputs: Inputs) -> Submission {
-        Submission {
-            model,
-            dataset: String::new(),
-            inputs,
-            output_kind: OutputKind::Label,
-            top: None,
-            batch: None,
-            weight: 1,
-            at: WallTime(0),
-        }
-    }
-}
+/// A node counts as allocated to a job for this long after it was given or has finished a task.
+pub(crate) const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
 
 /// The replicated state of one inference job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Job {
     /// The job's id. Ids increase in order of submission.
     pub id: JobId,
-    /// The model version that was published when the job was submitted.
+    /// Its parameters, with the current weight. The batch size and the weight are at least 1.
+    pub spec: JobSpec,
+    /// The files of its model.
     pub model: Model,
-    /// The dataset, as the user typed it.
-    pub dataset: String,
-    /// Maximum number of inputs in one task, at least 1. If `None`, the scheduler chooses.
-    pub(crate) batch: Option<u32>,
-    /// The job's share of the cluster relative to other jobs, at least 1.
-    pub(crate) weight: u32,
     /// When the job was submitted, by that leader's wall clock.
     pub submitted: WallTime,
     /// When the result file was committed.
     pub completed: Option<WallTime>,
     /// How the sealed rows compare with the ground truth.
     pub(crate) accuracy: Accuracy,
-    /// The kind of output in the job's rows.
-    pub(crate) output_kind: OutputKind,
-    pub(crate) top: Option<u8>,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
     /// Whether the job was cancelled or has failed. It then accepts no further rows.
@@ -96,7 +57,10 @@ pub struct Job {
     /// The inputs whose rows are in a segment. Empty once the job has ended.
     sealed: RangeSet<u32>,
     /// The rows that are logged, but not sealed yet.
-    pub(crate) rows: LoggedRows,
+    pub(crate) rows: BTreeMap<u32, Outcome>,
+    pub(crate) prefixes: Prefixes,
+    /// The nodes that have finished a task recently, each with the uptime of its last one.
+    allocated: BTreeMap<NodeId, Duration>,
     /// Number of inputs that have a row, error rows included.
     pub row_count: u64,
     /// Number of error rows.
@@ -122,14 +86,19 @@ impl Job {
         self.done.get(&input).map_or(input, |done| done.end)
     }
 
-    /// Returns whether a client supplies the inputs and takes the rows. See [`Inputs::Staged`].
+    /// Returns whether a client supplies the inputs and takes the rows. See [`SinkSpec::Client`].
     pub fn is_ephemeral(&self) -> bool {
-        self.inputs.is_staged()
+        self.spec.sink == SinkSpec::Client
+    }
+
+    /// Returns the first of the logged rows from input `from` on that is not sealed yet.
+    pub(crate) fn first_logged_row(&self, from: u32) -> Option<u32> {
+        self.rows.range(from..).next().map(|(input, _)| *input)
     }
 
     /// Returns the node that holds the inputs of an ephemeral job, once there are any.
     pub fn holder(&self) -> Option<&ServerId> {
-        if let Inputs::Staged { holder, .. } = &self.inputs { holder.as_ref() } else { None }
+        if let Inputs::Staged { holder } = &self.inputs { holder.as_ref() } else { None }
     }
 
     /// Returns whether further pages of inputs may come.
@@ -189,12 +158,15 @@ impl Job {
 
     /// Returns the job's statistics at `uptime`.
     ///
-    /// `assigned` lists the nodes that were assigned a task of the job in the last 10 s. They are
-    /// omitted once the job is final.
-    pub(crate) fn stats(&self, uptime: Duration, assigned: Vec<NodeId>) -> JobStats {
+    /// `assigned` has the nodes that this leader gave a task of the job in the last 10 s. The result
+    /// adds those that the log knows, and has none once the job is final.
+    pub(crate) fn stats(&self, uptime: Duration, mut assigned: BTreeSet<NodeId>) -> JobStats {
+        let recent = self.allocated.iter().filter(|(_, at)| uptime < **at + ASSIGNED_WINDOW);
+        assigned.extend(recent.map(|(node, _)| node.clone()));
         let millis = |time: Duration| time.as_millis() as u64;
         let run_time = millis(self.run_time(uptime)).max(1);
-        let expected = if let Inputs::Staged { expected, .. } = self.inputs { expected } else { 0 };
+        let expected =
+            if let SourceSpec::Client { expected } = self.spec.source { expected } else { 0 };
         JobStats {
             job: self.id,
             count: self.row_count,
@@ -208,7 +180,7 @@ impl Job {
             p99: self.latency.percentile(99),
             rate_10s: self.throughput.rate(millis(self.submitted_uptime), millis(uptime)),
             rate_total: self.row_count as f64 * 1_000.0 / run_time as f64,
-            assigned_nodes: if self.is_final() { Vec::new() } else { assigned },
+            assigned_nodes: if self.is_final() { Vec::new() } else { Vec::from_iter(assigned) },
         }
     }
 
@@ -223,19 +195,23 @@ impl Job {
 
 /// The effects of log entries on a job that has not ended. See the methods of `Jobs`.
 impl Job {
-    pub(super) fn new(id: JobId, submission: Submission, uptime: Duration) -> Job {
-        let Submission { model, dataset, inputs, output_kind, top, batch, weight, at } = submission;
+    pub(super) fn new(
+        id: JobId,
+        mut spec: JobSpec,
+        model: Model,
+        inputs: Inputs,
+        at: WallTime,
+        uptime: Duration,
+    ) -> Job {
+        spec.batch_size = spec.batch_size.map(|size| size.clamp(1, BATCH_MAX));
+        spec.weight = spec.weight.clamp(1, WEIGHT_MAX);
         Job {
             id,
+            spec,
             model,
-            dataset,
-            batch: batch.map(|batch| batch.clamp(1, BATCH_MAX)),
-            weight: weight.clamp(1, WEIGHT_MAX),
             submitted: at,
             completed: None,
             accuracy: Accuracy::default(),
-            output_kind,
-            top,
             paused: false,
             cancelled: false,
             failure: None,
@@ -243,7 +219,9 @@ impl Job {
             inputs,
             done: RangeSet::new(),
             sealed: RangeSet::new(),
-            rows: LoggedRows::default(),
+            rows: BTreeMap::new(),
+            prefixes: Prefixes::default(),
+            allocated: BTreeMap::new(),
             row_count: 0,
             errors: 0,
             submitted_uptime: uptime,
@@ -255,7 +233,7 @@ impl Job {
     }
 
     pub(super) fn add_staged(&mut self, from: &ServerId, total: u32) -> bool {
-        let Inputs::Staged { holder, .. } = &mut self.inputs else {
+        let Inputs::Staged { holder } = &mut self.inputs else {
             return false;
         };
         if holder.get_or_insert_with(|| from.clone()) != from {
@@ -301,15 +279,15 @@ impl Job {
                 continue;
             }
             self.done.insert(*input..*input + 1);
-            self.rows.insert(*input, row);
-            let is_error =
-                matches!(row, LoggedRow::Error(_) | LoggedRow::Delivered { is_error: true });
-            self.errors += u64::from(is_error);
+            self.rows.extend(self.prefixes.apply(row).map(|outcome| (*input, outcome)));
+            self.errors += u64::from(row.is_error());
             added += 1;
         }
         self.row_count += added;
         if added + buffered > 0 {
             self.last_row_uptime = uptime;
+            self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
+            self.allocated.insert(task.node.clone(), uptime);
             self.latency.add(task.elapsed, added + buffered);
             self.task_times.add(Duration::from_nanos(task.elapsed));
             self.throughput.add(uptime.as_millis() as u64, added + buffered);
@@ -319,7 +297,7 @@ impl Job {
 
     /// Logged rows only move into the segment. Large rows are new, so a cancelled job refuses them.
     pub(super) fn seal(&mut self, segment: &LoggedSegment, uptime: Duration) -> bool {
-        let are_new = self.output_kind != OutputKind::Label;
+        let are_new = !self.spec.output.has_small_rows();
         let is_valid = |inputs: &Range<u32>| {
             u64::from(inputs.end) <= self.total
                 && !inputs.is_empty()
@@ -331,7 +309,7 @@ impl Job {
         for inputs in &segment.inputs {
             self.sealed.insert(inputs.clone());
             self.done.insert(inputs.clone());
-            self.rows.remove(inputs.clone());
+            self.rows.extract_if(inputs.clone(), |_, _| true).for_each(drop);
         }
         if are_new {
             self.row_count += segment.inputs.iter().map(|inputs| inputs.len() as u64).sum::<u64>();
@@ -360,7 +338,8 @@ impl Job {
         self.inputs.clear();
         self.done.clear();
         self.sealed.clear();
-        self.rows = LoggedRows::default();
+        self.prefixes = Prefixes::default();
+        self.allocated.clear();
         true
     }
 }

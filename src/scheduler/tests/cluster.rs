@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::scheduler::{JobControl, Outcome};
+use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::{JobId, NodeId, Rng, Time};
 use test_fixtures::node;
 
-use super::harness::{JobSpec, Scenario, Simulation, label_of};
+use super::harness::{JobPlan, Scenario, Simulation, label_of};
 use crate::backlog::CRASHES_MAX;
 
-fn job_spec(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -> JobSpec {
-    JobSpec {
+fn job_spec(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -> JobPlan {
+    JobPlan {
         model,
         at: Duration::from_millis(at_ms),
         inputs,
@@ -23,7 +23,7 @@ fn job_spec(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u6
     }
 }
 
-fn fault_free_scenario(nodes: usize, jobs: Vec<JobSpec>) -> Scenario {
+fn fault_free_scenario(nodes: usize, jobs: Vec<JobPlan>) -> Scenario {
     Scenario {
         nodes,
         slowdown: vec![1; nodes],
@@ -40,18 +40,17 @@ fn fault_free_scenario(nodes: usize, jobs: Vec<JobSpec>) -> Scenario {
 
 /// Checks that every input has exactly one row, with the expected contents. Inputs of a cancelled
 /// job may have none.
-fn check_rows(sim: &Simulation, specs: &[JobSpec]) {
+fn check_rows(sim: &Simulation, specs: &[JobPlan]) {
     for (job, spec) in sim.jobs.jobs().zip(specs) {
-        let stats = job.stats(Duration::ZERO, Vec::new());
+        let stats = job.stats(Duration::ZERO, Default::default());
         assert_eq!(stats.total, u64::from(spec.inputs));
         assert!(stats.count == stats.total || job.cancelled);
-        let rows: Vec<(u32, Outcome)> = job.rows.range(0..spec.inputs).collect();
-        assert_eq!(rows.len() as u64, stats.count);
-        for (index, outcome) in rows {
+        assert_eq!(job.rows.len() as u64, stats.count);
+        for (&index, outcome) in &job.rows {
             let label = label_of(job.id, index);
             let bad = Err("not an image");
-            let expected = if spec.bad.contains(&index) { bad } else { Ok((label.as_str(), 0.5)) };
-            let actual = outcome.label();
+            let expected = if spec.bad.contains(&index) { bad } else { Ok(label.as_bytes()) };
+            let actual = outcome.row().map(|row| &row.0[..]);
             let failed_on_first = actual == bad && spec.bad_on_first.contains(&index);
             let dispatched = sim.dispatched.get(&(job.id, index)).copied().unwrap_or(0);
             let blamed = actual.is_err_and(|reason| reason.contains("nodes failed"))
@@ -191,7 +190,7 @@ fn failing_inputs_run_on_exactly_two_nodes() {
 
 /// Samples the completed queries of both jobs since the submission of the second one, whenever both
 /// are running and have inputs left.
-fn concurrent_counts(sim: &Simulation, specs: &[JobSpec], nodes: usize) -> Vec<(u64, u64)> {
+fn concurrent_counts(sim: &Simulation, specs: &[JobPlan], nodes: usize) -> Vec<(u64, u64)> {
     let batch = specs.iter().map(|spec| spec.batch).max().unwrap();
     let warm_up = 20 * (nodes as u64 + 1) * u64::from(batch);
     let submitted = Time(0) + specs[1].at;

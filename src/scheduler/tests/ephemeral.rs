@@ -1,22 +1,23 @@
 //! Tests of ephemeral jobs: growing inputs, the delivery of rows, and task sizes.
 
-use dlc_protocol::scheduler::{
-    AssignmentId, LoggedRow, Outcome, OutputKind, RunningTask, WorkerStatus,
-};
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
+use dlc_protocol::scheduler::{AssignmentId, LoggedRow, RunningTask, WorkerStatus};
 use dlc_protocol::staging::{Delivery, RowCursor};
 use dlc_protocol::types::{JobId, ServerId, StorageId, Term};
 use test_fixtures::model;
 
 use super::{Leader, NO_INPUTS, node_id};
-use crate::jobs::{Inputs, Jobs, Submission};
+use crate::buffer::BUFFER_BYTES_MAX;
+use crate::jobs::{Inputs, Jobs};
 
 const JOB: JobId = JobId(0);
 
 /// Returns a leader of `nodes` with an ephemeral job that has no inputs yet.
 fn leader(nodes: &str, parallelism: u16) -> Leader {
     let mut jobs = Jobs::default();
-    let submission = Submission::new(model("lenet"), Inputs::Staged { holder: None, expected: 0 });
-    jobs.submit(Submission { output_kind: OutputKind::Embedding, ..submission });
+    let spec = JobSpec::ephemeral(model("lenet").key(), "", OutputSpec::embedding());
+    super::start(&mut jobs, spec, Inputs::Staged { holder: None });
     let mut leader = Leader::elected(jobs, nodes);
     leader.parallelism = parallelism;
     for name in nodes.chars() {
@@ -38,7 +39,7 @@ impl Leader {
 }
 
 fn embedding() -> Outcome {
-    Outcome::Embedding(vec![7; 1_536])
+    test_fixtures::row([7; 1_536])
 }
 
 #[test]
@@ -56,6 +57,23 @@ fn rows_are_delivered_until_acknowledged_and_only_then_logged() {
     assert_eq!(leader.deliver(first.cursor).rows, [(1, embedding())]);
     leader.wait(1_000);
     assert_eq!(leader.rows(), [(0, LoggedRow::Delivered { is_error: false })]);
+}
+
+#[test]
+fn a_client_that_takes_no_rows_holds_up_its_job_and_gets_them_in_small_replies() {
+    let mut leader = leader("a", 1);
+    leader.add_inputs('a', 100);
+    let large = test_fixtures::row(vec![7; RESULT_BYTES_MAX]);
+    let mut tasks = 1;
+    while !leader.finish_task('a', large.clone()).is_empty() {
+        tasks += 1;
+    }
+    assert_eq!(tasks, BUFFER_BYTES_MAX / RESULT_BYTES_MAX);
+    let first = leader.deliver(RowCursor::default());
+    assert_eq!(first.rows.len(), 1);
+    leader.deliver(first.cursor);
+    leader.drain();
+    assert_eq!(leader.inputs('a'), [tasks as u32]);
 }
 
 #[test]

@@ -8,19 +8,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::scheduler::{
-    Assignment, FinishedTask, JobControl, Outcome, TaskResult, WorkerReport,
-};
+use dlc_protocol::job::JobSpec;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::{Assignment, FinishedTask, JobControl, TaskResult, WorkerReport};
 use dlc_protocol::types::{Blob, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
-use crate::jobs::{Jobs, Submission};
+use crate::jobs::Jobs;
 use crate::worker::Worker;
 use crate::{Scheduler, SchedulerOutput};
 
 /// A job that the simulation submits.
 #[derive(Clone, Debug)]
-pub(crate) struct JobSpec {
+pub(crate) struct JobPlan {
     pub(crate) model: &'static str,
     pub(crate) at: Duration,
     pub(crate) inputs: u32,
@@ -42,7 +42,7 @@ pub(crate) struct Scenario {
     pub(crate) delay: (Duration, Duration),
     pub(crate) loss_percent: u64,
     pub(crate) duplicate_percent: u64,
-    pub(crate) jobs: Vec<JobSpec>,
+    pub(crate) jobs: Vec<JobPlan>,
     /// User commands: the time, the job's index in `jobs`, and the command.
     pub(crate) controls: Vec<(Duration, usize, JobControl)>,
     /// Crashes, restarts and leader changes occur only before this time.
@@ -288,20 +288,15 @@ impl Simulation {
     }
 
     fn submit(&mut self, number: usize) {
-        let spec = self.scenario.jobs[number].clone();
+        let plan = &self.scenario.jobs[number];
+        let spec = super::spec(plan.model);
+        let spec = JobSpec { batch_size: Some(plan.batch), weight: plan.weight, ..spec };
         let at = WallTime(self.now.0 / 1_000_000);
-        let blobs = inputs(spec.inputs);
-        let submission = Submission::new(model(spec.model), blobs.into());
-        self.jobs.submit(Submission {
-            batch: Some(spec.batch),
-            weight: spec.weight,
-            at,
-            ..submission
-        });
+        self.jobs.submit(spec, model(plan.model), inputs(plan.inputs).into(), at);
     }
 
     /// Jobs are submitted in the order of their specs, so a job's id is its index.
-    fn spec(&self, job: JobId) -> &JobSpec {
+    fn spec(&self, job: JobId) -> &JobPlan {
         &self.scenario.jobs[job.0 as usize]
     }
 
@@ -434,7 +429,7 @@ impl Simulation {
             let outcome = if fails {
                 Outcome::Error("not an image".into())
             } else {
-                Outcome::Label { label: label_of(task.job, index), confidence: 0.5 }
+                test_fixtures::row(label_of(task.job, index))
             };
             rows.push((index, outcome));
         }

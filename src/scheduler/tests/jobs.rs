@@ -4,22 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStats, JobStatus, Refusal};
-use dlc_protocol::scheduler::{FinishedTask, JobControl, Outcome};
+use dlc_protocol::job::JobSpec;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::{FinishedTask, JobControl};
 use dlc_protocol::types::{JobId, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 
 use super::sealing::logged_segment;
-use super::{finish, finished, one_job, prediction};
-use crate::jobs::{Inputs, Jobs, MODELS_MAX, StoredInputs, Submission, UNFINISHED_INPUTS_MAX};
+use super::{finish, finished, one_job, prediction, spec, start};
+use crate::jobs::{Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX};
 
 /// Returns the statistics of the first job at an uptime of `now` milliseconds.
 fn stats(jobs: &Jobs, now: u64) -> JobStats {
-    jobs.job(JobId(0)).unwrap().stats(Duration::from_millis(now), vec![])
+    jobs.job(JobId(0)).unwrap().stats(Duration::from_millis(now), Default::default())
 }
 
 /// Returns the logged rows of the first job.
 fn outcomes(jobs: &Jobs) -> Vec<Outcome> {
-    jobs.job(JobId(0)).unwrap().rows.range(0..u32::MAX).map(|(_, outcome)| outcome).collect()
+    jobs.job(JobId(0)).unwrap().rows.values().cloned().collect()
 }
 
 /// Allows an error of half a histogram bin, which is 0.8 % wide.
@@ -44,17 +46,31 @@ fn first_applied_row_of_an_input_wins() {
 }
 
 #[test]
-fn a_label_is_logged_as_text_only_until_the_job_knows_it() {
+fn the_beginning_of_a_row_is_logged_only_until_the_job_knows_it() {
     let mut jobs = one_job(3, 1);
     let long = prediction(&"tench, Tinca tinca".repeat(9));
     let mut sizes = Vec::new();
     for (input, outcome) in (0..).zip([prediction("other"), long.clone(), long.clone()]) {
-        let row = jobs.job(JobId(0)).unwrap().rows.encode(&outcome);
+        let row = jobs.job(JobId(0)).unwrap().prefixes.compress(&outcome);
         sizes.push(dlc_protocol::encode(&row).len());
-        jobs.record_rows(&FinishedTask { job: JobId(0), elapsed: 0, rows: vec![(input, row)] });
+        jobs.record_rows(&FinishedTask {
+            rows: vec![(input, row)],
+            ..finished(0, Duration::ZERO, Vec::new())
+        });
     }
     assert!(sizes[1] > 100 && sizes[2] == 12, "{sizes:?}");
     assert_eq!(outcomes(&jobs)[2], long);
+}
+
+#[test]
+fn a_standby_knows_the_nodes_of_a_job_from_the_log() {
+    let mut jobs = one_job(9, 1);
+    for (input, name, millis) in [(0, "old", 1_000), (1, "a", 8_000), (2, "b", 9_000)] {
+        let task = finished(0, Duration::from_secs(1), vec![(input, prediction("0"))]);
+        finish(&mut jobs, &FinishedTask { node: node(name), ..task }, millis);
+    }
+    let restored: Jobs = dlc_protocol::decode(&dlc_protocol::encode(&jobs)).unwrap();
+    assert_eq!(stats(&restored, 12_000).assigned_nodes, [node("a"), node("b")]);
 }
 
 #[test]
@@ -68,7 +84,7 @@ fn query_latency_is_the_latency_of_its_task() {
     }
     let job = jobs.job(JobId(0)).unwrap();
     let second = Duration::from_secs;
-    let stats = job.stats(second(999), vec![node("n0")]);
+    let stats = job.stats(second(999), [node("n0")].into());
     let assert_near = |a: f64, b: f64| assert!((a - b).abs() < 1e-6, "{a} is not {b}");
     assert_near(stats.mean, 3.752);
     assert_percentile(stats.p25, 1.182);
@@ -82,12 +98,12 @@ fn query_latency_is_the_latency_of_its_task() {
     assert_near(stats.rate_total, 10.0 / 20.0);
     assert_near(stats.rate_10s, 0.0);
     assert!(stats.assigned_nodes.is_empty(), "it has all its rows");
-    assert_near(job.stats(second(20), vec![]).rate_10s, 0.6);
+    assert_near(job.stats(second(20), Default::default()).rate_10s, 0.6);
     let mut jobs = one_job(10, 2);
     let rows = vec![(0, prediction("0")), (1, prediction("0"))];
     finish(&mut jobs, &finished(0, Duration::ZERO, rows), 1_000);
     let young = jobs.job(JobId(0)).unwrap();
-    assert_near(young.stats(second(4), vec![]).rate_10s, 2.0 / 4.0);
+    assert_near(young.stats(second(4), Default::default()).rate_10s, 2.0 / 4.0);
 }
 
 #[test]
@@ -173,7 +189,7 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
     let submit = |jobs: &mut Jobs, count| {
         let list = StoredInputs { files: inputs(count), ..StoredInputs::default() };
         let list = jobs.shared_inputs(&list).unwrap_or(list.into());
-        jobs.submit(Submission::new(model("lenet"), Inputs::Stored(list)))
+        start(jobs, spec("lenet"), Inputs::Stored(list))
     };
     let ids = [300, 2, 300].map(|count| submit(&mut jobs, count));
     let list = |jobs: &Jobs, id: JobId| Arc::clone(jobs.job(id).unwrap().inputs.stored().unwrap());
@@ -200,14 +216,14 @@ fn total_inputs_of_unfinished_jobs_are_bounded() {
     let mut jobs = Jobs::default();
     let list: Inputs = inputs(UNFINISHED_INPUTS_MAX as u32 / 500).into();
     for _ in 0..500 {
-        assert!(jobs.has_room(&list));
-        jobs.submit(Submission::new(model("lenet"), list.clone()));
+        assert!(jobs.has_room(&spec("lenet"), &list));
+        start(&mut jobs, spec("lenet"), list.clone());
     }
-    assert!(!jobs.has_room(&inputs(1).into()));
-    assert!(jobs.has_room(&Inputs::below("/data")), "its list is not in memory");
+    assert!(!jobs.has_room(&spec("lenet"), &inputs(1).into()));
+    assert!(jobs.has_room(&spec("lenet"), &Inputs::below("/data")), "its list is not in memory");
     jobs.control(JobId(0), JobControl::Cancel).unwrap();
     jobs.complete(JobId(0), WallTime(0));
-    assert!(jobs.has_room(&list));
+    assert!(jobs.has_room(&spec("lenet"), &list));
 }
 
 #[test]
@@ -226,7 +242,7 @@ fn republishing_a_model_does_not_affect_running_jobs() {
     let mut jobs = Jobs::default();
     assert_eq!(jobs.publish(model("resnet50")), Some(0));
     let old = jobs.model(&model_name("resnet50")).unwrap().model.clone();
-    jobs.submit(Submission::new(old.clone(), inputs(1).into()));
+    jobs.submit(JobSpec::new(old.key(), ""), old.clone(), inputs(1).into(), WallTime(0));
     let mut newer = model("resnet50");
     newer.digest = model("other").digest;
     assert_eq!(jobs.publish(newer.clone()), Some(1));
@@ -249,7 +265,7 @@ fn republishing_a_model_does_not_affect_running_jobs() {
 fn history_is_bounded() {
     let mut jobs = Jobs::default();
     for _ in 0..crate::jobs::HISTORY_MAX + 2 {
-        let id = jobs.submit(Submission::new(model("lenet"), Vec::new().into()));
+        let id = start(&mut jobs, spec("lenet"), Vec::new().into());
         assert!(jobs.complete(id, WallTime(0)));
     }
     assert_eq!(jobs.jobs().next().unwrap().id, JobId(2));

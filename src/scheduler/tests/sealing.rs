@@ -3,20 +3,20 @@
 use std::ops::Range;
 
 use dlc_protocol::client::JobStatus;
+use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::listing::{
     Access, FileStamp, ListRequest, ListedFile, ListedPage, PAGE_INPUTS_MAX, RelativePath,
 };
-use dlc_protocol::scheduler::{
-    Accuracy, JobCommand, JobControl, LoggedSegment, Outcome, OutputKind, WorkerStatus,
-};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, LoggedSegment, WorkerStatus};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Digest, JobId, WallTime};
-use test_fixtures::{inputs, model};
+use test_fixtures::inputs;
 
 use super::{Leader, NO_INPUTS, prediction};
 use crate::SchedulerOutput;
 use crate::job_file::{JobFile, JobFileContent};
-use crate::jobs::{Inputs, Job, Jobs, Submission};
+use crate::jobs::{Inputs, Job, Jobs};
 
 const JOB: JobId = JobId(0);
 
@@ -29,18 +29,18 @@ pub(super) fn logged_segment(inputs: Range<u32>) -> LoggedSegment {
     LoggedSegment { job: JOB, file: uploaded(), inputs: vec![inputs], errors: 0, accuracy }
 }
 
-fn leader(inputs: Inputs, output_kind: OutputKind, nodes: &str, batch: u16) -> Leader {
+pub(super) fn leader(inputs: Inputs, output: OutputSpec, nodes: &str, batch: u16) -> Leader {
     let mut jobs = Jobs::default();
-    let submission = Submission::new(model("lenet"), inputs);
-    jobs.submit(Submission { output_kind, batch: Some(batch.into()), ..submission });
+    let spec = JobSpec { output, batch_size: Some(batch.into()), ..super::spec("lenet") };
+    super::start(&mut jobs, spec, inputs);
     let mut leader = Leader::elected(jobs, nodes);
     leader.parallelism = batch;
     nodes.chars().for_each(|name| leader.report(name, leader.status(0), None));
     leader
 }
 
-fn ranking() -> Outcome {
-    Outcome::Ranking(vec![("rose".into(), 0.5)])
+fn embedding() -> Outcome {
+    test_fixtures::row([7; 1_536])
 }
 
 impl Leader {
@@ -64,13 +64,15 @@ impl Leader {
         let Some(SchedulerOutput::Store(file)) = self.file_outputs.pop() else {
             panic!("nothing to store");
         };
-        file.commands(uploaded(), WallTime(0)).into_iter().for_each(|it| self.apply(it));
+        file.commands(uploaded(), Accuracy::default(), WallTime(0))
+            .into_iter()
+            .for_each(|it| self.apply(it));
         self.scheduler.handle_stored(self.now, &file, true);
         self.drain();
         file
     }
 
-    fn commit_segment(&mut self) -> Vec<u32> {
+    pub(super) fn commit_segment(&mut self) -> Vec<u32> {
         match self.commit_file().content {
             JobFileContent::Segment { rows, .. } => rows.iter().map(|row| row.index).collect(),
             other => panic!("{other:?}"),
@@ -116,17 +118,17 @@ fn page(names: &[&str], is_last: bool) -> ListedPage {
 
 #[test]
 fn large_rows_are_done_only_when_sealed() {
-    let mut leader = leader(inputs(3).into(), OutputKind::Ranking, "a", 1);
-    leader.finish_task('a', ranking());
+    let mut leader = leader(inputs(3).into(), OutputSpec::embedding(), "a", 1);
+    leader.finish_task('a', embedding());
     leader.wait(1_000);
     for task in leader.proposals.concat() {
         leader.jobs.record_rows(&task);
     }
     assert!(leader.file_outputs.is_empty() && leader.job().row_count == 0);
     leader.wait(1_000);
-    leader.finish_task('a', ranking());
+    leader.finish_task('a', embedding());
     assert_eq!(leader.commit_segment(), [0]);
-    leader.finish_task('a', ranking());
+    leader.finish_task('a', embedding());
     assert_eq!(leader.commit_segment(), [1, 2], "the last rows do not wait");
     assert!(matches!(leader.commit_file().content, JobFileContent::Summary(it) if it.rows == 3));
     assert_eq!(leader.job().status(true), JobStatus::Completed);
@@ -134,7 +136,7 @@ fn large_rows_are_done_only_when_sealed() {
 
 #[test]
 fn an_overlapping_segment_is_refused_whole_and_a_cancelled_job_takes_no_new_rows() {
-    let mut jobs = leader(inputs(9).into(), OutputKind::Ranking, "a", 1).jobs;
+    let mut jobs = leader(inputs(9).into(), OutputSpec::embedding(), "a", 1).jobs;
     assert!(jobs.seal(&logged_segment(0..3)));
     assert!(!jobs.seal(&logged_segment(2..5)) && !jobs.seal(&logged_segment(8..10)));
     jobs.control(JOB, JobControl::Cancel).unwrap();
@@ -145,7 +147,7 @@ fn an_overlapping_segment_is_refused_whole_and_a_cancelled_job_takes_no_new_rows
 #[test]
 fn a_job_stops_while_its_segments_cannot_be_stored() {
     let page = PAGE_INPUTS_MAX as u32;
-    let mut leader = leader(inputs(9 * page).into(), OutputKind::Label, "a", 1_000);
+    let mut leader = leader(inputs(9 * page).into(), OutputSpec::default(), "a", 1_000);
     let mut tasks = 1;
     while !leader.finish_task('a', prediction("7")).is_empty() {
         tasks += 1;
@@ -157,13 +159,13 @@ fn a_job_stops_while_its_segments_cannot_be_stored() {
     }
     leader.drain();
     assert_eq!(leader.commit_segment(), Vec::from_iter(0..page));
-    assert_eq!(leader.job().rows.first_in(..), Some(page), "sealed rows leave the state");
+    assert_eq!(leader.job().first_logged_row(0), Some(page), "sealed rows leave the state");
     assert_eq!(leader.inputs('a')[0], 8 * page);
 }
 
 #[test]
 fn another_node_resumes_a_listing_and_work_starts_with_the_first_page() {
-    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "ab", 1);
+    let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "ab", 1);
     leader.report_access('a', Access::Listable(Digest::of(b"")));
     let (_, first_request) = leader.take_list_request();
     let first = page(&["x", "y"], false);
@@ -185,7 +187,7 @@ fn another_node_resumes_a_listing_and_work_starts_with_the_first_page() {
 
 #[test]
 fn a_job_fails_if_every_node_that_shares_its_directory_finds_it_unusable() {
-    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "abc", 1);
+    let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "abc", 1);
     leader.report_access('a', Access::Unusable("finds /data empty".into()));
     leader.report_access('b', Access::Unavailable("hangs".into()));
     leader.report_access('c', Access::NotShared);
@@ -196,7 +198,7 @@ fn a_job_fails_if_every_node_that_shares_its_directory_finds_it_unusable() {
 
 #[test]
 fn a_job_fails_if_its_directory_has_no_images() {
-    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "a", 1);
+    let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "a", 1);
     leader.report_access('a', Access::Listable(Digest::of(b"")));
     let (_, request) = leader.take_list_request();
     leader.send_page(&request, &page(&[], true));
@@ -205,7 +207,7 @@ fn a_job_fails_if_its_directory_has_no_images() {
 
 #[test]
 fn the_first_page_comes_from_the_directory_that_most_nodes_have() {
-    let mut leader = leader(Inputs::below("/data"), OutputKind::Label, "abc", 1);
+    let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "abc", 1);
     let mut report = |name, content: Option<&str>| {
         let access = content.map(|it| (JOB, Access::Listable(Digest::of(it.as_bytes()))));
         let sources = access.into_iter().collect();

@@ -8,8 +8,8 @@ use std::time::Instant;
 use dlc_inference::ModelLoader;
 use dlc_model::backend::{Backend, ModelOutput};
 use dlc_model::manifest::Manifest;
-use dlc_model::postprocess::rank;
 use dlc_model::preprocess::preprocess_image;
+use dlc_model::vector::top_k;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use test_support::models;
 
@@ -71,7 +71,7 @@ impl Baseline {
         let outputs = backend.run(&images, ModelOutput::Probabilities).expect("run inference");
         let mut rows = String::new();
         for (name, output) in names.iter().zip(outputs) {
-            let (label, confidence) = rank(&output.probabilities).expect("finite")[0];
+            let (label, confidence) = top_k(&output.probabilities, 5).expect("finite")[0];
             let label = &self.manifest.labels[label];
             writeln!(rows, "{name},{label},{confidence:.6},").expect("a row");
         }

@@ -8,9 +8,12 @@ use std::time::Duration;
 use dlc_client::Client;
 use dlc_client::images::cache::{Cache, ResultCache};
 use dlc_client::registry::{self, DEFAULT_MODEL, EMBEDDING_DIM};
-use dlc_model::postprocess::{normalize, quantize_embedding};
-use dlc_protocol::scheduler::{Outcome, OutputKind};
+use dlc_model::postprocess::embedding;
+use dlc_model::vector::normalize;
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::{Digest, Rng};
+use dlc_table::UnitVector;
 use test_support::measurements::{max, median, record};
 use test_support::{Cluster, dlc_command, sample_images};
 
@@ -128,11 +131,11 @@ impl Seeder {
         let mut client = Client::new(cluster.nodes["n1"].addr, test_support::keyring());
         let model = registry::find(&mut client, DEFAULT_MODEL).expect("the default model").model;
         let cache = Cache::in_directory(cluster.dir.join("cache/dlc/results"), u64::MAX);
-        let results = cache.results(&model, OutputKind::Embedding);
+        let results = cache.results(&model, &OutputSpec::embedding());
         let mut rng = Rng::new(1);
         let mut embedding: Vec<f32> = (0..EMBEDDING_DIM).map(|_| rng.next_f32() - 0.5).collect();
         normalize(&mut embedding);
-        Seeder { cache, results, embedding: Outcome::Embedding(quantize_embedding(&embedding)) }
+        Seeder { cache, results, embedding: embedding::row(UnitVector::quantize(&embedding)) }
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use dlc_client::{Client, jobs};
-use dlc_model::postprocess::dequantize_embedding;
+use dlc_model::postprocess::{classification, embedding};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
 use image::{Rgb, RgbImage};
@@ -36,7 +36,10 @@ const LABELS: Output = Output {
     name: "labels",
     model: "columns.onnx",
     options: &[],
-    is_right: |row, image| row.outcome.label().is_ok_and(|it| it.0 == column(image).to_string()),
+    is_right: |row, image| {
+        let best = classification::prediction(&row.outcome).ok().flatten();
+        best.is_some_and(|(label, _)| label == column(image).to_string())
+    },
 };
 
 const EMBEDDINGS: Output = Output {
@@ -44,8 +47,8 @@ const EMBEDDINGS: Output = Output {
     model: "pixels.onnx",
     options: &["--embeddings"],
     is_right: |row, image| {
-        let values = dequantize_embedding(row.outcome.embedding().unwrap_or_default());
-        let brightest = values.enumerate().max_by(|a, b| a.1.total_cmp(&b.1));
+        let Ok(embedding) = embedding::of_row(&row.outcome) else { return false };
+        let brightest = embedding.values().enumerate().max_by(|a, b| a.1.total_cmp(&b.1));
         brightest.is_some_and(|(position, _)| position == image % (3 * SIDE * SIDE) as usize)
     },
 };
@@ -86,7 +89,7 @@ fn run_job(cluster: &Cluster, output: &Output, root: &Path, inputs: usize) -> f6
     let rate = inputs as f64 / started.elapsed().as_secs_f64();
     let started = Instant::now();
     let mut count = 0;
-    for row in jobs::results(&mut client, job).expect("the job has results") {
+    for row in jobs::results(&mut client, job).expect("the job has results").rows {
         let row = row.expect("a row");
         let image = count % IMAGES;
         assert_eq!(row.file, format!("{}/{image}.png", count / IMAGES));

@@ -4,9 +4,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use dlc_client::registry::EMBEDDING_DIM;
-use dlc_model::postprocess::quantize_embedding;
-use dlc_protocol::scheduler::Outcome;
+use dlc_model::postprocess::{self, classification};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::{Counter, encode};
+use dlc_table::UnitVector;
 use rayon::prelude::*;
 use serde_json::Value;
 use test_support::measurements::{env_number, record};
@@ -184,12 +186,13 @@ pub fn traffic() {
 
 /// Returns an outcome of the same size as the one that became `_row`.
 fn embedding(_row: &Value) -> Outcome {
-    Outcome::Embedding(quantize_embedding(&[1.0; EMBEDDING_DIM]))
+    postprocess::embedding::row(UnitVector::quantize(&[1.0; EMBEDDING_DIM]))
 }
 
 /// Returns an outcome of the same size as the one that became `row`.
 fn ranking(row: &Value) -> Outcome {
     let labels = row["top"].as_array().expect("a list of labels").iter();
     let label = |entry: &Value| (entry["label"].as_str().expect("a label").into(), 0.0);
-    Outcome::Ranking(labels.map(label).collect())
+    let output = OutputSpec { top: Some(classification::TOP_MAX), ..OutputSpec::default() };
+    classification::row(&output, labels.map(label).collect(), None)
 }

@@ -25,13 +25,13 @@ impl Home {
 
     fn open(&self, bytes_max: u64) -> ResultCache {
         let entries = Cache::in_directory(self.0.path().into(), bytes_max).namespace("model");
-        ResultCache { output_kind: OutputKind::Embedding, entries }
+        ResultCache(entries)
     }
 
     fn store(&self, numbers: impl IntoIterator<Item = u32>, bytes_max: u64) {
         let results = self.open(bytes_max);
         numbers.into_iter().for_each(|number| results.insert(&image(number), &embedding(number)));
-        results.entries.cache.commit();
+        results.0.cache.commit();
     }
 
     /// Returns the numbers without a result, and checks the others.
@@ -51,7 +51,7 @@ fn image(number: u32) -> Digest {
 }
 
 fn embedding(number: u32) -> Outcome {
-    Outcome::Embedding(image(number).0.repeat(48))
+    Outcome::Row(RowBytes(image(number).0.repeat(48).into()))
 }
 
 #[test]
@@ -93,10 +93,10 @@ fn a_locked_cache_is_bypassed_and_catches_up() {
     other.execute_batch("BEGIN EXCLUSIVE").unwrap();
     let results = home.open(u64::MAX);
     results.insert(&image(1), &embedding(1));
-    results.entries.cache.commit();
+    results.0.cache.commit();
     assert_eq!(results.get(&[image(0), image(1)]), [None, Some(embedding(1))]);
     drop(other);
-    results.entries.cache.commit();
+    results.0.cache.commit();
     assert_eq!(home.missing(0..3), [2]);
 }
 

@@ -7,73 +7,67 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use serde::de::IgnoredAny;
 
-use super::TableFormat;
+use crate::schema::Schema;
+use crate::text::csv_header;
+use crate::writer::{TableFormat, TableLayout};
 
-/// Every table has these columns.
-const REQUIRED_COLUMNS: [&str; 4] = ["file", "label", "confidence", "error"];
 /// No CSV header of ours is longer.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 
-/// Returns whether `file` is a table in `format` with exactly the columns of one of ours.
+/// Returns whether `file` is a table in `format` with exactly the columns of one of `schemas`, in
+/// any order.
 ///
 /// It reads the header of a CSV file, the schema of a Parquet file, and the keys of every row of
 /// JSON Lines. A file that is unreadable or malformed is not a table.
-pub fn is_table(file: File, format: TableFormat) -> bool {
+pub fn is_table(file: File, format: TableFormat, schemas: &[Schema]) -> bool {
+    let known = column_names(schemas, format);
     match format {
         TableFormat::Csv => {
             let mut reader = csv::Reader::from_reader(file.take(HEADER_BYTES_MAX));
-            reader.headers().is_ok_and(|header| are_our_columns(header, format))
+            reader.headers().is_ok_and(|header| known.contains(&sorted(header)))
         }
         TableFormat::JsonLines => BufReader::new(file).lines().all(|line| {
             let row: Option<BTreeMap<String, IgnoredAny>> =
                 line.ok().and_then(|line| serde_json::from_str(&line).ok());
-            row.is_some_and(|row| are_our_columns(row.keys().map(String::as_str), format))
+            row.is_some_and(|row| known.contains(&sorted(row.keys())))
         }),
         TableFormat::Parquet => SerializedFileReader::new(file).is_ok_and(|reader| {
             let fields = reader.metadata().file_metadata().schema().get_fields();
-            are_our_columns(fields.iter().map(|field| field.name()), format)
+            known.contains(&sorted(fields.iter().map(|field| field.name())))
         }),
     }
 }
 
-/// Returns whether `names` are the required columns and whole groups of optional ones.
-fn are_our_columns<'a>(names: impl IntoIterator<Item = &'a str>, format: TableFormat) -> bool {
-    let mut rest = BTreeSet::new();
-    if !names.into_iter().all(|name| rest.insert(name)) {
-        return false;
+/// Returns the sorted column names of each of `schemas` in `format`, with and without provenance.
+fn column_names(schemas: &[Schema], format: TableFormat) -> BTreeSet<Vec<String>> {
+    let mut all = BTreeSet::new();
+    for (schema, has_provenance) in schemas.iter().flat_map(|one| [(one, false), (one, true)]) {
+        let schema = Schema { has_provenance, ..schema.clone() };
+        all.insert(match format {
+            _ if TableLayout::new(format, schema.clone()).is_err() => continue,
+            TableFormat::Csv => sorted(csv_header(&schema)),
+            _ => sorted(schema.fields().map(|field| field.name())),
+        });
     }
-    let mut take = |group: &[&str]| {
-        group.iter().all(|name| rest.contains(name)) && group.iter().all(|name| rest.remove(*name))
-    };
-    if !take(&REQUIRED_COLUMNS) {
-        return false;
-    }
-    take(&["model", "digest"]);
-    if format == TableFormat::Csv {
-        let mut rank = 2;
-        while take(&[&format!("label{rank}"), &format!("confidence{rank}")]) {
-            rank += 1;
-        }
-    } else {
-        take(&["top"]);
-        take(&["embedding"]);
-    }
-    rest.is_empty()
+    all
+}
+
+fn sorted(names: impl IntoIterator<Item = impl Into<String>>) -> Vec<String> {
+    let mut names: Vec<String> = names.into_iter().map(Into::into).collect();
+    names.sort();
+    names
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Seek as _, Write as _};
-
     use parquet::file::writer::SerializedFileWriter;
     use parquet::schema::parser::parse_message_type;
 
     use super::*;
+    use crate::tests::{classifier, to_file};
 
     fn is_ours(content: impl AsRef<[u8]>, format: TableFormat) -> bool {
-        let mut file = tempfile::tempfile().expect("created");
-        file.write_all(content.as_ref()).and_then(|()| file.rewind()).expect("written");
-        is_table(file, format)
+        is_table(to_file(content.as_ref()), format, &[2, 3, 4].map(classifier))
     }
 
     #[test]
@@ -111,7 +105,10 @@ mod tests {
             let writer = SerializedFileWriter::new(Vec::new(), schema.into(), Default::default());
             writer.and_then(SerializedFileWriter::into_inner).expect("written")
         };
-        assert!(is_ours(with_columns(&REQUIRED_COLUMNS), TableFormat::Parquet));
+        assert!(is_ours(
+            with_columns(&["file", "label", "confidence", "error"]),
+            TableFormat::Parquet
+        ));
         assert!(!is_ours(with_columns(&["file", "label"]), TableFormat::Parquet));
         assert!(!is_ours("PAR1 of another program PAR1", TableFormat::Parquet));
     }

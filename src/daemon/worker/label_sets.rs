@@ -1,0 +1,60 @@
+//! The zero-shot labels of the jobs that this node has worked on recently.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use dlc_model::postprocess::classification::LabelSet;
+use dlc_protocol::scheduler::Assignment;
+use dlc_protocol::types::{BlobId, FileName};
+
+use crate::storage::reader::{ReadError, ReplicaReader};
+
+/// Size limit of one file, and of the files that are kept, in bytes. 1,000 labels take 4 MiB.
+const BYTES_MAX: u64 = 64 << 20;
+
+/// Why a task cannot get the labels of its job.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LabelSetError {
+    #[error("the labels of this job are no longer in SDFS ({0}): submit it again")]
+    Missing(FileName),
+    #[error("the labels of this job cannot be read: {0}")]
+    Unreadable(#[from] ReadError),
+    #[error("the labels of this job are invalid ({0}): submit it again")]
+    Invalid(FileName),
+}
+
+struct Entry {
+    blob: BlobId,
+    bytes: u64,
+    labels: Arc<LabelSet>,
+}
+
+/// A cache that evicts its oldest entry first.
+#[derive(Default)]
+pub(crate) struct LabelSets(VecDeque<Entry>);
+
+impl LabelSets {
+    /// Returns the labels of a task, or `None` if its job uses those of the model.
+    pub(crate) fn get(
+        &mut self,
+        reader: &mut ReplicaReader,
+        assignment: &Assignment,
+    ) -> Result<Option<Arc<LabelSet>>, LabelSetError> {
+        let Some(file) = &assignment.output.parameters else {
+            return Ok(None);
+        };
+        if let Some(entry) = self.0.iter().find(|entry| entry.blob == file.blob) {
+            return Ok(Some(entry.labels.clone()));
+        }
+        let located = assignment.parameters.as_ref();
+        let located = located.ok_or_else(|| LabelSetError::Missing(file.name.clone()))?;
+        let labels = LabelSet::parse(&reader.read(located, BYTES_MAX)?);
+        let labels = Arc::new(labels.ok_or_else(|| LabelSetError::Invalid(file.name.clone()))?);
+        let bytes = located.blob.bytes;
+        self.0.push_back(Entry { blob: file.blob, bytes, labels: labels.clone() });
+        while self.0.iter().map(|entry| entry.bytes).sum::<u64>() > BYTES_MAX {
+            self.0.pop_front();
+        }
+        Ok(Some(labels))
+    }
+}

@@ -1,0 +1,115 @@
+//! What a job is: a source, a model, a postprocessor and a sink.
+//!
+//! The command line and the HTTP server build a [`JobSpec`], the log stores it, and the job's
+//! results keep it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::scheduler::{FileRef, ModelKey};
+
+/// The parameters of a job.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JobSpec {
+    /// The dataset as the user typed it, or a title for images that a client supplies.
+    pub dataset: String,
+    /// Where the inputs come from.
+    pub source: SourceSpec,
+    /// The version of the model that computes all rows.
+    pub model: ModelKey,
+    /// How the model's outputs become rows.
+    pub output: OutputSpec,
+    /// Where the rows go.
+    pub sink: SinkSpec,
+    /// The maximum number of inputs per task. If `None`, the scheduler chooses.
+    pub batch_size: Option<u32>,
+    /// The job's share of the cluster relative to other jobs, at least 1.
+    pub weight: u32,
+}
+
+/// Where the inputs of a job come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SourceSpec {
+    /// The SDFS files that [`JobSpec::dataset`] names: an uploaded dataset, or a pattern. The
+    /// coordinator changes this to [`SourceSpec::Share`] if a member shares that path.
+    Sdfs,
+    /// The path or address [`JobSpec::dataset`], which the nodes read in place.
+    Share,
+    /// Images that the client stages while the job runs: see [`staging`](crate::staging).
+    Client {
+        /// How many it expects to stage, for progress displays.
+        expected: u32,
+    },
+}
+
+/// Where the rows of a job go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SinkSpec {
+    /// Into segments in SDFS: see [`results`](crate::results).
+    Sdfs,
+    /// To the client that stages the inputs. The cluster keeps nothing of such an *ephemeral* job.
+    Client,
+}
+
+/// Selects a postprocessor, and with it the columns of the rows. `dlc_model::postprocess` gives
+/// these fields their meaning.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct OutputSpec {
+    /// The postprocessor.
+    pub kind: OutputKind,
+    /// The number of labels in the column `top`, if there is one.
+    pub top: Option<u8>,
+    /// Whether there is a column `embedding`.
+    pub has_embedding: bool,
+    /// An SDFS file with what is too large for the log: the head for zero-shot labels.
+    pub parameters: Option<FileRef>,
+}
+
+/// What a postprocessor makes of a model's outputs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OutputKind {
+    /// The most probable labels.
+    #[default]
+    Classification,
+    /// An embedding, without labels.
+    Embedding,
+}
+
+impl JobSpec {
+    /// Describes a job that stores one label per image of `dataset`, with weight 1 and an automatic
+    /// batch size.
+    pub fn new(model: ModelKey, dataset: &str) -> JobSpec {
+        JobSpec {
+            dataset: dataset.into(),
+            source: SourceSpec::Sdfs,
+            model,
+            output: OutputSpec::default(),
+            sink: SinkSpec::Sdfs,
+            batch_size: None,
+            weight: 1,
+        }
+    }
+
+    /// Describes a job whose client supplies the images and takes the rows.
+    pub fn ephemeral(model: ModelKey, title: &str, output: OutputSpec) -> JobSpec {
+        let source = SourceSpec::Client { expected: 0 };
+        JobSpec { source, output, sink: SinkSpec::Client, ..JobSpec::new(model, title) }
+    }
+
+    /// Returns whether the source and the sink go together. A client that stages the inputs must
+    /// take the rows, because only it knows their names.
+    pub fn is_consistent(&self) -> bool {
+        matches!(self.source, SourceSpec::Client { .. }) == (self.sink == SinkSpec::Client)
+    }
+}
+
+impl OutputSpec {
+    /// Describes rows that hold only an embedding.
+    pub fn embedding() -> OutputSpec {
+        OutputSpec { kind: OutputKind::Embedding, has_embedding: true, ..OutputSpec::default() }
+    }
+
+    /// Returns whether each row is small enough for the log, which gives it to the standbys at once.
+    pub fn has_small_rows(&self) -> bool {
+        self.kind == OutputKind::Classification && self.top.is_none() && !self.has_embedding
+    }
+}

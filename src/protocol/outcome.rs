@@ -1,0 +1,86 @@
+//! What a worker reports for one input, and the size limits that keep every message within a frame.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum size of one row, and of the outcomes of one task together, in bytes.
+pub const RESULT_BYTES_MAX: usize = 4 << 20;
+/// Maximum length of an error message in a row, in bytes.
+pub const TEXT_MAX: usize = 1_024;
+/// Ends a message that was longer than [`TEXT_MAX`].
+const ELLIPSIS: &str = " [...]";
+
+/// The encoded values of one row. Only postprocessors and tables know their schema: see the crate
+/// `dlc-table`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowBytes(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
+
+impl fmt::Debug for RowBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let start = &self.0[..self.0.len().min(32)];
+        write!(f, "{} bytes: {}", self.0.len(), start.escape_ascii())
+    }
+}
+
+/// The result of inference on one input.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The postprocessor's row.
+    Row(RowBytes),
+    /// Inference failed, for this reason.
+    Error(String),
+    /// No replica of the input could be read, for this reason. This never becomes a row: the
+    /// coordinator retries the input, and records an `Error` if it keeps failing for too long.
+    Unavailable(String),
+    /// The worker cannot use a [`FileReference`](crate::staging::FileReference), for this reason.
+    /// The coordinator does not retry it: the client stages the image itself.
+    Declined(String),
+}
+
+impl Outcome {
+    /// Returns the row.
+    ///
+    /// # Errors
+    /// The reason why there is none.
+    pub fn row(&self) -> Result<&RowBytes, &str> {
+        match self {
+            Outcome::Row(row) => Ok(row),
+            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Declined(reason) => {
+                Err(reason)
+            }
+        }
+    }
+
+    /// Returns whether there is no row.
+    pub fn is_error(&self) -> bool {
+        self.row().is_err()
+    }
+
+    /// Returns the size of the row or the message, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.row().map_or_else(str::len, |row| row.0.len())
+    }
+
+    /// Enforces the limits, visibly: a row beyond [`RESULT_BYTES_MAX`] becomes an error, and a
+    /// message beyond [`TEXT_MAX`] ends with an ellipsis.
+    pub(crate) fn limit(&mut self) {
+        match self {
+            Outcome::Row(RowBytes(bytes)) if bytes.len() > RESULT_BYTES_MAX => {
+                *self = Outcome::Error(format!(
+                    "the row has {} bytes, and the limit is {RESULT_BYTES_MAX}: use a model with a \
+                     smaller output",
+                    bytes.len()
+                ));
+            }
+            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Declined(reason)
+                if reason.len() > TEXT_MAX =>
+            {
+                reason.truncate(reason.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));
+                reason.push_str(ELLIPSIS);
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Dictionary compression of the small rows in the log.
+//!
+//! Many rows of a job differ only in a number at their end. The log carries the rest of such a row
+//! once, and then refers to it, so that its traffic does not depend on the size of the rows
+//! (guarantee P18). This is lossless for any bytes.
+
+use std::collections::BTreeMap;
+
+use dlc_protocol::outcome::{Outcome, RowBytes};
+use dlc_protocol::scheduler::LoggedRow;
+use serde::{Deserialize, Serialize};
+
+/// A job records no further prefix once it has this many bytes of them.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The beginnings of the rows that one job has logged. It only grows, so a reference stays valid.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Prefixes {
+    prefixes: Vec<Vec<u8>>,
+    indexes: BTreeMap<Vec<u8>, u32>,
+    bytes: usize,
+}
+
+fn split(outcome: &Outcome) -> Option<(&[u8], &[u8; 4])> {
+    outcome.row().ok()?.0.split_last_chunk()
+}
+
+impl Prefixes {
+    /// Returns the shortest record of `outcome`.
+    pub(crate) fn compress(&self, outcome: &Outcome) -> LoggedRow {
+        match split(outcome) {
+            Some((prefix, &suffix)) if let Some(&prefix) = self.indexes.get(prefix) => {
+                LoggedRow::Compressed { prefix, suffix }
+            }
+            _ => LoggedRow::Small(outcome.clone()),
+        }
+    }
+
+    /// Returns the outcome that a log entry holds, if any, and records its prefix.
+    pub(crate) fn apply(&mut self, row: &LoggedRow) -> Option<Outcome> {
+        match row {
+            LoggedRow::Small(outcome) => {
+                if let Some((prefix, _)) = split(outcome) {
+                    self.insert(prefix);
+                }
+                Some(outcome.clone())
+            }
+            LoggedRow::Compressed { prefix, suffix } => {
+                let bytes = [&self.prefixes[*prefix as usize][..], suffix].concat();
+                Some(Outcome::Row(RowBytes(bytes.into())))
+            }
+            LoggedRow::Delivered { .. } | LoggedRow::Buffered => None,
+        }
+    }
+
+    fn insert(&mut self, prefix: &[u8]) {
+        if self.bytes < BYTES_MAX && !self.indexes.contains_key(prefix) {
+            self.indexes.insert(prefix.into(), self.prefixes.len() as u32);
+            self.prefixes.push(prefix.into());
+            self.bytes += prefix.len();
+        }
+    }
+}

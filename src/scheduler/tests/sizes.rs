@@ -1,0 +1,57 @@
+//! Tests of the limits in bytes: of a row, a task, a segment and a buffer.
+
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_protocol::scheduler::{AssignmentId, TaskResult};
+use dlc_protocol::types::Term;
+use test_fixtures::{inputs, row};
+
+use super::NO_INPUTS;
+use super::sealing::leader;
+use crate::buffer::BUFFER_BYTES_MAX;
+
+const MIB: usize = 1 << 20;
+
+fn limited(outcomes: Vec<Outcome>) -> Vec<Outcome> {
+    let id = AssignmentId { term: Term(1), counter: 1 };
+    let mut result = TaskResult::new(id, (0..).zip(outcomes).collect(), Default::default());
+    result.limit();
+    result.rows.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+#[test]
+fn nothing_is_cut_without_a_trace() {
+    let largest = row(vec![1; RESULT_BYTES_MAX]);
+    assert_eq!(
+        limited(vec![largest.clone(), row("next")]),
+        [largest],
+        "the next is computed again"
+    );
+    let outcomes =
+        limited(vec![row(vec![1; RESULT_BYTES_MAX + 1]), Outcome::Error("é".repeat(MIB))]);
+    let [Err(too_large), Err(too_long)] = [outcomes[0].row(), outcomes[1].row()] else {
+        panic!("{outcomes:?}");
+    };
+    assert!(too_large.contains("4194305 bytes"), "{too_large}");
+    assert!(too_long.len() <= TEXT_MAX && too_long.ends_with("[...]"), "{too_long}");
+}
+
+#[test]
+fn tasks_shrink_to_the_rows_that_fit_into_a_result() {
+    let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 16);
+    assert_eq!(leader.inputs('a').len(), 16);
+    assert_eq!(leader.finish_task('a', row(vec![1; MIB])).len(), RESULT_BYTES_MAX / MIB);
+}
+
+#[test]
+fn a_job_waits_while_its_buffer_is_full() {
+    let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 1);
+    let large = row(vec![1; RESULT_BYTES_MAX]);
+    for _ in 1..BUFFER_BYTES_MAX / RESULT_BYTES_MAX {
+        assert_eq!(leader.finish_task('a', large.clone()).len(), 1);
+    }
+    assert_eq!(leader.finish_task('a', large), NO_INPUTS);
+    assert_eq!(leader.commit_segment(), Vec::from_iter(0..8), "a quarter of the buffer");
+    assert_eq!(leader.inputs('a'), [32]);
+    assert_eq!(leader.commit_segment(), Vec::from_iter(8..16));
+}

@@ -1,0 +1,28 @@
+//! Result rows and their tables, for clients and nodes alike.
+//!
+//! A postprocessor declares a [`Schema`], and encodes a [`Record`] for each image. The cluster
+//! carries those bytes without looking at them. A [`TableWriter`] renders them as CSV, JSON Lines
+//! or Parquet, with these columns:
+//!
+//! | column | value |
+//! |---|---|
+//! | `file` | the name of the input |
+//! | the schema's scalar columns | null after an error |
+//! | `error` | null unless inference failed |
+//! | the schema's lists and records | null after an error; a ranking is empty |
+//! | `model`, `digest` | the model's name and digest, if [`Schema::has_provenance`] |
+
+mod cells;
+mod existing;
+mod parquet_encoder;
+mod record;
+mod schema;
+#[cfg(test)]
+mod tests;
+mod text;
+mod writer;
+
+pub use self::existing::is_table;
+pub use self::record::{Record, UnitVector, Value};
+pub use self::schema::{Column, ColumnType, Schema};
+pub use self::writer::{TableError, TableFormat, TableLayout, TableWriter, row_json};

@@ -1,0 +1,287 @@
+//! Encodes rows as Parquet, one row group at a time.
+//!
+//! Nulls and lists are expressed by definition and repetition levels, as in Melnik et al., "Dremel:
+//! Interactive Analysis of Web-Scale Datasets", 2010, section 4.1. Using the column writers
+//! directly avoids a dependency on Arrow.
+
+use std::sync::Arc;
+
+use parquet::basic::{Compression, ConvertedType, LogicalType, Repetition, Type as PhysicalType};
+use parquet::column::writer::{ColumnWriter, get_typed_column_writer_mut};
+use parquet::data_type::{ByteArray, ByteArrayType};
+use parquet::errors::ParquetError;
+use parquet::file::metadata::KeyValue;
+use parquet::file::properties::{EnabledStatistics, WriterProperties};
+use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
+use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
+
+use crate::cells::{Cell, Cells, escape_name};
+use crate::record::Value;
+use crate::schema::{ColumnType, Field, Provenance, Schema};
+
+/// How the footer names the program that wrote the file, before its version.
+const CREATED_BY: &str = "dlc version";
+/// A row group ends when it takes about this much memory.
+const ROW_GROUP_BYTES: usize = 32 << 20;
+
+/// The buffered values of one leaf column. Only the vector for its type is used.
+#[derive(Default)]
+struct Leaf {
+    texts: Vec<ByteArray>,
+    text_bytes: usize,
+    integers: Vec<i64>,
+    floats: Vec<f32>,
+    definitions: Vec<i16>,
+    repetitions: Vec<i16>,
+}
+
+/// A position in the nested value of one column.
+#[derive(Clone, Copy, Default)]
+struct Levels {
+    /// The number of enclosing fields that could be absent, but are not.
+    definition: i16,
+    /// The depth of the list in which a new element begins here; 0 for a new row.
+    repetition: i16,
+    /// The number of enclosing lists.
+    depth: i16,
+}
+
+impl Levels {
+    /// Returns the position of the element `index` of the list that is here.
+    fn element(self, index: usize) -> Levels {
+        let depth = self.depth + 1;
+        let repetition = if index == 0 { self.repetition } else { depth };
+        Levels { definition: self.definition + 1, repetition, depth }
+    }
+}
+
+impl Leaf {
+    fn push_levels(&mut self, levels: Levels) -> &mut Leaf {
+        self.definitions.push(levels.definition);
+        self.repetitions.push(levels.repetition);
+        self
+    }
+
+    fn push_text(&mut self, levels: Levels, text: &str) {
+        self.text_bytes += text.len();
+        self.push_levels(levels).texts.push(text.into());
+    }
+
+    fn bytes(&self) -> usize {
+        let levels = size_of_val(&self.definitions[..]) + size_of_val(&self.repetitions[..]);
+        let numbers = size_of_val(&self.integers[..]) + size_of_val(&self.floats[..]);
+        self.text_bytes + size_of_val(&self.texts[..]) + numbers + levels
+    }
+
+    /// Writes the values as a column chunk, which ignores the levels that it does not need.
+    fn write(self, mut chunk: SerializedColumnWriter) -> Result<(), ParquetError> {
+        let definitions = Some(&self.definitions[..]);
+        let repetitions = Some(&self.repetitions[..]);
+        match chunk.untyped() {
+            ColumnWriter::FloatColumnWriter(floats) => {
+                floats.write_batch(&self.floats, definitions, repetitions)?
+            }
+            ColumnWriter::Int64ColumnWriter(integers) => {
+                integers.write_batch(&self.integers, definitions, repetitions)?
+            }
+            texts => get_typed_column_writer_mut::<ByteArrayType>(texts).write_batch(
+                &self.texts,
+                definitions,
+                repetitions,
+            )?,
+        };
+        chunk.close()
+    }
+}
+
+/// Appends `value` to `leaves`, which are those of its type.
+fn shred(
+    leaves: &mut [Leaf],
+    kind: &ColumnType,
+    value: &Value,
+    levels: Levels,
+) -> Result<(), ParquetError> {
+    match (kind, value) {
+        (ColumnType::Text, Value::Text(text)) => leaves[0].push_text(levels, text),
+        (ColumnType::Integer, Value::Integer(number)) => {
+            leaves[0].push_levels(levels).integers.push(*number)
+        }
+        (ColumnType::Float, Value::Float(number)) => {
+            leaves[0].push_levels(levels).floats.push(*number)
+        }
+        (ColumnType::List(_), Value::List(values)) if values.is_empty() => {
+            push_absent(leaves, levels)
+        }
+        (ColumnType::List(element), Value::List(values)) => {
+            for (index, value) in values.iter().enumerate() {
+                shred(leaves, element, value, levels.element(index))?;
+            }
+        }
+        (ColumnType::List(element), Value::UnitVector(vector))
+            if **element == ColumnType::Float && vector.values().len() > 0 =>
+        {
+            for (index, number) in vector.values().enumerate() {
+                leaves[0].push_levels(levels.element(index)).floats.push(number);
+            }
+        }
+        (ColumnType::Struct(fields), Value::Struct(values)) if fields.len() == values.len() => {
+            let mut rest = leaves;
+            for ((_, kind), value) in fields.iter().zip(values) {
+                shred(take_leaves(&mut rest, kind), kind, value, levels)?;
+            }
+        }
+        _ => return Err(ParquetError::General(format!("a value is not a {kind:?}"))),
+    }
+    Ok(())
+}
+
+/// Records a null or an empty list.
+fn push_absent(leaves: &mut [Leaf], levels: Levels) {
+    for leaf in leaves {
+        leaf.push_levels(levels);
+    }
+}
+
+/// Splits the leaves of a value of type `kind` off the front of `rest`.
+fn take_leaves<'a>(rest: &mut &'a mut [Leaf], kind: &ColumnType) -> &'a mut [Leaf] {
+    rest.split_off_mut(..leaf_count(kind)).expect("the leaves were made for this schema")
+}
+
+fn leaf_count(kind: &ColumnType) -> usize {
+    match kind {
+        ColumnType::Text | ColumnType::Integer | ColumnType::Float => 1,
+        ColumnType::List(element) => leaf_count(element),
+        ColumnType::Struct(fields) => fields.iter().map(|(_, kind)| leaf_count(kind)).sum(),
+    }
+}
+
+/// Returns the type of `field`, and whether it may be null.
+fn describe(field: Field<'_>) -> (&ColumnType, Repetition) {
+    match field {
+        Field::Column(column) if column.ranks.is_some() => (&column.kind, Repetition::REQUIRED),
+        Field::Column(column) => (&column.kind, Repetition::OPTIONAL),
+        Field::Error => (&ColumnType::Text, Repetition::OPTIONAL),
+        Field::File | Field::Model | Field::Digest => (&ColumnType::Text, Repetition::REQUIRED),
+    }
+}
+
+fn parquet_type(name: &str, kind: &ColumnType, repetition: Repetition) -> TypePtr {
+    let scalar =
+        |physical| Type::primitive_type_builder(name, physical).with_repetition(repetition);
+    let group = Type::group_type_builder(name).with_repetition(repetition);
+    let required = |name: &str, kind| parquet_type(name, kind, Repetition::REQUIRED);
+    let built = match kind {
+        ColumnType::Text => {
+            scalar(PhysicalType::BYTE_ARRAY).with_logical_type(Some(LogicalType::String)).build()
+        }
+        ColumnType::Integer => scalar(PhysicalType::INT64).build(),
+        ColumnType::Float => scalar(PhysicalType::FLOAT).build(),
+        ColumnType::Struct(fields) => {
+            let fields = fields.iter().map(|(name, kind)| required(name, kind));
+            group.with_fields(fields.collect()).build()
+        }
+        ColumnType::List(element) => {
+            let list = ColumnType::fields([("element", (**element).clone())]);
+            let list = parquet_type("list", &list, Repetition::REPEATED);
+            let group = group.with_logical_type(Some(LogicalType::List));
+            group.with_converted_type(ConvertedType::LIST).with_fields(vec![list]).build()
+        }
+    };
+    built.expect("every column type has a Parquet type").into()
+}
+
+pub(crate) struct ParquetEncoder {
+    /// Its output is taken after each row group.
+    writer: SerializedFileWriter<Vec<u8>>,
+    /// In the order of the schema.
+    leaves: Vec<Leaf>,
+}
+
+impl ParquetEncoder {
+    pub(crate) fn new(schema: &Schema, provenance: &Provenance) -> ParquetEncoder {
+        let fields = schema.fields().map(|field| {
+            let (kind, repetition) = describe(field);
+            parquet_type(field.name(), kind, repetition)
+        });
+        let root = Type::group_type_builder("results").with_fields(fields.collect()).build();
+        let root = Arc::new(root.expect("the schema is valid"));
+        let descriptor = SchemaDescriptor::new(root.clone());
+        let properties = Arc::new(properties(&descriptor, provenance));
+        let writer = SerializedFileWriter::new(Vec::new(), root, properties);
+        ParquetEncoder {
+            writer: writer.expect("writing to a Vec cannot fail"),
+            leaves: descriptor.columns().iter().map(|_| Leaf::default()).collect(),
+        }
+    }
+
+    /// Adds a row to the current row group. After an error, the table cannot be completed.
+    pub(crate) fn push(&mut self, schema: &Schema, cells: &Cells) -> Result<(), ParquetError> {
+        let mut rest = &mut self.leaves[..];
+        for field in schema.fields() {
+            let (kind, repetition) = describe(field);
+            let leaves = take_leaves(&mut rest, kind);
+            let definition = (repetition == Repetition::OPTIONAL).into();
+            let levels = Levels { definition, ..Levels::default() };
+            match cells.get(field) {
+                Cell::Null => push_absent(leaves, Levels::default()),
+                Cell::Name(name) => leaves[0].push_text(levels, &escape_name(name)),
+                Cell::Text(text) => leaves[0].push_text(levels, text),
+                Cell::Value(_, value) => shred(leaves, kind, value, levels)?,
+                Cell::Ranking(_, ranks) => shred(leaves, kind, &Value::List(ranks.into()), levels)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the current row group should end.
+    pub(crate) fn is_full(&self) -> bool {
+        self.leaves.iter().map(Leaf::bytes).sum::<usize>() >= ROW_GROUP_BYTES
+    }
+
+    /// Ends the current row group, and returns the next bytes of the file.
+    pub(crate) fn end_row_group(&mut self) -> Result<Vec<u8>, ParquetError> {
+        if self.leaves.iter().any(|leaf| leaf.bytes() > 0) {
+            let mut group = self.writer.next_row_group()?;
+            for leaf in &mut self.leaves {
+                std::mem::take(leaf).write(group.next_column()?.expect("a chunk for each leaf"))?;
+            }
+            group.close()?;
+        }
+        self.take_output()
+    }
+
+    /// Returns the last bytes of the file.
+    pub(crate) fn finish(&mut self) -> Result<Vec<u8>, ParquetError> {
+        let mut bytes = self.end_row_group()?;
+        self.writer.finish()?;
+        bytes.extend(self.take_output()?);
+        Ok(bytes)
+    }
+
+    fn take_output(&mut self) -> Result<Vec<u8>, ParquetError> {
+        self.writer.flush()?;
+        Ok(std::mem::take(self.writer.inner_mut()))
+    }
+}
+
+fn properties(schema: &SchemaDescriptor, provenance: &Provenance) -> WriterProperties {
+    let metadata = [("model", &provenance.model), ("digest", &provenance.digest)];
+    let metadata = metadata.map(|(key, value)| KeyValue::new(key.into(), value.clone()));
+    let mut builder = WriterProperties::builder()
+        .set_created_by(format!("{CREATED_BY} {}", env!("CARGO_PKG_VERSION")))
+        .set_key_value_metadata(Some(metadata.into()))
+        .set_compression(Compression::SNAPPY)
+        // Page indexes would stay in memory until the footer is written.
+        .set_statistics_enabled(EnabledStatistics::Chunk)
+        .set_offset_index_disabled(true)
+        .set_column_dictionary_enabled(Field::File.name().into(), false);
+    for leaf in schema.columns().iter().filter(|leaf| leaf.physical_type() == PhysicalType::FLOAT) {
+        let path = leaf.path().clone();
+        builder = match leaf.max_rep_level() {
+            // Scalars rarely repeat, and nobody filters by the elements of a list.
+            0 => builder.set_column_dictionary_enabled(path, false),
+            _ => builder.set_column_statistics_enabled(path, EnabledStatistics::None),
+        };
+    }
+    builder.build()
+}

@@ -1,0 +1,132 @@
+//! The names and types of the columns of a table.
+
+use dlc_protocol::scheduler::ModelKey;
+
+/// The type of a column, of a list's elements, or of a struct's field.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ColumnType {
+    /// UTF-8 text.
+    Text,
+    /// A 64-bit integer.
+    Integer,
+    /// A 32-bit float.
+    Float,
+    /// Any number of elements of this type.
+    List(Box<ColumnType>),
+    /// Fields with these names and types.
+    Struct(Vec<(String, ColumnType)>),
+}
+
+impl ColumnType {
+    /// Returns the type of a list of `element`.
+    pub fn list(element: ColumnType) -> ColumnType {
+        ColumnType::List(element.into())
+    }
+
+    /// Returns the type of a struct with these fields.
+    pub fn fields<const N: usize>(fields: [(&str, ColumnType); N]) -> ColumnType {
+        ColumnType::Struct(fields.map(|(name, kind)| (name.into(), kind)).into())
+    }
+
+    pub(crate) fn is_scalar(&self) -> bool {
+        !matches!(self, ColumnType::List(_) | ColumnType::Struct(_))
+    }
+}
+
+/// A column that a postprocessor fills.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Column {
+    /// Its name in the table.
+    pub name: String,
+    /// The index of its value in each [`Record`](crate::Record). A schema may thus show only some
+    /// of the values.
+    pub position: usize,
+    /// The type of its values.
+    pub kind: ColumnType,
+    /// For a *ranking*, the number of ranks to show. A ranking is a list of structs, best first,
+    /// and the scalar columns repeat the first one. CSV has numbered columns for the others.
+    pub ranks: Option<usize>,
+}
+
+impl Column {
+    /// Creates a column that is not a ranking.
+    pub fn new(name: &str, position: usize, kind: ColumnType) -> Column {
+        Column { name: name.into(), position, kind, ranks: None }
+    }
+
+    /// Returns the fields of each rank, or `None` if this is not a ranking.
+    pub(crate) fn rank_fields(&self) -> Option<&[(String, ColumnType)]> {
+        match &self.kind {
+            ColumnType::List(element) if let ColumnType::Struct(fields) = &**element => {
+                self.ranks.map(|_| &fields[..])
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The columns of a table, apart from `file` and `error`, which every table has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Schema {
+    /// The postprocessor's columns.
+    pub columns: Vec<Column>,
+    /// Whether the table ends with the columns `model` and `digest`.
+    pub has_provenance: bool,
+}
+
+/// One column of the table, in the order in which all formats write them.
+#[derive(Clone, Copy)]
+pub(crate) enum Field<'a> {
+    File,
+    Error,
+    Column(&'a Column),
+    Model,
+    Digest,
+}
+
+impl Schema {
+    /// Creates a schema without provenance.
+    pub fn new(columns: Vec<Column>) -> Schema {
+        Schema { columns, has_provenance: false }
+    }
+
+    /// Drops all but the scalar columns, which are those of `JOB.csv`.
+    pub fn scalars(mut self) -> Schema {
+        self.columns.retain(|column| column.kind.is_scalar());
+        self
+    }
+
+    pub(crate) fn fields(&self) -> impl Iterator<Item = Field<'_>> {
+        let columns = |are_scalar| {
+            let columns = self.columns.iter();
+            columns.filter(move |column| column.kind.is_scalar() == are_scalar).map(Field::Column)
+        };
+        let provenance = [Field::Model, Field::Digest].into_iter().filter(|_| self.has_provenance);
+        let before_error = [Field::File].into_iter().chain(columns(true));
+        before_error.chain([Field::Error]).chain(columns(false)).chain(provenance)
+    }
+}
+
+impl<'a> Field<'a> {
+    pub(crate) fn name(self) -> &'a str {
+        match self {
+            Field::File => "file",
+            Field::Error => "error",
+            Field::Column(column) => &column.name,
+            Field::Model => "model",
+            Field::Digest => "digest",
+        }
+    }
+}
+
+/// The model that computed a table, as text.
+pub(crate) struct Provenance {
+    pub(crate) model: String,
+    pub(crate) digest: String,
+}
+
+impl From<&ModelKey> for Provenance {
+    fn from(model: &ModelKey) -> Provenance {
+        Provenance { model: model.name.to_string(), digest: model.digest.to_string() }
+    }
+}

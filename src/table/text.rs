@@ -1,0 +1,123 @@
+//! Encodes rows as CSV and as JSON.
+
+use std::borrow::Cow;
+
+use serde::ser::Error as _;
+use serde::{Serialize, Serializer};
+
+use crate::cells::{Cell, Cells, escape_name};
+use crate::record::Value;
+use crate::schema::{Column, ColumnType, Field, Schema};
+
+/// Returns the names of the CSV columns of `schema`.
+pub(crate) fn csv_header(schema: &Schema) -> Vec<String> {
+    let names = |field: Field| match field {
+        Field::Column(column) if column.ranks.is_some() => {
+            Vec::from_iter(lower_ranks(column).map(|(rank, _, name)| format!("{name}{}", rank + 1)))
+        }
+        field => vec![field.name().into()],
+    };
+    schema.fields().flat_map(names).collect()
+}
+
+/// Iterates over the CSV columns of a ranking: the rank from 0, and a field's index and name.
+fn lower_ranks(column: &Column) -> impl Iterator<Item = (usize, usize, &str)> {
+    (1..column.ranks.unwrap_or(0)).flat_map(|rank| {
+        let fields = column.rank_fields().unwrap_or_default().iter().enumerate();
+        fields.map(move |(index, (name, _))| (rank, index, name.as_str()))
+    })
+}
+
+pub(crate) fn append_csv_row(buffer: &mut Vec<u8>, schema: &Schema, cells: &Cells) {
+    let mut fields: Vec<Cow<[u8]>> = Vec::new();
+    for field in schema.fields() {
+        match cells.get(field) {
+            Cell::Null => fields.push(Cow::default()),
+            Cell::Name(name) => fields.push(name.into()),
+            Cell::Text(text) => fields.push(text.as_bytes().into()),
+            Cell::Value(_, value) => fields.push(csv_field(Some(value))),
+            Cell::Ranking(column, ranks) => {
+                fields.extend(lower_ranks(column).map(|(rank, index, _)| match ranks.get(rank) {
+                    Some(Value::Struct(values)) => csv_field(values.get(index)),
+                    _ => Cow::default(),
+                }))
+            }
+        }
+    }
+    append_csv_record(buffer, fields);
+}
+
+fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
+    match value {
+        Some(Value::Text(text)) if is_formula(text) => format!("'{text}").into_bytes().into(),
+        Some(Value::Text(text)) => text.as_bytes().into(),
+        Some(Value::Integer(number)) => number.to_string().into_bytes().into(),
+        Some(Value::Float(number)) => format!("{number:.6}").into_bytes().into(),
+        _ => Cow::default(),
+    }
+}
+
+/// Detects CSV injection: an untrusted model may have labels that a spreadsheet would evaluate.
+fn is_formula(text: &str) -> bool {
+    let text = text.trim_start();
+    text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|'])
+}
+
+/// Fields are bytes, because paths need not be UTF-8.
+pub(crate) fn append_csv_record(buffer: &mut Vec<u8>, fields: Vec<impl AsRef<[u8]>>) {
+    // The default capacity is much larger than a row.
+    let mut writer = csv::WriterBuilder::new().buffer_capacity(256).from_writer(buffer);
+    writer.write_record(fields).expect("writing to a Vec cannot fail");
+    writer.flush().expect("writing to a Vec cannot fail");
+}
+
+/// Serializes as an object with the columns in their order.
+pub(crate) struct JsonRow<'a>(pub(crate) &'a Schema, pub(crate) &'a Cells<'a>);
+
+impl Serialize for JsonRow<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let JsonRow(schema, cells) = self;
+        serializer.collect_map(schema.fields().map(|field| (field.name(), cells.get(field))))
+    }
+}
+
+impl Serialize for Cell<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match *self {
+            Cell::Null => serializer.serialize_none(),
+            Cell::Name(name) => serializer.serialize_str(&escape_name(name)),
+            Cell::Text(text) => serializer.serialize_str(text),
+            Cell::Value(column, value) => JsonValue(&column.kind, value).serialize(serializer),
+            Cell::Ranking(column, ranks) => {
+                JsonValue(&column.kind, &Value::List(ranks.into())).serialize(serializer)
+            }
+        }
+    }
+}
+
+/// A value with its type, which has the names of its fields.
+struct JsonValue<'a>(&'a ColumnType, &'a Value);
+
+impl Serialize for JsonValue<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match *self {
+            JsonValue(ColumnType::Text, Value::Text(text)) => serializer.serialize_str(text),
+            JsonValue(ColumnType::Integer, Value::Integer(number)) => number.serialize(serializer),
+            JsonValue(ColumnType::Float, Value::Float(number)) => {
+                serializer.serialize_f64((*number).into())
+            }
+            JsonValue(ColumnType::List(_), Value::UnitVector(vector)) => {
+                serializer.collect_seq(vector.values())
+            }
+            JsonValue(ColumnType::List(element), Value::List(values)) => {
+                serializer.collect_seq(values.iter().map(|value| JsonValue(element, value)))
+            }
+            JsonValue(ColumnType::Struct(fields), Value::Struct(values)) => {
+                let pairs = fields.iter().zip(values);
+                let entries = pairs.map(|((name, kind), value)| (name, JsonValue(kind, value)));
+                serializer.collect_map(entries)
+            }
+            JsonValue(kind, _) => Err(S::Error::custom(format!("a value is not a {kind:?}"))),
+        }
+    }
+}

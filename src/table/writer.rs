@@ -1,0 +1,183 @@
+//! Writes rows as CSV, JSON Lines or Parquet, with bounded memory.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::ModelKey;
+
+use crate::cells::Cells;
+use crate::parquet_encoder::ParquetEncoder;
+use crate::schema::{Provenance, Schema};
+use crate::text::{self, JsonRow};
+
+/// Encoded rows are passed on once they amount to this many bytes.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Why a table cannot be written as requested.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TableError {
+    /// The extension of this path names no [`TableFormat`].
+    #[error("cannot tell the format of {0}: use a name that ends in .csv, .jsonl or .parquet")]
+    UnknownFormat(PathBuf),
+    /// CSV was requested for a table with this column of lists.
+    #[error(
+        "CSV cannot hold the column `{0}`: write to a file that ends in .parquet or .jsonl, or use \
+         --json for JSON Lines on standard output"
+    )]
+    NestedInCsv(String),
+}
+
+/// The file format of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TableFormat {
+    /// RFC 4180, with a header.
+    Csv,
+    /// One JSON object per line.
+    JsonLines,
+    /// Apache Parquet. The file's metadata has the keys `model` and `digest`.
+    Parquet,
+}
+
+impl TableFormat {
+    /// Returns the format that the extension of `path` names, in any case.
+    ///
+    /// # Errors
+    /// The extension is not `csv`, `jsonl` or `parquet`.
+    pub fn of_path(path: &Path) -> Result<TableFormat, TableError> {
+        match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
+            Some("csv") => Ok(TableFormat::Csv),
+            Some("jsonl") => Ok(TableFormat::JsonLines),
+            Some("parquet") => Ok(TableFormat::Parquet),
+            _ => Err(TableError::UnknownFormat(path.into())),
+        }
+    }
+}
+
+/// A format with a schema that it can hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableLayout {
+    format: TableFormat,
+    schema: Schema,
+}
+
+impl TableLayout {
+    /// Checks that `format` can hold `schema`.
+    ///
+    /// # Errors
+    /// CSV holds only scalars and rankings.
+    pub fn new(format: TableFormat, schema: Schema) -> Result<TableLayout, TableError> {
+        let mut columns = schema.columns.iter();
+        match columns.find(|column| !column.kind.is_scalar() && column.rank_fields().is_none()) {
+            Some(column) if format == TableFormat::Csv => {
+                Err(TableError::NestedInCsv(column.name.clone()))
+            }
+            _ => Ok(TableLayout { format, schema }),
+        }
+    }
+
+    /// Returns the layout of `JOB.csv`: the scalar columns of `schema`, as CSV.
+    pub fn plain_csv(schema: Schema) -> TableLayout {
+        TableLayout { format: TableFormat::Csv, schema: schema.scalars() }
+    }
+}
+
+enum Encoder {
+    Csv,
+    JsonLines,
+    Parquet(Box<ParquetEncoder>),
+}
+
+/// Streams a table to `W`, which needs no buffer of its own. In the text formats, each write to it
+/// consists of whole rows.
+///
+/// The table is complete only after [`TableWriter::finish`].
+pub struct TableWriter<W> {
+    output: W,
+    schema: Schema,
+    provenance: Provenance,
+    encoder: Encoder,
+    /// Encoded, but not written yet.
+    buffer: Vec<u8>,
+}
+
+impl<W: Write> TableWriter<W> {
+    /// Begins a table of rows that `model` has computed.
+    pub fn new(output: W, layout: TableLayout, model: &ModelKey) -> TableWriter<W> {
+        let TableLayout { format, schema } = layout;
+        let provenance = Provenance::from(model);
+        let mut buffer = Vec::new();
+        let encoder = match format {
+            TableFormat::Csv => {
+                text::append_csv_record(&mut buffer, text::csv_header(&schema));
+                Encoder::Csv
+            }
+            TableFormat::JsonLines => Encoder::JsonLines,
+            TableFormat::Parquet => {
+                Encoder::Parquet(ParquetEncoder::new(&schema, &provenance).into())
+            }
+        };
+        TableWriter { output, schema, provenance, encoder, buffer }
+    }
+
+    /// Appends the row of `file`. A path that is not UTF-8 is escaped, except in CSV.
+    ///
+    /// # Errors
+    /// The output fails, or the row does not have the table's schema.
+    pub fn write(&mut self, file: &Path, outcome: &Outcome) -> io::Result<()> {
+        let cells =
+            Cells::new(Some(file.as_os_str().as_encoded_bytes()), outcome, &self.provenance);
+        match &mut self.encoder {
+            Encoder::Csv => text::append_csv_row(&mut self.buffer, &self.schema, &cells),
+            Encoder::JsonLines => {
+                serde_json::to_writer(&mut self.buffer, &JsonRow(&self.schema, &cells))?;
+                self.buffer.push(b'\n');
+            }
+            Encoder::Parquet(encoder) => {
+                encoder.push(&self.schema, &cells).map_err(io::Error::other)?;
+                if encoder.is_full() {
+                    self.buffer = encoder.end_row_group().map_err(io::Error::other)?;
+                    return self.flush();
+                }
+            }
+        }
+        if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    /// Passes the rows so far to the output, except those of an unfinished Parquet row group.
+    ///
+    /// # Errors
+    /// The output fails.
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.output.write_all(&self.buffer)?;
+        self.buffer.clear();
+        self.output.flush()
+    }
+
+    /// Completes the table, and returns the output.
+    ///
+    /// # Errors
+    /// The output fails.
+    pub fn finish(mut self) -> io::Result<W> {
+        if let Encoder::Parquet(encoder) = &mut self.encoder {
+            self.buffer = encoder.finish().map_err(io::Error::other)?;
+        }
+        self.flush()?;
+        Ok(self.output)
+    }
+}
+
+/// Returns one row as the object that JSON Lines has for it.
+///
+/// # Errors
+/// The row does not have this schema.
+pub fn row_json(
+    file: Option<&str>,
+    outcome: &Outcome,
+    schema: &Schema,
+    model: &ModelKey,
+) -> io::Result<serde_json::Value> {
+    let provenance = Provenance::from(model);
+    let cells = Cells::new(file.map(str::as_bytes), outcome, &provenance);
+    Ok(serde_json::to_value(JsonRow(schema, &cells))?)
+}

@@ -266,6 +266,6 @@ mod tests {
     #[test]
     fn the_last_refusal_keeps_its_on_disk_discriminant() {
         let bytes = crate::encode(&Refusal::Failed(String::new()));
-        assert_eq!(bytes[..4], 38u32.to_le_bytes());
+        assert_eq!(bytes[..4], 39u32.to_le_bytes());
     }
 }

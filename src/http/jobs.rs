@@ -53,7 +53,7 @@ enum JobsError {
     LabelCount,
     #[error(transparent)]
     InvalidLabel(#[from] InvalidLabel),
-    #[error("CSV cannot hold lists, such as embeddings: ask for results.parquet or results.jsonl")]
+    #[error("CSV cannot hold embeddings or other lists: ask for results.parquet or results.jsonl")]
     Layout(#[from] TableError),
 }
 

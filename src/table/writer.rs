@@ -22,8 +22,8 @@ pub enum TableError {
     UnknownFormat(PathBuf),
     /// CSV was requested for a table with this column of lists.
     #[error(
-        "CSV cannot hold the column `{0}`: write to a file that ends in .parquet or .jsonl, or use \
-         --json for JSON Lines on standard output"
+        "CSV cannot hold embeddings or other lists (column `{0}`): write to a file that ends in \
+         .parquet or .jsonl, or use --json for JSON Lines on standard output"
     )]
     NestedInCsv(String),
 }

@@ -5,7 +5,7 @@ use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::types::JobId;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
-use dlc_util::terminal::notice;
+use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::json;
 
@@ -57,6 +57,10 @@ fn explain_wait(info: &JobInfo) -> Option<String> {
 
 fn summarize(JobSummary { info, stats, .. }: JobSummary) -> Result<CommandOutput, CommandError> {
     let JobStats { job, count: rows, errors, total: inputs, .. } = stats;
+    if info.skipped > 0 {
+        let paths = counted(info.skipped, "path");
+        notice(&format!("job {job} skipped {paths}: not an image, hidden, empty or listed twice"));
+    }
     match (info.status, info.problem) {
         (JobStatus::Failed, Some(reason)) => return Err(CommandError::JobFailed { job, reason }),
         (JobStatus::Cancelled, _) => return Err(CommandError::JobCancelled { job, rows, inputs }),
@@ -69,6 +73,8 @@ fn summarize(JobSummary { info, stats, .. }: JobSummary) -> Result<CommandOutput
     if info.accuracy.is_some() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
     }
-    let json = json!({ "job": job, "status": info.status, "count": rows, "errors": errors });
+    let json = json!({
+        "job": job, "status": info.status, "count": rows, "errors": errors, "skipped": info.skipped,
+    });
     command_output(text, json)
 }

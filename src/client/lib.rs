@@ -50,6 +50,7 @@ pub mod images;
 pub mod jobs;
 pub mod probe;
 pub mod registry;
+mod skipped;
 pub mod transfer;
 
 use std::io::{self, Write};

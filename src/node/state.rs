@@ -251,7 +251,9 @@ impl ReplicatedState {
                     self.put_job_file(page.file);
                 }
             }
-            JobCommand::EndListing { job, total } => self.jobs.end_listing(job, total),
+            JobCommand::EndListing { job, total, skipped } => {
+                self.jobs.end_listing(job, total, skipped)
+            }
             JobCommand::Seal(segment) => {
                 if self.jobs.seal(&segment) {
                     self.put_job_file(segment.file);

@@ -494,6 +494,8 @@ pub struct JobInfo {
     pub output: OutputSpec,
     /// Whether a node is still listing its inputs, so that their number may grow.
     pub is_listing: bool,
+    /// The number of entries below its root that are no inputs, once all are listed.
+    pub skipped: u64,
     /// Why the job has failed, or why it waits.
     pub problem: Option<String>,
     /// Of the rows that are sealed so far, if its dataset has labels.

@@ -8,8 +8,14 @@
 //! A node with the share lists the directory in a fixed order, one page at a time. The log names
 //! each page with its cursor, from which any other node can resume. Tasks carry [`SharedFile`]s, so
 //! no image passes the client or SDFS.
+//!
+//! Nothing here depends on how the inputs are stored. An input has a *key*, which names its row,
+//! and a [`Locator`]. Only the crate `dlc-source` interprets locators and [`Cursor`]s.
 
+use std::ffi::OsStr;
 use std::fmt;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -20,8 +26,8 @@ use crate::types::{Digest, JobId};
 
 /// Maximum number of inputs in one page.
 pub const PAGE_INPUTS_MAX: usize = 10_000;
-/// A page takes no further file once its paths, labels and errors have this many bytes.
-pub const PAGE_BYTES_MAX: usize = 1 << 20;
+/// A page takes no further file once its keys, paths, labels and errors have this many bytes.
+pub const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of [`Witness`]es of a job.
 pub const WITNESSES_MAX: usize = 5;
 
@@ -31,6 +37,13 @@ pub const S3_SCHEME: &str = "s3://";
 /// A path below a job's root, with `/` between its components. It need not be UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RelativePath(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
+
+impl RelativePath {
+    /// Returns it as a path of the standard library.
+    pub fn as_path(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.0))
+    }
+}
 
 impl fmt::Display for RelativePath {
     /// Invalid UTF-8 is escaped, as in `\xe9`, so that such names stay distinguishable.
@@ -48,7 +61,7 @@ impl fmt::Debug for RelativePath {
 }
 
 /// What a change of a file alters, and all mounts of its file system agree on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileStamp {
     /// The size in bytes.
     pub bytes: u64,
@@ -56,15 +69,60 @@ pub struct FileStamp {
     pub revision: i64,
 }
 
+/// A part of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ByteRange {
+    /// The number of bytes before it.
+    pub offset: u64,
+    /// Its size in bytes.
+    pub length: u64,
+}
+
+/// Where the bytes of an input are. Several inputs may be in the same file, or be the same bytes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Locator {
+    /// The file.
+    pub path: RelativePath,
+    /// The file as it was listed. If it has another stamp by now, the input gets an error row.
+    pub stamp: FileStamp,
+    /// `None` for the whole file.
+    pub range: Option<ByteRange>,
+}
+
+impl Locator {
+    /// Locates a whole file.
+    pub fn whole(path: RelativePath, stamp: FileStamp) -> Locator {
+        Locator { path, stamp, range: None }
+    }
+
+    /// Locates up to `length` bytes of the same file, `offset` bytes after the file's start.
+    pub fn part(&self, offset: u64, length: u64) -> Locator {
+        Locator { range: Some(ByteRange { offset, length }), ..self.clone() }
+    }
+
+    /// Returns the bytes to read: the range as far as the file has it, or else the whole file.
+    pub fn span(&self) -> ByteRange {
+        let size = self.stamp.bytes;
+        let ByteRange { offset, length } =
+            self.range.unwrap_or(ByteRange { offset: 0, length: size });
+        let offset = offset.min(size);
+        ByteRange { offset, length: length.min(size - offset) }
+    }
+}
+
+/// A position in a listing, from which any node can continue it. It is opaque to the scheduler.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
+
 /// One input of a page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedFile {
-    /// The name of its row.
-    pub path: RelativePath,
+    /// The `file` of its row. It need not be unique.
+    pub key: String,
     /// Its ground-truth label, if the dataset has one for it.
     pub truth: Option<String>,
-    /// The file as it was listed, or the message of its error row if it could not be examined.
-    pub stamp: Result<FileStamp, String>,
+    /// Where it is, or the message of its error row if it could not be examined.
+    pub locator: Result<Locator, String>,
 }
 
 /// A file of the first page, by which other nodes recognize that they have the same directory.
@@ -111,15 +169,19 @@ pub struct ListRequest {
     pub job: JobId,
     /// See [`Source::root`].
     pub root: Arc<str>,
-    /// The cursor: the last file of the previous page, if there is one.
-    pub after: Option<RelativePath>,
+    /// The cursor of the previous page, if there is one.
+    pub after: Option<Cursor>,
 }
 
 /// The reply to a [`ListRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedPage {
     /// The files after the cursor, in order. Empty only if this is the last page.
     pub files: Vec<ListedFile>,
+    /// Where the listing continues after the last of `files`.
+    pub cursor: Cursor,
+    /// The number of entries that are no inputs, from the start of the listing to this page's end.
+    pub skipped: u64,
     /// Whether no file follows.
     pub is_last: bool,
     /// Some of `files` if this is the first page, and otherwise none.
@@ -127,14 +189,14 @@ pub struct ListedPage {
 }
 
 /// An input that the worker reads in place.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SharedFile {
-    /// The job whose [`Source`] the path is relative to.
+    /// The job in whose [`Source`] it is.
     pub job: JobId,
-    /// The file.
-    pub path: RelativePath,
-    /// See [`ListedFile::stamp`]. A file with another stamp gets an error row.
-    pub stamp: Result<FileStamp, String>,
+    /// Its index in that job.
+    pub index: u32,
+    /// See [`ListedFile::locator`].
+    pub locator: Result<Locator, String>,
 }
 
 impl FileStamp {

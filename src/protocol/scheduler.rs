@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::job::{JobSpec, OutputSpec};
-use crate::listing::{Access, ListRequest, ListedPage, RelativePath, SharedFile, Witness};
+use crate::listing::{Access, Cursor, ListRequest, ListedPage, SharedFile, Witness};
 use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::staging::StagedId;
@@ -156,8 +156,8 @@ pub struct LoggedPage {
     pub file: UploadedFile,
     /// The indexes of its inputs.
     pub inputs: Range<u32>,
-    /// Its last file, after which the listing continues.
-    pub cursor: RelativePath,
+    /// See [`ListedPage::cursor`].
+    pub cursor: Cursor,
     /// See [`ListedPage::witnesses`].
     pub witnesses: Vec<Witness>,
 }
@@ -205,6 +205,8 @@ pub enum JobCommand {
         job: JobId,
         /// The number of inputs in all its pages.
         total: u64,
+        /// The [`ListedPage::skipped`] of its last page.
+        skipped: u64,
     },
     /// Stores a segment of a job's rows. Only the coordinator proposes it.
     Seal(LoggedSegment),

@@ -72,11 +72,14 @@ impl JobFile {
         match &self.content {
             JobFileContent::Page { first, page } => {
                 let end = first + page.files.len() as u32;
-                let cursor = page.files.last().expect("a page is not empty").path.clone();
+                let cursor = page.cursor.clone();
                 let witnesses = page.witnesses.clone();
                 let logged = LoggedPage { job, file, inputs: *first..end, cursor, witnesses };
-                let last =
-                    page.is_last.then_some(JobCommand::EndListing { job, total: end.into() });
+                let last = page.is_last.then_some(JobCommand::EndListing {
+                    job,
+                    total: end.into(),
+                    skipped: page.skipped,
+                });
                 std::iter::once(JobCommand::AddPage(logged)).chain(last).collect()
             }
             JobFileContent::Segment { rows, .. } => {

@@ -163,8 +163,8 @@ impl Jobs {
     }
 
     /// Records that `job` has no further inputs, if it has `total` of them.
-    pub fn end_listing(&mut self, job: JobId, total: u64) {
-        self.update(job, |job| job.end_listing(total));
+    pub fn end_listing(&mut self, job: JobId, total: u64, skipped: u64) {
+        self.update(job, |job| job.end_listing(total, skipped));
     }
 
     /// Records a segment of rows. Returns `false` if the job does not accept it.

@@ -324,6 +324,7 @@ impl Scheduler {
             dataset: job.spec.dataset.clone(),
             output: job.spec.output.clone(),
             is_listing: job.is_listing(),
+            skipped: job.inputs.listing().map_or(0, |listing| listing.skipped),
             problem: job.failure.clone().or_else(|| self.explain_wait(job)),
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dlc_protocol::listing::{
-    Access, ListRequest, ListedPage, PAGE_INPUTS_MAX, WITNESSES_MAX, is_below, is_in_bucket,
+    Access, ListRequest, ListedPage, PAGE_INPUTS_MAX, WITNESSES_MAX, is_below,
 };
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
@@ -186,12 +186,11 @@ fn commit(job: &Job, root: &str, page: ListedPage) -> SchedulerOutput {
     let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
     let total = job.total + page.files.len() as u64;
     if total == 0 {
-        let advice = if is_in_bucket(root) { "prefix" } else { "path, and that it is mounted" };
-        fail(format!("there are no images below {root}: check the {advice}"))
+        fail(format!("there are no images below {root}: check the path, and any mount below it"))
     } else if total > u64::from(u32::MAX) {
         fail(format!("{root} has more than {} images: run a job per subdirectory", u32::MAX))
     } else if page.files.is_empty() {
-        SchedulerOutput::Log(JobCommand::EndListing { job: job.id, total })
+        SchedulerOutput::Log(JobCommand::EndListing { job: job.id, total, skipped: page.skipped })
     } else {
         let content = JobFileContent::Page { first: job.total as u32, page };
         SchedulerOutput::Store(JobFile { job: job.id, content })

@@ -76,12 +76,8 @@ impl Pages {
             Inputs::Stored(list) => InputRef::Stored(list.files[index as usize].clone()),
             Inputs::Staged { .. } => InputRef::Staged(StagedId { job: job.id, index }),
             Inputs::Listed(_) => {
-                let ListedFile { path, stamp, .. } = self.listed(index);
-                InputRef::Shared(SharedFile {
-                    job: job.id,
-                    path: path.clone(),
-                    stamp: stamp.clone(),
-                })
+                let locator = self.listed(index).locator.clone();
+                InputRef::Shared(SharedFile { job: job.id, index, locator })
             }
         }
     }
@@ -89,8 +85,8 @@ impl Pages {
     /// Completes the outcome of an input of an open page with its name and its true label.
     pub(crate) fn row(&self, job: &Job, index: u32, outcome: Outcome) -> Row {
         let Some(list) = job.inputs.stored() else {
-            let ListedFile { path, truth, .. } = self.listed(index);
-            return Row { index, file: path.to_string(), truth: truth.clone(), outcome };
+            let ListedFile { key, truth, .. } = self.listed(index);
+            return Row { index, file: key.clone(), truth: truth.clone(), outcome };
         };
         let name = list.files[index as usize].name.as_str();
         let file = name.strip_prefix(&list.prefix).unwrap_or(name).into();

@@ -1,13 +1,42 @@
 //! The faults of a file, and those of this machine's access to a directory.
 
+mod s3;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_protocol::listing::Access;
 use rustix::io::Errno;
 
-use crate::s3::S3Error;
-use crate::shares::ShareError;
+pub use self::s3::{ConfigError, S3Error};
+
+/// Why a directory cannot be shared.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ShareError {
+    /// It contains the cluster key or the data directory.
+    #[error(
+        "cannot share {share}, which contains {private}: the cluster key and the data directory \
+         must stay private. Share a subdirectory, or move them"
+    )]
+    Private {
+        /// The share.
+        share: PathBuf,
+        /// The key file or the data directory.
+        private: PathBuf,
+    },
+    /// Its path cannot be sent to other nodes.
+    #[error("cannot share {0:?}: use an absolute path in UTF-8, without `..`")]
+    InvalidPath(PathBuf),
+    /// It begins like an S3 address, but is none. It is not repeated, as it may hold a password.
+    #[error(
+        "cannot share this S3 address: use s3://BUCKET or s3://BUCKET/PREFIX, and name your own \
+         server in AWS_ENDPOINT_URL"
+    )]
+    InvalidAddress,
+    /// The AWS variables or files are unusable.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+}
 
 /// Why one file or subdirectory cannot be an input. The message is meant for its error row.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,7 +53,7 @@ pub enum FileError {
     /// Its real path is outside all shares.
     #[error("this symbolic link leaves the shared directories: share its target too")]
     LeavesShares,
-    /// See [`Walk`](crate::Walk).
+    /// See [`Walk`](crate::directory::Walk).
     #[error(
         "this link to a directory is inside another linked directory, and is not followed: link to \
          its target directly"
@@ -99,6 +128,9 @@ pub enum RootError {
         /// The underlying error.
         cause: Box<S3Error>,
     },
+    /// The cursor of a listing was not made by the same kind of source.
+    #[error("cannot continue the listing of {0} from its cursor: submit the job again")]
+    InvalidCursor(PathBuf),
     /// The kernel or a seccomp filter refuses `openat2`.
     #[error(
         "cannot read shares without the system call openat2: it needs Linux 5.6, and systemd's \
@@ -159,6 +191,7 @@ impl RootError {
             | RootError::Open { .. }
             | RootError::Empty(_)
             | RootError::Replaced(_)
+            | RootError::InvalidCursor(_)
             | RootError::Different { .. } => Access::Unusable(self.to_string()),
             RootError::Unavailable { .. } | RootError::Stalled(..) | RootError::NoOpenat2 => {
                 Access::Unavailable(self.to_string())

@@ -3,13 +3,12 @@
 use std::collections::HashMap;
 use std::io::Read;
 
-use dlc_protocol::listing::RelativePath;
+use dlc_protocol::listing::{Locator, RelativePath};
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, SourceError};
-use crate::open;
-use crate::root::Root;
+use crate::store::{FileReader, Store};
 
 /// The table of labels in a root, with the columns `file` and `label`.
 pub const LABELS_FILE: &str = "labels.csv";
@@ -64,37 +63,33 @@ enum Origin {
 /// The start of a path's digest. For ten million files, the paths themselves would take a gigabyte.
 type PathKey = [u8; 16];
 
-fn path_key(path: &[u8]) -> PathKey {
-    let digest = Digest::of(path);
+fn path_key(path: &str) -> PathKey {
+    let digest = Digest::of(path.as_bytes());
     std::array::from_fn(|index| digest.0[index])
 }
 
 impl Labels {
-    /// Reads the [`LABELS_FILE`] in `root`. Without one, the label of a file is the subdirectory of
-    /// the root that it is below.
+    /// Reads the [`LABELS_FILE`] in `store`. Without one, the label of a file is the subdirectory
+    /// of the root that it is below.
     ///
     /// # Errors
     /// The file is unusable. Callers report that, and continue with [`Labels::default`].
-    pub fn load(root: &Root) -> Result<Labels, LabelsError> {
-        let mut file = match root.open_file(&RelativePath(LABELS_FILE.as_bytes().into())) {
-            Err(SourceError::File(FileError::Missing)) => {
-                return Ok(Labels::from_subdirectories());
+    pub fn load(store: &dyn Store) -> Result<Labels, LabelsError> {
+        let path = RelativePath(LABELS_FILE.as_bytes().into());
+        let stamp = match store.stamp(&path) {
+            Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => {
+                return Ok(Labels(Origin::Subdirectories));
             }
-            file => file?,
+            stamp => stamp?,
         };
-        let labels = Labels::parse(&mut file);
+        let labels = Labels::parse(FileReader::new(store, Locator::whole(path, stamp)));
         if let Err(LabelsError::Malformed(error)) = &labels
             && let csv::ErrorKind::Io(error) = error.kind()
+            && let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref())
         {
-            return Err(root.blame(open::errno(error)).into());
+            return Err(LabelsError::Unreadable(SourceError::clone(cause)));
         }
-        file.check_unchanged()?;
         labels
-    }
-
-    /// Returns the labels of a root without a [`LABELS_FILE`].
-    pub(crate) fn from_subdirectories() -> Labels {
-        Labels(Origin::Subdirectories)
     }
 
     /// Parses the content of a [`LABELS_FILE`]. Other columns are ignored, and an empty cell is no
@@ -136,23 +131,25 @@ impl Labels {
         Ok(Labels(Origin::Table { files, labels }))
     }
 
-    /// Returns the label of a file, if it has one.
-    pub fn get(&self, file: &RelativePath) -> Option<String> {
+    /// Returns the label of the input with this key, if it has one.
+    pub fn get(&self, key: &str) -> Option<String> {
         match &self.0 {
             Origin::Nowhere => None,
-            Origin::Subdirectories => {
-                let end = file.0.iter().position(|byte| *byte == b'/')?;
-                Some(RelativePath(file.0[..end].into()).to_string())
-            }
+            Origin::Subdirectories => Some(key.split_once('/')?.0.into()),
             Origin::Table { files, labels } => {
-                files.get(&path_key(&file.0)).map(|index| labels[*index as usize].clone())
+                files.get(&path_key(key)).map(|index| labels[*index as usize].clone())
             }
         }
     }
 }
 
-/// Removes `./` and repeated slashes.
-fn normalize(path: &[u8]) -> Vec<u8> {
+/// Returns whether [`Labels::load`] reads `path`, which therefore does not count as skipped.
+pub fn is_labels_file(path: &RelativePath) -> bool {
+    *path.0 == *LABELS_FILE.as_bytes()
+}
+
+/// Returns the key of a file, which has no `./` and no repeated slashes.
+fn normalize(path: &[u8]) -> String {
     let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
-    names.collect::<Vec<_>>().join(&b'/')
+    RelativePath(names.collect::<Vec<_>>().join(&b'/').into()).to_string()
 }

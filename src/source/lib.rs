@@ -3,38 +3,49 @@
 //! | type | purpose |
 //! |---|---|
 //! | [`Shares`] | the directories and buckets that a node's owner lets it read |
-//! | [`Root`] | the directory of a dataset: on a share, or any local one |
-//! | [`JobRoot`] | where a job reads: a shared [`Root`], or a prefix in an S3 bucket |
-//! | [`Walk`] | the inputs below a root, in an order that any node can resume |
+//! | [`Store`] | storage: lists files and reads ranges, in a directory ([`Root`]) or an S3 bucket |
+//! | [`Source`] | a format, such as [`ImageFiles`]: finds the inputs in a store, and reads them |
+//! | [`Listing`] | the inputs of a source in pages, with the [`witnesses`] that identify the root |
 //! | [`Labels`] | their ground-truth labels |
-//! | [`Listing`] | both in pages, with the [`witnesses`] that identify the root |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
+//!
+//! Jobs get their source from [`open`]. Commands that read the user's own directories call
+//! [`local_images`], which uses the same walk and selects the same files.
 //!
 //! Every error says whose fault it is. A [`FileError`] would be the same on any node, and becomes
 //! an error row. A [`RootError`] concerns this machine's view of the directory, and never does.
 
+mod directory;
 mod error;
-mod job_root;
+mod image_files;
 mod labels;
 mod listing;
 pub mod names;
-mod open;
-mod root;
 mod s3;
 mod shares;
+mod source;
+mod store;
 mod threads;
-mod walk;
 pub mod witnesses;
 
-pub use self::error::{FileError, RootError, SourceError};
-pub use self::job_root::JobRoot;
-pub use self::labels::{LABELS_FILE, Labels, LabelsError};
+pub use self::directory::{Root, file_stamp};
+pub use self::error::{ConfigError, FileError, RootError, S3Error, ShareError, SourceError};
+pub use self::image_files::{ImageFiles, local_images};
+pub use self::labels::{LABELS_FILE, Labels, LabelsError, is_labels_file};
 pub use self::listing::Listing;
-pub use self::root::{OpenFile, Root, RootId, file_stamp};
-pub use self::s3::{ConfigError, Prefix, S3Error};
-pub use self::shares::{ShareError, Shares};
+pub use self::shares::Shares;
+pub use self::source::{Item, Items, Source};
+pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
 pub use self::threads::IoThreads;
-pub use self::walk::{Entry, Walk};
+
+/// Opens the source of a job. This is the one place that chooses a format, and it does so from
+/// `root` alone, so that all nodes agree. May block.
+///
+/// # Errors
+/// The root is not below one of the `shares`, or cannot be opened.
+pub fn open(shares: &Shares, root: &str) -> Result<Box<dyn Source>, RootError> {
+    Ok(Box::new(ImageFiles(shares.store(root)?)))
+}
 
 #[cfg(test)]
 mod tests;

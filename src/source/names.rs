@@ -3,11 +3,6 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// Returns whether a file with this name describes the neighboring images.
-pub fn is_metadata(name: &OsStr) -> bool {
-    name.as_encoded_bytes().ends_with(b".xmp")
-}
-
 /// Returns whether `name` is hidden, or is that of a thumbnail cache, a trash or a snapshot
 /// directory.
 pub fn is_ignored_name(name: &OsStr) -> bool {
@@ -36,9 +31,9 @@ fn has_raw_extension(path: &Path) -> bool {
 
 /// Returns whether `path` has an extension that is common beside images, and never that of one.
 pub(crate) fn has_data_extension(path: &Path) -> bool {
-    const EXTENSIONS: [&str; 20] = [
+    const EXTENSIONS: [&str; 21] = [
         "cls", "csv", "gz", "html", "json", "jsonl", "log", "md", "mov", "mp4", "npy", "npz",
-        "parquet", "pdf", "tar", "tsv", "txt", "xml", "yaml", "zip",
+        "parquet", "pdf", "tar", "tsv", "txt", "xml", "xmp", "yaml", "zip",
     ];
     has_extension(path, &EXTENSIONS)
 }

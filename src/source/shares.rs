@@ -1,68 +1,33 @@
-//! The directories and buckets that a node may read, and the confinement of paths to them.
+//! The directories and buckets that a node may read.
 
-use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use dlc_protocol::listing::{is_below, is_in_bucket, normalize_root};
-use rustix::fs::{CWD, OFlags};
-use rustix::io::Errno;
 
-use crate::error::RootError;
-use crate::open;
-use crate::s3::{ConfigError, Prefix, Store};
+use crate::directory::{Root, SharedDirectories, check_privacy};
+use crate::error::{RootError, ShareError};
+use crate::s3::{Client, Prefix};
+use crate::store::Store;
 use crate::threads::{IoThreads, Limits};
 
 /// How long a starting node waits for its shares. One that takes longer is checked on each use.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Why a directory cannot be shared.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ShareError {
-    /// It contains the cluster key or the data directory.
-    #[error(
-        "cannot share {share}, which contains {private}: the cluster key and the data directory \
-         must stay private. Share a subdirectory, or move them"
-    )]
-    Private {
-        /// The share.
-        share: PathBuf,
-        /// The key file or the data directory.
-        private: PathBuf,
-    },
-    /// Its path cannot be sent to other nodes.
-    #[error("cannot share {0:?}: use an absolute path in UTF-8, without `..`")]
-    InvalidPath(PathBuf),
-    /// It begins like an S3 address, but is none. It is not repeated, as it may hold a password.
-    #[error(
-        "cannot share this S3 address: use s3://BUCKET or s3://BUCKET/PREFIX, and name your own \
-         server in AWS_ENDPOINT_URL"
-    )]
-    InvalidAddress,
-    /// The AWS variables or files are unusable.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-}
 
 struct Share {
     path: String,
     threads: IoThreads,
 }
 
-struct Buckets {
-    prefixes: Vec<Share>,
-    store: Arc<Store>,
-}
-
 /// The directories and buckets given with `--share`. The default is none. Clones are cheap.
 #[derive(Clone, Default)]
 pub struct Shares {
-    directories: Arc<[Share]>,
+    /// The directories, and then the S3 addresses.
+    all: Arc<[Share]>,
+    directories: SharedDirectories,
     /// `None` if no bucket is shared.
-    buckets: Option<Arc<Buckets>>,
-    /// Real paths that no share may contain.
-    private: Arc<[PathBuf]>,
+    s3: Option<Arc<Client>>,
 }
 
 impl Shares {
@@ -82,20 +47,25 @@ impl Shares {
             check_privacy(&private, &share, &real)?;
             paths.extend(real.into_os_string().into_string());
         }
-        let mut shares: Vec<Share> = Vec::new();
+        let mut all: Vec<Share> = Vec::new();
         for path in paths {
-            if shares.iter().all(|share| share.path != path) {
-                shares.push(Share::new(path, Limits::DIRECTORY));
+            if all.iter().all(|share| share.path != path) {
+                all.push(Share::new(path, Limits::DIRECTORY));
             }
         }
-        let buckets = (!addresses.is_empty()).then(|| Buckets::new(&addresses)).transpose()?;
-        Ok(Shares { directories: shares.into(), buckets: buckets.map(Arc::new), private })
+        let paths = all.iter().map(|share| PathBuf::from(&share.path)).collect();
+        for address in &addresses {
+            let path = address.to_str().and_then(normalize_root);
+            all.push(Share::new(path.ok_or(ShareError::InvalidAddress)?, Limits::BUCKET));
+        }
+        let s3 = (!addresses.is_empty()).then(Client::from_environment).transpose()?;
+        let directories = SharedDirectories { paths, private };
+        Ok(Shares { all: all.into(), directories, s3: s3.map(Arc::new) })
     }
 
-    /// Returns the shared directories, and then the S3 addresses.
+    /// Returns the shared directories and then the S3 addresses, normalized like the root of a job.
     pub fn paths(&self) -> Vec<String> {
-        let prefixes = self.buckets.iter().flat_map(|buckets| &buckets.prefixes);
-        self.directories.iter().chain(prefixes).map(|share| share.path.clone()).collect()
+        self.all.iter().map(|share| share.path.clone()).collect()
     }
 
     /// Returns the threads on which to access `root`. Does not block.
@@ -103,58 +73,38 @@ impl Shares {
     /// # Errors
     /// [`RootError::NotShared`].
     pub fn threads(&self, root: &str) -> Result<&IoThreads, RootError> {
-        let share = match &self.buckets {
-            Some(buckets) if is_in_bucket(root) => buckets.containing(root)?,
-            _ => self.containing(Path::new(root))?,
-        };
-        Ok(&share.threads)
+        Ok(&self.containing(root)?.threads)
     }
 
-    /// Returns the objects below the S3 address `root`, if that is shared.
-    pub(crate) fn prefix(&self, root: &str) -> Result<Prefix, RootError> {
-        let buckets = self.buckets.as_ref().ok_or_else(|| RootError::NotShared(root.into()))?;
-        buckets.containing(root)?;
-        Ok(Prefix::new(buckets.store.clone(), root))
+    /// Opens a directory or an S3 address below one of the shares. Nothing outside them can be read
+    /// through it. May block.
+    ///
+    /// # Errors
+    /// It is not shared, or the directory cannot be opened.
+    pub fn store(&self, root: &str) -> Result<Arc<dyn Store>, RootError> {
+        if !is_in_bucket(root) {
+            return Ok(Arc::new(Root::shared(&self.directories, Path::new(root))?));
+        }
+        self.containing(root)?;
+        // A root with `..` could lead out of its share.
+        let is_normalized = normalize_root(root).is_some_and(|normalized| normalized == root);
+        match &self.s3 {
+            Some(client) if is_normalized => Ok(Arc::new(Prefix::new(client.clone(), root))),
+            _ => Err(RootError::NotShared(root.into())),
+        }
     }
 
-    /// Returns the innermost share that `path` starts with, which may be a mount of its own.
-    fn containing(&self, path: &Path) -> Result<&Share, RootError> {
-        let candidates = self.directories.iter().filter(|share| path.starts_with(&share.path));
+    /// Returns the innermost share that `root` starts with, which may be a mount of its own.
+    fn containing(&self, root: &str) -> Result<&Share, RootError> {
+        let candidates = self.all.iter().filter(|share| is_below(root, &share.path));
         let innermost = candidates.max_by_key(|share| share.path.len());
-        innermost.ok_or_else(|| RootError::NotShared(path.into()))
-    }
-
-    fn open(&self, share: &Share) -> Result<OpenShare, RootError> {
-        let path = Path::new(&share.path);
-        let failed = |cause| RootError::of_directory(path, cause);
-        let handle = open::anywhere(CWD, path, open::DIRECTORY_HANDLE).map_err(failed)?;
-        let real = open::real_path(&handle).map_err(failed)?;
-        check_privacy(&self.private, path, &real)?;
-        Ok(OpenShare { handle, real })
+        innermost.ok_or_else(|| RootError::NotShared(root.into()))
     }
 }
 
 impl Share {
     fn new(path: String, limits: Limits) -> Share {
         Share { threads: IoThreads::new(path.clone().into(), limits), path }
-    }
-}
-
-impl Buckets {
-    fn new(addresses: &[&PathBuf]) -> Result<Buckets, ShareError> {
-        let share = |address: &&PathBuf| {
-            let path = address.to_str().and_then(normalize_root);
-            Ok(Share::new(path.ok_or(ShareError::InvalidAddress)?, Limits::BUCKET))
-        };
-        let prefixes = addresses.iter().map(share).collect::<Result<_, ShareError>>()?;
-        Ok(Buckets { prefixes, store: Arc::new(Store::from_environment()?) })
-    }
-
-    fn containing(&self, root: &str) -> Result<&Share, RootError> {
-        // A root with `..` could lead out of its share.
-        let is_normalized = normalize_root(root).is_some_and(|it| it == root);
-        let share = self.prefixes.iter().find(|share| is_normalized && is_below(root, &share.path));
-        share.ok_or_else(|| RootError::NotShared(root.into()))
     }
 }
 
@@ -166,13 +116,6 @@ fn normalize(path: &Path) -> Result<String, ShareError> {
     };
     let normalized = absolute.ok().and_then(|absolute| normalize_root(absolute.to_str()?));
     normalized.ok_or_else(|| ShareError::InvalidPath(path.into()))
-}
-
-fn check_privacy(private: &[PathBuf], share: &Path, real: &Path) -> Result<(), ShareError> {
-    match private.iter().find(|path| path.starts_with(real)) {
-        Some(path) => Err(ShareError::Private { share: share.into(), private: path.clone() }),
-        None => Ok(()),
-    }
 }
 
 /// Returns where `path` leads, and where it is itself if it is a symbolic link.
@@ -219,58 +162,4 @@ fn resolve_in_time(shares: &[String]) -> Vec<(PathBuf, PathBuf)> {
         log::warn!("no directory exists at --share {}: is it mounted?", missing.join(", "));
     }
     resolved
-}
-
-struct OpenShare {
-    handle: OwnedFd,
-    real: PathBuf,
-}
-
-/// Opens files without leaving the shares, even while someone replaces directories with links.
-pub(crate) struct Confinement {
-    pub(crate) shares: Shares,
-    /// The share of the root. Links mostly stay within it.
-    share: OpenShare,
-}
-
-impl Confinement {
-    /// Opens the directory `path`, and returns its handle with the confinement for what is below.
-    pub(crate) fn enter(shares: &Shares, path: &Path) -> Result<(OwnedFd, Confinement), RootError> {
-        let share = shares.containing(path)?;
-        let rest = path.strip_prefix(&share.path).unwrap_or(path);
-        let confinement = Confinement { shares: shares.clone(), share: shares.open(share)? };
-        let handle = confinement.open(&confinement.share.handle, rest, open::DIRECTORY_HANDLE);
-        Ok((handle.map_err(|cause| RootError::of_directory(path, cause))?, confinement))
-    }
-
-    /// Returns whether this path, which has no symbolic links, is below a share.
-    pub(crate) fn allows(&self, real: &Path) -> bool {
-        real.starts_with(&self.share.real) || self.shares.containing(real).is_ok()
-    }
-
-    /// Opens `path` relative to the shared directory `base`. Fails with `EXDEV` if it leads outside
-    /// the shares.
-    pub(crate) fn open(
-        &self,
-        base: impl AsFd,
-        path: &Path,
-        flags: OFlags,
-    ) -> Result<OwnedFd, Errno> {
-        match open::beneath(&base, path, flags) {
-            Err(Errno::XDEV) => {}
-            result => return result,
-        }
-        // A link may lead to another part of a share. Its real path is only a hint: the kernel
-        // enforces the confinement when that is opened.
-        let real = open::real_path(&open::anywhere(&base, path, open::HANDLE)?)?;
-        if let Ok(rest) = real.strip_prefix(&self.share.real) {
-            return open::beneath(&self.share.handle, rest, flags);
-        }
-        let other = self.shares.containing(&real).and_then(|share| self.shares.open(share));
-        let other = other.map_err(|error| match error {
-            RootError::Open { cause, .. } | RootError::Unavailable { cause, .. } => cause,
-            _ => Errno::XDEV,
-        })?;
-        open::beneath(&other.handle, real.strip_prefix(&other.real).or(Err(Errno::XDEV))?, flags)
-    }
 }

@@ -3,9 +3,10 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use dlc_protocol::listing::{PAGE_INPUTS_MAX, RelativePath};
+use dlc_protocol::listing::{FileStamp, Locator, PAGE_INPUTS_MAX, RelativePath};
 use rustix::fs::{CWD, FileType, Mode};
 use tempfile::TempDir;
 
@@ -41,8 +42,35 @@ impl Tree {
         Shares::new(&[self.at("share"), self.at("second")], &[]).unwrap()
     }
 
-    fn root(&self, path: &str) -> Root {
-        Root::shared(&self.shares(), &self.at(path)).unwrap()
+    fn try_root(&self, path: &str) -> Result<Arc<dyn Store>, RootError> {
+        self.shares().store(self.at(path).to_str().unwrap())
+    }
+
+    fn root(&self, path: &str) -> Arc<dyn Store> {
+        self.try_root(path).unwrap()
+    }
+
+    fn source(&self, path: &str) -> Box<dyn Source> {
+        open(&self.shares(), self.at(path).to_str().unwrap()).unwrap()
+    }
+
+    /// Returns the key of each input of a job, followed by `!` if it gets an error row.
+    fn inputs(&self, path: &str, after: Option<&str>) -> Vec<String> {
+        let describe = |item: Result<Item, RootError>| match item.unwrap() {
+            Item::Input { file, .. } if file.locator.is_err() => Some(file.key + "!"),
+            Item::Input { file, .. } => Some(file.key),
+            Item::Skipped => None,
+        };
+        self.source(path).list(after.map(str::as_bytes)).unwrap().filter_map(describe).collect()
+    }
+
+    /// Returns each local entry's path, followed by its error or by why it is skipped.
+    fn local_entries(&self, path: &str) -> Vec<String> {
+        let describe = |entry: Result<Entry, RootError>| match entry.unwrap() {
+            Entry { path, kind: EntryKind::File(_) } => path.to_string(),
+            Entry { path, kind } => format!("{path} {kind:?}"),
+        };
+        local_images(&self.at(path), Arc::default()).unwrap().map(describe).collect()
     }
 }
 
@@ -50,17 +78,14 @@ fn relative(path: &str) -> RelativePath {
     RelativePath(path.as_bytes().into())
 }
 
-/// Returns each entry's path, followed by its error if it has one.
-fn walk(root: Root, after: Option<&str>) -> Vec<String> {
-    let describe = |entry: Result<Entry, RootError>| match entry.unwrap() {
-        Entry { path, stamp: Ok(_) } => path.to_string(),
-        Entry { path, stamp: Err(error) } => format!("{path} {error:?}"),
-    };
-    Walk::new(root, after.map(relative).as_ref()).unwrap().map(describe).collect()
+fn locate(store: &dyn Store, path: &str) -> Result<Locator, SourceError> {
+    Ok(Locator::whole(relative(path), store.stamp(&relative(path))?))
 }
 
-fn read(root: &Root, path: &str) -> Result<Vec<u8>, SourceError> {
-    root.open_file(&relative(path))?.read_up_to(u64::MAX)
+fn read(store: &dyn Store, path: &str) -> Result<Vec<u8>, SourceError> {
+    // Only the read itself may refuse the path.
+    let stamp = store.stamp(&relative(path)).unwrap_or(FileStamp { bytes: 1, revision: 0 });
+    store.read(&Locator::whole(relative(path), stamp))
 }
 
 #[test]
@@ -71,12 +96,12 @@ fn a_walk_has_one_order_and_resumes_after_any_path() {
     for path in ["share/notes", "share/c.NEF"] {
         tree.write(path, b"text");
     }
-    assert_eq!(walk(tree.root("share"), None), expected);
+    assert_eq!(tree.inputs("share", None), expected);
     for (index, after) in expected.into_iter().enumerate() {
-        assert_eq!(walk(tree.root("share"), Some(after)), expected[index + 1..]);
+        assert_eq!(tree.inputs("share", Some(after)), expected[index + 1..]);
     }
-    assert_eq!(walk(tree.root("share"), Some("a2/xx deleted/a.png")), expected[1..]);
-    assert_eq!(walk(tree.root("share"), Some("a2")), expected[2..], "an unreadable directory");
+    assert_eq!(tree.inputs("share", Some("a2/xx deleted/a.png")), expected[1..]);
+    assert_eq!(tree.inputs("share", Some("a2")), expected[2..], "an unreadable directory");
 }
 
 #[test]
@@ -105,24 +130,81 @@ fn links_are_followed_once_and_never_silently_lost() {
     ] {
         tree.link(&format!("share/{path}"), target);
     }
-    let mut expected = [
-        "broken Missing",
-        "broken.png Missing",
-        "escape LeavesShares",
-        "escape.png LeavesShares",
+    let expected = [
+        "broken!",
+        "broken.png!",
+        "escape!",
+        "escape.png!",
         "file.png",
         "hidden/h.png",
         "one/b.png",
-        "one/nested NestedLink",
+        "one/nested!",
         "real/a.png",
         "two/b.png",
-        "two/nested NestedLink",
+        "two/nested!",
     ];
-    assert_eq!(walk(tree.root("share/root"), None), expected);
-    assert_eq!(walk(tree.root("share/root"), Some("one/b.png")), expected[7..]);
-    expected[2] = "escape/d.png";
-    expected[3] = "escape.png";
-    assert_eq!(walk(Root::local(&tree.at("share/root")).unwrap(), None), expected);
+    assert_eq!(tree.inputs("share/root", None), expected);
+    assert_eq!(tree.inputs("share/root", Some("one/b.png")), expected[7..]);
+    let expected = [
+        ".store Skipped(Hidden)",
+        "alias Skipped(RedundantLink)",
+        "broken Failed(Missing)",
+        "broken.png Failed(Missing)",
+        "broken.txt Skipped(Unusable(Missing))",
+        "escape/d.png",
+        "escape.png",
+        "file.png",
+        "hidden/h.png",
+        "one/b.png",
+        "one/nested Failed(NestedLink)",
+        "one/self Skipped(RedundantLink)",
+        "real/a.png",
+        "two/b.png",
+        "two/nested Failed(NestedLink)",
+        "two/self Skipped(RedundantLink)",
+        "up Skipped(RedundantLink)",
+    ];
+    assert_eq!(tree.local_entries("share/root"), expected);
+}
+
+#[test]
+fn a_range_is_read_only_from_the_file_that_was_listed() {
+    let tree = Tree::with_images(&[]);
+    tree.write("share/shard", b"0123456789");
+    let store = tree.root("share");
+    let file = locate(&*store, "shard").unwrap();
+    for (offset, length, expected) in
+        [(0, 2, "01"), (3, 4, "3456"), (8, u64::MAX, "89"), (11, 1, "")]
+    {
+        assert_eq!(store.read(&file.part(offset, length)).unwrap(), expected.as_bytes());
+    }
+    fs::File::open(tree.at("share/shard")).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    assert_eq!(store.read(&file.part(3, 4)), Err(FileError::Changed.into()));
+}
+
+#[test]
+fn a_table_of_labels_may_be_larger_than_one_read() {
+    let tree = Tree::with_images(&[]);
+    let padding = "x".repeat(1 << 20);
+    let rows: String = (0..9).map(|row| format!("{row}.png,{padding},label{row}\n")).collect();
+    tree.write("share/labels.csv", format!("file,padding,label\n{rows}").as_bytes());
+    let labels = Labels::load(&*tree.root("share")).unwrap();
+    (0..9)
+        .for_each(|row| assert_eq!(labels.get(&format!("{row}.png")), Some(format!("label{row}"))));
+}
+
+#[test]
+fn skips_are_counted_once_wherever_a_listing_resumes() {
+    let tree = Tree::with_images(&["share/.hidden.png", "share/b.png"]);
+    for path in ["share/a.ppm", "share/c.tga", "share/labels.csv", "share/mount point/.keep"] {
+        tree.write(path, b"file,label");
+    }
+    let page = |after| Listing::new(tree.source("share"), after).unwrap().next_page().unwrap();
+    let first = page(None);
+    assert_eq!((first.files.len(), first.skipped), (1, 4));
+    let rest = page(Some(first.cursor));
+    assert_eq!((rest.files.len(), rest.skipped, rest.is_last), (0, 4, true));
+    assert!(tree.local_entries("share").contains(&"mount point Skipped(EmptyDirectory)".into()));
 }
 
 #[test]
@@ -135,14 +217,14 @@ fn only_regular_files_below_a_share_are_read() {
     rustix::fs::mknodat(CWD, tree.at("share/root/pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
     let root = tree.root("share/root");
     for path in ["b.png", "absolute", "relative", "second/c.png"] {
-        assert_eq!(read(&root, path).as_deref(), Ok(PNG), "{path}");
+        assert_eq!(read(&*root, path).as_deref(), Ok(PNG), "{path}");
     }
     for path in ["out/d.png", "../../out/d.png", tree.at("out/d.png").to_str().unwrap()] {
-        assert_eq!(read(&root, path), Err(FileError::LeavesShares.into()), "{path}");
+        assert_eq!(read(&*root, path), Err(FileError::LeavesShares.into()), "{path}");
     }
-    assert_eq!(read(&root, "pipe"), Err(FileError::NotRegular.into()));
+    assert_eq!(read(&*root, "pipe"), Err(FileError::NotRegular.into()));
     for path in ["out", "share/root/out", "share/.."] {
-        let error = Root::shared(&tree.shares(), &tree.at(path)).err();
+        let error = tree.try_root(path).err();
         assert!(matches!(error, Some(RootError::NotShared(_))), "{path}: {error:?}");
     }
 }
@@ -151,16 +233,16 @@ fn only_regular_files_below_a_share_are_read() {
 fn a_lost_root_is_told_from_a_lost_or_changed_file() {
     let tree = Tree::with_images(&["share/a.png", "share/b/c.png"]);
     let root = tree.root("share");
-    assert_eq!(read(&root, "none.png"), Err(FileError::Missing.into()));
-    let file = root.open_file(&relative("a.png")).unwrap();
+    assert_eq!(read(&*root, "none.png"), Err(FileError::Missing.into()));
+    let file = locate(&*root, "a.png").unwrap();
     fs::File::open(tree.at("share/a.png")).unwrap().set_modified(UNIX_EPOCH).unwrap();
-    assert_eq!(file.read_up_to(u64::MAX), Err(FileError::Changed.into()));
-    let mut walk = Walk::new(tree.root("share"), None).unwrap();
+    assert_eq!(root.read(&file), Err(FileError::Changed.into()));
+    let mut walk = tree.root("share").list(None).unwrap();
     assert!(walk.next().unwrap().is_ok());
     fs::remove_dir_all(tree.at("share")).unwrap();
     tree.write("share/not mounted", b"");
     let replaced = RootError::Replaced(tree.at("share"));
-    assert_eq!(read(&root, "a.png"), Err(replaced.clone().into()));
+    assert_eq!(read(&*root, "a.png"), Err(replaced.clone().into()));
     assert_eq!(walk.collect::<Vec<_>>(), [Err(replaced)]);
 }
 
@@ -176,15 +258,16 @@ fn a_share_never_contains_a_private_path() {
     assert_eq!(share(&tree.at("alias/photos")).unwrap().paths().len(), 2, "with its real path");
     let shares = share(&tree.at("later")).unwrap();
     tree.link("later", "home");
-    assert!(matches!(Root::shared(&shares, &tree.at("later/photos")), Err(RootError::Share(_))));
+    let store = shares.store(tree.at("later/photos").to_str().unwrap());
+    assert!(matches!(store, Err(RootError::Share(_))));
 }
 
 #[test]
 fn labels_come_from_the_table_or_else_from_subdirectories() {
     let tree = Tree::with_images(&["share/cat/x/a.png"]);
     let labels = |paths: [&str; 3]| {
-        let labels = Labels::load(&tree.root("share")).unwrap();
-        paths.map(|path| labels.get(&relative(path)).unwrap_or_else(|| "none".into()))
+        let labels = Labels::load(&*tree.root("share")).unwrap();
+        paths.map(|path| labels.get(path).unwrap_or_else(|| "none".into()))
     };
     assert_eq!(labels(["cat/x/a.png", "dog/b.png", "c.png"]), ["cat", "dog", "none"]);
     let table = "\u{feff}label,size,file\r\n tiger ,1,./cat/x/a.png\r\n,2,dog/b.png\r\nx,3,\"c,\"";
@@ -204,7 +287,7 @@ fn pages_cover_each_input_once() {
     (0..101).for_each(|number| tree.write(&format!("second/{number}.png"), PNG));
     fs::create_dir(tree.at("share")).unwrap();
     (0..100).for_each(|number| tree.link(&format!("share/{number}"), "second"));
-    let mut listing = Listing::new(tree.root("share").into(), None).unwrap();
+    let mut listing = Listing::new(tree.source("share"), None).unwrap();
     let mut files = Vec::new();
     loop {
         let page = listing.next_page().unwrap();
@@ -214,9 +297,9 @@ fn pages_cover_each_input_once() {
         if page.is_last {
             break;
         }
-        listing = Listing::new(tree.root("share").into(), listing.cursor().cloned()).unwrap();
+        listing = Listing::new(tree.source("share"), listing.cursor().cloned()).unwrap();
     }
-    let names = files.iter().map(|file| (file.path.to_string(), file.truth.clone().unwrap()));
+    let names = files.iter().map(|file| (file.key.clone(), file.truth.clone().unwrap()));
     let directory = |it| (0..101).map(move |file| (format!("{it}/{file}.png"), format!("{it}")));
     assert!(names.eq((0..100).flat_map(directory)));
 }
@@ -230,10 +313,9 @@ fn witnesses_tolerate_changed_files_but_not_another_directory() {
     };
     write("share/a.png", b"a");
     write("share/b.png", b"b");
-    let root = tree.root("share").into();
-    let listed =
-        Listing::new(tree.root("share").into(), None).unwrap().next_page().unwrap().witnesses;
-    let reason = || match witnesses::verify(&root, &listed) {
+    let root = tree.root("share");
+    let listed = Listing::new(tree.source("share"), None).unwrap().next_page().unwrap().witnesses;
+    let reason = || match witnesses::verify(&*root, &listed) {
         Ok(()) => "matches",
         Err(RootError::Different { reason, .. }) => reason,
         Err(error) => panic!("{error}"),
@@ -250,7 +332,7 @@ fn witnesses_tolerate_changed_files_but_not_another_directory() {
 fn a_fingerprint_tells_another_directory_from_the_same_one() {
     let tree = Tree::with_images(&["share/a/1.png", "share/b/1.png", "share/b/2.png"]);
     tree.link("share/same", "share/a");
-    let fingerprint = |path| witnesses::fingerprint(&tree.root(path).into()).unwrap();
+    let fingerprint = |path| witnesses::fingerprint(&*tree.source(path)).unwrap();
     assert_eq!(fingerprint("share/a"), fingerprint("share/same"));
     assert_ne!(fingerprint("share/a"), fingerprint("share/b"));
 }

@@ -24,14 +24,15 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 pub(crate) struct Limits {
     threads_max: usize,
     stall_time: Duration,
+    reads_per_operation: usize,
 }
 
 impl Limits {
     pub(crate) const DIRECTORY: Limits =
-        Limits { threads_max: 16, stall_time: Duration::from_secs(5) };
+        Limits { threads_max: 16, stall_time: Duration::from_secs(5), reads_per_operation: 8 };
     /// Requests mostly wait, and their own timeouts end them before they count as a stall.
     pub(crate) const BUCKET: Limits =
-        Limits { threads_max: 64, stall_time: Duration::from_secs(60) };
+        Limits { threads_max: 64, stall_time: Duration::from_secs(60), reads_per_operation: 1 };
 }
 
 type Operation = Box<dyn FnOnce() + Send>;
@@ -80,6 +81,12 @@ impl IoThreads {
     /// Returns the maximum number of threads, including those that are stuck.
     pub fn count_max(&self) -> usize {
         self.0.limits.threads_max
+    }
+
+    /// Returns how many small reads one operation should make. Waking a thread costs more than a
+    /// small file does, but less than the latency of an object.
+    pub fn reads_per_operation(&self) -> usize {
+        self.0.limits.reads_per_operation
     }
 
     /// Queues `operation`, without blocking. Either it completes, or [`IoThreads::check`] fails

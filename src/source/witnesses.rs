@@ -1,12 +1,12 @@
 //! Recognizes a root on another machine by a few of its files. Device and inode numbers differ
 //! between machines, and so may the S3 endpoints.
 
-use dlc_protocol::listing::{FileStamp, ListedFile, RelativePath, WITNESSES_MAX, Witness};
+use dlc_protocol::listing::{FileStamp, ListedFile, Locator, RelativePath, WITNESSES_MAX, Witness};
 use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, RootError, SourceError};
-use crate::job_root::JobRoot;
-use crate::walk::Entry;
+use crate::source::{Item, Source};
+use crate::store::Store;
 
 /// Only this many bytes of a witness are hashed.
 const HASHED_BYTES_MAX: u64 = 16 << 20;
@@ -22,22 +22,28 @@ const FINGERPRINT_ENTRIES: usize = 200;
 ///
 /// # Errors
 /// The failure of the root.
-pub fn fingerprint(root: &JobRoot) -> Result<Digest, RootError> {
+pub fn fingerprint(source: &dyn Source) -> Result<Digest, RootError> {
     let mut files = Vec::new();
-    for entry in root.entries(None)?.take(FINGERPRINT_ENTRIES) {
-        let Entry { path, stamp } = entry?;
-        files.push(ListedFile { path, truth: None, stamp: stamp.map_err(|it| it.to_string()) });
+    for item in source.list(None)? {
+        if let Item::Input { file, .. } = item? {
+            files.push(file);
+        }
+        if files.len() == FINGERPRINT_ENTRIES {
+            break;
+        }
     }
-    let witness = first_witness(root, &files)?;
-    if let (None, JobRoot::Bucket(prefix), Some(file)) = (&witness, root, files.first()) {
+    let witness = first_witness(source.store(), &files)?;
+    if let (None, Some(file)) = (&witness, files.first()) {
         // Credentials that may list but not read would give each object an error row.
-        prefix.check_permission(&file.path)?;
+        // An image file whose first bytes were denied has no locator, but its key is its path.
+        let key = RelativePath(file.key.as_bytes().into());
+        source.store().check_permission(file.locator.as_ref().map_or(&key, |at| &at.path))?;
     }
     Ok(Digest::of(&dlc_protocol::encode(&(files, witness))))
 }
 
 /// Hashes some files that are spread over `files`.
-pub(crate) fn choose(root: &JobRoot, files: &[ListedFile]) -> Result<Vec<Witness>, RootError> {
+pub(crate) fn choose(root: &dyn Store, files: &[ListedFile]) -> Result<Vec<Witness>, RootError> {
     let mut witnesses = Vec::new();
     for part in files.chunks(files.len().div_ceil(WITNESSES_MAX).max(1)) {
         witnesses.extend(first_witness(root, part)?);
@@ -46,9 +52,9 @@ pub(crate) fn choose(root: &JobRoot, files: &[ListedFile]) -> Result<Vec<Witness
 }
 
 /// Hashes the first of `files` that is readable and not empty.
-fn first_witness(root: &JobRoot, files: &[ListedFile]) -> Result<Option<Witness>, RootError> {
-    for ListedFile { path, stamp, .. } in files.iter().take(CANDIDATES_MAX) {
-        let Ok(stamp @ FileStamp { bytes: 1.., .. }) = *stamp else { continue };
+fn first_witness(root: &dyn Store, files: &[ListedFile]) -> Result<Option<Witness>, RootError> {
+    let candidates = files.iter().take(CANDIDATES_MAX).flat_map(|file| &file.locator);
+    for &Locator { ref path, stamp, .. } in candidates.filter(|locator| locator.stamp.bytes > 0) {
         match hash(root, path, stamp) {
             Ok(digest) => return Ok(Some(Witness { path: path.clone(), stamp, digest })),
             Err(SourceError::File(_)) => {}
@@ -65,7 +71,7 @@ fn first_witness(root: &JobRoot, files: &[ListedFile]) -> Result<Option<Witness>
 ///
 /// # Errors
 /// [`RootError::Different`], or the failure of the root.
-pub fn verify(root: &JobRoot, witnesses: &[Witness]) -> Result<(), RootError> {
+pub fn verify(root: &dyn Store, witnesses: &[Witness]) -> Result<(), RootError> {
     let different = |witness: &Witness, reason| RootError::Different {
         path: root.path().into(),
         file: witness.path.to_string(),
@@ -90,6 +96,7 @@ pub fn verify(root: &JobRoot, witnesses: &[Witness]) -> Result<(), RootError> {
     mismatch.filter(|_| !has_match).map_or(Ok(()), Err)
 }
 
-fn hash(root: &JobRoot, path: &RelativePath, stamp: FileStamp) -> Result<Digest, SourceError> {
-    Ok(Digest::of(&root.read(path, stamp, HASHED_BYTES_MAX)?))
+fn hash(root: &dyn Store, path: &RelativePath, stamp: FileStamp) -> Result<Digest, SourceError> {
+    let start = Locator::whole(path.clone(), stamp).part(0, HASHED_BYTES_MAX);
+    Ok(Digest::of(&root.read(&start)?))
 }

@@ -89,7 +89,8 @@ fn a_job_reports_the_faults_of_objects_and_outlasts_those_of_the_store() {
     assert_no_secret(&cluster.ok("n1", &["status"]));
     minio.restart();
 
-    assert_eq!(cluster.dlc("n1", &["wait", "0"]).status, 3);
+    let waited = cluster.dlc("n1", &["wait", "0"]);
+    assert!(waited.status == 3 && waited.stderr.contains("skipped 2 paths"), "{waited:?}");
     let mut rows = cluster.result("n1", 0);
     assert!(rows.remove("z/overwritten.png").unwrap().unwrap_err().contains("has changed"));
     assert!(rows.remove("z/deleted.png").unwrap().unwrap_err().contains("is missing"));
@@ -110,10 +111,10 @@ fn each_node_uses_its_own_credentials() {
     };
     minio.put("digits/a.png", &digits[0].1);
     minio.put("digits/b.png", &digits[1].1);
-    minio.put(
-        "digits/labels.csv",
-        format!("file,label\na.png,{}\nb.png,x\n", digits[0].0).as_bytes(),
-    );
+    // The label of a.png is in the second range that the node reads.
+    let padding = "x".repeat(9 << 20);
+    let labels = format!("file,label,padding\nb.png,x,{padding}\na.png,{},\n", digits[0].0);
+    minio.put("digits/labels.csv", labels.as_bytes());
     let mut cluster = Cluster::new(dir.path());
     start_node(&mut cluster, "n1", &minio, "wrong-secret");
     cluster.ok("n1", &["infer", "lenet", SHARE]);

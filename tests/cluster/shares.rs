@@ -146,6 +146,42 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
 }
 
 #[test]
+fn infer_classify_and_upload_data_find_the_same_inputs_and_report_the_rest() {
+    let mut lab = Lab::new();
+    let Some(digits) = read_digits(Split::Test, 1) else { return };
+    for directory in ["share/real", "share/mount point", "second"] {
+        fs::create_dir_all(lab.at(directory)).unwrap();
+    }
+    for image in ["share/real/a.png", "share/real/no extension", "second/b.png"] {
+        fs::write(lab.at(image), &digits[0].1).unwrap();
+    }
+    fs::write(lab.at("share/notes.txt"), "text").unwrap();
+    for (link, target) in [("alias", "share/real"), ("one", "second"), ("two", "second")] {
+        symlink(lab.at(target), lab.at("share").join(link)).unwrap();
+    }
+    lab.start("n1");
+    lab.cluster.wait_for_members(1);
+    let expected = ["one/b.png", "real/a.png", "real/no extension", "two/b.png"];
+
+    let classified = lab.cluster.dlc("n1", &["classify", "--model", "lenet", "share"]);
+    let files = classified.stdout.lines().skip(1).map(|row| row.split(',').next().unwrap());
+    assert!(files.eq(expected.map(|file| format!("share/{file}"))), "{classified:?}");
+    let uploaded = lab.cluster.dlc("n1", &["upload_data", "share"]);
+    for output in [classified, uploaded] {
+        assert_eq!(output.status, 0, "{output:?}");
+        for skipped in ["alias: symbolic link", "mount point: empty", "notes.txt: not an image"] {
+            assert!(output.stderr.contains(&format!("skipped share/{skipped}")), "{output:?}");
+        }
+    }
+    for (dataset, skipped) in [(lab.text("share"), 3), ("share".into(), 0)] {
+        let job = lab.cluster.json("n1", &["infer", "lenet", &dataset])["job"].take();
+        assert_eq!(lab.cluster.json("n1", &["wait", &job.to_string()])["skipped"], skipped);
+        let rows = lab.cluster.result("n1", job.as_u64().unwrap());
+        assert!(rows.keys().eq(expected), "{dataset}: {rows:?}");
+    }
+}
+
+#[test]
 fn a_share_with_private_files_is_refused_and_a_missing_or_hanging_one_is_not() {
     let mut lab = Lab::new();
     let elsewhere = tempfile::tempdir().unwrap();

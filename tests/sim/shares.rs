@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
 use dlc_protocol::listing::{
-    Access, FileStamp, ListRequest, ListedFile, ListedPage, RelativePath, SharedFile, Source,
+    Access, Cursor, FileStamp, ListRequest, ListedFile, ListedPage, Locator, RelativePath,
+    SharedFile, Source,
 };
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::{Digest, JobId, Rng, Time};
@@ -143,18 +144,21 @@ impl Sim {
 
     pub fn list_page(&mut self, id: HostId, request: ListRequest) {
         let (delay, fault) = self.use_mount(id);
-        let listed = |index| ListedFile {
-            path: RelativePath(Arc::from(file_name(index).as_bytes())),
-            truth: Some(truth(index)),
-            stamp: Ok(self.shares.stamp(index)),
+        let listed = |index| {
+            let path = RelativePath(Arc::from(file_name(index).as_bytes()));
+            let locator = Ok(Locator::whole(path, self.shares.stamp(index)));
+            ListedFile { key: file_name(index), truth: Some(truth(index)), locator }
         };
-        let rest = (0..FILES).map(listed).filter(|it| Some(&it.path) > request.after.as_ref());
-        let mut files: Vec<ListedFile> = rest.collect();
+        // The cursor is the number of files so far.
+        let first = request.after.as_ref().map_or(0, |cursor| cursor.0[0]);
+        let mut files: Vec<ListedFile> = (first.into()..FILES).map(listed).collect();
         // A full page may be followed by an empty last one.
         let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as usize;
         let is_last = files.len() < count;
         files.truncate(count);
-        let page = fault.is_none().then_some(ListedPage { files, is_last, witnesses: Vec::new() });
+        let cursor = Cursor([first + files.len() as u8].into());
+        let page = ListedPage { files, cursor, is_last, ..ListedPage::default() };
+        let page = fault.is_none().then_some(page);
         self.count("pages listed");
         self.after_in_process(delay, self.boot_id(id), move |sim| {
             if let Some(access) = fault {
@@ -166,8 +170,8 @@ impl Sim {
 
     /// Reads and classifies the input `index` on a node whose mount works.
     pub fn classify_in_place(&mut self, index: u32, file: &SharedFile) -> Outcome {
-        assert_eq!(file.path.to_string(), file_name(index), "pages have a gap or an overlap");
-        let listed = *file.stamp.as_ref().expect("every file is readable");
+        let Locator { path, stamp: listed, .. } = file.locator.clone().expect("all are readable");
+        assert_eq!(path.to_string(), file_name(index), "pages have a gap or an overlap");
         self.shares.listed.insert((file.job, index), listed);
         let actual = self.shares.stamp(index);
         if listed.matches(actual) {

@@ -4,14 +4,19 @@ use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use dlc_protocol::datasets::DATASET_FILES_MAX;
 use dlc_protocol::listing::RelativePath;
 use dlc_protocol::patterns::{Pattern, compare_natural};
 use dlc_protocol::types::{FileName, FileRole};
-use dlc_source::{FileError, Labels, LabelsError, Root, SourceError, Walk};
+use dlc_source::{
+    Entry, EntryKind, FileError, Labels, LabelsError, Root, SourceError, is_labels_file,
+    local_images,
+};
 
 use crate::error::{DatasetError, UnusableFile};
+use crate::skipped::SkippedPaths;
 
 /// The local files that [`upload`](super::upload()) makes a dataset. There is at least one.
 #[derive(Debug)]
@@ -42,7 +47,7 @@ struct Candidate {
 
 impl LocalDataset {
     /// Selects the first `limit` images below `directory`, as a job that reads it in place would.
-    /// The default `name` is the last component of `directory`.
+    /// Prints what it skips. The default `name` is the last component of `directory`.
     ///
     /// # Errors
     /// The directory cannot be listed or has no images, the name is invalid, or a selected file is
@@ -54,10 +59,20 @@ impl LocalDataset {
     ) -> Result<LocalDataset, DatasetError> {
         let name = parse_name(&name.map_or_else(|| last_component(directory), OsString::from))?;
         let mut candidates = Vec::new();
-        for entry in Walk::new(Root::local(directory)?, None)?.take(limit) {
-            let entry = entry?;
-            candidates.push(Candidate { path: entry.path, error: entry.stamp.err() });
+        let mut skipped = SkippedPaths::default();
+        for entry in local_images(directory, Arc::default())? {
+            if candidates.len() == limit {
+                break;
+            }
+            let Entry { path, kind } = entry?;
+            match kind {
+                EntryKind::File(_) => candidates.push(Candidate { path, error: None }),
+                EntryKind::Failed(error) => candidates.push(Candidate { path, error: Some(error) }),
+                EntryKind::Skipped(_) if is_labels_file(&path) => {}
+                EntryKind::Skipped(skip) => skipped.add(directory.join(path.as_path()), &skip),
+            }
         }
+        skipped.print();
         if candidates.is_empty() {
             return Err(DatasetError::NoImages(directory.into()));
         }
@@ -98,7 +113,7 @@ impl LocalDataset {
         let mut files = Vec::with_capacity(candidates.len());
         let mut unusable = Vec::new();
         for Candidate { path, error } in candidates {
-            let truth = labels.as_ref().ok().and_then(|labels| labels.get(&path));
+            let truth = labels.as_ref().ok().and_then(|labels| labels.get(&path.to_string()));
             match (sdfs_name(&prefix, &path), error) {
                 (_, Some(cause)) => unusable.push(UnusableFile::Unreadable { path, cause }),
                 (None, None) => unusable.push(UnusableFile::Name(path)),

@@ -1,8 +1,8 @@
 //! Finds the image files under the user's paths, and reads them.
 
+mod find;
 mod input;
 mod reference;
-mod walk;
 
 use std::borrow::Cow;
 use std::fs::{File, Metadata};
@@ -22,10 +22,10 @@ pub(crate) use dlc_source::names::{has_image_extension, is_ignored_name};
 use dlc_util::progress;
 use parking_lot::Mutex;
 
+pub use self::find::find;
+pub(crate) use self::find::find_each;
 pub use self::input::{InputError, InputFile};
 pub(crate) use self::reference::{ReferencedImage, refer};
-pub use self::walk::find;
-pub(crate) use self::walk::find_each;
 
 /// Bytes needed to detect a file's format.
 const HEADER_BYTES: u64 = 64;
@@ -89,10 +89,6 @@ impl<I> FileContent<I> {
     }
 }
 
-fn unreadable_message(error: &io::Error) -> String {
-    format!("the file cannot be read: {error}")
-}
-
 /// Reads one file, and shows `inspect` the metadata of the file that it has opened. An I/O error of
 /// this file alone becomes [`FileContent::Invalid`].
 ///
@@ -100,11 +96,11 @@ fn unreadable_message(error: &io::Error) -> String {
 /// [`InputError::Lost`] if its directory is no longer available.
 pub fn read(file: &InputFile, inspect: impl FnOnce(&Metadata)) -> Result<FileContent, InputError> {
     if let Some(problem) = &file.problem {
-        return Ok(FileContent::clone(problem));
+        return Ok(FileContent::Invalid(problem.to_string()));
     }
     match read_file(&file.path, inspect).map_err(|cause| file.error(cause)) {
         Err(InputError::Unreadable { cause, .. }) => {
-            Ok(FileContent::Invalid(unreadable_message(&cause)))
+            Ok(FileContent::Invalid(format!("the file cannot be read: {cause}")))
         }
         content => content,
     }
@@ -203,56 +199,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_is_found_once_and_in_order() {
+    fn every_image_is_found_once_and_in_the_order_of_the_paths() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
-        std::fs::create_dir_all(at("b/ü x")).unwrap();
-        for name in ["a10.png", "a2.png", "b/c", "b/ü x/d"] {
-            std::fs::write(at(name), "x").unwrap();
+        for name in ["a/10.png", "a/2.png", "a/ü x/c", "b/d.png", "c/.thumbnails/e.png"] {
+            std::fs::create_dir_all(at(name).parent().unwrap()).unwrap();
+            std::fs::write(at(name), b"\x89PNG\r\n\x1a\n").unwrap();
         }
-        symlink(at("a2.png"), at("link")).unwrap();
-        symlink(directory.path(), at("loop")).unwrap();
-        symlink(at("nowhere"), at("broken")).unwrap();
-        let text = |path: &Path| path.display().to_string();
-        let found = find(&[directory.path().into(), at("./b")]).unwrap();
-        let names = found.iter().map(|found| {
-            let name = found.path.strip_prefix(directory.path()).unwrap();
-            (text(name), found.problem.is_none())
-        });
-        let expected = [
-            ("a2.png", true),
-            ("a10.png", true),
-            ("b/c", true),
-            ("b/ü x/d", true),
-            ("link", true),
-            ("loop", false),
-        ];
-        let expected = expected.map(|(name, is_good)| (name.to_string(), is_good));
-        assert_eq!(names.collect::<Vec<_>>(), expected);
-        assert!(find(&[at("nowhere")]).is_err());
+        symlink(at("b"), at("a/see")).unwrap();
+        let found = |paths: &[&str]| {
+            let files = find(&paths.iter().copied().map(at).collect::<Vec<_>>())?;
+            Ok::<Vec<_>, InputError>(files.into_iter().map(|file| file.path).collect())
+        };
+        let expected = ["a/2.png", "a/10.png", "a/see/d.png", "a/ü x/c"];
+        assert_eq!(found(&["a"]).unwrap(), expected.map(at));
+        // An image keeps its real name if it has one under the paths.
+        let expected = ["a/10.png", "a/2.png", "a/ü x/c", "b/d.png"];
+        assert_eq!(found(&["a/10.png", "a", "b", "a/./ü x"]).unwrap(), expected.map(at));
+        assert!(matches!(found(&["nowhere"]), Err(InputError::NotFound(_))));
         // Hidden directories are searched only if they are named explicitly.
-        std::fs::create_dir_all(at("c/.thumbnails")).unwrap();
-        assert!(find(&[at("c")]).is_err());
-        std::fs::write(at("c/.thumbnails/small.png"), "x").unwrap();
-        assert!(find(&[at("c")]).is_err());
-        assert_eq!(find(&[at("c/.thumbnails")]).unwrap().len(), 1);
-    }
-
-    #[test]
-    fn linked_directories_are_entered_once_under_their_real_names() {
-        let directory = tempfile::tempdir().unwrap();
-        let at = |name: &str| directory.path().join(name);
-        let sites = ["in/0", "in/1", "in/2", "outside"];
-        for site in sites {
-            std::fs::create_dir_all(at(site)).unwrap();
-            std::fs::write(at(site).join("photo"), "x").unwrap();
-            for (number, other) in sites.into_iter().enumerate() {
-                symlink(at(other), at(site).join(format!("see{number}"))).unwrap();
-            }
-        }
-        let found = find(&[at("in")]).unwrap().into_iter().filter(|it| it.problem.is_none());
-        let expected = ["in/0/photo", "in/0/see3/photo", "in/1/photo", "in/2/photo"];
-        assert_eq!(found.map(|it| it.path).collect::<Vec<_>>(), expected.map(at));
+        assert!(matches!(found(&["c"]), Err(InputError::EmptyDirectory(_))));
+        assert_eq!(found(&["c/.thumbnails"]).unwrap().len(), 1);
     }
 
     #[test]
@@ -260,15 +227,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         std::fs::create_dir(at("share")).unwrap();
-        for name in ["share/a", "share/b"] {
+        for name in ["share/a.png", "share/b.png"] {
             std::fs::write(at(name), "x").unwrap();
         }
         let files = find(&[at("share")]).unwrap();
-        std::fs::remove_file(at("share/a")).unwrap();
+        std::fs::remove_file(at("share/a.png")).unwrap();
         assert!(matches!(read(&files[0], |_| {}), Ok(FileContent::Invalid(_))));
-        files[1].identify(&at("share/b").metadata().unwrap(), std::time::SystemTime::now());
+        files[1].identify(&at("share/b.png").metadata().unwrap(), std::time::SystemTime::now());
         assert!(files[1].check_unchanged().is_ok());
-        File::open(at("share/b")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        File::open(at("share/b.png")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         assert!(matches!(files[1].check_unchanged(), Err(InputError::Changed(_))));
         // As after unmounting, if the mount point is not empty.
         std::fs::rename(at("share"), at("away")).unwrap();

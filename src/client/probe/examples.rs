@@ -270,8 +270,9 @@ mod tests {
             let path = directory.path().join(name);
             std::fs::create_dir_all(&path).expect("created");
             let files = (0..IMAGES_MIN).filter(|_| !name.contains("empty"));
-            files
-                .for_each(|file| std::fs::write(path.join(file.to_string()), "").expect("written"));
+            files.for_each(|file| {
+                std::fs::write(path.join(format!("{file}.jpg")), "").expect("written")
+            });
         }
         let examples = find(directory.path()).map_err(|error| error.to_string())?;
         let count = |class, split| {

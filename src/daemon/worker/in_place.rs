@@ -14,14 +14,14 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::Manifest;
-use dlc_protocol::listing::{FileStamp, RelativePath, SharedFile, is_in_bucket};
+use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::staging::{FileReference, REFERENCE_HEADER_BYTES};
 use dlc_protocol::types::Digest;
-use dlc_source::{FileError, IoThreads, JobRoot, RootError, RootId, Shares, SourceError};
+use dlc_source::{FileError, ImageFiles, IoThreads, RootError, Shares, Source, SourceError};
 
 use super::inputs::{Decoded, Failure, InPlaceInput, InputKey, Prepared, decode_file};
 use super::load::LoadedModel;
-use super::sources::{JobSources, NodeFault, STALL_POLL_PERIOD};
+use super::sources::{JobSources, NodeFault, STALL_POLL_PERIOD, VerifiedRoot};
 
 /// Memory for the files and tensors of the running chunks: at least this much, and this much per
 /// compute thread. A chunk that runs alone may exceed it.
@@ -29,8 +29,7 @@ const RUNNING_BYTES_MIN: u64 = 64 << 20;
 const RUNNING_BYTES_PER_THREAD: u64 = 16 << 20;
 /// Enough to keep the I/O threads busy while others decode. A task waits behind that many.
 const RUNNING_CHUNKS_PER_THREAD: usize = 2;
-/// Limits of a chunk with several files. Waking three threads costs more than a small file does.
-const CHUNK_FILES_MAX: usize = 8;
+/// Maximum size of a chunk with several files.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
 
 /// An input to read and decode.
@@ -46,18 +45,38 @@ pub(crate) struct FinishedRead {
     pub(crate) decoded: Decoded,
 }
 
-#[derive(Clone, PartialEq)]
-struct Directory {
-    path: Arc<str>,
-    /// Known for the directory of a job.
-    id: Option<RootId>,
+/// What a locator is relative to.
+#[derive(PartialEq)]
+enum Origin {
+    /// The root of a job, in whatever format.
+    Job(VerifiedRoot),
+    /// The directory of a reference, which is always a whole image file.
+    Directory(Arc<str>),
 }
 
-/// Where a file is, and what it must look like.
+impl Origin {
+    fn path(&self) -> &str {
+        let (Origin::Job(VerifiedRoot { path, .. }) | Origin::Directory(path)) = self;
+        path
+    }
+
+    /// This may block forever.
+    fn open(&self, shares: &Shares) -> Result<Box<dyn Source>, RootError> {
+        match self {
+            Origin::Job(VerifiedRoot { path, id }) => {
+                let source = dlc_source::open(shares, path)?;
+                let is_same = source.store().id() == *id;
+                if is_same { Ok(source) } else { Err(RootError::Replaced(path.as_ref().into())) }
+            }
+            Origin::Directory(path) => Ok(Box::new(ImageFiles(shares.store(path)?))),
+        }
+    }
+}
+
+/// Where an input is, and what it must look like.
 struct ExpectedFile {
-    directory: Directory,
-    path: RelativePath,
-    stamp: FileStamp,
+    origin: Origin,
+    locator: Locator,
     /// Known for a reference, whose row needs the digest of the whole file in return.
     header: Option<Digest>,
 }
@@ -180,17 +199,16 @@ impl InPlaceReader {
     /// Takes the next chunk from the queue, if there is room for it.
     fn next_chunk(&mut self) -> Option<Vec<QueuedRead>> {
         let first = self.queue.front()?;
-        let root = &first.file.directory.path;
-        let io_threads = self.sources.shares.threads(root).map_or(1, IoThreads::count_max);
-        if self.running.len() >= RUNNING_CHUNKS_PER_THREAD * io_threads {
+        let io_threads = self.sources.shares.threads(first.file.origin.path()).ok();
+        let chunks_max = RUNNING_CHUNKS_PER_THREAD * io_threads.map_or(1, IoThreads::count_max);
+        if self.running.len() >= chunks_max {
             return None;
         }
-        // The files of a chunk are read one after another, and each object has the store's latency.
-        let files_max = if is_in_bucket(root) { 1 } else { CHUNK_FILES_MAX };
+        let files_max = io_threads.map_or(1, IoThreads::reads_per_operation);
         let mut file_bytes = 0;
         let belongs = |read: &&QueuedRead| {
-            file_bytes += read.file.stamp.bytes;
-            file_bytes <= CHUNK_BYTES_MAX && read.file.directory == first.file.directory
+            file_bytes += read.file.locator.span().length;
+            file_bytes <= CHUNK_BYTES_MAX && read.file.origin == first.file.origin
         };
         let count = self.queue.iter().take(files_max).take_while(belongs).count().max(1);
         let needed: u64 = self.queue.iter().take(count).map(QueuedRead::bytes).sum();
@@ -206,7 +224,7 @@ impl InPlaceReader {
         let number = self.next_number;
         self.next_number += 1;
         let shares = self.sources.shares.clone();
-        let threads = shares.threads(&reads[0].file.directory.path).cloned();
+        let threads = shares.threads(reads[0].file.origin.path()).cloned();
         let sender = self.sender.clone();
         let run = move || {
             let contents = read_files(&shares, &reads);
@@ -228,7 +246,8 @@ impl InPlaceReader {
 impl QueuedRead {
     /// Returns the size of the file and of its tensor.
     fn bytes(&self) -> u64 {
-        self.file.stamp.bytes + (size_of::<f32>() * self.model.manifest.input.len()) as u64
+        self.file.locator.span().length
+            + (size_of::<f32>() * self.model.manifest.input.len()) as u64
     }
 }
 
@@ -239,46 +258,45 @@ fn fail(keys: &[InputKey], error: &RootError) -> impl Iterator<Item = FinishedRe
 
 fn expect(sources: &JobSources, input: InPlaceInput) -> Result<ExpectedFile, Failure> {
     let file = match input {
-        InPlaceInput::Listed(SharedFile { job, path, stamp }) => {
-            let stamp = stamp.map_err(Failure::error_row)?;
+        InPlaceInput::Listed(SharedFile { job, locator, .. }) => {
+            let locator = locator.map_err(Failure::error_row)?;
             let root = sources.verified_root(job).map_err(Failure::Node)?;
-            let directory = Directory { path: root.path, id: root.id };
-            ExpectedFile { directory, path, stamp, header: None }
+            ExpectedFile { origin: Origin::Job(root), locator, header: None }
         }
         InPlaceInput::Referenced(FileReference { directory, name, stamp, header }) => {
-            let directory = Directory { path: directory, id: None };
-            ExpectedFile { directory, path: name, stamp, header: Some(header) }
+            let locator = Locator::whole(name, stamp);
+            ExpectedFile { origin: Origin::Directory(directory), locator, header: Some(header) }
         }
     };
-    match file.stamp.bytes {
+    match file.locator.span().length {
         0..=UNCONVERTED_BYTES_MAX => Ok(file),
         bytes => Err(Failure::error_row(ConvertError::TooLarge(bytes))),
     }
 }
 
-/// Reads the files of a chunk, which have the same directory. This may block forever.
+/// Reads the files of a chunk, which have the same origin. This may block forever.
 fn read_files(shares: &Shares, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Failure>> {
-    let Directory { path, id } = &reads[0].file.directory;
-    let root = JobRoot::open(shares, path).and_then(|root| {
-        let is_same = id.is_none() || *id == root.id();
-        if is_same { Ok(root) } else { Err(RootError::Replaced(root.path().into())) }
-    });
-    let read = |read: &QueuedRead| match &root {
-        Ok(root) => read_file(root, &read.file),
-        Err(error) => Err(Failure::Node(error.clone().into())),
-    };
-    reads.iter().map(read).collect()
-}
-
-fn read_file(root: &JobRoot, expected: &ExpectedFile) -> Result<Vec<u8>, Failure> {
-    let ExpectedFile { path, stamp, .. } = expected;
-    let failed = |error| match error {
-        SourceError::File(error) => Failure::error_row(error),
-        SourceError::Root(cause) => {
-            Failure::Node(NodeFault::Reading { file: path.clone(), stamp: *stamp, cause })
+    let source = match reads[0].file.origin.open(shares) {
+        Ok(source) => source,
+        Err(error) => {
+            return reads.iter().map(|_| Err(Failure::Node(error.clone().into()))).collect();
         }
     };
-    let content = root.read(path, *stamp, UNCONVERTED_BYTES_MAX).map_err(failed)?;
+    let locators: Vec<Locator> = reads.iter().map(|read| read.file.locator.clone()).collect();
+    let contents = reads.iter().zip(source.read(&locators));
+    contents.map(|(read, content)| check_content(&read.file, content)).collect()
+}
+
+fn check_content(
+    expected: &ExpectedFile,
+    content: Result<Vec<u8>, SourceError>,
+) -> Result<Vec<u8>, Failure> {
+    let content = content.map_err(|error| match error {
+        SourceError::File(error) => Failure::error_row(error),
+        SourceError::Root(cause) => {
+            Failure::Node(NodeFault::Reading { input: expected.locator.clone(), cause })
+        }
+    })?;
     let header = &content[..content.len().min(REFERENCE_HEADER_BYTES)];
     if expected.header.is_some_and(|digest| digest != Digest::of(header)) {
         return Err(Failure::error_row(FileError::Changed));

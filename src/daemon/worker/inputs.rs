@@ -7,12 +7,12 @@ use dlc_model::backend::InputTensor;
 use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry, normalize_pixels, preprocess};
-use dlc_protocol::listing::{RelativePath, SharedFile};
+use dlc_protocol::listing::SharedFile;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::staging::{FileReference, ImageEncoding, StagedId, StagedImage};
-use dlc_protocol::types::{BlobId, Digest, JobId, Member};
+use dlc_protocol::types::{BlobId, Digest, Member};
 use rayon::prelude::*;
 
 use super::sources::NodeFault;
@@ -63,7 +63,7 @@ pub(crate) enum Fetched {
 pub(crate) enum InputId {
     Stored(BlobId),
     Staged(StagedId),
-    Shared(JobId, RelativePath),
+    Shared(SharedFile),
 }
 
 /// Identifies the tensor of an input.
@@ -99,7 +99,7 @@ impl LocatedInput {
         match self {
             LocatedInput::Stored(file) => InputId::Stored(file.blob.id),
             LocatedInput::Staged(id, _) => InputId::Staged(*id),
-            LocatedInput::Shared(file) => InputId::Shared(file.job, file.path.clone()),
+            LocatedInput::Shared(file) => InputId::Shared(file.clone()),
         }
     }
 }
@@ -109,7 +109,7 @@ impl From<&InputRef> for InputId {
         match content {
             InputRef::Stored(blob) => InputId::Stored(blob.id),
             InputRef::Staged(id) => InputId::Staged(*id),
-            InputRef::Shared(file) => InputId::Shared(file.job, file.path.clone()),
+            InputRef::Shared(file) => InputId::Shared(file.clone()),
         }
     }
 }

@@ -11,11 +11,11 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_model::convert::ConvertError;
 use dlc_model::heif;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::listing::{
-    Access, FileStamp, ListRequest, ListedPage, RelativePath, Source, Witness,
-};
+use dlc_protocol::listing::{self, Access, Cursor, ListRequest, ListedPage, Locator, Witness};
 use dlc_protocol::types::JobId;
-use dlc_source::{IoThreads, JobRoot, Listing, RootError, RootId, Shares, SourceError, witnesses};
+use dlc_source::{
+    IoThreads, Listing, RootError, RootId, Shares, Source, SourceError, Store, witnesses,
+};
 use parking_lot::Mutex;
 
 /// Capacity of the channel to this thread.
@@ -27,7 +27,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(crate) enum SourceCommand {
-    Check { job: JobId, source: Source },
+    Check { job: JobId, source: listing::Source },
     List(ListRequest),
 }
 
@@ -39,9 +39,9 @@ pub(crate) enum NodeFault {
     Root(#[from] RootError),
     /// The root itself may look healthy, as its attributes are cached.
     #[error("{cause}")]
-    Reading { file: RelativePath, stamp: FileStamp, cause: RootError },
+    Reading { input: Locator, cause: RootError },
     #[error("{cause}")]
-    Listing { after: Option<RelativePath>, cause: RootError },
+    Listing { after: Option<Cursor>, cause: RootError },
     #[error("lacks a decoder: {0}")]
     Decoder(ConvertError),
     #[error("has not verified the directory yet")]
@@ -67,6 +67,7 @@ pub(crate) struct JobSources {
 }
 
 /// A directory that tasks may read from, while its path leads to the same identity.
+#[derive(PartialEq)]
 pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
     pub(crate) id: Option<RootId>,
@@ -148,26 +149,26 @@ struct Verified {
 }
 
 impl JobSource {
-    fn open(&self) -> Result<JobRoot, RootError> {
-        JobRoot::open(&self.shares, &self.root)
+    fn open(&self) -> Result<Box<dyn Source>, RootError> {
+        dlc_source::open(&self.shares, &self.root)
     }
 
     fn check(&self, witnesses: Option<Vec<Witness>>) -> Result<Access, NodeFault> {
-        let root = self.open()?;
-        root.check()?;
+        let source = self.open()?;
+        source.store().check()?;
         let access = match witnesses {
-            Some(witnesses) => self.verify(&root, witnesses).map(|()| Access::Ready)?,
-            None => Access::Listable(witnesses::fingerprint(&root)?),
+            Some(witnesses) => self.verify(source.store(), witnesses).map(|()| Access::Ready)?,
+            None => Access::Listable(witnesses::fingerprint(&*source)?),
         };
         let fault = self.state.lock().fault.clone();
         if let Some(fault) = fault {
-            self.retry(root, &fault)?;
+            self.retry(source, &fault)?;
             self.state.lock().fault.take_if(|latest| *latest == fault);
         }
         Ok(access)
     }
 
-    fn verify(&self, root: &JobRoot, witnesses: Vec<Witness>) -> Result<(), RootError> {
+    fn verify(&self, root: &dyn Store, witnesses: Vec<Witness>) -> Result<(), RootError> {
         let candidate = Verified { id: root.id(), witnesses };
         let mut state = self.state.lock();
         // This node may have listed a first page that was never committed.
@@ -181,15 +182,17 @@ impl JobSource {
     }
 
     /// Repeats what has failed with `fault`.
-    fn retry(&self, root: JobRoot, fault: &NodeFault) -> Result<(), NodeFault> {
+    fn retry(&self, source: Box<dyn Source>, fault: &NodeFault) -> Result<(), NodeFault> {
         match fault {
             NodeFault::Root(_) | NodeFault::Unverified => Ok(()),
-            NodeFault::Reading { file, stamp, .. } => match root.read(file, *stamp, u64::MAX) {
-                Err(SourceError::Root(error)) => Err(error.into()),
-                Ok(_) | Err(SourceError::File(_)) => Ok(()),
-            },
+            NodeFault::Reading { input, .. } => {
+                match source.read(std::slice::from_ref(input)).pop() {
+                    Some(Err(SourceError::Root(error))) => Err(error.into()),
+                    _ => Ok(()),
+                }
+            }
             NodeFault::Listing { after, .. } => {
-                Ok(Listing::new(root, after.clone())?.next_page().map(drop)?)
+                Ok(Listing::new(source, after.clone())?.next_page().map(drop)?)
             }
             NodeFault::Decoder(ConvertError::Heif(_)) => {
                 heif::check_installed().map_err(|error| NodeFault::Decoder(error.into()))
@@ -199,14 +202,14 @@ impl JobSource {
         }
     }
 
-    fn list(&self, after: Option<&RelativePath>) -> Result<ListedPage, NodeFault> {
+    fn list(&self, after: Option<&Cursor>) -> Result<ListedPage, NodeFault> {
         let failed = |cause| NodeFault::Listing { after: after.cloned(), cause };
         let kept = self.state.lock().listing.take();
         let mut listing = match kept.filter(|listing| listing.cursor() == after) {
             Some(listing) => listing,
             None => Listing::new(self.open()?, after.cloned()).map_err(failed)?,
         };
-        let id = listing.root().id();
+        let id = listing.store().id();
         let is_verified = self.state.lock().verified.as_ref().is_some_and(|it| it.id == id);
         if after.is_some() && !is_verified {
             return Err(NodeFault::Unverified);

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{PAGE_INPUTS_MAX, RelativePath, Source};
+use dlc_protocol::listing::{Cursor, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::results::FileLocation;
 use dlc_protocol::types::{Blob, ServerId};
 use serde::{Deserialize, Serialize};
@@ -43,10 +43,12 @@ pub struct Listing {
     pub source: Source,
     /// The first input of each page.
     pub pages: Vec<u32>,
-    /// The last file of the last page.
-    pub(crate) cursor: Option<RelativePath>,
+    /// The cursor of the last page.
+    pub(crate) cursor: Option<Cursor>,
     /// Whether no further page follows.
     pub(crate) is_complete: bool,
+    /// The number of entries that are no inputs, once it is complete.
+    pub(crate) skipped: u64,
 }
 
 impl From<Vec<Blob>> for Inputs {
@@ -59,7 +61,13 @@ impl Inputs {
     /// Describes the files below the directory `root`, which is not listed yet.
     pub fn below(root: &str) -> Inputs {
         let source = Source { root: root.into(), witnesses: None };
-        Inputs::Listed(Listing { source, pages: Vec::new(), cursor: None, is_complete: false })
+        Inputs::Listed(Listing {
+            source,
+            pages: Vec::new(),
+            cursor: None,
+            is_complete: false,
+            skipped: 0,
+        })
     }
 
     /// Returns the list, if the inputs are in SDFS.

@@ -255,9 +255,12 @@ impl Job {
         true
     }
 
-    pub(super) fn end_listing(&mut self, total: u64) -> bool {
+    pub(super) fn end_listing(&mut self, total: u64, skipped: u64) -> bool {
         match &mut self.inputs {
-            Inputs::Listed(listing) if total == self.total => listing.is_complete = true,
+            Inputs::Listed(listing) if total == self.total => {
+                listing.is_complete = true;
+                listing.skipped = skipped;
+            }
             _ => return false,
         }
         true

@@ -5,7 +5,8 @@ use std::ops::Range;
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::listing::{
-    Access, FileStamp, ListRequest, ListedFile, ListedPage, PAGE_INPUTS_MAX, RelativePath,
+    Access, Cursor, FileStamp, ListRequest, ListedFile, ListedPage, Locator, PAGE_INPUTS_MAX,
+    RelativePath,
 };
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, LoggedSegment, WorkerStatus};
@@ -51,7 +52,9 @@ impl Leader {
     fn apply(&mut self, command: JobCommand) {
         match command {
             JobCommand::AddPage(page) => assert!(self.jobs.add_page(&page)),
-            JobCommand::EndListing { job, total } => self.jobs.end_listing(job, total),
+            JobCommand::EndListing { job, total, skipped } => {
+                self.jobs.end_listing(job, total, skipped)
+            }
             JobCommand::Seal(segment) => assert!(self.jobs.seal(&segment)),
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
             JobCommand::Completed { job, at, .. } => assert!(self.jobs.complete(job, at)),
@@ -109,11 +112,15 @@ impl Leader {
 
 fn page(names: &[&str], is_last: bool) -> ListedPage {
     let file = |name: &&str| ListedFile {
-        path: RelativePath(name.as_bytes().into()),
+        key: name.to_string(),
         truth: None,
-        stamp: Ok(FileStamp { bytes: 1, revision: 0 }),
+        locator: Ok(Locator::whole(
+            RelativePath(b"shard"[..].into()),
+            FileStamp { bytes: 1, revision: 0 },
+        )),
     };
-    ListedPage { files: names.iter().map(file).collect(), is_last, witnesses: Vec::new() }
+    let cursor = Cursor(b"opaque"[..].into());
+    ListedPage { files: names.iter().map(file).collect(), cursor, is_last, ..ListedPage::default() }
 }
 
 #[test]
@@ -182,7 +189,7 @@ fn another_node_resumes_a_listing_and_work_starts_with_the_first_page() {
     leader.report_access('b', Access::Ready);
     assert_eq!((leader.inputs('a'), leader.inputs('b')), (NO_INPUTS.into(), vec![0]));
     let (node, request) = leader.take_list_request();
-    assert_eq!((node.as_str(), request.after.map(|it| it.to_string())), ("b", Some("y".into())));
+    assert_eq!((node.as_str(), request.after), ("b", Some(first.cursor)));
 }
 
 #[test]

@@ -4,46 +4,18 @@
 //! and session credentials are supported. Without any, requests are unsigned.
 
 use std::collections::HashMap;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use configparser::ini::Ini;
 use rusty_s3::{Bucket, Credentials, UrlStyle};
+
+use crate::error::ConfigError;
 
 const DEFAULT_PROFILE: &str = "default";
 const DEFAULT_REGION: &str = "us-east-1";
 /// The settings by which a profile gets its credentials from a service.
 const UNSUPPORTED_SETTINGS: [&str; 4] =
     ["role_arn", "sso_session", "sso_start_url", "credential_process"];
-
-/// Why the AWS configuration is unusable. No message repeats a value that could be a secret.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
-    /// A file exists, but cannot be read.
-    #[error("cannot read {0}: {1}")]
-    Unreadable(PathBuf, io::ErrorKind),
-    /// A file is not in the INI format, or a bundle has no certificate.
-    #[error("{0} is malformed: check it with the AWS command-line tool")]
-    Malformed(PathBuf),
-    /// Neither file has the profile that `AWS_PROFILE` names.
-    #[error("the AWS profile {0:?} does not exist: check AWS_PROFILE")]
-    UnknownProfile(String),
-    /// The profile has this setting in place of keys.
-    #[error(
-        "the AWS profile uses {0}, which is not supported: export its credentials with `aws \
-         configure export-credentials`"
-    )]
-    Unsupported(&'static str),
-    /// There is an access key without its secret, or the reverse.
-    #[error("the AWS credentials need both an access key id and a secret access key")]
-    Incomplete,
-    /// The endpoint is no HTTP URL, or the region cannot be part of a host name.
-    #[error(
-        "the S3 endpoint is invalid: set AWS_ENDPOINT_URL to a URL such as http://HOST:9000, or \
-         check AWS_REGION"
-    )]
-    InvalidEndpoint,
-}
 
 /// Looks up an environment variable.
 pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;

@@ -1,32 +1,34 @@
-//! Lists and reads the objects below a prefix in an S3 bucket.
+//! The [`Store`] of a prefix in an S3 bucket.
 //!
 //! A presigned URL is as good as a credential. So errors hold no URL, and no text of the store but
 //! its error code.
 
+mod client;
 mod config;
-mod objects;
-mod store;
 
+use std::ffi::OsStr;
 use std::io::{self, Read};
+use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{FileStamp, RelativePath, S3_SCHEME};
+use dlc_protocol::listing::{ByteRange, FileStamp, Locator, RelativePath, S3_SCHEME};
 use dlc_protocol::types::Digest;
 
-pub use self::config::ConfigError;
-use self::objects::Objects;
-pub use self::store::S3Error;
-pub(crate) use self::store::Store;
-use self::store::{Download, ListFrom};
-use crate::error::{FileError, RootError, SourceError};
-use crate::labels::{LABELS_FILE, Labels, LabelsError};
+pub(crate) use self::client::Client;
+use self::client::{Download, ListFrom, ListedObject, ObjectPage};
+use crate::error::{FileError, RootError, S3Error, SourceError};
+use crate::names::is_ignored_name;
+use crate::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
+use crate::threads::record_progress;
 
-/// The objects whose keys begin with `PREFIX/`, or all of a bucket. Clones are cheap.
-#[derive(Clone)]
-pub struct Prefix {
-    store: Arc<Store>,
+/// The most keys that S3 returns for one request.
+const KEYS_PER_REQUEST: usize = 1_000;
+
+/// The objects whose keys begin with `PREFIX/`, or all of a bucket.
+pub(crate) struct Prefix {
+    client: Arc<Client>,
     /// `s3://BUCKET` or `s3://BUCKET/PREFIX`.
-    address: Arc<str>,
+    address: String,
 }
 
 /// Returns the stamp of an object. Stores differ in whether they quote an ETag.
@@ -36,12 +38,8 @@ fn stamp(bytes: u64, etag: &str) -> FileStamp {
 }
 
 impl Prefix {
-    pub(crate) fn new(store: Arc<Store>, address: &str) -> Prefix {
-        Prefix { store, address: address.into() }
-    }
-
-    pub(crate) fn address(&self) -> &str {
-        &self.address
+    pub(crate) fn new(client: Arc<Client>, address: &str) -> Prefix {
+        Prefix { client, address: address.into() }
     }
 
     fn bucket(&self) -> &str {
@@ -65,22 +63,113 @@ impl Prefix {
         }
     }
 
-    pub(crate) fn objects(&self, after: Option<&RelativePath>) -> Objects {
-        Objects::new(self.clone(), after)
+    /// Lists up to `count` objects whose paths begin with `start`.
+    fn page(&self, start: &str, from: &ListFrom, count: usize) -> Result<ObjectPage, RootError> {
+        record_progress();
+        let page = self.client.list(self.bucket(), &self.key(start), from, count);
+        page.map_err(|cause| self.error("", cause))
     }
 
-    /// See [`JobRoot::read`](crate::JobRoot::read). The ETag of the response is compared, because
-    /// some stores ignore `If-Match`.
-    pub(crate) fn read(
-        &self,
-        path: &RelativePath,
-        listed: FileStamp,
-        bytes_max: u64,
-    ) -> Result<Vec<u8>, SourceError> {
-        // A URL resolves these components, which could lead out of the share. No listing has them.
-        let is_plain = |path: &&str| path.split('/').all(|it| !matches!(it, "." | ".."));
-        let path = str::from_utf8(&path.0).ok().filter(is_plain).ok_or(FileError::ObjectMissing)?;
-        let length = listed.bytes.min(bytes_max);
+    /// Returns `None` for a key that stands for a directory.
+    fn entry(&self, ListedObject { key, bytes, etag }: ListedObject) -> Option<Entry> {
+        let path = key.strip_prefix(&self.key(""))?;
+        if path.is_empty() || path.ends_with('/') {
+            return None;
+        }
+        let kind = if path.split('/').map(OsStr::new).any(is_ignored_name) {
+            EntryKind::Skipped(Skip::Hidden)
+        } else {
+            EntryKind::File(stamp(bytes, &etag))
+        };
+        Some(Entry { path: RelativePath(path.as_bytes().into()), kind })
+    }
+
+    /// Asks by listing: under a policy for one prefix, AWS denies the download of a missing object.
+    fn find(&self, path: &str) -> Result<FileStamp, SourceError> {
+        let objects = self.page(path, &ListFrom::Start, 1)?.objects;
+        let object = objects.iter().find(|object| object.key == self.key(path));
+        let object = object.ok_or(FileError::ObjectMissing)?;
+        Ok(stamp(object.bytes, &object.etag))
+    }
+
+    /// Finds out whose fault a failed download is.
+    fn blame(&self, path: &str, error: S3Error) -> SourceError {
+        match error.code() {
+            Some("NoSuchKey") => FileError::ObjectMissing.into(),
+            // The object has become shorter.
+            Some("InvalidRange") => FileError::Changed.into(),
+            // If the credentials have lost their rights, all objects fail.
+            Some(code @ ("AccessDenied" | "InvalidObjectState")) => match self.find(path) {
+                Ok(_) => FileError::ObjectRefused(code.into()).into(),
+                Err(error) => error,
+            },
+            _ => self.error(path, error).into(),
+        }
+    }
+}
+
+/// Refuses the components that a URL resolves, which could lead out of the share.
+fn plain(path: &RelativePath) -> Result<&str, FileError> {
+    let is_plain = |path: &&str| path.split('/').all(|name| !matches!(name, "." | ".."));
+    str::from_utf8(&path.0).ok().filter(is_plain).ok_or(FileError::ObjectMissing)
+}
+
+impl Store for Prefix {
+    fn path(&self) -> &Path {
+        Path::new(&self.address)
+    }
+
+    fn id(&self) -> Option<RootId> {
+        None
+    }
+
+    fn is_remote(&self) -> bool {
+        true
+    }
+
+    /// The store charges for requests, and reports its faults with each one.
+    fn check(&self) -> Result<(), RootError> {
+        Ok(())
+    }
+
+    fn check_permission(&self, file: &RelativePath) -> Result<(), RootError> {
+        let Ok(path) = plain(file) else { return Ok(()) };
+        let first_byte = ByteRange { offset: 0, length: 1 };
+        match self.client.get(self.bucket(), &self.key(path), Some(first_byte), |_| Ok(())) {
+            Err(error) if error.code() == Some("AccessDenied") => Err(self.error(path, error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lists the objects in the bytewise order of their keys.
+    fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError> {
+        let after = after.map(|path| self.key(&path.to_string()));
+        let mut next = Some(after.map_or(ListFrom::Start, ListFrom::AfterKey));
+        let next_page = move || match self.page("", &next.take()?, KEYS_PER_REQUEST) {
+            Ok(page) => {
+                next = page.next;
+                let entries = page.objects.into_iter().filter_map(|object| self.entry(object));
+                Some(entries.map(Ok).collect())
+            }
+            Err(error) => Some(vec![Err(error)]),
+        };
+        Ok(Box::new(std::iter::from_fn(next_page).flatten()))
+    }
+
+    fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
+        self.find(plain(file)?)
+    }
+
+    /// The ETag of the response is compared, because some stores ignore `If-Match`.
+    fn read(&self, locator: &Locator) -> Result<Vec<u8>, SourceError> {
+        let path = plain(&locator.path)?;
+        let listed = locator.stamp;
+        let length = locator.span().length;
+        let range = (length < listed.bytes).then_some(locator.span());
+        if range.is_some() && length == 0 {
+            // HTTP cannot ask for an empty range.
+            return Ok(Vec::new());
+        }
         let read = |download: &mut Download| {
             if !listed.matches(stamp(listed.bytes, &download.etag)) {
                 return Ok(Err(FileError::Changed));
@@ -95,58 +184,9 @@ impl Prefix {
             bytes.truncate(length as usize);
             Ok(Ok(bytes))
         };
-        let range = (length < listed.bytes).then_some(length);
-        match self.store.get(self.bucket(), &self.key(path), range, read) {
+        match self.client.get(self.bucket(), &self.key(path), range, read) {
             Ok(bytes) => Ok(bytes?),
             Err(error) => Err(self.blame(path, error)),
         }
-    }
-
-    /// Finds out whose fault a failed download is.
-    fn blame(&self, path: &str, error: S3Error) -> SourceError {
-        match error.code() {
-            Some("NoSuchKey") => FileError::ObjectMissing.into(),
-            // Only an object that has become empty has no first bytes.
-            Some("InvalidRange") => FileError::Changed.into(),
-            // If the credentials have lost their rights, all objects fail.
-            Some(code @ ("AccessDenied" | "InvalidObjectState")) => match self.exists(path) {
-                Ok(true) => FileError::ObjectRefused(code.into()).into(),
-                Ok(false) => FileError::ObjectMissing.into(),
-                Err(error) => error.into(),
-            },
-            _ => self.error(path, error).into(),
-        }
-    }
-
-    /// Asks by listing: under a policy for one prefix, AWS denies the download of a missing object.
-    fn exists(&self, path: &str) -> Result<bool, RootError> {
-        let key = self.key(path);
-        let page = self.store.list(self.bucket(), &key, &ListFrom::Start, 1);
-        let page = page.map_err(|cause| self.error("", cause))?;
-        Ok(page.objects.iter().any(|object| object.key == key))
-    }
-
-    /// Fails if the store denies the download of `path`.
-    pub(crate) fn check_permission(&self, path: &RelativePath) -> Result<(), RootError> {
-        let path = path.to_string();
-        match self.store.get(self.bucket(), &self.key(&path), Some(1), |_| Ok(())) {
-            Err(error) if error.code() == Some("AccessDenied") => Err(self.error(&path, error)),
-            _ => Ok(()),
-        }
-    }
-
-    /// Like [`Labels::load`].
-    pub(crate) fn labels(&self) -> Result<Labels, LabelsError> {
-        if !self.exists(LABELS_FILE).map_err(SourceError::from)? {
-            return Ok(Labels::from_subdirectories());
-        }
-        let parse = |download: &mut Download| match Labels::parse(download) {
-            Err(LabelsError::Malformed(error)) if error.is_io_error() => {
-                Err(io::ErrorKind::UnexpectedEof.into())
-            }
-            labels => Ok(labels),
-        };
-        let labels = self.store.get(self.bucket(), &self.key(LABELS_FILE), None, parse);
-        labels.map_err(|error| self.blame(LABELS_FILE, error))?
     }
 }

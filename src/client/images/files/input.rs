@@ -3,15 +3,15 @@
 use std::fs::Metadata;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use dlc_protocol::types::Digest;
+use dlc_source::{FileError, RootError};
 use dlc_util::progress;
 use parking_lot::Mutex;
 
-use super::FileContent;
 use crate::images::cache::fingerprint;
 
 /// Why a path does not yield input files, or no longer does.
@@ -37,6 +37,9 @@ pub enum InputError {
         /// The underlying error.
         cause: io::Error,
     },
+    /// A directory cannot be listed, or has failed while it was listed.
+    #[error(transparent)]
+    Root(#[from] RootError),
     /// The directory has no files, or only ignored ones.
     #[error("the directory {0} has no files: is its disk mounted?")]
     EmptyDirectory(PathBuf),
@@ -59,16 +62,22 @@ pub enum InputError {
 /// A directory as it was when its files were found.
 pub(super) struct Directory {
     /// The path as the user knows it.
-    pub(super) path: PathBuf,
-    pub(super) canonical: PathBuf,
+    path: PathBuf,
+    canonical: PathBuf,
     device: u64,
     inode: u64,
 }
 
 impl Directory {
-    pub(super) fn new(path: PathBuf, canonical: PathBuf) -> io::Result<Directory> {
+    pub(super) fn new(path: &Path) -> io::Result<Directory> {
+        let canonical = path.canonicalize()?;
         let metadata = path.metadata()?;
-        Ok(Directory { path, canonical, device: metadata.dev(), inode: metadata.ino() })
+        Ok(Directory {
+            path: path.into(),
+            canonical,
+            device: metadata.dev(),
+            inode: metadata.ino(),
+        })
     }
 
     /// Returns whether the path still leads to this directory, and that can be listed and is not
@@ -86,18 +95,17 @@ pub struct InputFile {
     pub path: PathBuf,
     directory: Arc<Directory>,
     /// Set if the directory walk already failed on this entry.
-    pub(super) problem: Option<Box<FileContent>>,
+    pub(super) problem: Option<Box<FileError>>,
     /// The modification time of the content that was classified.
     classified: Mutex<Option<SystemTime>>,
 }
 
 impl InputFile {
-    pub(super) fn new(path: PathBuf, directory: &Arc<Directory>) -> InputFile {
-        let directory = directory.clone();
+    pub(super) fn new(path: PathBuf, directory: Arc<Directory>) -> InputFile {
         InputFile { path, directory, problem: None, classified: Mutex::default() }
     }
 
-    pub(super) fn with_problem(self, problem: FileContent) -> InputFile {
+    pub(super) fn with_problem(self, problem: FileError) -> InputFile {
         InputFile { problem: Some(problem.into()), ..self }
     }
 

@@ -15,7 +15,7 @@ use dlc_protocol::types::Digest;
 use dlc_source::file_stamp;
 use dlc_util::progress;
 
-use super::InputFile;
+use super::input::InputFile;
 
 /// An image below a share.
 pub(crate) struct ReferencedImage {

@@ -5,15 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dlc_protocol::listing::ByteRange;
 use dlc_transport::secure::tls_provider;
 use parking_lot::Mutex;
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, S3Action as _};
-use ureq::http::Response;
+use ureq::http::{Response, StatusCode};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body, BodyReader};
 
-use super::config::{Config, ConfigError};
+use super::config::Config;
+use crate::error::{ConfigError, S3Error};
 use crate::threads::record_progress;
 
 /// How long a store may be silent: while this node connects, sends or receives.
@@ -29,54 +31,6 @@ const IDLE_CONNECTIONS_MAX: usize = 64;
 /// Limits of the response to a listing, and of that to a failed request.
 const LISTING_BYTES_MAX: u64 = 16 << 20;
 const ERROR_BYTES_MAX: u64 = 64 << 10;
-
-/// Why a request to the store has failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum S3Error {
-    /// The configuration has become unusable.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// No complete response has arrived.
-    #[error("the store at {endpoint} does not answer ({cause}): check that it is running")]
-    Unreachable {
-        /// The scheme, host and port.
-        endpoint: String,
-        /// What has failed.
-        cause: String,
-    },
-    /// The response has an error status.
-    #[error("the store at {endpoint} answers {}: {advice}", format!("{status} {code}").trim_end())]
-    Status {
-        /// The scheme, host and port.
-        endpoint: String,
-        /// The HTTP status.
-        status: u16,
-        /// The S3 error code, which is empty if the response has none.
-        code: String,
-        /// What to do about it.
-        advice: String,
-    },
-    /// The server at this endpoint reports success, but not as S3 does.
-    #[error("the server at {0} does not answer like an S3 store: check AWS_ENDPOINT_URL")]
-    NotS3(String),
-}
-
-impl S3Error {
-    /// Returns whether the same request may succeed later, without a change on this node.
-    pub(crate) fn is_transient(&self) -> bool {
-        match self {
-            S3Error::Unreachable { .. } => true,
-            S3Error::Status { status, code, .. } => {
-                matches!(status, 408 | 429 | 500..) || code == "RequestTimeout"
-            }
-            S3Error::Config(_) | S3Error::NotS3(_) => false,
-        }
-    }
-
-    pub(super) fn code(&self) -> Option<&str> {
-        if let S3Error::Status { code, .. } = self { Some(code) } else { None }
-    }
-}
 
 /// Where a listing begins.
 pub(super) enum ListFrom {
@@ -112,7 +66,7 @@ impl Read for Download {
 }
 
 /// This node's connections to its S3 endpoint.
-pub(crate) struct Store {
+pub(crate) struct Client {
     agent: Agent,
     config: Mutex<(Instant, Arc<Config>)>,
 }
@@ -121,9 +75,9 @@ fn load_config() -> Result<Config, ConfigError> {
     Config::load(&|name| std::env::var(name).ok())
 }
 
-impl Store {
+impl Client {
     /// Reads the configuration. Sends no request.
-    pub(crate) fn from_environment() -> Result<Store, ConfigError> {
+    pub(crate) fn from_environment() -> Result<Client, ConfigError> {
         let config = load_config()?;
         let roots = config.ca_bundle.as_deref().map(read_certificates).transpose()?;
         let tls = TlsConfig::builder()
@@ -140,7 +94,7 @@ impl Store {
             .timeout_per_write(Some(TIMEOUT))
             .timeout_per_read(Some(TIMEOUT));
         let config = Mutex::new((Instant::now(), Arc::new(config)));
-        Ok(Store { agent: agent.build().into(), config })
+        Ok(Client { agent: agent.build().into(), config })
     }
 
     fn config(&self) -> Result<Arc<Config>, ConfigError> {
@@ -176,22 +130,28 @@ impl Store {
         })
     }
 
-    /// Downloads an object, or its `first_bytes`, with `read`. An error of `read` counts as one of
-    /// the connection.
+    /// Downloads an object, or a `range` that is not empty, with `read`. An error of `read` counts
+    /// as one of the connection.
     pub(super) fn get<T>(
         &self,
         bucket: &str,
         key: &str,
-        first_bytes: Option<u64>,
+        range: Option<ByteRange>,
         read: impl Fn(&mut Download) -> io::Result<T>,
     ) -> Result<T, S3Error> {
         self.with_retries(bucket, |config, bucket| {
             let url = bucket.get_object(config.credentials.as_ref(), key).sign(SIGNATURE_TTL);
             let mut request = self.agent.get(url.as_str());
-            if let Some(count) = first_bytes {
-                request = request.header("Range", format!("bytes=0-{}", count.saturating_sub(1)));
+            if let Some(ByteRange { offset, length }) = range {
+                request =
+                    request.header("Range", format!("bytes={offset}-{}", offset + length - 1));
             }
             let response = check_status(config, bucket, request.call())?;
+            // A server that ignores the range would send other bytes.
+            let is_whole = response.status() != StatusCode::PARTIAL_CONTENT;
+            if is_whole && range.is_some_and(|range| range.offset > 0) {
+                return Err(S3Error::NotS3(endpoint(bucket)));
+            }
             let etag = header(&response, "etag").ok_or_else(|| S3Error::NotS3(endpoint(bucket)))?;
             let mut download = Download { etag, body: response.into_body().into_reader() };
             read(&mut download).map_err(|error| unreachable(bucket, error.into()))

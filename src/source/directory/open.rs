@@ -13,21 +13,21 @@ use rustix::io::Errno;
 use crate::threads::record_progress;
 
 /// Names a file without opening it, so it has no effect on a pipe or a device.
-pub(crate) const HANDLE: OFlags = OFlags::PATH;
-pub(crate) const DIRECTORY_HANDLE: OFlags = HANDLE.union(OFlags::DIRECTORY);
-pub(crate) const LIST: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
+pub(super) const HANDLE: OFlags = OFlags::PATH;
+pub(super) const DIRECTORY_HANDLE: OFlags = HANDLE.union(OFlags::DIRECTORY);
+pub(super) const LIST: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 /// Without `NONBLOCK`, opening a pipe waits for a writer. Reads of regular files ignore the flag.
-pub(crate) const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+pub(super) const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Opens `path`, wherever it leads.
-pub(crate) fn anywhere(base: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+pub(super) fn anywhere(base: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     retry(|| rustix::fs::openat(&base, path, flags | OFlags::CLOEXEC, Mode::empty()))
 }
 
 /// Opens `path`, or fails with `EXDEV` if it leaves `base` or passes an absolute symbolic link.
-pub(crate) fn beneath(base: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+pub(super) fn beneath(base: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     retry(|| rustix::fs::openat2(&base, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve))
@@ -49,13 +49,13 @@ fn retry(open: impl Fn() -> Result<OwnedFd, Errno>) -> Result<OwnedFd, Errno> {
 
 /// Returns the path of an open file, without symbolic links. This takes one system call, where
 /// `realpath` takes one per component.
-pub(crate) fn real_path(file: &OwnedFd) -> Result<PathBuf, Errno> {
+pub(super) fn real_path(file: &OwnedFd) -> Result<PathBuf, Errno> {
     let link = format!("/proc/self/fd/{}", file.as_raw_fd());
     let path = rustix::fs::readlinkat(CWD, link, Vec::new())?;
     Ok(OsString::from_vec(path.into_bytes()).into())
 }
 
 /// Converts the error of a read through `std`, which has no number only if memory ran out.
-pub(crate) fn errno(error: &io::Error) -> Errno {
+pub(super) fn errno(error: &io::Error) -> Errno {
     Errno::from_io_error(error).unwrap_or(Errno::NOMEM)
 }

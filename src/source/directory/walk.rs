@@ -1,4 +1,4 @@
-//! Finds the inputs below a root.
+//! The one directory walk, for `infer`, `upload_data`, `classify`, `find` and `train`.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -6,51 +6,42 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_model::preprocess::{Format, ImageError};
-use dlc_protocol::listing::{FileStamp, RelativePath};
+use dlc_protocol::listing::RelativePath;
 use dlc_protocol::patterns::compare_natural;
 use rustix::fs::{AtFlags, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;
 
+use super::open;
+use super::root::{Root, as_path, stamp_of};
 use crate::error::{FileError, RootError, SourceError};
-use crate::names::{has_image_extension, is_ignored_name, is_metadata};
-use crate::open;
-use crate::root::{Root, as_path, stamp_of};
+use crate::names::is_ignored_name;
+use crate::store::{Entry, EntryKind, Skip};
 use crate::threads::record_progress;
 
-/// Bytes needed to detect a file's format.
-pub(crate) const HEADER_BYTES: u64 = 64;
 /// The longest path that the kernel opens.
 const PATH_BYTES_MAX: usize = 4095;
 /// Maximum size of [`Walk::allowed_directories`].
 const ALLOWED_DIRECTORIES_MAX: usize = 100_000;
 
-/// An input that a [`Walk`] has found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// Its path below the root.
-    pub path: RelativePath,
-    /// Its size and time, or why it gets an error row. It may then be a directory.
-    pub stamp: Result<FileStamp, FileError>,
-}
-
-/// Iterates over the inputs below a root: depth first, and each directory in natural order. The
-/// position is just the last path, so another node can resume from it.
+/// Iterates over the entries below a root: depth first, and each directory in natural order. The
+/// position is just the last path, so another node can resume from it. For the same reason, whether
+/// a link is followed never depends on the links that came before it.
 ///
-/// - A file is an input if it has the extension or the first bytes of an image.
-/// - Hidden and generated paths are skipped: see [`names`](crate::names).
-/// - A link to a file is an input under its own name.
+/// - A link to a file is a file under its own name.
 /// - A link to a directory is followed, unless its target is listed under its real name, or is an
-///   ancestor. Inside a linked directory no further such link is followed, so the number of inputs
+///   ancestor. Inside a linked directory a further such link is a failure, so the number of entries
 ///   cannot grow exponentially.
-/// - What cannot be examined is an entry with an error. A broken link is one if it has the extension
-///   of an image, or none: it may lead to a directory that is not mounted.
+/// - A link that leaves the shares is a failure. So is a broken link without an extension: it may
+///   lead to a directory that is not mounted.
+/// - Whatever is left out is an entry too, with its [`Skip`].
 ///
 /// An item is an error if the root fails, vanishes or is replaced, and is then the last one.
-pub struct Walk {
+pub(crate) struct Walk {
     root: Arc<Root>,
     /// The root's path without symbolic links.
     real: PathBuf,
+    /// The real paths of directories that other walks of the same command list.
+    included: Arc<[PathBuf]>,
     /// The directories from the root down to the current one.
     frames: Vec<Frame>,
     /// Directories that links point into and may point into, as absolute paths or from the root.
@@ -75,50 +66,55 @@ struct Child {
 }
 
 impl Child {
-    /// Returns whether images may be lost if it cannot be examined.
-    fn may_hold_images(&self) -> bool {
-        let name = as_path(&self.name);
-        let may_be_directory = match self.file_type {
+    fn name(&self) -> &Path {
+        as_path(&self.name)
+    }
+
+    fn is_hidden(&self) -> bool {
+        is_ignored_name(self.name().as_os_str())
+    }
+
+    fn may_be_directory(&self) -> bool {
+        match self.file_type {
             FileType::Directory => true,
-            FileType::Symlink => name.extension().is_none(),
+            FileType::Symlink => self.name().extension().is_none(),
             _ => false,
-        };
-        may_be_directory || has_image_extension(name)
+        }
     }
 }
 
 enum Visit {
-    Skip,
-    File(FileStamp),
+    Entry(EntryKind),
     Directory(Frame),
 }
 
+impl From<Skip> for Visit {
+    fn from(skip: Skip) -> Visit {
+        Visit::Entry(EntryKind::Skipped(skip))
+    }
+}
+
 impl Walk {
-    /// Starts at the beginning, or after the entry `after`, which need not exist any more.
-    ///
-    /// # Errors
-    /// The root is unreadable or empty.
-    pub fn new(
-        root: impl Into<Arc<Root>>,
+    /// Starts at the beginning, or after the entry `after`, which need not exist any more. Fails if
+    /// the root is unreadable or empty.
+    pub(crate) fn new(
+        root: Arc<Root>,
         after: Option<&RelativePath>,
+        included: Arc<[PathBuf]>,
     ) -> Result<Walk, RootError> {
-        let root = root.into();
-        root.check()?;
-        let failed = |cause| RootError::of_directory(root.path(), cause);
+        let _watch = root.watch(b"");
+        root.check_present()?;
+        let failed = |cause| RootError::of_directory(&root.path, cause);
         let real = open::real_path(&root.handle).map_err(failed)?;
         let directory = root.open_at(&root.handle, Path::new("."), open::LIST).map_err(failed)?;
         let children = in_order(list(&directory).map_err(failed)?);
         let frames = vec![Frame { directory, prefix: Vec::new(), children, link_target: None }];
-        let mut walk = Walk { root, real, frames, allowed_directories: RefCell::default() };
+        let mut walk =
+            Walk { root, real, included, frames, allowed_directories: RefCell::default() };
         if let Some(after) = after {
             walk.skip_through(after)?;
         }
         Ok(walk)
-    }
-
-    /// Returns the directory that is walked.
-    pub fn root(&self) -> &Root {
-        &self.root
     }
 
     fn skip_through(&mut self, cursor: &RelativePath) -> Result<(), RootError> {
@@ -126,9 +122,11 @@ impl Walk {
         while let Some(name) = names.next() {
             let depth = self.frames.len() - 1;
             let children = &mut self.frames[depth].children;
-            let later = children.partition_point(|it| compare_natural(&it.name, name).is_gt());
+            let later =
+                children.partition_point(|child| compare_natural(&child.name, name).is_gt());
             let child = children.drain(later..).next();
-            let Some(child) = child.filter(|it| *it.name == *name && names.peek().is_some()) else {
+            let Some(child) = child.filter(|child| *child.name == *name && names.peek().is_some())
+            else {
                 break;
             };
             match self.visit(&self.frames[depth], &child) {
@@ -150,35 +148,37 @@ impl Walk {
                 self.frames.pop();
                 if depth == 0 {
                     // The directories of a root that has vanished are empty.
-                    self.root.check()?;
+                    self.root.check_present()?;
                 }
                 continue;
             };
             record_progress();
             let frame = &self.frames[depth];
-            let stamp = match self.visit(frame, &child) {
-                Ok(Visit::Skip) => continue,
-                Ok(Visit::Directory(frame)) => {
-                    self.frames.push(frame);
-                    continue;
-                }
-                Ok(Visit::File(stamp)) => Ok(stamp),
-                Err(SourceError::File(FileError::Missing | FileError::NotRegular))
-                    if !child.may_hold_images() =>
-                {
-                    continue;
-                }
-                Err(SourceError::File(error)) => Err(error),
-                Err(SourceError::Root(error)) => return Err(error),
-            };
             let path = RelativePath([&frame.prefix[..], &child.name].concat().into());
-            return Ok(Some(Entry { path, stamp }));
+            let _watch = self.root.watch(&path.0);
+            let kind =
+                match self.visit(frame, &child) {
+                    Ok(Visit::Entry(kind)) => kind,
+                    Ok(Visit::Directory(frame)) => {
+                        self.frames.push(frame);
+                        continue;
+                    }
+                    Err(SourceError::File(
+                        error @ (FileError::Missing | FileError::NotRegular),
+                    )) if !child.may_be_directory() => EntryKind::Skipped(Skip::Unusable(error)),
+                    Err(SourceError::File(error)) => EntryKind::Failed(error),
+                    Err(SourceError::Root(error)) => return Err(error),
+                };
+            return Ok(Some(Entry { path, kind }));
         }
         Ok(None)
     }
 
     fn visit(&self, parent: &Frame, child: &Child) -> Result<Visit, SourceError> {
-        let name = as_path(&child.name);
+        if child.is_hidden() {
+            return Ok(Skip::Hidden.into());
+        }
+        let name = child.name();
         if child.file_type == FileType::Symlink {
             return self.visit_link(parent, name);
         }
@@ -189,13 +189,13 @@ impl Walk {
             FileType::Directory => {
                 self.enter(parent, name, open::LIST | OFlags::NOFOLLOW, parent.link_target.clone())
             }
-            _ => self.visit_file(parent, name, &stat),
+            _ => visit_file(&stat),
         }
     }
 
     fn visit_link(&self, parent: &Frame, name: &Path) -> Result<Visit, SourceError> {
         if let Some(stat) = self.stat_linked_file(parent, name) {
-            return self.visit_file(parent, name, &stat);
+            return visit_file(&stat);
         }
         let failed = |cause| self.root.blame(cause);
         let handle = open::anywhere(&parent.directory, name, open::HANDLE).map_err(failed)?;
@@ -205,11 +205,13 @@ impl Walk {
         }
         let stat = rustix::fs::fstat(&handle).map_err(failed)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
-            return self.visit_file(parent, name, &stat);
+            return visit_file(&stat);
         }
         let mut walked = std::iter::once(&self.real).chain(&parent.link_target);
-        if walked.any(|walked| walked.starts_with(&target) || is_listed_below(&target, walked)) {
-            return Ok(Visit::Skip);
+        if walked.any(|walked| walked.starts_with(&target) || is_listed_below(&target, walked))
+            || self.included.iter().any(|included| is_listed_below(&target, included))
+        {
+            return Ok(Skip::RedundantLink.into());
         }
         if parent.link_target.is_some() {
             return Err(FileError::NestedLink.into());
@@ -223,7 +225,7 @@ impl Walk {
         let target = rustix::fs::readlinkat(&parent.directory, name, Vec::new()).ok()?;
         let stat = rustix::fs::statat(&parent.directory, &target, AtFlags::SYMLINK_NOFOLLOW).ok();
         let stat =
-            stat.filter(|it| FileType::from_raw_mode(it.st_mode) == FileType::RegularFile)?;
+            stat.filter(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile)?;
         let target = target.as_bytes();
         let end = target.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
         let base = if target.starts_with(b"/") { &[][..] } else { &parent.prefix };
@@ -241,19 +243,6 @@ impl Walk {
         Some(stat)
     }
 
-    fn visit_file(&self, parent: &Frame, name: &Path, stat: &Stat) -> Result<Visit, SourceError> {
-        if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
-            return Err(FileError::NotRegular.into());
-        }
-        if !has_image_extension(name) {
-            let file = self.root.open_file_at(&parent.directory, name)?;
-            if !is_image_header(&file.read_up_to(HEADER_BYTES)?) {
-                return Ok(Visit::Skip);
-            }
-        }
-        Ok(Visit::File(stamp_of(stat)))
-    }
-
     fn enter(
         &self,
         parent: &Frame,
@@ -268,6 +257,9 @@ impl Walk {
         let failed = |cause| self.root.blame(cause);
         let directory = self.root.open_at(&parent.directory, name, flags).map_err(failed)?;
         let children = list(&directory).map_err(failed)?;
+        if children.iter().all(Child::is_hidden) {
+            return Ok(Skip::EmptyDirectory.into());
+        }
         Ok(Visit::Directory(Frame { directory, prefix, children: in_order(children), link_target }))
     }
 }
@@ -280,9 +272,11 @@ impl Iterator for Walk {
     }
 }
 
-/// Returns whether these are the first bytes of an image, in a supported format or not.
-pub(crate) fn is_image_header(header: &[u8]) -> bool {
-    !matches!(Format::detect(header), Err(ImageError::NotAnImage | ImageError::Empty))
+fn visit_file(stat: &Stat) -> Result<Visit, SourceError> {
+    if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+        return Err(FileError::NotRegular.into());
+    }
+    Ok(Visit::Entry(EntryKind::File(stamp_of(stat))))
 }
 
 /// Returns whether a walk of the directory `walked` comes to `target`. Both are real paths.
@@ -299,12 +293,9 @@ fn list(directory: &OwnedFd) -> Result<Vec<Child>, Errno> {
     Dir::new(rustix::io::fcntl_dupfd_cloexec(directory, 0)?)?.map(child).collect()
 }
 
-/// Drops the ignored children, which include `.` and `..`, and sorts the others for [`Frame`].
+/// Drops `.` and `..`, and sorts the other children for [`Frame`].
 fn in_order(mut children: Vec<Child>) -> Vec<Child> {
-    children.retain(|child| {
-        let name = as_path(&child.name).as_os_str();
-        !is_ignored_name(name) && !is_metadata(name)
-    });
+    children.retain(|child| !matches!(&*child.name, b"." | b".."));
     let mut comparisons = 0_u16;
     children.sort_unstable_by(|a, b| {
         // Sorting ten million names takes as long as a stall.

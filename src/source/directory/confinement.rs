@@ -1,0 +1,105 @@
+//! Keeps every access to a file within the shared directories.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::{CWD, OFlags};
+use rustix::io::Errno;
+
+use super::open;
+use crate::error::{RootError, ShareError};
+
+/// The directories that a node may read. Clones are cheap.
+#[derive(Clone, Default)]
+pub(crate) struct SharedDirectories {
+    pub(crate) paths: Arc<[PathBuf]>,
+    /// Real paths that no share may contain.
+    pub(crate) private: Arc<[PathBuf]>,
+}
+
+impl SharedDirectories {
+    /// Returns the innermost share that `path` starts with, which may be a mount of its own.
+    fn containing(&self, path: &Path) -> Result<&Path, RootError> {
+        let candidates = self.paths.iter().filter(|share| path.starts_with(share));
+        let innermost = candidates.max_by_key(|share| share.as_os_str().len());
+        innermost.map(PathBuf::as_path).ok_or_else(|| RootError::NotShared(path.into()))
+    }
+
+    fn open(&self, share: &Path) -> Result<OpenShare, RootError> {
+        let failed = |cause| RootError::of_directory(share, cause);
+        let handle = open::anywhere(CWD, share, open::DIRECTORY_HANDLE).map_err(failed)?;
+        let real = open::real_path(&handle).map_err(failed)?;
+        check_privacy(&self.private, share, &real)?;
+        Ok(OpenShare { handle, real })
+    }
+}
+
+/// Fails if `share`, whose real path is `real`, contains one of the `private` paths.
+pub(crate) fn check_privacy(
+    private: &[PathBuf],
+    share: &Path,
+    real: &Path,
+) -> Result<(), ShareError> {
+    match private.iter().find(|path| path.starts_with(real)) {
+        Some(path) => Err(ShareError::Private { share: share.into(), private: path.clone() }),
+        None => Ok(()),
+    }
+}
+
+struct OpenShare {
+    handle: OwnedFd,
+    real: PathBuf,
+}
+
+/// Opens files without leaving the shares, even while someone replaces directories with links.
+pub(super) struct Confinement {
+    pub(super) shares: SharedDirectories,
+    /// The share of the root. Links mostly stay within it.
+    share: OpenShare,
+}
+
+impl Confinement {
+    /// Opens the directory `path`, and returns its handle with the confinement for what is below.
+    pub(super) fn enter(
+        shares: &SharedDirectories,
+        path: &Path,
+    ) -> Result<(OwnedFd, Confinement), RootError> {
+        let share = shares.containing(path)?;
+        let rest = path.strip_prefix(share).unwrap_or(path);
+        let confinement = Confinement { shares: shares.clone(), share: shares.open(share)? };
+        let handle = confinement.open(&confinement.share.handle, rest, open::DIRECTORY_HANDLE);
+        Ok((handle.map_err(|cause| RootError::of_directory(path, cause))?, confinement))
+    }
+
+    /// Returns whether this path, which has no symbolic links, is below a share.
+    pub(super) fn allows(&self, real: &Path) -> bool {
+        real.starts_with(&self.share.real) || self.shares.containing(real).is_ok()
+    }
+
+    /// Opens `path` relative to the shared directory `base`. Fails with `EXDEV` if it leads outside
+    /// the shares.
+    pub(super) fn open(
+        &self,
+        base: impl AsFd,
+        path: &Path,
+        flags: OFlags,
+    ) -> Result<OwnedFd, Errno> {
+        match open::beneath(&base, path, flags) {
+            Err(Errno::XDEV) => {}
+            result => return result,
+        }
+        // A link may lead to another part of a share. Its real path is only a hint: the kernel
+        // enforces the confinement when that is opened.
+        let real = open::real_path(&open::anywhere(&base, path, open::HANDLE)?)?;
+        if let Ok(rest) = real.strip_prefix(&self.share.real) {
+            return open::beneath(&self.share.handle, rest, flags);
+        }
+        let other = self.shares.containing(&real).and_then(|share| self.shares.open(share));
+        let other = other.map_err(|error| match error {
+            RootError::Open { cause, .. } | RootError::Unavailable { cause, .. } => cause,
+            _ => Errno::XDEV,
+        })?;
+        open::beneath(&other.handle, real.strip_prefix(&other.real).or(Err(Errno::XDEV))?, flags)
+    }
+}

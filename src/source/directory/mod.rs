@@ -1,0 +1,58 @@
+//! The [`Store`] of a directory: on a share, or any local one.
+
+mod confinement;
+mod open;
+mod root;
+mod walk;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use dlc_protocol::listing::{FileStamp, Locator, RelativePath};
+
+pub(crate) use self::confinement::{SharedDirectories, check_privacy};
+pub use self::root::{Root, file_stamp};
+pub(crate) use self::walk::Walk;
+use crate::error::{FileError, RootError, SourceError};
+use crate::store::{Entries, RootId, Store};
+
+impl Store for Root {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn id(&self) -> Option<RootId> {
+        Some(self.id)
+    }
+
+    fn is_remote(&self) -> bool {
+        false
+    }
+
+    fn check(&self) -> Result<(), RootError> {
+        self.check_present()
+    }
+
+    /// Each file has its own permissions.
+    fn check_permission(&self, _: &RelativePath) -> Result<(), RootError> {
+        Ok(())
+    }
+
+    fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError> {
+        Ok(Box::new(Walk::new(self, after, Arc::default())?))
+    }
+
+    fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
+        let _watch = self.watch(&file.0);
+        Ok(self.open_file(file)?.stamp)
+    }
+
+    fn read(&self, locator: &Locator) -> Result<Vec<u8>, SourceError> {
+        let _watch = self.watch(&locator.path.0);
+        let file = self.open_file(&locator.path)?;
+        if !locator.stamp.matches(file.stamp) {
+            return Err(FileError::Changed.into());
+        }
+        file.read(locator.span())
+    }
+}

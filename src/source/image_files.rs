@@ -1,0 +1,142 @@
+//! The format in which each input is a whole file: one with the extension or the first bytes of an
+//! image. Its key and its position are its path.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dlc_model::preprocess::{Format, ImageError};
+use dlc_protocol::listing::{ListedFile, Locator, RelativePath};
+
+use crate::directory::{Root, Walk};
+use crate::error::{FileError, RootError, SourceError};
+use crate::labels::{Labels, LabelsError, is_labels_file};
+use crate::names::{has_data_extension, has_image_extension};
+use crate::source::{Item, Items, Source};
+use crate::store::{Entries, Entry, EntryKind, Skip, Store};
+
+/// Bytes needed to detect a file's format.
+const HEADER_BYTES: u64 = 64;
+/// The number of entries of a remote store that are examined at once, each on a thread if it needs
+/// a request.
+const EXAMINED_AT_ONCE: usize = 32;
+
+/// The image files of a store.
+pub struct ImageFiles(pub Arc<dyn Store>);
+
+impl Source for ImageFiles {
+    fn store(&self) -> &dyn Store {
+        &*self.0
+    }
+
+    fn list(&self, after: Option<&[u8]>) -> Result<Items, RootError> {
+        let after = after.map(|path| RelativePath(path.into()));
+        let entries = select_images(self.0.clone(), self.0.clone().list(after.as_ref())?);
+        Ok(Box::new(entries.filter_map(|entry| entry.map(to_item).transpose())))
+    }
+
+    /// Logs why there are no labels if their file is unusable.
+    fn labels(&self) -> Result<Labels, RootError> {
+        match Labels::load(self.store()) {
+            Ok(labels) => Ok(labels),
+            Err(LabelsError::Unreadable(SourceError::Root(error))) => Err(error),
+            Err(error) => {
+                log::warn!("the files in {} get no true labels: {error}", self.0.path().display());
+                Ok(Labels::default())
+            }
+        }
+    }
+}
+
+fn to_item(Entry { path, kind }: Entry) -> Option<Item> {
+    let locator = match kind {
+        EntryKind::File(stamp) => Ok(Locator::whole(path.clone(), stamp)),
+        EntryKind::Failed(error) => Err(error.to_string()),
+        EntryKind::Skipped(_) => return (!is_labels_file(&path)).then_some(Item::Skipped),
+    };
+    let file = ListedFile { key: path.to_string(), truth: None, locator };
+    Some(Item::Input { file, position: path.0 })
+}
+
+/// Lists the images below a directory of the user's own, as a job would. `included` are the real
+/// paths of the other directories of the same command, into which no link is followed.
+///
+/// # Errors
+/// The directory is missing, unreadable or empty.
+pub fn local_images(directory: &Path, included: Arc<[PathBuf]>) -> Result<Entries, RootError> {
+    let root = Arc::new(Root::local(directory)?);
+    let walk = Walk::new(root.clone(), None, included)?;
+    Ok(select_images(root, Box::new(walk)))
+}
+
+/// Turns the files among `entries` that are no images into skips.
+fn select_images(store: Arc<dyn Store>, mut entries: Entries) -> Entries {
+    if !store.is_remote() {
+        return Box::new(entries.map(move |entry| examine(&*store, entry?)));
+    }
+    let next_batch = move || {
+        let batch: Vec<_> = entries.by_ref().take(EXAMINED_AT_ONCE).collect();
+        (!batch.is_empty()).then(|| examine_together(&*store, batch))
+    };
+    Box::new(std::iter::from_fn(next_batch).flatten())
+}
+
+fn examine_together(
+    store: &dyn Store,
+    mut entries: Vec<Result<Entry, RootError>>,
+) -> Vec<Result<Entry, RootError>> {
+    std::thread::scope(|scope| {
+        for slot in &mut entries {
+            let Ok(entry) = slot.clone() else { continue };
+            if header_to_read(store, &entry).is_some() {
+                scope.spawn(move || *slot = examine(store, entry));
+            } else {
+                *slot = examine(store, entry);
+            }
+        }
+    });
+    entries
+}
+
+/// Returns the first bytes of a file whose name does not decide. To save requests, a well-known
+/// other extension decides in a remote store.
+fn header_to_read(store: &dyn Store, Entry { path, kind }: &Entry) -> Option<Locator> {
+    let EntryKind::File(stamp) = kind else { return None };
+    let name = path.as_path();
+    let is_known = has_image_extension(name) || store.is_remote() && has_data_extension(name);
+    (!is_known && stamp.bytes > 0)
+        .then(|| Locator::whole(path.clone(), *stamp).part(0, HEADER_BYTES))
+}
+
+fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
+    let header = header_to_read(store, &entry).map(|locator| store.read(&locator));
+    let name = entry.path.as_path();
+    let kind = match (entry.kind, header) {
+        (_, Some(Err(SourceError::Root(error)))) => return Err(error),
+        (_, Some(Err(SourceError::File(error)))) => judge_unread(name, error),
+        (kind, Some(Ok(header))) if is_image_header(&header) => kind,
+        (EntryKind::File(_), _) if !has_image_extension(name) => {
+            EntryKind::Skipped(Skip::NotAnImage)
+        }
+        (EntryKind::Skipped(Skip::Unusable(error)), _) if has_image_extension(name) => {
+            EntryKind::Failed(error)
+        }
+        (kind, _) => kind,
+    };
+    Ok(Entry { path: entry.path, kind })
+}
+
+/// Decides about a file without the extension of an image, whose first bytes cannot be read.
+fn judge_unread(name: &Path, error: FileError) -> EntryKind {
+    let is_harmless = match error {
+        FileError::Missing | FileError::ObjectMissing | FileError::NotRegular => true,
+        // Such as a log file that grows.
+        FileError::Changed => name.extension().is_some(),
+        _ => false,
+    };
+    if is_harmless { EntryKind::Skipped(Skip::Unusable(error)) } else { EntryKind::Failed(error) }
+}
+
+/// Returns whether these are the first bytes of an image, in a supported format or not.
+fn is_image_header(header: &[u8]) -> bool {
+    !matches!(Format::detect(header), Err(ImageError::NotAnImage | ImageError::Empty))
+}

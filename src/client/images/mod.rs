@@ -10,6 +10,7 @@
 //! | [`run`] | runs a model over local files, skipping cached results |
 //! | [`files`] | finds, reads and converts image files |
 //! | [`cache`] | the on-disk result cache |
+//! | `finished` | the result of a run for one file |
 //! | `readers` | the threads that read and crop the files of a run |
 //! | `references` | the files of a run that nodes read in place |
 //! | [`pipeline`] | feeds images from memory or from files into a session |
@@ -18,6 +19,7 @@
 pub mod cache;
 pub mod classifier;
 pub mod files;
+mod finished;
 pub mod labels;
 pub mod pipeline;
 pub mod prompts;

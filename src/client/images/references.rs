@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::cache::ResultCache;
 use super::files::ReferencedImage;
-use super::run::{FileOutcome, FinishedFile};
+use super::finished::{FileOutcome, FinishedFile};
 use super::session::SessionRow;
 
 /// A run gives up references once nodes have declined this many, and a tenth as many as they have

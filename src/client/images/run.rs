@@ -12,18 +12,17 @@ use std::time::SystemTime;
 
 use crossbeam_channel::{Receiver, bounded};
 use dlc_model::manifest::InputSpec;
-use dlc_model::postprocess::embedding;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
-use dlc_table::UnitVector;
 use dlc_util::progress::{self, SkippingBar};
 use dlc_util::signals::Interruptible;
 use rayon::prelude::*;
 
 use super::cache::{Cache, ResultCache};
 use super::files::{FileContent, InputFile, has_image_extension};
+pub use super::finished::{FileOutcome, FinishedFile};
 use super::pipeline::{InferencePipeline, Progress};
 use super::readers::{Claims, ReadFile, Reader};
 use super::references::{CurrentShares, References};
@@ -37,43 +36,6 @@ const BATCH_MAX: usize = 4096;
 const READ_AHEAD_MAX: usize = 32_768;
 /// Number of fingerprints that are looked up together.
 const SCAN_CHUNK: usize = 1024;
-
-/// What became of a finished file.
-#[derive(Clone)]
-pub enum FileOutcome {
-    /// The image was submitted, or its result was cached.
-    Image {
-        /// The digest of the file.
-        digest: Digest,
-        /// The model's output, or the node's error.
-        outcome: Outcome,
-    },
-    /// An image that cannot be submitted, with the reason. It gets an error row.
-    Invalid(String),
-    /// Not an image, with the reason. It gets no row.
-    NotImage(String),
-}
-
-impl FileOutcome {
-    /// Returns the image's digest and its embedding.
-    ///
-    /// # Errors
-    /// Why the file has no embedding, as it would appear in an error row.
-    pub fn embedding(&self) -> Result<(Digest, UnitVector), &str> {
-        match self {
-            FileOutcome::Image { digest, outcome } => Ok((*digest, embedding::of_row(outcome)?)),
-            FileOutcome::Invalid(reason) | FileOutcome::NotImage(reason) => Err(reason),
-        }
-    }
-}
-
-/// A file of a [`CachedRun`] with its outcome.
-pub struct FinishedFile {
-    /// The index in [`CachedRun::files`].
-    pub index: usize,
-    /// What became of it.
-    pub outcome: FileOutcome,
-}
 
 /// A file that waits for its turn.
 enum Slot {

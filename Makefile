@@ -38,7 +38,7 @@ run-node: build samples resnet50-weights ## starts a node with its console; NAME
 	@exec $(BIN)/node $(if $(NAME),--name '$(NAME)') $(if $(LISTEN),--listen $(LISTEN)) \
 		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir '$(DATA_DIR)') $(ARGS)
 
-build: libtorch ## builds the executables introducer, node, dlc and train in target/release
+build: libtorch ## builds the executables introducer, node, torch-runner, dlc and train in target/release
 	@$(CARGO) build $(FLAGS) --bins
 
 dist: build models ## packs the programs, libraries and models into target/dist, for machines without a compiler
@@ -120,7 +120,7 @@ bench: ## runs all benchmarks, also after one has failed, and then bench-report 
 bench-report: ## writes tests/bench/README.md, the charts and the README's figures from tests/bench/figures.json
 	@$(or $(PYTHON),python3) -B tests/bench/report/generate.py
 
-bench-models: libtorch models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); PARTS= (lenet resnet50 resnet18), MODEL=FILE.onnx, BATCHES=, THREADS=
+bench-models: build models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); PARTS= (lenet resnet50 resnet18), MODEL=FILE.onnx, BATCHES=, THREADS=
 	-@tests/bench/resnet18.sh
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models

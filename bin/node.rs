@@ -11,9 +11,9 @@ use dlc_cli::{api, console, temporary_node};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments, parse_arguments};
 use dlc_daemon::{Daemon, ExitReason};
-use dlc_inference::{ModelLoader, sandboxed, torch};
+use dlc_inference::ModelLoader;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::{atomic_file, terminal};
+use dlc_util::{atomic_file, sandbox, terminal};
 
 const RESUME_JOIN: &str = "--resume-join";
 const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -23,12 +23,9 @@ const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    sandboxed::run_if_sandboxed();
+    dlc_inference::run_if_sandboxed();
     terminal::init_logging("info");
     let mut arguments = parse_arguments::<NodeArguments>(env!("DLC_VERSION"));
-    if let Err(error) = torch::reexec_with_library_env() {
-        log::warn!("inference will be slower: {error}");
-    }
     let status = match run(&mut arguments) {
         Ok(()) => 0,
         Err(error) => {
@@ -49,7 +46,14 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     }
     let keyring = load_key(arguments)?;
     let shares = arguments.shares(&keyring)?;
-    let loader = Box::new(ModelLoader::new(&arguments.device)?);
+    if !sandbox::has_landlock() {
+        log::warn!(
+            "this kernel has no Landlock, so a malicious model could read this user's files and the \
+             cluster key: use Linux 5.13 or newer with Landlock enabled, or only models that you trust"
+        );
+    }
+    let programs = std::env::current_exe()?.with_file_name("");
+    let loader = Box::new(ModelLoader::new(&arguments.device, &programs)?);
     let listen = arguments.listen_address();
     let sockets = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
     let introducer_sockets = arguments.host_introducer.map(dlc_transport::bind).transpose()?;
@@ -66,7 +70,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     }
     dlc_daemon::stop_on_signals(running.stop_handle())?;
     let addr = running.addr();
-    running.set_encoder(sandboxed::text_encoder(&arguments.models));
+    running.set_encoder(dlc_inference::text_encoder(&arguments.models)?);
     start_http(arguments, keyring.clone(), &running);
     let is_temporary = arguments.temporary;
     let stopper = running.stop_handle();

@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use clap::Parser;
 use dlc_daemon::config::NodeArguments;
@@ -39,7 +39,7 @@ fn lock_serial() -> MutexGuard<'static, ()> {
 struct StubLoader;
 
 impl BackendLoader for StubLoader {
-    fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Box<dyn Backend>, BackendError> {
+    fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
         Err(BackendError::Rejected("this test loads no models".into()))
     }
 

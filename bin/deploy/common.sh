@@ -38,7 +38,9 @@ check_address() {
 
 check_platform() {
     local problem
-    problem=$("$here/bin/node" --version 2>&1 >/dev/null) ||
+    # Only the runners of models load ONNX Runtime, so `node` starts without its dependencies.
+    { problem=$("$here/bin/node" --version 2>&1 >/dev/null) &&
+        ! problem=$(ldd "$here/lib/libonnxruntime.so" 2>&1 | grep 'not found'); } ||
         fail "the executables do not run on this machine:" "$problem" \
             "They require Linux on x86-64 with libstdc++ and glibc 2.34 or newer," \
             "for example Debian 12, Ubuntu 22.04 or RHEL 9."

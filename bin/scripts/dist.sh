@@ -46,7 +46,7 @@ for guide in bin/README.md bin/deploy/README.md; do
     sed 's|data/docs/|docs/|g' "$guide" >"$root/$guide"
 done
 echo "$archive" >"$root/archive"
-cp "$BIN"/{introducer,node,dlc} "$root/bin"
+cp "$BIN"/{introducer,node,torch-runner,dlc} "$root/bin"
 "$BIN/dlc" completions bash >"$root/completions/dlc.bash"
 "$BIN/dlc" completions fish >"$root/completions/dlc.fish"
 "$BIN/dlc" completions zsh >"$root/completions/_dlc"
@@ -55,7 +55,7 @@ cp "$libtorch"/lib/*.so.* "$libtorch"/lib/lib{torch_cpu,c10}.so "$root/lib"
 cp "$onnxruntime/lib/libonnxruntime.so" "$libjpeg/lib/libjpeg.so.62" "$root/lib"
 (shopt -s nullglob && cp models/*.{toml,safetensors,onnx,tokens,md,txt} "$root/models")
 
-programs=("$root"/bin/{introducer,node,dlc})
+programs=("$root"/bin/{introducer,node,torch-runner,dlc})
 strip --strip-unneeded "${programs[@]}" "$root"/lib/*
 for program in "${programs[@]}"; do
     "$PYTHON" bin/scripts/trim_rpath.py "$program" "$libtorch/lib:$onnxruntime/lib:$libjpeg/lib"

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use dlc_client::images::labels::{self, LabelPrompts, parse_labels};
 use dlc_client::images::prompts::{average_prompts, format_prompt};
-use dlc_inference::TextEncoder;
 use dlc_model::linear::stack_rows;
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::zero_shot::Calibration;
@@ -62,10 +61,10 @@ pub fn write(models: &Path, scenes: &Path) -> Result<usize> {
 
 /// Returns one unit vector per label.
 fn embed_labels(models: &Path, entries: &[LabelPrompts]) -> Result<Array2<f32>> {
-    let encoder = TextEncoder::new(models.into());
+    let encode = dlc_inference::text_encoder(models)?;
     let prompts = entries.iter().flat_map(|entry| &entry.prompts);
-    let rows = prompts.map(|text| Ok(encoder.encode(&format_prompt(text))?.vector));
-    let embeddings = stack_rows(&rows.collect::<Result<Vec<_>>>()?)?;
+    let rows = encode(&Vec::from_iter(prompts.map(|text| format_prompt(text))))?.embeddings;
+    let embeddings = stack_rows(&Vec::from_iter(rows.into_iter().map(|row| row.vector)))?;
     let counts: Vec<usize> = entries.iter().map(|entry| entry.prompts.len()).collect();
     Ok(average_prompts(&embeddings, &counts))
 }

@@ -7,8 +7,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use dlc_inference::torch::reexec_with_library_env;
-use dlc_inference::training;
+use dlc_torch::training;
 use dlc_util::terminal;
 
 /// Produce the built-in weights on a single machine, without a cluster
@@ -28,6 +27,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    dlc_inference::run_if_sandboxed();
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -40,9 +40,6 @@ fn main() -> ExitCode {
 fn run() -> anyhow::Result<()> {
     terminal::init_logging("warn");
     let command = Command::parse();
-    if let Err(error) = reexec_with_library_env() {
-        eprintln!("computation will be slower: {error}");
-    }
     match command {
         Command::Lenet(options) => {
             let started = Instant::now();

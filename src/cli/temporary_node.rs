@@ -25,7 +25,6 @@ use dlc_client::Client;
 use dlc_protocol::types::NodeId;
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::process::LIBRARY_ENV;
 use dlc_util::{progress, terminal};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -222,7 +221,6 @@ fn node_command(cluster: &Cluster, inputs: &[PathBuf]) -> Command {
     }
     let shares: BTreeSet<String> = inputs.iter().filter_map(|input| directory_of(input)).collect();
     command.args(shares.iter().take(SHARES_MAX).flat_map(|share| ["--share", share]));
-    command.envs(LIBRARY_ENV);
     for name in IGNORED_VARIABLES {
         command.env_remove(name);
     }

@@ -384,7 +384,7 @@ pub fn parse_arguments<T: Parser>(version: &'static str) -> T {
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// Checks only the syntax. libtorch checks later whether the GPU exists.
+/// Checks only the syntax. The model loader checks later whether the GPU exists.
 fn device(text: &str) -> Result<String, ArgumentError> {
     let index = text.strip_prefix("cuda:").map(str::parse::<u16>);
     match (text, index) {

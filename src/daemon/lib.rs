@@ -25,18 +25,20 @@
 //! | `dns` | re-resolves the configured host names | `net::dns` |
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
 //! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
-//! | `load` | loads models | `worker::load` |
+//! | `load` | loads and unloads models | `worker::load` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | up to 16 per directory, 64 per bucket: make all accesses to it, and may hang | `dlc_source::IoThreads` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
-//! | `infer` | runs the models, one task at a time | `worker::infer` |
-//! | `compute-N` | Rayon pool for `preprocess` and `infer`, one thread per core | `start` |
+//! | `infer` | drives the runners of the models, one task at a time | `worker::infer` |
+//! | `compute-N` | Rayon pool for `preprocess`, one thread per core. Each runner has its own | `start` |
+//! | `sandbox` | one per subprocess, which the kernel kills when this thread ends | [`dlc_util::sandbox`] |
+//! | `text-encoder` | ends the subprocess of the text encoder when it is idle | `dlc_inference` |
 //! | `http`, `http-client` | serve browsers and scripts | `dlc_http` |
 //! | `users` | stops a temporary node once no `dlc` command uses it | `bin/node.rs` |
 //! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |
 //!
-//! `load` and `infer` also wait for the subprocesses of untrusted models ([`dlc_util::sandbox`]),
-//! and `compute-N` for those that decode HEIC.
+//! `load` and `infer` also wait for the runner processes, and `compute-N` for the processes that
+//! decode HEIC. One that makes no progress for 10 s is killed.
 //!
 //! An introducer runs only `ping`, `keys`, `connections` and `connection-N`. One that a node hosts
 //! has its own of each, and the thread `introducer`, which passes their failures on to the node.
@@ -72,7 +74,7 @@
 //! | `node` | `peer-N` | messages | 256 | dropped; the state machine retransmits as needed |
 //! | `node` | `log` | log writes | 4 | never full: Raft has at most two in flight |
 //! | `node` | `fetch-N` | blobs to fetch | 64 | reported as failed; the state machine retries |
-//! | `node` | `load` | model loads | 1 | never full: one model loads at a time |
+//! | `node` | `load` | models to load or unload | 1 | `node` queues locally |
 //! | `node` | `preprocess` | tasks | 1 | never full: one task runs at a time |
 //! | `node` | `sources` | checks, pages to list | 64 | `node` queues locally |
 //! | `share`, `compute-N` | `preprocess` | files read in place | 2 per `share` thread | `preprocess` starts no further read |
@@ -83,7 +85,7 @@
 //! # Deadlock freedom
 //!
 //! `node` and `ping` never block on a full channel. All other threads block only on these two,
-//! except that `preprocess` also waits for `infer`, and both wait for the compute threads.
+//! except that `preprocess` also waits for `infer`, and for the compute threads.
 //! `forward` waits for other nodes, but only for those further down the upload's replication chain.
 //! `preprocess` and `sources` wait for `share` threads only while those make progress.
 //!

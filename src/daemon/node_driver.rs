@@ -125,6 +125,8 @@ pub(crate) struct NodeDriver {
     job_files: VecDeque<JobFileCommand>,
     /// Overflow queue of the channel to `sources`.
     source_commands: VecDeque<SourceCommand>,
+    /// Overflow queue of the channel to `load`.
+    load_commands: VecDeque<LoadCommand>,
 }
 
 impl NodeDriver {
@@ -149,6 +151,7 @@ impl NodeDriver {
             ping_commands: VecDeque::new(),
             job_files: VecDeque::new(),
             source_commands: VecDeque::new(),
+            load_commands: VecDeque::new(),
         }
     }
 
@@ -191,7 +194,8 @@ impl NodeDriver {
         let nothing_queued = self.disk_commands.is_empty()
             && self.ping_commands.is_empty()
             && self.job_files.is_empty()
-            && self.source_commands.is_empty();
+            && self.source_commands.is_empty()
+            && self.load_commands.is_empty();
         let max_wait = if nothing_queued { WAIT_MAX } else { RETRY_INTERVAL };
         let wait = self.shared.clock.until(self.node.poll_timeout(), max_wait);
         let input = select_biased! {
@@ -299,6 +303,7 @@ impl NodeDriver {
         send_queued(&mut self.disk_commands, &self.outputs.disk);
         send_queued(&mut self.job_files, &self.outputs.job_files);
         send_queued(&mut self.source_commands, &self.outputs.sources);
+        send_queued(&mut self.load_commands, &self.outputs.load);
         self.outputs.ping.send_queued(&mut self.ping_commands);
         Ok(())
     }
@@ -350,10 +355,9 @@ impl NodeDriver {
             }
             Output::List(request) => self.source_commands.push_back(SourceCommand::List(request)),
             Output::Load { files, needed } => {
-                // Never full: the state machine loads one model at a time.
-                let sent = self.outputs.load.try_send(LoadCommand { files, needed });
-                sent.map_err(|_| ThreadError::ChannelUnavailable("load"))?;
+                self.load_commands.push_back(LoadCommand::Load { files: Box::new(files), needed });
             }
+            Output::Unload(model) => self.load_commands.push_back(LoadCommand::Unload(model)),
             Output::Join { is_new } => self.ping_commands.push_back(PingCommand::Join { is_new }),
             Output::Leave => self.ping_commands.push_back(PingCommand::Leave),
             Output::Health(health) => self.ping_commands.push_back(PingCommand::Health(health)),

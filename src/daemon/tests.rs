@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use dlc_model::backend::{Backend, BackendError, BackendLoader, ImageOutput, ModelOutput};
+use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
+use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
@@ -149,10 +150,10 @@ impl BackendLoader for BrightnessLoader {
         &mut self,
         manifest: &Manifest,
         weights: &[u8],
-    ) -> Result<Box<dyn Backend>, BackendError> {
+    ) -> Result<Arc<dyn Backend>, BackendError> {
         self.0.fetch_add(1, Ordering::SeqCst);
         match weights {
-            b"weights" => Ok(Box::new(BrightnessBackend(manifest.input.len()))),
+            b"weights" => Ok(Arc::new(BrightnessBackend(manifest.input.len()))),
             _ => Err(BackendError::Rejected("invalid weights".into())),
         }
     }
@@ -173,9 +174,9 @@ impl Backend for BrightnessBackend {
     fn run(
         &self,
         images: &[Vec<f32>],
-        output: ModelOutput,
-    ) -> Result<Vec<ImageOutput>, BackendError> {
-        assert_eq!(output, ModelOutput::Probabilities, "the stub model has no embeddings");
+        outputs: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        assert_eq!(outputs, [PROBABILITIES], "the stub model has no embeddings");
         assert!(images.iter().all(|image| image.len() == self.0));
         // A grey image yields NaN.
         let probabilities = |input: &Vec<f32>| match input[0] {
@@ -183,7 +184,7 @@ impl Backend for BrightnessBackend {
             0.5.. => vec![0.25, 0.75],
             _ => vec![0.75, 0.25],
         };
-        let output = |probabilities| ImageOutput { probabilities, embedding: Vec::new() };
+        let output = |values| NamedTensors::from([(PROBABILITIES.into(), Tensor::vector(values))]);
         Ok(images.iter().map(probabilities).map(output).collect())
     }
 }
@@ -377,7 +378,7 @@ fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
         manifest: located(counters.0, MANIFEST.as_bytes(), vec![]),
         weights: located(counters.1, weights, vec![]),
     };
-    LoadCommand { files, needed: Default::default() }
+    LoadCommand::Load { files: Box::new(files), needed: Default::default() }
 }
 
 #[test]
@@ -446,7 +447,7 @@ fn hinted_inputs_are_prefetched() {
     let (infer, tasks) = bounded(2);
     let (mut preprocessor, _results, _reports) = preprocess_thread(blobs.clone(), infer);
     let key = model_key();
-    let loaded = LoadedModel { backend: Box::new(BrightnessBackend(4)), manifest: manifest() };
+    let loaded = LoadedModel { backend: Arc::new(BrightnessBackend(4)), manifest: manifest() };
     preprocessor.models.insert(key.clone(), Time(0), loaded);
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
     first.hints = vec![PrefetchHint {

@@ -3,15 +3,11 @@
 use dlc_model::backend::BackendError;
 
 /// Returns the first non-empty line of a message, without libtorch's C++ backtrace.
-pub(super) fn first_line(text: &str) -> String {
+pub fn first_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
     let line = text.lines().find(|line| !line.trim().is_empty());
     let line = line.unwrap_or("unknown error");
     line.trim().chars().take(300).collect()
-}
-
-pub(super) fn torch_error(error: tch::TchError) -> BackendError {
-    BackendError::Libtorch(first_line(&error.to_string()))
 }
 
 pub(super) fn ort_error(error: ort::Error) -> BackendError {

@@ -1,18 +1,22 @@
 //! The interface between a node and its inference backends.
 //!
 //! `dlc_inference` implements these traits, and `bin/node.rs` passes the implementation to the
-//! daemon. The daemon's tests use a stub, so they do not need libtorch.
+//! daemon. The daemon's tests use a stub, so they start no runner processes.
 
 mod error;
+
+use std::sync::Arc;
 
 use dlc_protocol::client::TextEmbeddings;
 
 pub use self::error::{BackendError, SignatureError, WeightsError};
 use crate::manifest::Manifest;
+use crate::tensor::NamedTensors;
 
 /// Creates a [`Backend`] for each model that a node loads.
 pub trait BackendLoader: Send {
-    /// Loads a model and warms it up, so that its first task is as fast as later ones.
+    /// Loads a model and warms it up, so that its first task is as fast as later ones. Models
+    /// with the same weights may share a backend.
     ///
     /// # Errors
     ///
@@ -21,7 +25,7 @@ pub trait BackendLoader: Send {
         &mut self,
         manifest: &Manifest,
         weights: &[u8],
-    ) -> Result<Box<dyn Backend>, BackendError>;
+    ) -> Result<Arc<dyn Backend>, BackendError>;
 
     /// Returns whether a model whose weights file has this size is certain to fit in memory.
     fn has_room_for(&self, weights_bytes: u64) -> bool;
@@ -33,72 +37,26 @@ pub trait BackendLoader: Send {
 /// A preprocessed image, as a model takes it.
 pub type InputTensor = Vec<f32>;
 
-/// What a [`Backend`] computes for each image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ModelOutput {
-    /// One probability per class.
-    Probabilities,
-    /// The input of the last layer. It is not normalized.
-    Embeddings,
-    /// Both, from one forward pass.
-    Both,
-}
-
-/// What a [`Backend`] has computed for one image. A part that was not asked for is empty.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ImageOutput {
-    /// See [`ModelOutput::Probabilities`].
-    pub probabilities: Vec<f32>,
-    /// See [`ModelOutput::Embeddings`].
-    pub embedding: Vec<f32>,
-}
-
-impl ModelOutput {
-    /// Returns the output from which a model's labels are computed: embeddings if it has a linear
-    /// head.
-    pub fn for_labels(manifest: &Manifest) -> ModelOutput {
-        if manifest.head.is_some() { ModelOutput::Embeddings } else { ModelOutput::Probabilities }
-    }
-
-    /// Computes the parts of a batch of `count` images that this output includes. Each function
-    /// returns one vector per image.
-    ///
-    /// # Errors
-    ///
-    /// The error of either function.
-    pub fn collect<E>(
-        self,
-        count: usize,
-        probabilities: impl FnOnce() -> Result<Vec<Vec<f32>>, E>,
-        embeddings: impl FnOnce() -> Result<Vec<Vec<f32>>, E>,
-    ) -> Result<Vec<ImageOutput>, E> {
-        let nothing = || vec![Vec::new(); count];
-        let probabilities = if self == Self::Embeddings { nothing() } else { probabilities()? };
-        let embeddings = if self == Self::Probabilities { nothing() } else { embeddings()? };
-        let pairs = probabilities.into_iter().zip(embeddings);
-        Ok(pairs
-            .map(|(probabilities, embedding)| ImageOutput { probabilities, embedding })
-            .collect())
-    }
-}
-
 /// A loaded model, ready for inference.
 pub trait Backend: Send + Sync {
-    /// Runs the model on a batch, and returns one output per image.
+    /// Runs the model on a batch, and returns the tensors named in `outputs` for each image.
     ///
-    /// Each image has the shape `[channels, height, width]`.
+    /// Each image has the shape `[channels, height, width]`. Every model has the outputs
+    /// [`PROBABILITIES`](crate::tensor::PROBABILITIES) and [`EMBEDDING`](crate::tensor::EMBEDDING).
+    /// An ONNX model also has each float output of its graph. The shapes and values are untrusted.
     ///
     /// # Errors
     ///
-    /// Fails for the whole batch if the runtime reports an error, or if a sandboxed model exceeds
-    /// its time or memory limit.
+    /// Fails for the whole batch if a name is unknown, if the runtime reports an error, or if the
+    /// model exceeds its time or memory limit. [`BackendError::Sandbox`] means that the runner has
+    /// failed for a reason that may have nothing to do with the images.
     fn run(
         &self,
         images: &[InputTensor],
-        output: ModelOutput,
-    ) -> Result<Vec<ImageOutput>, BackendError>;
+        outputs: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError>;
 
-    /// Returns whether the model's sandbox process has exited, in which case it must be reloaded.
+    /// Returns whether the model's runner process has exited, in which case it must be reloaded.
     fn has_exited(&self) -> bool {
         false
     }

@@ -5,7 +5,7 @@ use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
-use dlc_util::sandbox::{Sandbox, SandboxError};
+use dlc_util::sandbox::{OnDemandSandbox, SandboxError};
 use image::RgbaImage;
 use libloading::Library;
 use parking_lot::Mutex;
@@ -189,13 +189,16 @@ impl Drop for Owned {
     }
 }
 
-/// Checks that libheif can be loaded now.
+/// Loads libheif and its decoder plugins, unless they are loaded already.
 ///
 /// # Errors
 ///
 /// Fails if it is not installed, or lacks a function.
 pub fn check_installed() -> Result<(), HeifError> {
-    Libheif::get().map(drop)
+    let libheif = Libheif::get()?;
+    // SAFETY: the context is freed once. The first one makes libheif load its plugins.
+    unsafe { (libheif.context_free)((libheif.context_alloc)()) };
+    Ok(())
 }
 
 /// Transcodes the primary image of a HEIC or AVIF file to JPEG, which every node can decode.
@@ -218,15 +221,21 @@ pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 ///
 /// As for [`to_jpeg`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
 pub fn to_jpeg_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
-    static SANDBOXES: LazyLock<Vec<Mutex<Sandbox>>> = LazyLock::new(|| {
+    static SANDBOXES: LazyLock<Vec<Mutex<OnDemandSandbox>>> = LazyLock::new(|| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        (0..cores.min(SANDBOXES_MAX)).map(|_| Sandbox::new(&[WORKLOAD]).into()).collect()
+        (0..cores.min(SANDBOXES_MAX)).map(|_| OnDemandSandbox::new(WORKLOAD).into()).collect()
     });
     static WAITS: AtomicUsize = AtomicUsize::new(0);
     // A process starts on its first request, so prefer the first ones.
     let free = SANDBOXES.iter().find_map(Mutex::try_lock);
     let wait = || SANDBOXES[WAITS.fetch_add(1, Ordering::Relaxed) % SANDBOXES.len()].lock();
-    free.unwrap_or_else(wait).request(&[bytes])
+    let mut sandbox = free.unwrap_or_else(wait);
+    let result = sandbox.request(&[bytes]);
+    if let Err(HeifError::NotInstalled | HeifError::MissingFunction(_)) = result {
+        // A confined process cannot load a library that is installed later.
+        *sandbox = OnDemandSandbox::new(WORKLOAD);
+    }
+    result
 }
 
 /// Decodes the primary image, applies its orientation, and passes it to `consume` while the memory

@@ -1,7 +1,7 @@
 //! Everything about models that needs no inference runtime: manifests, image preprocessing, ONNX
 //! inspection, tokenization, linear heads, and postprocessing of outputs.
 //!
-//! The backends, which need libtorch and ONNX Runtime, are in `dlc_inference`.
+//! The backends, which need ONNX Runtime and libtorch, are in `dlc_inference` and `dlc_torch`.
 
 pub mod backend;
 pub mod convert;

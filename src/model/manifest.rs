@@ -41,7 +41,7 @@ pub fn check_label(label: &str) -> Result<(), InvalidLabel> {
 }
 
 /// A model's architecture, which determines its backend and the format of its weights.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Architecture {
     /// LeNet-5, for 28 x 28 grayscale images.

@@ -161,7 +161,7 @@ pub enum NodeEvent {
         /// Whether it is loaded now.
         result: Result<(), LoadFailure>,
     },
-    /// These models were evicted to make room for another one.
+    /// These models were evicted to make room for another one, or their runner has exited.
     ModelsEvicted(Vec<ModelKey>),
     /// The event loop was blocked for this long by the previous events. Delivered before the events
     /// that queued up in the meantime.
@@ -246,6 +246,8 @@ pub enum Output {
         /// The models that must stay loaded. The driver evicts others if memory is low.
         needed: BTreeSet<ModelKey>,
     },
+    /// Unload an idle model, after the earlier loads and before later ones. There is no reply.
+    Unload(ModelKey),
     /// Tell membership to join. Completes with [`NodeEvent::Joined`] or [`NodeEvent::JoinRefused`].
     Join {
         /// Bootstrap a new cluster, unless the node already belongs to one.

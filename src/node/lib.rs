@@ -364,6 +364,7 @@ impl Node {
         self.forward_requests();
         self.staging.prune(self.ctx.now, &self.ctx.state.jobs);
         self.report_replicas();
+        self.unload_idle_models();
         self.load_next_model();
         self.check_sources();
         self.advance_join();
@@ -372,6 +373,13 @@ impl Node {
         self.advance_leave();
         self.advance_stop();
         self.compact_log();
+    }
+
+    fn unload_idle_models(&mut self) {
+        for model in self.worker.models.take_idle(self.ctx.now, &self.ctx.state.jobs) {
+            self.ctx.outputs.push_back(Output::Unload(model));
+            self.worker.report_now();
+        }
     }
 
     /// Starts loading the next model that is needed, if any.

@@ -2,7 +2,9 @@
 //! before it publishes them.
 //!
 //! This module selects the next model to load, and retries failed loads with exponential backoff.
-//! The driver does the loading, and evicts models when memory is short.
+//! It also selects the idle models to unload, so the node's status, which lists every loaded model,
+//! is bounded by the number of unfinished jobs. The driver does the loading, and evicts idle models
+//! earlier when memory is short.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,6 +24,12 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 const TRIALS_MAX: usize = 16;
 /// A trial load is abandoned if its client has not polled for this long.
 const TRIAL_TTL: Duration = Duration::from_secs(10);
+/// A model is unloaded when nothing has needed it for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of idle models that stay loaded. Each may have its own process.
+const IDLE_MODELS_MAX: usize = 16;
+/// How often the models are compared with the jobs, to find idle ones.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
 struct Failure {
@@ -40,6 +48,9 @@ pub struct LoadedModels {
     loading: Option<ModelKey>,
     /// Models that clients will publish if they load, and when each client last polled.
     trials: Vec<(ModelFiles, Time)>,
+    /// The loaded and failed models that no job or trial needs, and since when.
+    idle: BTreeMap<ModelKey, Time>,
+    next_idle_check: Time,
 }
 
 impl LoadedModels {
@@ -68,6 +79,7 @@ impl LoadedModels {
     /// load failed, or if too many trials are in progress.
     pub fn try_model(&mut self, now: Time, files: ModelFiles) -> Reply {
         let key = files.key();
+        self.mark_needed(&key);
         let is_other = |other: &ModelFiles| other.key() != key;
         self.trials.retain(|(other, last_poll)| now < *last_poll + TRIAL_TTL && is_other(other));
         if self.loaded.contains(&key) {
@@ -111,12 +123,48 @@ impl LoadedModels {
             files
         };
         self.loading = Some(files.key());
-        let needed = jobs.unfinished().map(|job| job.model.key());
-        let trials = self.trials.iter().map(|(files, _)| files.key());
-        Some((files, needed.chain(trials).collect()))
+        Some((files, self.needed(jobs)))
     }
 
-    /// Records that these models were evicted, or that their sandbox processes have exited.
+    /// Returns the models of unfinished jobs and of trials.
+    fn needed(&self, jobs: &Jobs) -> BTreeSet<ModelKey> {
+        let trials = self.trials.iter().map(|(files, _)| files.key());
+        jobs.unfinished().map(|job| job.model.key()).chain(trials).collect()
+    }
+
+    /// Returns whether nothing needed this model at the last [`LoadedModels::take_idle`], or since.
+    pub(crate) fn is_idle(&self, key: &ModelKey) -> bool {
+        self.idle.contains_key(key)
+    }
+
+    /// Records a use of the model. A short job may begin and end between two checks.
+    pub(crate) fn mark_needed(&mut self, key: &ModelKey) {
+        self.idle.remove(key);
+    }
+
+    /// Returns the models that the caller must unload: those that nothing has needed for
+    /// [`IDLE_TIMEOUT`], and the oldest ones if too many are idle. The model of an unfinished
+    /// job is never among them, even if the job is paused or waits for its source.
+    pub fn take_idle(&mut self, now: Time, jobs: &Jobs) -> Vec<ModelKey> {
+        if now < self.next_idle_check {
+            return Vec::new();
+        }
+        self.next_idle_check = now + IDLE_CHECK_INTERVAL;
+        self.trials.retain(|(_, last_poll)| now < *last_poll + TRIAL_TTL);
+        let needed = self.needed(jobs);
+        let idle = self.loaded.iter().chain(self.failed.keys()).filter(|key| !needed.contains(key));
+        self.idle = idle.map(|key| (key.clone(), *self.idle.get(key).unwrap_or(&now))).collect();
+        let mut idle =
+            Vec::from_iter(self.idle.iter().filter(|(key, _)| self.loaded.contains(key)));
+        idle.sort_by_key(|(_, since)| **since);
+        let expired = idle.partition_point(|(_, since)| **since + IDLE_TIMEOUT <= now);
+        idle.truncate(expired.max(idle.len().saturating_sub(IDLE_MODELS_MAX)));
+        let unloaded = Vec::from_iter(idle.into_iter().map(|(key, _)| key.clone()));
+        self.handle_unloaded(&unloaded);
+        unloaded
+    }
+
+    /// Records that these models were evicted, or that their runners have exited.
     pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
         self.loaded.retain(|key| !models.contains(key));
     }
@@ -124,6 +172,7 @@ impl LoadedModels {
     /// Records the result of a load. A failure starts or extends the backoff.
     pub fn handle_loaded(&mut self, now: Time, key: ModelKey, result: Result<(), LoadFailure>) {
         self.loading.take_if(|loading| *loading == key);
+        self.mark_needed(&key);
         let is_recent =
             |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.backoff;
         self.failed.retain(is_recent);
@@ -150,11 +199,12 @@ impl LoadedModels {
 mod tests {
     use dlc_protocol::scheduler::{FileRef, JobControl};
     use dlc_protocol::sdfs::LocatedBlob;
-    use dlc_protocol::types::{Blob, JobId, WallTime};
+    use dlc_protocol::types::{Blob, JobId, Term, WallTime};
     use test_fixtures::{inputs, model};
 
     use super::*;
     use crate::tests::{spec, start};
+    use crate::worker::Worker;
 
     fn files(model: &Model) -> Option<ModelFiles> {
         let located = |file: &FileRef| LocatedBlob {
@@ -205,6 +255,45 @@ mod tests {
             jobs.complete(job, WallTime(0));
         }
         assert_eq!(next(&mut models, now, &jobs), None, "no job needs it");
+    }
+
+    #[test]
+    fn only_a_model_that_nothing_has_needed_for_a_while_is_unloaded() {
+        let mut models = LoadedModels::default();
+        let jobs = jobs(&["waiting"]);
+        let [waiting, idle, used] = ["waiting", "idle", "used"].map(|name| model(name).key());
+        for key in [&waiting, &idle, &used] {
+            models.handle_loaded(Time(0), key.clone(), Ok(()));
+        }
+        let mut unloaded = Vec::new();
+        for second in 0..200 {
+            if second == 30 {
+                models.mark_needed(&used);
+            }
+            let keys = models.take_idle(Time(0) + Duration::from_secs(second), &jobs);
+            unloaded.extend(keys.into_iter().map(|key| (second, key)));
+        }
+        assert_eq!(unloaded, [(60, idle), (90, used)]);
+        assert_eq!(*models.loaded(), [waiting].into());
+    }
+
+    #[test]
+    fn a_thousand_other_models_do_not_hide_that_of_a_job() {
+        let mut worker = Worker::new(1, Vec::new());
+        let now = Time(0);
+        worker.handle_leader(Term(1), Some(test_fixtures::node("leader")));
+        let failure = Err(LoadFailure::Refused("it never answers".into()));
+        for number in 0..1_030 {
+            worker.models.handle_loaded(now, model(&format!("a{number}")).key(), Ok(()));
+            worker.models.handle_loaded(now, model(&format!("b{number}")).key(), failure.clone());
+        }
+        worker.models.handle_loaded(now, model("good").key(), Ok(()));
+        worker.models.handle_loaded(now, model("poor").key(), failure);
+        worker.models.take_idle(now, &jobs(&["good", "poor"]));
+        let status = worker.poll_output(now).unwrap().1.status;
+        assert!(status.models.contains(&model("good").key()));
+        assert_eq!(status.models.len(), 1 + IDLE_MODELS_MAX);
+        assert_eq!(Vec::from_iter(status.failed_models.into_keys()), [model("poor").key()]);
     }
 
     #[test]

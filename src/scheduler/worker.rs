@@ -28,9 +28,6 @@ use crate::sources::Sources;
 
 /// Interval at which a worker reports its status.
 pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of loaded models in one status, and of failed ones. The leader does not use
-/// models beyond this limit.
-pub(crate) const STATUS_MODELS_MAX: usize = 1_024;
 
 /// The bits of a token from this position upward hold the node's incarnation.
 pub(super) const INCARNATION_SHIFT: u32 = 32;
@@ -98,6 +95,7 @@ impl Worker {
             self.report_now();
             return false;
         }
+        self.models.mark_needed(&assignment.model);
         // The next periodic report confirms the task, unless its result comes first.
         self.report_at = now + STATUS_INTERVAL;
         let inputs = assignment.inputs.iter().map(|input| input.index).collect();
@@ -131,13 +129,12 @@ impl Worker {
     }
 
     fn status(&self, now: Time) -> WorkerStatus {
-        let loaded = self.models.loaded().iter().take(STATUS_MODELS_MAX);
-        let failed = self.models.failed(now).take(STATUS_MODELS_MAX);
+        let failed = self.models.failed(now).filter(|(model, _)| !self.models.is_idle(model));
         WorkerStatus {
             term: self.term,
             token: self.token,
             running: self.running.clone(),
-            models: loaded.cloned().collect(),
+            models: self.models.loaded().clone(),
             failed_models: failed
                 .map(|(model, failure)| (model.clone(), failure.clone()))
                 .collect(),

@@ -17,12 +17,6 @@ pub fn available_memory() -> Option<u64> {
     available_under(Path::new("/"))
 }
 
-/// Returns whether this process may have a memory limit that it cannot read, because a container
-/// sandbox hides the cgroup file system.
-pub fn is_limit_hidden() -> bool {
-    !std::fs::read_dir("/sys/fs/cgroup").is_ok_and(|mut groups| groups.next().is_some())
-}
-
 /// Returns a field of `/proc/self/status`, such as `"VmRSS:"`, in bytes, or 0 if it is unavailable.
 pub fn process_memory(field: &str) -> u64 {
     read_number(Path::new("/proc/self/status"), field).unwrap_or(0) << 10

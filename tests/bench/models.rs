@@ -8,16 +8,18 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dlc_inference::{ModelLoader, torch};
-use dlc_model::backend::{Backend, ModelOutput};
+use dlc_inference::ModelLoader;
+use dlc_model::backend::{Backend, BackendLoader as _};
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
+use dlc_model::tensor::PROBABILITIES;
 use test_support::measurements::{env_number, env_numbers, mark_as_trial, median, record};
 use test_support::parts::run_parts;
-use test_support::{Process, models, root};
+use test_support::{Process, executable, models, root};
 
 /// Pause before each run, because the other runners' thread pools spin for a while after their last
 /// task.
@@ -49,12 +51,12 @@ fn time(count: usize, seconds: f64, mut run: impl FnMut() -> Result<()>) -> Resu
 }
 
 /// Returns a runner for our backend, called as the inference thread calls it.
-fn ours(backend: Box<dyn Backend>, manifest: &Manifest) -> Runner {
+fn ours(backend: Arc<dyn Backend>, manifest: &Manifest) -> Runner {
     let manifest = manifest.clone();
     Box::new(move |count, seconds| {
         let batch = batch(count, &manifest);
         let images: Vec<Vec<f32>> = batch.chunks(manifest.input.len()).map(Vec::from).collect();
-        let classify = || backend.run(&images, ModelOutput::Probabilities).map(drop);
+        let classify = || backend.run(&images, &[PROBABILITIES]).map(drop);
         time(count, seconds, || Ok(classify()?))
     })
 }
@@ -96,7 +98,8 @@ fn runners(
     threads: usize,
 ) -> Result<Vec<(&'static str, Runner)>> {
     let bytes = std::fs::read(weights).with_context(|| weights.display().to_string())?;
-    let backend = ModelLoader::new("cpu")?.load_backend(manifest, &bytes)?;
+    let programs = executable("torch-runner").with_file_name("");
+    let backend = ModelLoader::new("cpu", &programs)?.load(manifest, &bytes)?;
     let mut runners = vec![("ours", ours(backend, manifest))];
     if manifest.architecture == Architecture::Onnx {
         for name in ["onnxruntime", "openvino"] {
@@ -112,8 +115,7 @@ fn runners(
 
 fn main() -> ExitCode {
     // Start up as `node` does.
-    dlc_inference::sandboxed::run_if_sandboxed();
-    torch::reexec_with_library_env().ok();
+    dlc_inference::run_if_sandboxed();
     if let Some(file) = std::env::var_os("MODEL").filter(|file| !file.is_empty()) {
         mark_as_trial();
         measure_onnx("file", Path::new(&file));

@@ -27,6 +27,7 @@ mod operations;
 mod programs;
 mod recovery;
 mod repair;
+mod runners;
 mod security;
 mod shares;
 mod slurm;

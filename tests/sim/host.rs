@@ -510,6 +510,9 @@ impl Sim {
             Output::CheckSource { job, source } => self.check_source(id, job, &source),
             Output::List(request) => self.list_page(id, request),
             Output::Load { files, needed } => self.load_model(id, files, needed),
+            Output::Unload(model) => {
+                self.hosts[id].process_mut().expect("node is running").loaded_models.remove(&model);
+            }
             Output::Join { is_new } => self.send_to_ping_thread(id, PingInput::Join { is_new }),
             Output::Leave => {
                 self.checker.on_leave_end(self.now, id);

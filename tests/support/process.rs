@@ -17,7 +17,7 @@ pub fn root() -> &'static Path {
     manifest_dir.ancestors().nth(2).expect("this is tests/support")
 }
 
-/// Returns the path of `node`, `introducer` or `dlc`, in `DLC_BIN` or else in `target/release`.
+/// Returns the path of one of the programs, in `DLC_BIN` or else in `target/release`.
 ///
 /// # Panics
 ///
@@ -124,6 +124,15 @@ impl Process {
     pub fn signal(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
         let _ = rustix::process::kill_process(pid, signal);
+    }
+
+    /// Returns the ids of the process's children, such as the runners of a node.
+    pub fn subprocesses(&self) -> Vec<u32> {
+        let parent = format!("\nPPid:\t{}\n", self.child.id());
+        let status = |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/status"));
+        let processes = std::fs::read_dir("/proc").expect("failed to list /proc").flatten();
+        let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.filter(|pid| status(pid).is_ok_and(|status| status.contains(&parent))).collect()
     }
 
     /// Sends `SIGKILL` and waits for the process to exit.

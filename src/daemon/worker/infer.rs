@@ -6,19 +6,19 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{BackendError, ImageOutput, InputTensor, ModelOutput};
+use dlc_model::backend::{BackendError, InputTensor};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::postprocessor;
 use dlc_model::preprocess::Geometry;
-use dlc_model::tensor::{EMBEDDING, PROBABILITIES, Tensor};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::Counter;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{ModelKey, TaskResult};
-use dlc_protocol::types::Time;
+use dlc_protocol::types::{JobId, Time};
 
 use super::load::{LoadedModel, ModelCache};
+use super::runner_deaths::RunnerDeaths;
 use crate::priority::Priority;
 use crate::shared::Shared;
 
@@ -26,6 +26,7 @@ use crate::shared::Shared;
 pub(crate) struct DecodedTask {
     /// Initially holds only the rows of the inputs that could not be read or decoded.
     pub(crate) result: TaskResult,
+    pub(crate) job: JobId,
     pub(crate) model: ModelKey,
     pub(crate) loaded: Arc<LoadedModel>,
     pub(crate) output: OutputSpec,
@@ -46,6 +47,7 @@ pub(crate) fn run(
     shared: &Shared,
 ) {
     Priority::Compute.apply();
+    let mut deaths = RunnerDeaths::default();
     for task in tasks {
         shared.inference.begin_batch();
         let outcomes = compute(&task);
@@ -59,13 +61,17 @@ pub(crate) fn run(
         let name = &task.loaded.manifest.name;
         let failed =
             |reason| vec![Outcome::Error(format!("model {name}: {reason}")); task.indices.len()];
-        let outcomes = outcomes.unwrap_or_else(failed);
+        let outcomes = match outcomes {
+            // Inputs without a row return to the coordinator.
+            Err(error) if deaths.excuses(&error, task.job, &task.indices) => Vec::new(),
+            outcomes => outcomes.unwrap_or_else(failed),
+        };
         let mut result = task.result;
         result.rows.extend(task.indices.into_iter().zip(outcomes));
         result.rows.sort_by_key(|(index, _)| *index);
         if task.loaded.backend.has_exited() {
-            // The sandbox has exited. Other jobs continue while the model is reloaded. The send
-            // fails only during shutdown.
+            // Other jobs continue while the model is reloaded. The send fails only during shutdown.
+            log::warn!("the runner of model `{name}` has ended: starting another");
             models.remove(&task.model);
             let _ = results.send(NodeEvent::ModelsEvicted(vec![task.model]));
         }
@@ -79,15 +85,6 @@ pub(crate) fn run(
 fn compute(task: &DecodedTask) -> Result<Vec<Outcome>, BackendError> {
     let LoadedModel { backend, manifest } = &*task.loaded;
     let postprocessor = postprocessor(&task.output, manifest, task.labels.as_deref());
-    let output = match postprocessor.outputs()[..] {
-        [PROBABILITIES] => ModelOutput::Probabilities,
-        [EMBEDDING] => ModelOutput::Embeddings,
-        _ => ModelOutput::Both,
-    };
-    let named = |ImageOutput { probabilities, embedding }| {
-        let vectors = [(PROBABILITIES, probabilities), (EMBEDDING, embedding)];
-        vectors.map(|(name, values)| (name.into(), Tensor::vector(values))).into()
-    };
-    let tensors = backend.run(&task.images, output)?.into_iter().map(named).collect();
+    let tensors = backend.run(&task.images, &postprocessor.outputs())?;
     Ok(postprocessor.rows(tensors, &task.geometries))
 }

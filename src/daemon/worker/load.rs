@@ -1,14 +1,13 @@
-//! The `load` thread: loads models, so that this does not delay inference tasks.
+//! The `load` thread: loads and unloads models, so that this does not delay inference tasks.
 //!
 //! `dlc_inference` implements [`BackendLoader`], and `bin/node.rs` injects it. This crate's tests
-//! use a stub, so they do not need libtorch.
+//! use a stub, so they start no runner processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::{Backend, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_node::io::NodeEvent;
@@ -22,19 +21,16 @@ use crate::storage::reader::ReplicaReader;
 
 /// Size limit of a model file, in bytes.
 const MODEL_BYTES_MAX: u64 = 2 << 30;
-/// An untrusted model is unloaded after this much idle time, which ends its sandbox process. The
-/// model may have been removed from the cluster.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Loads a model.
-pub(crate) struct LoadCommand {
-    pub(crate) files: ModelFiles,
-    /// If memory is low, the models that are not in this set are evicted.
-    pub(crate) needed: BTreeSet<ModelKey>,
+pub(crate) enum LoadCommand {
+    /// Loads a model. If memory is low, the models that are not `needed` are evicted.
+    Load { files: Box<ModelFiles>, needed: BTreeSet<ModelKey> },
+    /// Unloads an idle model.
+    Unload(ModelKey),
 }
 
 pub(crate) struct LoadedModel {
-    pub(crate) backend: Box<dyn Backend>,
+    pub(crate) backend: Arc<dyn Backend>,
     pub(crate) manifest: Manifest,
 }
 
@@ -63,14 +59,9 @@ impl ModelCache {
     }
 
     pub(crate) fn remove(&self, key: &ModelKey) {
-        self.0.lock().remove(key);
-    }
-
-    fn evict_idle(&self, now: Time) -> Vec<ModelKey> {
-        let is_idle = |_: &ModelKey, it: &mut Entry| {
-            it.last_used + IDLE_TIMEOUT <= now && !it.loaded.manifest.is_builtin()
-        };
-        self.0.lock().extract_if(.., is_idle).map(|(key, _)| key).collect()
+        let removed = self.0.lock().remove(key);
+        // Outside the lock, because it waits for the runner to exit.
+        drop(removed);
     }
 
     /// Evicts the least recently used models until `has_room` holds, except those in `needed`.
@@ -101,16 +92,15 @@ pub(crate) struct LoadThread {
 impl LoadThread {
     pub(crate) fn run(mut self, commands: Receiver<LoadCommand>) {
         Priority::Compute.apply();
-        loop {
-            let result = match commands.recv_timeout(IDLE_TIMEOUT / 4) {
-                Ok(LoadCommand { files, needed }) => self.load(&files, &needed),
-                Err(RecvTimeoutError::Timeout) => {
-                    NodeEvent::ModelsEvicted(self.models.evict_idle(self.clock.now()))
+        for command in commands {
+            match command {
+                LoadCommand::Load { files, needed } => {
+                    let result = self.load(&files, &needed);
+                    if self.results.send(result).is_err() {
+                        return;
+                    }
                 }
-                Err(RecvTimeoutError::Disconnected) => return,
-            };
-            if self.results.send(result).is_err() {
-                return;
+                LoadCommand::Unload(model) => self.models.remove(&model),
             }
         }
     }
@@ -160,7 +150,7 @@ mod tests {
         };
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
             let loaded =
-                LoadedModel { backend: Box::new(BrightnessBackend(4)), manifest: manifest() };
+                LoadedModel { backend: Arc::new(BrightnessBackend(4)), manifest: manifest() };
             models.insert(key(name), Time(time as u64), loaded);
         }
         assert!(models.get(&key("a"), Time(9)).is_some());
@@ -173,7 +163,5 @@ mod tests {
         assert_eq!(models.evict_lru(&needed, count(2)), [key("c"), key("d")]);
         assert_eq!(models.evict_lru(&needed, count(0)), [key("a")]);
         assert!(models.get(&key("b"), Time(9)).is_some());
-        assert_eq!(models.evict_idle(Time(8) + IDLE_TIMEOUT), []);
-        assert_eq!(models.evict_idle(Time(9) + IDLE_TIMEOUT), [key("b")]);
     }
 }

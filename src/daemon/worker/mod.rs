@@ -8,4 +8,5 @@ pub(crate) mod load;
 pub(crate) mod local_models;
 pub(crate) mod prefetch;
 pub(crate) mod preprocess;
+pub(crate) mod runner_deaths;
 pub(crate) mod sources;

@@ -67,7 +67,7 @@ impl PreprocessThread {
     pub(crate) fn preprocess(&mut self, mut assignment: Assignment, assigned_at: Time) -> bool {
         let mut result = TaskResult::new(assignment.id, Vec::new(), Duration::ZERO);
         let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
-            // The model's sandbox has just exited, or the model was evicted.
+            // The model's runner has just exited, or the model was evicted.
             let reason = format!("model {} is not loaded on this node", assignment.model.name);
             return self.report_unavailable(&assignment, &reason);
         };
@@ -103,9 +103,10 @@ impl PreprocessThread {
         if indices.is_empty() {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
-        let Assignment { model, output, .. } = assignment;
+        let Assignment { job, model, output, .. } = assignment;
         let task = DecodedTask {
             result,
+            job,
             model,
             loaded,
             output,

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use dlc_model::tensor::{PROBABILITIES, Tensor};
 use dlc_model::vector::top_k;
 use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
 
@@ -13,8 +14,10 @@ fn input(channels: u32, side: u32) -> InputSpec {
     InputSpec { channels, height, width, ..InputSpec::default() }
 }
 
-fn load(input: InputSpec, file: &[u8]) -> Result<OrtBackend, BackendError> {
-    OrtLoader::default().load(input, file, Digest::of(file))
+fn load(input: InputSpec, file: &[u8]) -> Result<OnnxModel, BackendError> {
+    let mut model = OnnxModel::start(file, input)?;
+    model.add_sessions(file)?;
+    Ok(model)
 }
 
 #[test]
@@ -31,14 +34,14 @@ fn outputs_keep_input_order_with_any_thread_count() {
             let model = load(input(3, 4), &columns(3, 4)).expect("valid");
             (1..=count)
                 .map(|count| {
-                    let images = &images[..count];
-                    model.run(images, ModelOutput::Probabilities).expect("probabilities")
+                    let images = images[..count].concat();
+                    model.run(&images, &[PROBABILITIES]).expect("probabilities")
                 })
                 .collect::<Vec<_>>()
         };
         for batch in threads.expect("started").install(classify) {
             for (image, output) in batch.iter().enumerate() {
-                let best = top_k(&output.probabilities, 5).expect("finite")[0].0;
+                let best = top_k(&output[PROBABILITIES].values, 5).expect("finite")[0].0;
                 assert_eq!(best, image % side);
             }
         }
@@ -58,7 +61,7 @@ fn softmax_is_applied_only_to_logits() {
         let output = value(&last.len().to_string(), 1, &[1, 2]);
         file(graph(&nodes, &[], &[value("x", 1, &[1, 3, 2, 2])], &[output]))
     };
-    let images = [[0.0, 2.0].repeat(6)];
+    let images = [0.0, 2.0].repeat(6);
     for (last, expected) in [
         (&["Relu"][..], [0.119, 0.881]),
         (&["Softmax"], [0.119, 0.881]),
@@ -68,8 +71,8 @@ fn softmax_is_applied_only_to_logits() {
         (&["Exp", "Log"], [0.119, 0.881]),
     ] {
         let model = load(input(3, 2), &model(last)).expect("valid");
-        let outputs = model.run(&images, ModelOutput::Probabilities).expect("probabilities");
-        let probabilities = &outputs[0].probabilities;
+        let outputs = model.run(&images, &[PROBABILITIES]).expect("probabilities");
+        let probabilities = &outputs[0][PROBABILITIES].values;
         let error = probabilities.iter().zip(expected).map(|(a, b)| (a - b).abs());
         assert!(error.fold(0.0, f32::max) < 0.001, "{last:?}: {probabilities:?}");
     }
@@ -99,23 +102,40 @@ fn unusable_files_are_rejected_with_a_reason() {
         (columns(3, 5), "[-1, 3, 5, 5]"),
         (columns(1, 2), "[-1, 1, 2, 2]"),
     ] {
-        let error = load(input(3, 2), &file).err().expect(reason).to_string();
+        let classify = |model: OnnxModel| model.run(&[0.0; 12], &[PROBABILITIES]);
+        let error = load(input(3, 2), &file).and_then(classify).expect_err(reason).to_string();
         assert!(error.contains(reason) && !error.contains('\n'), "{reason}: {error}");
     }
 }
 
 #[test]
-fn models_with_the_same_file_share_sessions() {
-    let mut loader = OrtLoader::default();
-    let file = columns(3, 2);
-    let digest = Digest::of(&file);
-    let first = loader.load(input(3, 2), &file, digest).expect("valid");
-    let second = loader.load(input(3, 2), &file, digest).expect("valid");
-    assert!(Arc::ptr_eq(&first.sessions, &second.sessions));
-    let error = loader.load(input(3, 5), &file, digest).err().expect("another input size");
-    assert!(matches!(error, BackendError::Signature(SignatureError::InputShape { .. })), "{error}");
-    drop((first, second));
-    assert_eq!(loader.loaded[&digest].strong_count(), 0);
+fn any_float_output_is_returned_by_its_name() {
+    let to_half = [integer("to", 10)];
+    let nodes = [
+        node("Neg", &["x"], &["map"], &[]),
+        node("Cast", &["x"], &["half"], &to_half),
+        node("ReduceMax", &["x"], &["unbatched"], &[integer("keepdims", 0)]),
+        node("Shape", &["x"], &["sizes"], &[]),
+    ];
+    let shape = [-1, 1, 2, 2];
+    let outputs = [
+        value("map", 1, &shape),
+        value("half", 10, &shape),
+        value("unbatched", 1, &[]),
+        value("sizes", 7, &[4]),
+    ];
+    let file = file(graph(&nodes, &[], &[value("x", 1, &shape)], &outputs));
+    let model = load(input(1, 2), &file).expect("valid");
+    let pixels = Vec::from_iter((0..40u8).map(f32::from));
+    let second = |name| model.run(&pixels, &[name]).expect("a float output")[1][name].clone();
+    let map = |values: [f32; 4]| Tensor { shape: vec![1, 2, 2], values: values.into() };
+    assert_eq!(second("map"), map([-4.0, -5.0, -6.0, -7.0]));
+    assert_eq!(second("half"), map([4.0, 5.0, 6.0, 7.0]));
+    assert_eq!(second("unbatched"), Tensor { shape: vec![], values: vec![7.0] });
+    for name in ["sizes", "missing"] {
+        let error = model.run(&pixels, &[name]).expect_err(name).to_string();
+        assert!(error.contains(name) && error.contains("map, half, unbatched"), "{error}");
+    }
 }
 
 /// Maximum absolute error of a logit.
@@ -158,10 +178,9 @@ fn logits_match_onnx_runtime_in_python() {
         let expected = read_floats(path.with_extension("logits"));
         let side = (images.len() / 9).isqrt() as u32;
         let model = load(input(3, side), &file).expect("usable");
-        let images: Vec<InputTensor> = images.chunks(images.len() / 3).map(Vec::from).collect();
-        let actual = model.compute(images.len(), copy_from(&images), ModelOutput::Probabilities);
-        let actual =
-            Vec::from_iter(actual.expect("logits").into_iter().flat_map(|it| it.probabilities));
+        let logits = &model.outputs.find(PROBABILITIES).expect("scores").name;
+        let actual = model.run(&images, &[logits]).expect("logits");
+        let actual = Vec::from_iter(actual.iter().flat_map(|image| image[logits].values.clone()));
         assert!(actual.iter().all(|logit| logit.is_finite()));
         let pairs = actual.iter().zip(&expected);
         let difference = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));

@@ -32,12 +32,26 @@ pub enum BackendError {
         /// The operating system's message.
         reason: String,
     },
-    /// The text encoder's vocabulary, at this path, cannot be parsed.
+    /// The text encoder's vocabulary, in this file, cannot be parsed.
     #[error("{} is corrupt: run `make models`, or reinstall", .0.display())]
     CorruptVocabulary(PathBuf),
     /// The ONNX Runtime library cannot be loaded, for the dynamic linker's reason.
     #[error("cannot load ONNX Runtime ({0}): run `make libtorch`, or reinstall this node")]
     OnnxRuntimeMissing(String),
+    /// The program that runs LeNet and ResNet-50 cannot start, for this reason.
+    #[error(
+        "LeNet and ResNet-50 need the program torch-runner and libtorch ({0}): run `make build`, or \
+         reinstall this node"
+    )]
+    LibtorchMissing(String),
+    /// A caller has asked for an output that the model does not have.
+    #[error("the model has no float output {name:?}: use one of {}", known.join(", "))]
+    UnknownOutput {
+        /// The requested name.
+        name: String,
+        /// The names of the model's float outputs.
+        known: Vec<String>,
+    },
     /// ONNX Runtime cannot create a session, and gave this diagnostic.
     #[error("ONNX Runtime rejected the model: {0}")]
     Rejected(String),
@@ -50,16 +64,16 @@ pub enum BackendError {
     /// The activations of a batch cannot be allocated.
     #[error("inference needs too much memory")]
     BatchOutOfMemory,
-    /// The dry run of a built-in model ran out of memory.
+    /// The model does not fit in memory.
     #[error(
         "not enough free memory on this machine: close other programs, or use a larger machine or \
          a smaller model"
     )]
     ModelOutOfMemory,
-    /// An untrusted model killed its sandbox during loading or warm-up.
+    /// The model killed its runner during loading or warm-up.
     #[error("{0}: export a smaller model, or one without loops")]
     DiedInWarmUp(SandboxError),
-    /// An untrusted model passed its warm-up, but failed on real images.
+    /// The model passed its warm-up, but failed on real images.
     #[error("{0}. The model passed its warm-up, so report this image to its authors")]
     FailedAfterWarmUp(Box<BackendError>),
     /// The sandbox failed.
@@ -139,12 +153,12 @@ pub enum SignatureError {
         /// The shape in the graph, in which -1 is a dynamic dimension.
         actual: Vec<i64>,
     },
-    /// The output has this type and shape, as ONNX Runtime names them.
+    /// An output of a batch has this shape.
     #[error(
-        "the model returns {0} instead of one float32 per label or one embedding per image: export \
+        "the model returns the shape {0:?} instead of one float32 per label or one embedding per image: export \
          it with its classification head or its pooling layer"
     )]
-    OutputType(String),
+    OutputShape(Vec<usize>),
     /// The output is one logit, whose softmax is always 1.
     #[error(
         "the model has a single output, so every image would get the same label: export it with \

@@ -123,14 +123,6 @@ impl ModelFile {
     const LENGTH_MAX: usize = 200;
 
     /// Returns whether this file belongs to a built-in model.
-    ///
-    /// Nodes load such weights without a sandbox. It is sound to decide that by name, because the
-    /// name in a manifest never comes from the untrusted party, the author of a downloaded model:
-    /// the importer writes the manifest itself, and names the weights after a
-    /// [`ModelName::for_user_model`]. All other manifests come from a node's model directory, or
-    /// are derived from a published one by a holder of the cluster key, who is trusted anyway
-    /// (guarantee P12). A `trusted` field would be asserted by the same parties, and a list of
-    /// digests would exclude built-in weights that were retrained or exported locally.
     pub fn is_builtin(&self) -> bool {
         self.0.rsplit_once('.').is_some_and(|(stem, _)| BUILTIN.contains(&stem))
     }

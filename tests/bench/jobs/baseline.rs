@@ -1,15 +1,16 @@
 //! The baseline without a cluster: classifies the same files on one thread per core, each with its
-//! own instance of the model.
+//! own instance of the model, in this process.
 
 use std::fmt::Write;
 use std::path::Path;
 use std::time::Instant;
 
-use dlc_inference::ModelLoader;
-use dlc_model::backend::{Backend, ModelOutput};
+use dlc_inference::runner::Model as _;
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::preprocess_image;
+use dlc_model::tensor::PROBABILITIES;
 use dlc_model::vector::top_k;
+use dlc_torch::TorchModel;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use test_support::models;
 
@@ -18,7 +19,7 @@ use crate::throughput::Workload;
 pub struct Baseline {
     manifest: Manifest,
     /// A backend runs on the thread pool that calls it. Each pool has one thread.
-    workers: Vec<(ThreadPool, Box<dyn Backend>)>,
+    workers: Vec<(ThreadPool, TorchModel)>,
 }
 
 impl Baseline {
@@ -27,8 +28,7 @@ impl Baseline {
         let manifest =
             Manifest::read(&models.join(format!("{model}.toml"))).expect("a valid model");
         let weights = std::fs::read(models.join(&manifest.weights)).expect("the model's weights");
-        let load =
-            || ModelLoader::new("cpu").expect("the CPU exists").load_backend(&manifest, &weights);
+        let load = || TorchModel::new(manifest.architecture, manifest.input, &weights, None);
         let start_worker = |_| {
             let pool = ThreadPoolBuilder::new().num_threads(1).build();
             let pool = pool.expect("build the thread pool");
@@ -50,7 +50,7 @@ impl Baseline {
             for (worker, (pool, backend)) in self.workers.iter().enumerate() {
                 let batches = names.chunks(batch).skip(worker).step_by(self.workers.len());
                 let classify = move || {
-                    let rows = batches.map(|names| self.classify(backend.as_ref(), dir, names));
+                    let rows = batches.map(|names| self.classify(backend, dir, names));
                     let rows: String = rows.collect();
                     std::fs::write(dir.join(format!("{worker}.csv")), rows)
                         .expect("write the file");
@@ -62,16 +62,16 @@ impl Baseline {
     }
 
     /// Returns the CSV rows of one batch.
-    fn classify(&self, backend: &dyn Backend, dir: &Path, names: &[String]) -> String {
+    fn classify(&self, backend: &TorchModel, dir: &Path, names: &[String]) -> String {
         let preprocess = |name| {
             let bytes = std::fs::read(dir.join(name)).expect("read the file");
             preprocess_image(&bytes, &self.manifest).expect("an image")
         };
-        let images: Vec<_> = names.iter().map(preprocess).collect();
-        let outputs = backend.run(&images, ModelOutput::Probabilities).expect("run inference");
+        let pixels = Vec::from_iter(names.iter().map(preprocess)).concat();
+        let outputs = backend.run(&pixels, &[PROBABILITIES]).expect("run inference");
         let mut rows = String::new();
         for (name, output) in names.iter().zip(outputs) {
-            let (label, confidence) = top_k(&output.probabilities, 5).expect("finite")[0];
+            let (label, confidence) = top_k(&output[PROBABILITIES].values, 5).expect("finite")[0];
             let label = &self.manifest.labels[label];
             writeln!(rows, "{name},{label},{confidence:.6},").expect("a row");
         }

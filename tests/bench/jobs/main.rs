@@ -29,12 +29,9 @@ mod zero_shot;
 
 use std::process::ExitCode;
 
-use dlc_inference::torch;
 use test_support::parts::run_parts;
 
 fn main() -> ExitCode {
-    // Use the same libtorch settings as `node`.
-    torch::reexec_with_library_env().ok();
     run_parts(&[
         ("accuracy", accuracy::measure),
         ("lenet", throughput::measure_lenet),

@@ -119,7 +119,9 @@ pub fn time_cold_cache(dir: &Path) {
         }
         cluster.wait_for_members(nodes);
         let time = seconds(|| drop(classify(&cluster, &[], std::slice::from_ref(&image_dir))));
-        (time, memory_kib(&cluster.nodes["n1"].child.id().to_string(), "VmHWM") >> 10)
+        let node = &cluster.nodes["n1"];
+        let processes = [node.child.id()].into_iter().chain(node.subprocesses());
+        (time, processes.map(|pid| memory_kib(&pid.to_string(), "VmHWM")).sum::<u64>() >> 10)
     };
     let ratio = run_on(1, "1").0 / run_on(2, "1").0;
     record("jobs.cold-cache.two-nodes", ratio, "");

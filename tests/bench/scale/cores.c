@@ -7,11 +7,15 @@
  * The sleeping threads of all processes register in the file $SCALE_MACHINE, and advance by
  * weighted processor sharing: an ideal version of Linux's scheduler within one control group.
  *
+ * A node's runner preloads nothing, has none of these variables, and is confined soon after it has
+ * loaded ONNX Runtime. So `attach` takes the variables from the node, and maps the file at once.
+ *
  * Reads below a directory named $SCALE_SHARE cost $SCALE_SHARE_BYTE_SECONDS per byte, one after
  * another on all machines together. */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <math.h>
@@ -50,12 +54,11 @@ typedef struct {
     double used[KINDS]; /* Core-seconds. `cores.rs` reads them. */
     double time;        /* Up to when the calls have advanced. */
     Call calls[CALLS_MAX];
+    bool has_mutex;
+    pthread_mutex_t mutex;
 } Machine;
 
 static Machine *machine;
-static int machine_file;
-/* `flock` excludes other processes, but not the threads of this one. */
-static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 
 static void require(bool condition, const char *action) {
     if (condition) return;
@@ -110,25 +113,45 @@ static void advance(double now) {
     }
 }
 
+static void copy_settings_of_parent(void) {
+    char path[32], *entry = NULL;
+    size_t size = 0;
+    snprintf(path, sizeof path, "/proc/%d/environ", getppid());
+    FILE *file = fopen(path, "re");
+    require(file, "read the environment of the node");
+    while (getdelim(&entry, &size, 0, file) > 0)
+        if (strncmp(entry, "SCALE_", strlen("SCALE_")) == 0) putenv(strdup(entry));
+    free(entry);
+    fclose(file);
+}
+
+__attribute__((constructor)) static void attach(void) {
+    if (!getenv("SCALE_MACHINE")) copy_settings_of_parent();
+    int file = open(setting("SCALE_MACHINE"), O_RDWR | O_CLOEXEC);
+    require(flock(file, LOCK_EX) == 0 && ftruncate(file, sizeof(Machine)) == 0, "open their file");
+    machine = mmap(NULL, sizeof(Machine), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    require(machine != MAP_FAILED, "map their file");
+    if (!machine->has_mutex) {
+        pthread_mutexattr_t attributes;
+        pthread_mutexattr_init(&attributes);
+        pthread_mutexattr_setpshared(&attributes, PTHREAD_PROCESS_SHARED);
+        pthread_mutexattr_setrobust(&attributes, PTHREAD_MUTEX_ROBUST);
+        machine->has_mutex = pthread_mutex_init(&machine->mutex, &attributes) == 0;
+    }
+    /* The mapping would keep the lock. */
+    flock(file, LOCK_UN);
+    close(file);
+}
+
 /* Locks the machine, and brings it up to date. */
 static void lock(void) {
-    pthread_mutex_lock(&mutex);
-    if (!machine) {
-        machine_file = open(setting("SCALE_MACHINE"), O_RDWR | O_CLOEXEC);
-        require(ftruncate(machine_file, sizeof(Machine)) == 0, "open their file");
-        machine = mmap(NULL, sizeof(Machine), PROT_READ | PROT_WRITE, MAP_SHARED, machine_file, 0);
-        require(machine != MAP_FAILED, "map their file");
-    }
-    require(flock(machine_file, LOCK_EX) == 0, "lock their file");
+    if (pthread_mutex_lock(&machine->mutex) == EOWNERDEAD) pthread_mutex_consistent(&machine->mutex);
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
     advance(now.tv_sec + now.tv_nsec / 1e9);
 }
 
-static void unlock(void) {
-    flock(machine_file, LOCK_UN);
-    pthread_mutex_unlock(&mutex);
-}
+static void unlock(void) { pthread_mutex_unlock(&machine->mutex); }
 
 /* Blocks until `threads` threads with the caller's nice value have had `seconds` in total. */
 static void compute(Kind kind, int threads, double seconds) {
@@ -217,11 +240,11 @@ static void *run(void *session, void *options, void *input_names, void **inputs,
     real_api->get_shape(inputs[0], &shape);
     real_api->get_dimensions(shape, &images, 1);
     real_api->release_shape(shape);
-    /* Each compute thread has a single-threaded session. Any other thread uses the session that has
-     * all cores, for a batch that is too small to split. */
-    char name[16] = "";
-    pthread_getname_np(pthread_self(), name, sizeof name);
-    int threads = strncmp(name, "compute-", strlen("compute-")) == 0 ? 1 : cores();
+    /* A runner warms up the session that has all cores, for batches that are too small to split,
+     * before it creates a single-threaded one for each compute thread. */
+    static void *shared_session;
+    if (!shared_session) shared_session = session;
+    int threads = session == shared_session ? cores() : 1;
     compute(INFERENCE, threads, images * atof(setting("SCALE_IMAGE_SECONDS")));
     return real_api->run(session, options, input_names, inputs, input_count, output_names,
                          output_count, outputs);

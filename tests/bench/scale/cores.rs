@@ -65,14 +65,18 @@ impl Cores {
     /// Creates cores on which all work takes `slowdown` times as long as stated.
     pub fn new(machines: usize, slowdown: f64) -> Cores {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let mut compiler = Command::new("cc");
-        compiler.args(["-O1", "-Wall", "-shared", "-fPIC", "-o"]).arg(dir.path().join(LIBRARY));
-        compiler.arg(root().join("tests/bench/scale/cores.c"));
-        compiler.args(["-lm", "-ldl", "-Wl,--no-as-needed"]).arg(real_library("LIBJPEG", JPEG));
-        assert!(compiler.status().expect("`cc` is installed").success(), "cannot compile cores.c");
-        for name in [JPEG, ONNX_RUNTIME] {
-            symlink(LIBRARY, dir.path().join(name)).expect("create the link");
+        // A runner could not find libjpeg, so its copy does not depend on it.
+        for (name, dependency) in
+            [(LIBRARY, Some(real_library("LIBJPEG", JPEG))), (ONNX_RUNTIME, None)]
+        {
+            let mut compiler = Command::new("cc");
+            compiler.args(["-O1", "-Wall", "-shared", "-fPIC", "-o"]).arg(dir.path().join(name));
+            compiler.arg(root().join("tests/bench/scale/cores.c"));
+            compiler.args(["-lm", "-ldl", "-Wl,--no-as-needed"]).args(dependency);
+            let status = compiler.status().expect("`cc` is installed");
+            assert!(status.success(), "cannot compile cores.c");
         }
+        symlink(LIBRARY, dir.path().join(JPEG)).expect("create the link");
         std::fs::write(dir.path().join(SHARE_QUEUE), 0f64.to_ne_bytes()).expect("write the file");
         let cores = Cores { dir, machines, slowdown };
         for machine in 1..=machines {

@@ -45,7 +45,6 @@ pub fn write_models(dir: &Path) {
     write(format!("{EMBEDDER}.toml"), embedder.to_bytes());
 }
 
-/// The weights are named like those of a built-in model, so they run in the node's own process.
 fn manifest(name: &str, labels: usize) -> Manifest {
     let labels: Vec<String> = (0..labels).map(|class| format!("class {class:03}")).collect();
     let text = format!(

@@ -11,7 +11,7 @@
 use dlc_model::backend::BackendError;
 use tch::{TchError, Tensor};
 
-use crate::error::torch_error;
+use crate::torch_error;
 use crate::weights::Weights;
 
 /// PyTorch's default `eps` for batch norm.

@@ -7,6 +7,7 @@ use std::f64::consts::PI;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dlc_inference::first_line;
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::types::Digest;
 use tch::nn::{AdamW, OptimizerConfig as _, VarStore};
@@ -14,10 +15,9 @@ use tch::vision::dataset::Dataset;
 use tch::vision::mnist;
 use tch::{Device, TchError, Tensor};
 
-use crate::error::first_line;
 use crate::layers::Layer;
 use crate::lenet::LeNet;
-use crate::torch::{Module as _, set_intra_op_threads};
+use crate::model::{Module as _, set_intra_op_threads};
 
 /// The NCHW shape of a batch of digits.
 const BATCH_SHAPE: [i64; 4] = [-1, 1, 28, 28];

@@ -1,8 +1,9 @@
-//! Tests of the libtorch backend: accuracy, agreement with reference models, and invalid weights.
+//! Tests of the libtorch models: accuracy, agreement with reference models, and invalid weights.
 
 use std::path::Path;
 
 use dlc_model::linear::stack_rows;
+use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::preprocess_image;
 use dlc_model::vector::{normalize, top_k};
 use tch::nn::{self, ModuleT, VarStore};
@@ -10,7 +11,6 @@ use test_support::digits::{Split, read_digits};
 use test_support::{models, root};
 
 use super::*;
-use crate::ModelLoader;
 
 /// A label and the contents of an image file.
 type LabeledImage = (String, Vec<u8>);
@@ -25,8 +25,14 @@ pub(crate) fn read_builtin(name: &str) -> (Manifest, Vec<u8>) {
     read_model(&models::directory(), name)
 }
 
-fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, BackendError> {
-    ModelLoader::on_device(Device::Cpu).load_backend(manifest, weights)
+fn load(manifest: &Manifest, weights: &[u8]) -> Result<TorchModel, BackendError> {
+    TorchModel::new(manifest.architecture, manifest.input, weights, None)
+}
+
+/// Returns one output of each image.
+fn run(model: &TorchModel, pixels: &[f32], output: &str) -> Vec<Vec<f32>> {
+    let images = model.run(pixels, &[output]).expect("outputs");
+    images.iter().map(|tensors| tensors[output].values.clone()).collect()
 }
 
 pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {
@@ -38,18 +44,17 @@ pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {
 /// code path as a node.
 pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) -> usize {
     let (manifest, weights) = read_model(models, name);
-    let backend = load(&manifest, &weights).expect("valid");
+    let model = load(&manifest, &weights).expect("valid");
     let pixels =
         images.iter().map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
-    let pixels = Vec::from_iter(pixels);
-    let outputs = backend.run(&pixels, ModelOutput::Both).expect("outputs").into_iter();
+    let pixels = Vec::from_iter(pixels.flatten());
     let outputs: Vec<Vec<f32>> = match &manifest.head {
         Some(head) => {
-            let mut embeddings = Vec::from_iter(outputs.map(|it| it.embedding));
+            let mut embeddings = run(&model, &pixels, EMBEDDING);
             embeddings.iter_mut().for_each(|embedding| normalize(embedding));
             head.probabilities(&stack_rows(&embeddings).expect("a matrix"))
         }
-        None => outputs.map(|it| it.probabilities).collect(),
+        None => run(&model, &pixels, PROBABILITIES),
     };
     let top_label =
         |probabilities: &Vec<f32>| &manifest.labels[top_k(probabilities, 5).expect("finite")[0].0];
@@ -124,47 +129,31 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
         let pixels = Vec::from_iter(indices.map(|value| (value as f32).powf(1.1).sin()));
         let images = Tensor::from_slice(&pixels).view(shape);
         let expected = tch::no_grad(|| reference.forward_t(&images, false)).log_softmax(1, None);
-        let check = |backend: &TorchBackend, threads: usize, count: u32, tolerance: f64| {
-            let images = pixels.chunks(manifest.input.len()).take(count as usize);
-            let images: Vec<InputTensor> = images.map(<[f32]>::to_vec).collect();
+        let check = |model: &TorchModel, threads: usize, count: u32, tolerance: f64| {
+            let pixels = &pixels[..count as usize * manifest.input.len()];
             let threads = rayon::ThreadPoolBuilder::new().num_threads(threads).build();
-            let actual = threads
-                .expect("started")
-                .install(|| backend.run(&images, ModelOutput::Probabilities));
-            let actual = actual.expect("probabilities").into_iter().map(|it| it.probabilities);
-            let actual = Tensor::from_slice2(&Vec::from_iter(actual)).log();
+            let actual = threads.expect("started").install(|| run(model, pixels, PROBABILITIES));
+            let actual = Tensor::from_slice2(&actual).log();
             let difference = (actual - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);
             assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");
         };
-        let load =
-            |kind| TorchBackend::load(&manifest, &weights, (kind, Device::Cpu)).expect("valid");
+        let load = |kind| {
+            TorchModel::load(manifest.architecture, manifest.input, &weights, (kind, Device::Cpu))
+                .expect("valid")
+        };
         check(&load(Kind::Half), 1, 1, 0.1);
-        let backend = load(Kind::Float);
+        let model = load(Kind::Float);
         for count in counts {
-            check(&backend, 1, count, 1e-3);
-            check(&backend, 3, count, 1e-3);
+            check(&model, 1, count, 1e-3);
+            check(&model, 3, count, 1e-3);
         }
-        // A task is empty if none of its images can be decoded.
-        assert_eq!(backend.run(&[], ModelOutput::Probabilities), Ok(Vec::new()));
     }
 }
 
 #[test]
-fn label_count_and_digest_mismatches_are_rejected() {
-    let (mut manifest, mut weights) = read_builtin("lenet");
-    manifest.labels.pop();
-    let error = load(&manifest, &weights).err().expect("ten outputs");
-    assert!(error.to_string().contains("the model has 10"), "{error}");
-    *weights.last_mut().expect("not empty") ^= 1;
-    let error = load(&manifest, &weights).err().expect("another digest");
-    assert!(error.to_string().contains("have digest"), "{error}");
-}
-
-#[test]
 fn errors_name_the_wrong_tensor() {
-    let (mut manifest, weights) = read_builtin("lenet");
-    manifest.digest = None;
+    let (manifest, weights) = read_builtin("lenet");
     let load_error = |weights: &[u8]| load(&manifest, weights).err().map(|it| it.to_string());
     let file = tempfile::NamedTempFile::new().expect("a file");
     let filled = |length, value| Some(Tensor::full(length, value, tch::kind::FLOAT_CPU));
@@ -195,19 +184,9 @@ fn errors_name_the_wrong_tensor() {
 #[test]
 fn a_batch_that_does_not_fit_into_memory_is_an_error() {
     let (manifest, weights) = read_builtin("resnet50");
-    let backend = TorchBackend::start(&manifest, &weights, Device::Cpu).expect("valid");
+    let model = load(&manifest, &weights).expect("valid");
     // `expand` allocates nothing, but no machine has enough memory for the activations.
     let image = Tensor::zeros([1, 3, 28, 28], tch::kind::FLOAT_CPU);
     let batch = image.expand([1 << 40, 3, 28, 28], false);
-    assert!(backend.module.forward(&batch).is_err());
-}
-
-#[test]
-fn devices_are_parsed() {
-    assert_eq!(device("cpu").expect("always available"), Device::Cpu);
-    assert!(device("auto").is_ok());
-    for text in ["gpu", "cuda:", "cuda:99", "cuda:-1", ""] {
-        let error = device(text).expect_err(text).to_string();
-        assert!(error.contains("auto, cpu"), "{error}");
-    }
+    assert!(model.module.forward(&batch).is_err());
 }

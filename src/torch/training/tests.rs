@@ -1,7 +1,7 @@
 //! Tests of LeNet training, its learning rate schedule and data augmentation.
 
 use super::*;
-use crate::torch::tests::{count_correct, labeled_digits};
+use crate::model::tests::{count_correct, labeled_digits};
 
 /// Copies `lenet.toml` to `models`, replacing `from` with `to`, and returns options for one epoch.
 /// Returns `None` if MNIST is not installed.

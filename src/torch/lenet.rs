@@ -8,7 +8,7 @@
 use tch::{TchError, Tensor};
 
 use crate::layers::{Layer, channels_last};
-use crate::torch::Module;
+use crate::model::Module;
 
 pub(super) struct LeNet {
     conv1: Layer,

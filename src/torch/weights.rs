@@ -10,7 +10,7 @@ use dlc_model::backend::{BackendError, WeightsError};
 use safetensors::tensor::{Dtype, SafeTensors, TensorView};
 use tch::{Device, Kind, Tensor};
 
-use crate::error::torch_error;
+use crate::torch_error;
 
 /// torchvision saves these batch norm counters, which inference does not need.
 const IGNORED_SUFFIX: &str = ".num_batches_tracked";

@@ -1,0 +1,37 @@
+//! `torch-runner`: the sandbox process in which a node runs LeNet or ResNet-50.
+
+use std::io;
+
+use dlc_inference::runner::{GPU_COUNT_WORKLOAD, MODEL_WORKLOAD, RunnerOptions, serve_model};
+use dlc_torch::{TorchModel, count_gpus};
+use dlc_util::sandbox::{Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after};
+
+fn main() {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    exit_after(match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve(options),
+        [SANDBOX_FLAG, GPU_COUNT_WORKLOAD] => serve_gpu_count(),
+        _ => Err(io::Error::other("torch-runner is not a command: `node` starts it")),
+    })
+}
+
+fn serve(options: &str) -> io::Result<()> {
+    let options: RunnerOptions = serde_json::from_str(options)?;
+    let server =
+        if options.gpu.is_some() { enter_with_gpus()?.0 } else { Server::enter(Hardware::Cpu)? };
+    let RunnerOptions { architecture, input, gpu, .. } = options;
+    serve_model(server, &options, |file| TorchModel::new(architecture, input, file, gpu))
+}
+
+fn serve_gpu_count() -> io::Result<()> {
+    let (server, count) = enter_with_gpus()?;
+    server.serve::<SandboxError>(|_| Ok(vec![count]))
+}
+
+/// Initializes the GPU driver between the two steps of the confinement: it starts threads, and makes
+/// system calls that are forbidden later. Returns the number of GPUs too.
+fn enter_with_gpus() -> io::Result<(Server, u8)> {
+    // SAFETY: the name is a C string. Without a driver this does nothing, and there are no GPUs.
+    unsafe { libc::dlopen(c"libcuda.so.1".as_ptr(), libc::RTLD_LAZY) };
+    Ok((Server::enter(Hardware::Gpu)?, count_gpus()))
+}

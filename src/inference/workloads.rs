@@ -1,0 +1,76 @@
+//! The workloads that `node` runs when it is started as a sandbox, and their resource limits.
+//!
+//! | workload | first request | later requests | limits |
+//! |---|---|---|---|
+//! | `model` | an ONNX file | a round of images | derived from the warm-up |
+//! | `text` | the text encoder's files | a text to embed | fixed |
+//! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
+
+use std::io;
+use std::time::Duration;
+
+use dlc_model::heif;
+use dlc_util::sandbox::{
+    CpuTimeLimit, Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after, limit_memory,
+};
+use serde::Serialize;
+
+use crate::onnx::{self, OnnxModel};
+use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
+use crate::text_encoder::{self, TextModel};
+
+/// Limits for the `text` and `heif` workloads, enough for an image of 64 megapixels.
+const FIXED_TIME: Duration = Duration::from_secs(60);
+const FIXED_BYTES: u64 = 2 << 30;
+/// Allows for the threads that native libraries spawn, each of which has an 8 MiB stack.
+const STACK_BYTES_PER_CORE: u64 = 64 << 20;
+
+/// If this process was started as a sandbox, runs its workload and exits. Otherwise returns
+/// immediately. `main` must call this first.
+pub fn run_if_sandboxed() {
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let arguments = Vec::from_iter(arguments.iter().map(|text| text.to_str().unwrap_or_default()));
+    exit_after(match arguments[..] {
+        [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
+        [SANDBOX_FLAG, text_encoder::WORKLOAD, threads] => serve_text(threads),
+        [SANDBOX_FLAG, heif::WORKLOAD] => serve_heif(),
+        _ => return,
+    })
+}
+
+fn serve_onnx(options: &str) -> io::Result<()> {
+    let options: RunnerOptions = serde_json::from_str(options)?;
+    onnx::preload();
+    let server = Server::enter(Hardware::Cpu)?;
+    serve_model(server, &options, |file| OnnxModel::load_with_limits(file, options.input))
+}
+
+fn serve_text(threads: &str) -> io::Result<()> {
+    let threads = threads.parse().map_err(io::Error::other)?;
+    onnx::preload();
+    let mut loaded: Option<TextModel> = None;
+    serve_with_fixed_limits(|request| match &mut loaded {
+        Some(model) => model.embed(request),
+        None => {
+            loaded = Some(TextModel::load(request, threads)?);
+            Ok(Vec::new())
+        }
+    })
+}
+
+fn serve_heif() -> io::Result<()> {
+    // If it is missing, every request says so.
+    let _ = heif::check_installed();
+    serve_with_fixed_limits(heif::to_jpeg)
+}
+
+fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(
+    mut work: impl FnMut(&[u8]) -> Result<Vec<u8>, E>,
+) -> io::Result<()> {
+    let cores = std::thread::available_parallelism()?.get() as u64;
+    limit_memory(Some(FIXED_BYTES + cores * STACK_BYTES_PER_CORE));
+    Server::enter(Hardware::Cpu)?.serve(|request| {
+        let _limit = CpuTimeLimit::for_process(FIXED_TIME)?;
+        work(&request.message)
+    })
+}

@@ -1,0 +1,19 @@
+//! LeNet and ResNet-50 on libtorch, through `tch`.
+//!
+//! This is a separate crate so that only the programs `torch-runner` and `train` link libtorch,
+//! which takes 0.7 s and 150 MiB to load.
+
+mod layers;
+mod lenet;
+mod model;
+mod resnet50;
+pub mod training;
+mod weights;
+
+use dlc_model::backend::BackendError;
+
+pub use self::model::{TorchModel, count_gpus};
+
+fn torch_error(error: tch::TchError) -> BackendError {
+    BackendError::Libtorch(dlc_inference::first_line(&error.to_string()))
+}

@@ -1,0 +1,101 @@
+//! The files that a sandbox process may open, enforced by Landlock (Linux 5.13 and newer).
+//!
+//! Libraries are allowed file by file, never by directory, so it does not matter where the cluster
+//! key or the user's files are. Landlock also denies access to the memory of other processes.
+
+use std::collections::BTreeSet;
+use std::fs::DirEntry;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use landlock::{
+    ABI, Access as _, AccessFs, AccessNet, CompatLevel, Compatible as _, PathFd, Ruleset,
+    RulesetAttr as _, RulesetCreatedAttr as _, RulesetError, Scope, path_beneath_rules,
+};
+
+use super::Hardware;
+
+/// The newest version whose restrictions are requested. An older kernel applies those that it has.
+const LANDLOCK_ABI: ABI = ABI::V6;
+
+/// Where the dynamic linker finds libraries, the runtimes the CPU, and `crate::memory` its limits.
+const SYSTEM_PATHS: [&str; 9] = [
+    "/etc/ld.so.cache",
+    "/proc/cpuinfo",
+    "/proc/meminfo",
+    "/proc/self/cgroup",
+    "/proc/self/status",
+    "/sys/devices/system/cpu",
+    "/sys/devices/system/node",
+    "/sys/fs/cgroup",
+    "/sys/kernel/mm/transparent_hugepage",
+];
+/// What NVIDIA's driver reads in addition.
+const GPU_PATHS: [&str; 7] = [
+    "/proc/devices",
+    "/proc/driver/nvidia",
+    "/proc/self/maps",
+    "/proc/sys/vm/mmap_min_addr",
+    "/sys/bus/pci",
+    "/sys/devices",
+    "/sys/module",
+];
+
+/// Returns whether this kernel has Landlock. Without it, a sandbox process can read every file that
+/// its parent can.
+pub fn has_landlock() -> bool {
+    let required = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
+    required.handle_access(AccessFs::ReadFile).and_then(Ruleset::create).is_ok()
+}
+
+/// Restricts the calling thread, and the threads that it starts.
+pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
+    let mut readable = Vec::from(SYSTEM_PATHS.map(PathBuf::from));
+    let mut devices = Vec::new();
+    if hardware == Hardware::Gpu {
+        readable.extend(GPU_PATHS.map(PathBuf::from));
+        // `dxg` is the GPU under WSL.
+        devices
+            .extend(list("/dev".as_ref(), |name, _| name.starts_with("nvidia") || name == "dxg"));
+    }
+    // A rule belongs to an inode, and procfs replaces that of a file which nobody has open.
+    let in_procfs = readable.iter().filter(|path| path.starts_with("/proc"));
+    in_procfs.flat_map(PathFd::new).for_each(std::mem::forget);
+    readable.extend(libraries()?);
+    allow_only(&readable, &devices).map_err(io::Error::other)
+}
+
+fn allow_only(readable: &[PathBuf], devices: &[PathBuf]) -> Result<(), RulesetError> {
+    let read = AccessFs::ReadFile | AccessFs::ReadDir;
+    Ruleset::default()
+        .handle_access(AccessFs::from_all(LANDLOCK_ABI))?
+        .handle_access(AccessNet::from_all(LANDLOCK_ABI))?
+        .scope(Scope::from_all(LANDLOCK_ABI))?
+        .create()?
+        .add_rules(path_beneath_rules(readable, read))?
+        .add_rules(path_beneath_rules(devices, read | AccessFs::WriteFile | AccessFs::IoctlDev))?
+        .restrict_self()
+        .map(drop)
+}
+
+/// Returns the loaded libraries and those beside them, which they may load later.
+fn libraries() -> io::Result<Vec<PathBuf>> {
+    let is_library = |name: &str| name.ends_with(".so") || name.contains(".so.");
+    let mappings = std::fs::read("/proc/self/maps")?;
+    let mappings = String::from_utf8_lossy(&mappings);
+    let files = mappings.lines().filter_map(|line| line.get(line.find('/')?..));
+    let loaded = files.filter(|file| is_library(file));
+    let directories: BTreeSet<&Path> = loaded.filter_map(|file| Path::new(file).parent()).collect();
+    // A link could lead anywhere.
+    let is_allowed = |name: &str, entry: &DirEntry| {
+        is_library(name) && entry.file_type().is_ok_and(|kind| kind.is_file())
+    };
+    Ok(directories.into_iter().flat_map(|directory| list(directory, is_allowed)).collect())
+}
+
+/// Returns the entries of `directory` that `is_wanted` accepts, given their names.
+fn list(directory: &Path, is_wanted: impl Fn(&str, &DirEntry) -> bool) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let wanted = entries.filter(|entry| is_wanted(&entry.file_name().to_string_lossy(), entry));
+    wanted.map(|entry| entry.path()).collect()
+}

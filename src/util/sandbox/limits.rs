@@ -1,0 +1,74 @@
+//! The limits on CPU time and memory that a sandbox process sets for itself.
+
+use std::io;
+use std::ptr::null_mut;
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::SandboxError;
+use crate::memory::process_memory;
+
+/// Limits this process's data segment (`RLIMIT_DATA`) to its current size plus `headroom` bytes.
+/// `None` resets it to the hard limit.
+pub fn limit_memory(headroom: Option<u64>) {
+    let maximum = getrlimit(Resource::Data).maximum;
+    let limit = headroom.map(|headroom| headroom.saturating_add(process_memory("VmData:")));
+    let current = [limit, maximum].into_iter().flatten().min();
+    setrlimit(Resource::Data, Rlimit { current, maximum })
+        .expect("the soft limit does not exceed the hard limit");
+}
+
+/// A guard that terminates this process with `SIGXCPU` unless it is dropped in time.
+///
+/// It measures CPU time rather than wall-clock time, so load on the machine cannot trigger it.
+pub struct CpuTimeLimit(libc::timer_t);
+
+impl CpuTimeLimit {
+    /// Limits the CPU time of the calling thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot create the timer.
+    pub fn for_thread(time: Duration) -> Result<CpuTimeLimit, SandboxError> {
+        CpuTimeLimit::start(libc::CLOCK_THREAD_CPUTIME_ID, time)
+    }
+
+    /// Limits the combined CPU time of all threads.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot create the timer.
+    pub fn for_process(time: Duration) -> Result<CpuTimeLimit, SandboxError> {
+        CpuTimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
+    }
+
+    fn start(clock: libc::clockid_t, time: Duration) -> Result<CpuTimeLimit, SandboxError> {
+        let last_error = || SandboxError::Timer(io::Error::last_os_error().to_string());
+        // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
+        unsafe {
+            let mut event: libc::sigevent = std::mem::zeroed();
+            event.sigev_notify = libc::SIGEV_SIGNAL;
+            event.sigev_signo = libc::SIGXCPU;
+            let mut timer = null_mut();
+            if libc::timer_create(clock, &mut event, &mut timer) != 0 {
+                return Err(last_error());
+            }
+            let limit = CpuTimeLimit(timer);
+            let mut due: libc::itimerspec = std::mem::zeroed();
+            due.it_value.tv_sec = time.as_secs() as _;
+            due.it_value.tv_nsec = time.subsec_nanos().into();
+            if libc::timer_settime(limit.0, 0, &due, null_mut()) != 0 {
+                return Err(last_error());
+            }
+            Ok(limit)
+        }
+    }
+}
+
+impl Drop for CpuTimeLimit {
+    fn drop(&mut self) {
+        // SAFETY: `start` created the timer, and nothing else deletes it.
+        unsafe { libc::timer_delete(self.0) };
+    }
+}

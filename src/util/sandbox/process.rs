@@ -1,0 +1,230 @@
+//! The parent's side of a sandbox: starts the process, exchanges messages with it, and kills it if
+//! it stops making progress. Nothing that the process sends is trusted.
+
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Sender, bounded};
+use serde::de::DeserializeOwned;
+
+use super::shared_memory::SharedMemory;
+use super::{SANDBOX_FLAG, SandboxError, receive, receive_response, send};
+
+/// This link resolves to the running executable even if the file has since been replaced.
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// The only environment variables of a sandbox process. Each has the parent's value, or else this
+/// default.
+const ENVIRONMENT: [(&str, Option<&str>); 8] = [
+    ("LD_LIBRARY_PATH", None),
+    ("LIBHEIF_PLUGIN_PATH", None),
+    ("CUDA_VISIBLE_DEVICES", None),
+    ("CUDA_DEVICE_ORDER", None),
+    ("ORT_DISABLE_TELEMETRY", Some("1")),
+    // By default libtorch's idle OpenMP threads spin, which halves throughput if several processes
+    // share the cores. Now they spin only for the gap between two operators of a small batch.
+    ("OMP_WAIT_POLICY", Some("passive")),
+    ("GOMP_SPINCOUNT", Some("1000")),
+    // Huge pages make ONNX Runtime up to 8% faster.
+    ("GLIBC_TUNABLES", Some("glibc.malloc.hugetlb=1")),
+];
+
+/// How often the CPU time of a process is read while it owes a response.
+const POLL_PERIOD: Duration = Duration::from_secs(1);
+/// A process is unresponsive after this many consecutive polls without any CPU time. Unlike a
+/// timeout, this spares one that is merely slow.
+const IDLE_POLLS_MAX: u32 = 10;
+/// The process limits its own CPU time. This timeout catches one that has been taken over.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How much is reported of the error output of a process that fails to start.
+const DIAGNOSTIC_BYTES_MAX: u64 = 1024;
+
+/// A confined subprocess. It is killed when this is dropped, and when its parent dies.
+pub struct Sandbox {
+    child: Child,
+    socket: UnixStream,
+    memory: SharedMemory,
+    /// Dropping it ends the thread that spawned the process.
+    _parent_thread: Sender<()>,
+}
+
+impl Sandbox {
+    /// Starts `program` with `arguments` after [`SANDBOX_FLAG`], and waits until it is confined. It
+    /// gets the nice value of the calling thread, and `shared_bytes` of shared memory.
+    ///
+    /// # Errors
+    ///
+    /// [`SandboxError::Spawn`] has the error output of a program that exits by itself, for example
+    /// the dynamic linker's message about a missing library.
+    pub fn start(
+        program: &Path,
+        arguments: &[&str],
+        shared_bytes: usize,
+    ) -> Result<Sandbox, SandboxError> {
+        let mut sandbox = Sandbox::spawn(program, arguments, shared_bytes)
+            .map_err(|error| SandboxError::Spawn(format!("{}: {error}", program.display())))?;
+        let stderr = sandbox.child.stderr.take().expect("it is piped");
+        let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
+            return Ok(sandbox);
+        };
+        let death = sandbox.kill_and_diagnose(&error);
+        let mut diagnostic = String::new();
+        let _ = stderr.take(DIAGNOSTIC_BYTES_MAX).read_to_string(&mut diagnostic);
+        Err(diagnostic.lines().last().map_or(death, |line| SandboxError::Spawn(line.into())))
+    }
+
+    fn spawn(program: &Path, arguments: &[&str], shared_bytes: usize) -> io::Result<Sandbox> {
+        let (socket, child_end) = UnixStream::pair()?;
+        socket.set_read_timeout(Some(POLL_PERIOD))?;
+        socket.set_write_timeout(Some(POLL_PERIOD))?;
+        let (memory, memory_file) = SharedMemory::create(shared_bytes)?;
+        let mut command = Command::new(program);
+        if program == OWN_PROGRAM {
+            command.arg0(std::env::args_os().next().unwrap_or_default());
+        }
+        command.arg(SANDBOX_FLAG).args(arguments).env_clear();
+        for (name, default) in ENVIRONMENT {
+            command.envs(
+                std::env::var_os(name).or(default.map(Into::into)).map(|value| (name, value)),
+            );
+        }
+        // A separate process group keeps Ctrl-C at the node's prompt from reaching the sandbox.
+        command.process_group(0);
+        // Any other descriptor would need `pre_exec`, and so a `fork` of this large process.
+        command.stdin(OwnedFd::from(child_end)).stdout(memory_file).stderr(Stdio::piped());
+        let (child, _parent_thread) = spawn_on_own_thread(command)?;
+        Ok(Sandbox { child, socket, memory, _parent_thread })
+    }
+
+    /// Returns whether the process is alive. After it has ended, every request fails.
+    pub fn is_running(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// Copies `bytes` into the shared memory at `offset`, for the next request.
+    ///
+    /// # Panics
+    ///
+    /// Panics if they do not fit.
+    pub fn write_shared(&mut self, offset: usize, bytes: &[u8]) {
+        self.memory.write(offset, bytes);
+    }
+
+    /// Sends the concatenation of `parts` as one request, and returns the workload's result. `E`
+    /// must be the error type of its [`Server::serve`](super::Server::serve).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process has died, hangs or responds with garbage. It has then ended.
+    pub fn request<E: DeserializeOwned>(
+        &mut self,
+        parts: &[&[u8]],
+    ) -> Result<Result<Vec<u8>, E>, SandboxError> {
+        if !self.is_running() {
+            return Err(SandboxError::Gone);
+        }
+        let mut socket = self.watched_socket();
+        let response =
+            send(&mut socket, parts).and_then(|()| receive_response(&mut BufReader::new(socket)));
+        response.map_err(|error| self.kill_and_diagnose(&error))
+    }
+
+    fn watched_socket(&self) -> WatchedSocket<'_> {
+        WatchedSocket { sandbox: self, deadline: Instant::now() + RESPONSE_TIMEOUT }
+    }
+
+    /// Returns the CPU time of all threads of the process, as seconds and nanoseconds.
+    fn cpu_time(&self) -> Option<(libc::time_t, libc::c_long)> {
+        let mut clock = 0;
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: both calls only write to the variable that they are given.
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(self.child.id() as libc::pid_t, &mut clock) == 0
+                && libc::clock_gettime(clock, &mut time) == 0
+        };
+        is_read.then_some((time.tv_sec, time.tv_nsec))
+    }
+
+    /// Kills and reaps the process, and describes why it did not respond.
+    fn kill_and_diagnose(&mut self, error: &io::Error) -> SandboxError {
+        // This does not change the exit status of a process that is already exiting.
+        let _ = self.child.kill();
+        let status = self.child.wait().unwrap_or_default();
+        match error.kind() {
+            _ if status.signal() == Some(libc::SIGXCPU) => SandboxError::TimedOut,
+            ErrorKind::TimedOut => SandboxError::Unresponsive,
+            ErrorKind::InvalidData => SandboxError::MalformedMessage,
+            _ => SandboxError::Crashed(status.into_raw()),
+        }
+    }
+}
+
+impl Drop for Sandbox {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// Spawns `command` on a thread that lives until the returned sender is dropped. The kernel sends
+/// the parent death signal when the spawning *thread* ends, and the caller's may be short-lived.
+fn spawn_on_own_thread(mut command: Command) -> io::Result<(Child, Sender<()>)> {
+    let (result, spawned) = bounded(1);
+    let (keep_alive, dropped) = bounded(0);
+    std::thread::Builder::new().name("sandbox".into()).spawn(move || {
+        let child = command.spawn();
+        // This closes the child's end of the socket here, so that its death is an end of file.
+        drop(command);
+        let _ = result.send(child);
+        let _ = dropped.recv();
+    })?;
+    Ok((spawned.recv().map_err(io::Error::other)??, keep_alive))
+}
+
+/// The socket during one request. It fails with [`ErrorKind::TimedOut`] if the process hangs.
+struct WatchedSocket<'a> {
+    sandbox: &'a Sandbox,
+    deadline: Instant,
+}
+
+impl WatchedSocket<'_> {
+    fn wait_for(
+        &mut self,
+        mut transfer: impl FnMut(&UnixStream) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        let mut cpu_time = None;
+        let mut idle_polls = 0;
+        while idle_polls < IDLE_POLLS_MAX && Instant::now() < self.deadline {
+            match transfer(&self.sandbox.socket) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                result => return result,
+            }
+            let previous = std::mem::replace(&mut cpu_time, self.sandbox.cpu_time());
+            idle_polls =
+                if cpu_time.is_some() && cpu_time == previous { idle_polls + 1 } else { 0 };
+        }
+        // A buffered writer tries once more when it is dropped.
+        self.deadline = Instant::now();
+        Err(ErrorKind::TimedOut.into())
+    }
+}
+
+impl Read for WatchedSocket<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.wait_for(|mut socket| socket.read(buffer))
+    }
+}
+
+impl Write for WatchedSocket<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.wait_for(|mut socket| socket.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,108 @@
+//! The subprocess's side of a sandbox. A workload starts in three steps, and can read no request
+//! before the last:
+//!
+//! 1. It loads its libraries, on the main thread.
+//! 2. [`Server::enter`] restricts its files. Landlock covers only the calling thread and the threads
+//!    that it starts afterwards, so the workload starts its threads and opens its device now.
+//! 3. [`Server::serve`] restricts the system calls of all threads, and serves requests.
+
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::os::fd::{AsFd as _, RawFd};
+use std::os::unix::net::UnixStream;
+
+use rustix::process::{Resource, Rlimit, Signal, set_parent_process_death_signal, setrlimit};
+use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout, stdin, stdout};
+use serde::Serialize;
+
+use super::shared_memory::SharedMemory;
+use super::{Hardware, files, receive, send, send_response, syscalls};
+
+/// One call of [`Sandbox::request`](super::Sandbox::request).
+pub struct Request<'a> {
+    /// The concatenation of its parts.
+    pub message: Vec<u8>,
+    /// The whole shared memory, which is aligned to a page.
+    pub shared: &'a [u8],
+}
+
+/// The connection of a sandbox process to its parent.
+pub struct Server {
+    socket: UnixStream,
+    memory: SharedMemory,
+    hardware: Hardware,
+}
+
+impl Server {
+    /// Takes over the descriptors from the parent, closes all other inherited ones, and restricts
+    /// the files that this process can open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this process was not started as a sandbox, or already has a second thread.
+    pub fn enter(hardware: Hardware) -> io::Result<Server> {
+        // If the parent is dead already, the socket is closed.
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
+        // Make this process the OOM killer's first choice.
+        let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+        close_inherited_descriptors()?;
+        let socket = UnixStream::from(stdin().try_clone_to_owned()?);
+        let memory = SharedMemory::open(stdout())?;
+        let null = File::options().read(true).write(true).open("/dev/null")?;
+        dup2_stdin(null.as_fd())?;
+        dup2_stdout(null.as_fd())?;
+        if std::fs::read_dir("/proc/self/task")?.count() > 1 {
+            return Err(io::Error::other(
+                "a library has started a thread, which cannot be confined",
+            ));
+        }
+        files::restrict(hardware)?;
+        Ok(Server { socket, memory, hardware })
+    }
+
+    /// Restricts the system calls of this process, and passes each request to `work`.
+    ///
+    /// # Errors
+    ///
+    /// Returns only with an error, normally because the parent has closed the socket.
+    pub fn serve<E: Serialize>(
+        self,
+        mut work: impl FnMut(Request) -> Result<Vec<u8>, E>,
+    ) -> io::Result<()> {
+        syscalls::restrict(self.hardware)?;
+        // The parent reads the error output only of a process that fails to start.
+        dup2_stderr(stdout())?;
+        send(&self.socket, &[])?;
+        let mut requests = BufReader::new(&self.socket);
+        loop {
+            let message = receive(&mut requests, usize::MAX)?;
+            // SAFETY: the parent writes only between a response and its next request.
+            let shared = unsafe { self.memory.contents() };
+            send_response(&self.socket, work(Request { message, shared }))?;
+        }
+    }
+}
+
+/// Ends a sandbox process after its workload has returned, and tells the parent why.
+pub fn exit_after(result: io::Result<()>) -> ! {
+    if let Err(error) = result {
+        eprintln!("{error}");
+    }
+    crate::process::exit(1)
+}
+
+/// Closes what the parent has inherited itself, for example from a shell. Such descriptors are the
+/// ones without `FD_CLOEXEC`.
+fn close_inherited_descriptors() -> io::Result<()> {
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        let descriptor: RawFd = entry?.file_name().to_string_lossy().parse().unwrap_or(0);
+        // SAFETY: nothing in this process owns an inherited descriptor.
+        unsafe {
+            if descriptor > libc::STDERR_FILENO && libc::fcntl(descriptor, libc::F_GETFD) == 0 {
+                libc::close(descriptor);
+            }
+        }
+    }
+    Ok(())
+}

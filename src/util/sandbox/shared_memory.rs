@@ -1,0 +1,88 @@
+//! Memory that a parent writes and its sandbox process reads, so that pixels are copied only once.
+//!
+//! It is an anonymous file whose size is sealed: if the process could shrink it, the parent would
+//! die of `SIGBUS`. The parent never reads it, so it does not matter what else the process does.
+
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::ptr::null_mut;
+
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};
+
+/// A mapping of the whole file. Pages use memory only once they are written.
+pub(super) struct SharedMemory {
+    start: *mut u8,
+    length: usize,
+}
+
+// SAFETY: a mapping belongs to no thread.
+unsafe impl Send for SharedMemory {}
+
+impl SharedMemory {
+    /// Creates a file of at least `bytes`, and maps it for the parent.
+    pub(super) fn create(bytes: usize) -> io::Result<(SharedMemory, OwnedFd)> {
+        let file = memfd_create("sandbox", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+        // A mapping cannot be empty.
+        ftruncate(&file, bytes.max(1) as u64)?;
+        fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
+        Ok((SharedMemory::map(file.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?, file))
+    }
+
+    /// Maps the parent's file for the sandbox process.
+    pub(super) fn open(file: BorrowedFd) -> io::Result<SharedMemory> {
+        SharedMemory::map(file, libc::PROT_READ)
+    }
+
+    fn map(file: BorrowedFd, protection: libc::c_int) -> io::Result<SharedMemory> {
+        let length = fstat(file)?.st_size as usize;
+        // SAFETY: a new mapping at an address that the kernel chooses affects no other memory.
+        let start = unsafe {
+            libc::mmap(null_mut(), length, protection, libc::MAP_SHARED, file.as_raw_fd(), 0)
+        };
+        if start == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(SharedMemory { start: start.cast(), length })
+    }
+
+    /// Copies `bytes` to `offset`. Only for the parent.
+    ///
+    /// # Panics
+    ///
+    /// Panics if they do not fit.
+    pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
+        assert!(offset + bytes.len() <= self.length, "the bytes fit in the shared memory");
+        // SAFETY: the range is mapped, the size is sealed, and the parent has no reference into it.
+        unsafe { self.start.add(offset).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
+    }
+
+    /// Returns the contents, which are aligned to a page.
+    ///
+    /// # Safety
+    ///
+    /// The parent must not write while the result is in use.
+    pub(super) unsafe fn contents(&self) -> &[u8] {
+        // SAFETY: the range is mapped, and the caller guarantees that it does not change.
+        unsafe { std::slice::from_raw_parts(self.start, self.length) }
+    }
+}
+
+impl Drop for SharedMemory {
+    fn drop(&mut self) {
+        // SAFETY: `map` created the mapping, and no reference into it outlives `self`.
+        unsafe { libc::munmap(self.start.cast(), self.length) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_is_sealed() {
+        let (_memory, file) = SharedMemory::create(8192).unwrap();
+        for bytes in [0, 16_384] {
+            assert_eq!(ftruncate(&file, bytes), Err(rustix::io::Errno::PERM));
+        }
+    }
+}

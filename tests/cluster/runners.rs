@@ -1,0 +1,228 @@
+//! The runner processes of models: their confinement, their libraries, and what happens when they
+//! are killed or stopped. The forbidden actions are tried in `src/util/sandbox`.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use dlc_inference::ModelLoader;
+use dlc_model::backend::BackendLoader as _;
+use dlc_model::manifest::Manifest;
+use dlc_model::tensor::{EMBEDDING, PROBABILITIES};
+use rustix::process::{Pid, Signal, kill_process};
+use test_support::measurements::memory_kib;
+use test_support::onnx::columns;
+use test_support::{Cluster, Process, TIMEOUT, executable, repeat_files, root, wait_until};
+
+use crate::custom_models::draw_bars;
+
+const CLASSIFY_ONNX: [&str; 4] = ["classify", "--model", "columns.onnx", "bars"];
+const CLASSIFY_LENET: [&str; 4] = ["classify", "--model", "lenet", "bars"];
+
+fn write_inputs(dir: &Path) {
+    draw_bars(&dir.join("bars"));
+    fs::write(dir.join("columns.onnx"), columns(3, 4)).unwrap();
+}
+
+/// Reads a file in `/proc/PID`, which is empty if the process has ended.
+fn proc_file(pid: u32, file: &str) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()).into()
+}
+
+/// Returns the live subprocesses of `node` whose command line contains `word`.
+fn runners(node: &Process, word: &str) -> Vec<u32> {
+    let is_runner = |command: String| command.contains("--sandbox") && command.contains(word);
+    node.subprocesses().into_iter().filter(|pid| is_runner(proc_file(*pid, "cmdline"))).collect()
+}
+
+fn signal(pid: u32, signal: Signal) {
+    let _ = kill_process(Pid::from_raw(pid as i32).unwrap(), signal);
+}
+
+#[test]
+fn an_idle_node_needs_at_most_50_mib() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    let kib = memory_kib(&cluster.nodes["n1"].child.id().to_string(), "VmRSS");
+    assert!(kib <= 50 << 10, "{kib} KiB");
+}
+
+#[test]
+fn every_subprocess_is_confined_and_dies_with_its_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    let mut cluster = Cluster::with_nodes(dir, 1);
+    let node = cluster.nodes["n1"].child.id();
+    cluster.ok("n1", &CLASSIFY_ONNX);
+    cluster.ok("n1", &CLASSIFY_LENET);
+    let mut workloads = vec!["onnx", "lenet"];
+    if dlc_model::heif::check_installed().is_ok() {
+        fs::copy(root().join("data/fixtures/half-red.heic"), dir.join("red0.heic")).unwrap();
+        cluster.ok("n1", &["upload_data", "red.heic", "1"]);
+        let job = cluster.json("n1", &["infer", "columns", "red.heic", "1"])["job"].to_string();
+        cluster.ok("n1", &["wait", &job]);
+        workloads.push("heif");
+    }
+    assert!(!proc_file(node, "maps").contains("libtorch"));
+    assert!(!proc_file(node, "maps").contains("libonnxruntime"));
+    let find = |workload: &&str| runners(&cluster.nodes["n1"], workload)[0];
+    let subprocesses = Vec::from_iter(workloads.iter().map(find));
+    for (pid, workload) in subprocesses.iter().zip(workloads) {
+        assert_eq!(proc_file(*pid, "maps").contains("libtorch_cpu"), workload == "lenet");
+        assert!(!proc_file(*pid, "environ").contains("XDG_"), "{workload}");
+        let filters = |status: String| {
+            let count = status.lines().find_map(|line| line.strip_prefix("Seccomp_filters:\t"));
+            count.map(|count| count.parse::<u32>().unwrap())
+        };
+        let inherited = filters(proc_file(node, "status"));
+        for thread in fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten() {
+            // A thread may end meanwhile.
+            if let Ok(status) = fs::read_to_string(thread.path().join("status")) {
+                assert_eq!(filters(status), inherited.map(|count| count + 1), "{workload}");
+            }
+        }
+        // Now it cannot notice that its socket closes.
+        signal(*pid, Signal::STOP);
+    }
+    cluster.kill("n1");
+    let have_ended = || subprocesses.iter().all(|pid| proc_file(*pid, "cmdline").is_empty());
+    wait_until("the subprocesses have ended", TIMEOUT, have_ended);
+}
+
+#[test]
+fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
+    const INPUTS: usize = 20;
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    let cluster = Cluster::with_nodes(dir, 1);
+    let node = &cluster.nodes["n1"];
+    cluster.ok("n1", &CLASSIFY_ONNX);
+    cluster.ok("n1", &CLASSIFY_LENET);
+    let lenet = runners(node, "lenet");
+    repeat_files(&dir.join("bars/bar.png"), 4, INPUTS);
+    cluster.ok("n1", &["upload_data", "bars/bar.png", &INPUTS.to_string()]);
+    let stop_runner = || {
+        // Another job shows that the model is loaded again.
+        let job = cluster.json("n1", &["infer", "columns", "bar.png", "8"])["job"].to_string();
+        cluster.ok("n1", &["wait", &job]);
+        let [runner] = runners(node, "onnx")[..] else { panic!("the model has one runner") };
+        signal(runner, Signal::STOP);
+        runner
+    };
+    // Without a kill, the node must notice by itself.
+    for (batch, kills) in [("1", 3), ("8", 3), ("8", 0)] {
+        let mut runner = stop_runner();
+        let number = cluster.json("n1", &["infer", "columns", "bar.png", batch])["job"].take();
+        let number = number.as_u64().unwrap();
+        let job = number.to_string();
+        let has_task = || {
+            let jobs = cluster.json("n1", &["job_stats"])["jobs"].take();
+            let mut jobs = jobs.as_array().unwrap().iter();
+            jobs.any(|stats| stats["job"] == number && !stats["assigned_nodes"][0].is_null())
+        };
+        // Each kill hits the job's first input.
+        for kill in 1..=kills {
+            wait_until("the node waits for the runner", TIMEOUT, has_task);
+            cluster.ok("n1", &["pause", &job]);
+            signal(runner, Signal::KILL);
+            if kill < kills {
+                runner = stop_runner();
+            }
+            cluster.ok("n1", &["resume", &job]);
+        }
+        cluster.ok("n1", &["wait", &job]);
+        let rows = cluster.result("n1", number);
+        assert_eq!(rows.len(), INPUTS);
+        for (number, row) in (0..INPUTS).map(|number| (number, &rows[&format!("bar{number}.png")]))
+        {
+            assert_eq!(*row, Ok((number % 4).to_string()));
+        }
+    }
+    assert_eq!(runners(node, "lenet"), lenet, "the other model keeps its runner");
+}
+
+/// The programs are copied, and `torch-runner` is changed to need a library that does not exist.
+#[test]
+fn a_node_without_libtorch_runs_onnx_models_and_says_what_lenet_needs() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    let needs_libtorch = |program| {
+        let libraries = Command::new("ldd").arg(executable(program)).output().unwrap().stdout;
+        String::from_utf8_lossy(&libraries).contains("libtorch_cpu")
+    };
+    assert_eq!(["node", "dlc", "torch-runner"].map(needs_libtorch), [false, false, true]);
+    let mut runner = fs::read(executable("torch-runner")).unwrap();
+    let name = b"libtorch_cpu.so\0";
+    let position = runner.windows(name.len()).position(|bytes| bytes == name).unwrap();
+    runner[position..][..name.len()].copy_from_slice(b"libtorch_not.so\0");
+    fs::write(dir.join("changed"), runner).unwrap();
+    // If this process wrote them, a concurrent `fork` could keep them open, and so unexecutable.
+    for (from, to) in [(dir.join("changed"), "torch-runner"), (executable("node"), "node")] {
+        assert!(Command::new("install").arg(from).arg(dir.join(to)).status().unwrap().success());
+    }
+    let mut cluster = Cluster::new(dir);
+    let mut node = Command::new(dir.join("node"));
+    node.args(cluster.node_command("n1", &["--join"]).get_args());
+    cluster.nodes.insert("n1".into(), Process::start(node, &dir.join("n1.log")).unwrap());
+    cluster.wait_for_members(1);
+    cluster.ok("n1", &CLASSIFY_ONNX);
+    let error = cluster.refused("n1", &CLASSIFY_LENET);
+    assert!(error.contains("and libtorch") && error.contains("libtorch_not.so"), "{error}");
+}
+
+fn loader(device: &str) -> Result<ModelLoader, String> {
+    let programs = executable("torch-runner").with_file_name("");
+    ModelLoader::new(device, &programs).map_err(|error| error.to_string())
+}
+
+fn lenet() -> (Manifest, Vec<u8>) {
+    let manifest = Manifest::read(&root().join("models/lenet.toml")).unwrap();
+    let weights = fs::read(root().join("models").join(&manifest.weights)).unwrap();
+    (manifest, weights)
+}
+
+#[test]
+fn a_device_that_does_not_exist_is_refused() {
+    assert!(loader("auto").is_ok());
+    for device in ["gpu", "cuda:", "cuda:99", "cuda:-1", ""] {
+        let error = loader(device).err().expect(device);
+        assert!(error.contains("does not exist: use auto, cpu"), "{error}");
+    }
+}
+
+#[test]
+fn models_with_the_same_weights_share_a_runner_but_not_its_checks() {
+    let mut loader = loader("cpu").unwrap();
+    let (mut manifest, mut weights) = lenet();
+    let first = loader.load(&manifest, &weights).unwrap();
+    manifest.labels.reverse();
+    assert!(Arc::ptr_eq(&first, &loader.load(&manifest, &weights).unwrap()));
+    manifest.labels.pop();
+    let error = loader.load(&manifest, &weights).err().expect("ten outputs");
+    assert!(error.to_string().contains("the model has 10"), "{error}");
+    *weights.last_mut().unwrap() ^= 1;
+    let error = loader.load(&manifest, &weights).err().expect("another digest");
+    assert!(error.to_string().contains("have digest"), "{error}");
+}
+
+#[test]
+fn a_batch_that_exceeds_the_shared_memory_keeps_its_order() {
+    let (manifest, weights) = lenet();
+    let backend = loader("cpu").unwrap().load(&manifest, &weights).unwrap();
+    let image = |index: usize| vec![(index % 7) as f32; manifest.input.len()];
+    // They have 36 MiB.
+    let images = Vec::from_iter((0..12_000).map(image));
+    let outputs = backend.run(&images, &[EMBEDDING, PROBABILITIES]).unwrap();
+    assert_eq!(outputs.len(), images.len());
+    assert_eq!(outputs[0][PROBABILITIES].shape, [10]);
+    let sum = |index: usize| outputs[index][EMBEDDING].values.iter().sum::<f32>();
+    assert!((sum(0) - sum(1)).abs() > 0.1);
+    assert!((0..images.len()).all(|index| (sum(index) - sum(index % 7)).abs() < 0.01));
+    assert_eq!(backend.run(&[], &[EMBEDDING]), Ok(Vec::new()));
+    let error = backend.run(&images[..1], &["boxes"]).unwrap_err().to_string();
+    assert!(error.contains("\"boxes\": use one of probabilities, embedding"), "{error}");
+}

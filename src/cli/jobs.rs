@@ -43,9 +43,9 @@ pub(crate) fn infer(
 ) -> Result<CommandOutput, CommandError> {
     let labels = options.prompts()?;
     let model = registry::find(client, model)?;
-    let output = jobs::prepare_output(client, &model, options.output(), labels)?;
+    let output = options.output();
     let spec = JobSpec { output, batch_size, weight, ..JobSpec::new(model.model.key(), dataset) };
-    let job = jobs::submit(client, spec)?;
+    let job = jobs::prepare_and_submit(client, &model, spec, labels)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
         text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");

@@ -18,27 +18,32 @@ use crate::{Client, ClientError, ask, registry};
 /// Interval between polls for a job's progress.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 
-/// Completes the output that a user has asked of `model`, for [`JobSpec::output`]. Zero-shot
+/// Completes [`JobSpec::output`], which a user has asked of `model`, and submits the job. Zero-shot
 /// `labels` replace the model's own: their head is stored in SDFS until the job has ended.
 ///
 /// # Errors
-/// The model cannot fill the columns, a label is unusable, or a request fails.
-pub fn prepare_output(
+/// The model cannot fill the columns, or a label is unusable. Otherwise as for [`submit`].
+pub fn prepare_and_submit(
     client: &mut Client,
     model: &PublishedModel,
-    mut output: OutputSpec,
+    mut spec: JobSpec,
     labels: Option<Vec<LabelPrompts>>,
-) -> Result<OutputSpec, ClientError> {
+) -> Result<JobId, ClientError> {
     // An ordinary job is accepted even while the model's files cannot be read.
-    if labels.is_none() && output == OutputSpec::default() && model.model.labels > 0 {
-        return Ok(output);
+    if labels.is_none() && spec.output == OutputSpec::default() && model.model.labels > 0 {
+        return submit(client, spec);
     }
-    let mut classifier = Classifier::load(client, model)?;
-    if let Some(labels) = labels {
-        classifier = classifier.zero_shot(client, labels)?.with_notices();
-        output.parameters = Some(registry::store_labels(client, classifier.manifest())?);
-    }
-    classifier.resolve_output(output)
+    let classifier = Classifier::load(client, model)?;
+    let Some(labels) = labels else {
+        spec.output = classifier.resolve_output(spec.output)?;
+        return submit(client, spec);
+    };
+    let classifier = classifier.zero_shot(client, labels)?.with_notices();
+    registry::with_stored_labels(client, classifier.manifest(), |client, file| {
+        spec.output.parameters = Some(file);
+        spec.output = classifier.resolve_output(spec.output)?;
+        submit(client, spec)
+    })
 }
 
 /// Submits a job.

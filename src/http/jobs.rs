@@ -172,9 +172,8 @@ pub(crate) fn submit(inference: &Inference, body: &[u8]) -> Result<Value, HttpEr
     }
     let model = inference.find_model(&model)?;
     let mut client = inference.client();
-    let output = jobs::prepare_output(&mut client, &model, output, labels)?;
     let spec = JobSpec { output, batch_size, weight, ..JobSpec::new(model.model.key(), &dataset) };
-    Ok(json!({ "job": jobs::submit(&mut client, spec)? }))
+    Ok(json!({ "job": jobs::prepare_and_submit(&mut client, &model, spec, labels)? }))
 }
 
 /// `GET /api/jobs`.

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`io`] | the events and outputs that a node exchanges with its driver |
 //! | [`state`] | applies log entries to the catalog and the jobs |
+//! | `model_files` | deletes the files of models that nothing needs |
 //! | [`context`] | the state that a node shares with its coordinator |
 //! | `requests` | the entry point for client requests |
 //! | `gateway` | forwards requests to the coordinator, with retries and timeouts |
@@ -34,6 +35,7 @@ mod health;
 pub mod io;
 mod joining;
 mod leaving;
+mod model_files;
 mod replicas;
 mod requests;
 mod salvage;

@@ -17,7 +17,7 @@ use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::{FileRef, JobCommand, JobControl, Model, ModelKey};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{
-    BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
+    BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
 use dlc_protocol::{WireError, failpoints};
 use dlc_raft::{Entry, Payload};
@@ -27,6 +27,8 @@ use dlc_scheduler::jobs::{
 use dlc_sdfs::Datasets;
 use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
+
+use crate::model_files::{self, Publications};
 
 /// The capacity of the deduplication cache, where a put counts once per file. The oldest outcomes
 /// are evicted first. A client retries for some tens of seconds, and the cluster does not see this
@@ -80,6 +82,7 @@ pub struct ReplicatedState {
     pub datasets: Datasets,
     /// The jobs and the published models.
     pub jobs: Jobs,
+    pub(crate) publications: Publications,
     /// The index of the last applied entry.
     pub applied: Index,
     /// The term of that entry.
@@ -146,6 +149,11 @@ impl ReplicatedState {
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
             Change::Dataset(change) => self.apply_dataset(change),
+            Change::Publication(change) => {
+                let applied = self.publications.apply(change);
+                self.delete_unneeded_model_files();
+                applied.map(|()| ApplyOutcome::Done)
+            }
         };
         let outcome = outcome.unwrap_or_else(ApplyOutcome::Refused);
         if let Some(id) = command.request {
@@ -178,6 +186,12 @@ impl ReplicatedState {
             return Err(Refusal::JobRunning(job));
         }
         let versions = self.catalog.apply(change);
+        // A put may be committed after its publication has ended, and `rebuild` adopts any file.
+        if let CatalogCommand::Put(files) | CatalogCommand::Adopt(files) = change
+            && files.iter().any(|file| file.blob.name.role() == FileRole::Model)
+        {
+            self.delete_unneeded_model_files();
+        }
         match change {
             CatalogCommand::Put(uploads) => {
                 let blobs = uploads.iter().map(|file| &file.blob).zip(versions);
@@ -359,6 +373,13 @@ impl ReplicatedState {
         self.catalog.pin(&new);
         let obsolete: Vec<BlobId> = before.difference(&current).copied().collect();
         self.catalog.unpin(&obsolete);
+        if !obsolete.is_empty() {
+            self.delete_unneeded_model_files();
+        }
+    }
+
+    fn delete_unneeded_model_files(&mut self) {
+        model_files::delete_unneeded(&mut self.catalog, &self.jobs, &self.publications);
     }
 
     fn unknown_model(&self, model: &ModelName) -> Refusal {

@@ -1,5 +1,7 @@
 //! Tests of a single node with an in-memory disk. The simulator covers larger clusters.
 
+mod model_files;
+
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

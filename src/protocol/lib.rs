@@ -13,6 +13,7 @@
 //! | [`job`] | the specification of a job |
 //! | [`outcome`] | the opaque row or the error of one input |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
+//! | [`publication`] | the commands that keep a model's files while it is being published |
 //! | [`staging`] | the images and rows of ephemeral jobs |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
 //! | [`results`] | how the rows of a job are stored in SDFS |
@@ -43,6 +44,7 @@ pub mod membership;
 pub mod outcome;
 pub mod patterns;
 pub mod peer;
+pub mod publication;
 pub mod raft;
 pub mod results;
 pub mod scheduler;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::datasets::DatasetCommand;
+use crate::publication::PublicationCommand;
 use crate::scheduler::JobCommand;
 use crate::sdfs::{CatalogCommand, UploadedFile};
 use crate::types::RequestId;
@@ -33,6 +34,8 @@ pub enum Change {
     Job(JobCommand),
     /// A change to the uploaded datasets.
     Dataset(DatasetCommand),
+    /// A change to the publications of models that are in progress.
+    Publication(PublicationCommand),
 }
 
 impl From<CatalogCommand> for Change {
@@ -50,6 +53,12 @@ impl From<JobCommand> for Change {
 impl From<DatasetCommand> for Change {
     fn from(command: DatasetCommand) -> Change {
         Change::Dataset(command)
+    }
+}
+
+impl From<PublicationCommand> for Change {
+    fn from(command: PublicationCommand) -> Change {
+        Change::Publication(command)
     }
 }
 

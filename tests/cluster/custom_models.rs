@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use image::{Rgb, RgbImage};
 use test_support::onnx::columns;
-use test_support::{Cluster, TIMEOUT, dlc_command};
+use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
 
 /// Writes four 4x4 images, each with a different bright column.
 pub fn draw_bars(dir: &Path) {
@@ -76,7 +76,12 @@ fn an_onnx_file_is_published_on_its_first_use() {
     }
 
     // A published model survives the deletion of its SDFS files and a restart of all nodes.
-    cluster.ok("n1", &["delete", "--dataset", "models/"]);
+    for file in cluster.json("n1", &["ls"])["files"].as_array().unwrap() {
+        let name = file["file"].as_str().unwrap();
+        if name.starts_with("models/") {
+            cluster.ok("n1", &["delete", name]);
+        }
+    }
     cluster.kill_all(&["n1", "n2", "n3"]);
     cluster.start_nodes(3);
     std::fs::remove_dir_all(dir.join("cache")).ok();
@@ -134,9 +139,21 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
     // This import shares its weights with the published model.
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
     cluster.refused("n1", &["classify", "--model", "mine.onnx", "bars"]);
-    cluster.ok("n1", &["models", "remove", "mine"]);
     assert_eq!(files(), published);
-    assert!(before.iter().all(|file| published.contains(file)), "{before:?} {published:?}");
+    assert_eq!(published.len(), before.len() + 2);
+    let model_file = published.iter().find(|file| !before.contains(file)).unwrap();
+    let error = cluster.refused("n1", &["put", "labels.txt", model_file["file"].as_str().unwrap()]);
+    assert!(error.contains("is reserved"), "{error}");
+
+    // Publishing it with other labels replaces the manifest, and removing it frees the disk.
+    std::fs::write(dir.join("labels.txt"), "e\nf\ng\nh\n").unwrap();
+    cluster.ok("n1", &["classify", "--model", "mine.onnx", "bars"]);
+    // The job of `classify` ends shortly after the command.
+    wait_until("the old manifest is deleted", TIMEOUT, || files().len() == published.len());
+    assert_ne!(files(), published);
+    cluster.ok("n1", &["models", "remove", "mine"]);
+    cluster.wait_for_replicas(3);
+    assert_eq!(files(), before);
     let versions = cluster.json("n1", &["get-versions", "models/mine.onnx", "5", "copy"]);
     assert_eq!(versions["versions"].as_array().unwrap().len(), 2);
 }

@@ -14,7 +14,7 @@ use dlc_util::terminal;
 use super::directory::ModelDirectory;
 use super::exporters::ExportMetadata;
 use super::preprocessor::{Preprocessor, Sourced};
-use super::stored::StoredFiles;
+use super::stored::ModelContent;
 use super::{IMAGENET, IfTaken, local, publish, published};
 use crate::error::{ImportError, RegistryError};
 use crate::{Client, ClientError};
@@ -38,8 +38,7 @@ struct PreparedModel {
 /// `display_name` appears in messages to this user; `source` is recorded in the registry.
 ///
 /// # Errors
-/// The file or its metadata is invalid, or the model fails its warm-up. Files that this call
-/// created in SDFS are deleted again.
+/// The file or its metadata is invalid, or the model fails its warm-up.
 pub(crate) fn import(
     client: &mut Client,
     path: &Path,
@@ -70,17 +69,15 @@ pub(crate) fn import(
         }
     }
     let name = &manifest.name;
-    let mut stored = StoredFiles::default();
-    let weights = stored.store(client, file, "onnx")?;
-    let published = publish(client, &mut stored, &manifest, weights, source.clone(), if_taken);
+    let weights = ModelContent::new(file, "onnx");
+    let published = publish(client, &manifest, weights, source.clone(), if_taken);
     match &published {
         Ok(_) => terminal::notice(&format!("{display_name} is published as {name}: {note}")),
         // Another client took the name in the meantime.
         Err(ClientError::Refused(Refusal::ModelReplaced(_))) => {
             return import(client, path, display_name, source);
         }
-        // Report the original error rather than a cleanup failure.
-        Err(_) => drop(stored.discard(client)),
+        Err(_) => {}
     }
     published
 }

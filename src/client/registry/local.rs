@@ -6,7 +6,7 @@ use dlc_protocol::scheduler::ModelSource;
 use dlc_protocol::types::{ModelFile, ModelName};
 
 use super::IfTaken;
-use super::stored::StoredFiles;
+use super::stored::ModelContent;
 use crate::error::RegistryError;
 use crate::{Client, ClientError, ask};
 
@@ -37,10 +37,9 @@ pub(crate) fn publish(
     }
     let manifest = read_manifest(client, name)?;
     let weights = read_local(client, &manifest.weights)?;
-    let mut stored = StoredFiles::default();
-    let weights = stored.store(client, weights, manifest.architecture.extension())?;
+    let weights = ModelContent::new(weights, manifest.architecture.extension());
     let source = ModelSource::ModelDirectory;
-    super::publish(client, &mut stored, &manifest, weights, source, IfTaken::Replace).map(Some)
+    super::publish(client, &manifest, weights, source, IfTaken::Replace).map(Some)
 }
 
 /// Reads the manifest of a model in the node's model directory.

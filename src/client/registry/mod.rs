@@ -30,12 +30,11 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::scheduler::{FileRef, JobCommand, Model, ModelFiles, ModelSource};
-use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
 use self::hub::Repository;
-use self::stored::StoredFiles;
+use self::stored::{ModelContent, during_publication};
 use crate::error::{ImportError, RegistryError};
 use crate::{Client, ClientError, ask, transfer};
 
@@ -198,18 +197,24 @@ pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Mani
     Ok(manifest.map_err(RegistryError::Manifest)?)
 }
 
-/// Stores the labels and the head of a zero-shot `manifest`, as the parameters of a job.
+/// Stores the labels and the head of a zero-shot `manifest`, and calls `submit` with that file. It
+/// remains for as long as an unfinished job has it as its parameters.
 ///
 /// # Errors
-/// A label is invalid, or the file cannot be stored.
-pub(crate) fn store_labels(
+/// A label is invalid, the file cannot be stored, or `submit` fails.
+pub(crate) fn with_stored_labels<T>(
     client: &mut Client,
     manifest: &Manifest,
-) -> Result<FileRef, ClientError> {
+    submit: impl FnOnce(&mut Client, FileRef) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
     let Manifest { name, labels, head, .. } = manifest.clone();
     manifest.validate(name.as_str()).map_err(RegistryError::Manifest)?;
     let labels = LabelSet { labels, head: head.ok_or(RegistryError::NoZeroShot(name))? };
-    Ok((&StoredFiles::default().store(client, labels.to_bytes(), "toml")?.blob).into())
+    let content = ModelContent::new(labels.to_bytes(), "toml");
+    during_publication(client, vec![content.name().clone()], |client| {
+        let file = content.store(client)?;
+        submit(client, (&file.blob).into())
+    })
 }
 
 /// What publishing does if another model has the name.
@@ -219,37 +224,41 @@ enum IfTaken {
     Refuse,
 }
 
-/// Stores the manifest, warms the model up on this client's node, and publishes it if that
-/// succeeds.
+/// Stores a model's files, warms it up on this client's node, and publishes it if that succeeds.
 fn publish(
     client: &mut Client,
-    stored: &mut StoredFiles,
     manifest: &Manifest,
-    weights: LocatedBlob,
+    weights: ModelContent,
     source: ModelSource,
     if_taken: IfTaken,
 ) -> Result<PublishedModel, ClientError> {
-    let manifest_file = stored.store(client, manifest.to_bytes(), "toml")?;
-    let files = ModelFiles {
-        name: manifest.name.clone(),
-        digest: Model::digest_of(manifest_file.blob.digest, weights.blob.digest),
-        manifest: manifest_file,
-        weights,
-    };
-    let model = Model {
-        name: files.name.clone(),
-        manifest: (&files.manifest.blob).into(),
-        weights: (&files.weights.blob).into(),
-        digest: files.digest,
-        embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
-        source,
-        labels: manifest.labels.len() as u32,
-        input_bytes: (manifest.input.len() * size_of::<f32>()) as u32,
-    };
-    warm_up(client, &files)?;
-    let publish = JobCommand::Publish { model: model.clone(), is_new: if_taken == IfTaken::Refuse };
-    let version = ask!(client.change(publish), Reply::Published)?;
-    Ok(PublishedModel { model, version, weights: files.weights, manifest: files.manifest })
+    let manifest_file = ModelContent::new(manifest.to_bytes(), "toml");
+    let names = vec![manifest_file.name().clone(), weights.name().clone()];
+    during_publication(client, names, |client| {
+        let weights = weights.store(client)?;
+        let manifest_file = manifest_file.store(client)?;
+        let files = ModelFiles {
+            name: manifest.name.clone(),
+            digest: Model::digest_of(manifest_file.blob.digest, weights.blob.digest),
+            manifest: manifest_file,
+            weights,
+        };
+        let model = Model {
+            name: files.name.clone(),
+            manifest: (&files.manifest.blob).into(),
+            weights: (&files.weights.blob).into(),
+            digest: files.digest,
+            embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
+            source,
+            labels: manifest.labels.len() as u32,
+            input_bytes: (manifest.input.len() * size_of::<f32>()) as u32,
+        };
+        warm_up(client, &files)?;
+        let is_new = if_taken == IfTaken::Refuse;
+        let publish = JobCommand::Publish { model: model.clone(), is_new };
+        let version = ask!(client.change(publish), Reply::Published)?;
+        Ok(PublishedModel { model, version, weights: files.weights, manifest: files.manifest })
+    })
 }
 
 /// Waits until this client's node has loaded the model and run it once.

@@ -5,7 +5,7 @@ use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::ModelSource;
 use dlc_protocol::types::ModelName;
 
-use super::stored::StoredFiles;
+use super::stored::ModelContent;
 use super::{DEFAULT_MODEL, IfTaken, saved_probes};
 use crate::error::RegistryError;
 use crate::images::classifier::Classifier;
@@ -91,8 +91,8 @@ pub fn publish(
         ..original
     };
     let source = ModelSource::Probe { trained_on: Some(trained_on.into()) };
-    let stored = &mut StoredFiles::default();
-    super::publish(client, stored, &manifest, backbone.weights, source, IfTaken::Replace)?;
+    let weights = ModelContent::Stored(backbone.weights);
+    super::publish(client, &manifest, weights, source, IfTaken::Replace)?;
     saved_probes::save(&manifest);
     Ok(())
 }

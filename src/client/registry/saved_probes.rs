@@ -12,7 +12,7 @@ use dlc_protocol::types::ModelName;
 use dlc_util::atomic_file;
 use dlc_util::terminal::notice;
 
-use super::stored::StoredFiles;
+use super::stored::ModelContent;
 use super::{IfTaken, find, published};
 use crate::error::RegistryError;
 use crate::{Client, ClientError};
@@ -91,8 +91,8 @@ pub(crate) fn publish(
         return Err(RegistryError::BackboneChanged(name.clone()).into());
     };
     let source = ModelSource::Probe { trained_on: None };
-    let stored = &mut StoredFiles::default();
-    super::publish(client, stored, &manifest, weights, source, IfTaken::Replace).map(Some)
+    let weights = ModelContent::Stored(weights);
+    super::publish(client, &manifest, weights, source, IfTaken::Replace).map(Some)
 }
 
 /// Locates the weights that `probe` was trained on, and publishes its backbone if necessary.

@@ -1,59 +1,71 @@
 //! Stores the manifests and weights of models in SDFS.
 //!
-//! These files are content-addressed, as `models/DIGEST.EXTENSION`, so they never become a version
-//! of a user's file, and models with the same weights share them.
+//! These files are content-addressed, so models with the same weights share them. The cluster
+//! deletes them once nothing needs them: see [`dlc_protocol::publication`].
+
+use std::sync::Arc;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
+use dlc_protocol::publication::PublicationCommand;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{Digest, FileName};
 
 use crate::transfer::Content;
 use crate::{Client, ClientError, transfer};
 
-/// Hexadecimal digits of the digest in a file name.
-const NAME_DIGITS: usize = 16;
-
-/// The files of one attempt to publish a model.
-#[derive(Default)]
-pub(super) struct StoredFiles {
-    /// Those that did not exist before.
-    created: Vec<FileName>,
+/// A manifest, weights, or the zero-shot labels of a job.
+pub(super) enum ModelContent {
+    /// Bytes that SDFS may lack.
+    New { name: FileName, bytes: Arc<Vec<u8>>, digest: Digest },
+    /// A file of a published model.
+    Stored(LocatedBlob),
 }
 
-impl StoredFiles {
-    /// Uploads `bytes`, unless SDFS has them already.
-    pub(super) fn store(
-        &mut self,
-        client: &mut Client,
-        bytes: Vec<u8>,
-        extension: &str,
-    ) -> Result<LocatedBlob, ClientError> {
+impl ModelContent {
+    pub(super) fn new(bytes: Vec<u8>, extension: &str) -> ModelContent {
         let digest = Digest::of(&bytes);
-        let stem = &digest.to_string()[..NAME_DIGITS];
-        let name = FileName::new(&format!("models/{stem}.{extension}"))?;
+        let name = FileName::for_model(digest, extension);
+        ModelContent::New { name, bytes: bytes.into(), digest }
+    }
+
+    pub(super) fn name(&self) -> &FileName {
+        match self {
+            ModelContent::New { name, .. } => name,
+            ModelContent::Stored(file) => &file.blob.name,
+        }
+    }
+
+    /// Uploads the content, unless SDFS has it already.
+    pub(super) fn store(self, client: &mut Client) -> Result<LocatedBlob, ClientError> {
+        let (name, bytes, digest) = match self {
+            ModelContent::New { name, bytes, digest } => (name, bytes, digest),
+            ModelContent::Stored(file) => return Ok(file),
+        };
         let newest = match transfer::locate(client, &name, 1) {
-            Ok(mut versions) => versions.pop().map(|it| it.file),
+            Ok(mut versions) => versions.pop().map(|version| version.file),
             Err(ClientError::Refused(Refusal::NotFound(_))) => None,
             Err(error) => return Err(error),
         };
-        let is_new = newest.is_none();
         // A file whose replicas are all on dead nodes is uploaded again.
         let is_usable = |file: &LocatedBlob| file.blob.digest == digest && !file.sources.is_empty();
-        if let Some(file) = newest.filter(is_usable) {
-            return Ok(file);
+        match newest.filter(is_usable) {
+            Some(file) => Ok(file),
+            None => Ok(transfer::put_one(client, Content::Bytes(bytes, digest), &name)?.file),
         }
-        let file = transfer::put_one(client, Content::Bytes(bytes.into(), digest), &name)?.file;
-        if is_new {
-            self.created.push(name);
-        }
-        Ok(file)
     }
+}
 
-    /// Deletes the files that this attempt created, and no others.
-    pub(super) fn discard(self, client: &mut Client) -> Result<(), ClientError> {
-        if self.created.is_empty() {
-            return Ok(());
-        }
-        client.change(CatalogCommand::Delete(self.created)).map(drop)
-    }
+/// Runs `work`, which may store and use these `files`. They remain afterwards only if a published
+/// model or an unfinished job needs them.
+pub(super) fn during_publication<T>(
+    client: &mut Client,
+    files: Vec<FileName>,
+    work: impl FnOnce(&mut Client) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    let id = client.next_request_id();
+    client.change(PublicationCommand::Begin { id, files })?;
+    let result = work(client);
+    // If this fails, the publication expires.
+    let _ = client.change(PublicationCommand::End(id));
+    result
 }

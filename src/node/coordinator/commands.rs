@@ -13,6 +13,7 @@ use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
+use dlc_protocol::publication::{PUBLICATION_FILES_MAX, PublicationCommand};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
@@ -135,7 +136,7 @@ impl Coordinator {
         match request {
             UploadRequest::PutBegin { .. } if ctx.state.is_rebuilding => Err(Refusal::Rebuilding),
             UploadRequest::PutBegin { names, failed } => {
-                check_not_reserved(&names)?;
+                check_not_reserved(names.iter().filter(|name| !is_announced(ctx, name)))?;
                 let members = Candidates::new(&ctx.view, &self.unreachable);
                 self.uploads.begin(ctx.now, names, failed, from, &members).map(Reply::Placements)
             }
@@ -197,7 +198,8 @@ impl Coordinator {
         check_encoding(change)?;
         match change {
             Change::Catalog(Put(files)) => {
-                check_not_reserved(files.iter().map(|file| &file.blob.name))?;
+                let names = files.iter().map(|file| &file.blob.name);
+                check_not_reserved(names.filter(|name| !is_announced(ctx, name)))?;
                 self.uploads.commit(ctx.now, files)
             }
             Change::Catalog(Delete(names)) => {
@@ -210,7 +212,10 @@ impl Coordinator {
             Change::Dataset(DatasetCommand::Append { files, .. }) => {
                 check_file_count(files.len(), PUT_FILES_MAX)
             }
-            Change::Dataset(_) => Ok(()),
+            Change::Publication(PublicationCommand::Begin { files, .. }) => {
+                check_file_count(files.len(), PUBLICATION_FILES_MAX)
+            }
+            Change::Dataset(_) | Change::Publication(_) => Ok(()),
             Change::Catalog(Adopt(_) | EndRebuild) if !ctx.state.is_rebuilding => {
                 Err(Refusal::NotRebuilding)
             }
@@ -332,6 +337,10 @@ fn check_encoding(change: &Change) -> Result<(), Refusal> {
 
 fn check_file_count(files: usize, limit: usize) -> Result<(), Refusal> {
     if files <= limit { Ok(()) } else { Err(Refusal::TooManyFiles { files, limit }) }
+}
+
+fn is_announced(ctx: &Context, name: &FileName) -> bool {
+    ctx.state.publications.has_announced(name)
 }
 
 fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Result<(), Refusal> {

@@ -10,6 +10,7 @@
 //! | [`reads`] | builds replies from the replicated state |
 //! | [`ephemeral_jobs`] | serves the clients of ephemeral jobs, and tracks their leases |
 //! | [`job_files`] | stores and loads the pages, segments and result files of jobs |
+//! | [`publications`] | ends the abandoned publications of models |
 //! | [`voters`] | chooses the voters |
 //!
 //! Placement and repair policies are in `dlc-sdfs`, and fair sharing is in `dlc-scheduler`. The
@@ -19,6 +20,7 @@
 mod commands;
 mod ephemeral_jobs;
 mod job_files;
+pub(crate) mod publications;
 mod reads;
 mod voters;
 
@@ -42,6 +44,7 @@ use dlc_sdfs::{Candidates, Ring};
 use self::commands::PendingRequests;
 use self::ephemeral_jobs::Leases;
 use self::job_files::PendingFiles;
+use self::publications::PublicationDeadlines;
 use crate::context::Context;
 use crate::state::{AppliedRequest, ApplyOutcome, ReplicatedState};
 
@@ -81,6 +84,7 @@ pub(crate) struct Coordinator {
     leases: Leases,
     /// The ephemeral jobs whose removal is proposed.
     ending: BTreeSet<JobId>,
+    publications: PublicationDeadlines,
 }
 
 impl Coordinator {
@@ -101,6 +105,7 @@ impl Coordinator {
             pending: PendingRequests::default(),
             leases: Leases::default(),
             ending: BTreeSet::new(),
+            publications: PublicationDeadlines::default(),
         };
         coordinator.handle_view(ctx);
         coordinator
@@ -131,6 +136,7 @@ impl Coordinator {
         self.commit_new_files(ctx);
         self.expire_leases(ctx);
         self.end_ephemeral_jobs(ctx);
+        self.publications.advance(ctx);
         self.schedule(ctx);
         self.repair(ctx);
         self.change_voters(ctx);
@@ -144,6 +150,7 @@ impl Coordinator {
             self.new_files.values().map(NewFiles::poll_timeout).min(),
             self.planner.poll_timeout(self.replica_changes_applied(ctx)),
             self.leases.poll_timeout(),
+            self.publications.poll_timeout(),
         ];
         let next = times.into_iter().flatten().min();
         next.filter(|_| self.is_active(ctx))

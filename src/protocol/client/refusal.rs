@@ -77,8 +77,11 @@ pub enum Refusal {
         /// The nodes that the catalog lists as its holders.
         holders: Vec<NodeId>,
     },
-    /// Only jobs may write a file with this name.
-    #[error("{0:?} is reserved for jobs: use a name that does not begin with NUMBER.csv")]
+    /// Only jobs, or the publication of a model, may write a file with this name.
+    #[error(
+        "{0:?} is reserved for jobs and models: use a name that does not begin with NUMBER.csv, \
+         and is not models/DIGEST.EXTENSION"
+    )]
     Reserved(FileName),
     /// The coordinator has changed, or has abandoned the upload.
     #[error(

@@ -12,9 +12,13 @@ use super::{JobId, NameError, Term};
 /// The replication factor of SDFS. Files have fewer replicas only while fewer members are live.
 pub const REPLICAS: usize = 4;
 
+/// A model file is named by this prefix, this many hexadecimal digits of its digest, and one of
+/// these extensions.
+const MODELS_PREFIX: &str = "models/";
+const MODEL_NAME_DIGITS: usize = 16;
+const MODEL_EXTENSIONS: [&str; 3] = ["toml", "onnx", "safetensors"];
+
 /// What a file is for. It determines who may write the file.
-///
-/// Model files are ordinary user files: users may list, replace and delete them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileRole {
     /// A versioned file that clients put.
@@ -23,6 +27,9 @@ pub enum FileRole {
     JobResult(JobId),
     /// A page of this job's inputs or a segment of its rows: `JOB.csv/…`.
     JobPart(JobId),
+    /// A manifest or weights, `models/DIGEST.EXTENSION`. Only a
+    /// [publication](crate::publication) writes it, and it is deleted once nothing needs it.
+    Model,
     /// No file may have this name, because it could be mistaken for a result file: `007.csv`.
     Reserved,
 }
@@ -31,6 +38,9 @@ impl FileRole {
     /// Returns the role of the file that a user means by `text`. This is the only place that
     /// derives a role from the spelling of a name.
     fn of_user_input(text: &str) -> FileRole {
+        if is_model_file(text) {
+            return FileRole::Model;
+        }
         let is_number = |stem: &&str| !stem.is_empty() && stem.bytes().all(|b| b.is_ascii_digit());
         let first = text.split('/').next().unwrap_or_default();
         let Some(number) = first.strip_suffix(".csv").filter(is_number) else {
@@ -42,6 +52,15 @@ impl FileRole {
             None => FileRole::Reserved,
         }
     }
+}
+
+fn is_model_file(text: &str) -> bool {
+    let parts = text.strip_prefix(MODELS_PREFIX).and_then(|name| name.split_once('.'));
+    parts.is_some_and(|(stem, extension)| {
+        stem.len() == MODEL_NAME_DIGITS
+            && stem.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && MODEL_EXTENSIONS.contains(&extension)
+    })
 }
 
 /// Identifies a file in SDFS: 1 to 1,024 bytes of UTF-8 without control characters.
@@ -99,6 +118,22 @@ impl FileName {
         FileName { text: format!("{job}.csv/{part}").into(), role: FileRole::JobPart(job) }
     }
 
+    /// Returns the name of the manifest or the weights with this `digest`.
+    ///
+    /// # Panics
+    /// If no model file has this `extension`.
+    pub fn for_model(digest: Digest, extension: &str) -> FileName {
+        let stem = &digest.to_string()[..MODEL_NAME_DIGITS];
+        let text = format!("{MODELS_PREFIX}{stem}.{extension}");
+        assert!(is_model_file(&text), "{text} is not the name of a model file");
+        FileName { text: text.into(), role: FileRole::Model }
+    }
+
+    /// Returns the common prefix of the names of model files. Users' files may have it too.
+    pub fn models_prefix() -> FileName {
+        FileName { text: MODELS_PREFIX.into(), role: FileRole::User }
+    }
+
     /// Returns what the file is for.
     pub fn role(&self) -> FileRole {
         self.role
@@ -113,7 +148,7 @@ impl FileName {
     pub fn owner(&self) -> Option<JobId> {
         match self.role {
             FileRole::JobResult(job) | FileRole::JobPart(job) => Some(job),
-            FileRole::User | FileRole::Reserved => None,
+            FileRole::User | FileRole::Model | FileRole::Reserved => None,
         }
     }
 

@@ -38,7 +38,8 @@
 //! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |
 //!
 //! `load` and `infer` also wait for the runner processes, and `compute-N` for the processes that
-//! decode HEIC. One that makes no progress for 10 s is killed.
+//! decode HEIC, or all images after a node has failed. One that makes no progress for 10 s is
+//! killed.
 //!
 //! An introducer runs only `ping`, `keys`, `connections` and `connection-N`. One that a node hosts
 //! has its own of each, and the thread `introducer`, which passes their failures on to the node.

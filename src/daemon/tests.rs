@@ -167,6 +167,9 @@ impl BackendLoader for BrightnessLoader {
     }
 }
 
+/// The stub backend panics on an image of this brightness.
+const PANICKING_BRIGHTNESS: u8 = 115;
+
 /// A stub backend. The field is the length of one input tensor.
 pub(crate) struct BrightnessBackend(pub(crate) usize);
 
@@ -181,6 +184,7 @@ impl Backend for BrightnessBackend {
         // A grey image yields NaN.
         let probabilities = |input: &Vec<f32>| match input[0] {
             0.2..0.4 => vec![f32::NAN, 0.5],
+            0.4..0.5 => panic!("the stub model has a bug"),
             0.5.. => vec![0.25, 0.75],
             _ => vec![0.75, 0.25],
         };
@@ -356,6 +360,7 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
         parameters: None,
         hints: Vec::new(),
         holders,
+        isolates_decoder: false,
     }
 }
 
@@ -434,6 +439,25 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
     assert_eq!(rows[5], (8, label("dark")));
     // A non-finite output fails only its own row, not the rest of the batch.
     assert!(matches!(&rows[6], (9, Outcome::Error(e)) if e.contains("no finite output")));
+}
+
+#[test]
+fn a_panic_during_inference_gives_an_error_row() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
+    store(&blobs, 1, MANIFEST.as_bytes());
+    store(&blobs, 2, b"weights");
+    let image = png(PANICKING_BRIGHTNESS);
+    store(&blobs, 10, &image);
+    let workers = workers(Arc::new(blobs));
+    workers.load.send(load(b"weights", (1, 2))).expect("sent");
+    workers.results.recv_timeout(TIMEOUT).expect("a load result");
+    let assignment = assignment(vec![assigned(0, 10, &image, vec![])], Vec::new());
+    workers.tasks.send(AssignedTask { assignment, assigned_at: Time(0) }).expect("sent");
+    let Ok(NodeEvent::TaskDone(result)) = workers.results.recv_timeout(TIMEOUT) else {
+        panic!("no rows");
+    };
+    assert!(matches!(&result.rows[..], [(0, Outcome::Error(reason))] if reason.contains("panic")));
 }
 
 #[test]

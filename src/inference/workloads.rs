@@ -5,11 +5,12 @@
 //! | `model` | an ONNX file | a round of images | derived from the warm-up |
 //! | `text` | the text encoder's files | a text to embed | fixed |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
+//! | `decode` | an image file to decode and crop | the same | fixed |
 
 use std::io;
 use std::time::Duration;
 
-use dlc_model::heif;
+use dlc_model::{heif, isolated, preprocess};
 use dlc_util::sandbox::{
     CpuTimeLimit, Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after, limit_memory,
 };
@@ -19,7 +20,7 @@ use crate::onnx::{self, OnnxModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
 use crate::text_encoder::{self, TextModel};
 
-/// Limits for the `text` and `heif` workloads, enough for an image of 64 megapixels.
+/// Limits for all workloads but `model`, enough for an image of 64 megapixels.
 const FIXED_TIME: Duration = Duration::from_secs(60);
 const FIXED_BYTES: u64 = 2 << 30;
 /// Allows for the threads that native libraries spawn, each of which has an 8 MiB stack.
@@ -34,6 +35,7 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
         [SANDBOX_FLAG, text_encoder::WORKLOAD, threads] => serve_text(threads),
         [SANDBOX_FLAG, heif::WORKLOAD] => serve_heif(),
+        [SANDBOX_FLAG, isolated::WORKLOAD] => serve_decoder(),
         _ => return,
     })
 }
@@ -62,6 +64,11 @@ fn serve_heif() -> io::Result<()> {
     // If it is missing, every request says so.
     let _ = heif::check_installed();
     serve_with_fixed_limits(heif::to_jpeg)
+}
+
+fn serve_decoder() -> io::Result<()> {
+    preprocess::preload_libjpeg();
+    serve_with_fixed_limits(isolated::serve_request)
 }
 
 fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(

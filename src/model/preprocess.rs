@@ -15,6 +15,7 @@ use dlc_util::memory::available_memory;
 use image::DynamicImage;
 use image::metadata::Orientation;
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 
 use crate::manifest::{Filter, InputSpec, Manifest, Resize};
 
@@ -25,6 +26,7 @@ mod pixels;
 mod raw;
 
 pub use self::decode::{Format, decode};
+pub use self::jpeg::preload as preload_libjpeg;
 pub(crate) use self::pixels::composite_on_white;
 use self::pixels::from_pixels;
 pub use self::raw::extract_preview;
@@ -142,7 +144,7 @@ fn corrupt(format: &'static str, message: &str) -> ImageError {
 }
 
 /// What preprocessing discards, and a postprocessor needs to map coordinates back to the image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
     /// The width of the upright, full-size image, in pixels.
     pub width: u32,

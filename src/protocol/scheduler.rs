@@ -380,6 +380,9 @@ pub struct Assignment {
     pub hints: Vec<PrefetchHint>,
     /// The members that hold the inputs of the task and of the hints.
     pub holders: Vec<Member>,
+    /// Whether the worker must decode in subprocesses until its next task, because some input may
+    /// have killed a node.
+    pub isolates_decoder: bool,
 }
 
 /// The task that a worker runs. A new leader adopts it instead of assigning its inputs again.

@@ -7,8 +7,7 @@
 //! 3. fresh inputs that it was told to prefetch;
 //! 4. fresh inputs of which it has a replica;
 //! 5. other fresh inputs;
-//! 6. fresh inputs that another node was told to prefetch;
-//! 7. quarantined inputs, one per task.
+//! 6. fresh inputs that another node was told to prefetch.
 //!
 //! Fresh inputs are chosen from a sliding window, and use no memory before they enter it. The
 //! window grows with the cluster, so that each node finds enough inputs of which it has a replica.
@@ -37,10 +36,6 @@ const WINDOW_MIN: usize = 256;
 const WINDOW_MAX: usize = 32_768;
 /// A fresh input is assigned only if the oldest waiting one is at most this many windows behind it.
 const REORDER_WINDOWS: usize = 4;
-/// Number of node crashes after which an input gets an error row. Three is too few: on a bad
-/// network they can be unrelated to the input (one simulator seed in 800). After the first crash
-/// the input runs alone, so that the rest of its batch is not blamed.
-pub(super) const CRASHES_MAX: u8 = 5;
 /// An input that stays unreadable for this long gets an error row. Until then, a node with a
 /// replica may rejoin.
 const DEFER_MAX: Duration = Duration::from_secs(60);
@@ -53,8 +48,6 @@ enum InputState {
     Hinted(NodeId),
     /// Its task is late, or ended without a result.
     Requeued,
-    /// A node crashed while running the input, which may have been the cause.
-    Quarantined,
     /// This node reported an error. Another node retries, if there is one.
     Failed(NodeId),
     /// No replica was readable. The input waits for [`Backlog::retry_deferred`].
@@ -76,8 +69,6 @@ fn is_deferred(state: &InputState) -> bool {
 /// The failure history of an input.
 #[derive(Clone, Debug, Default)]
 struct FailureHistory {
-    /// Number of nodes that crashed while running it.
-    crashes: u8,
     failed_on: Option<NodeId>,
     unreadable_since: Option<Time>,
 }
@@ -226,8 +217,7 @@ impl Backlog {
 
     /// Returns whether an input is waiting that any node may take.
     pub(super) fn has_work(&self) -> bool {
-        let is_waiting =
-            |state: &InputState| matches!(state, Fresh | Hinted(_) | Requeued | Quarantined);
+        let is_waiting = |state: &InputState| matches!(state, Fresh | Hinted(_) | Requeued);
         self.by_state.keys().any(is_waiting)
     }
 
@@ -265,9 +255,6 @@ impl Backlog {
             .chain(self.fresh(node))
             .chain(foreign.map(|(input, _)| *input));
         let mut chosen: Vec<u32> = order.take(count).collect();
-        if chosen.is_empty() {
-            chosen.extend(self.inputs(&Quarantined).next());
-        }
         chosen.sort_unstable();
         chosen
     }
@@ -355,12 +342,8 @@ impl Backlog {
     }
 
     fn waiting_state(&self, input: u32) -> InputState {
-        let history = self.failures.get(&input).cloned().unwrap_or_default();
-        match history.failed_on {
-            Some(node) => Failed(node),
-            None if history.crashes > 0 => Quarantined,
-            None => Requeued,
-        }
+        let failed_on = self.failures.get(&input).and_then(|history| history.failed_on.clone());
+        failed_on.map_or(Requeued, Failed)
     }
 
     /// Returns whether [`Backlog::retry_deferred`] must be called again.
@@ -380,7 +363,7 @@ impl Backlog {
     }
 
     /// Returns whether a second node may run `input` speculatively. An input with a failure history
-    /// is excluded, because it could take down both nodes.
+    /// is excluded, because it would probably fail on both.
     pub(super) fn may_speculate(&self, input: u32) -> bool {
         self.states.get(&input) == Some(&Running(1)) && !self.failures.contains_key(&input)
     }
@@ -416,21 +399,6 @@ impl Backlog {
             }
             _ => true,
         };
-        if becomes_row {
-            self.set(input, Some(Computed));
-        }
-        becomes_row
-    }
-
-    /// Records that a node crashed while running `input`, and returns whether the input now gets an
-    /// error row.
-    pub(super) fn record_crash(&mut self, job: &Job, input: u32) -> bool {
-        if !self.needs_row(job, input) {
-            return false;
-        }
-        let history = self.failures.entry(input).or_default();
-        history.crashes += 1;
-        let becomes_row = history.crashes >= CRASHES_MAX;
         if becomes_row {
             self.set(input, Some(Computed));
         }

@@ -207,6 +207,9 @@ impl Scheduler {
         let term = self.term;
         let counter = self.counter;
         let id = AssignmentId { term, counter };
+        // The first node of a speculative task may be slow because it has just died.
+        let is_speculative = self.jobs[&job].backlog.may_speculate(*inputs.first()?);
+        let isolates_decoder = is_speculative || self.suspects.need_isolation(now, jobs);
         // Start the task first, so that the hints exclude its inputs.
         self.begin_task(jobs, &node, Task::new(id, token, job, inputs.clone(), now));
         let assignment = Assignment {
@@ -219,6 +222,7 @@ impl Scheduler {
             inputs: self.assigned_inputs(&inputs, job_record),
             hints: self.prefetch_hints(jobs, &node, holders),
             holders: Vec::new(),
+            isolates_decoder,
         };
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
         task.resend = Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone()));

@@ -49,6 +49,7 @@ mod prefixes;
 mod results;
 mod sealing;
 pub mod sources;
+mod suspects;
 #[cfg(test)]
 mod tests;
 pub mod worker;
@@ -69,6 +70,7 @@ use self::fairness::Share;
 use self::job_file::JobFile;
 use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
 use self::sealing::{JobFiles, Timer};
+use self::suspects::Suspects;
 
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
@@ -299,6 +301,7 @@ pub struct Scheduler {
     speculate_at: Option<Time>,
     /// When to retry unreadable inputs.
     retry_at: Option<Time>,
+    suspects: Suspects,
 }
 
 impl Scheduler {
@@ -394,8 +397,8 @@ impl Scheduler {
 
     /// Handles a membership change. `staying` holds the live members that are not leaving.
     ///
-    /// Every other node loses its task. `has_failed` distinguishes a crash, which the task's inputs
-    /// may have caused, from a graceful leave.
+    /// Every other node loses its task. `has_failed` distinguishes a crash, which an input may have
+    /// caused, from a graceful leave.
     pub fn handle_members(
         &mut self,
         now: Time,
@@ -406,7 +409,10 @@ impl Scheduler {
         self.handle_applied(jobs);
         let tracked: Vec<NodeId> = self.nodes.keys().cloned().collect();
         for node in tracked.iter().filter(|node| !staying.contains(*node)) {
-            self.drop_task(now, jobs, node, has_failed(node));
+            if has_failed(node) {
+                self.handle_node_failure(now);
+            }
+            self.drop_task(now, node);
             self.nodes.remove(node);
             let active = self.jobs.values_mut();
             active.for_each(|active| active.backlog.clear_hints(node));
@@ -431,6 +437,7 @@ impl Scheduler {
             let job = task.job;
             let inputs = task.inputs.clone();
             self.release(now, job, &inputs);
+            self.handle_node_failure(now);
             self.wake();
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {

@@ -3,8 +3,6 @@
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
 //! finished tasks into log entries. Large rows, and those of ephemeral jobs, go to the `buffer`.
 
-use std::collections::BTreeMap;
-
 use dlc_protocol::job::SinkSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
@@ -12,7 +10,6 @@ use dlc_protocol::scheduler::{
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
-use crate::backlog::CRASHES_MAX;
 use crate::buffer::TaskRows;
 use crate::jobs::{Job, Jobs};
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
@@ -41,15 +38,20 @@ impl Scheduler {
             |it: &WorkerStatus| it.models == status.models && it.sources == status.sources;
         let competition_stale = !record.status.as_ref().is_some_and(is_as_capable);
         self.files_stale |= competition_stale;
-        record.status = Some(status);
+        let previous = record.status.replace(status);
+        let has_restarted =
+            previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
         match (running, &mut record.task) {
             (Some(running), Some(task)) if task.id == running.id => task.resend = None,
             // An earlier leader assigned this task.
             (Some(RunningTask { id, job, inputs }), _) => {
-                self.drop_task(now, jobs, node, false);
+                self.drop_task(now, node);
                 self.begin_task(jobs, node, Task::new(id, token, job, inputs, now));
             }
-            (None, _) => self.handle_idle(now, jobs, node, token),
+            (None, _) => self.handle_idle(now, node, token),
+        }
+        if has_restarted {
+            self.handle_node_failure(now);
         }
         self.competition_stale |= competition_stale;
         self.wake();
@@ -60,14 +62,13 @@ impl Scheduler {
     /// If its token is newer than its task's, the task has ended and the result was lost. A task
     /// that the node rejects because it lacks the model is dropped too, or it would be resent
     /// forever.
-    fn handle_idle(&mut self, now: Time, jobs: &Jobs, node: &NodeId, token: u64) {
+    fn handle_idle(&mut self, now: Time, node: &NodeId, token: u64) {
         let record = &self.nodes[node];
         let Some(task) = &record.task else { return };
         let active = self.jobs.get(&task.job);
         let lacks_model = active.is_none_or(|active| !record.has_loaded(&active.model));
         if token > task.token || (lacks_model && now.since(task.dispatched) >= STATUS_INTERVAL) {
-            let died = token >> INCARNATION_SHIFT > task.token >> INCARNATION_SHIFT;
-            self.drop_task(now, jobs, node, died);
+            self.drop_task(now, node);
         }
     }
 
@@ -107,28 +108,12 @@ impl Scheduler {
     }
 
     /// Ends the task of `node` without a result.
-    ///
-    /// If the node `died`, an input may have been the cause. An input that was involved in too many
-    /// crashes gets an error row, so that a poison input cannot take down one node after another.
-    pub(super) fn drop_task(&mut self, now: Time, jobs: &Jobs, node: &NodeId, died: bool) {
-        let Some(task) = self.nodes.get_mut(node).and_then(|it| it.task.take()) else {
-            return;
-        };
-        let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
-            return;
-        };
-        let reason = format!(
-            "{CRASHES_MAX} nodes failed while classifying this file, most recently {node}. Check \
-             the file: it may crash the model"
-        );
-        let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_crash(job, **it));
-        let rows = blamed.map(|input| (*input, Outcome::Error(reason.clone()))).collect();
-        let elapsed = now.since(task.dispatched);
-        self.end_task(
-            job,
-            &task,
-            TaskRows { node: node.clone(), elapsed, arrived: now, rows, digests: BTreeMap::new() },
-        );
+    pub(super) fn drop_task(&mut self, now: Time, node: &NodeId) {
+        let task = self.nodes.get_mut(node).and_then(|record| record.task.take());
+        // The inputs of a late task were released at its deadline.
+        if let Some(task) = task.filter(|task| !task.late) {
+            self.release(now, task.job, &task.inputs);
+        }
     }
 
     /// Queues the rows of a task for the log or the client, and requeues its other inputs.

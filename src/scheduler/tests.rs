@@ -20,7 +20,6 @@ use dlc_protocol::scheduler::{
 use dlc_protocol::types::{Blob, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node, row};
 
-use super::backlog::CRASHES_MAX;
 use super::buffer::TaskRows;
 use super::fairness::Share;
 use super::jobs::Jobs;
@@ -147,6 +146,7 @@ fn assignment(term: u64, token: u64) -> Assignment {
         parameters: None,
         hints: Vec::new(),
         holders: Vec::new(),
+        isolates_decoder: false,
     }
 }
 
@@ -265,6 +265,10 @@ impl Leader {
         let waited = self.waited;
         self.report(name, self.status(task.token + 1), Some(TaskResult::new(id, rows, waited)));
         self.inputs(name)
+    }
+
+    fn isolates(&self, name: char) -> bool {
+        self.tasks[&node_id(name)].isolates_decoder
     }
 
     fn succeed(&mut self, name: char) -> Vec<u32> {
@@ -416,8 +420,9 @@ fn hints_are_sent_once_and_honored() {
     assert_eq!([leader.hints('a'), leader.hints('b')], [[2, 3, 4, 5], [8, 9, 10, 11]]);
     assert_eq!(leader.inputs('b'), [6, 7], "not the inputs that the other node prefetches");
     assert_eq!([leader.succeed('b'), leader.hints('b')], [[8, 9], [12, 13]]);
-    // The hints of a dead node go to other nodes.
+    // The task and the hints of a dead node go to other nodes.
     leader.set_members("b", true);
+    assert_eq!(leader.succeed('b'), [0, 1]);
     assert_eq!([leader.succeed('b'), leader.hints('b')], [[10, 11], [2, 3]]);
 }
 
@@ -476,35 +481,59 @@ fn jobs_that_progress_equally_show_equal_rates_just_after_the_second_one_starts(
 }
 
 #[test]
-fn inputs_without_a_result_are_requeued_first_unless_their_node_died() {
-    for (died, next) in [(false, [0, 1]), (true, [2, 6])] {
+fn inputs_without_a_result_are_requeued_first_and_isolated_if_their_node_died() {
+    for died in [false, true] {
         let mut leader = Leader::new(8, 2, "ab");
         leader.set_members("b", died);
         assert_eq!(leader.succeed('a'), NO_INPUTS, "it is not a member");
-        assert_eq!(leader.succeed('b'), next);
+        assert_eq!(leader.succeed('b'), [0, 1]);
+        assert_eq!(leader.isolates('b'), died);
     }
     // The result was lost in transit, or the node has restarted.
-    for (token, next) in [(1, [0, 1]), (1 << 32, [2, 3])] {
+    for (token, died) in [(1, false), (1 << 32, true)] {
         let mut leader = Leader::new(4, 2, "a");
         leader.report('a', leader.status(token), None);
-        assert_eq!((leader.sent, leader.inputs('a')), (2, next.into()));
+        assert_eq!((leader.sent, leader.inputs('a')), (2, vec![0, 1]));
+        assert_eq!(leader.isolates('a'), died);
     }
 }
 
 #[test]
-fn poison_input_is_quarantined_and_gets_an_error_row() {
-    let names = "abcdef";
-    let mut leader = Leader::new(12, 2, names);
-    for (dead, name) in names.chars().enumerate().skip(1) {
-        leader.set_members(&names[dead..], true);
-        // Both inputs of `a` are quarantined, but only the first one crashes further nodes.
-        assert_eq!(leader.succeed(name), [u32::from(dead == usize::from(CRASHES_MAX))]);
+fn no_number_of_deaths_gives_an_input_an_error_row() {
+    let mut leader = Leader::new(1, 1, "a");
+    for incarnation in 1..100 {
+        leader.report('a', leader.status(incarnation << 32), None);
     }
-    leader.wait(10);
-    let row = leader.rows().into_iter().find(|(input, _)| *input == 0);
-    assert!(
-        matches!(row, Some((_, LoggedRow::Small(Outcome::Error(reason)))) if reason.contains("nodes failed"))
-    );
+    leader.succeed('a');
+    assert_eq!(leader.rows(), [(0, LoggedRow::Small(prediction("0")))]);
+}
+
+#[test]
+fn isolation_ends_with_the_suspects_of_the_first_death_only() {
+    let mut leader = Leader::new(2_000, 5, "ab");
+    for (incarnation, stays_isolated) in [(1, false), (2, true)] {
+        leader.report('b', leader.status(incarnation << 32), None);
+        leader.work_for(Duration::from_secs(1));
+        assert!(leader.isolates('a'));
+        leader.work_for(Duration::from_secs(4));
+        assert_eq!(leader.isolates('a'), stays_isolated);
+    }
+}
+
+#[test]
+fn a_speculative_or_late_task_is_repeated_in_isolation() {
+    let mut leader = Leader::new(4, 2, "ab");
+    leader.wait(100);
+    leader.succeed('b');
+    leader.wait(100);
+    assert_eq!([leader.isolates('a'), leader.isolates('b')], [false, true]);
+
+    let mut leader = Leader::new(100, 2, "ab");
+    while leader.succeed('b') != [0, 1] {
+        assert!(!leader.isolates('b'));
+        leader.wait(1_000);
+    }
+    assert!(leader.isolates('b'));
 }
 
 #[test]

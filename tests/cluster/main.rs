@@ -24,6 +24,7 @@ mod long_runs;
 mod malicious_models;
 mod manual_start;
 mod operations;
+mod poison;
 mod programs;
 mod recovery;
 mod repair;

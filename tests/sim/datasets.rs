@@ -220,7 +220,7 @@ impl Sim {
     pub fn check_dataset_jobs(&self, leader: HostId) -> Result<(), String> {
         let history = &self.clients.dataset;
         let state = self.hosts[leader].process().expect("the leader runs").node.state();
-        for job in state.jobs.jobs().filter(|job| job.dataset == NAME) {
+        for job in state.jobs.jobs().filter(|job| job.spec.dataset == NAME) {
             let inputs = &self.checker.inputs[&(job.id, job.submitted)];
             let entry = |index: usize| DatasetEntry {
                 blob: inputs.files[index].id,

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply, Request};
 use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::staging::{Delivery, Exchange, ImageEncoding, RowCursor, StagedImage};
 use dlc_protocol::types::JobId;
@@ -17,7 +16,6 @@ use dlc_protocol::types::JobId;
 use crate::clients::model_key;
 use crate::event_loop::Sim;
 use crate::network::HostId;
-use crate::node_io::expected_outcome;
 
 /// How often a client exchanges images for rows.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -117,9 +115,8 @@ impl Sim {
                 continue;
             };
             client.staged = client.staged.max(index + 1);
-            let expected = expected_outcome(image.digest);
-            let is_blamed = matches!(&outcome, Outcome::Error(it) if it.contains("nodes failed"));
-            if outcome != expected && !is_blamed {
+            let expected = self.poison.expected_row(image.digest);
+            if outcome != expected {
                 let message =
                     format!("input {index} of job {job} has {outcome:?}, not {expected:?}");
                 self.report_violation("P7", message);

@@ -24,6 +24,7 @@ use crate::host::{Host, PingInput};
 use crate::invariants::{InvariantChecker, Violation};
 use crate::network::{HostId, Network};
 use crate::node_io::Devices;
+use crate::poison::Poison;
 use crate::shares::Shares;
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
@@ -115,6 +116,7 @@ pub struct Sim {
     pub connections: Connections,
     pub devices: Devices,
     pub shares: Shares,
+    pub poison: Poison,
     pub clients: Clients,
     pub plan: Plan,
     pub streams: RngStreams,
@@ -172,6 +174,7 @@ impl Sim {
             connections: Connections::default(),
             devices: Devices::default(),
             shares: Shares::default(),
+            poison: Poison::for_seed(seed),
             clients: Clients::default(),
             checker: InvariantChecker::new(plan.node_count),
             plan,

@@ -285,7 +285,8 @@ impl Sim {
         });
     }
 
-    fn crash_for(&mut self, id: HostId, duration: Duration) {
+    /// Kills the process, and restarts it after `duration`.
+    pub fn crash_for(&mut self, id: HostId, duration: Duration) {
         if !self.hosts[id].is_running() {
             return;
         }

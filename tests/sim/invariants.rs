@@ -335,11 +335,6 @@ impl InvariantChecker {
         BTreeSet::from_iter(self.task_hosts.values()).len()
     }
 
-    /// How many tasks included this input of `job`.
-    pub fn times_assigned(&self, job: JobId, input: u32) -> u32 {
-        self.assignment_counts.get(&(job, input)).copied().unwrap_or(0)
-    }
-
     /// Whether partitions since `from` can explain why `by` removed `removed`. Long pauses count as
     /// partitions.
     ///

@@ -13,7 +13,6 @@ use dlc_scheduler::jobs::Job;
 
 use crate::event_loop::Sim;
 use crate::network::HostId;
-use crate::node_io::expected_outcome;
 use crate::shares;
 
 /// Returns the file of a job that `entry` commits, if any.
@@ -89,18 +88,16 @@ impl Sim {
     }
 
     fn is_correct(&self, job: &Job, Row { index, file, truth, outcome }: &Row) -> bool {
-        // The scheduler gives up on an input after five nodes have failed while classifying it.
-        let is_blamed = self.checker.times_assigned(job.id, *index) >= 5
-            && outcome.row().is_err_and(|it| it.contains("nodes failed while classifying"));
         if job.spec.dataset == shares::ROOT {
             return *file == shares::file_name(*index)
                 && *truth == Some(shares::truth(*index))
-                && (is_blamed || self.shares.is_correct(job.id, *index, outcome));
+                && (self.poison.explains_shared_row(*index, outcome)
+                    || self.shares.is_correct(job.id, *index, outcome));
         }
         let list = &self.checker.inputs[&(job.id, job.submitted)];
         let input = &list.files[*index as usize];
         format!("{}{file}", list.prefix) == input.name.as_str()
             && truth.as_deref() == list.truths.get(*index as usize).and_then(Option::as_deref)
-            && (is_blamed || *outcome == expected_outcome(input.digest))
+            && *outcome == self.poison.expected_row(input.digest)
     }
 }

@@ -36,6 +36,7 @@ mod job_results;
 mod large_cluster;
 mod network;
 mod node_io;
+mod poison;
 mod rebuild;
 mod scenarios;
 mod shares;

@@ -316,6 +316,9 @@ impl Sim {
         self.check_task(id, &assignment);
         self.count("tasks");
         let Attempt { mut elapsed, mut rows, fault } = self.attempt_task(id, &assignment);
+        if is_loaded && !self.survives_decoding(id, &assignment, &mut rows) {
+            return;
+        }
         for (input, outcome) in &mut rows {
             if !is_loaded {
                 *outcome = Outcome::Unavailable("the model is not loaded".into());

@@ -3,6 +3,7 @@
 //! It runs one task at a time, and the scheduler's worker accepts only one at a time
 //! (guarantee P8).
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
@@ -50,7 +51,11 @@ pub(crate) fn run(
     let mut deaths = RunnerDeaths::default();
     for task in tasks {
         shared.inference.begin_batch();
-        let outcomes = compute(&task);
+        // An input that causes a panic here would otherwise kill every node that it is given to.
+        let outcomes = catch_unwind(AssertUnwindSafe(|| compute(&task))).unwrap_or_else(|_| {
+            let reason = "this image caused a panic: report it with the node's log";
+            Ok(vec![Outcome::Error(reason.into()); task.indices.len()])
+        });
         let finished = shared.clock.now();
         shared.inference.end_batch(finished);
         let counters = &shared.counters;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use dlc_model::backend::InputTensor;
-use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
+use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry, normalize_pixels, preprocess};
+use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry, normalize_pixels};
 use dlc_protocol::listing::SharedFile;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
@@ -15,6 +15,7 @@ use dlc_protocol::staging::{FileReference, ImageEncoding, StagedId, StagedImage}
 use dlc_protocol::types::{BlobId, Digest, Member};
 use rayon::prelude::*;
 
+use super::decoder;
 use super::sources::NodeFault;
 use crate::storage::reader::{ReadError, ReplicaReader, StagedError, read_local};
 
@@ -239,6 +240,6 @@ fn decode_staged(
 
 /// Converts an image file if necessary, and preprocesses it.
 pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<Prepared, ConvertError> {
-    let (tensor, geometry) = preprocess(&convert(file, HeifDecoder::Sandboxed)?, manifest)?;
+    let (tensor, geometry) = decoder::decode(file, manifest)?;
     Ok(Prepared { tensor, geometry, digest: None })
 }

@@ -100,7 +100,10 @@ impl LoadThread {
                         return;
                     }
                 }
-                LoadCommand::Unload(model) => self.models.remove(&model),
+                LoadCommand::Unload(model) => {
+                    self.models.remove(&model);
+                    dlc_model::isolated::stop_idle_sandboxes();
+                }
             }
         }
     }

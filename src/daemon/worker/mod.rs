@@ -1,5 +1,6 @@
 //! The inference pipeline of a node: load models, preprocess images, and run tasks.
 
+pub(crate) mod decoder;
 pub(crate) mod in_place;
 pub(crate) mod infer;
 pub(crate) mod inputs;

@@ -163,6 +163,7 @@ mod tests {
             inputs: Vec::new(),
             hints: vec![PrefetchHint { model: model(1), inputs: inputs.map(input).collect() }],
             holders: Vec::new(),
+            isolates_decoder: false,
         }
     }
 

@@ -14,6 +14,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey, TaskResult};
 use dlc_protocol::types::Time;
 
+use super::decoder;
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
 use super::infer::DecodedTask;
 use super::inputs::{
@@ -65,6 +66,7 @@ impl PreprocessThread {
 
     /// Decodes the inputs of a task and sends them to `infer`. Returns `false` on shutdown.
     pub(crate) fn preprocess(&mut self, mut assignment: Assignment, assigned_at: Time) -> bool {
+        decoder::set_isolated(assignment.isolates_decoder);
         let mut result = TaskResult::new(assignment.id, Vec::new(), Duration::ZERO);
         let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
             // The model's runner has just exited, or the model was evicted.

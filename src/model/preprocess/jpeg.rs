@@ -45,6 +45,12 @@ const FATAL_WARNINGS: [J_MESSAGE_CODE; 4] =
 static LIBRARY: LazyLock<Result<Libjpeg, libloading::Error>> =
     LazyLock::new(|| unsafe { Libjpeg::new(LIBRARY_FILE) });
 
+/// Loads libjpeg, for a process that is about to lose the right to. If that fails, each JPEG file
+/// gets the error.
+pub fn preload() {
+    LazyLock::force(&LIBRARY);
+}
+
 /// Decodes a JPEG in its stored orientation. Given an `input`, it downscales by a power of two (to
 /// 1/8 at most) and skips the rows below the crop.
 ///

@@ -334,6 +334,9 @@ impl Coordinator {
         request: Option<AppliedRequest>,
     ) {
         if matches!(entry.payload, Payload::Empty) && entry.term == self.term {
+            if !self.is_ready {
+                self.scheduler.handle_takeover(ctx.now, &ctx.state.jobs);
+            }
             self.is_ready = true;
         }
         self.scheduler.handle_applied(&ctx.state.jobs);

@@ -8,7 +8,6 @@ use dlc_protocol::types::{JobId, NodeId, Rng, Time};
 use test_fixtures::node;
 
 use super::harness::{JobPlan, Scenario, Simulation, label_of};
-use crate::backlog::CRASHES_MAX;
 
 fn job_spec(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -> JobPlan {
     JobPlan {
@@ -52,10 +51,7 @@ fn check_rows(sim: &Simulation, specs: &[JobPlan]) {
             let expected = if spec.bad.contains(&index) { bad } else { Ok(label.as_bytes()) };
             let actual = outcome.row().map(|row| &row.0[..]);
             let failed_on_first = actual == bad && spec.bad_on_first.contains(&index);
-            let dispatched = sim.dispatched.get(&(job.id, index)).copied().unwrap_or(0);
-            let blamed = actual.is_err_and(|reason| reason.contains("nodes failed"))
-                && dispatched >= CRASHES_MAX.into();
-            if !failed_on_first && !blamed {
+            if !failed_on_first {
                 assert_eq!(actual, expected);
             }
         }

@@ -80,8 +80,6 @@ pub(crate) struct Simulation {
     pub(crate) jobs: Jobs,
     /// The nodes that ran each input.
     pub(crate) runs: BTreeMap<(JobId, u32), Vec<NodeId>>,
-    /// How often each input was assigned.
-    pub(crate) dispatched: BTreeMap<(JobId, u32), u32>,
     /// Longest idle time of a machine between two tasks while many inputs were left.
     pub(crate) longest_idle: Duration,
     /// Completed queries of a job after each log entry: `(time, job, total so far)`.
@@ -108,7 +106,6 @@ impl Simulation {
             now: Time(0),
             jobs: Jobs::default(),
             runs: BTreeMap::new(),
-            dispatched: BTreeMap::new(),
             longest_idle: Duration::ZERO,
             progress: Vec::new(),
             events: 0,
@@ -379,9 +376,6 @@ impl Simulation {
     }
 
     fn send(&mut self, leader: &NodeId, to: NodeId, task: Assignment) {
-        for input in &task.inputs {
-            *self.dispatched.entry((task.job, input.index)).or_default() += 1;
-        }
         if let Some(incarnation) = self.machines.get(&to).map(|machine| machine.incarnation) {
             self.transmit(|| {
                 Event::ToWorker(to.clone(), incarnation, leader.clone(), task.clone())

@@ -1,0 +1,28 @@
+//! Decodes image files in this process, or in subprocesses while the coordinator asks for that.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use dlc_model::backend::InputTensor;
+use dlc_model::convert::{ConvertError, HeifDecoder, convert};
+use dlc_model::isolated;
+use dlc_model::manifest::Manifest;
+use dlc_model::preprocess::{Geometry, preprocess};
+
+/// A state of the process, not of a task: it must also apply to the prefetches that are queued.
+static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
+
+/// Applies [`Assignment::isolates_decoder`](dlc_protocol::scheduler::Assignment::isolates_decoder).
+pub(crate) fn set_isolated(is_isolated: bool) {
+    IS_ISOLATED.store(is_isolated, Ordering::SeqCst);
+}
+
+/// Converts an image file if necessary, and preprocesses it.
+pub(crate) fn decode(
+    file: &[u8],
+    manifest: &Manifest,
+) -> Result<(InputTensor, Geometry), ConvertError> {
+    if IS_ISOLATED.load(Ordering::SeqCst) {
+        return isolated::preprocess(file, manifest);
+    }
+    Ok(preprocess(&convert(file, HeifDecoder::Sandboxed)?, manifest)?)
+}

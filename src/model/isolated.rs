@@ -1,0 +1,121 @@
+//! Decodes images in sandbox processes, so that one which crashes its decoder, exhausts the memory
+//! or never finishes costs only an error row.
+//!
+//! The tensors are the same as in the node's own process. This path is slower by one round trip per
+//! image, so nodes take it only when the coordinator has a reason to ask for it.
+
+use std::borrow::Cow;
+
+use dlc_util::sandbox::{OnDemandSandbox, SandboxError};
+use parking_lot::{Mutex, RwLock};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::convert::{ConvertError, HeifDecoder, convert};
+use crate::manifest::{InputSpec, Manifest};
+use crate::preprocess::{Format, Geometry, crop_pixels, normalize_pixels};
+
+/// The name of the sandbox workload that calls [`serve_request`] on each request.
+pub const WORKLOAD: &str = "decode";
+
+/// The sandboxes that no thread is using.
+static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
+
+/// Why a sandbox has not decoded an image. The message is meant for its error row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum IsolatedError {
+    /// The decoder has refused the file, with this message.
+    #[error("{0}")]
+    Rejected(String),
+    /// This machine cannot decode the file, which says nothing about the file.
+    #[error("{0}")]
+    NoDecoder(String),
+    /// The sandbox died while it decoded the file.
+    #[error("this image crashes its decoder ({0}): convert it to another format")]
+    Crashed(SandboxError),
+}
+
+impl From<SandboxError> for IsolatedError {
+    fn from(error: SandboxError) -> IsolatedError {
+        if error.is_death() {
+            IsolatedError::Crashed(error)
+        } else {
+            IsolatedError::NoDecoder(error.to_string())
+        }
+    }
+}
+
+impl From<ConvertError> for IsolatedError {
+    fn from(error: ConvertError) -> IsolatedError {
+        if error.is_missing_decoder() {
+            IsolatedError::NoDecoder(error.to_string())
+        } else {
+            IsolatedError::Rejected(error.to_string())
+        }
+    }
+}
+
+/// Converts and preprocesses an image file in a sandbox. Returns the input tensor that `manifest`
+/// describes, `[channels, height, width]`, and the image's geometry. The program must serve the
+/// [`WORKLOAD`], as `node` does.
+///
+/// # Errors
+/// The file cannot be decoded, it has killed two sandboxes, or no sandbox can start.
+pub fn preprocess(file: &[u8], manifest: &Manifest) -> Result<(Vec<f32>, Geometry), ConvertError> {
+    // libheif has its own sandboxes, and one sandbox cannot start another.
+    let file = match Format::detect(file)? {
+        Format::Heif => convert(file, HeifDecoder::Sandboxed)?,
+        _ => Cow::Borrowed(file),
+    };
+    let response = request(&[&header(&manifest.input), &file])?;
+    let decoded = split_header(&response)
+        .and_then(|(geometry, pixels)| Some((normalize_pixels(pixels, manifest)?, geometry)));
+    decoded.ok_or_else(|| IsolatedError::from(SandboxError::MalformedMessage).into())
+}
+
+/// A sandbox may also die of a signal, or because the others need the memory. So only a second
+/// failure counts, in a new process that runs alone.
+fn request(parts: &[&[u8]]) -> Result<Vec<u8>, IsolatedError> {
+    static RUNNING: RwLock<()> = RwLock::new(());
+    let mut sandbox = IDLE.lock().pop().unwrap_or_else(|| OnDemandSandbox::new(WORKLOAD));
+    let mut response = {
+        let _with_others = RUNNING.read();
+        sandbox.request(parts)
+    };
+    if !sandbox.is_running() {
+        let _alone = RUNNING.write();
+        response = sandbox.request(parts);
+    }
+    IDLE.lock().push(sandbox);
+    response
+}
+
+/// Ends the sandbox processes that are not decoding at the moment.
+pub fn stop_idle_sandboxes() {
+    let idle = std::mem::take(&mut *IDLE.lock());
+    drop(idle);
+}
+
+/// Runs in the sandbox. A request is an [`InputSpec`] and a file. The response is the geometry and
+/// the pixels that [`crop_pixels`] returns.
+///
+/// # Errors
+/// The file cannot be decoded, or the request is malformed.
+pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, IsolatedError> {
+    let (input, file) = split_header::<InputSpec>(request).ok_or(SandboxError::MalformedMessage)?;
+    let file = convert(file, HeifDecoder::InProcess)?;
+    let (pixels, geometry) = crop_pixels(&file, &input).map_err(ConvertError::from)?;
+    Ok([header(&geometry), pixels].concat())
+}
+
+/// Encodes the first part of a message, as one line of JSON.
+fn header(value: &impl Serialize) -> Vec<u8> {
+    let mut line = serde_json::to_vec(value).expect("a header has only numbers and names");
+    line.push(b'\n');
+    line
+}
+
+fn split_header<T: DeserializeOwned>(message: &[u8]) -> Option<(T, &[u8])> {
+    let end = message.iter().position(|byte| *byte == b'\n')?;
+    Some((serde_json::from_slice(&message[..end]).ok()?, &message[end + 1..]))
+}

@@ -78,15 +78,19 @@ fn a_mistyped_name_is_not_taken_for_a_pattern() {
         assert!(error.contains(reason), "{line}: {error}");
         assert_eq!(error.contains("nodes share"), line.starts_with("infer"), "{line}: {error}");
     }
-    // `infer` has published its model.
-    cluster.ok("n1", &["delete", "--dataset", "models/"]);
-    assert_eq!(list(&cluster, &[]), json!(files));
+    // `infer` has also published its model.
+    let user_files = || {
+        let mut names: Vec<String> = serde_json::from_value(list(&cluster, &[])).unwrap();
+        names.retain(|name| !name.starts_with("models/"));
+        names
+    };
+    assert_eq!(user_files(), files);
 
     assert_eq!(cluster.json("n1", &["download_data", "pets-*/1.png", "got"])["downloaded"], 2);
     assert!(dir.path().join("got/pets-train/1.png").exists());
     cluster.ok("n1", &["delete", "--dataset", "*-test/"]);
     cluster.ok("n1", &["delete", "--dataset", "n*"]);
-    assert_eq!(list(&cluster, &[]), json!(["pets-train/1.png"]));
+    assert_eq!(user_files(), ["pets-train/1.png"]);
 }
 
 #[test]

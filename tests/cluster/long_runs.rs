@@ -159,8 +159,9 @@ fn only_a_damaged_result_is_computed_again() {
     let path = lab.at("cache/dlc/results/cache.sqlite");
     let mut bytes = std::fs::read(&path).unwrap();
     // Turn the best label of the last 7 into a 9.
-    let ranking = bytes.windows(5).rposition(|it| it == b"[[\"7\"").unwrap();
-    bytes[ranking + 3] = b'9';
+    let label = dlc_protocol::encode(&dlc_table::Value::Text("7".into()));
+    let start = bytes.windows(label.len()).rposition(|it| it == label).unwrap();
+    bytes[start + label.len() - 1] = b'9';
     std::fs::write(&path, bytes).unwrap();
     for is_damaged in [true, false] {
         let output = lab.classify(&[]);

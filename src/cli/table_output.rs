@@ -7,8 +7,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
 use dlc_model::postprocess::known_schemas;
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::ModelKey;
 use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;

@@ -15,13 +15,13 @@ use dlc_model::postprocess::classification;
 use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, InputRef, ModelFiles, ModelKey, PrefetchHint,
-    TaskResult,
+    AssignedInput, Assignment, AssignmentId, InputRef, PrefetchHint, TaskResult,
 };
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{

@@ -11,8 +11,8 @@ use dlc_client::{Client, ClientError};
 use dlc_model::manifest::InputSpec;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::ModelKey;
 use dlc_protocol::types::{Digest, ModelName};
 use parking_lot::Mutex;
 

@@ -6,7 +6,6 @@
 use std::borrow::Cow;
 
 use crate::heif::{self, HeifError};
-use crate::isolated::IsolatedError;
 use crate::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
 use crate::preprocess::{FILE_BYTES_MAX, Format, ImageError, decode, extract_preview};
 
@@ -23,28 +22,12 @@ pub enum ConvertError {
     /// A HEIC or AVIF file cannot be decoded.
     #[error(transparent)]
     Heif(#[from] HeifError),
-    /// The file cannot be decoded in a sandbox.
-    #[error(transparent)]
-    Isolated(#[from] IsolatedError),
     /// A raw file has no embedded JPEG.
     #[error("this raw file has no preview: convert it to JPEG and try again")]
     NoPreview,
     /// The file has this many bytes, before or after its conversion.
     #[error("the file is too large ({} MiB): convert it to JPEG", .0 >> 20)]
     TooLarge(u64),
-}
-
-impl ConvertError {
-    /// Returns whether this machine lacks a decoder, which says nothing about the file.
-    pub fn is_missing_decoder(&self) -> bool {
-        match self {
-            ConvertError::Heif(HeifError::Sandbox(failure)) => !failure.is_death(),
-            ConvertError::Heif(HeifError::NotInstalled | HeifError::MissingFunction(_))
-            | ConvertError::Isolated(IsolatedError::NoDecoder(_))
-            | ConvertError::Image(ImageError::NoDecoder(_)) => true,
-            _ => false,
-        }
-    }
 }
 
 /// Where libheif runs.

@@ -12,8 +12,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::convert::{ConvertError, HeifDecoder, convert};
+use crate::heif::HeifError;
 use crate::manifest::{InputSpec, Manifest};
-use crate::preprocess::{Format, Geometry, crop_pixels, normalize_pixels};
+use crate::preprocess::{Format, Geometry, ImageError, crop_pixels, normalize_pixels};
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "decode";
@@ -21,36 +22,52 @@ pub const WORKLOAD: &str = "decode";
 /// The sandboxes that no thread is using.
 static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
 
-/// Why a sandbox has not decoded an image. The message is meant for its error row.
+/// Why an image was not decoded, in a sandbox or not. The message is meant for its error row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum IsolatedError {
+pub enum DecodeError {
     /// The decoder has refused the file, with this message.
     #[error("{0}")]
     Rejected(String),
     /// This machine cannot decode the file, which says nothing about the file.
     #[error("{0}")]
     NoDecoder(String),
+    /// Like [`DecodeError::NoDecoder`], but libheif is found as soon as it is installed.
+    #[error("{0}")]
+    NoHeifDecoder(String),
     /// The sandbox died while it decoded the file.
     #[error("this image crashes its decoder ({0}): convert it to another format")]
     Crashed(SandboxError),
 }
 
-impl From<SandboxError> for IsolatedError {
-    fn from(error: SandboxError) -> IsolatedError {
+impl DecodeError {
+    /// Returns whether this machine lacks a decoder, which says nothing about the file.
+    pub fn is_missing_decoder(&self) -> bool {
+        matches!(self, DecodeError::NoDecoder(_) | DecodeError::NoHeifDecoder(_))
+    }
+}
+
+impl From<SandboxError> for DecodeError {
+    fn from(error: SandboxError) -> DecodeError {
         if error.is_death() {
-            IsolatedError::Crashed(error)
+            DecodeError::Crashed(error)
         } else {
-            IsolatedError::NoDecoder(error.to_string())
+            DecodeError::NoDecoder(error.to_string())
         }
     }
 }
 
-impl From<ConvertError> for IsolatedError {
-    fn from(error: ConvertError) -> IsolatedError {
-        if error.is_missing_decoder() {
-            IsolatedError::NoDecoder(error.to_string())
-        } else {
-            IsolatedError::Rejected(error.to_string())
+impl From<ConvertError> for DecodeError {
+    fn from(error: ConvertError) -> DecodeError {
+        let message = error.to_string();
+        match error {
+            ConvertError::Heif(HeifError::Sandbox(failure)) if !failure.is_death() => {
+                DecodeError::NoHeifDecoder(message)
+            }
+            ConvertError::Heif(HeifError::NotInstalled | HeifError::MissingFunction(_)) => {
+                DecodeError::NoHeifDecoder(message)
+            }
+            ConvertError::Image(ImageError::NoDecoder(_)) => DecodeError::NoDecoder(message),
+            _ => DecodeError::Rejected(message),
         }
     }
 }
@@ -61,21 +78,21 @@ impl From<ConvertError> for IsolatedError {
 ///
 /// # Errors
 /// The file cannot be decoded, it has killed two sandboxes, or no sandbox can start.
-pub fn preprocess(file: &[u8], manifest: &Manifest) -> Result<(Vec<f32>, Geometry), ConvertError> {
+pub fn preprocess(file: &[u8], manifest: &Manifest) -> Result<(Vec<f32>, Geometry), DecodeError> {
     // libheif has its own sandboxes, and one sandbox cannot start another.
-    let file = match Format::detect(file)? {
+    let file = match Format::detect(file).map_err(ConvertError::from)? {
         Format::Heif => convert(file, HeifDecoder::Sandboxed)?,
         _ => Cow::Borrowed(file),
     };
     let response = request(&[&header(&manifest.input), &file])?;
     let decoded = split_header(&response)
         .and_then(|(geometry, pixels)| Some((normalize_pixels(pixels, manifest)?, geometry)));
-    decoded.ok_or_else(|| IsolatedError::from(SandboxError::MalformedMessage).into())
+    decoded.ok_or_else(|| SandboxError::MalformedMessage.into())
 }
 
 /// A sandbox may also die of a signal, or because the others need the memory. So only a second
 /// failure counts, in a new process that runs alone.
-fn request(parts: &[&[u8]]) -> Result<Vec<u8>, IsolatedError> {
+fn request(parts: &[&[u8]]) -> Result<Vec<u8>, DecodeError> {
     static RUNNING: RwLock<()> = RwLock::new(());
     let mut sandbox = IDLE.lock().pop().unwrap_or_else(|| OnDemandSandbox::new(WORKLOAD));
     let mut response = {
@@ -101,7 +118,7 @@ pub fn stop_idle_sandboxes() {
 ///
 /// # Errors
 /// The file cannot be decoded, or the request is malformed.
-pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, IsolatedError> {
+pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let (input, file) = split_header::<InputSpec>(request).ok_or(SandboxError::MalformedMessage)?;
     let file = convert(file, HeifDecoder::InProcess)?;
     let (pixels, geometry) = crop_pixels(&file, &input).map_err(ConvertError::from)?;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::log::{Change, LogCommand};
+use dlc_protocol::model::{FileRef, Model, ModelFiles};
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{FileRef, Model, ModelFiles};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, SdfsMessage};
 use dlc_protocol::types::{FileName, RequestId, ServerId, Time, View, WallTime};
 use dlc_raft::Raft;

@@ -11,10 +11,9 @@ use dlc_protocol::client::{Placement, Reply, Request};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source};
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
+use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{
-    Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult,
-};
+use dlc_protocol::scheduler::{Accuracy, Assignment, LoadFailure, TaskResult};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, ServerId, View, WallTime,

@@ -13,8 +13,9 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::{is_in_bucket, normalize_root};
 use dlc_protocol::log::{Change, LogCommand};
+use dlc_protocol::model::{FileRef, Model, ModelKey};
 use dlc_protocol::results::page_name;
-use dlc_protocol::scheduler::{FileRef, JobCommand, JobControl, Model, ModelKey};
+use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
@@ -424,7 +425,7 @@ impl ReplicatedState {
 mod tests {
     use std::time::Duration;
 
-    use dlc_protocol::scheduler::ModelSource;
+    use dlc_protocol::model::ModelSource;
     use dlc_protocol::types::Digest;
     use test_fixtures::{blob, model_name, name, put};
 

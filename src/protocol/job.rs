@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::scheduler::{FileRef, ModelKey};
+use crate::model::{FileRef, ModelKey};
 
 /// The parameters of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

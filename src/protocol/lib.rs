@@ -10,6 +10,7 @@
 //! | [`raft`] | Raft messages and log entries |
 //! | [`sdfs`] | catalog commands and replication messages |
 //! | [`datasets`] | uploaded datasets |
+//! | [`model`] | published models and their files |
 //! | [`job`] | the specification of a job |
 //! | [`outcome`] | the opaque row or the error of one input |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
@@ -41,6 +42,7 @@ pub mod job;
 pub mod listing;
 pub mod log;
 pub mod membership;
+pub mod model;
 pub mod outcome;
 pub mod patterns;
 pub mod peer;

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::job::JobSpec;
-use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment, Model};
+use dlc_protocol::model::Model;
+use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
 use dlc_protocol::types::{BlobId, JobId, ModelName, ServerId, WallTime};
 use serde::{Deserialize, Serialize};
 

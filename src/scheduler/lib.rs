@@ -59,8 +59,9 @@ use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, Straggler};
 use dlc_protocol::listing::{Access, ListRequest};
+use dlc_protocol::model::{Model, ModelKey};
 use dlc_protocol::scheduler::{
-    Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, Model, ModelKey, WorkerStatus,
+    Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
 };
 use dlc_protocol::types::{Blob, JobId, NodeId, Term, Time};
 

@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::scheduler::{LoadFailure, Model, ModelFiles, ModelKey};
+use dlc_protocol::model::{Model, ModelFiles, ModelKey};
+use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;
@@ -197,7 +198,8 @@ impl LoadedModels {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::scheduler::{FileRef, JobControl};
+    use dlc_protocol::model::FileRef;
+    use dlc_protocol::scheduler::JobControl;
     use dlc_protocol::sdfs::LocatedBlob;
     use dlc_protocol::types::{Blob, JobId, Term, WallTime};
     use test_fixtures::{inputs, model};

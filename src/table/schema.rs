@@ -1,6 +1,6 @@
 //! The names and types of the columns of a table.
 
-use dlc_protocol::scheduler::ModelKey;
+use dlc_protocol::model::ModelKey;
 
 /// The type of a column, of a list's elements, or of a struct's field.
 #[derive(Clone, Debug, PartialEq, Eq)]

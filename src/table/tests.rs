@@ -3,8 +3,8 @@ use std::fs::File;
 use std::io::{Seek as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::scheduler::ModelKey;
 use dlc_protocol::types::Digest;
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::{ListAccessor as _, RowAccessor as _};

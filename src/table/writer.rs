@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::ModelKey;
 
 use crate::cells::Cells;
 use crate::parquet_encoder::ParquetEncoder;

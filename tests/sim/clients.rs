@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::scheduler::{JobCommand, Model, ModelKey, ModelSource};
+use dlc_protocol::model::{Model, ModelKey, ModelSource};
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version};
 use test_checkers::history::{Histories, History};

@@ -17,7 +17,8 @@ use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken, StartupState};
 use dlc_protocol::client::{NodeRequest, Reply, Request};
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::scheduler::{AssignmentId, ModelKey};
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::types::{
     ClusterId, Health, Identity, NodeId, Rng, ServerId, Time, View, WallTime,
 };

@@ -13,9 +13,10 @@ use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::client::Placement;
 use dlc_protocol::decode;
 use dlc_protocol::listing::Access;
+use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::scheduler::{
-    Accuracy, AssignedInput, Assignment, InputRef, LoadFailure, ModelFiles, ModelKey, TaskResult,
+    Accuracy, AssignedInput, Assignment, InputRef, LoadFailure, TaskResult,
 };
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, Digest, JobId, NodeId, Time};

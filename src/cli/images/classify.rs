@@ -14,7 +14,8 @@ use dlc_table::Schema;
 use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
-use super::output::{Artifacts, ClassifiedImage, Destinations, OutputOptions, finish_table};
+use super::classified::ClassifiedImage;
+use super::output::{Artifacts, Destinations, OutputOptions, finish_table};
 use crate::command::InferenceOptions;
 use crate::error::ImagesError;
 use crate::table_output::{IfClosed, RowWriter};

@@ -15,7 +15,8 @@ use dlc_protocol::types::Digest;
 use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
-use super::output::{ClassifiedImage, Destinations, OutputOptions, finish_table};
+use super::classified::ClassifiedImage;
+use super::output::{Destinations, OutputOptions, finish_table};
 use crate::command::positive;
 use crate::error::{ImagesError, UsageError};
 use crate::table_output::IfClosed;

@@ -8,6 +8,7 @@
 //! | [`report`], [`sort`] | `--report` and `--sort-into` |
 //! | [`train`](mod@train) | `train NAME DIRECTORY`: a linear probe for the user's own classes |
 
+mod classified;
 pub(crate) mod classify;
 pub(crate) mod find;
 pub(crate) mod output;

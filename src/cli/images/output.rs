@@ -11,6 +11,7 @@ use dlc_util::signals::Interruptible;
 use dlc_util::terminal;
 use serde_json::json;
 
+use super::classified::ClassifiedImage;
 use super::report;
 use super::sort::{Placement, SortedDirectory};
 use crate::error::ImagesError;
@@ -41,16 +42,6 @@ pub struct OutputOptions {
     // `Command::check_usage` rejects empty ones, because the first may be the text of `find`.
     #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from))]
     pub(crate) paths: Vec<PathBuf>,
-}
-
-/// An image and its classification result.
-pub(super) struct ClassifiedImage<'a> {
-    /// The image file.
-    pub(super) file: &'a InputFile,
-    /// The top label and its probability, or the reason why classification failed.
-    pub(super) prediction: Result<&'a (String, f32), &'a str>,
-    /// The group of the top label, such as `animals` for `dog`. Only default labels have one.
-    pub(super) group: Option<&'a str>,
 }
 
 /// The validated destinations of a command. Nothing is replaced until the results are complete.

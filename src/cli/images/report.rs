@@ -14,7 +14,7 @@ use dlc_util::signals::Interruptible;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 
-use super::output::ClassifiedImage;
+use super::classified::ClassifiedImage;
 use crate::CommandError;
 
 const TEMPLATE: &str = include_str!("../web/report/index.html");

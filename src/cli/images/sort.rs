@@ -14,7 +14,7 @@ use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 use tempfile::NamedTempFile;
 
-use super::output::ClassifiedImage;
+use super::classified::ClassifiedImage;
 use crate::CommandError;
 use crate::error::ImagesError;
 

@@ -2,9 +2,9 @@
 
 use dlc_model::postprocess::classification;
 use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{FileLocation, ResultSummary, Row};
-use dlc_protocol::scheduler::ModelKey;
 use dlc_protocol::types::{Digest, JobId, ModelName};
 
 use super::job::{evaluate, similar_label, unknown_labels};

@@ -22,8 +22,8 @@ use std::time::{Duration, SystemTime};
 
 use dlc_model::preprocess::DECODER_VERSION;
 use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::model::Model;
 use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
 use dlc_util::progress;
 use parking_lot::Mutex;

@@ -7,7 +7,7 @@ use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
 use dlc_model::onnx::{AdaptOptions, GraphInfo};
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::scheduler::{Model, ModelSource};
+use dlc_protocol::model::{Model, ModelSource};
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 

@@ -2,7 +2,7 @@
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
-use dlc_protocol::scheduler::ModelSource;
+use dlc_protocol::model::ModelSource;
 use dlc_protocol::types::{ModelFile, ModelName};
 
 use super::IfTaken;

@@ -29,7 +29,8 @@ use std::time::Duration;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::scheduler::{FileRef, JobCommand, Model, ModelFiles, ModelSource};
+use dlc_protocol::model::{FileRef, Model, ModelFiles, ModelSource};
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 

@@ -2,7 +2,7 @@
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::scheduler::ModelSource;
+use dlc_protocol::model::ModelSource;
 use dlc_protocol::types::ModelName;
 
 use super::stored::ModelContent;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::ModelSource;
+use dlc_protocol::model::ModelSource;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::atomic_file;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use dlc_model::backend::InputTensor;
 use dlc_model::convert::{ConvertError, HeifDecoder, convert};
-use dlc_model::isolated;
+use dlc_model::isolated::{self, DecodeError};
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::{Geometry, preprocess};
 
@@ -20,9 +20,9 @@ pub(crate) fn set_isolated(is_isolated: bool) {
 pub(crate) fn decode(
     file: &[u8],
     manifest: &Manifest,
-) -> Result<(InputTensor, Geometry), ConvertError> {
+) -> Result<(InputTensor, Geometry), DecodeError> {
     if IS_ISOLATED.load(Ordering::SeqCst) {
         return isolated::preprocess(file, manifest);
     }
-    Ok(preprocess(&convert(file, HeifDecoder::Sandboxed)?, manifest)?)
+    Ok(preprocess(&convert(file, HeifDecoder::Sandboxed)?, manifest).map_err(ConvertError::from)?)
 }

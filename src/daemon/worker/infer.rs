@@ -14,8 +14,9 @@ use dlc_model::preprocess::Geometry;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::Counter;
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{ModelKey, TaskResult};
+use dlc_protocol::scheduler::TaskResult;
 use dlc_protocol::types::{JobId, Time};
 
 use super::load::{LoadedModel, ModelCache};

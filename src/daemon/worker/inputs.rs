@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use dlc_model::backend::InputTensor;
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
+use dlc_model::isolated::DecodeError;
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry, normalize_pixels};
 use dlc_protocol::listing::SharedFile;
@@ -239,7 +240,7 @@ fn decode_staged(
 }
 
 /// Converts an image file if necessary, and preprocesses it.
-pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<Prepared, ConvertError> {
+pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<Prepared, DecodeError> {
     let (tensor, geometry) = decoder::decode(file, manifest)?;
     Ok(Prepared { tensor, geometry, digest: None })
 }

@@ -11,7 +11,8 @@ use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::{Backend, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::scheduler::{LoadFailure, ModelFiles, ModelKey};
+use dlc_protocol::model::{ModelFiles, ModelKey};
+use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::types::Time;
 use parking_lot::Mutex;
 

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey};
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::scheduler::{AssignedInput, Assignment};
 use dlc_protocol::types::Time;
 
 use super::inputs::{InputId, InputKey, LocatedInput, Prepared};

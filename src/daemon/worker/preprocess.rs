@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, never};
 use dlc_node::io::NodeEvent;
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey, TaskResult};
+use dlc_protocol::scheduler::{AssignedInput, Assignment, TaskResult};
 use dlc_protocol::types::Time;
 
 use super::decoder;

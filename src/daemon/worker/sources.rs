@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use dlc_model::convert::ConvertError;
 use dlc_model::heif;
+use dlc_model::isolated::DecodeError;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::listing::{self, Access, Cursor, ListRequest, ListedPage, Locator, Witness};
 use dlc_protocol::types::JobId;
@@ -43,7 +43,7 @@ pub(crate) enum NodeFault {
     #[error("{cause}")]
     Listing { after: Option<Cursor>, cause: RootError },
     #[error("lacks a decoder: {0}")]
-    Decoder(ConvertError),
+    Decoder(DecodeError),
     #[error("has not verified the directory yet")]
     Unverified,
 }
@@ -194,9 +194,8 @@ impl JobSource {
             NodeFault::Listing { after, .. } => {
                 Ok(Listing::new(source, after.clone())?.next_page().map(drop)?)
             }
-            NodeFault::Decoder(ConvertError::Heif(_)) => {
-                heif::check_installed().map_err(|error| NodeFault::Decoder(error.into()))
-            }
+            NodeFault::Decoder(DecodeError::NoHeifDecoder(_)) => heif::check_installed()
+                .map_err(|error| NodeFault::Decoder(DecodeError::NoHeifDecoder(error.to_string()))),
             // The other decoders are loaded once per process.
             NodeFault::Decoder(_) => Err(fault.clone()),
         }

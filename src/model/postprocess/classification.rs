@@ -326,7 +326,7 @@ mod tests {
 
     fn top_labels(outcome: &Outcome) -> String {
         let spec = OutputSpec { top: Some(TOP_MAX), ..OutputSpec::default() };
-        let model = dlc_protocol::scheduler::ModelKey {
+        let model = dlc_protocol::model::ModelKey {
             name: manifest().name,
             digest: dlc_protocol::types::Digest::of(b""),
         };

@@ -11,10 +11,9 @@ use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
+use dlc_protocol::model::Model;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{
-    Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, Model,
-};
+use dlc_protocol::scheduler::{Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment};
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;

@@ -1,0 +1,112 @@
+//! Published models, and their files in SDFS.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::sdfs::LocatedBlob;
+use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
+
+/// Identifies one version of a model.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ModelKey {
+    /// The name that it is published under.
+    pub name: ModelName,
+    /// See [`Model::digest_of`].
+    pub digest: Digest,
+}
+
+/// Refers to one version of an SDFS file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRef {
+    /// The file.
+    pub name: FileName,
+    /// The content of that version.
+    pub blob: BlobId,
+}
+
+impl From<&Blob> for FileRef {
+    fn from(blob: &Blob) -> FileRef {
+        FileRef { name: blob.name.clone(), blob: blob.id }
+    }
+}
+
+/// The origin of a published model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ModelSource {
+    /// The model directory of a node.
+    ModelDirectory,
+    /// An ONNX file at this absolute path, on the machine of the client that imported it.
+    OnnxFile(String),
+    /// This repository on Hugging Face: `OWNER/NAME`, with any revision.
+    Hub(String),
+    /// A linear probe.
+    Probe {
+        /// Where its examples were, for display. Unknown if it was published from a saved manifest.
+        trained_on: Option<String>,
+    },
+}
+
+impl fmt::Display for ModelSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ModelSource::ModelDirectory => f.write_str("the model directory of a node"),
+            ModelSource::OnnxFile(name) | ModelSource::Hub(name) => f.write_str(name),
+            ModelSource::Probe { trained_on: Some(examples) } => write!(f, "trained on {examples}"),
+            ModelSource::Probe { trained_on: None } => f.write_str("trained earlier"),
+        }
+    }
+}
+
+/// The metadata of a published model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Model {
+    /// The name that it is published under.
+    pub name: ModelName,
+    /// The manifest file.
+    pub manifest: FileRef,
+    /// The weights file.
+    pub weights: FileRef,
+    /// See [`Model::digest_of`]. Nodes reload the model when it changes.
+    pub digest: Digest,
+    /// Equal for models that compute the same embeddings.
+    pub embedding_digest: Digest,
+    /// Where it comes from.
+    pub source: ModelSource,
+    /// The number of its labels; 0 for an embedding model.
+    pub labels: u32,
+    /// The size of the tensor of one image, in bytes.
+    pub input_bytes: u32,
+}
+
+impl Model {
+    /// Returns its name and digest.
+    pub fn key(&self) -> ModelKey {
+        ModelKey { name: self.name.clone(), digest: self.digest }
+    }
+
+    /// Computes a model's digest from those of its manifest and weights.
+    pub fn digest_of(manifest: Digest, weights: Digest) -> Digest {
+        Digest::of(&[manifest.0, weights.0].concat())
+    }
+}
+
+/// A model, and where a node can read its files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelFiles {
+    /// The model's name.
+    pub name: ModelName,
+    /// See [`Model::digest_of`].
+    pub digest: Digest,
+    /// The manifest file.
+    pub manifest: LocatedBlob,
+    /// The weights file.
+    pub weights: LocatedBlob,
+}
+
+impl ModelFiles {
+    /// Returns the model's name and digest.
+    pub fn key(&self) -> ModelKey {
+        ModelKey { name: self.name.clone(), digest: self.digest }
+    }
+}

@@ -160,14 +160,18 @@ impl Classifier {
     /// Returns the rows to compute and cache for `output`. They also serve other labels, and any
     /// `--top`. Pass them through [`Classifier::apply_head`].
     pub fn reusable_output(&self, output: &OutputSpec) -> OutputSpec {
-        if self.0.head.is_some() || output.kind == OutputKind::Embedding {
-            return OutputSpec::embedding();
+        match output.kind {
+            OutputKind::Classification if self.0.head.is_some() => OutputSpec::embedding(),
+            OutputKind::Classification => OutputSpec { top: Some(TOP_MAX), ..output.clone() },
+            _ => OutputSpec { top: None, ..output.clone() },
         }
-        OutputSpec { top: Some(TOP_MAX), ..output.clone() }
     }
 
     /// Converts rows of [`Classifier::reusable_output`] to those of `output`, in the same order.
     pub fn apply_head(&self, output: &OutputSpec, rows: &[Outcome]) -> Vec<Outcome> {
+        if output.kind != OutputKind::Classification {
+            return rows.into();
+        }
         let classification = Classification::new(output, &self.0, None);
         rows.par_chunks(BLOCK_ROWS).flat_map_iter(|rows| classification.apply_head(rows)).collect()
     }

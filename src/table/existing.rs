@@ -17,14 +17,17 @@ const HEADER_BYTES_MAX: u64 = 64 << 10;
 /// Returns whether `file` is a table in `format` with exactly the columns of one of `schemas`, in
 /// any order.
 ///
-/// It reads the header of a CSV file, the schema of a Parquet file, and the keys of every row of
-/// JSON Lines. A file that is unreadable or malformed is not a table.
+/// It reads the schema of a Parquet file, and every row of CSV and JSON Lines.
+/// A file that is unreadable or malformed is not a table.
 pub fn is_table(file: File, format: TableFormat, schemas: &[Schema]) -> bool {
     let known = column_names(schemas, format);
     match format {
         TableFormat::Csv => {
             let mut reader = csv::Reader::from_reader(file.take(HEADER_BYTES_MAX));
-            reader.headers().is_ok_and(|header| known.contains(&sorted(header)))
+            let is_known = reader.headers().is_ok_and(|header| known.contains(&sorted(header)));
+            reader.get_mut().set_limit(u64::MAX);
+            // The reader rejects a row with more or fewer fields than the header.
+            is_known && reader.byte_records().all(|row| row.is_ok())
         }
         TableFormat::JsonLines => BufReader::new(file).lines().all(|line| {
             let row: Option<BTreeMap<String, IgnoredAny>> =
@@ -83,6 +86,15 @@ mod tests {
             "notes",
         ] {
             assert!(!is_ours(format!("{header}\n"), TableFormat::Csv), "{header}");
+        }
+    }
+
+    #[test]
+    fn every_csv_row_must_fit_the_header() {
+        let table = format!("file,label,confidence,error\n{}", "a,b,1,\n".repeat(20_000));
+        assert!(is_ours(&table, TableFormat::Csv));
+        for addition in ["a,b,1,,checked", "notes"] {
+            assert!(!is_ours(format!("{table}{addition}\n"), TableFormat::Csv), "{addition}");
         }
     }
 

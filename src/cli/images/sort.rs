@@ -150,7 +150,10 @@ fn directory_name(label: &str) -> String {
 /// Adds `original` to `directory` under its own name, or as `STEM-DIGEST.EXTENSION` if another file
 /// has that name. Unlike a counter, a digest needs no search and is the same in every run.
 fn add(original: &Path, directory: &Path, placement: Placement) -> io::Result<()> {
-    std::fs::create_dir_all(directory)?;
+    std::fs::create_dir_all(directory).map_err(|cause| {
+        let reason = format!("cannot create the directory {}: {cause}", directory.display());
+        io::Error::new(cause.kind(), reason)
+    })?;
     let mut target = directory.join(original.file_name().unwrap_or_default());
     if is_other_file(&target, original)? {
         let mut name = original.file_stem().unwrap_or_default().to_os_string();

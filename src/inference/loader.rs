@@ -8,7 +8,7 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, SignatureError, W
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::tensor::{EMBEDDING, PROBABILITIES};
 use dlc_protocol::types::Digest;
-use dlc_util::memory::available_memory;
+use dlc_util::memory::{available_memory, oom_kill_count};
 use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::runner::{GPU_COUNT_WORKLOAD, Runner, RunnerOptions};
@@ -19,7 +19,7 @@ const TORCH_RUNNER: &str = "torch-runner";
 const GPU_DRIVER_FILES: [&str; 2] = ["/dev/nvidiactl", "/dev/dxg"];
 /// The batch size that saturates a GPU.
 const GPU_BATCH_SIZE: u16 = 32;
-/// A runner that is killed this often while it loads is taken to be the OOM killer's victim.
+/// How many runners may be killed while they load a model, before the load fails.
 const START_ATTEMPTS: usize = 3;
 
 /// Why the value of `--device` cannot be used.
@@ -113,6 +113,7 @@ impl BackendLoader for ModelLoader {
         if let Some(expected) = manifest.weights_digest().filter(|expected| *expected != digest) {
             return Err(WeightsError::DigestMismatch { expected, actual: digest }.into());
         }
+        let earlier_oom_kills = oom_kill_count();
         for _ in 0..START_ATTEMPTS {
             match self.warm_runner(manifest, weights, digest) {
                 Err(BackendError::Sandbox(error)) if error.is_kill() => {
@@ -127,7 +128,10 @@ impl BackendLoader for ModelLoader {
                 result => return Ok(result?),
             }
         }
-        Err(BackendError::ModelOutOfMemory)
+        if oom_kill_count() > earlier_oom_kills {
+            return Err(BackendError::ModelOutOfMemory);
+        }
+        Err(BackendError::KilledInWarmUp)
     }
 
     /// The estimate is three times the file size, plus the file size per compute thread, plus

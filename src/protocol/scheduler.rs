@@ -335,7 +335,7 @@ pub struct WorkerStatus {
 /// Why a node failed to load a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
-    /// Its files could not be read. This is transient, because their holders may come back.
+    /// Its files could not be read, or its runner was killed. A retry may succeed.
     Unavailable(String),
     /// The model was rejected, and a retry will probably fail too.
     Refused(String),

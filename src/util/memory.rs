@@ -22,6 +22,11 @@ pub fn process_memory(field: &str) -> u64 {
     read_number(Path::new("/proc/self/status"), field).unwrap_or(0) << 10
 }
 
+/// Returns how many processes the kernel's OOM killer has ended since boot, in any cgroup.
+pub fn oom_kill_count() -> u64 {
+    read_number(Path::new("/proc/vmstat"), "oom_kill ").unwrap_or(0)
+}
+
 fn available_under(root: &Path) -> Option<u64> {
     let mut free = read_number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
     let own_cgroups = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();

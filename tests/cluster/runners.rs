@@ -144,6 +144,30 @@ fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
     assert_eq!(runners(node, "lenet"), lenet, "the other model keeps its runner");
 }
 
+#[test]
+fn runners_that_are_killed_while_they_load_only_delay_the_job() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    repeat_files(&dir.join("bars/bar.png"), 4, 4);
+    let cluster = Cluster::with_nodes(dir, 1);
+    let node = &cluster.nodes["n1"];
+    cluster.ok("n1", &["upload_data", "bars/bar.png", "4"]);
+    cluster.ok("n1", &["train", "lenet"]);
+    let has_given_up = || fs::read_to_string(dir.join("n1.log")).unwrap().contains("keeps killing");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("a load fails", TIMEOUT, || {
+                runners(node, "lenet").into_iter().for_each(|pid| signal(pid, Signal::KILL));
+                has_given_up()
+            });
+        });
+        wait_until("no runner is left", TIMEOUT, || runners(node, "lenet").is_empty());
+        let job = cluster.json("n1", &["infer", "lenet", "bar.png", "1"])["job"].to_string();
+        cluster.ok("n1", &["wait", &job]);
+    });
+}
+
 /// The programs are copied, and `torch-runner` is changed to need a library that does not exist.
 #[test]
 fn a_node_without_libtorch_runs_onnx_models_and_says_what_lenet_needs() {

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{Backend, BackendLoader};
+use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::model::{ModelFiles, ModelKey};
@@ -132,8 +132,13 @@ impl LoadThread {
         let weights = read(&files.weights)?;
         let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
             .map_err(|error| unavailable(&error))?;
-        let refused = |error| LoadFailure::Refused(format!("model {}: {error}", manifest.name));
-        let backend = self.loader.load(&manifest, &weights).map_err(refused)?;
+        let backend = self.loader.load(&manifest, &weights).map_err(|error| {
+            let reason = format!("model {}: {error}", manifest.name);
+            match error {
+                BackendError::KilledInWarmUp => LoadFailure::Unavailable(reason),
+                _ => LoadFailure::Refused(reason),
+            }
+        })?;
         Ok(LoadedModel { backend, manifest })
     }
 }

@@ -70,6 +70,9 @@ pub enum BackendError {
          a smaller model"
     )]
     ModelOutOfMemory,
+    /// Another process keeps killing the runner. The model is not at fault.
+    #[error("another process keeps killing its runner while it loads")]
+    KilledInWarmUp,
     /// The model killed its runner during loading or warm-up.
     #[error("{0}: export a smaller model, or one without loops")]
     DiedInWarmUp(SandboxError),

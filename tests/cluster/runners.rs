@@ -154,18 +154,18 @@ fn runners_that_are_killed_while_they_load_only_delay_the_job() {
     let node = &cluster.nodes["n1"];
     cluster.ok("n1", &["upload_data", "bars/bar.png", "4"]);
     cluster.ok("n1", &["train", "lenet"]);
-    let has_given_up = || fs::read_to_string(dir.join("n1.log")).unwrap().contains("keeps killing");
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            wait_until("a load fails", TIMEOUT, || {
-                runners(node, "lenet").into_iter().for_each(|pid| signal(pid, Signal::KILL));
-                has_given_up()
-            });
-        });
-        wait_until("no runner is left", TIMEOUT, || runners(node, "lenet").is_empty());
-        let job = cluster.json("n1", &["infer", "lenet", "bar.png", "1"])["job"].to_string();
-        cluster.ok("n1", &["wait", &job]);
+    let kill_runners = || {
+        let found = runners(node, "lenet");
+        found.iter().for_each(|pid| signal(*pid, Signal::KILL));
+        found.len()
+    };
+    wait_until("no runner is left", TIMEOUT, || kill_runners() == 0);
+    let job = cluster.json("n1", &["infer", "lenet", "bar.png", "1"])["job"].to_string();
+    wait_until("a load fails", TIMEOUT, || {
+        kill_runners();
+        fs::read_to_string(dir.join("n1.log")).unwrap().contains("cannot load model")
     });
+    cluster.ok("n1", &["wait", &job]);
 }
 
 /// The programs are copied, and `torch-runner` is changed to need a library that does not exist.

@@ -47,9 +47,9 @@ use crate::worker::prefetch::Prefetcher;
 use crate::worker::preprocess::{AssignedTask, PreprocessThread};
 use crate::worker::sources::{self, JobSources, SourceCommand, SourcesThread};
 
-/// Log size, in bytes, that triggers compaction into a snapshot. A restarting node replays this
-/// much in well under a second.
-const SNAPSHOT_BYTES: usize = 16 << 20;
+/// Log size, in bytes, that triggers compaction into a snapshot. Every node keeps the log in memory,
+/// where its small entries take several times as much.
+const SNAPSHOT_BYTES: usize = 4 << 20;
 
 /// The address that the node advertises at startup. Its IP address is unspecified if the machine
 /// is offline.

@@ -27,7 +27,7 @@ pub struct DatasetUpload {
 pub struct DatasetEntry {
     /// A version in the catalog.
     pub blob: BlobId,
-    /// Its ground-truth label, of at most [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes.
+    /// Its ground-truth label, of at most [`TEXT_MAX`](crate::outcome::TEXT_MAX) bytes.
     pub truth: Option<String>,
 }
 

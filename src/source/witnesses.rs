@@ -5,6 +5,7 @@ use dlc_protocol::listing::{FileStamp, ListedFile, Locator, RelativePath, WITNES
 use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, RootError, SourceError};
+use crate::s3::FIRST_KEYS;
 use crate::source::{Item, Source};
 use crate::store::Store;
 
@@ -23,12 +24,14 @@ const FINGERPRINT_ENTRIES: usize = 200;
 /// # Errors
 /// The failure of the root.
 pub fn fingerprint(source: &dyn Source) -> Result<Digest, RootError> {
+    // A long response could be stuck behind the downloads of the nodes that have already started.
+    let count = if source.store().is_remote() { FIRST_KEYS } else { FINGERPRINT_ENTRIES };
     let mut files = Vec::new();
     for item in source.list(None)? {
         if let Item::Input { file, .. } = item? {
             files.push(file);
         }
-        if files.len() == FINGERPRINT_ENTRIES {
+        if files.len() == count {
             break;
         }
     }

@@ -103,7 +103,7 @@ class Scenarios:
         def stats():
             return self.ask(cluster, "job_stats")["jobs"][-1]
 
-        # Once some nodes fill the slow link with downloads, another's listing would take minutes.
+        # Once some nodes fill the slow link with downloads, the listing would take minutes.
         self.ask(cluster, "pause", job)
         wait_until("the bucket is listed", lambda: stats()["total"] == OBJECTS)
         self.ask(cluster, "resume", job)

@@ -23,6 +23,8 @@ use crate::threads::record_progress;
 
 /// The most keys that S3 returns for one request.
 const KEYS_PER_REQUEST: usize = 1_000;
+/// A listing first asks only for what a fingerprint needs.
+pub(crate) const FIRST_KEYS: usize = 32;
 
 /// The objects whose keys begin with `PREFIX/`, or all of a bucket.
 pub(crate) struct Prefix {
@@ -145,8 +147,10 @@ impl Store for Prefix {
     fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError> {
         let after = after.map(|path| self.key(&path.to_string()));
         let mut next = Some(after.map_or(ListFrom::Start, ListFrom::AfterKey));
-        let next_page = move || match self.page("", &next.take()?, KEYS_PER_REQUEST) {
+        let mut count = FIRST_KEYS;
+        let next_page = move || match self.page("", &next.take()?, count) {
             Ok(page) => {
+                count = KEYS_PER_REQUEST;
                 next = page.next;
                 let entries = page.objects.into_iter().filter_map(|object| self.entry(object));
                 Some(entries.map(Ok).collect())

@@ -146,6 +146,9 @@ pub enum Command {
         job: JobId,
         /// NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or - for CSV on standard output
         file: String,
+        /// Write the rows that exist if the job was cancelled, has failed or has lost some
+        #[arg(long)]
+        partial: bool,
     },
     /// Classify the images under the paths, one row per image
     #[command(after_help = "Example: classify --out table.csv ~/photos")]

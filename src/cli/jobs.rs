@@ -84,6 +84,7 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(), "problem": job.problem,
+            "skipped": job.skipped,
             "accuracy": accuracy.map(Accuracy::ratio), "labelled": accuracy.map(|it| it.labelled),
         })
     };
@@ -97,7 +98,14 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
     if rows.iter().any(|row| !row["accuracy"].is_null()) {
         columns.push(("Accuracy", "accuracy"));
     }
-    command_output(tables::from_objects(&rows, &columns), json)
+    let mut text = tables::from_objects(&rows, &columns);
+    for JobSummary { info, .. } in &jobs {
+        let verb = if info.status.has_ended() { "has failed" } else { "waits" };
+        text.extend(
+            info.problem.iter().map(|problem| format!("\njob {} {verb}: {problem}", info.job)),
+        );
+    }
+    command_output(text, json)
 }
 
 /// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 
 use dlc_client::error::JobError;
-use dlc_client::jobs::{JobResults, Rows};
+use dlc_client::jobs::{IfIncomplete, JobResults, Rows};
 use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::Row;
@@ -20,20 +20,21 @@ use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// `results`: writes the table of an ended job, with the columns that `infer` asked for.
 ///
-/// It succeeds for a job that was cancelled or has failed, because the table has all the rows that
-/// exist. The exit status of `wait` tells how the job has ended.
-///
 /// # Errors
-/// The job has not ended, the format is unknown or cannot hold its rows, or they cannot be read or
+/// The job has not ended, some inputs have no row and `if_incomplete` refuses that, the format is
+/// unknown or cannot hold the rows, or they cannot be read or
 /// written.
 pub(crate) fn results(
     client: &mut Client,
     job: JobId,
     path: &str,
+    if_incomplete: IfIncomplete,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let path = TablePath::new(path, caller)?;
-    let JobResults { summary, rows } = jobs::results(client, job)?;
+    let mut results = jobs::results(client, job)?;
+    results.check_complete(if_incomplete)?;
+    let JobResults { summary, rows } = results;
     let output = path.open(rows.schema.clone())?;
     let interruptible = Interruptible::begin();
     let mut table = output.begin(&rows.model, IfClosed::Stop, caller)?;
@@ -43,12 +44,11 @@ pub(crate) fn results(
         let row = row?;
         table.write(row.file.as_ref(), &row.outcome)?;
     }
+    table.describe_coverage(summary.skipped, summary.is_complete);
     let written = table.finish()?;
     bar.finish_and_clear();
     if !summary.is_complete {
-        terminal::notice(&format!(
-            "job {job} was cancelled or has failed, so the table lacks the rows of some inputs"
-        ));
+        warn_of_missing_rows(job);
     }
     let Some(written) = written else {
         return command_output("", Value::Null);
@@ -67,9 +67,12 @@ pub(crate) fn download_csv(
     let mut json = match jobs::results(client, job) {
         Err(ClientError::Job(JobError::NotEnded(_))) => {
             text += &format!(" (the rows of job {job} so far)");
+            terminal::notice(&format!(
+                "warning: job {job} has not ended, so the table is incomplete: `wait {job}` first"
+            ));
             write_csv(jobs::rows_so_far(client, job)?, None, local)?
         }
-        results => write_csv(results?.rows, Some(0), local)?,
+        results => write_final_csv(results?, local)?,
     };
     json["file"] = json!(FileName::for_job_results(job));
     command_output(text, json)
@@ -81,10 +84,23 @@ pub(crate) fn download_csv_version(
     job: JobId,
     path: &str,
 ) -> Result<CommandOutput, CommandError> {
-    let mut version = write_csv(jobs::results(client, job)?.rows, Some(0), path)?;
+    let mut version = write_final_csv(jobs::results(client, job)?, path)?;
     version["path"] = json!(path);
     let json = json!({ "file": FileName::for_job_results(job), "versions": [version] });
     command_output(format!("File downloaded successfully\nversion 0: {path}"), json)
+}
+
+fn write_final_csv(results: JobResults, local: &str) -> Result<Value, CommandError> {
+    if !results.summary.is_complete {
+        warn_of_missing_rows(results.summary.job);
+    }
+    write_csv(results.rows, Some(0), local)
+}
+
+fn warn_of_missing_rows(job: JobId) {
+    terminal::notice(&format!(
+        "warning: the table of job {job} is incomplete: it lacks the rows of some inputs"
+    ));
 }
 
 /// Writes `rows` to the file `local`, and describes it as `get` does.

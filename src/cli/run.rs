@@ -1,6 +1,7 @@
 //! Dispatches a parsed [`Command`] to its implementation, for both the console and `dlc`.
 
 use dlc_client::Client;
+use dlc_client::jobs::IfIncomplete;
 use dlc_client::transfer::Consistency;
 use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::FileName;
@@ -75,7 +76,10 @@ pub fn run(
         Command::Infer { model, dataset, batch, options, weight } => {
             jobs::infer(client, model, dataset, *batch, *weight, options)
         }
-        Command::Results { job, file } => results::results(client, *job, file, caller),
+        Command::Results { job, file, partial } => {
+            let if_incomplete = if *partial { IfIncomplete::Accept } else { IfIncomplete::Refuse };
+            results::results(client, *job, file, if_incomplete, caller)
+        }
         Command::Classify(arguments) => classify(client, arguments, caller),
         Command::Find(arguments) => find(client, arguments, caller),
         Command::JobInfo => jobs::job_info(client),

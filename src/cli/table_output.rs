@@ -127,7 +127,7 @@ impl TableOutput {
             Destination::Pipe { path, pipe } => Sink::Pipe { path, pipe },
             Destination::File(target) => Sink::File { file: target.create()?, target },
         };
-        let mut rows = RowWriter { table: TableWriter::new(sink, self.layout, model), count: 0 };
+        let mut rows = RowWriter { table: TableWriter::new(sink, self.layout, model) };
         rows.flush()?;
         Ok(rows)
     }
@@ -178,7 +178,6 @@ fn unwrap_error(error: io::Error) -> CommandError {
 /// A table that is being written. Dropping it leaves an earlier file in place.
 pub(crate) struct RowWriter<'a> {
     table: TableWriter<Sink<'a>>,
-    count: u64,
 }
 
 /// A complete table that did not go to standard output.
@@ -201,8 +200,12 @@ impl RowWriter<'_> {
     /// # Errors
     /// The destination fails. That is [`CommandError::OutputClosed`] for [`IfClosed::Stop`].
     pub(crate) fn write(&mut self, file: &Path, outcome: &Outcome) -> Result<(), CommandError> {
-        self.count += 1;
         self.table.write(file, outcome).map_err(unwrap_error)
+    }
+
+    /// See [`TableWriter::describe_coverage`].
+    pub(crate) fn describe_coverage(&mut self, skipped: u64, is_complete: bool) {
+        self.table.describe_coverage(skipped, is_complete);
     }
 
     /// Lets the reader of a stream see the rows so far.
@@ -218,6 +221,7 @@ impl RowWriter<'_> {
     /// # Errors
     /// As for [`RowWriter::write`].
     pub(crate) fn finish(self) -> Result<Option<WrittenTable>, CommandError> {
+        let rows = self.table.row_count();
         let path = match self.table.finish().map_err(unwrap_error)? {
             Sink::Stdout { .. } => return Ok(None),
             Sink::Pipe { path, .. } => path,
@@ -230,6 +234,6 @@ impl RowWriter<'_> {
                 target.display_path.clone()
             }
         };
-        Ok(Some(WrittenTable { path, rows: self.count }))
+        Ok(Some(WrittenTable { path, rows }))
     }
 }

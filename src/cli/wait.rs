@@ -2,12 +2,13 @@
 
 use dlc_client::{Client, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
+use dlc_protocol::omissions::{Group, Omissions};
 use dlc_protocol::types::JobId;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{CommandError, CommandOutput, command_output};
 
@@ -55,12 +56,10 @@ fn explain_wait(info: &JobInfo) -> Option<String> {
     info.problem.as_ref().map(|problem| format!("job {job} waits: {problem}"))
 }
 
-fn summarize(JobSummary { info, stats, .. }: JobSummary) -> Result<CommandOutput, CommandError> {
+fn summarize(summary: JobSummary) -> Result<CommandOutput, CommandError> {
+    let JobSummary { info, stats, omissions, .. } = summary;
     let JobStats { job, count: rows, errors, total: inputs, .. } = stats;
-    if info.skipped > 0 {
-        let paths = counted(info.skipped, "path");
-        notice(&format!("job {job} skipped {paths}: not an image, hidden, empty or listed twice"));
-    }
+    describe_omissions(job, &omissions).iter().for_each(|line| notice(line));
     match (info.status, info.problem) {
         (JobStatus::Failed, Some(reason)) => return Err(CommandError::JobFailed { job, reason }),
         (JobStatus::Cancelled, _) => return Err(CommandError::JobCancelled { job, rows, inputs }),
@@ -75,6 +74,26 @@ fn summarize(JobSummary { info, stats, .. }: JobSummary) -> Result<CommandOutput
     }
     let json = json!({
         "job": job, "status": info.status, "count": rows, "errors": errors, "skipped": info.skipped,
+        "problem": Value::Null, "omissions": omissions,
     });
     command_output(text, json)
+}
+
+/// Returns one line for each cause of error rows or of skipped paths, below a heading for each kind.
+fn describe_omissions(job: JobId, Omissions { errors, skipped }: &Omissions) -> Vec<String> {
+    let line = |group: &Group, cause: &str| {
+        format!("{:>9}  {cause} (such as {})", HumanCount(group.count).to_string(), group.example)
+    };
+    let mut lines = Vec::new();
+    if errors.total() > 0 {
+        lines.push(format!("job {job} has {}:", counted(errors.total(), "error row")));
+        lines.extend(errors.groups().into_iter().map(|group| line(group, &group.cause)));
+    }
+    if skipped.total() > 0 {
+        lines.push(format!("job {job} skipped {}:", counted(skipped.total(), "path")));
+        let files = skipped.files.groups().into_iter();
+        lines.extend(files.map(|group| line(group, &format!("not an image: {}", group.cause))));
+        lines.extend(skipped.others.groups().into_iter().map(|group| line(group, &group.cause)));
+    }
+    lines
 }

@@ -290,6 +290,30 @@ pub enum JobError {
         "job {0} has not ended: `wait {0}` waits for it, and `get {0}.csv LOCAL` has its rows so far"
     )]
     NotEnded(JobId),
+    /// The job was cancelled or has failed.
+    #[error(
+        "job {job} was cancelled or has failed, so its table is incomplete: `wait {job}` says why. \
+         `--partial` (over HTTP, `?partial=true`) writes the rows that exist ({rows})"
+    )]
+    Incomplete {
+        /// The job.
+        job: JobId,
+        /// The number of rows that it has.
+        rows: u64,
+    },
+    /// Some segments of an ended job have no live replica.
+    #[error(
+        "no live node has {lost} of the {rows} rows of job {job}: start the nodes that are down, or \
+         run the job again. `--partial` (over HTTP, `?partial=true`) writes the other rows"
+    )]
+    RowsLost {
+        /// The job.
+        job: JobId,
+        /// The number of rows in those segments.
+        lost: u64,
+        /// The number of all its rows.
+        rows: u64,
+    },
     /// The job never existed, or its results were deleted.
     #[error("there is no job {0}, or its results were deleted: `ls` lists the result files")]
     NoResults(JobId),
@@ -461,7 +485,10 @@ impl RegistryError {
 impl JobError {
     fn kind(&self) -> ErrorKind {
         match self {
-            JobError::Cancelled(_) | JobError::NotEnded(_) => ErrorKind::Conflict,
+            JobError::Cancelled(_)
+            | JobError::NotEnded(_)
+            | JobError::Incomplete { .. }
+            | JobError::RowsLost { .. } => ErrorKind::Conflict,
             JobError::NoResults(_) => ErrorKind::NotFound,
             JobError::TimedOut(_) | JobError::ResultsUnavailable(_) => ErrorKind::Unavailable,
             JobError::ThreadFailed | JobError::InvalidFile(_) | JobError::RowsMissing { .. } => {

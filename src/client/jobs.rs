@@ -9,7 +9,7 @@ use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::JobId;
 
-pub use self::results::{JobResults, Rows, results, rows_so_far};
+pub use self::results::{IfIncomplete, JobResults, Rows, results, rows_so_far};
 use crate::failover::Failover;
 use crate::images::classifier::Classifier;
 use crate::images::labels::LabelPrompts;

@@ -531,7 +531,7 @@ fn failed_model_load_reports_its_reason_and_leaves_tasks_retryable() {
     let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");
     };
-    assert!(matches!(&rows[..], [(0, Outcome::Unavailable(e))] if e.contains("not loaded")));
+    assert!(matches!(&rows[..], [(0, Outcome::Postponed(e))] if e.contains("not loaded")));
     workers.shared.supervisor.set_stopping();
     drop((workers.load, workers.tasks));
     assert_eq!(workers.shared.supervisor.join("", TIMEOUT), [""; 0]);

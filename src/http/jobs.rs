@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::num::NonZero;
 
 use dlc_client::images::labels::{LABELS_MAX, LabelPrompts, parse_label_list};
-use dlc_client::jobs::{self, Rows};
+use dlc_client::jobs::{self, IfIncomplete, JobResults};
 use dlc_client::{Client, ClientError, ask};
 use dlc_model::manifest::{InvalidLabel, check_label};
 use dlc_model::postprocess::classification::TOP_MAX;
@@ -45,6 +45,8 @@ enum JobsError {
     UnknownField(String),
     #[error("the request is not valid: field `{name}`: {cause}")]
     InvalidField { name: &'static str, cause: serde_json::Error },
+    #[error("partial must be true or false")]
+    InvalidPartial,
     #[error("dataset must have 1 to {DATASET_BYTES_MAX} bytes")]
     InvalidDataset,
     #[error("top must be an integer from 1 to {TOP_MAX}")]
@@ -97,11 +99,23 @@ impl JobRoute {
             (Method::Get | Method::Head, [job, file]) if file.starts_with("results.") => {
                 let format = TableFormat::of_path(file.as_ref());
                 let format = format.map_err(|_| JobsError::UnknownPath)?;
-                JobRoute::Results(TableRequest { job: id(job)?, format })
+                JobRoute::Results(TableRequest {
+                    job: id(job)?,
+                    format,
+                    if_incomplete: if_incomplete(request)?,
+                })
             }
             (Method::Get | Method::Head, _) => return Err(JobsError::UnknownPath.into()),
             (Method::Post | Method::Delete, _) => return Err(JobsError::WrongMethod.into()),
         }))
+    }
+}
+
+fn if_incomplete(request: &Request) -> Result<IfIncomplete, JobsError> {
+    match request.parameter("partial") {
+        None | Some("false" | "0") => Ok(IfIncomplete::Refuse),
+        Some("" | "true" | "1") => Ok(IfIncomplete::Accept),
+        Some(_) => Err(JobsError::InvalidPartial),
     }
 }
 
@@ -189,7 +203,12 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
         Err(error @ ClientError::Refused(Refusal::ModelNotLoaded { .. })) => {
             Err(HttpError::new(409, "model_not_loaded", error))
         }
-        summary => Ok(describe(&summary?)),
+        summary => {
+            let summary = summary?;
+            let mut status = describe(&summary);
+            status["omissions"] = json!(summary.omissions);
+            Ok(status)
+        }
     }
 }
 
@@ -206,6 +225,7 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "count": stats.count,
         "total": stats.total,
         "errors": stats.errors,
+        "skipped": info.skipped,
         "rate_10s": stats.rate_10s,
         "accuracy": info.accuracy.and_then(Accuracy::ratio),
         "problem": info.problem,
@@ -223,26 +243,22 @@ pub(crate) fn cancel(client: &mut Client, job: JobId) -> Result<Value, HttpError
 pub(crate) struct TableRequest {
     job: JobId,
     format: TableFormat,
+    if_incomplete: IfIncomplete,
 }
 
 /// A table that can be sent.
 pub(crate) struct Table<'a> {
-    job: JobId,
-    rows: Rows<'a>,
+    results: JobResults<'a>,
     format: TableFormat,
     layout: TableLayout,
 }
 
 impl TableRequest {
     pub(crate) fn open(self, client: &mut Client) -> Result<Table<'_>, HttpError> {
-        let rows = jobs::results(client, self.job)?.rows;
-        let layout = TableLayout::new(self.format, rows.schema.clone());
-        Ok(Table {
-            job: self.job,
-            rows,
-            format: self.format,
-            layout: layout.map_err(JobsError::from)?,
-        })
+        let mut results = jobs::results(client, self.job)?;
+        results.check_complete(self.if_incomplete)?;
+        let layout = TableLayout::new(self.format, results.rows.schema.clone());
+        Ok(Table { results, format: self.format, layout: layout.map_err(JobsError::from)? })
     }
 }
 
@@ -255,11 +271,18 @@ impl Table<'_> {
         }
     }
 
+    /// Returns whether every input has a row.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.results.summary.is_complete
+    }
+
     /// Writes all rows, and returns the output. After an error, the table is incomplete.
     pub(crate) fn write<W: Write>(self, output: W) -> io::Result<W> {
-        let job = self.job;
-        let mut table = TableWriter::new(output, self.layout, &self.rows.model);
-        for row in self.rows {
+        let JobResults { summary, rows } = self.results;
+        let job = summary.job;
+        let mut table = TableWriter::new(output, self.layout, &rows.model);
+        table.describe_coverage(summary.skipped, summary.is_complete);
+        for row in rows {
             let row = row.inspect_err(|error| log::warn!("cannot send job {job}'s table: {error}"));
             let row = row.map_err(io::Error::other)?;
             table.write(row.file.as_ref(), &row.outcome)?;

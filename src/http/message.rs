@@ -92,9 +92,10 @@ impl Response {
         self.head_with(&format!("Content-Length: {}", self.body.len()))
     }
 
-    /// Formats the head of a successful response whose body follows as a [`ChunkedBody`].
-    pub(crate) fn chunked_head(content_type: &'static str) -> String {
-        Response::new(200, content_type, "").head_with("Transfer-Encoding: chunked")
+    /// Formats the head of a table that follows as a [`ChunkedBody`].
+    pub(crate) fn table_head(content_type: &'static str, is_complete: bool) -> String {
+        let headers = format!("Transfer-Encoding: chunked\r\nDlc-Complete: {is_complete}");
+        Response::new(200, content_type, "").head_with(&headers)
     }
 
     /// `framing` is the header that says where the body ends.

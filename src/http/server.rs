@@ -144,7 +144,8 @@ impl Server {
             Ok(Answer::Table(table)) => match table.open(&mut self.inference.client()) {
                 Ok(table) => {
                     let mut output = StallLimited { stream, slot };
-                    output.write_all(Response::chunked_head(table.content_type()).as_bytes())?;
+                    let head = Response::table_head(table.content_type(), table.is_complete());
+                    output.write_all(head.as_bytes())?;
                     return if is_head {
                         Ok(())
                     } else {

@@ -138,7 +138,7 @@ pub enum NodeEvent {
     SlowLink(bool),
     /// Completes an [`Output::Run`].
     TaskDone(TaskResult),
-    /// Completes an [`Output::CheckSource`]. It also precedes the result of a task or a listing
+    /// Completes an [`Output::CheckSource`]. It also precedes the result of a listing
     /// that has failed through this node's fault.
     SourceChecked {
         /// The job.

@@ -267,13 +267,14 @@ impl ReplicatedState {
                 }
             }
             JobCommand::EndListing { job, total, skipped } => {
-                self.jobs.end_listing(job, total, skipped)
+                self.jobs.end_listing(job, total, &skipped)
             }
             JobCommand::Seal(segment) => {
                 if self.jobs.seal(&segment) {
                     self.put_job_file(segment.file);
                 }
             }
+            JobCommand::DropRows { job, file } => self.drop_rows(job, file),
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
             JobCommand::AddInputs { job, holder, total } => {
                 self.jobs.add_inputs(job, &holder, total)
@@ -336,13 +337,21 @@ impl ReplicatedState {
         self.catalog.apply(&CatalogCommand::Put(vec![file]));
     }
 
+    fn drop_rows(&mut self, job: JobId, file: BlobId) {
+        let segment = self.jobs.job(job).and_then(|job| job.segments.get(&file));
+        let name = segment.map(|segment| segment.file.blob.name.clone());
+        if self.jobs.drop_rows(job, file) {
+            self.catalog.apply(&CatalogCommand::Delete(name.into_iter().collect()));
+        }
+    }
+
     /// Ends a job, and releases its inputs, its pages and its model.
     fn complete(&mut self, job: JobId, at: WallTime, summary: Option<UploadedFile>) {
         let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
         let models = self.jobs.model_blobs();
         let listing = self.jobs.job(job).and_then(|it| it.inputs.listing());
         let pages = listing.into_iter().flat_map(|listing| &listing.pages);
-        let pages = pages.map(|first| page_name(job, *first)).collect();
+        let pages = pages.map(|page| page_name(job, page.first)).collect();
         if !self.jobs.complete(job, at) {
             return;
         }

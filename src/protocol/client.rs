@@ -18,6 +18,7 @@ use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::job::OutputSpec;
 use crate::log::Change;
 use crate::model::{Model, ModelFiles};
+use crate::omissions::Omissions;
 use crate::results::Row;
 use crate::scheduler::Accuracy;
 use crate::sdfs::{LocatedBlob, LocatedVersion};
@@ -212,6 +213,8 @@ pub enum ReadRequest {
         /// The last name of the previous reply.
         after: Option<FileName>,
     },
+    /// Lists those segments of a job that have no live replica.
+    LostSegments(JobId),
     /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
 }
@@ -495,9 +498,9 @@ pub struct JobInfo {
     pub output: OutputSpec,
     /// Whether a node is still listing its inputs, so that their number may grow.
     pub is_listing: bool,
-    /// The number of entries below its root that are no inputs, once all are listed.
+    /// The number of entries below its root that are no inputs, as far as they are listed.
     pub skipped: u64,
-    /// Why the job has failed, or why it waits.
+    /// Why the job has failed, or why it waits. A job that makes no progress always has one.
     pub problem: Option<String>,
     /// Of the rows that are sealed so far, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
@@ -546,6 +549,8 @@ pub struct JobSummary {
     pub stats: JobStats,
     /// The durations of its finished tasks.
     pub task_times: TaskTimes,
+    /// What the job has left out. Only the reply to [`ReadRequest::Progress`] has it.
+    pub omissions: Omissions,
 }
 
 /// A node that makes no progress on a job. The JSON field names are part of `status --json`.

@@ -5,7 +5,7 @@
 //! that is `false` at compile time, so release executables contain none of them. A test activates
 //! one failpoint for its own thread, as does `make sim SEEDS=2000 FAILPOINT=vote-twice`.
 
-/// A bug that can be injected. P1 to P18 are the guarantees in `bin/deploy/README.md`.
+/// A bug that can be injected. P1 to P19 are the guarantees in `bin/deploy/README.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "failpoints", derive(clap::ValueEnum))]
 pub enum Failpoint {
@@ -83,6 +83,10 @@ pub enum Failpoint {
     SealBeforeReplication,
     /// A worker does not compare a shared file with its listed size and time (violates P7).
     ChangedFileIgnored,
+    /// An input that nobody can read is retried forever (violates P19).
+    RetryForever,
+    /// The failure of an input counts against it although the whole source is down (violates P19).
+    OutageBlamedOnInputs,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,

@@ -43,6 +43,7 @@ pub mod listing;
 pub mod log;
 pub mod membership;
 pub mod model;
+pub mod omissions;
 pub mod outcome;
 pub mod patterns;
 pub mod peer;

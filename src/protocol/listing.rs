@@ -14,6 +14,7 @@
 
 use std::ffi::OsStr;
 use std::fmt;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::failpoints;
 use crate::failpoints::Failpoint;
+use crate::omissions::Skipped;
 use crate::types::{Digest, JobId};
 
 /// Maximum number of inputs in one page.
@@ -151,6 +153,9 @@ pub struct Source {
 pub enum Access {
     /// The node has the directory that the witnesses describe.
     Ready,
+    /// The witnesses are missing or have changed. The node may have another directory, so it may
+    /// list only once it has read an input.
+    Unconfirmed(String),
     /// The root is a readable directory with entries, and there are no witnesses yet. Nodes that
     /// have the same directory report the same fingerprint.
     Listable(Digest),
@@ -158,7 +163,7 @@ pub enum Access {
     NotShared,
     /// The root is missing, unreadable or empty, or is another directory than the listed one.
     Unusable(String),
-    /// The mount does not respond, or the node lacks something that the files need.
+    /// The mount or the store does not respond.
     Unavailable(String),
 }
 
@@ -171,6 +176,8 @@ pub struct ListRequest {
     pub root: Arc<str>,
     /// The cursor of the previous page, if there is one.
     pub after: Option<Cursor>,
+    /// The inputs of a page that is lost, to list exactly as many again.
+    pub lost_inputs: Option<Range<u32>>,
 }
 
 /// The reply to a [`ListRequest`].
@@ -180,8 +187,8 @@ pub struct ListedPage {
     pub files: Vec<ListedFile>,
     /// Where the listing continues after the last of `files`.
     pub cursor: Cursor,
-    /// The number of entries that are no inputs, from the start of the listing to this page's end.
-    pub skipped: u64,
+    /// The entries since the previous page that are no inputs.
+    pub skipped: Skipped,
     /// Whether no file follows.
     pub is_last: bool,
     /// Some of `files` if this is the first page, and otherwise none.

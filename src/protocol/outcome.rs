@@ -31,9 +31,13 @@ pub enum Outcome {
     Row(RowBytes),
     /// Inference failed, for this reason.
     Error(String),
-    /// No replica of the input could be read, for this reason. This never becomes a row: the
-    /// coordinator retries the input, and records an `Error` if it keeps failing for too long.
+    /// The worker could not read the input, for this reason. The input, the node or the whole
+    /// source may be at fault. The coordinator finds out which, and records an `Error` if it is the
+    /// input.
     Unavailable(String),
+    /// The worker was not ready for the input, or is still reading it. The coordinator assigns it
+    /// again later, and holds nothing against it.
+    Postponed(String),
     /// The worker cannot use a [`FileReference`](crate::staging::FileReference), for this reason.
     /// The coordinator does not retry it: the client stages the image itself.
     Declined(String),
@@ -47,9 +51,10 @@ impl Outcome {
     pub fn row(&self) -> Result<&RowBytes, &str> {
         match self {
             Outcome::Row(row) => Ok(row),
-            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Declined(reason) => {
-                Err(reason)
-            }
+            Outcome::Error(reason)
+            | Outcome::Unavailable(reason)
+            | Outcome::Postponed(reason)
+            | Outcome::Declined(reason) => Err(reason),
         }
     }
 
@@ -74,7 +79,10 @@ impl Outcome {
                     bytes.len()
                 ));
             }
-            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Declined(reason)
+            Outcome::Error(reason)
+            | Outcome::Unavailable(reason)
+            | Outcome::Postponed(reason)
+            | Outcome::Declined(reason)
                 if reason.len() > TEXT_MAX =>
             {
                 reason.truncate(reason.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));

@@ -27,20 +27,26 @@ pub fn segments_prefix(job: JobId) -> FileName {
     FileName::for_job_part(job, "rows-")
 }
 
-/// Where a segment begins. Segments of one page may interleave.
+/// What the name of a segment says. Segments of one page may interleave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentStart {
     /// The first input of its page.
     pub page: u32,
     /// Its own first input.
     pub first: u32,
+    /// The number of its rows.
+    pub rows: u32,
 }
 
 impl SegmentStart {
     /// Parses the result of [`segment_name`].
     pub fn of(name: &FileName) -> Option<SegmentStart> {
         let mut numbers = name.as_str().split('-').skip(1).map(|number| number.parse().ok());
-        Some(SegmentStart { page: numbers.next()??, first: numbers.next()?? })
+        Some(SegmentStart {
+            page: numbers.next()??,
+            first: numbers.next()??,
+            rows: numbers.next()??,
+        })
     }
 }
 
@@ -79,6 +85,8 @@ pub struct ResultSummary {
     pub location: FileLocation,
     /// The number of rows in all segments.
     pub rows: u64,
+    /// See [`JobInfo::skipped`](crate::client::JobInfo::skipped).
+    pub skipped: u64,
     /// Whether every input has a row, as opposed to a job that was cancelled or has failed.
     pub is_complete: bool,
 }

@@ -10,10 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::job::{JobSpec, OutputSpec};
 use crate::listing::{Access, Cursor, ListRequest, ListedPage, SharedFile, Witness};
 use crate::model::{Model, ModelKey};
+use crate::omissions::{Skipped, Tally};
 use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::staging::StagedId;
-use crate::types::{Blob, Digest, JobId, Member, ModelName, NodeId, ServerId, Term, WallTime};
+use crate::types::{
+    Blob, BlobId, Digest, JobId, Member, ModelName, NodeId, ServerId, Term, WallTime,
+};
 
 /// What the log records of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -59,6 +62,18 @@ pub struct FinishedTask {
     pub elapsed: u64,
     /// The rows by input index. A row for an input that already has one is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
+    /// Some inputs that it has read, to become the job's newest controls. Usually there are none.
+    pub controls: Vec<ControlInput>,
+}
+
+/// An input that a job has read. A task that retries failed inputs reads it again, to show whether
+/// the source works.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ControlInput {
+    /// Its index in the job.
+    pub index: u32,
+    /// Its content. The page that has it may be closed.
+    pub content: InputRef,
 }
 
 /// The log's record of a page of inputs. It is ignored unless it directly follows the last one.
@@ -74,6 +89,10 @@ pub struct LoggedPage {
     pub cursor: Cursor,
     /// See [`ListedPage::witnesses`].
     pub witnesses: Vec<Witness>,
+    /// See [`ListedPage::skipped`].
+    pub skipped: Skipped,
+    /// Whether it ends the listing.
+    pub is_last: bool,
 }
 
 /// The log's record of a segment of rows. It is ignored whole if it overlaps an earlier one.
@@ -85,8 +104,8 @@ pub struct LoggedSegment {
     pub file: UploadedFile,
     /// The indexes of their inputs.
     pub inputs: Vec<Range<u32>>,
-    /// The number of error rows.
-    pub errors: u64,
+    /// The error rows.
+    pub errors: Tally,
     /// How they compare with the ground truth.
     pub accuracy: Accuracy,
 }
@@ -111,7 +130,7 @@ pub enum JobCommand {
         at: WallTime,
     },
     /// Stores the next page of a job's inputs. Only the coordinator proposes it.
-    AddPage(LoggedPage),
+    AddPage(Box<LoggedPage>),
     /// Records that a job has no inputs beyond its first `total`, if it has that many. Only the
     /// coordinator proposes it.
     EndListing {
@@ -119,11 +138,19 @@ pub enum JobCommand {
         job: JobId,
         /// The number of inputs in all its pages.
         total: u64,
-        /// The [`ListedPage::skipped`] of its last page.
-        skipped: u64,
+        /// The entries after its last input.
+        skipped: Skipped,
     },
     /// Stores a segment of a job's rows. Only the coordinator proposes it.
     Seal(LoggedSegment),
+    /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only the
+    /// coordinator proposes it.
+    DropRows {
+        /// The job.
+        job: JobId,
+        /// A segment, or a page whose rows are not sealed.
+        file: BlobId,
+    },
     /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it.
     Fail {
         /// The job.
@@ -247,7 +274,7 @@ pub struct TaskResult {
     /// The assignment.
     pub id: AssignmentId,
     /// The outcomes, each with the index of its input in the job. An input without one is returned
-    /// for another attempt, because this node was at fault or the result was full.
+    /// for another attempt, because its runner has died or the result was full.
     pub rows: Vec<(u32, Outcome)>,
     /// The digests of the referenced files that it has read, by input index.
     pub digests: BTreeMap<u32, Digest>,
@@ -288,7 +315,7 @@ pub struct Assignment {
     pub output: OutputSpec,
     /// Where to read [`OutputSpec::parameters`].
     pub parameters: Option<LocatedBlob>,
-    /// The inputs; at most as many as the job's batch size.
+    /// The inputs; at most as many as the job's batch size, and a [`ControlInput`].
     pub inputs: Vec<AssignedInput>,
     /// The prefetch hints that the worker has not received yet.
     pub hints: Vec<PrefetchHint>,

@@ -14,13 +14,11 @@
 //! An input is overtaken by at most [`REORDER_WINDOWS`] windows of later ones, so none starves.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::is_in_bucket;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_protocol::types::NodeId;
 
 use crate::jobs::Job;
 
@@ -36,9 +34,6 @@ const WINDOW_MIN: usize = 256;
 const WINDOW_MAX: usize = 32_768;
 /// A fresh input is assigned only if the oldest waiting one is at most this many windows behind it.
 const REORDER_WINDOWS: usize = 4;
-/// An input that stays unreadable for this long gets an error row. Until then, a node with a
-/// replica may rejoin.
-const DEFER_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum InputState {
@@ -50,9 +45,9 @@ enum InputState {
     Requeued,
     /// This node reported an error. Another node retries, if there is one.
     Failed(NodeId),
-    /// No replica was readable. The input waits for [`Backlog::retry_deferred`].
+    /// It could not be read, and is set aside until [`Backlog::reserve_deferred`] finds it due.
     Deferred,
-    /// Deferred before, and now left to this node until the next [`Backlog::retry_deferred`].
+    /// Deferred before, and now left to this node until the next [`Backlog::reserve_deferred`].
     Reserved(NodeId),
     /// Part of this many tasks that are on time.
     Running(u32),
@@ -70,7 +65,7 @@ fn is_deferred(state: &InputState) -> bool {
 #[derive(Clone, Debug, Default)]
 struct FailureHistory {
     failed_on: Option<NodeId>,
-    unreadable_since: Option<Time>,
+    is_set_aside: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -259,6 +254,18 @@ impl Backlog {
         chosen
     }
 
+    /// Returns the number of inputs that only `node` may take.
+    pub(super) fn reserved_for(&self, node: &NodeId) -> usize {
+        self.count_of(&Reserved(node.clone()))
+    }
+
+    /// Selects an input that has not failed, or else the deferred one whose `turn` it is.
+    pub(super) fn select_for_probe(&self, turn: usize) -> Option<u32> {
+        let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_) | Requeued | Failed(_)));
+        let deferred = || self.inputs(&Deferred).nth(turn.checked_rem(self.count_of(&Deferred))?);
+        waiting.flatten().next().copied().or_else(deferred)
+    }
+
     /// Iterates over the fresh inputs that may be assigned now, first those that `node` holds.
     fn fresh(&self, node: &NodeId) -> impl Iterator<Item = u32> {
         static NONE: VecDeque<u32> = VecDeque::new();
@@ -330,9 +337,7 @@ impl Backlog {
         for input in inputs {
             let history = self.failures.get(input);
             let state = match self.states.get(input) {
-                Some(Running(1)) if history.is_some_and(|it| it.unreadable_since.is_some()) => {
-                    Deferred
-                }
+                Some(Running(1)) if history.is_some_and(|history| history.is_set_aside) => Deferred,
                 Some(Running(1)) => self.waiting_state(*input),
                 Some(Running(tasks)) => Running(tasks - 1),
                 _ => continue,
@@ -346,19 +351,18 @@ impl Backlog {
         failed_on.map_or(Requeued, Failed)
     }
 
-    /// Returns whether [`Backlog::retry_deferred`] must be called again.
+    /// Returns whether [`Backlog::reserve_deferred`] must be called again.
     pub(super) fn has_deferred(&self) -> bool {
         self.by_state.keys().any(is_deferred)
     }
 
-    /// Lets the deferred inputs run again: on `reserved_for`, or else on any node.
-    pub(super) fn retry_deferred(&mut self, reserved_for: Option<&NodeId>) {
+    /// Reserves each deferred input for the node that `next_reader` returns, if any.
+    pub(super) fn reserve_deferred(&mut self, next_reader: impl Fn(u32) -> Option<NodeId>) {
         for input in self.sets(is_deferred).flatten().copied().collect::<Vec<_>>() {
-            let state = match (self.waiting_state(input), reserved_for) {
-                (Requeued, Some(node)) => Reserved(node.clone()),
-                (state, _) => state,
-            };
-            self.set(input, Some(state));
+            let state = next_reader(input).map_or(Deferred, Reserved);
+            if self.states[&input] != state {
+                self.set(input, Some(state));
+            }
         }
     }
 
@@ -368,41 +372,28 @@ impl Backlog {
         self.states.get(&input) == Some(&Running(1)) && !self.failures.contains_key(&input)
     }
 
-    fn needs_row(&self, job: &Job, input: u32) -> bool {
+    pub(super) fn needs_row(&self, job: &Job, input: u32) -> bool {
         let unfinished = !job.has_row(input) && self.states.get(&input) != Some(&Computed);
         input < self.open_end && unfinished
     }
 
-    /// Returns whether the outcome that `node` reported becomes the row of `input`.
-    ///
-    /// The first error does not, nor does one that another input of the batch may have caused. An
-    /// unreadable input is retried for [`DEFER_MAX`].
-    pub(super) fn accept(
-        &mut self,
-        now: Time,
-        job: &Job,
-        node: &NodeId,
-        task_size: usize,
-        input: u32,
-        outcome: &Outcome,
-    ) -> bool {
-        if !self.needs_row(job, input) {
-            return failpoints::is_active(Failpoint::RowTwice);
-        }
-        let history = self.failures.entry(input);
-        let becomes_row = match outcome {
-            Outcome::Error(_) => {
-                history.or_default().failed_on.replace(node.clone()).is_some() && task_size == 1
-            }
-            Outcome::Unavailable(_) => {
-                *history.or_default().unreadable_since.get_or_insert(now) + DEFER_MAX <= now
-            }
-            _ => true,
-        };
-        if becomes_row {
-            self.set(input, Some(Computed));
-        }
-        becomes_row
+    /// Defers `input` when its task ends.
+    pub(super) fn set_aside(&mut self, input: u32) {
+        self.failures.entry(input).or_default().is_set_aside = true;
+    }
+
+    /// Records that `node` has read `input`, and could not decode it or run the model on it. Returns
+    /// whether that error becomes its row. The first one does not, nor does one that another input of
+    /// the task may have caused.
+    pub(super) fn confirm_error(&mut self, node: &NodeId, task_size: usize, input: u32) -> bool {
+        let history = self.failures.entry(input).or_default();
+        history.is_set_aside = false;
+        history.failed_on.replace(node.clone()).is_some() && task_size == 1
+    }
+
+    /// Records that the row of `input` is accepted.
+    pub(super) fn finish(&mut self, input: u32) {
+        self.set(input, Some(Computed));
     }
 
     /// Checks that every input without a row is accounted for, and that the running ones match

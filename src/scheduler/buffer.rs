@@ -39,7 +39,13 @@ impl TaskRows {
     ) -> FinishedTask {
         let rows = self.rows.iter().map(|(input, outcome)| (*input, encode(outcome)));
         let elapsed = self.elapsed.as_nanos() as u64;
-        FinishedTask { job, node: self.node.clone(), elapsed, rows: rows.collect() }
+        FinishedTask {
+            job,
+            node: self.node.clone(),
+            elapsed,
+            rows: rows.collect(),
+            controls: Vec::new(),
+        }
     }
 
     /// Returns the size of the rows.

@@ -50,6 +50,9 @@ impl Scheduler {
         holders: Holders,
     ) -> Option<SchedulerOutput> {
         self.update_competition(now, jobs);
+        if let Some((node, job, inputs)) = self.next_probe(now) {
+            return self.assign(now, jobs, node, job, inputs, holders);
+        }
         let found = self
             .free_nodes()
             .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)));
@@ -69,7 +72,7 @@ impl Scheduler {
         let active = self.jobs.get_mut(&job.id)?;
         let size = active.task_size(node, &self.nodes[node], self.nodes.len());
         let holders_of = |input: u32| match job.inputs.stored() {
-            Some(list) => holders(&list.files[input as usize]),
+            Some(list) => holders(list.files[input as usize].id),
             None => job.holder().map(|holder| holder.node.clone()).into_iter().collect(),
         };
         active.backlog.prepare(job, size * self.nodes.len(), holders_of);
@@ -82,7 +85,7 @@ impl Scheduler {
         (AUTOMATIC_ROUNDS_MAX as u32 * u32::from(parallelism.unwrap_or(1))).min(BATCH_MAX)
     }
 
-    fn free_nodes(&self) -> impl Iterator<Item = (&NodeId, &WorkerRecord)> {
+    pub(super) fn free_nodes(&self) -> impl Iterator<Item = (&NodeId, &WorkerRecord)> {
         self.nodes.iter().filter(|(_, node)| node.task.is_none())
     }
 
@@ -198,7 +201,7 @@ impl Scheduler {
         jobs: &Jobs,
         node: NodeId,
         job: JobId,
-        inputs: Vec<u32>,
+        mut inputs: Vec<u32>,
         holders: Holders,
     ) -> Option<SchedulerOutput> {
         let token = self.nodes[&node].status.as_ref()?.token;
@@ -207,11 +210,17 @@ impl Scheduler {
         let term = self.term;
         let counter = self.counter;
         let id = AssignmentId { term, counter };
+        let control = self.choose_control(job_record, &node, &inputs);
+        inputs.extend(control.filter(|control| !inputs.contains(control)));
         // The first node of a speculative task may be slow because it has just died.
         let is_speculative = self.jobs[&job].backlog.may_speculate(*inputs.first()?);
         let isolates_decoder = is_speculative || self.suspects.need_isolation(now, jobs);
         // Start the task first, so that the hints exclude its inputs.
-        self.begin_task(jobs, &node, Task::new(id, token, job, inputs.clone(), now));
+        self.begin_task(
+            jobs,
+            &node,
+            Task { control, ..Task::new(id, token, job, inputs.clone(), now) },
+        );
         let assignment = Assignment {
             id,
             token,
@@ -233,7 +242,10 @@ impl Scheduler {
     fn assigned_inputs(&self, indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
         let none = Pages::default();
         let pages = self.files.get(&job.id).map_or(&none, |files| &files.pages);
-        let content = |index| pages.input(job, index);
+        let content = |index| match job.controls.iter().find(|control| control.index == index) {
+            Some(control) => control.content.clone(),
+            None => pages.input(job, index),
+        };
         let input =
             |&index: &u32| AssignedInput { index, content: content(index), sources: Vec::new() };
         indexes.iter().map(input).collect()
@@ -288,7 +300,7 @@ impl ActiveJob {
         let query = self.query_time(node);
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
-        let waiting = self.backlog.waiting();
+        let waiting = self.backlog.waiting() + self.backlog.reserved_for(node);
         // Use whole rounds, so that no compute thread is idle during the last one.
         let mut rounds = queries_in_time.min(waiting) / parallelism;
         if self.batch.is_none() {

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::ListedPage;
+use dlc_protocol::omissions::Tally;
 use dlc_protocol::results::{ResultSummary, Row, page_name, segment_name};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, LoggedPage, LoggedSegment};
 use dlc_protocol::sdfs::UploadedFile;
@@ -60,38 +61,38 @@ impl JobFile {
         }
     }
 
-    /// Returns the commands that commit it, once it is replicated as `file`. `accuracy` is what the
+    /// Returns the command that commits it, once it is replicated as `file`. `accuracy` is what the
     /// driver has found in the rows of a segment.
-    pub fn commands(
-        &self,
-        file: UploadedFile,
-        accuracy: Accuracy,
-        at: WallTime,
-    ) -> Vec<JobCommand> {
+    pub fn command(&self, file: UploadedFile, accuracy: Accuracy, at: WallTime) -> JobCommand {
         let job = self.job;
         match &self.content {
-            JobFileContent::Page { first, page } => {
-                let end = first + page.files.len() as u32;
-                let cursor = page.cursor.clone();
-                let witnesses = page.witnesses.clone();
-                let logged = LoggedPage { job, file, inputs: *first..end, cursor, witnesses };
-                let last = page.is_last.then_some(JobCommand::EndListing {
-                    job,
-                    total: end.into(),
-                    skipped: page.skipped,
-                });
-                std::iter::once(JobCommand::AddPage(logged)).chain(last).collect()
-            }
+            JobFileContent::Page { first, page } => JobCommand::AddPage(Box::new(LoggedPage {
+                job,
+                file,
+                inputs: *first..first + page.files.len() as u32,
+                cursor: page.cursor.clone(),
+                witnesses: page.witnesses.clone(),
+                skipped: page.skipped.clone(),
+                is_last: page.is_last,
+            })),
             JobFileContent::Segment { rows, .. } => {
-                let errors = rows.iter().filter(|row| row.outcome.is_error()).count() as u64;
+                let errors = count_errors(rows);
                 let inputs = input_ranges(rows);
-                vec![JobCommand::Seal(LoggedSegment { job, file, inputs, errors, accuracy })]
+                JobCommand::Seal(LoggedSegment { job, file, inputs, errors, accuracy })
             }
-            JobFileContent::Summary(_) => {
-                vec![JobCommand::Completed { job, at, summary: Some(file) }]
-            }
+            JobFileContent::Summary(_) => JobCommand::Completed { job, at, summary: Some(file) },
         }
     }
+}
+
+fn count_errors(rows: &[Row]) -> Tally {
+    let mut errors = Tally::default();
+    for row in rows {
+        if let Err(cause) = row.outcome.row() {
+            errors.add(cause, &row.file);
+        }
+    }
+    errors
 }
 
 fn input_ranges(rows: &[Row]) -> Vec<Range<u32>> {

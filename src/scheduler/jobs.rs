@@ -20,11 +20,12 @@ use std::time::Duration;
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::Model;
+use dlc_protocol::omissions::Skipped;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
 use dlc_protocol::types::{BlobId, JobId, ModelName, ServerId, WallTime};
 use serde::{Deserialize, Serialize};
 
-pub use self::inputs::{Inputs, Listing, StoredInputs};
+pub use self::inputs::{Inputs, Listing, PageRecord, StoredInputs};
 pub(crate) use self::job::ASSIGNED_WINDOW;
 pub use self::job::Job;
 
@@ -39,6 +40,8 @@ pub const UNFINISHED_INPUTS_MAX: u64 = 20_000_000;
 /// Maximum number of ended jobs in the history. The oldest is evicted, but its result file stays in
 /// SDFS.
 pub(crate) const HISTORY_MAX: usize = 1_000;
+/// The number of controls that a job keeps.
+pub(crate) const CONTROLS_MAX: usize = 8;
 /// Maximum number of published model names. Publishing under a new name is then refused.
 pub const MODELS_MAX: usize = 1_000;
 
@@ -122,10 +125,8 @@ impl Jobs {
     /// of unfinished jobs, with the parameters of their postprocessors.
     pub fn model_blobs(&self) -> BTreeSet<BlobId> {
         let published = self.models.values().map(|published| &published.model);
-        let models = published.chain(self.unfinished().map(|job| &job.model));
-        let files = models.flat_map(|model| [&model.manifest, &model.weights]);
-        let parameters = self.unfinished().flat_map(|job| &job.spec.output.parameters);
-        files.chain(parameters).map(|file| file.blob).collect()
+        let files = published.flat_map(|model| [model.manifest.blob, model.weights.blob]);
+        files.chain(self.unfinished().flat_map(Job::model_blobs)).collect()
     }
 
     /// Ensures that new ids are greater than `job`, of which only the result file remains.
@@ -146,9 +147,14 @@ impl Jobs {
 
     /// Calls `change` with `job` if it has not ended, and returns whether it has changed the job.
     fn update(&mut self, job: JobId, change: impl FnOnce(&mut Job) -> bool) -> bool {
-        let job = self.jobs.get_mut(&job).filter(|job| job.completed.is_none());
-        let has_changed = job.is_some_and(change);
-        self.revision += u64::from(has_changed);
+        let Some(job) = self.jobs.get_mut(&job).filter(|job| job.completed.is_none()) else {
+            return false;
+        };
+        let has_changed = change(job);
+        if has_changed {
+            job.progress_uptime = self.uptime;
+            self.revision += 1;
+        }
         has_changed
     }
 
@@ -164,7 +170,7 @@ impl Jobs {
     }
 
     /// Records that `job` has no further inputs, if it has `total` of them.
-    pub fn end_listing(&mut self, job: JobId, total: u64, skipped: u64) {
+    pub fn end_listing(&mut self, job: JobId, total: u64, skipped: &Skipped) {
         self.update(job, |job| job.end_listing(total, skipped));
     }
 
@@ -174,7 +180,13 @@ impl Jobs {
         self.update(segment.job, |job| job.seal(segment, uptime))
     }
 
-    /// Cancels `job` for this `reason`, unless it is final.
+    /// Drops the rows in the segment `file`, or the unsealed rows of the page `file`. Returns `false`
+    /// if `job` has no such file.
+    pub fn drop_rows(&mut self, job: JobId, file: BlobId) -> bool {
+        self.update(job, |job| job.drop_rows(file))
+    }
+
+    /// Cancels `job` for this `reason`, unless it is cancelled or about to end.
     pub fn fail(&mut self, job: JobId, reason: String) {
         self.update(job, |job| job.fail(reason));
     }
@@ -223,7 +235,11 @@ impl Jobs {
         }
         match control {
             JobControl::Pause => record.paused = true,
-            JobControl::Resume => record.paused = false,
+            JobControl::Resume if record.paused => {
+                record.paused = false;
+                record.progress_uptime = self.uptime;
+            }
+            JobControl::Resume => {}
             JobControl::Cancel => record.cancelled = true,
             JobControl::Weight(weight) => record.spec.weight = weight.clamp(1, WEIGHT_MAX),
         }

@@ -26,6 +26,11 @@
 //!   [`fairness`]. Two jobs compete if both have inputs that any node may take, and every node that
 //!   works on such jobs can run both.
 //!
+//! # Every job ends (guarantee P19)
+//!
+//! `blame` and `retries` decide about inputs that cannot be read, `losses` replaces a job's own
+//! files, and `problem` says why a job waits.
+//!
 //! # Prefetching
 //!
 //! Nodes do not queue tasks. Instead, an assignment carries *hints*: inputs that the node will
@@ -35,6 +40,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod backlog;
+mod blame;
 mod buffer;
 mod delivery;
 mod dispatch;
@@ -44,9 +50,12 @@ pub mod jobs;
 mod latency;
 mod listing;
 pub(crate) mod loaded_models;
+mod losses;
 mod pages;
 mod prefixes;
+mod problem;
 mod results;
+mod retries;
 mod sealing;
 pub mod sources;
 mod suspects;
@@ -63,13 +72,15 @@ use dlc_protocol::model::{Model, ModelKey};
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
 };
-use dlc_protocol::types::{Blob, JobId, NodeId, Term, Time};
+use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 
 use self::backlog::Backlog;
+use self::blame::Blame;
 use self::buffer::RowBuffer;
 use self::fairness::Share;
 use self::job_file::JobFile;
 use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
+use self::retries::{Controls, Misses};
 use self::sealing::{JobFiles, Timer};
 use self::suspects::Suspects;
 
@@ -94,15 +105,13 @@ const DEADLINE_UNMEASURED: Duration = Duration::from_secs(120);
 const DEADLINE_FACTOR: u32 = 8;
 /// `status` warns about a node only if it has waited longer than this for a job's files.
 const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
-/// Retry interval of inputs without a readable replica.
-const DEFER_INTERVAL: Duration = Duration::from_secs(2);
 /// A proposal takes no further task beyond this many rows, or bytes of rows. The others follow
 /// immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
 const PROPOSAL_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the live nodes that have a replica of a file.
-pub(crate) type Holders<'a> = &'a dyn Fn(&Blob) -> Vec<NodeId>;
+pub(crate) type Holders<'a> = &'a dyn Fn(BlobId) -> Vec<NodeId>;
 
 /// An action for the driver of a [`Scheduler`].
 #[derive(Clone, Debug, PartialEq)]
@@ -128,6 +137,8 @@ struct Task {
     token: u64,
     job: JobId,
     inputs: Vec<u32>,
+    /// The one of `inputs` that shows whether the source works. See [`retries`].
+    control: Option<u32>,
     dispatched: Time,
     /// Whether the deadline has passed, so that the inputs were released for reassignment.
     late: bool,
@@ -137,7 +148,7 @@ struct Task {
 
 impl Task {
     fn new(id: AssignmentId, token: u64, job: JobId, inputs: Vec<u32>, dispatched: Time) -> Task {
-        Task { id, token, job, inputs, dispatched, late: false, resend: None }
+        Task { id, token, job, inputs, control: None, dispatched, late: false, resend: None }
     }
 }
 
@@ -146,6 +157,9 @@ struct WorkerRecord {
     /// The node's last status in this term.
     status: Option<WorkerStatus>,
     task: Option<Task>,
+    misses: BTreeMap<JobId, Misses>,
+    /// The jobs of which it has read an input.
+    has_read: BTreeSet<JobId>,
 }
 
 impl WorkerRecord {
@@ -154,10 +168,16 @@ impl WorkerRecord {
         status.is_some_and(|status| status.models.contains(model))
     }
 
-    /// Returns whether the node has loaded the job's model, and can read its inputs.
+    /// Returns whether the node has loaded the job's model, and has its directory.
+    fn is_ready_for(&self, job: &ActiveJob) -> bool {
+        let has_access =
+            matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
+        self.has_loaded(&job.model) && (has_access || !job.is_listed)
+    }
+
+    /// Returns whether the node gets the ordinary tasks of the job.
     fn can_run(&self, job: &ActiveJob) -> bool {
-        self.has_loaded(&job.model)
-            && (!job.is_listed || self.access(job.id) == Some(&Access::Ready))
+        self.is_ready_for(job) && self.cut_off(job.id).is_none()
     }
 }
 
@@ -189,8 +209,14 @@ struct ActiveJob {
     accepted_rows: usize,
     accepted_bytes: usize,
     backlog: Backlog,
+    blame: Blame,
+    controls: Controls,
+    /// Where and why an input was last not read.
+    last_read_failure: Option<String>,
     buffer: RowBuffer,
     row_count: u64,
+    /// See [`Job::drop_count`].
+    drop_count: u32,
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
     node_stats: BTreeMap<NodeId, NodeStats>,
@@ -218,7 +244,11 @@ impl ActiveJob {
             accepted_rows: 0,
             accepted_bytes: 0,
             backlog: Backlog::new(),
+            blame: Blame::default(),
+            controls: Controls::default(),
+            last_read_failure: None,
             buffer: RowBuffer::default(),
+            drop_count: job.drop_count,
             row_count: job.row_count,
             slowest_query: None,
             node_stats: BTreeMap::new(),
@@ -253,7 +283,7 @@ impl ActiveJob {
             return Some(format!("cannot load model `{model}`: {reason}"));
         }
         if let Some(reason) = node.source_problem(self.id) {
-            return Some(reason.into());
+            return Some(reason);
         }
         let stats = self.node_stats.get(name)?;
         let is_fetch_bound = stats.waited > FETCH_WAIT_WARNING.max(stats.elapsed / 2);
@@ -316,8 +346,8 @@ impl Scheduler {
         self.jobs.get(&job).is_some_and(|active| !active.node_stats.is_empty())
     }
 
-    /// Returns the `job_info` row of `job`.
-    pub fn info(&self, job: &Job) -> JobInfo {
+    /// Returns the `job_info` row of `job`. `uptime` is the value of [`Jobs::uptime`] at `now`.
+    pub fn info(&self, job: &Job, now: Time, uptime: Duration) -> JobInfo {
         JobInfo {
             job: job.id,
             model: job.model.name.clone(),
@@ -328,8 +358,8 @@ impl Scheduler {
             dataset: job.spec.dataset.clone(),
             output: job.spec.output.clone(),
             is_listing: job.is_listing(),
-            skipped: job.inputs.listing().map_or(0, |listing| listing.skipped),
-            problem: job.failure.clone().or_else(|| self.explain_wait(job)),
+            skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),
+            problem: job.failure.clone().or_else(|| self.explain_wait(job, now, uptime)),
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
         }
     }
@@ -442,30 +472,12 @@ impl Scheduler {
             self.wake();
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
-            self.retry_deferred(now, jobs);
+            self.plan_retries(now, jobs);
         }
         self.files_stale |= self.files_timer.0.is_some_and(|at| at <= now);
         if self.speculate_at.is_some_and(|at| at <= now) {
             self.wake();
         }
-    }
-
-    /// Retries the inputs that could not be read. Staged ones go to their holder if it works,
-    /// because it needs no link to read them.
-    fn retry_deferred(&mut self, now: Time, jobs: &Jobs) {
-        for (id, active) in &mut self.jobs {
-            let can_work = |node: &WorkerRecord| {
-                node.can_run(active) && node.task.as_ref().is_none_or(|task| !task.late)
-            };
-            let holder = jobs.job(*id).and_then(|job| Some(&job.holder()?.node));
-            let holder = holder.filter(|holder| self.nodes.get(*holder).is_some_and(can_work));
-            active.backlog.retry_deferred(holder);
-            if active.backlog.has_deferred() {
-                self.retry_at = Some(now + DEFER_INTERVAL);
-            }
-        }
-        self.competition_stale = true;
-        self.wake();
     }
 
     /// Returns when `task` becomes late, or `None` if it already is.
@@ -497,7 +509,7 @@ impl Scheduler {
             self.nothing_to_assign = true;
         }
         if std::mem::take(&mut self.files_stale) {
-            self.plan_files(now, jobs);
+            self.plan_files(now, jobs, holders);
         }
         self.outputs.pop_front().or_else(|| self.next_resend(now))
     }
@@ -590,8 +602,18 @@ impl Scheduler {
         let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled);
         let unfinished: BTreeSet<JobId> = active_jobs().map(|job| job.id).collect();
         let count_before = self.jobs.len();
-        self.jobs.retain(|id, _| unfinished.contains(id));
-        self.competition_stale |= self.jobs.len() < count_before;
+        // A job that has dropped rows starts afresh, as it would under a new leader.
+        let is_current = |active: &ActiveJob| {
+            jobs.job(active.id).is_some_and(|job| job.drop_count == active.drop_count)
+        };
+        self.jobs.retain(|id, active| unfinished.contains(id) && is_current(active));
+        if self.jobs.len() < count_before {
+            self.competition_stale = true;
+            for node in self.nodes.values_mut() {
+                node.misses.retain(|job, _| unfinished.contains(job));
+                node.has_read.retain(|job| unfinished.contains(job));
+            }
+        }
         active_jobs().for_each(|job| self.refresh_job(job));
         self.wake();
     }

@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dlc_protocol::encode;
 use dlc_protocol::listing::{
     Access, ListRequest, ListedPage, PAGE_INPUTS_MAX, WITNESSES_MAX, is_below,
 };
@@ -37,6 +38,8 @@ pub(crate) struct Lister {
     pub(crate) next: NextAttempt,
     /// When the [`CHECK_GRACE`] ends.
     grace_end: Option<Time>,
+    /// The first input of a page that could not be loaded, and is listed again.
+    pub(crate) lost_page: Option<u32>,
 }
 
 impl Lister {
@@ -48,7 +51,8 @@ impl Lister {
         nodes: &Nodes,
         timer: &mut Timer,
     ) -> Option<SchedulerOutput> {
-        let listing = job.inputs.listing().filter(|_| job.is_listing())?;
+        let listing =
+            job.inputs.listing().filter(|_| job.is_listing() || self.lost_page.is_some())?;
         if !self.next.is_due(now, timer) {
             return None;
         }
@@ -66,10 +70,11 @@ impl Lister {
         let node = capable.min_by_key(|name| Some(*name) != self.node.as_ref());
         let output = match node {
             Some(node) => {
-                SchedulerOutput::List(self.node.insert(node.clone()).clone(), request(job, listing))
+                self.node = Some(node.clone());
+                SchedulerOutput::List(node.clone(), self.request(job, listing))
             }
             None if listing.pages.is_empty() && is_missing_everywhere(job.id, nodes) => {
-                let reason = describe_nodes(job.id, listing, nodes);
+                let reason = describe_nodes(job, nodes);
                 SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
             }
             None => return None,
@@ -77,6 +82,33 @@ impl Lister {
         self.next = NextAttempt::NotBefore(now + RESEND_INTERVAL);
         self.next.is_due(now, timer);
         Some(output)
+    }
+
+    fn request(&self, job: &Job, listing: &Listing) -> ListRequest {
+        ListRequest {
+            job: job.id,
+            root: listing.source.root.clone(),
+            after: listing.cursor_before(self.lost_page.unwrap_or(job.total as u32)),
+            lost_inputs: self.lost_page.map(|first| job.page_of(first)),
+        }
+    }
+
+    /// Says why the next page of `job` is late, if it has one.
+    pub(crate) fn explain(&self, job: &Job, nodes: &Nodes) -> Option<String> {
+        let listing = job.inputs.listing().filter(|_| job.is_listing())?;
+        let root = &listing.source.root;
+        if let Some(node) = capable_nodes(job.id, listing, nodes).first() {
+            let node = self.node.as_ref().unwrap_or(node);
+            return Some(format!("{node} is listing {root}, which is slow or has few images"));
+        }
+        let reason = |(name, node): (&NodeId, &WorkerRecord)| match node.access(job.id) {
+            Some(Access::Unconfirmed(reason)) => Some(format!("{name} {reason}")),
+            _ => Some(format!("{name} {}", node.source_problem(job.id)?)),
+        };
+        let reason = nodes.iter().find_map(reason);
+        Some(
+            reason.unwrap_or_else(|| format!("the nodes are still checking {root}, which is slow")),
+        )
     }
 }
 
@@ -88,6 +120,7 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
         let fingerprint = match node.access(job) {
             Some(Access::Listable(fingerprint)) if listing.pages.is_empty() => Some(*fingerprint),
             Some(Access::Ready) if !listing.pages.is_empty() => None,
+            Some(Access::Unconfirmed(_)) if node.has_read.contains(&job) => None,
             _ => continue,
         };
         groups.entry(fingerprint).or_default().push(name);
@@ -95,10 +128,6 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
     // The names break a tie, so that jobs over the same mounts choose alike.
     let largest = groups.into_values().min_by_key(|group| (Reverse(group.len()), group[0]));
     largest.unwrap_or_default()
-}
-
-fn request(job: &Job, listing: &Listing) -> ListRequest {
-    ListRequest { job: job.id, root: listing.source.root.clone(), after: listing.cursor.clone() }
 }
 
 /// Returns whether some nodes share the job's directory, and all of them find it unusable.
@@ -109,12 +138,13 @@ fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
 }
 
 /// Says why none of `nodes` can read the job's directory.
-fn describe_nodes(job: JobId, listing: &Listing, nodes: &Nodes) -> String {
+pub(crate) fn describe_nodes(job: &Job, nodes: &Nodes) -> String {
     let reason = |(name, node): (&NodeId, &WorkerRecord)| {
-        node.source_problem(job).map(|reason| format!("{name} {reason}"))
+        node.source_problem(job.id).map(|reason| format!("{name} {reason}"))
     };
     let reasons: Vec<String> = nodes.iter().filter_map(reason).take(REASONS_MAX).collect();
-    let root = &listing.source.root;
+    let root =
+        job.inputs.listing().map_or(job.spec.dataset.as_str(), |listing| &listing.source.root);
     if reasons.is_empty() {
         return format!("no live node shares {root}: start one with `--share`");
     }
@@ -131,11 +161,12 @@ impl WorkerRecord {
     }
 
     /// Returns why the node cannot read the directory of `job`, although it shares it.
-    pub(crate) fn source_problem(&self, job: JobId) -> Option<&str> {
-        match self.access(job)? {
-            Access::Unusable(reason) | Access::Unavailable(reason) => Some(reason),
-            Access::Ready | Access::Listable(_) | Access::NotShared => None,
+    pub(crate) fn source_problem(&self, job: JobId) -> Option<String> {
+        if let Some(Access::Unusable(reason) | Access::Unavailable(reason)) = self.access(job) {
+            return Some(reason.clone());
         }
+        let reason = self.cut_off(job)?;
+        Some(format!("cannot even read the inputs that job {job} has read before: {reason}"))
     }
 }
 
@@ -148,22 +179,21 @@ impl Scheduler {
         (is_shared || is_certain).then_some(is_shared)
     }
 
-    /// Says why `job` waits, if no node can read its directory.
-    pub(crate) fn explain_wait(&self, job: &Job) -> Option<String> {
-        let listing = job.inputs.listing().filter(|_| !job.is_final())?;
-        let may_read = |node: &WorkerRecord| {
-            matches!(node.access(job.id), None | Some(Access::Ready | Access::Listable(_)))
-        };
-        (!self.nodes.values().any(may_read)).then(|| describe_nodes(job.id, listing, &self.nodes))
-    }
-
     /// Handles a node's reply to a request for a page. Only the next page of a job counts.
     pub fn handle_listed(&mut self, now: Time, jobs: &Jobs, asked: &ListRequest, page: ListedPage) {
         self.handle_applied(jobs);
         let (Some(job), Some(files)) = (jobs.job(asked.job), self.files.get_mut(&asked.job)) else {
             return;
         };
-        let is_next = job.inputs.listing().is_some_and(|it| request(job, it) == *asked);
+        let Some(listing) = job.inputs.listing() else { return };
+        let is_next = files.lister.request(job, listing) == *asked;
+        if is_next && let Some(first) = files.lister.lost_page {
+            if Digest::of(&encode(&page.files)) == listing.page(first).digest {
+                files.pages.insert(job, first, page.files.into());
+                self.refresh(jobs);
+            }
+            return;
+        }
         let is_storing = matches!(files.lister.next, NextAttempt::AfterRunning);
         let is_valid = page.files.len() <= PAGE_INPUTS_MAX
             && page.witnesses.len() <= WITNESSES_MAX
@@ -186,7 +216,16 @@ fn commit(job: &Job, root: &str, page: ListedPage) -> SchedulerOutput {
     let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
     let total = job.total + page.files.len() as u64;
     if total == 0 {
-        fail(format!("there are no images below {root}: check the path, and any mount below it"))
+        let skipped = page
+            .skipped
+            .files
+            .groups()
+            .first()
+            .map(|group| format!(". Other files were skipped, such as {}", group.example));
+        let skipped = skipped.unwrap_or_default();
+        fail(format!(
+            "there are no images below {root}: check the path, and any mount below it{skipped}"
+        ))
     } else if total > u64::from(u32::MAX) {
         fail(format!("{root} has more than {} images: run a job per subdirectory", u32::MAX))
     } else if page.files.is_empty() {

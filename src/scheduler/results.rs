@@ -3,6 +3,8 @@
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
 //! finished tasks into log entries. Large rows, and those of ephemeral jobs, go to the `buffer`.
 
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::SinkSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
@@ -10,12 +12,14 @@ use dlc_protocol::scheduler::{
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
+use crate::blame::{Attempt, Readers};
 use crate::buffer::TaskRows;
 use crate::jobs::{Job, Jobs};
+use crate::retries::RETRY_INTERVAL;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{
-    DEFER_INTERVAL, PROPOSAL_BYTES_MAX, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN,
-    PROPOSAL_DELAY_PER_NODE, PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
+    ActiveJob, PROPOSAL_BYTES_MAX, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_PER_NODE,
+    PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
 };
 
 impl Scheduler {
@@ -80,14 +84,11 @@ impl Scheduler {
             return;
         };
         self.wake();
-        let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
+        let Some(job) = jobs.job(task.job).filter(|job| self.jobs.contains_key(&job.id)) else {
             return;
         };
-        let rows = result.rows.into_iter().take(task.inputs.len());
-        let rows = rows.filter(|(input, outcome)| {
-            active.backlog.accept(now, job, node, task.inputs.len(), *input, outcome)
-        });
-        let rows: Vec<_> = rows.map(|(input, outcome)| (input, give_up(outcome))).collect();
+        let rows = self.accept_outcomes(now, job, node, &task, result.rows);
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let elapsed = now.since(task.dispatched);
         let queries = task.inputs.len().max(1) as u32;
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
@@ -107,6 +108,27 @@ impl Scheduler {
         );
     }
 
+    /// Returns those `outcomes` of a task that become rows.
+    fn accept_outcomes(
+        &mut self,
+        now: Time,
+        job: &Job,
+        node: &NodeId,
+        task: &Task,
+        mut outcomes: Vec<(u32, Outcome)>,
+    ) -> Vec<(u32, Outcome)> {
+        outcomes.truncate(task.inputs.len());
+        let evidence = self.weigh_outcomes(now, job, node, task, &outcomes);
+        let has_failure = outcomes.iter().any(|(_, outcome)| outcome.is_error());
+        let readers =
+            if has_failure { self.readers(&self.jobs[&job.id]) } else { Readers::default() };
+        let attempt = Attempt { now, job, node, evidence, readers };
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
+        outcomes
+            .retain(|(input, outcome)| active.accept(&attempt, task.inputs.len(), *input, outcome));
+        outcomes.into_iter().map(|(input, outcome)| (input, give_up(outcome))).collect()
+    }
+
     /// Ends the task of `node` without a result.
     pub(super) fn drop_task(&mut self, now: Time, node: &NodeId) {
         let task = self.nodes.get_mut(node).and_then(|record| record.task.take());
@@ -124,6 +146,7 @@ impl Scheduler {
         if rows.rows.is_empty() {
             return;
         }
+        let controls = self.new_controls(now, job, &rows.rows);
         let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
         active.accepted_rows += rows.rows.len();
         active.accepted_bytes += rows.bytes();
@@ -134,7 +157,7 @@ impl Scheduler {
         let record = match job.spec.sink {
             SinkSpec::Sdfs if job.spec.output.has_small_rows() => {
                 let record = rows.record(job.id, |outcome| job.prefixes.compress(outcome));
-                return self.queue_for_log(due, record);
+                return self.queue_for_log(due, FinishedTask { controls, ..record });
             }
             SinkSpec::Sdfs => Some(rows.record(job.id, |_| LoggedRow::Buffered)),
             // The log gets a record when the client has acknowledged the rows.
@@ -144,7 +167,7 @@ impl Scheduler {
         self.competition_stale |= active.sync_share();
         if let Some(record) = record {
             self.files_stale = true;
-            self.queue_for_log(due, record);
+            self.queue_for_log(due, FinishedTask { controls, ..record });
         }
     }
 
@@ -162,7 +185,7 @@ impl Scheduler {
         active.backlog.stop(inputs);
         self.competition_stale |= active.sync_share();
         if active.backlog.has_deferred() {
-            self.retry_at.get_or_insert(now + DEFER_INTERVAL);
+            self.retry_at.get_or_insert(now + RETRY_INTERVAL);
         }
     }
 
@@ -182,6 +205,44 @@ impl Scheduler {
         });
         let count = fitting.count().max(1);
         Some(self.finished.drain(..count).collect())
+    }
+}
+
+impl ActiveJob {
+    /// Returns whether `outcome` becomes the row of `input`.
+    fn accept(
+        &mut self,
+        attempt: &Attempt,
+        task_size: usize,
+        input: u32,
+        outcome: &Outcome,
+    ) -> bool {
+        if !self.backlog.needs_row(attempt.job, input) {
+            return failpoints::is_active(Failpoint::RowTwice);
+        }
+        let becomes_row = match outcome {
+            Outcome::Row(_) | Outcome::Declined(_) => {
+                self.blame.handle_read(attempt.node, input);
+                true
+            }
+            Outcome::Error(_) => {
+                self.blame.handle_read(attempt.node, input);
+                self.backlog.confirm_error(attempt.node, task_size, input)
+            }
+            Outcome::Unavailable(_) => {
+                self.backlog.set_aside(input);
+                self.blame.handle_failure(attempt, input)
+            }
+            Outcome::Postponed(_) => {
+                self.backlog.set_aside(input);
+                self.blame.handle_postponed(input);
+                false
+            }
+        };
+        if becomes_row {
+            self.backlog.finish(input);
+        }
+        becomes_row
     }
 }
 

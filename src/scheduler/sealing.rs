@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::client::Refusal;
 use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX};
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_protocol::results::{ResultSummary, Row};
@@ -17,8 +18,9 @@ use crate::buffer::BUFFER_BYTES_MAX;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
+use crate::losses::Losses;
 use crate::pages::{Pages, pages_with_logged_rows};
-use crate::{ActiveJob, Scheduler, SchedulerOutput};
+use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput};
 
 /// A large row waits for at most the job's run time divided by this, within the following limits.
 /// A takeover thus loses little of the work, and a long job has few segments.
@@ -77,17 +79,35 @@ pub(crate) struct JobFiles {
     loading: NextAttempt,
     /// Of a segment, or of the summary.
     sealing: NextAttempt,
+    losses: Losses,
+    /// Why the last file was not stored.
+    refusal: Option<Refusal>,
+}
+
+impl JobFiles {
+    /// Says what is wrong with the files of `job`, if anything is.
+    pub(crate) fn explain(&self, job: &Job) -> Option<String> {
+        self.losses.describe(job, &self.pages).or_else(|| {
+            Some(format!("its files cannot be stored in SDFS: {}", self.refusal.as_ref()?))
+        })
+    }
 }
 
 impl Scheduler {
     /// Queues the outputs that list, load and store the files of all jobs, and sets the timer.
-    pub(super) fn plan_files(&mut self, now: Time, jobs: &Jobs) {
+    pub(super) fn plan_files(&mut self, now: Time, jobs: &Jobs, holders: Holders) {
         let mut timer = Timer::default();
         for job in jobs.unfinished().filter(|job| !job.is_ephemeral()) {
             let active = self.jobs.get(&job.id);
             let files = self.files.entry(job.id).or_default();
             let next_input = active.map_or(0, |active| active.backlog.window_end());
-            if let Some(first) = files.pages.next_to_load(job, next_input)
+            let needed_page = files.pages.next_to_load(job, next_input);
+            if files.losses.check(now, job, holders, &mut timer) {
+                let remedies = files.losses.remedies(now, job, needed_page);
+                self.outputs.extend(remedies.into_iter().map(SchedulerOutput::Log));
+            }
+            files.lister.lost_page.take_if(|first| needed_page != Some(*first));
+            if let Some(first) = needed_page
                 && files.loading.is_due(now, &mut timer)
             {
                 files.loading = NextAttempt::AfterRunning;
@@ -99,7 +119,7 @@ impl Scheduler {
                 let is_overdue = |buffered_at| timer.has_passed(now, buffered_at + delay);
                 let content = logged_segment(job, &files.pages)
                     .or_else(|| buffered_segment(job, &files.pages, active?, is_overdue))
-                    .or_else(|| summary(job));
+                    .or_else(|| summary(job, &files.losses));
                 if let Some(content) = content {
                     files.sealing = NextAttempt::AfterRunning;
                     self.outputs
@@ -126,18 +146,25 @@ impl Scheduler {
         };
         let is_loaded = files.is_some_and(|files| own.pages.insert(record, first, files));
         own.loading = NextAttempt::after(now, is_loaded);
+        own.lister.lost_page = (!is_loaded).then_some(first);
         self.refresh(jobs);
     }
 
-    /// Completes a [`SchedulerOutput::Store`]: its commands are applied, or else it has failed.
-    pub fn handle_stored(&mut self, now: Time, file: &JobFile, is_applied: bool) {
+    /// Completes a [`SchedulerOutput::Store`]: its command is applied, or else it has failed.
+    pub fn handle_stored(&mut self, now: Time, file: &JobFile, result: Result<(), Refusal>) {
         let Some(files) = self.files.get_mut(&file.job) else { return };
-        let next = NextAttempt::after(now, is_applied);
+        let next = NextAttempt::after(now, result.is_ok());
+        files.refusal = result.err();
         match file.content {
             JobFileContent::Page { .. } => files.lister.next = next,
             JobFileContent::Segment { .. } | JobFileContent::Summary(_) => files.sealing = next,
         }
         self.files_stale = true;
+    }
+
+    /// Returns whether `job` has given up waiting for a file of its model.
+    pub fn has_lost_model(&self, now: Time, job: &Job) -> bool {
+        self.files.get(&job.id).is_some_and(|files| files.losses.has_lost_model(now, job))
     }
 
     /// Returns the next logged rows from input `from` on, as many of one page as fit into a reply.
@@ -202,14 +229,17 @@ fn buffered_segment(
     Some(JobFileContent::Segment { page: page.start, rows })
 }
 
-fn summary(job: &Job) -> Option<JobFileContent> {
-    job.may_end().then_some(())?;
+fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
+    if !job.may_end() || (losses.has_lost_segment(job) && !job.cancelled) {
+        return None;
+    }
     Some(JobFileContent::Summary(Box::new(ResultSummary {
         job: job.id,
         spec: job.spec.clone(),
         labels: Vec::new(),
         location: job.inputs.location()?,
         rows: job.row_count,
+        skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),
         is_complete: !job.cancelled,
     })))
 }

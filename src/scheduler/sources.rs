@@ -57,8 +57,8 @@ impl Sources {
 
     /// Keeps one record for each job that needs its directory.
     fn follow(&mut self, jobs: &Jobs) {
-        self.records.retain(|job, _| jobs.job(*job).is_some_and(|job| !job.is_final()));
-        for job in jobs.unfinished().filter(|job| !job.is_final()) {
+        self.records.retain(|job, _| jobs.job(*job).is_some_and(|job| !job.may_end()));
+        for job in jobs.unfinished().filter(|job| !job.may_end()) {
             let Some(source) = job.inputs.listing().map(|it| &it.source) else { continue };
             let record = self.records.entry(job.id).or_default();
             if !self.shares.iter().any(|share| is_below(&source.root, share)) {

@@ -1,6 +1,7 @@
 //! Message-level unit tests of the scheduler, the worker and the fairness bound.
 
 mod cluster;
+mod endings;
 mod ephemeral;
 mod harness;
 mod jobs;
@@ -17,7 +18,7 @@ use dlc_protocol::scheduler::{
     AssignedInput, Assignment, AssignmentId, FinishedTask, InputRef, LoadFailure, LoggedRow,
     RunningTask, TaskResult, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::types::{Blob, JobId, NodeId, Rng, Term, Time, WallTime};
+use dlc_protocol::types::{BlobId, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node, row};
 
 use super::buffer::TaskRows;
@@ -203,6 +204,10 @@ struct Leader {
     waited: Duration,
     /// Every node has replicas of the inputs from this index on.
     held_from: u64,
+    /// The files that nobody has.
+    lost: Vec<BlobId>,
+    /// The number of files that were stored for the job.
+    stored_count: u64,
 }
 
 impl Leader {
@@ -306,8 +311,9 @@ impl Leader {
 
     fn drain(&mut self) {
         let nodes: Vec<NodeId> = self.scheduler.nodes.keys().cloned().collect();
-        let holders = |file: &Blob| {
-            if file.id.counter >= self.held_from { nodes.clone() } else { Vec::new() }
+        let holders = |file: BlobId| {
+            let is_held = file.counter >= self.held_from && !self.lost.contains(&file);
+            if is_held { nodes.clone() } else { Vec::new() }
         };
         while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holders) {
             match output {
@@ -569,16 +575,23 @@ fn a_task_that_fails_on_two_nodes_at_once_blames_none_of_its_inputs() {
 }
 
 #[test]
-fn unreadable_input_is_retried_for_a_minute() {
+fn a_stored_input_waits_a_minute_for_a_node_with_a_replica() {
     let mut leader = Leader::new(2, 1, "a");
     let unread = Outcome::Unavailable("no replica".into());
     assert_eq!(leader.finish_task('a', unread.clone()), [1], "the other inputs proceed");
     assert_eq!(leader.succeed('a'), NO_INPUTS);
-    for _ in 0..30 {
-        leader.wait(2_000);
-        assert_eq!(leader.rows().len(), 1);
-        assert_eq!(leader.finish_task('a', unread.clone()), NO_INPUTS);
+    leader.wait(100);
+    leader.jobs.record_rows(&leader.proposals[0][0]);
+    while leader.rows().len() == 1 {
+        leader.wait(1_000);
+        if let Some(task) = leader.tasks.remove(&node_id('a')) {
+            let rows = vec![(0, unread.clone()), (1, prediction("control"))];
+            let result = TaskResult::new(task.id, rows, Duration::ZERO);
+            leader.report('a', leader.status(task.token + 1), Some(result));
+        }
+        assert!(leader.now.millis() < 63_000);
     }
+    assert!(leader.now.millis() >= 60_000);
     assert_eq!(leader.rows()[1], (0, LoggedRow::Small(Outcome::Error("no replica".into()))));
 }
 

@@ -5,7 +5,7 @@ mod s3;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dlc_protocol::listing::Access;
+use dlc_protocol::listing::{Access, RelativePath};
 use rustix::io::Errno;
 
 pub use self::s3::{ConfigError, S3Error};
@@ -65,9 +65,9 @@ pub enum FileError {
     /// The bucket no longer has the object.
     #[error("the object is missing: it was deleted after it was listed")]
     ObjectMissing,
-    /// The store lists the object, but refuses to send it with this error code.
-    #[error("the store refuses to send the object ({0}): check its permissions and storage class")]
-    ObjectRefused(String),
+    /// The request for the object has failed.
+    #[error(transparent)]
+    Download(Box<S3Error>),
 }
 
 /// Why this machine cannot use a directory. Each message can follow the name of a node.
@@ -93,19 +93,11 @@ pub enum RootError {
     /// The path leads to another directory than before.
     #[error("cannot read {0}, which was replaced by another directory: is its disk mounted?")]
     Replaced(PathBuf),
-    /// The witnesses show that the path leads to another directory than on the node that listed it.
+    /// This witness has its listed size and time, but another content.
     #[error(
-        "cannot use {path}, which is not the listed directory ({file} {reason}): check its mount or \
-         endpoint"
+        "cannot use {0}, which is not the listed directory ({1} has another content): check its mount"
     )]
-    Different {
-        /// The directory.
-        path: PathBuf,
-        /// A witness that does not match.
-        file: String,
-        /// How it differs.
-        reason: &'static str,
-    },
+    Different(PathBuf, RelativePath),
     /// The file system is disconnected, or this process is out of a resource.
     #[error("cannot read {path}: {cause}")]
     Unavailable {
@@ -128,9 +120,6 @@ pub enum RootError {
         /// The underlying error.
         cause: Box<S3Error>,
     },
-    /// The cursor of a listing was not made by the same kind of source.
-    #[error("cannot continue the listing of {0} from its cursor: submit the job again")]
-    InvalidCursor(PathBuf),
     /// The kernel or a seccomp filter refuses `openat2`.
     #[error(
         "cannot read shares without the system call openat2: it needs Linux 5.6, and systemd's \
@@ -191,8 +180,7 @@ impl RootError {
             | RootError::Open { .. }
             | RootError::Empty(_)
             | RootError::Replaced(_)
-            | RootError::InvalidCursor(_)
-            | RootError::Different { .. } => Access::Unusable(self.to_string()),
+            | RootError::Different(..) => Access::Unusable(self.to_string()),
             RootError::Unavailable { .. } | RootError::Stalled(..) | RootError::NoOpenat2 => {
                 Access::Unavailable(self.to_string())
             }
@@ -203,10 +191,10 @@ impl RootError {
 /// Why a file was not read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// The file's fault.
+    /// It concerns the file.
     #[error(transparent)]
     File(#[from] FileError),
-    /// This machine's fault.
+    /// It concerns the whole directory.
     #[error(transparent)]
     Root(#[from] RootError),
 }

@@ -9,7 +9,7 @@ use dlc_protocol::listing::{ListedFile, Locator, RelativePath};
 
 use crate::directory::{Root, Walk};
 use crate::error::{FileError, RootError, SourceError};
-use crate::labels::{Labels, LabelsError, is_labels_file};
+use crate::labels::{LABELS_FILE, Labels, LabelsError, is_labels_file};
 use crate::names::{has_data_extension, has_image_extension};
 use crate::source::{Item, Items, Source};
 use crate::store::{Entries, Entry, EntryKind, Skip, Store};
@@ -39,6 +39,12 @@ impl Source for ImageFiles {
         match Labels::load(self.store()) {
             Ok(labels) => Ok(labels),
             Err(LabelsError::Unreadable(SourceError::Root(error))) => Err(error),
+            Err(LabelsError::Unreadable(SourceError::File(FileError::Download(cause))))
+                if cause.is_transient() =>
+            {
+                let address = self.0.path().join(LABELS_FILE).display().to_string();
+                Err(RootError::Bucket { address, cause })
+            }
             Err(error) => {
                 log::warn!("the files in {} get no true labels: {error}", self.0.path().display());
                 Ok(Labels::default())
@@ -51,7 +57,8 @@ fn to_item(Entry { path, kind }: Entry) -> Option<Item> {
     let locator = match kind {
         EntryKind::File(stamp) => Ok(Locator::whole(path.clone(), stamp)),
         EntryKind::Failed(error) => Err(error.to_string()),
-        EntryKind::Skipped(_) => return (!is_labels_file(&path)).then_some(Item::Skipped),
+        EntryKind::Skipped(_) if is_labels_file(&path) => return None,
+        EntryKind::Skipped(skip) => return Some(Item::Skipped(path, skip)),
     };
     let file = ListedFile { key: path.to_string(), truth: None, locator };
     Some(Item::Input { file, position: path.0 })
@@ -112,6 +119,8 @@ fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
     let name = entry.path.as_path();
     let kind = match (entry.kind, header) {
         (_, Some(Err(SourceError::Root(error)))) => return Err(error),
+        // Whether the object or the store is at fault shows when a task reads it.
+        (kind, Some(Err(SourceError::File(FileError::Download(_))))) => kind,
         (_, Some(Err(SourceError::File(error)))) => judge_unread(name, error),
         (kind, Some(Ok(header))) if is_image_header(&header) => kind,
         (EntryKind::File(_), _) if !has_image_extension(name) => {

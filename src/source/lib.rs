@@ -12,8 +12,8 @@
 //! Jobs get their source from [`open`]. Commands that read the user's own directories call
 //! [`local_images`], which uses the same walk and selects the same files.
 //!
-//! Every error says whose fault it is. A [`FileError`] would be the same on any node, and becomes
-//! an error row. A [`RootError`] concerns this machine's view of the directory, and never does.
+//! A [`RootError`] interrupts a listing, and a [`FileError`] concerns one of its entries. When a job
+//! cannot read an input, the kind of error does not matter: the scheduler finds out who is to blame.
 
 mod directory;
 mod error;
@@ -36,7 +36,7 @@ pub use self::listing::Listing;
 pub use self::shares::Shares;
 pub use self::source::{Item, Items, Source};
 pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
-pub use self::threads::IoThreads;
+pub use self::threads::{IoThreads, Operation};
 
 /// Opens the source of a job. This is the one place that chooses a format, and it does so from
 /// `root` alone, so that all nodes agree. May block.

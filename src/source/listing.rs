@@ -2,12 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use dlc_protocol::listing::{Cursor, ListedFile, ListedPage, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
+use dlc_protocol::listing::{
+    Cursor, ListedFile, ListedPage, PAGE_BYTES_MAX, PAGE_INPUTS_MAX, RelativePath,
+};
+use dlc_protocol::omissions::Skipped;
 
 use crate::error::RootError;
 use crate::labels::Labels;
 use crate::source::{Item, Items, Source};
-use crate::store::Store;
+use crate::store::{Skip, Store};
 use crate::witnesses;
 
 /// On a slow mount, a page ends after this time. No task can start before the first one.
@@ -20,24 +23,19 @@ pub struct Listing {
     source: Box<dyn Source>,
     items: Items,
     labels: Labels,
-    /// The number of skips before the last input, as 8 bytes, and then that input's position.
+    /// The position of the last input.
     cursor: Option<Cursor>,
-    skipped: u64,
 }
 
 impl Listing {
     /// Starts at the beginning of `source`, or after the page with the cursor `after`.
     ///
     /// # Errors
-    /// The root is unreadable or empty, or the cursor is not from this kind of source.
+    /// The root is unreadable or empty.
     pub fn new(source: Box<dyn Source>, after: Option<Cursor>) -> Result<Listing, RootError> {
-        let (skipped, position) = match after.as_ref().map(|cursor| cursor.0.split_first_chunk()) {
-            None => (0, None),
-            Some(Some((skipped, position))) => (u64::from_le_bytes(*skipped), Some(position)),
-            Some(None) => return Err(RootError::InvalidCursor(source.store().path().into())),
-        };
         let labels = source.labels()?;
-        Ok(Listing { items: source.list(position)?, source, labels, cursor: after, skipped })
+        let items = source.list(after.as_ref().map(|cursor| &*cursor.0))?;
+        Ok(Listing { items, source, labels, cursor: after })
     }
 
     /// Returns the store that is listed.
@@ -57,26 +55,45 @@ impl Listing {
     pub fn next_page(&mut self) -> Result<ListedPage, RootError> {
         let is_first = self.cursor.is_none();
         let deadline = Instant::now() + if is_first { FIRST_PAGE_TIME } else { PAGE_TIME };
-        let mut page = ListedPage { is_last: true, ..ListedPage::default() };
         let mut bytes = 0;
-        for item in &mut self.items {
-            let Item::Input { mut file, position } = item? else {
-                self.skipped += 1;
-                continue;
-            };
-            file.truth = file.truth.or_else(|| self.labels.get(&file.key));
-            bytes += text_bytes(&file);
-            page.files.push(file);
-            page.cursor = Cursor([&self.skipped.to_le_bytes(), &*position].concat().into());
-            let is_full = page.files.len() == PAGE_INPUTS_MAX || bytes >= PAGE_BYTES_MAX;
-            if is_full || Instant::now() >= deadline {
-                page.is_last = false;
-                break;
-            }
-        }
-        page.skipped = self.skipped;
+        let mut page = self.take(|files| {
+            bytes += files.last().map_or(0, text_bytes);
+            files.len() == PAGE_INPUTS_MAX || bytes >= PAGE_BYTES_MAX || Instant::now() >= deadline
+        })?;
         if is_first {
-            page.witnesses = witnesses::choose(self.store(), &page.files)?;
+            page.witnesses = witnesses::choose(self.store(), &page.files);
+        }
+        Ok(page)
+    }
+
+    /// Returns `count` inputs after the cursor, to replace a page that had as many.
+    ///
+    /// # Errors
+    /// As for [`Listing::next_page`].
+    pub fn repeat_page(&mut self, count: usize) -> Result<ListedPage, RootError> {
+        self.take(|files| files.len() >= count.min(PAGE_INPUTS_MAX))
+    }
+
+    /// Collects inputs, and asks `is_full` after each. The entries that are skipped after the last
+    /// one belong to the next page.
+    fn take(
+        &mut self,
+        mut is_full: impl FnMut(&[ListedFile]) -> bool,
+    ) -> Result<ListedPage, RootError> {
+        let mut page = ListedPage { is_last: true, ..ListedPage::default() };
+        for item in &mut self.items {
+            match item? {
+                Item::Skipped(path, skip) => count(&mut page.skipped, &path, &skip),
+                Item::Input { mut file, position } => {
+                    file.truth = file.truth.or_else(|| self.labels.get(&file.key));
+                    page.files.push(file);
+                    page.cursor = Cursor(position);
+                    if is_full(&page.files) {
+                        page.is_last = false;
+                        break;
+                    }
+                }
+            }
         }
         // The directories of a root that has vanished are empty, and would be left out.
         self.store().check()?;
@@ -84,6 +101,17 @@ impl Listing {
             self.cursor = Some(page.cursor.clone());
         }
         Ok(page)
+    }
+}
+
+fn count(skipped: &mut Skipped, path: &RelativePath, skip: &Skip) {
+    let example = path.to_string();
+    match (skip, path.as_path().extension()) {
+        (Skip::NotAnImage, Some(extension)) => {
+            skipped.files.add(&format!(".{}", extension.to_string_lossy().to_lowercase()), &example)
+        }
+        (Skip::NotAnImage, None) => skipped.files.add("no extension", &example),
+        _ => skipped.others.add(&skip.to_string(), &example),
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use dlc_protocol::listing::{ListedFile, Locator};
+use dlc_protocol::listing::{ListedFile, Locator, RelativePath};
 
 use crate::error::{RootError, SourceError};
 use crate::labels::Labels;
-use crate::store::Store;
+use crate::store::{Skip, Store};
 
 /// The inputs of a job, in one format. [`open`](crate::open) chooses the implementation. All
 /// methods that return a `Result` may block.
@@ -50,5 +50,5 @@ pub enum Item {
         position: Arc<[u8]>,
     },
     /// It gets no row, and is counted.
-    Skipped,
+    Skipped(RelativePath, Skip),
 }

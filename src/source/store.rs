@@ -30,12 +30,6 @@ pub trait Store: Send + Sync {
     /// What is wrong with it.
     fn check(&self) -> Result<(), RootError>;
 
-    /// Checks that this node may not only list but also read, with `file` as an example.
-    ///
-    /// # Errors
-    /// The node's credentials lack that right.
-    fn check_permission(&self, file: &RelativePath) -> Result<(), RootError>;
-
     /// Lists the entries from the beginning, or after the entry `after`, which need not exist any
     /// more. Their order is the same on all nodes.
     ///

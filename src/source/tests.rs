@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use dlc_protocol::listing::{FileStamp, Locator, PAGE_INPUTS_MAX, RelativePath};
+use dlc_protocol::listing::{Access, FileStamp, Locator, PAGE_INPUTS_MAX, RelativePath};
+use dlc_protocol::omissions::Group;
 use rustix::fs::{CWD, FileType, Mode};
 use tempfile::TempDir;
 
@@ -59,7 +60,7 @@ impl Tree {
         let describe = |item: Result<Item, RootError>| match item.unwrap() {
             Item::Input { file, .. } if file.locator.is_err() => Some(file.key + "!"),
             Item::Input { file, .. } => Some(file.key),
-            Item::Skipped => None,
+            Item::Skipped(..) => None,
         };
         self.source(path).list(after.map(str::as_bytes)).unwrap().filter_map(describe).collect()
     }
@@ -196,14 +197,17 @@ fn a_table_of_labels_may_be_larger_than_one_read() {
 #[test]
 fn skips_are_counted_once_wherever_a_listing_resumes() {
     let tree = Tree::with_images(&["share/.hidden.png", "share/b.png"]);
-    for path in ["share/a.ppm", "share/c.tga", "share/labels.csv", "share/mount point/.keep"] {
+    for path in ["share/a.DCM", "share/c.dcm", "share/labels.csv", "share/mount point/.keep"] {
         tree.write(path, b"file,label");
     }
-    let page = |after| Listing::new(tree.source("share"), after).unwrap().next_page().unwrap();
-    let first = page(None);
-    assert_eq!((first.files.len(), first.skipped), (1, 4));
-    let rest = page(Some(first.cursor));
-    assert_eq!((rest.files.len(), rest.skipped, rest.is_last), (0, 4, true));
+    let listing = |after| Listing::new(tree.source("share"), after).unwrap();
+    let first = listing(None).repeat_page(1).unwrap();
+    let rest = listing(Some(first.cursor)).next_page().unwrap();
+    assert_eq!((first.files.len(), first.skipped.total()), (1, 2));
+    assert_eq!((rest.files.len(), rest.skipped.total(), rest.is_last), (0, 2, true));
+    let files = listing(None).next_page().unwrap().skipped.files;
+    let expected = Group { cause: ".dcm".into(), count: 2, example: "a.DCM".into() };
+    assert_eq!(files.groups(), [&expected]);
     assert!(tree.local_entries("share").contains(&"mount point Skipped(EmptyDirectory)".into()));
 }
 
@@ -315,17 +319,13 @@ fn witnesses_tolerate_changed_files_but_not_another_directory() {
     write("share/b.png", b"b");
     let root = tree.root("share");
     let listed = Listing::new(tree.source("share"), None).unwrap().next_page().unwrap().witnesses;
-    let reason = || match witnesses::verify(&*root, &listed) {
-        Ok(()) => "matches",
-        Err(RootError::Different { reason, .. }) => reason,
-        Err(error) => panic!("{error}"),
-    };
+    let verify = || witnesses::verify(&*root, &listed);
     write("share/b.png", b"x");
-    assert_eq!(reason(), "has another content");
+    assert!(matches!(verify(), Err(RootError::Different(..))));
     write("share/b.png", b"longer");
-    assert_eq!(reason(), "matches");
+    assert_eq!(verify(), Ok(Access::Ready));
     fs::remove_file(tree.at("share/a.png")).unwrap();
-    assert_eq!(reason(), "is missing");
+    assert!(matches!(verify(), Ok(Access::Unconfirmed(_))));
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Threads for accesses that may never return.
 //!
 //! A system call on a network mount cannot be interrupted, so its caller waits elsewhere, and gives
-//! up when the share has *stalled*: when one of its threads has made no progress for some
-//! time. The functions of this crate record their progress, so a large file on a slow link is no
-//! stall.
+//! up on an operation that has been *silent* for some time. The functions of this crate record their
+//! progress, so a large file on a slow link is not silent. The share has *stalled* when all of its
+//! threads are stuck.
 
-use std::cell::OnceCell;
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,25 +32,60 @@ impl Limits {
         Limits { threads_max: 16, stall_time: Duration::from_secs(5), reads_per_operation: 8 };
     /// Requests mostly wait, and their own timeouts end them before they count as a stall.
     pub(crate) const BUCKET: Limits =
-        Limits { threads_max: 64, stall_time: Duration::from_secs(60), reads_per_operation: 1 };
+        Limits { threads_max: 64, stall_time: Duration::from_secs(90), reads_per_operation: 1 };
 }
 
-type Operation = Box<dyn FnOnce() + Send>;
-/// When a thread last made progress, or `None` while it is idle.
-type Heartbeat = Arc<Mutex<Option<Instant>>>;
+type Work = Box<dyn FnOnce() + Send>;
+
+#[derive(Clone, Copy)]
+enum Phase {
+    Queued,
+    /// With the time of its last progress.
+    Running(Instant),
+    Finished,
+}
+
+type SharedPhase = Arc<Mutex<Phase>>;
 
 thread_local! {
-    /// Set on the threads of [`IoThreads`].
-    static HEARTBEAT: OnceCell<Heartbeat> = const { OnceCell::new() };
+    /// The operation that a thread of [`IoThreads`] runs.
+    static CURRENT: RefCell<Option<SharedPhase>> = const { RefCell::new(None) };
 }
 
 /// Records that the calling thread is not stuck.
 pub(crate) fn record_progress() {
-    HEARTBEAT.with(|heartbeat| {
-        if let Some(heartbeat) = heartbeat.get() {
-            *heartbeat.lock() = Some(Instant::now());
+    CURRENT.with_borrow(|phase| {
+        if let Some(phase) = phase {
+            *phase.lock() = Phase::Running(Instant::now());
         }
     });
+}
+
+/// An operation that was submitted to [`IoThreads`].
+pub struct Operation {
+    phase: SharedPhase,
+    pool: Arc<Pool>,
+}
+
+impl Operation {
+    /// Returns for how long it has made no progress. While it waits for a thread, that is the time
+    /// for which all threads have made none.
+    pub fn silence(&self) -> Duration {
+        let phase = *self.phase.lock();
+        match phase {
+            Phase::Queued => self.pool.silence(),
+            Phase::Running(progress) => progress.elapsed(),
+            Phase::Finished => Duration::ZERO,
+        }
+    }
+
+    /// Checks that it is not silent for longer than its share should take.
+    ///
+    /// # Errors
+    /// [`RootError::Stalled`].
+    pub fn check(&self) -> Result<(), RootError> {
+        self.pool.check(self.silence())
+    }
 }
 
 /// The threads of one share. They start on demand, and nobody joins them. Clones are cheap.
@@ -66,9 +101,9 @@ struct Pool {
 
 #[derive(Default)]
 struct State {
-    queue: VecDeque<Operation>,
-    /// One per thread.
-    heartbeats: Vec<Heartbeat>,
+    queue: VecDeque<(SharedPhase, Work)>,
+    running: Vec<SharedPhase>,
+    threads: usize,
     idle: usize,
 }
 
@@ -89,63 +124,95 @@ impl IoThreads {
         self.0.limits.reads_per_operation
     }
 
-    /// Queues `operation`, without blocking. Either it completes, or [`IoThreads::check`] fails
-    /// until it does. The caller bounds the number of its operations.
+    /// Queues `work`, without blocking. The caller bounds the number of its operations.
     ///
     /// # Errors
     /// The share has stalled, or no thread can be started.
-    pub fn submit(&self, operation: impl FnOnce() + Send + 'static) -> Result<(), RootError> {
-        self.check()?;
+    pub fn submit(&self, work: impl FnOnce() + Send + 'static) -> Result<Operation, RootError> {
+        self.0.check(self.0.silence())?;
         let mut state = self.0.state.lock();
-        if state.idle <= state.queue.len() && state.heartbeats.len() < self.count_max() {
-            let heartbeat = Heartbeat::default();
+        if state.idle <= state.queue.len() && state.threads < self.count_max() {
             let pool = self.0.clone();
-            let own = heartbeat.clone();
             let builder = std::thread::Builder::new().name("share".into());
-            state.heartbeats.extend(builder.spawn(move || pool.work(own)).map(|_| heartbeat));
+            state.threads += usize::from(builder.spawn(move || pool.work()).is_ok());
         }
-        if state.heartbeats.is_empty() {
+        if state.threads == 0 {
             return Err(RootError::Unavailable { path: self.0.share.clone(), cause: Errno::AGAIN });
         }
-        state.queue.push_back(Box::new(operation));
+        let phase = Arc::new(Mutex::new(Phase::Queued));
+        state.queue.push_back((phase.clone(), Box::new(work)));
         drop(state);
         self.0.has_work.notify_one();
-        Ok(())
-    }
-
-    /// Checks that the share responds, as far as its running operations show.
-    ///
-    /// # Errors
-    /// [`RootError::Stalled`], for as long as a thread is stuck.
-    pub fn check(&self) -> Result<(), RootError> {
-        let now = Instant::now();
-        let stall_time = self.0.limits.stall_time;
-        let is_stuck = |heartbeat: &Heartbeat| {
-            heartbeat.lock().is_some_and(|last| now.saturating_duration_since(last) >= stall_time)
-        };
-        if self.0.state.lock().heartbeats.iter().any(is_stuck) {
-            return Err(RootError::Stalled(self.0.share.clone(), stall_time));
-        }
-        Ok(())
+        Ok(Operation { phase, pool: self.0.clone() })
     }
 }
 
 impl Pool {
-    fn work(&self, heartbeat: Heartbeat) {
-        HEARTBEAT.with(|own| drop(own.set(heartbeat.clone())));
+    /// Returns for how long no thread has been free or has made progress.
+    fn silence(&self) -> Duration {
+        let state = self.state.lock();
+        let has_room = state.running.len() < state.threads
+            || (state.queue.is_empty() && state.threads < self.limits.threads_max);
+        let silence = |phase: &SharedPhase| match *phase.lock() {
+            Phase::Running(progress) => progress.elapsed(),
+            Phase::Queued | Phase::Finished => Duration::ZERO,
+        };
+        if has_room {
+            return Duration::ZERO;
+        }
+        state.running.iter().map(silence).min().unwrap_or_default()
+    }
+
+    fn check(&self, silence: Duration) -> Result<(), RootError> {
+        if silence >= self.limits.stall_time {
+            return Err(RootError::Stalled(self.share.clone(), self.limits.stall_time));
+        }
+        Ok(())
+    }
+
+    fn work(&self) {
         let mut state = self.state.lock();
         loop {
-            while let Some(operation) = state.queue.pop_front() {
+            while let Some((phase, work)) = state.queue.pop_front() {
+                CURRENT.set(Some(phase.clone()));
                 record_progress();
-                MutexGuard::unlocked(&mut state, operation);
+                state.running.push(phase.clone());
+                MutexGuard::unlocked(&mut state, work);
+                *phase.lock() = Phase::Finished;
+                state.running.retain(|other| !Arc::ptr_eq(other, &phase));
             }
-            *heartbeat.lock() = None;
             state.idle += 1;
             let has_timed_out = self.has_work.wait_for(&mut state, IDLE_TIME).timed_out();
             state.idle -= 1;
             if has_timed_out && state.queue.is_empty() {
-                return state.heartbeats.retain(|other| !Arc::ptr_eq(other, &heartbeat));
+                state.threads -= 1;
+                return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn a_share_stalls_only_when_all_its_threads_are_stuck() {
+        let stall_time = Duration::from_millis(50);
+        let limits = Limits { threads_max: 2, stall_time, reads_per_operation: 1 };
+        let threads = IoThreads::new("share".into(), limits);
+        let get_stuck = || {
+            let (release, released) = mpsc::channel::<()>();
+            let operation = threads.submit(move || _ = released.recv()).unwrap();
+            while operation.check().is_ok() {
+                std::thread::yield_now();
+            }
+            release
+        };
+        let _first = get_stuck();
+        let _second = get_stuck();
+        assert!(matches!(threads.submit(|| ()), Err(RootError::Stalled(..))));
     }
 }

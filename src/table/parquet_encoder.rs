@@ -250,6 +250,11 @@ impl ParquetEncoder {
         self.take_output()
     }
 
+    /// Adds an entry to the file's metadata.
+    pub(crate) fn annotate(&mut self, key: &str, value: impl ToString) {
+        self.writer.append_key_value_metadata(KeyValue::new(key.into(), value.to_string()));
+    }
+
     /// Returns the last bytes of the file.
     pub(crate) fn finish(&mut self) -> Result<Vec<u8>, ParquetError> {
         let mut bytes = self.end_row_group()?;

@@ -115,7 +115,8 @@ fn parquet_has_nulls_lists_and_the_model_in_its_metadata() {
     let metadata =
         metadata.iter().map(|pair| (&pair.key[..], pair.value.clone().expect("a value")));
     let digest = model().digest.to_string();
-    assert_eq!(Vec::from_iter(metadata), [("model", "net".into()), ("digest", digest)]);
+    let expected = [("model", "net"), ("digest", &digest), ("rows", "4"), ("errors", "1")];
+    assert_eq!(Vec::from_iter(metadata), expected.map(|(key, value)| (key, value.to_string())));
     let top = r#"[{label: "=cat", confidence: 0.5}, {label: "dog", confidence: 0.25}]"#;
     let expected = [
         &format!(r#""a,b" "=cat" 0.5 null {top} [0E0, -1E0] "net""#),

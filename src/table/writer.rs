@@ -35,7 +35,7 @@ pub enum TableFormat {
     Csv,
     /// One JSON object per line.
     JsonLines,
-    /// Apache Parquet. The file's metadata has the keys `model` and `digest`.
+    /// Apache Parquet. The file's metadata has the keys `model`, `digest`, `rows` and `errors`.
     Parquet,
 }
 
@@ -99,6 +99,8 @@ pub struct TableWriter<W> {
     encoder: Encoder,
     /// Encoded, but not written yet.
     buffer: Vec<u8>,
+    rows: u64,
+    errors: u64,
 }
 
 impl<W: Write> TableWriter<W> {
@@ -117,7 +119,7 @@ impl<W: Write> TableWriter<W> {
                 Encoder::Parquet(ParquetEncoder::new(&schema, &provenance).into())
             }
         };
-        TableWriter { output, schema, provenance, encoder, buffer }
+        TableWriter { output, schema, provenance, encoder, buffer, rows: 0, errors: 0 }
     }
 
     /// Appends the row of `file`. A path that is not UTF-8 is escaped, except in CSV.
@@ -127,6 +129,8 @@ impl<W: Write> TableWriter<W> {
     pub fn write(&mut self, file: &Path, outcome: &Outcome) -> io::Result<()> {
         let cells =
             Cells::new(Some(file.as_os_str().as_encoded_bytes()), outcome, &self.provenance);
+        self.rows += 1;
+        self.errors += u64::from(outcome.is_error());
         match &mut self.encoder {
             Encoder::Csv => text::append_csv_row(&mut self.buffer, &self.schema, &cells),
             Encoder::JsonLines => {
@@ -154,12 +158,28 @@ impl<W: Write> TableWriter<W> {
         self.output.flush()
     }
 
+    /// Returns the number of rows so far, including error rows.
+    pub fn row_count(&self) -> u64 {
+        self.rows
+    }
+
+    /// Records in the metadata of a Parquet file how many entries of the dataset were `skipped`, and
+    /// whether all others have a row. The text formats have no place for that.
+    pub fn describe_coverage(&mut self, skipped: u64, is_complete: bool) {
+        if let Encoder::Parquet(encoder) = &mut self.encoder {
+            encoder.annotate("skipped", skipped);
+            encoder.annotate("complete", is_complete);
+        }
+    }
+
     /// Completes the table, and returns the output.
     ///
     /// # Errors
     /// The output fails.
     pub fn finish(mut self) -> io::Result<W> {
         if let Encoder::Parquet(encoder) = &mut self.encoder {
+            encoder.annotate("rows", self.rows);
+            encoder.annotate("errors", self.errors);
             self.buffer = encoder.finish().map_err(io::Error::other)?;
         }
         self.flush()?;

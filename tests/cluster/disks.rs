@@ -46,7 +46,7 @@ fn a_full_file_system_stops_no_node() {
     cluster.wait_for_members(4);
     cluster.ok("n1", &["get", "a", "out"]);
     let refusal = cluster.refused("n2", &["put", "in", "new"]);
-    assert!(refusal.contains("full, stalled or unreachable: n1, n2, n3)"), "{refusal}");
+    assert!(refusal.contains("disk full or stalled, or unreachable: n1, n2, n3)"), "{refusal}");
     cluster.ok("n2", &["delete", "f"]);
     // A node can restart on the full disk.
     cluster.kill("n3");

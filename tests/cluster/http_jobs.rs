@@ -83,7 +83,12 @@ fn a_script_submits_a_job_and_gets_its_table() {
     });
     let cancelled = call(addr, &token, "DELETE /api/jobs/1", &Value::Null);
     assert_eq!(cancelled, (200, json!({ "job": 1, "status": "CANCELLED" })));
-    for (file, status) in [("results.jsonl", 200), ("results.csv", 400), ("results.txt", 404)] {
+    for (file, status) in [
+        ("results.jsonl", 409),
+        ("results.jsonl?partial=true", 200),
+        ("results.csv?partial=true", 400),
+        ("results.txt", 404),
+    ] {
         assert_eq!(call(addr, &token, &format!("GET /api/jobs/1/{file}"), &Value::Null).0, status);
     }
 }

@@ -80,10 +80,6 @@ impl Lab {
         self.cluster.json("n1", &[command])["jobs"][0].take()
     }
 
-    fn wait_for_problem(&self, text: &str) {
-        wait_until(text, TIMEOUT, || self.first_job("job_info").to_string().contains(text));
-    }
-
     fn classified(&self) -> u64 {
         let count = |node: &String| self.cluster.json(node, &["stats"])["images_classified"].take();
         self.cluster.nodes.keys().map(|node| count(node).as_u64().unwrap()).sum()
@@ -108,7 +104,7 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
     lab.start("n1");
     lab.cluster.wait_for_members(1);
 
-    // This file is in the first task, and is no witness.
+    // This file is in the first task, which waits for some seconds, and is no witness.
     let stall = Stall::new([lab.at("share/root/digit1.png")].into_iter());
     lab.cluster.ok("n1", &["infer", "lenet", &lab.text("share/root"), "4"]);
     wait_until("all is listed", TIMEOUT, || lab.first_job("job_stats")["total"] == DIGITS + 2);
@@ -116,10 +112,11 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
     fs::remove_file(lab.at("share/root/digit198.png")).unwrap();
     fs::rename(lab.at("share/root/digit199.png"), lab.at("moved.png")).unwrap();
     symlink(lab.at("moved.png"), lab.at("share/root/digit199.png")).unwrap();
-    if lab.start_with_wrong_mount("n2") {
-        lab.wait_for_problem("not the listed directory");
-    }
-    lab.wait_for_problem("has not responded");
+    lab.start_with_wrong_mount("n2");
+    let waiting = ["digit1", "digit197", "digit198", "digit199"].len();
+    wait_until("the other files have rows", TIMEOUT, || {
+        lab.first_job("job_stats")["count"] == DIGITS + 2 - waiting
+    });
     lab.cluster.ok("n1", &["infer", "lenet", &lab.text("second")]);
     lab.cluster.ok("n1", &["wait", "1"]);
     if has_libheif {
@@ -131,7 +128,11 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
     }
 
     drop(stall);
-    assert_eq!(lab.cluster.dlc("n1", &["wait", "0"]).status, 3);
+    let waited = lab.cluster.dlc("n1", &["wait", "0"]);
+    assert_eq!(waited.status, 3);
+    for line in ["4 error rows", "2  this symbolic link leaves", "(such as digit198.png)"] {
+        assert!(waited.stderr.contains(line), "{waited:?}");
+    }
     let rows = lab.cluster.result("n1", 0);
     assert_eq!(rows.len(), DIGITS + 2);
     assert_eq!(rows["linked.png"], Ok(labels[0].to_string()));
@@ -175,7 +176,11 @@ fn infer_classify_and_upload_data_find_the_same_inputs_and_report_the_rest() {
     }
     for (dataset, skipped) in [(lab.text("share"), 3), ("share".into(), 0)] {
         let job = lab.cluster.json("n1", &["infer", "lenet", &dataset])["job"].take();
-        assert_eq!(lab.cluster.json("n1", &["wait", &job.to_string()])["skipped"], skipped);
+        let waited = lab.cluster.dlc("n1", &["--json", "wait", &job.to_string()]);
+        assert_eq!(serde_json::from_str::<Value>(&waited.stdout).unwrap()["skipped"], skipped);
+        for example in [".txt (such as notes.txt)", "(such as mount point)", "(such as alias)"] {
+            assert_eq!(waited.stderr.contains(example), skipped > 0, "{waited:?}");
+        }
         let rows = lab.cluster.result("n1", job.as_u64().unwrap());
         assert!(rows.keys().eq(expected), "{dataset}: {rows:?}");
     }

@@ -223,8 +223,10 @@ fn results_refuses_a_running_job_and_says_that_a_cancelled_one_is_incomplete() {
     assert_refused(&cluster, "results 0 rows.csv", "wait 0");
     assert!(!dir.path().join("rows.csv").exists());
     run(&cluster, "cancel 0");
-    let output = cluster.dlc("n1", &["--json", "results", "0", "rows.csv"]);
-    assert!(output.status == 0 && output.stderr.contains("was cancelled"), "{output:?}");
+    assert_refused(&cluster, "results 0 rows.csv", "--partial");
+    assert!(!dir.path().join("rows.csv").exists());
+    let output = cluster.dlc("n1", &["--json", "results", "0", "rows.csv", "--partial"]);
+    assert!(output.status == 0 && output.stderr.contains("is incomplete"), "{output:?}");
     assert_eq!(parse_lines(&output.stdout)[0]["complete"], false);
 }
 

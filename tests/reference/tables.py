@@ -102,7 +102,8 @@ def check_table(path, model, expected):
     assert polars.read_parquet_schema(path)["embedding"] == polars.List(polars.Float32)
     metadata = pyarrow.parquet.read_metadata(path).metadata
     digests = {it["name"]: it["digest"] for it in json.loads(dlc("--json", "models"))["models"]}
-    assert metadata == {b"model": model.encode(), b"digest": digests[model].encode()}
+    assert (metadata[b"model"].decode(), metadata[b"digest"].decode()) == (model, digests[model])
+    assert int(metadata[b"rows"]) == pyarrow.parquet.read_metadata(path).num_rows
     cosines = numpy.array([rows[photo.name]["embedding"] for photo in PHOTOS]) @ expected.T
     same = cosines.diagonal().min()
     other = cosines[~numpy.eye(len(PHOTOS), dtype=bool)].max()

@@ -111,7 +111,7 @@ impl Sim {
                 let jobs = &self.hosts[leader].process()?.node.state().jobs;
                 let unfinished = jobs.jobs().find(|job| job.completed.is_none())?;
                 Some(Failure::new(
-                    "P7",
+                    "P19",
                     format!("job {} is {:?}", unfinished.id, unfinished.status(true)),
                 ))
             })

@@ -761,7 +761,9 @@ impl Sim {
             if *runs == 2 {
                 self.count("inputs re-executed");
             }
-            let has_failed = self.devices.failed_inputs.contains_key(&input_of_job);
+            // After a failure, any input may be run again as a control.
+            let inputs = (assignment.job, 0)..=(assignment.job, u32::MAX);
+            let has_failed = self.devices.failed_inputs.range(inputs).next().is_some();
             if is_surplus && !has_failed && !self.checker.had_faults {
                 let message = format!(
                     "input {} of job {} ran a third time, on node-{id}, without any fault",

@@ -1,11 +1,11 @@
 //! Checks of the files of jobs: each is committed with its replicas (P3), and the segments of a job
-//! have exactly one correct row per input (P7).
+//! have exactly one correct row per input (P7), which is no error row if the input is readable (P19).
 
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::decode;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::results::{ResultSummary, Row, page_name, segments_prefix};
-use dlc_protocol::scheduler::{JobCommand, LoggedPage, LoggedSegment};
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{FileName, JobId, REPLICAS};
 use dlc_raft::{Entry, Payload};
@@ -19,10 +19,8 @@ use crate::shares;
 fn committed_file(entry: &Entry) -> Option<UploadedFile> {
     let Payload::Command(bytes) = &entry.payload else { return None };
     match decode::<LogCommand>(bytes).ok()?.change {
-        Change::Job(
-            JobCommand::AddPage(LoggedPage { file, .. })
-            | JobCommand::Seal(LoggedSegment { file, .. }),
-        ) => Some(file),
+        Change::Job(JobCommand::AddPage(page)) => Some(page.file),
+        Change::Job(JobCommand::Seal(segment)) => Some(segment.file),
         Change::Job(JobCommand::Completed { summary, .. }) => summary,
         _ => None,
     }

@@ -12,7 +12,6 @@ use std::time::Duration;
 use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::client::Placement;
 use dlc_protocol::decode;
-use dlc_protocol::listing::Access;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::scheduler::{
@@ -55,8 +54,6 @@ struct Attempt {
     /// The time to read them.
     elapsed: Duration,
     rows: Vec<(u32, Outcome)>,
-    /// What is wrong with the node's mount. The task then has no rows.
-    fault: Option<Access>,
 }
 
 /// A blob in transit: id, content and digest.
@@ -283,12 +280,13 @@ impl Sim {
     fn attempt_task(&mut self, id: HostId, assignment: &Assignment) -> Attempt {
         if let InputRef::Shared(_) = assignment.inputs[0].content {
             let (elapsed, fault) = self.use_mount(id);
-            let readable = assignment.inputs.iter().filter(|_| fault.is_none());
-            let rows = readable.filter_map(|AssignedInput { index, content, .. }| match content {
-                InputRef::Shared(file) => Some((*index, self.classify_in_place(*index, file))),
-                _ => None,
-            });
-            return Attempt { elapsed, rows: rows.collect(), fault };
+            let read = |AssignedInput { index, content, .. }: &AssignedInput| match content {
+                InputRef::Shared(file) if fault.is_none() => {
+                    (*index, self.classify_in_place(id, file))
+                }
+                _ => (*index, Outcome::Unavailable("the mount is broken".into())),
+            };
+            return Attempt { elapsed, rows: assignment.inputs.iter().map(read).collect() };
         }
         let (elapsed, found) = self.read_inputs(id, assignment);
         let outcome = |bytes: Option<Arc<[u8]>>| match bytes {
@@ -296,11 +294,7 @@ impl Sim {
             None => Outcome::Unavailable("no replica could be read".into()),
         };
         let indexes = assignment.inputs.iter().map(|input| input.index);
-        Attempt {
-            elapsed,
-            rows: indexes.zip(found.into_iter().map(outcome)).collect(),
-            fault: None,
-        }
+        Attempt { elapsed, rows: indexes.zip(found.into_iter().map(outcome)).collect() }
     }
 
     /// Models the infer thread: reads a task's inputs and classifies them.
@@ -316,21 +310,21 @@ impl Sim {
         let is_loaded = process.loaded_models.contains(&assignment.model);
         self.check_task(id, &assignment);
         self.count("tasks");
-        let Attempt { mut elapsed, mut rows, fault } = self.attempt_task(id, &assignment);
+        let Attempt { mut elapsed, mut rows } = self.attempt_task(id, &assignment);
         if is_loaded && !self.survives_decoding(id, &assignment, &mut rows) {
             return;
         }
         for (input, outcome) in &mut rows {
             if !is_loaded {
-                *outcome = Outcome::Unavailable("the model is not loaded".into());
-            } else if outcome.is_error() {
+                *outcome = Outcome::Postponed("the model is not loaded".into());
+            }
+            if outcome.is_error() {
                 let nodes = self.devices.failed_inputs.entry((assignment.job, *input)).or_default();
                 nodes.insert(self.hosts[id].name.clone());
             }
             let service_time = self.plan.service_time * self.hosts[id].latency_percent as u32 / 100;
             elapsed += self.streams.devices.duration_between(service_time, service_time * 2);
         }
-        let job = assignment.job;
         let boot = self.boot_id(id);
         let task = assignment.id;
         // Occasionally the model's sandbox process exits.
@@ -340,9 +334,6 @@ impl Sim {
             process.running_task = None;
             if let Some(exited_model) = exited_model.filter(|it| process.loaded_models.remove(it)) {
                 sim.handle_node(id, NodeEvent::ModelsEvicted(vec![exited_model]));
-            }
-            if let Some(access) = fault {
-                sim.handle_node(id, NodeEvent::SourceChecked { job, access });
             }
             let waited = Duration::ZERO;
             sim.handle_node(id, NodeEvent::TaskDone(TaskResult::new(task, rows, waited)));

@@ -1,9 +1,11 @@
-//! A directory that some nodes share. Its files change, and its mounts hang or vanish.
+//! A directory that some nodes share. Its files change or cannot be read, its mounts hang or
+//! vanish, and for some time nobody can read anything.
 //!
 //! A file's content follows from its name and its modification time, so that `job_results` can tell
 //! which version a row belongs to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use dlc_protocol::types::{Digest, JobId, Rng, Time};
 use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::node_io::expected_outcome;
-use crate::workload::{HEAL_AT, Operation};
+use crate::workload::{HEAL_AT, Operation, Plan};
 
 const SHARE: &str = "/share";
 /// The directory of every job that reads in place.
@@ -37,6 +39,12 @@ pub enum ShareEvent {
     Change(u32),
     /// The mount on a node gives this answer for some time.
     Break(HostId, Access, Duration),
+    /// Nobody can ever read the file with this index again.
+    Damage(u32),
+    /// Once a job has committed a row, all reads fail for this long. Listing still works.
+    Outage(Duration),
+    /// This node never has the files with these indexes, as if it lacked a nested mount.
+    Hide(HostId, Range<u32>),
 }
 
 /// The state of the directory and of its mounts.
@@ -48,8 +56,13 @@ pub struct Shares {
     broken: BTreeMap<HostId, (Access, Time)>,
     /// The stamp with which each input was assigned.
     listed: BTreeMap<(JobId, u32), FileStamp>,
-    /// The inputs that a node has found changed.
-    changed: BTreeSet<(JobId, u32)>,
+    damaged: BTreeSet<u32>,
+    hidden: BTreeMap<HostId, Range<u32>>,
+    /// The duration of an outage that has not begun.
+    next_outage: Option<Duration>,
+    outage_end: Time,
+    /// The inputs that a node has found changed or damaged. No other one may get an error row.
+    unreadable: BTreeSet<(JobId, u32)>,
     /// Whether the directory has ever been missing on a node, which may fail a job.
     pub was_unusable: bool,
 }
@@ -64,6 +77,14 @@ pub fn operations(rng: &mut Rng, nodes: usize) -> Vec<(Duration, Operation)> {
     let start = rng.duration_between(Duration::from_secs(11), Duration::from_secs(35));
     let batch = 1 + rng.below(8) as u32;
     let mut operations = vec![(start, Operation::Infer(ROOT.into(), batch, 1))];
+    for _ in 0..rng.below(4) {
+        let damage = ShareEvent::Damage(rng.below(FILES.into()) as u32);
+        operations.push((start, Operation::Share(damage)));
+    }
+    if rng.chance(50) {
+        let duration = rng.duration_between(Duration::from_secs(1), Duration::from_secs(30));
+        operations.push((start, Operation::Share(ShareEvent::Outage(duration))));
+    }
     for _ in 0..rng.below(6) {
         let node = rng.below(nodes as u64) as HostId;
         let duration = rng.duration_between(Duration::from_secs(1), Duration::from_secs(12));
@@ -96,10 +117,10 @@ impl Shares {
         FileStamp { bytes: 200, revision: self.versions.get(&index).copied().unwrap_or(0) }
     }
 
-    /// Returns whether `outcome` belongs to the file as it was listed, or says that it has changed.
+    /// Returns whether `outcome` belongs to the file as it was listed, or is a justified error.
     pub fn is_correct(&self, job: JobId, index: u32, outcome: &Outcome) -> bool {
         match outcome {
-            Outcome::Error(_) => self.changed.contains(&(job, index)),
+            Outcome::Error(_) => self.unreadable.contains(&(job, index)),
             _ => {
                 self.listed.get(&(job, index)).is_some_and(|it| prediction(index, *it) == *outcome)
             }
@@ -111,6 +132,9 @@ impl Sim {
     pub fn handle_share_event(&mut self, event: ShareEvent) {
         match event {
             ShareEvent::Change(index) => *self.shares.versions.entry(index).or_default() += 1,
+            ShareEvent::Damage(index) => drop(self.shares.damaged.insert(index)),
+            ShareEvent::Outage(duration) => self.shares.next_outage = Some(duration),
+            ShareEvent::Hide(id, files) => drop(self.shares.hidden.insert(id, files)),
             ShareEvent::Break(id, access, duration) => {
                 self.checker.had_faults = true;
                 self.shares.was_unusable |= matches!(access, Access::Unusable(_));
@@ -154,6 +178,7 @@ impl Sim {
         let mut files: Vec<ListedFile> = (first.into()..FILES).map(listed).collect();
         // A full page may be followed by an empty last one.
         let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as usize;
+        let count = request.lost_inputs.as_ref().map_or(count, Range::len);
         let is_last = files.len() < count;
         files.truncate(count);
         let cursor = Cursor([first + files.len() as u8].into());
@@ -168,17 +193,53 @@ impl Sim {
         });
     }
 
-    /// Reads and classifies the input `index` on a node whose mount works.
-    pub fn classify_in_place(&mut self, index: u32, file: &SharedFile) -> Outcome {
+    /// Returns whether the whole source is down. An outage may begin now.
+    fn is_source_down(&mut self, id: HostId, job: JobId) -> bool {
+        let jobs = &self.hosts[id].process().expect("node is running").node.state().jobs;
+        let has_read = jobs.job(job).is_some_and(|job| job.row_count > 1);
+        if let Some(duration) = self.shares.next_outage.take_if(|_| has_read) {
+            self.count("outages of the source");
+            self.shares.outage_end = (self.now + duration).min(Time(0) + HEAL_AT);
+        }
+        self.now < self.shares.outage_end
+    }
+
+    /// Reads and classifies an input on a node whose mount works.
+    pub fn classify_in_place(&mut self, id: HostId, file: &SharedFile) -> Outcome {
+        let SharedFile { job, index, .. } = *file;
         let Locator { path, stamp: listed, .. } = file.locator.clone().expect("all are readable");
         assert_eq!(path.to_string(), file_name(index), "pages have a gap or an overlap");
-        self.shares.listed.insert((file.job, index), listed);
+        self.shares.listed.insert((job, index), listed);
         let actual = self.shares.stamp(index);
-        if listed.matches(actual) {
+        let is_hidden = self.shares.hidden.get(&id).is_some_and(|files| files.contains(&index));
+        if !listed.matches(actual) || self.shares.damaged.contains(&index) {
+            self.count("reads of changed or damaged files");
+            self.shares.unreadable.insert((job, index));
+        } else if !is_hidden && !self.is_source_down(id, job) {
             return prediction(index, actual);
         }
-        self.count("changed files");
-        self.shares.changed.insert((file.job, index));
-        Outcome::Error("the file has changed".into())
+        // The message is the same whoever is at fault.
+        Outcome::Unavailable("access denied".into())
+    }
+}
+
+#[test]
+fn inputs_that_only_one_node_can_read_get_their_rows() {
+    for seed in [0, 1, 2] {
+        let edit = |plan: &mut Plan| {
+            plan.node_count = 8;
+            plan.start_times = vec![Duration::ZERO; 8];
+            let hide = (0..7).map(|id| ShareEvent::Hide(id, 15..FILES));
+            let events = hide.chain([ShareEvent::Damage(3), ShareEvent::Damage(30)]);
+            plan.operations =
+                Vec::from_iter(events.map(|event| (Duration::ZERO, Operation::Share(event))));
+            plan.operations.push((Duration::from_secs(12), Operation::Infer(ROOT.into(), 4, 1)));
+            plan.faults.clear();
+        };
+        let mut sim = Sim::with_plan(seed, std::env::var_os("SHOW").is_some(), edit);
+        sim.schedule_plan();
+        sim.run();
+        assert!(sim.violation.is_none(), "seed {seed}: {}", sim.violation.unwrap());
+        assert_eq!(sim.shares.unreadable.len(), 2, "the job has run");
     }
 }

@@ -19,6 +19,7 @@ fn summary(rows: usize) -> ResultSummary {
         labels: Vec::new(),
         location: FileLocation::Stored("val/".into()),
         rows: rows as u64,
+        skipped: 0,
         is_complete: true,
     }
 }

@@ -98,6 +98,15 @@ impl<'a> Rows<'a> {
         Ok(self.ready.into_values().skip(skipped).collect())
     }
 
+    /// Forgets the segments that have no live replica, and returns how many rows they had.
+    fn drop_lost_segments(&mut self) -> Result<u64, ClientError> {
+        let client = &mut *self.client;
+        let lost = ask!(client.request(ReadRequest::LostSegments(self.job)), Reply::Segments)?;
+        let lost: BTreeSet<FileName> = lost.into_iter().collect();
+        let dropped = self.segments.extract_if(.., |(_, name)| lost.contains(name));
+        Ok(dropped.map(|(segment, _)| u64::from(segment.rows)).sum())
+    }
+
     fn read(&mut self, segment: &FileName) -> Result<(), ClientError> {
         let rows: Vec<Row> = self.failover.run(self.client, |client| read_file(client, segment))?;
         self.ready.extend(rows.into_iter().map(|row| (row.index, row)));
@@ -132,6 +141,38 @@ pub struct JobResults<'a> {
     pub summary: ResultSummary,
     /// They end with an error if any is missing.
     pub rows: Rows<'a>,
+}
+
+impl JobResults<'_> {
+    /// Checks that every input has a row. With [`IfIncomplete::Accept`], it instead leaves out the
+    /// segments that have no live replica, and updates the summary.
+    ///
+    /// # Errors
+    /// The job was cancelled or has failed, some rows are lost, or the request fails.
+    pub fn check_complete(&mut self, if_incomplete: IfIncomplete) -> Result<(), ClientError> {
+        let JobResults { summary, rows } = self;
+        let job = summary.job;
+        if !summary.is_complete && if_incomplete == IfIncomplete::Refuse {
+            return Err(JobError::Incomplete { job, rows: summary.rows }.into());
+        }
+        let lost = rows.drop_lost_segments()?;
+        if lost > 0 && if_incomplete == IfIncomplete::Refuse {
+            return Err(JobError::RowsLost { job, lost, rows: summary.rows }.into());
+        }
+        summary.rows = summary.rows.saturating_sub(lost);
+        summary.is_complete &= lost == 0;
+        rows.expected = Some(summary.rows);
+        Ok(())
+    }
+}
+
+/// What to do about a table that lacks the rows of some inputs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfIncomplete {
+    /// Fail before anything is written.
+    Refuse,
+    /// Read the rows that exist.
+    Accept,
 }
 
 /// Opens the results of a job that has completed, was cancelled or has failed.

@@ -5,23 +5,29 @@
 //! ```
 //!
 //! Each *chunk*, which is one file or a few small ones, passes the stages on its own, so reading
-//! overlaps with decoding and inference.
+//! overlaps with decoding and inference. A task does not wait long for a read that is silent. The
+//! read goes on, and a later task gets its result.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::listing::{Locator, SharedFile};
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::staging::{FileReference, REFERENCE_HEADER_BYTES};
 use dlc_protocol::types::Digest;
-use dlc_source::{FileError, ImageFiles, IoThreads, RootError, Shares, Source, SourceError};
+use dlc_source::{
+    FileError, ImageFiles, IoThreads, Operation, RootError, Shares, Source, SourceError,
+};
 
-use super::inputs::{Decoded, Failure, InPlaceInput, InputKey, Prepared, decode_file};
+use super::inputs::{
+    Decoded, InPlaceInput, InputKey, Prepared, decode_file, error_row, unavailable, undecoded,
+};
 use super::load::LoadedModel;
-use super::sources::{JobSources, NodeFault, STALL_POLL_PERIOD, VerifiedRoot};
+use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
 /// Memory for the files and tensors of the running chunks: at least this much, and this much per
 /// compute thread. A chunk that runs alone may exceed it.
@@ -31,6 +37,10 @@ const RUNNING_BYTES_PER_THREAD: u64 = 16 << 20;
 const RUNNING_CHUNKS_PER_THREAD: usize = 2;
 /// Maximum size of a chunk with several files.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
+/// A task postpones an input whose read is silent for this long, and so does not become late.
+const SILENCE_MAX: Duration = Duration::from_secs(8);
+/// After this long the read counts as failed, for as long as it stays silent.
+const SILENCE_FAILURE: Duration = Duration::from_secs(50);
 
 /// An input to read and decode.
 pub(crate) struct ReadRequest {
@@ -46,7 +56,7 @@ pub(crate) struct FinishedRead {
 }
 
 /// What a locator is relative to.
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 enum Origin {
     /// The root of a job, in whatever format.
     Job(VerifiedRoot),
@@ -74,6 +84,7 @@ impl Origin {
 }
 
 /// Where an input is, and what it must look like.
+#[derive(Clone)]
 struct ExpectedFile {
     origin: Origin,
     locator: Locator,
@@ -81,21 +92,32 @@ struct ExpectedFile {
     header: Option<Digest>,
 }
 
+#[derive(Clone)]
 struct QueuedRead {
     key: InputKey,
     file: ExpectedFile,
     model: Arc<LoadedModel>,
+    /// Whether it needs a chunk of its own, because some file of its last one has hung.
+    is_alone: bool,
 }
 
 struct RunningChunk {
-    keys: Vec<InputKey>,
+    reads: Arc<[QueuedRead]>,
     bytes: u64,
-    threads: IoThreads,
+    operation: Operation,
+    /// Whether it has been silent for [`SILENCE_MAX`]. Other chunks no longer wait for its room.
+    is_overdue: bool,
+}
+
+impl RunningChunk {
+    fn keys(&self) -> impl Iterator<Item = &InputKey> {
+        self.reads.iter().map(|read| &read.key)
+    }
 }
 
 struct DecodedChunk {
     number: u64,
-    /// In the order of [`RunningChunk::keys`].
+    /// In the order of [`RunningChunk::reads`].
     inputs: Vec<Decoded>,
 }
 
@@ -103,7 +125,7 @@ struct DecodedChunk {
 pub(crate) struct InPlaceReader {
     pub(crate) sources: JobSources,
     queue: VecDeque<QueuedRead>,
-    /// By number. A chunk on a stalled share is removed, and its result is ignored.
+    /// By number. The result of a chunk that was removed is ignored.
     running: BTreeMap<u64, RunningChunk>,
     next_number: u64,
     /// The number of running chunks bounds this channel, and compute threads must not block on it.
@@ -143,12 +165,16 @@ impl InPlaceReader {
     /// Queues the reads of a task before all others. Those that are running are not repeated.
     pub(crate) fn prioritize(&mut self, mut requests: Vec<ReadRequest>) {
         let keys: BTreeSet<&InputKey> = requests.iter().map(|request| &request.key).collect();
+        let queued = self.queue.iter().filter(|read| read.is_alone).map(|read| read.key.clone());
+        let alone: BTreeSet<InputKey> = queued.collect();
         self.queue.retain(|read| !keys.contains(&read.key));
-        let running: BTreeSet<&InputKey> = self.running.values().flat_map(|it| &it.keys).collect();
+        let running: BTreeSet<&InputKey> =
+            self.running.values().flat_map(RunningChunk::keys).collect();
         requests.retain(|request| !running.contains(&request.key));
         for request in requests.into_iter().rev() {
             if let Some(read) = self.locate(request) {
-                self.queue.push_front(read);
+                let is_alone = alone.contains(&read.key);
+                self.queue.push_front(QueuedRead { is_alone, ..read });
             }
         }
     }
@@ -156,21 +182,45 @@ impl InPlaceReader {
     /// Starts queued reads, and returns those that have finished. Does not block.
     pub(crate) fn poll(&mut self) -> Vec<FinishedRead> {
         for DecodedChunk { number, inputs } in self.decoded.try_iter() {
-            let keys = self.running.remove(&number).into_iter().flat_map(|chunk| chunk.keys);
-            let reads = keys.zip(inputs).map(|(key, decoded)| FinishedRead { key, decoded });
+            let Some(chunk) = self.running.remove(&number) else { continue };
+            let reads = chunk
+                .keys()
+                .cloned()
+                .zip(inputs)
+                .map(|(key, decoded)| FinishedRead { key, decoded });
             self.finished.extend(reads);
         }
         if self.stalls_checked.elapsed() >= STALL_POLL_PERIOD {
             self.stalls_checked = Instant::now();
-            self.running.retain(|_, chunk| {
-                let check = chunk.threads.check();
-                check.inspect_err(|stall| self.finished.extend(fail(&chunk.keys, stall))).is_ok()
-            });
+            self.postpone_silent_reads();
         }
         while let Some(chunk) = self.next_chunk() {
             self.start(chunk);
         }
         std::mem::take(&mut self.finished)
+    }
+
+    /// Reports the reads that are silent, each time that it is called. A chunk of several files is
+    /// split up, so that one that hangs does not hold the others.
+    fn postpone_silent_reads(&mut self) {
+        for chunk in self.running.values_mut() {
+            let silence = chunk.operation.silence();
+            chunk.is_overdue = silence >= SILENCE_MAX;
+            let describe = |limit: Duration| {
+                format!("the file has not responded for {} s: check its storage", limit.as_secs())
+            };
+            if silence >= SILENCE_FAILURE {
+                self.finished.extend(fail(&chunk.reads, unavailable(describe(SILENCE_FAILURE))));
+            } else if chunk.is_overdue {
+                self.finished.extend(fail(&chunk.reads, Outcome::Postponed(describe(SILENCE_MAX))));
+            }
+        }
+        let is_shared =
+            |_: &u64, chunk: &mut RunningChunk| chunk.is_overdue && chunk.reads.len() > 1;
+        for (_, chunk) in self.running.extract_if(.., is_shared) {
+            let reads = chunk.reads.iter().cloned();
+            self.queue.extend(reads.map(|read| QueuedRead { is_alone: true, ..read }));
+        }
     }
 
     /// Blocks until [`InPlaceReader::poll`] may have results, or `other` is ready.
@@ -188,7 +238,7 @@ impl InPlaceReader {
     /// Returns `None` if the request fails without a read. The next poll reports that.
     fn locate(&mut self, ReadRequest { key, input, model }: ReadRequest) -> Option<QueuedRead> {
         match expect(&self.sources, input) {
-            Ok(file) => Some(QueuedRead { key, file, model }),
+            Ok(file) => Some(QueuedRead { key, file, model, is_alone: false }),
             Err(failure) => {
                 self.finished.push(FinishedRead { key, decoded: Err(failure) });
                 None
@@ -197,36 +247,38 @@ impl InPlaceReader {
     }
 
     /// Takes the next chunk from the queue, if there is room for it.
-    fn next_chunk(&mut self) -> Option<Vec<QueuedRead>> {
+    fn next_chunk(&mut self) -> Option<Arc<[QueuedRead]>> {
         let first = self.queue.front()?;
         let io_threads = self.sources.shares.threads(first.file.origin.path()).ok();
         let chunks_max = RUNNING_CHUNKS_PER_THREAD * io_threads.map_or(1, IoThreads::count_max);
-        if self.running.len() >= chunks_max {
+        let running = || self.running.values().filter(|chunk| !chunk.is_overdue);
+        if running().count() >= chunks_max {
             return None;
         }
         let files_max = io_threads.map_or(1, IoThreads::reads_per_operation);
         let mut file_bytes = 0;
         let belongs = |read: &&QueuedRead| {
             file_bytes += read.file.locator.span().length;
-            file_bytes <= CHUNK_BYTES_MAX && read.file.origin == first.file.origin
+            file_bytes <= CHUNK_BYTES_MAX && read.file.origin == first.file.origin && !read.is_alone
         };
         let count = self.queue.iter().take(files_max).take_while(belongs).count().max(1);
         let needed: u64 = self.queue.iter().take(count).map(QueuedRead::bytes).sum();
-        let used: u64 = self.running.values().map(|chunk| chunk.bytes).sum();
+        let used: u64 = running().map(|chunk| chunk.bytes).sum();
         let threads = rayon::current_num_threads() as u64;
         let fits = used + needed <= RUNNING_BYTES_MIN.max(RUNNING_BYTES_PER_THREAD * threads);
-        (fits || self.running.is_empty()).then(|| self.queue.drain(..count).collect())
+        (fits || used == 0).then(|| self.queue.drain(..count).collect())
     }
 
-    fn start(&mut self, reads: Vec<QueuedRead>) {
-        let keys: Vec<InputKey> = reads.iter().map(|read| read.key.clone()).collect();
+    fn start(&mut self, reads: Arc<[QueuedRead]>) {
         let bytes = reads.iter().map(QueuedRead::bytes).sum();
         let number = self.next_number;
         self.next_number += 1;
         let shares = self.sources.shares.clone();
         let threads = shares.threads(reads[0].file.origin.path()).cloned();
         let sender = self.sender.clone();
+        let own_reads = reads.clone();
         let run = move || {
+            let reads = own_reads;
             let contents = read_files(&shares, &reads);
             rayon::spawn(move || {
                 let inputs = reads.iter().zip(contents);
@@ -236,9 +288,12 @@ impl InPlaceReader {
                 let _ = sender.send(DecodedChunk { number, inputs: inputs.collect() });
             });
         };
-        match threads.and_then(|threads| threads.submit(run).map(|()| threads)) {
-            Ok(threads) => drop(self.running.insert(number, RunningChunk { keys, bytes, threads })),
-            Err(error) => self.finished.extend(fail(&keys, &error)),
+        match threads.and_then(|threads| threads.submit(run)) {
+            Ok(operation) => {
+                let chunk = RunningChunk { reads, bytes, operation, is_overdue: false };
+                self.running.insert(number, chunk);
+            }
+            Err(error) => self.finished.extend(fail(&reads, unavailable(error))),
         }
     }
 }
@@ -251,16 +306,19 @@ impl QueuedRead {
     }
 }
 
-fn fail(keys: &[InputKey], error: &RootError) -> impl Iterator<Item = FinishedRead> {
-    let failure = || Failure::Node(error.clone().into());
-    keys.iter().map(move |key| FinishedRead { key: key.clone(), decoded: Err(failure()) })
+fn fail(reads: &[QueuedRead], outcome: Outcome) -> impl Iterator<Item = FinishedRead> {
+    reads
+        .iter()
+        .map(move |read| FinishedRead { key: read.key.clone(), decoded: Err(outcome.clone()) })
 }
 
-fn expect(sources: &JobSources, input: InPlaceInput) -> Result<ExpectedFile, Failure> {
+fn expect(sources: &JobSources, input: InPlaceInput) -> Result<ExpectedFile, Outcome> {
     let file = match input {
         InPlaceInput::Listed(SharedFile { job, locator, .. }) => {
-            let locator = locator.map_err(Failure::error_row)?;
-            let root = sources.verified_root(job).map_err(Failure::Node)?;
+            let locator = locator.map_err(error_row)?;
+            let root = sources
+                .verified_root(job)
+                .map_err(|fault| Outcome::Postponed(fault.to_string()))?;
             ExpectedFile { origin: Origin::Job(root), locator, header: None }
         }
         InPlaceInput::Referenced(FileReference { directory, name, stamp, header }) => {
@@ -270,16 +328,16 @@ fn expect(sources: &JobSources, input: InPlaceInput) -> Result<ExpectedFile, Fai
     };
     match file.locator.span().length {
         0..=UNCONVERTED_BYTES_MAX => Ok(file),
-        bytes => Err(Failure::error_row(ConvertError::TooLarge(bytes))),
+        bytes => Err(error_row(ConvertError::TooLarge(bytes))),
     }
 }
 
 /// Reads the files of a chunk, which have the same origin. This may block forever.
-fn read_files(shares: &Shares, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Failure>> {
+fn read_files(shares: &Shares, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
     let source = match reads[0].file.origin.open(shares) {
         Ok(source) => source,
         Err(error) => {
-            return reads.iter().map(|_| Err(Failure::Node(error.clone().into()))).collect();
+            return reads.iter().map(|_| Err(unavailable(&error))).collect();
         }
     };
     let locators: Vec<Locator> = reads.iter().map(|read| read.file.locator.clone()).collect();
@@ -290,24 +348,16 @@ fn read_files(shares: &Shares, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Fail
 fn check_content(
     expected: &ExpectedFile,
     content: Result<Vec<u8>, SourceError>,
-) -> Result<Vec<u8>, Failure> {
-    let content = content.map_err(|error| match error {
-        SourceError::File(error) => Failure::error_row(error),
-        SourceError::Root(cause) => {
-            Failure::Node(NodeFault::Reading { input: expected.locator.clone(), cause })
-        }
-    })?;
+) -> Result<Vec<u8>, Outcome> {
+    let content = content.map_err(unavailable)?;
     let header = &content[..content.len().min(REFERENCE_HEADER_BYTES)];
     if expected.header.is_some_and(|digest| digest != Digest::of(header)) {
-        return Err(Failure::error_row(FileError::Changed));
+        return Err(error_row(FileError::Changed));
     }
     Ok(content)
 }
 
 fn decode(file: &ExpectedFile, content: &[u8], manifest: &Manifest) -> Decoded {
-    match decode_file(content, manifest) {
-        Ok(image) => Ok(Prepared { digest: file.header.map(|_| Digest::of(content)), ..image }),
-        Err(error) if error.is_missing_decoder() => Err(Failure::Node(NodeFault::Decoder(error))),
-        Err(error) => Err(Failure::error_row(error)),
-    }
+    let image = decode_file(content, manifest).map_err(undecoded)?;
+    Ok(Prepared { digest: file.header.map(|_| Digest::of(content)), ..image })
 }

@@ -17,7 +17,6 @@ use dlc_protocol::types::{BlobId, Digest, Member};
 use rayon::prelude::*;
 
 use super::decoder;
-use super::sources::NodeFault;
 use crate::storage::reader::{ReadError, ReplicaReader, StagedError, read_local};
 
 /// An input that is ready for the model.
@@ -28,25 +27,23 @@ pub(crate) struct Prepared {
     pub(crate) digest: Option<Digest>,
 }
 
-/// Why an input has no tensor.
-pub(crate) enum Failure {
-    /// The task reports this for it.
-    Outcome(Outcome),
-    /// The task returns it to the coordinator.
-    Node(NodeFault),
+/// An input's tensor, or what its task reports instead.
+pub(crate) type Decoded = Result<Prepared, Outcome>;
+
+/// The outcome of an input whose content is at fault.
+pub(crate) fn error_row(reason: impl ToString) -> Outcome {
+    Outcome::Error(reason.to_string())
 }
 
-impl Failure {
-    pub(crate) fn error_row(reason: impl ToString) -> Failure {
-        Failure::Outcome(Outcome::Error(reason.to_string()))
-    }
-
-    fn unavailable(reason: impl ToString) -> Failure {
-        Failure::Outcome(Outcome::Unavailable(reason.to_string()))
-    }
+/// The outcome of an input that another node, or a later attempt, may be able to read.
+pub(crate) fn unavailable(reason: impl ToString) -> Outcome {
+    Outcome::Unavailable(reason.to_string())
 }
 
-pub(crate) type Decoded = Result<Prepared, Failure>;
+/// The outcome of an input that this node has read and cannot decode.
+pub(crate) fn undecoded(error: DecodeError) -> Outcome {
+    if error.is_missing_decoder() { unavailable(error) } else { error_row(error) }
+}
 
 /// A file on a share.
 pub(crate) enum InPlaceInput {
@@ -199,14 +196,10 @@ fn decode_stored(
 
 fn decode_replica(content: Result<Vec<u8>, ReadError>, manifest: &Manifest) -> Decoded {
     match content.map(|content| decode_file(&content, manifest)) {
-        Ok(Ok(prepared)) => Ok(prepared),
-        Ok(Err(error)) if error.is_missing_decoder() => Err(Failure::unavailable(error)),
-        Ok(Err(error)) => Err(Failure::error_row(error)),
+        Ok(decoded) => decoded.map_err(undecoded),
         // This is permanent. Other reads may succeed once a holder is back.
-        Err(ReadError::TooLarge { bytes, .. }) => {
-            Err(Failure::error_row(ConvertError::TooLarge(bytes)))
-        }
-        Err(error) => Err(Failure::unavailable(error)),
+        Err(ReadError::TooLarge { bytes, .. }) => Err(error_row(ConvertError::TooLarge(bytes))),
+        Err(error) => Err(unavailable(error)),
     }
 }
 
@@ -215,17 +208,17 @@ fn decode_staged(
     manifest: &Manifest,
 ) -> Vec<Fetched> {
     let decode = |image: &Result<StagedImage, StagedError>| {
-        let image = image.as_ref().map_err(Failure::unavailable)?;
+        let image = image.as_ref().map_err(unavailable)?;
         let decoded = match image.encoding {
-            ImageEncoding::File => decode_file(&image.bytes, manifest).map_err(Failure::error_row),
+            ImageEncoding::File => decode_file(&image.bytes, manifest).map_err(error_row),
             ImageEncoding::Pixels { width, height } => {
                 let tensor = normalize_pixels(&image.bytes, manifest).ok_or_else(|| {
-                    Failure::error_row("the client cropped this image for another model: update it")
+                    error_row("the client cropped this image for another model: update it")
                 })?;
                 Ok(Prepared { tensor, geometry: Geometry { width, height }, digest: None })
             }
             ImageEncoding::Reference => {
-                let reference = dlc_protocol::decode(&image.bytes).map_err(Failure::error_row)?;
+                let reference = dlc_protocol::decode(&image.bytes).map_err(error_row)?;
                 return Ok(Fetched::InPlace(InPlaceInput::Referenced(reference)));
             }
         };

@@ -1,8 +1,7 @@
 //! The `preprocess` thread: reads and decodes the images of each task for the `infer` thread.
 //!
-//! An image that cannot be read or decoded gets an error row, and the rest of its task still runs.
-//! An input that fails through this node's access to a share gets none, and so returns to the
-//! coordinator. Between tasks the thread prefetches the inputs that are likely to come next.
+//! An image that cannot be read or decoded is reported with the reason, and the rest of its task
+//! still runs. Between tasks the thread prefetches the inputs that are likely to come next.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +17,7 @@ use dlc_protocol::types::Time;
 use super::decoder;
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
 use super::infer::DecodedTask;
-use super::inputs::{
-    Decoded, Failure, Fetched, InputId, InputKey, LocatedInput, Prepared, read_and_decode,
-};
+use super::inputs::{Decoded, Fetched, InputId, InputKey, LocatedInput, Prepared, read_and_decode};
 use super::label_sets::LabelSets;
 use super::load::{LoadedModel, ModelCache};
 use super::prefetch::Prefetcher;
@@ -72,11 +69,11 @@ impl PreprocessThread {
         let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
             // The model's runner has just exited, or the model was evicted.
             let reason = format!("model {} is not loaded on this node", assignment.model.name);
-            return self.report_unavailable(&assignment, &reason);
+            return self.postpone(&assignment, &reason);
         };
         let labels = match self.label_sets.get(&mut self.reader, &assignment) {
             Ok(labels) => labels,
-            Err(error) => return self.report_unavailable(&assignment, &error.to_string()),
+            Err(error) => return self.postpone(&assignment, &error.to_string()),
         };
         let Some(decoded) = self.decode_inputs(&mut assignment, &loaded) else {
             return false;
@@ -85,7 +82,6 @@ impl PreprocessThread {
         let mut indices = Vec::new();
         let mut images = Vec::new();
         let mut geometries = Vec::new();
-        let mut fault = None;
         for (position, decoded) in decoded {
             let index = assignment.inputs[position].index;
             match decoded {
@@ -95,13 +91,8 @@ impl PreprocessThread {
                     geometries.push(geometry);
                     result.digests.extend(digest.map(|digest| (index, digest)));
                 }
-                Err(Failure::Outcome(outcome)) => result.rows.push((index, outcome)),
-                Err(Failure::Node(cause)) => fault = fault.or(Some(cause)),
+                Err(outcome) => result.rows.push((index, outcome)),
             }
-        }
-        if let Some(fault) = fault {
-            // This precedes the result, or the coordinator would assign the same inputs again.
-            let _ = self.results.send(self.in_place.sources.record_fault(assignment.job, fault));
         }
         if indices.is_empty() {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
@@ -123,8 +114,8 @@ impl PreprocessThread {
     }
 
     /// Returns all inputs of a task to the coordinator. Returns `false` on shutdown.
-    fn report_unavailable(&self, assignment: &Assignment, reason: &str) -> bool {
-        let row = |input: &AssignedInput| (input.index, Outcome::Unavailable(reason.into()));
+    fn postpone(&self, assignment: &Assignment, reason: &str) -> bool {
+        let row = |input: &AssignedInput| (input.index, Outcome::Postponed(reason.into()));
         let rows = assignment.inputs.iter().map(row).collect();
         let result = TaskResult::new(assignment.id, rows, Duration::ZERO);
         self.results.send(NodeEvent::TaskDone(result)).is_ok()
@@ -197,14 +188,10 @@ impl PreprocessThread {
     /// Whatever is wrong with a reference, its client can stage the image instead.
     fn decline_if_failed(&self, FinishedRead { key, decoded }: FinishedRead) -> Decoded {
         let node = &self.shared.me.node;
-        let reason = match (key.id, decoded) {
-            (InputId::Staged(_), Err(Failure::Node(fault))) => format!("{node} {fault}"),
-            (InputId::Staged(_), Err(Failure::Outcome(Outcome::Error(reason)))) => {
-                format!("on {node}, {reason}")
-            }
-            (_, decoded) => return decoded,
-        };
-        Err(Failure::Outcome(Outcome::Declined(reason)))
+        decoded.map_err(|outcome| match (key.id, outcome.row()) {
+            (InputId::Staged(_), Err(reason)) => Outcome::Declined(format!("on {node}, {reason}")),
+            _ => outcome,
+        })
     }
 
     fn cache_finished_reads(&mut self) {

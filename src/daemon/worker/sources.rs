@@ -1,6 +1,6 @@
 //! The `sources` thread: checks and lists the directories and buckets of the jobs that read in place.
 //!
-//! The accesses themselves run on the [`IoThreads`] of each share. This thread answers in their
+//! The accesses themselves run on the [`IoThreads`](dlc_source::IoThreads) of each share. This thread answers in their
 //! place if the share stalls, so every command completes.
 
 use std::collections::BTreeMap;
@@ -8,14 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use dlc_model::heif;
-use dlc_model::isolated::DecodeError;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::listing::{self, Access, Cursor, ListRequest, ListedPage, Locator, Witness};
+use dlc_protocol::listing::{self, Access, Cursor, ListRequest, ListedPage, Witness};
 use dlc_protocol::types::JobId;
-use dlc_source::{
-    IoThreads, Listing, RootError, RootId, Shares, Source, SourceError, Store, witnesses,
-};
+use dlc_source::{Listing, Operation, RootError, RootId, Shares, Source, Store, witnesses};
 use parking_lot::Mutex;
 
 /// Capacity of the channel to this thread.
@@ -39,11 +35,7 @@ pub(crate) enum NodeFault {
     Root(#[from] RootError),
     /// The root itself may look healthy, as its attributes are cached.
     #[error("{cause}")]
-    Reading { input: Locator, cause: RootError },
-    #[error("{cause}")]
     Listing { after: Option<Cursor>, cause: RootError },
-    #[error("lacks a decoder: {0}")]
-    Decoder(DecodeError),
     #[error("has not verified the directory yet")]
     Unverified,
 }
@@ -51,10 +43,8 @@ pub(crate) enum NodeFault {
 impl NodeFault {
     pub(crate) fn access(&self) -> Access {
         match self {
-            NodeFault::Root(cause)
-            | NodeFault::Reading { cause, .. }
-            | NodeFault::Listing { cause, .. } => cause.access(),
-            NodeFault::Decoder(_) | NodeFault::Unverified => Access::Unavailable(self.to_string()),
+            NodeFault::Root(cause) | NodeFault::Listing { cause, .. } => cause.access(),
+            NodeFault::Unverified => Access::Unavailable(self.to_string()),
         }
     }
 }
@@ -67,7 +57,7 @@ pub(crate) struct JobSources {
 }
 
 /// A directory that tasks may read from, while its path leads to the same identity.
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
     pub(crate) id: Option<RootId>,
@@ -83,13 +73,12 @@ impl JobSources {
         let jobs = self.jobs.lock();
         let source = jobs.get(&job).ok_or(NodeFault::Unverified)?;
         let state = source.state.lock();
-        state.fault.clone().map_or(Ok(()), Err)?;
         let verified = state.verified.as_ref().ok_or(NodeFault::Unverified)?;
         Ok(VerifiedRoot { path: source.root.clone(), id: verified.id })
     }
 
     /// Makes the checks of `job` fail until `fault` is gone. Returns the event that reports it.
-    pub(crate) fn record_fault(&self, job: JobId, fault: NodeFault) -> NodeEvent {
+    fn record_fault(&self, job: JobId, fault: NodeFault) -> NodeEvent {
         let access = fault.access();
         if let Some(source) = self.jobs.lock().get(&job) {
             source.state.lock().fault = Some(fault);
@@ -123,7 +112,7 @@ impl JobSources {
     }
 }
 
-/// The directory of one job. Its methods block, so they run on [`IoThreads`].
+/// The directory of one job. Its methods block, so they run on [`IoThreads`](dlc_source::IoThreads).
 struct JobSource {
     shares: Shares,
     root: Arc<str>,
@@ -135,17 +124,18 @@ struct JobSource {
 struct SourceState {
     renewed: Option<Instant>,
     verified: Option<Verified>,
-    /// What the last task or page has failed on.
+    /// What the last page has failed on.
     fault: Option<NodeFault>,
     /// Ready for the next page.
     listing: Option<Listing>,
 }
 
-/// A directory that has matched these witnesses. It stays valid if they change later.
+/// A directory that these witnesses do not refute. If they match, that holds even after they change.
 #[derive(PartialEq)]
 struct Verified {
     id: Option<RootId>,
     witnesses: Vec<Witness>,
+    is_confirmed: bool,
 }
 
 impl JobSource {
@@ -157,51 +147,34 @@ impl JobSource {
         let source = self.open()?;
         source.store().check()?;
         let access = match witnesses {
-            Some(witnesses) => self.verify(source.store(), witnesses).map(|()| Access::Ready)?,
+            Some(witnesses) => self.verify(source.store(), witnesses)?,
             None => Access::Listable(witnesses::fingerprint(&*source)?),
         };
         let fault = self.state.lock().fault.clone();
-        if let Some(fault) = fault {
-            self.retry(source, &fault)?;
-            self.state.lock().fault.take_if(|latest| *latest == fault);
+        if let Some(NodeFault::Listing { after, .. }) = &fault {
+            Listing::new(source, after.clone())?.next_page()?;
         }
+        self.state.lock().fault.take_if(|latest| Some(&*latest) == fault.as_ref());
         Ok(access)
     }
 
-    fn verify(&self, root: &dyn Store, witnesses: Vec<Witness>) -> Result<(), RootError> {
-        let candidate = Verified { id: root.id(), witnesses };
-        let mut state = self.state.lock();
-        // This node may have listed a first page that was never committed.
-        state.verified.take_if(|verified| verified.witnesses != candidate.witnesses);
-        if state.verified.as_ref() != Some(&candidate) {
-            drop(state);
-            witnesses::verify(root, &candidate.witnesses)?;
-            self.state.lock().verified = Some(candidate);
+    fn verify(&self, root: &dyn Store, witnesses: Vec<Witness>) -> Result<Access, RootError> {
+        let confirmed = Verified { id: root.id(), witnesses, is_confirmed: true };
+        if self.state.lock().verified.as_ref() == Some(&confirmed) {
+            return Ok(Access::Ready);
         }
-        Ok(())
+        let access = witnesses::verify(root, &confirmed.witnesses);
+        let verified = |access| Verified { is_confirmed: access == &Access::Ready, ..confirmed };
+        self.state.lock().verified = access.as_ref().ok().map(verified);
+        access
     }
 
-    /// Repeats what has failed with `fault`.
-    fn retry(&self, source: Box<dyn Source>, fault: &NodeFault) -> Result<(), NodeFault> {
-        match fault {
-            NodeFault::Root(_) | NodeFault::Unverified => Ok(()),
-            NodeFault::Reading { input, .. } => {
-                match source.read(std::slice::from_ref(input)).pop() {
-                    Some(Err(SourceError::Root(error))) => Err(error.into()),
-                    _ => Ok(()),
-                }
-            }
-            NodeFault::Listing { after, .. } => {
-                Ok(Listing::new(source, after.clone())?.next_page().map(drop)?)
-            }
-            NodeFault::Decoder(DecodeError::NoHeifDecoder(_)) => heif::check_installed()
-                .map_err(|error| NodeFault::Decoder(DecodeError::NoHeifDecoder(error.to_string()))),
-            // The other decoders are loaded once per process.
-            NodeFault::Decoder(_) => Err(fault.clone()),
+    fn list(&self, request: &ListRequest) -> Result<ListedPage, NodeFault> {
+        let after = request.after.as_ref();
+        if let Some(inputs) = &request.lost_inputs {
+            // The coordinator compares it with the lost page.
+            return Ok(Listing::new(self.open()?, after.cloned())?.repeat_page(inputs.len())?);
         }
-    }
-
-    fn list(&self, after: Option<&Cursor>) -> Result<ListedPage, NodeFault> {
         let failed = |cause| NodeFault::Listing { after: after.cloned(), cause };
         let kept = self.state.lock().listing.take();
         let mut listing = match kept.filter(|listing| listing.cursor() == after) {
@@ -215,7 +188,8 @@ impl JobSource {
         }
         let page = listing.next_page().map_err(failed)?;
         if after.is_none() {
-            self.state.lock().verified = Some(Verified { id, witnesses: page.witnesses.clone() });
+            let witnesses = page.witnesses.clone();
+            self.state.lock().verified = Some(Verified { id, witnesses, is_confirmed: true });
         }
         if !page.is_last {
             self.state.lock().listing = Some(listing);
@@ -229,7 +203,7 @@ type Unanswered = Arc<Mutex<Option<SourceCommand>>>;
 
 struct RunningCommand {
     command: Unanswered,
-    threads: IoThreads,
+    operation: Operation,
 }
 
 #[derive(Clone)]
@@ -255,8 +229,8 @@ impl SourcesThread {
                 continue;
             }
             polled = Instant::now();
-            running.retain(|RunningCommand { command, threads }| {
-                threads.check().unwrap_or_else(|stall| self.fail(command, stall.into()));
+            running.retain(|RunningCommand { command, operation }| {
+                operation.check().unwrap_or_else(|stall| self.fail(command, stall.into()));
                 command.lock().is_some()
             });
             self.sources.forget_ended();
@@ -273,8 +247,8 @@ impl SourcesThread {
         let thread = self.clone();
         let unanswered = command.clone();
         let execute = move || thread.execute(&source, &unanswered);
-        match threads.and_then(|threads| threads.submit(execute).map(|()| threads.clone())) {
-            Ok(threads) => Some(RunningCommand { command, threads }),
+        match threads.and_then(|threads| threads.submit(execute)) {
+            Ok(operation) => Some(RunningCommand { command, operation }),
             Err(error) => {
                 self.fail(&command, error.into());
                 None
@@ -288,9 +262,9 @@ impl SourcesThread {
             Some(SourceCommand::Check { job, source }) => directory
                 .check(source.witnesses)
                 .map(|access| NodeEvent::SourceChecked { job, access }),
-            Some(SourceCommand::List(request)) => directory
-                .list(request.after.as_ref())
-                .map(|page| NodeEvent::Listed { request, page: Some(page) }),
+            Some(SourceCommand::List(request)) => {
+                directory.list(&request).map(|page| NodeEvent::Listed { request, page: Some(page) })
+            }
             None => return,
         };
         match event {

@@ -228,6 +228,7 @@ impl Coordinator {
             Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
+                | JobCommand::DropRows { .. }
                 | AddInputs { .. }
                 | AddPage(_)
                 | EndListing { .. }

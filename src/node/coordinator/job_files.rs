@@ -29,7 +29,7 @@ use crate::io::{JobFileUpload, Output};
 pub(super) struct PendingFiles {
     /// Each with the accuracy of its rows, once it is uploaded.
     files: BTreeMap<BlobId, (Arc<JobFile>, Accuracy)>,
-    /// The last log entry of each file that is proposed.
+    /// The log entry of each file that is proposed.
     proposed: BTreeMap<Index, BlobId>,
     /// Counts the uploads. The gateway's tokens start at a random value, so they do not collide.
     token: u64,
@@ -38,13 +38,16 @@ pub(super) struct PendingFiles {
 impl Coordinator {
     /// Starts uploading `file`.
     pub(super) fn store(&mut self, ctx: &mut Context, file: JobFile) {
-        let (Some(job), Ok(placement)) = (ctx.state.jobs.job(file.job), self.place(ctx, &file))
-        else {
-            return self.scheduler.handle_stored(ctx.now, &file, false);
+        let Some(job) = ctx.state.jobs.job(file.job) else { return };
+        let placement = match self.place(ctx, &file) {
+            Ok(placement) => placement,
+            Err(refusal) => return self.scheduler.handle_stored(ctx.now, &file, Err(refusal)),
         };
         let output = job.spec.output.clone();
-        let description =
-            ctx.locate_file(output.parameters.as_ref().unwrap_or(&job.model.manifest));
+        // A job can end without the names of its labels.
+        let description = ctx
+            .locate_file(output.parameters.as_ref().unwrap_or(&job.model.manifest))
+            .filter(|_| !self.scheduler.has_lost_model(ctx.now, job));
         let file = Arc::new(file);
         self.job_files.files.insert(placement.blob, (file.clone(), Accuracy::default()));
         ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, output, description }));
@@ -95,27 +98,26 @@ impl Coordinator {
         blob: BlobId,
         result: Result<Vec<UploadedFile>, Refusal>,
     ) {
-        let Ok(mut files) = result else {
-            return self.finish_file(ctx, blob, false);
+        let mut files = match result {
+            Ok(files) => files,
+            Err(refusal) => return self.finish_file(ctx, blob, Err(refusal)),
         };
         let (file, accuracy) = &self.job_files.files[&blob];
-        for command in file.commands(files.remove(0), *accuracy, ctx.wall_now()) {
-            ctx.propose(None, command);
-        }
+        ctx.propose(None, file.command(files.remove(0), *accuracy, ctx.wall_now()));
         self.job_files.proposed.insert(ctx.raft.last_index(), blob);
     }
 
-    /// Finishes the file whose last entry has this `index`, if there is one.
+    /// Finishes the file whose entry has this `index`, if there is one.
     pub(super) fn finish_applied_file(&mut self, ctx: &Context, index: Index) {
         if let Some(blob) = self.job_files.proposed.remove(&index) {
-            self.finish_file(ctx, blob, true);
+            self.finish_file(ctx, blob, Ok(()));
         }
     }
 
-    fn finish_file(&mut self, ctx: &Context, blob: BlobId, is_applied: bool) {
+    fn finish_file(&mut self, ctx: &Context, blob: BlobId, result: Result<(), Refusal>) {
         self.uploads.finish(&[blob]);
         if let Some((file, _)) = self.job_files.files.remove(&blob) {
-            self.scheduler.handle_stored(ctx.now, &file, is_applied);
+            self.scheduler.handle_stored(ctx.now, &file, result);
         }
     }
 

@@ -350,9 +350,10 @@ impl Coordinator {
         let now = ctx.now;
         self.scheduler.handle_timeout(now, &ctx.state.jobs);
         loop {
-            let holders = |file: &Blob| {
-                let live = stored_holders(&ctx.state, file).iter();
-                let live = live.filter(|server| ctx.view.live_member(server).is_some());
+            let holders = |blob: BlobId| {
+                let record = ctx.state.catalog.record(&blob).into_iter();
+                let live =
+                    record.flat_map(|record| self.planner.readable_holders(record, &ctx.view));
                 live.map(|server| server.node.clone()).collect()
             };
             let output = self.scheduler.poll_output(now, &ctx.state.jobs, &holders);

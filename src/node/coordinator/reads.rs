@@ -6,6 +6,7 @@ use dlc_protocol::client::{
 };
 use dlc_protocol::datasets::{DatasetFile, DatasetPage};
 use dlc_protocol::log::Change;
+use dlc_protocol::omissions::Omissions;
 use dlc_protocol::patterns::{Pattern, PatternError};
 use dlc_protocol::results::segments_prefix;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
@@ -44,7 +45,9 @@ impl Coordinator {
             ReadRequest::Retention => Reply::Retention(catalog.retention()),
             ReadRequest::Models => Reply::Models(published_models(ctx)),
             ReadRequest::RemovedModels => Reply::RemovedModels(jobs.removed_models().to_vec()),
-            ReadRequest::Jobs => self.describe_jobs(ctx, jobs.jobs()),
+            ReadRequest::Jobs => {
+                Reply::Jobs(jobs.jobs().map(|job| self.describe_job(ctx, job)).collect())
+            }
             ReadRequest::Stragglers => Reply::Stragglers(self.scheduler.late_nodes(ctx.now)),
             ReadRequest::UnsealedRows { job: id, from } => {
                 self.check_model_loadable(ctx, job(id)?)?;
@@ -55,9 +58,22 @@ impl Coordinator {
                 let names = catalog.names_with_prefix(&prefix, after.as_ref());
                 Reply::Segments(names.take(LOCATED_MAX).cloned().collect())
             }
+            ReadRequest::LostSegments(job) => {
+                let is_lost = |name: &&FileName| {
+                    let mut record = catalog.newest(name).into_iter();
+                    record.all(|record| self.locate_readable(ctx, record).file.sources.is_empty())
+                };
+                let prefix = segments_prefix(*job);
+                let lost = catalog.names_with_prefix(&prefix, None).filter(is_lost);
+                Reply::Segments(lost.cloned().collect())
+            }
             ReadRequest::Progress(id) => {
-                self.check_model_loadable(ctx, job(id)?)?;
-                self.describe_jobs(ctx, [job(id)?])
+                let job = job(id)?;
+                self.check_model_loadable(ctx, job)?;
+                Reply::Jobs(vec![JobSummary {
+                    omissions: job.omissions(),
+                    ..self.describe_job(ctx, job)
+                }])
             }
         })
     }
@@ -149,13 +165,13 @@ impl Coordinator {
         report
     }
 
-    fn describe_jobs<'a>(&self, ctx: &Context, jobs: impl IntoIterator<Item = &'a Job>) -> Reply {
-        let describe = |job: &Job| JobSummary {
-            info: self.scheduler.info(job),
+    fn describe_job(&self, ctx: &Context, job: &Job) -> JobSummary {
+        JobSummary {
+            info: self.scheduler.info(job, ctx.now, ctx.uptime()),
             stats: self.scheduler.stats(job, ctx.now, ctx.uptime()),
             task_times: job.task_times.clone(),
-        };
-        Reply::Jobs(jobs.into_iter().map(describe).collect())
+            omissions: Omissions::default(),
+        }
     }
 
     /// Converts the outcome of an applied change into its reply.

@@ -104,7 +104,7 @@ pub enum Refusal {
     },
     /// Fewer than half of the members accept replicas. Carries those that do not.
     #[error(
-        "fewer than half of the nodes can store files (full, stalled or unreachable: {}). Run \
+        "fewer than half of the nodes can store files (disk full or stalled, or unreachable: {}). Run \
          `list_mem` for details, then fix these nodes or add one",
         list(.0)
     )]

@@ -7,8 +7,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use dlc_protocol::listing::{Cursor, PAGE_INPUTS_MAX, Source};
+use dlc_protocol::omissions::Skipped;
 use dlc_protocol::results::FileLocation;
-use dlc_protocol::types::{Blob, ServerId};
+use dlc_protocol::types::{Blob, BlobId, Digest, ServerId};
 use serde::{Deserialize, Serialize};
 
 /// The inputs of a job.
@@ -41,14 +42,40 @@ pub struct StoredInputs {
 pub struct Listing {
     /// The directory.
     pub source: Source,
-    /// The first input of each page.
-    pub pages: Vec<u32>,
-    /// The cursor of the last page.
-    pub(crate) cursor: Option<Cursor>,
+    /// The pages, in order.
+    pub pages: Vec<PageRecord>,
     /// Whether no further page follows.
     pub(crate) is_complete: bool,
-    /// The number of entries that are no inputs, once it is complete.
-    pub(crate) skipped: u64,
+    /// The entries so far that are no inputs.
+    pub(crate) skipped: Skipped,
+}
+
+/// What it takes to load a page, or to list it again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageRecord {
+    /// Its first input.
+    pub first: u32,
+    pub(crate) blob: BlobId,
+    pub(crate) digest: Digest,
+    /// Where the next page begins.
+    pub(crate) cursor: Cursor,
+}
+
+impl Listing {
+    /// Returns the number of pages that begin before `input`.
+    fn pages_before(&self, input: u32) -> usize {
+        self.pages.partition_point(|page| page.first < input)
+    }
+
+    /// Returns the existing page that begins with input `first`.
+    pub(crate) fn page(&self, first: u32) -> &PageRecord {
+        &self.pages[self.pages_before(first)]
+    }
+
+    /// Returns where the page begins whose first input is `first`. `None` is the start.
+    pub(crate) fn cursor_before(&self, first: u32) -> Option<Cursor> {
+        Some(self.pages[self.pages_before(first).checked_sub(1)?].cursor.clone())
+    }
 }
 
 impl From<Vec<Blob>> for Inputs {
@@ -64,9 +91,8 @@ impl Inputs {
         Inputs::Listed(Listing {
             source,
             pages: Vec::new(),
-            cursor: None,
             is_complete: false,
-            skipped: 0,
+            skipped: Skipped::default(),
         })
     }
 
@@ -94,8 +120,8 @@ impl Inputs {
             let first = input - input % PAGE_INPUTS_MAX as u32;
             return first..total.min(first.saturating_add(PAGE_INPUTS_MAX as u32));
         };
-        let next = pages.partition_point(|first| *first <= input);
-        pages[next - 1]..pages.get(next).copied().unwrap_or(total)
+        let next = pages.partition_point(|page| page.first <= input);
+        pages[next - 1].first..pages.get(next).map_or(total, |page| page.first)
     }
 
     /// Frees what only a running job needs.

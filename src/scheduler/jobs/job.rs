@@ -3,7 +3,7 @@
 //! An input is *done* once its row is logged, delivered or sealed. It is *sealed* once its row is in
 //! a segment in SDFS, and no member then holds the row in memory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -12,14 +12,17 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_protocol::model::Model;
+use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment};
+use dlc_protocol::scheduler::{
+    Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment,
+};
 use dlc_protocol::task_times::TaskTimes;
-use dlc_protocol::types::{JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
+use dlc_protocol::types::{BlobId, JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, Inputs, WEIGHT_MAX};
+use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX};
 use crate::latency::LatencyHistogram;
 use crate::prefixes::Prefixes;
 
@@ -55,6 +58,12 @@ pub struct Job {
     done: RangeSet<u32>,
     /// The inputs whose rows are in a segment. Empty once the job has ended.
     sealed: RangeSet<u32>,
+    /// Those segments. Empty once the job has ended.
+    pub segments: BTreeMap<BlobId, LoggedSegment>,
+    /// How often rows were dropped, because they were lost.
+    pub(crate) drop_count: u32,
+    /// Some inputs that were read recently, the newest first. Empty once the job has ended.
+    pub(crate) controls: VecDeque<ControlInput>,
     /// The rows that are logged, but not sealed yet.
     pub(crate) rows: BTreeMap<u32, Outcome>,
     pub(crate) prefixes: Prefixes,
@@ -64,10 +73,14 @@ pub struct Job {
     pub row_count: u64,
     /// Number of error rows.
     pub(crate) errors: u64,
+    /// The error rows of all segments, once the job has ended.
+    error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
     /// The same at the newest row.
     last_row_uptime: Duration,
+    /// The same at the newest row, page or segment, or when a user last resumed the job.
+    pub(crate) progress_uptime: Duration,
     latency: LatencyHistogram,
     /// The durations of the tasks that have added rows.
     pub task_times: TaskTimes,
@@ -155,6 +168,25 @@ impl Job {
         until.saturating_sub(self.submitted_uptime)
     }
 
+    /// Returns for how long the job has made no progress at `uptime`.
+    pub(crate) fn idle_time(&self, uptime: Duration) -> Duration {
+        uptime.saturating_sub(self.progress_uptime)
+    }
+
+    /// Iterates over the files of its model, and the parameters of its postprocessor.
+    pub(crate) fn model_blobs(&self) -> impl Iterator<Item = BlobId> {
+        let files = [&self.model.manifest, &self.model.weights].into_iter();
+        files.chain(&self.spec.output.parameters).map(|file| file.blob)
+    }
+
+    /// Returns what the job has left out so far.
+    pub fn omissions(&self) -> Omissions {
+        let mut errors = self.error_causes.clone();
+        self.segments.values().for_each(|segment| errors.merge(&segment.errors));
+        let skipped = self.inputs.listing().map(|listing| listing.skipped.clone());
+        Omissions { errors, skipped: skipped.unwrap_or_default() }
+    }
+
     /// Returns the job's statistics at `uptime`.
     ///
     /// `assigned` has the nodes that this leader gave a task of the job in the last 10 s. The result
@@ -218,11 +250,16 @@ impl Job {
             inputs,
             done: RangeSet::new(),
             sealed: RangeSet::new(),
+            segments: BTreeMap::new(),
+            drop_count: 0,
+            controls: VecDeque::new(),
             rows: BTreeMap::new(),
             prefixes: Prefixes::default(),
             allocated: BTreeMap::new(),
             row_count: 0,
             errors: 0,
+            error_causes: Tally::default(),
+            progress_uptime: uptime,
             submitted_uptime: uptime,
             last_row_uptime: uptime,
             latency: LatencyHistogram::default(),
@@ -247,18 +284,24 @@ impl Job {
         let (Inputs::Listed(listing), true) = (&mut self.inputs, is_next) else {
             return false;
         };
-        listing.pages.push(page.inputs.start);
-        listing.cursor = Some(page.cursor.clone());
+        listing.pages.push(PageRecord {
+            first: page.inputs.start,
+            blob: page.file.blob.id,
+            digest: page.file.blob.digest,
+            cursor: page.cursor.clone(),
+        });
+        listing.skipped.merge(&page.skipped);
+        listing.is_complete = page.is_last;
         listing.source.witnesses.get_or_insert_with(|| page.witnesses.clone());
         self.total = page.inputs.end.into();
         true
     }
 
-    pub(super) fn end_listing(&mut self, total: u64, skipped: u64) -> bool {
+    pub(super) fn end_listing(&mut self, total: u64, skipped: &Skipped) -> bool {
         match &mut self.inputs {
-            Inputs::Listed(listing) if total == self.total => {
+            Inputs::Listed(listing) if total == self.total && !listing.is_complete => {
                 listing.is_complete = true;
-                listing.skipped = skipped;
+                listing.skipped.merge(skipped);
             }
             _ => return false,
         }
@@ -286,8 +329,11 @@ impl Job {
             added += 1;
         }
         self.row_count += added;
+        task.controls.iter().for_each(|control| self.controls.push_front(control.clone()));
+        self.controls.truncate(CONTROLS_MAX);
         if added + buffered > 0 {
             self.last_row_uptime = uptime;
+            self.progress_uptime = uptime;
             self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
             self.allocated.insert(task.node.clone(), uptime);
             self.latency.add(task.elapsed, added + buffered);
@@ -315,16 +361,42 @@ impl Job {
         }
         if are_new {
             self.row_count += segment.inputs.iter().map(|inputs| inputs.len() as u64).sum::<u64>();
-            self.errors += segment.errors;
+            self.errors += segment.errors.total();
             self.last_row_uptime = uptime;
         }
         self.accuracy.correct += segment.accuracy.correct;
         self.accuracy.labelled += segment.accuracy.labelled;
+        self.segments.insert(segment.file.blob.id, segment.clone());
+        true
+    }
+
+    pub(super) fn drop_rows(&mut self, file: BlobId) -> bool {
+        let mut pages = self.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
+        if let Some(page) = pages.find(|page| page.blob == file) {
+            let page = self.page_of(page.first);
+            for (input, outcome) in self.rows.extract_if(page, |_, _| true) {
+                self.done.remove(input..input + 1);
+                self.row_count -= 1;
+                self.errors -= u64::from(outcome.is_error());
+            }
+        } else if let Some(segment) = self.segments.remove(&file) {
+            for inputs in segment.inputs {
+                self.row_count -= inputs.len() as u64;
+                self.sealed.remove(inputs.clone());
+                self.done.remove(inputs);
+            }
+            self.errors -= segment.errors.total();
+            self.accuracy.correct -= segment.accuracy.correct;
+            self.accuracy.labelled -= segment.accuracy.labelled;
+        } else {
+            return false;
+        }
+        self.drop_count += 1;
         true
     }
 
     pub(super) fn fail(&mut self, reason: String) -> bool {
-        if self.is_final() {
+        if self.cancelled || self.may_end() {
             return false;
         }
         self.cancelled = true;
@@ -337,6 +409,9 @@ impl Job {
             return false;
         }
         self.completed = Some(at);
+        self.error_causes = self.omissions().errors;
+        self.segments.clear();
+        self.controls.clear();
         self.inputs.clear();
         self.done.clear();
         self.sealed.clear();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{Assignment, FinishedTask, JobControl, TaskResult, WorkerReport};
-use dlc_protocol::types::{Blob, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
+use dlc_protocol::types::{BlobId, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
 use crate::jobs::Jobs;
@@ -396,8 +396,8 @@ impl Simulation {
         let (_, scheduler) = self.leaders.get_mut(name)?;
         let nodes = self.scenario.nodes as u64;
         // Each input has replicas on four nodes, selected by its index.
-        let holders = |file: &Blob| {
-            let holder = |replica| node(&format!("n{}", (file.id.counter + replica) % nodes));
+        let holders = |file: BlobId| {
+            let holder = |replica| node(&format!("n{}", (file.counter + replica) % nodes));
             (0..nodes.min(4)).map(holder).collect()
         };
         scheduler.poll_output(self.now, &self.jobs, &holders)

@@ -2,16 +2,17 @@
 
 use std::ops::Range;
 
-use dlc_protocol::client::JobStatus;
+use dlc_protocol::client::{JobInfo, JobStatus};
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::listing::{
     Access, Cursor, FileStamp, ListRequest, ListedFile, ListedPage, Locator, PAGE_INPUTS_MAX,
     RelativePath,
 };
+use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, LoggedSegment, WorkerStatus};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{Digest, JobId, WallTime};
+use dlc_protocol::types::{Digest, JobId, Time, WallTime};
 use test_fixtures::inputs;
 
 use super::{Leader, NO_INPUTS, prediction};
@@ -27,7 +28,13 @@ fn uploaded() -> UploadedFile {
 
 pub(super) fn logged_segment(inputs: Range<u32>) -> LoggedSegment {
     let accuracy = Accuracy::default();
-    LoggedSegment { job: JOB, file: uploaded(), inputs: vec![inputs], errors: 0, accuracy }
+    LoggedSegment {
+        job: JOB,
+        file: uploaded(),
+        inputs: vec![inputs],
+        errors: Tally::default(),
+        accuracy,
+    }
 }
 
 pub(super) fn leader(inputs: Inputs, output: OutputSpec, nodes: &str, batch: u16) -> Leader {
@@ -45,17 +52,22 @@ fn embedding() -> Outcome {
 }
 
 impl Leader {
-    fn job(&self) -> &Job {
+    pub(super) fn info(&self) -> JobInfo {
+        self.scheduler.info(self.job(), self.now, self.now.since(Time(0)))
+    }
+
+    pub(super) fn job(&self) -> &Job {
         self.jobs.job(JOB).expect("the job exists")
     }
 
-    fn apply(&mut self, command: JobCommand) {
+    pub(super) fn apply(&mut self, command: JobCommand) {
         match command {
             JobCommand::AddPage(page) => assert!(self.jobs.add_page(&page)),
             JobCommand::EndListing { job, total, skipped } => {
-                self.jobs.end_listing(job, total, skipped)
+                self.jobs.end_listing(job, total, &skipped)
             }
             JobCommand::Seal(segment) => assert!(self.jobs.seal(&segment)),
+            JobCommand::DropRows { job, file } => assert!(self.jobs.drop_rows(job, file)),
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
             JobCommand::Completed { job, at, .. } => assert!(self.jobs.complete(job, at)),
             other => panic!("{other:?}"),
@@ -63,14 +75,16 @@ impl Leader {
     }
 
     /// Commits the file that the scheduler has asked to store last.
-    fn commit_file(&mut self) -> JobFile {
+    pub(super) fn commit_file(&mut self) -> JobFile {
         let Some(SchedulerOutput::Store(file)) = self.file_outputs.pop() else {
             panic!("nothing to store");
         };
-        file.commands(uploaded(), Accuracy::default(), WallTime(0))
-            .into_iter()
-            .for_each(|it| self.apply(it));
-        self.scheduler.handle_stored(self.now, &file, true);
+        self.stored_count += 1;
+        let mut uploaded = uploaded();
+        uploaded.blob.id = test_fixtures::blob(9, self.stored_count);
+        uploaded.blob.digest = Digest::of(&file.encode());
+        self.apply(file.command(uploaded, Accuracy::default(), WallTime(0)));
+        self.scheduler.handle_stored(self.now, &file, Ok(()));
         self.drain();
         file
     }
@@ -82,35 +96,35 @@ impl Leader {
         }
     }
 
-    fn report_access(&mut self, name: char, access: Access) {
+    pub(super) fn report_access(&mut self, name: char, access: Access) {
         self.report(name, WorkerStatus { sources: [(JOB, access)].into(), ..self.status(0) }, None);
     }
 
-    fn take_list_request(&mut self) -> (String, ListRequest) {
+    pub(super) fn take_list_request(&mut self) -> (String, ListRequest) {
         match self.file_outputs.pop() {
             Some(SchedulerOutput::List(node, request)) => (node.to_string(), request),
             other => panic!("{other:?}"),
         }
     }
 
-    fn send_page(&mut self, request: &ListRequest, page: &ListedPage) {
+    pub(super) fn send_page(&mut self, request: &ListRequest, page: &ListedPage) {
         self.scheduler.handle_listed(self.now, &self.jobs, request, page.clone());
         self.drain();
     }
 
     /// Applies the command that fails the job, and returns its reason.
-    fn fail(&mut self) -> String {
+    pub(super) fn fail(&mut self) -> String {
         let Some(SchedulerOutput::Log(command)) = self.file_outputs.pop() else {
             panic!("nothing to log");
         };
         self.apply(command);
-        let info = self.scheduler.info(self.job());
+        let info = self.info();
         assert_eq!(info.status, JobStatus::Failed);
         info.problem.expect("a reason")
     }
 }
 
-fn page(names: &[&str], is_last: bool) -> ListedPage {
+pub(super) fn page(names: &[&str], is_last: bool) -> ListedPage {
     let file = |name: &&str| ListedFile {
         key: name.to_string(),
         truth: None,
@@ -184,7 +198,7 @@ fn another_node_resumes_a_listing_and_work_starts_with_the_first_page() {
     leader.scheduler.handle_page(leader.now, &leader.jobs, JOB, 0, Some(first.files.into()));
     leader.report_access('a', Access::Unavailable("hangs".into()));
     leader.report_access('b', Access::NotShared);
-    let problem = leader.scheduler.info(leader.job()).problem;
+    let problem = leader.info().problem;
     assert_eq!(problem.as_deref(), Some("no node can read /data: a hangs"));
     leader.report_access('b', Access::Ready);
     assert_eq!((leader.inputs('a'), leader.inputs('b')), (NO_INPUTS.into(), vec![0]));

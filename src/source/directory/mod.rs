@@ -33,11 +33,6 @@ impl Store for Root {
         self.check_present()
     }
 
-    /// Each file has its own permissions.
-    fn check_permission(&self, _: &RelativePath) -> Result<(), RootError> {
-        Ok(())
-    }
-
     fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError> {
         Ok(Box::new(Walk::new(self, after, Arc::default())?))
     }

@@ -11,7 +11,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{ByteRange, FileStamp, Locator, RelativePath, S3_SCHEME};
+use dlc_protocol::listing::{FileStamp, Locator, RelativePath, S3_SCHEME};
 use dlc_protocol::types::Digest;
 
 pub(crate) use self::client::Client;
@@ -93,20 +93,14 @@ impl Prefix {
         let object = object.ok_or(FileError::ObjectMissing)?;
         Ok(stamp(object.bytes, &object.etag))
     }
+}
 
-    /// Finds out whose fault a failed download is.
-    fn blame(&self, path: &str, error: S3Error) -> SourceError {
-        match error.code() {
-            Some("NoSuchKey") => FileError::ObjectMissing.into(),
-            // The object has become shorter.
-            Some("InvalidRange") => FileError::Changed.into(),
-            // If the credentials have lost their rights, all objects fail.
-            Some(code @ ("AccessDenied" | "InvalidObjectState")) => match self.find(path) {
-                Ok(_) => FileError::ObjectRefused(code.into()).into(),
-                Err(error) => error,
-            },
-            _ => self.error(path, error).into(),
-        }
+fn describe_failed_download(error: S3Error) -> FileError {
+    match error.code() {
+        Some("NoSuchKey") => FileError::ObjectMissing,
+        // The object has become shorter.
+        Some("InvalidRange") => FileError::Changed,
+        _ => FileError::Download(error.into()),
     }
 }
 
@@ -132,15 +126,6 @@ impl Store for Prefix {
     /// The store charges for requests, and reports its faults with each one.
     fn check(&self) -> Result<(), RootError> {
         Ok(())
-    }
-
-    fn check_permission(&self, file: &RelativePath) -> Result<(), RootError> {
-        let Ok(path) = plain(file) else { return Ok(()) };
-        let first_byte = ByteRange { offset: 0, length: 1 };
-        match self.client.get(self.bucket(), &self.key(path), Some(first_byte), |_| Ok(())) {
-            Err(error) if error.code() == Some("AccessDenied") => Err(self.error(path, error)),
-            _ => Ok(()),
-        }
     }
 
     /// Lists the objects in the bytewise order of their keys.
@@ -190,7 +175,7 @@ impl Store for Prefix {
         };
         match self.client.get(self.bucket(), &self.key(path), range, read) {
             Ok(bytes) => Ok(bytes?),
-            Err(error) => Err(self.blame(path, error)),
+            Err(error) => Err(describe_failed_download(error).into()),
         }
     }
 }

@@ -12,6 +12,10 @@ const accuracySuffix = (job) =>
 const details = (job) => errorSuffix(job) + accuracySuffix(job);
 const spans = (...texts) => texts.map((text) => element("span", {}, text));
 
+function problem(job, verb) {
+  return job.problem ? [element("div", { className: "warn" }, `${verb}: ${job.problem}`)] : [];
+}
+
 function title(job) {
   // Without a token, the dataset's name is redacted.
   return [job.job, job.type, job.dataset].filter((part) => part != null).join(" · ");
@@ -42,12 +46,13 @@ function activeRow(job) {
     bar,
     element("div", { className: "dim" }, ...spans(progress, remaining)),
     element("div", { className: "dim" }, nodes),
+    ...problem(job, "waits"),
   );
 }
 
 function endedRow(job) {
   const summary = `${job.status.toLowerCase()}, ${formatNumber(job.count)} images`;
-  return jobRow(job, "ended", ...spans(title(job), summary + details(job)));
+  return jobRow(job, "ended", ...spans(title(job), summary + details(job)), ...problem(job, "failed"));
 }
 
 function activeRows({ jobs, coordinator }) {

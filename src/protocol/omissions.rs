@@ -1,0 +1,133 @@
+//! What a job has left out, and why: its error rows, and the entries that its listing has skipped.
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of causes in a [`Tally`], apart from [`OTHER_CAUSES`].
+const CAUSES_MAX: usize = 16;
+/// The group of all further causes.
+const OTHER_CAUSES: &str = "other";
+/// Longer causes and examples end with an ellipsis.
+const TEXT_BYTES_MAX: usize = 256;
+
+/// The entries of a [`Tally`] that have one cause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    /// The cause of the example. Those of the others may have other numbers in them.
+    pub cause: String,
+    /// The number of entries.
+    pub count: u64,
+    /// The path of the first one.
+    pub example: String,
+}
+
+/// Counts paths by cause, in bounded memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally(Vec<Group>);
+
+impl Tally {
+    /// Counts one path.
+    pub fn add(&mut self, cause: &str, path: &str) {
+        self.add_group(Group { cause: shorten(cause), count: 1, example: shorten(path) });
+    }
+
+    /// Counts all paths of `other`.
+    pub fn merge(&mut self, other: &Tally) {
+        other.0.iter().for_each(|group| self.add_group(group.clone()));
+    }
+
+    fn add_group(&mut self, new: Group) {
+        let is_full = self.0.len() >= CAUSES_MAX;
+        match self.0.iter_mut().find(|group| words(&group.cause).eq(words(&new.cause))) {
+            Some(group) => group.count += new.count,
+            None if is_full && new.cause != OTHER_CAUSES => {
+                self.add_group(Group { cause: OTHER_CAUSES.into(), ..new })
+            }
+            None => self.0.push(new),
+        }
+    }
+
+    /// Returns the number of all paths.
+    pub fn total(&self) -> u64 {
+        self.0.iter().map(|group| group.count).sum()
+    }
+
+    /// Returns the groups, the largest first.
+    pub fn groups(&self) -> Vec<&Group> {
+        let mut groups = Vec::from_iter(&self.0);
+        groups.sort_by_key(|group| std::cmp::Reverse(group.count));
+        groups
+    }
+}
+
+/// Iterates over the words of a cause, except sizes, offsets and other numbers.
+fn words(cause: &str) -> impl Iterator<Item = &str> {
+    let is_number = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
+    cause.split([' ', '(']).filter(move |word| !is_number(word))
+}
+
+fn shorten(text: &str) -> String {
+    match text.len() {
+        ..=TEXT_BYTES_MAX => text.into(),
+        _ => format!("{} [...]", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]),
+    }
+}
+
+/// The entries of a listing that are no inputs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Skipped {
+    /// The files that are no images. The cause is their extension.
+    pub files: Tally,
+    /// Empty directories, hidden paths and redundant links.
+    pub others: Tally,
+}
+
+impl Skipped {
+    /// Counts all entries of `other`.
+    pub fn merge(&mut self, other: &Skipped) {
+        self.files.merge(&other.files);
+        self.others.merge(&other.others);
+    }
+
+    /// Returns the number of all entries.
+    pub fn total(&self) -> u64 {
+        self.files.total() + self.others.total()
+    }
+}
+
+/// Everything that a job has listed and has no result for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Omissions {
+    /// Its error rows, as far as they are sealed.
+    pub errors: Tally,
+    /// What has no row at all.
+    pub skipped: Skipped,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn describe(tally: &Tally) -> Vec<String> {
+        let describe = |group: &Group| format!("{} {}", group.count, group.example);
+        tally.groups().into_iter().map(describe).collect()
+    }
+
+    #[test]
+    fn causes_that_differ_only_in_numbers_are_one_group() {
+        let mut tally = Tally::default();
+        tally.add(".mp3", "a");
+        tally.add("it has 20000x30000 pixels (600 MB)", "b");
+        tally.add(".mp4", "c");
+        tally.add("it has 9x9 pixels (1 MB)", "d");
+        assert_eq!(describe(&tally), ["2 b", "1 a", "1 c"]);
+    }
+
+    #[test]
+    fn many_causes_are_all_counted_in_few_groups() {
+        let mut tally = Tally::default();
+        (0..100).for_each(|number| tally.add(&format!(".x{number}"), &number.to_string()));
+        tally.merge(&tally.clone());
+        assert_eq!((tally.total(), tally.groups().len()), (200, CAUSES_MAX + 1));
+        assert_eq!(describe(&tally)[0], "168 16");
+    }
+}

@@ -1,0 +1,199 @@
+//! Decides whether an input that cannot be read gets an error row (guarantee P19).
+//!
+//! An error code does not say whether the input, the node or the whole source is at fault, so only
+//! evidence counts. An input that fails is *set aside* while the others go on. Each retry comes with
+//! a *control*: an input that the job has read before. If the node reads the control but not the
+//! input, that is a *strike*. An input gets an error row once it has several strikes, over some
+//! time, and from every node that can read the source.
+//!
+//! A job that has never read an input has no control. Its failures all become error rows after
+//! [`NEVER_READ_PATIENCE`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::types::{NodeId, Time};
+
+use crate::jobs::Job;
+
+/// The strikes before an error row.
+const STRIKES_MIN: u32 = 3;
+/// The same once a strike has turned out wrong in this job, because the source may fail at random.
+const STRIKES_MIN_IF_FLAKY: u32 = 10;
+/// In a large cluster, the strikes of this many nodes are enough.
+const NODES_MAX: usize = 8;
+/// Counted from the first failure of the job.
+const NEVER_READ_PATIENCE: Duration = Duration::from_secs(45);
+/// How long an input waits for the nodes that are still loading the model or checking the source.
+const STARTUP_PATIENCE: Duration = Duration::from_secs(60);
+
+/// The timing of retries, which depends on where the inputs are.
+struct Timing {
+    /// How long an input must keep failing.
+    patience: Duration,
+    /// The longest pause between two retries.
+    interval: Duration,
+}
+
+impl Timing {
+    /// A store may charge for each request.
+    const IN_PLACE: Timing =
+        Timing { patience: Duration::from_secs(15), interval: Duration::from_secs(15) };
+    /// A node with a replica may take a minute to restart.
+    const IN_CLUSTER: Timing =
+        Timing { patience: Duration::from_secs(60), interval: Duration::from_secs(2) };
+
+    fn of(job: &Job) -> Timing {
+        if job.inputs.listing().is_some() { Timing::IN_PLACE } else { Timing::IN_CLUSTER }
+    }
+}
+
+/// What a task has shown about its source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// It has read its control.
+    SourceWorks,
+    /// It has failed on its control too, or had none.
+    Inconclusive,
+    /// The job has no control yet.
+    NeverRead,
+}
+
+/// The nodes whose strikes an input needs.
+#[derive(Default)]
+pub(crate) struct Readers {
+    /// Those that can run the job and read its source.
+    pub(crate) nodes: Vec<NodeId>,
+    /// Whether another one may soon be able to.
+    pub(crate) is_one_starting: bool,
+}
+
+/// The circumstances under which inputs have failed.
+pub(crate) struct Attempt<'a> {
+    pub(crate) now: Time,
+    pub(crate) job: &'a Job,
+    pub(crate) node: &'a NodeId,
+    pub(crate) evidence: Evidence,
+    pub(crate) readers: Readers,
+}
+
+/// The history of an input that is set aside.
+#[derive(Clone, Debug, Default)]
+struct History {
+    attempts: u32,
+    first_failure: Option<Time>,
+    strikes: u32,
+    struck_by: BTreeSet<NodeId>,
+    retry_at: Time,
+}
+
+impl History {
+    /// Returns the nodes whose strike is missing.
+    fn untried<'a>(&self, readers: &'a Readers, rescuer: Option<&NodeId>) -> Vec<&'a NodeId> {
+        let is_needed = |node: &&NodeId| self.struck_by.len() < NODES_MAX || rescuer == Some(node);
+        readers
+            .nodes
+            .iter()
+            .filter(|node| !self.struck_by.contains(node))
+            .filter(is_needed)
+            .collect()
+    }
+}
+
+/// The evidence against the inputs of one job.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Blame {
+    set_aside: BTreeMap<u32, History>,
+    first_failure: Option<Time>,
+    /// The last node that has read an input with a strike. It may have a mount that others lack.
+    rescuer: Option<NodeId>,
+}
+
+impl Blame {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.set_aside.is_empty()
+    }
+
+    pub(crate) fn is_set_aside(&self, input: u32) -> bool {
+        self.set_aside.contains_key(&input)
+    }
+
+    /// Records that `node` has read `input`.
+    pub(crate) fn handle_read(&mut self, node: &NodeId, input: u32) {
+        if self.set_aside.remove(&input).is_some_and(|history| history.strikes > 0) {
+            self.rescuer = Some(node.clone());
+        }
+    }
+
+    /// Sets `input` aside until the next round of retries, without any evidence against it.
+    pub(crate) fn handle_postponed(&mut self, input: u32) {
+        self.set_aside.entry(input).or_default().attempts += 1;
+    }
+
+    /// Records that `input` could not be read. Returns whether it gets an error row.
+    pub(crate) fn handle_failure(&mut self, attempt: &Attempt, input: u32) -> bool {
+        let Attempt { now, job, node, evidence, ref readers } = *attempt;
+        let job_first_failure = *self.first_failure.get_or_insert(now);
+        let history = self.set_aside.entry(input).or_default();
+        let first_failure = *history.first_failure.get_or_insert(now);
+        history.attempts += 1;
+        if evidence == Evidence::Inconclusive {
+            return false;
+        }
+        history.strikes += 1;
+        history.struck_by.insert(node.clone());
+
+        let timing = Timing::of(job);
+        let strikes_min = if self.rescuer.is_some() { STRIKES_MIN_IF_FLAKY } else { STRIKES_MIN };
+        let have_all_tried = history.untried(readers, self.rescuer.as_ref()).is_empty();
+        let is_one_awaited = readers.is_one_starting && now < first_failure + STARTUP_PATIENCE;
+        let (deadline, is_proven) = match evidence {
+            Evidence::NeverRead => (job_first_failure + NEVER_READ_PATIENCE, true),
+            _ => (
+                first_failure + timing.patience,
+                have_all_tried && !is_one_awaited && history.strikes >= strikes_min,
+            ),
+        };
+        if is_proven && deadline <= now && !failpoints::is_active(Failpoint::RetryForever) {
+            self.set_aside.remove(&input);
+            return true;
+        }
+        // Only the last strike has to wait.
+        if have_all_tried && history.strikes + 1 >= strikes_min {
+            let later = now + timing.interval;
+            history.retry_at = if now < deadline { later.min(deadline) } else { later };
+        }
+        false
+    }
+
+    /// Returns the node that should retry `input` now, if that is due.
+    pub(crate) fn next_reader(
+        &self,
+        now: Time,
+        job: &Job,
+        readers: &Readers,
+        input: u32,
+    ) -> Option<NodeId> {
+        let unknown = History::default();
+        let history = self.set_aside.get(&input).unwrap_or(&unknown);
+        if now < history.retry_at {
+            return None;
+        }
+        let mut candidates = history.untried(readers, self.rescuer.as_ref());
+        if candidates.is_empty() {
+            candidates.extend(&readers.nodes);
+        }
+        // The holder of a staged image needs no link to read it.
+        let preferred = job.holder().map(|holder| &holder.node).or(self.rescuer.as_ref());
+        let turn = history.attempts as usize + input as usize;
+        let in_turn = candidates.get(turn.checked_rem(candidates.len())?).copied();
+        preferred.filter(|node| candidates.contains(node)).or(in_turn).cloned()
+    }
+
+    /// Forgets the inputs that have got their rows from an earlier leader.
+    pub(crate) fn forget_finished(&mut self, job: &Job) {
+        self.set_aside.retain(|input, _| !job.has_row(*input));
+    }
+}

@@ -1,0 +1,129 @@
+//! Notices the files of an unfinished job that have no replica any more (guarantee P19).
+//!
+//! | lost file | remedy |
+//! |---|---|
+//! | a segment | its rows are dropped, and computed again |
+//! | a page | it is listed again (see [`listing`](crate::listing)), and must come out the same |
+//! | a model | a node that has it in its model directory restores it |
+//!
+//! If a job cannot go on without a file that stays lost, it fails.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::types::{BlobId, Time};
+
+use crate::Holders;
+use crate::jobs::Job;
+use crate::pages::Pages;
+use crate::sealing::Timer;
+
+/// How often the replicas of a job's files are counted.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the holders of a segment may be away before its rows are computed again.
+const SEGMENT_PATIENCE: Duration = Duration::from_secs(15);
+/// How long a job waits for a file that it cannot replace.
+const FAILURE_PATIENCE: Duration = Duration::from_secs(60);
+
+/// The files of one job that have no live replica.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Losses {
+    /// Since when each has had none.
+    since: BTreeMap<BlobId, Time>,
+    next_check: Time,
+    /// The job's last [progress](Job::progress_uptime), and when a check first saw it.
+    progress: (Duration, Time),
+}
+
+impl Losses {
+    /// Counts the replicas if that is due, or if the job is about to end. Returns whether it has.
+    pub(crate) fn check(
+        &mut self,
+        now: Time,
+        job: &Job,
+        holders: Holders,
+        timer: &mut Timer,
+    ) -> bool {
+        let is_due = self.next_check <= now;
+        if is_due {
+            self.next_check = now + CHECK_INTERVAL;
+            if self.progress.0 != job.progress_uptime {
+                self.progress = (job.progress_uptime, now);
+            }
+        }
+        timer.has_passed(now, self.next_check);
+        if is_due || job.may_end() {
+            let pages = job.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
+            let files = job.model_blobs().chain(pages.map(|page| page.blob));
+            let lost = files.chain(job.segments.keys().copied());
+            let lost = lost.filter(|blob| holders(*blob).is_empty());
+            self.since = lost.map(|blob| (blob, *self.since.get(&blob).unwrap_or(&now))).collect();
+        }
+        is_due
+    }
+
+    fn has_lasted(&self, now: Time, blob: BlobId, duration: Duration) -> bool {
+        self.since.get(&blob).is_some_and(|since| *since + duration <= now)
+    }
+
+    pub(crate) fn has_lost_segment(&self, job: &Job) -> bool {
+        self.since.keys().any(|blob| job.segments.contains_key(blob))
+    }
+
+    /// Returns whether the job has given up waiting for a file of its model.
+    pub(crate) fn has_lost_model(&self, now: Time, job: &Job) -> bool {
+        job.model_blobs().any(|blob| self.has_lasted(now, blob, FAILURE_PATIENCE))
+    }
+
+    /// Returns the commands that make up for the losses. `needed_page` is the first input of the
+    /// page that the leader has to load next.
+    pub(crate) fn remedies(
+        &self,
+        now: Time,
+        job: &Job,
+        needed_page: Option<u32>,
+    ) -> Vec<JobCommand> {
+        let drop_rows = |file| JobCommand::DropRows { job: job.id, file };
+        let page = needed_page.and_then(|first| Some(job.inputs.listing()?.page(first).blob));
+        let lost_page = page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
+        if job.cancelled {
+            // Rows cannot be sealed without the names in their page.
+            return lost_page.map(drop_rows).into_iter().collect();
+        }
+        let is_stalled = now.since(self.progress.1) >= FAILURE_PATIENCE && !job.paused;
+        let reason = if is_stalled && lost_page.is_some() {
+            "its list of inputs is lost with all its replicas, and listing the source again did \
+             not give the same files: submit the job again"
+                .into()
+        } else if is_stalled && !job.is_final() && self.has_lost_model(now, job) {
+            let model = &job.model.name;
+            format!(
+                "model `{model}` or its labels are lost with all their replicas: publish the model \
+                 again, and submit a new job"
+            )
+        } else {
+            let segments = self.since.keys().filter(|blob| job.segments.contains_key(blob));
+            let lost = segments.filter(|blob| self.has_lasted(now, **blob, SEGMENT_PATIENCE));
+            return lost.copied().map(drop_rows).collect();
+        };
+        vec![JobCommand::Fail { job: job.id, reason }]
+    }
+
+    /// Names a lost file that the job may be waiting for.
+    pub(crate) fn describe(&self, job: &Job, pages: &Pages) -> Option<String> {
+        let is_lost = |blob: BlobId| self.since.contains_key(&blob);
+        let mut unloaded = job.open_pages().filter(|page| !pages.has(job, page));
+        let blob_of = |first| job.inputs.listing().map(|listing| listing.page(first).blob);
+        let file = if job.model_blobs().any(is_lost) {
+            format!("model `{}`", job.model.name)
+        } else if unloaded.next().and_then(|page| blob_of(page.start)).is_some_and(is_lost) {
+            "its list of inputs".into()
+        } else if self.has_lost_segment(job) {
+            "a segment of its rows".into()
+        } else {
+            return None;
+        };
+        Some(format!("no live node has a replica of {file}: start the nodes that are down"))
+    }
+}

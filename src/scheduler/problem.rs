@@ -1,0 +1,85 @@
+//! Says why a job waits (guarantee P19).
+//!
+//! Whether it has a problem follows from its lack of progress alone, so an unforeseen cause is
+//! reported too. The known causes only make the message more specific.
+
+use std::time::Duration;
+
+use dlc_protocol::listing::Access;
+use dlc_protocol::types::{NodeId, Time};
+
+use crate::jobs::Job;
+use crate::listing::describe_nodes;
+use crate::{ActiveJob, Scheduler, WorkerRecord};
+
+/// A job without progress for this long is stalled. That is longer than a normal round of retries.
+const STALL_TIME: Duration = Duration::from_secs(20);
+/// A task that has run for this long may be the cause.
+const LONG_TASK: Duration = Duration::from_secs(10);
+
+impl Scheduler {
+    /// Says why `job` waits: at once if no node can read its source, and otherwise once it is
+    /// stalled. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
+    pub(crate) fn explain_wait(&self, job: &Job, now: Time, uptime: Duration) -> Option<String> {
+        let active = self.jobs.get(&job.id)?;
+        if let Some(outage) = self.explain_outage(job, active) {
+            return Some(outage);
+        }
+        let is_idle_session = job.is_ephemeral() && active.backlog.uncomputed(job.row_count) == 0;
+        if job.paused || is_idle_session || job.idle_time(uptime) < STALL_TIME {
+            return None;
+        }
+        let files = self.files.get(&job.id);
+        let cause = (files.and_then(|files| files.explain(job)))
+            .or_else(|| self.explain_model(job, active))
+            .or_else(|| self.explain_tasks(active, now))
+            .or_else(|| files?.lister.explain(job, &self.nodes))
+            .unwrap_or_else(|| {
+                "no node takes its inputs, or SDFS is slow to store its rows: see `status`".into()
+            });
+        Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
+    }
+
+    fn explain_outage(&self, job: &Job, active: &ActiveJob) -> Option<String> {
+        let may_read = |node: &WorkerRecord| {
+            let has_access = !active.is_listed
+                || node.access(job.id).is_none_or(|access| {
+                    matches!(access, Access::Ready | Access::Unconfirmed(_) | Access::Listable(_))
+                });
+            has_access && node.cut_off(job.id).is_none()
+        };
+        let is_outage = !job.is_final() && !self.nodes.values().any(may_read);
+        is_outage.then(|| describe_nodes(job, &self.nodes))
+    }
+
+    fn explain_model(&self, job: &Job, active: &ActiveJob) -> Option<String> {
+        let has_model = |node: &WorkerRecord| {
+            node.has_loaded(&active.model) && node.access(job.id) != Some(&Access::NotShared)
+        };
+        if job.is_final() || self.nodes.values().any(has_model) {
+            return None;
+        }
+        let model = &job.model.name;
+        Some(match self.load_failures(&job.model).first() {
+            Some((node, failure)) => {
+                format!("{node} cannot load model `{model}`: {}", failure.reason())
+            }
+            None => format!("the nodes are still loading model `{model}`"),
+        })
+    }
+
+    fn explain_tasks(&self, active: &ActiveJob, now: Time) -> Option<String> {
+        let long = || self.tasks().filter(|(_, task)| now.since(task.dispatched) >= LONG_TASK);
+        let advice = |node: &NodeId| format!("check the load, the memory and the mounts of {node}");
+        if let Some((node, _)) = long().find(|(_, task)| task.job == active.id) {
+            return Some(format!("a task takes long: {}", advice(node)));
+        }
+        if let Some(failure) =
+            active.last_read_failure.as_ref().filter(|_| !active.blame.is_empty())
+        {
+            return Some(format!("some inputs cannot be read, and are tried again: {failure}"));
+        }
+        let (node, task) = long().next().filter(|_| active.backlog.has_work())?;
+        Some(format!("a task of job {} takes long: {}", task.job, advice(node)))
+    }
+}

@@ -160,6 +160,9 @@ pub enum Access {
     Unusable(String),
     /// The mount does not respond, or the node lacks something that the files need.
     Unavailable(String),
+    /// The store answers, but its listing cannot be completed. The job fails unless another node
+    /// can go on.
+    Broken(String),
 }
 
 /// Asks a node for the next page of a job's inputs.

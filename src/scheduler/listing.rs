@@ -72,7 +72,10 @@ impl Lister {
                 let reason = describe_nodes(job.id, listing, nodes);
                 SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
             }
-            None => return None,
+            None => {
+                let reason = broken_listing(job.id, nodes)?;
+                SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
+            }
         };
         self.next = NextAttempt::NotBefore(now + RESEND_INTERVAL);
         self.next.is_due(now, timer);
@@ -99,6 +102,14 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
 
 fn request(job: &Job, listing: &Listing) -> ListRequest {
     ListRequest { job: job.id, root: listing.source.root.clone(), after: listing.cursor.clone() }
+}
+
+/// Returns why the listing cannot be completed, if a node has found that.
+fn broken_listing(job: JobId, nodes: &Nodes) -> Option<String> {
+    nodes.iter().find_map(|(name, node)| match node.access(job)? {
+        Access::Broken(reason) => Some(format!("{name} {reason}")),
+        _ => None,
+    })
 }
 
 /// Returns whether some nodes share the job's directory, and all of them find it unusable.
@@ -133,7 +144,9 @@ impl WorkerRecord {
     /// Returns why the node cannot read the directory of `job`, although it shares it.
     pub(crate) fn source_problem(&self, job: JobId) -> Option<&str> {
         match self.access(job)? {
-            Access::Unusable(reason) | Access::Unavailable(reason) => Some(reason),
+            Access::Unusable(reason) | Access::Unavailable(reason) | Access::Broken(reason) => {
+                Some(reason)
+            }
             Access::Ready | Access::Listable(_) | Access::NotShared => None,
         }
     }

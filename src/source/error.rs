@@ -8,7 +8,7 @@ use std::time::Duration;
 use dlc_protocol::listing::Access;
 use rustix::io::Errno;
 
-pub use self::s3::{ConfigError, S3Error};
+pub use self::s3::{ConfigError, PaginationError, RoleError, S3Error};
 
 /// Why a directory cannot be shared.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,6 +62,12 @@ pub enum FileError {
     /// It is not as it was found, or has changed while it was read.
     #[error("the file has changed since it was found: run the same command again")]
     Changed,
+    /// A server may resolve the dots, and send another object, even from outside the share.
+    #[error(
+        "the key contains `/./` or `/../`, which a URL cannot address safely: copy the object to a \
+         key without them"
+    )]
+    DotsInKey,
     /// The bucket no longer has the object.
     #[error("the object is missing: it was deleted after it was listed")]
     ObjectMissing,
@@ -181,6 +187,9 @@ impl RootError {
     /// Returns what a node with this error reports to the coordinator.
     pub fn access(&self) -> Access {
         match self {
+            RootError::Bucket { cause, .. } if matches!(**cause, S3Error::Pagination(_)) => {
+                Access::Broken(self.to_string())
+            }
             RootError::Bucket { cause, .. } if cause.is_transient() => {
                 Access::Unavailable(self.to_string())
             }

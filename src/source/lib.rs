@@ -29,7 +29,9 @@ mod threads;
 pub mod witnesses;
 
 pub use self::directory::{Root, file_stamp};
-pub use self::error::{ConfigError, FileError, RootError, S3Error, ShareError, SourceError};
+pub use self::error::{
+    ConfigError, FileError, PaginationError, RoleError, RootError, S3Error, ShareError, SourceError,
+};
 pub use self::image_files::{ImageFiles, local_images};
 pub use self::labels::{LABELS_FILE, Labels, LabelsError, is_labels_file};
 pub use self::listing::Listing;

@@ -14,6 +14,7 @@ STORE = "10.23.0.2:9000"
 VARIABLES = {
     "DLC_SHARE": "s3://images",
     "AWS_ENDPOINT_URL": f"http://{STORE}",
+    "AWS_EC2_METADATA_DISABLED": "true",
     "AWS_ACCESS_KEY_ID": "tests",
     "AWS_SECRET_ACCESS_KEY": "only-for-tests",
 }

@@ -104,7 +104,8 @@ pub fn configure(command: &mut Command, endpoint: SocketAddr, secret: &str) {
     for name in ["AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_ENDPOINT_URL_S3"] {
         command.env_remove(name);
     }
-    command.env("AWS_ENDPOINT_URL", format!("http://{endpoint}")).env("NO_PROXY", "*");
+    command.env("AWS_ENDPOINT_URL", format!("http://{endpoint}")).env("no_proxy", "*");
+    command.env("AWS_EC2_METADATA_DISABLED", "true");
     command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", secret);
 }
 

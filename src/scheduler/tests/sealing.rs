@@ -204,6 +204,15 @@ fn a_job_fails_if_every_node_that_shares_its_directory_finds_it_unusable() {
 }
 
 #[test]
+fn a_job_fails_if_its_listing_is_broken_and_no_node_can_go_on() {
+    let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "ab", 1);
+    leader.report_access('a', Access::Unavailable("hangs".into()));
+    assert_eq!(leader.file_outputs, []);
+    leader.report_access('b', Access::Broken("gets the same page again".into()));
+    assert!(leader.fail().contains("b gets the same page again"));
+}
+
+#[test]
 fn a_job_fails_if_its_directory_has_no_images() {
     let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "a", 1);
     leader.report_access('a', Access::Listable(Digest::of(b"")));

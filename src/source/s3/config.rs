@@ -1,31 +1,49 @@
-//! Reads the credentials, the region and the endpoint from the variables and files of the AWS tools.
+//! Chooses the credentials, the region and the endpoints from the variables and files of the AWS
+//! tools, with the precedence of boto3. Sends no request.
 //!
-//! See "Standardized credential providers" in the AWS SDKs and Tools Reference Guide. Only static
-//! and session credentials are supported. Without any, requests are unsigned.
+//! See "Standardized credential providers" and "Service-specific endpoints" in the AWS SDKs and
+//! Tools Reference Guide.
 
-use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
 
-use configparser::ini::Ini;
 use rusty_s3::{Bucket, Credentials, UrlStyle};
+use ureq::Proxy;
+use ureq::http::Uri;
 
+use super::http::Proxies;
+use super::profile::Profile;
+use super::roles::{Container, Role, WebIdentity};
 use crate::error::ConfigError;
 
-const DEFAULT_PROFILE: &str = "default";
 const DEFAULT_REGION: &str = "us-east-1";
-/// The settings by which a profile gets its credentials from a service.
-const UNSUPPORTED_SETTINGS: [&str; 4] =
-    ["role_arn", "sso_session", "sso_start_url", "credential_process"];
+const DEFAULT_SESSION_NAME: &str = "dlc";
+const INSTANCE_METADATA: &str = "http://169.254.169.254";
+const ECS_AGENT: Ipv4Addr = Ipv4Addr::new(169, 254, 170, 2);
+/// The agents of ECS and of EKS Pod Identity.
+const CONTAINER_AGENTS: [IpAddr; 3] = [
+    IpAddr::V4(ECS_AGENT),
+    IpAddr::V4(Ipv4Addr::new(169, 254, 170, 23)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
+];
 
 /// Looks up an environment variable.
 pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
-type Profile = HashMap<String, Option<String>>;
+
+/// Where the credentials come from.
+pub(super) enum Provider {
+    Keys(Credentials),
+    Role(Box<Role>),
+    /// Requests are unsigned.
+    Anonymous,
+}
 
 /// How this node reaches S3.
 pub(super) struct Config {
-    pub(super) credentials: Option<Credentials>,
+    pub(super) provider: Provider,
     /// A PEM file that replaces the system's root certificates.
     pub(super) ca_bundle: Option<PathBuf>,
+    proxies: Proxies,
     region: String,
     /// `None` for AWS itself.
     endpoint: Option<String>,
@@ -35,25 +53,19 @@ impl Config {
     /// Reads the configuration. A variable takes precedence over the profile.
     pub(super) fn load(variables: Variables) -> Result<Config, ConfigError> {
         let variable = |name: &str| variables(name).filter(|value| !value.is_empty());
-        let profile = read_profile(&variable)?;
-        let setting = |name: &str| profile.get(name).cloned().flatten().filter(|it| !it.is_empty());
-        let mut credentials = read_credentials(&variable)?;
-        if credentials.is_none() {
-            if let Some(name) = UNSUPPORTED_SETTINGS.into_iter().find(|it| setting(it).is_some()) {
-                return Err(ConfigError::Unsupported(name));
-            }
-            credentials = read_credentials(&|name| setting(&name.to_lowercase()))?;
-        }
-        let first =
-            |names: &[&str], name| names.iter().find_map(|it| variable(it)).or(setting(name));
-        let region = first(&["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
-        let config = Config {
-            credentials,
-            ca_bundle: first(&["AWS_CA_BUNDLE"], "ca_bundle").map(PathBuf::from),
-            region: region.unwrap_or_else(|| DEFAULT_REGION.into()),
-            endpoint: first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], "endpoint_url"),
+        let settings = Settings {
+            variable: &variable,
+            profile: Profile::read(&variable)?,
+            proxies: Proxies::read(variables),
         };
-        config.bucket("bucket")?;
+        let config = Config {
+            provider: settings.provider()?,
+            ca_bundle: settings.get("AWS_CA_BUNDLE", "ca_bundle").map(PathBuf::from),
+            region: settings.region(),
+            endpoint: settings.endpoint("s3"),
+            proxies: settings.proxies,
+        };
+        config.proxy(&config.bucket("bucket")?)?;
         Ok(config)
     }
 
@@ -65,15 +77,148 @@ impl Config {
             None if is_label => UrlStyle::VirtualHost,
             _ => UrlStyle::Path,
         };
-        let aws = || format!("https://s3.{}.amazonaws.com", self.region);
-        let endpoint = self.endpoint.clone().unwrap_or_else(aws).parse();
-        let endpoint = endpoint.map_err(|_| ConfigError::InvalidEndpoint)?;
+        let endpoint = self.endpoint.clone().unwrap_or_else(|| aws_endpoint("s3", &self.region));
+        let endpoint = endpoint.parse().map_err(|_| ConfigError::InvalidEndpoint)?;
         let bucket = Bucket::new(endpoint, style, name.to_string(), self.region.clone());
         bucket.map_err(|_| ConfigError::InvalidEndpoint)
     }
+
+    /// Returns the proxy through which `bucket` is reached.
+    pub(super) fn proxy(&self, bucket: &Bucket) -> Result<Option<Proxy>, ConfigError> {
+        let url = bucket.base_url().as_str().parse().map_err(|_| ConfigError::InvalidEndpoint)?;
+        self.proxies.select(&url)
+    }
 }
 
-fn read_credentials(value: Variables) -> Result<Option<Credentials>, ConfigError> {
+struct Settings<'a> {
+    variable: Variables<'a>,
+    profile: Profile,
+    proxies: Proxies,
+}
+
+impl Settings<'_> {
+    fn get(&self, variable: &str, setting: &str) -> Option<String> {
+        (self.variable)(variable).or_else(|| self.profile.get(setting))
+    }
+
+    fn region(&self) -> String {
+        let region = (self.variable)("AWS_REGION");
+        region.or_else(|| self.get("AWS_DEFAULT_REGION", "region")).unwrap_or(DEFAULT_REGION.into())
+    }
+
+    /// Returns `None` for AWS itself.
+    fn endpoint(&self, service: &str) -> Option<String> {
+        if is_true(
+            self.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "ignore_configured_endpoint_urls"),
+        ) {
+            return None;
+        }
+        (self.variable)(&format!("AWS_ENDPOINT_URL_{}", service.to_uppercase()))
+            .or_else(|| (self.variable)("AWS_ENDPOINT_URL"))
+            .or_else(|| self.profile.endpoint(service))
+    }
+
+    /// Returns the first provider that is configured. If it fails, no later one replaces it.
+    fn provider(&self) -> Result<Provider, ConfigError> {
+        let profile = &self.profile;
+        if let Some(keys) = read_keys(self.variable)? {
+            return Ok(Provider::Keys(keys));
+        }
+        if profile.get("role_arn").is_some() && profile.get("web_identity_token_file").is_none() {
+            return Err(ConfigError::Unsupported("role_arn"));
+        }
+        if let Some(identity) = self.web_identity()? {
+            return Ok(Provider::Role(Role::WebIdentity(identity).into()));
+        }
+        let mut single_sign_on = ["sso_session", "sso_start_url"].into_iter();
+        if let Some(name) = single_sign_on.find(|name| profile.get(name).is_some()) {
+            return Err(ConfigError::Unsupported(name));
+        }
+        if let Some(keys) = read_keys(&|name| profile.get_from_credentials(&name.to_lowercase()))? {
+            return Ok(Provider::Keys(keys));
+        }
+        if let Some(command) = profile.get("credential_process") {
+            return Ok(Provider::Role(parse_command(&command)?.into()));
+        }
+        if let Some(keys) = read_keys(&|name| profile.get(&name.to_lowercase()))? {
+            return Ok(Provider::Keys(keys));
+        }
+        if let Some(container) = self.container()? {
+            return Ok(Provider::Role(Role::Container(container).into()));
+        }
+        Ok(self.instance()?.map_or(Provider::Anonymous, |role| Provider::Role(role.into())))
+    }
+
+    fn web_identity(&self) -> Result<Option<WebIdentity>, ConfigError> {
+        let Some(token_file) = self.get("AWS_WEB_IDENTITY_TOKEN_FILE", "web_identity_token_file")
+        else {
+            return Ok(None);
+        };
+        let endpoint = self.endpoint("sts").unwrap_or_else(|| aws_endpoint("sts", &self.region()));
+        let endpoint = parse_url(&endpoint, "AWS_ENDPOINT_URL_STS")?;
+        let session_name = self.get("AWS_ROLE_SESSION_NAME", "role_session_name");
+        Ok(Some(WebIdentity {
+            token_file: token_file.into(),
+            role_arn: self.get("AWS_ROLE_ARN", "role_arn").ok_or(ConfigError::NoRoleArn)?,
+            session_name: session_name.unwrap_or(DEFAULT_SESSION_NAME.into()),
+            proxy: self.proxies.select(&endpoint)?,
+            endpoint,
+        }))
+    }
+
+    fn container(&self) -> Result<Option<Container>, ConfigError> {
+        const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
+        const FULL: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
+        let url = match ((self.variable)(RELATIVE), (self.variable)(FULL)) {
+            (Some(path), _) => parse_url(&format!("http://{ECS_AGENT}{path}"), RELATIVE)?,
+            (None, Some(url)) => parse_url(&url, FULL)?,
+            (None, None) => return Ok(None),
+        };
+        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_agent = |ip: IpAddr| ip.is_loopback() || CONTAINER_AGENTS.contains(&ip);
+        let is_local = host == "localhost" || host.parse().is_ok_and(is_agent);
+        if !is_local && url.scheme_str() != Some("https") {
+            return Err(ConfigError::InsecureContainerUrl);
+        }
+        Ok(Some(Container {
+            url,
+            token_file: (self.variable)("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+                .map(PathBuf::from),
+            token: (self.variable)("AWS_CONTAINER_AUTHORIZATION_TOKEN"),
+        }))
+    }
+
+    fn instance(&self) -> Result<Option<Role>, ConfigError> {
+        const ENDPOINT: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
+        if is_true((self.variable)("AWS_EC2_METADATA_DISABLED")) {
+            return Ok(None);
+        }
+        let endpoint = self.get(ENDPOINT, "ec2_metadata_service_endpoint");
+        let endpoint = parse_url(endpoint.as_deref().unwrap_or(INSTANCE_METADATA), ENDPOINT)?;
+        Ok(Some(Role::Instance(endpoint)))
+    }
+}
+
+fn aws_endpoint(service: &str, region: &str) -> String {
+    format!("https://{service}.{region}.amazonaws.com")
+}
+
+fn is_true(value: Option<String>) -> bool {
+    value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+fn parse_url(text: &str, variable: &'static str) -> Result<Uri, ConfigError> {
+    let is_http = |url: &Uri| matches!(url.scheme_str(), Some("http" | "https"));
+    text.parse().ok().filter(is_http).ok_or(ConfigError::InvalidUrl(variable))
+}
+
+fn parse_command(command: &str) -> Result<Role, ConfigError> {
+    let mut words = shlex::split(command).unwrap_or_default().into_iter();
+    let program = words.next().ok_or(ConfigError::InvalidCommand)?;
+    Ok(Role::Process { program, arguments: words.collect() })
+}
+
+fn read_keys(value: Variables) -> Result<Option<Credentials>, ConfigError> {
     match (value("AWS_ACCESS_KEY_ID"), value("AWS_SECRET_ACCESS_KEY")) {
         (Some(key), Some(secret)) => Ok(Some(match value("AWS_SESSION_TOKEN") {
             Some(token) => Credentials::new_with_token(key, secret, token),
@@ -84,86 +229,97 @@ fn read_credentials(value: Variables) -> Result<Option<Credentials>, ConfigError
     }
 }
 
-/// Merges the selected profile of both files. The file of credentials takes precedence.
-fn read_profile(variable: Variables) -> Result<Profile, ConfigError> {
-    let selected = variable("AWS_PROFILE");
-    let name = selected.as_deref().unwrap_or(DEFAULT_PROFILE);
-    let read = |variable_name, file| {
-        let default = || Some(Path::new(&variable("HOME")?).join(".aws").join(file));
-        let path = variable(variable_name).map(PathBuf::from).or_else(default);
-        path.map_or(Ok(HashMap::new()), |path| read_sections(&path))
-    };
-    let mut config = read("AWS_CONFIG_FILE", "config")?;
-    let mut credentials = read("AWS_SHARED_CREDENTIALS_FILE", "credentials")?;
-    let sections =
-        [config.remove(name), config.remove(&format!("profile {name}")), credentials.remove(name)];
-    if name != DEFAULT_PROFILE && sections.iter().all(Option::is_none) {
-        return Err(ConfigError::UnknownProfile(name.into()));
-    }
-    Ok(sections.into_iter().flatten().flatten().collect())
-}
-
-fn read_sections(path: &Path) -> Result<HashMap<String, Profile>, ConfigError> {
-    let text = match std::fs::read_to_string(path) {
-        Ok(text) => text,
-        // A service may be unable to enter its home.
-        Err(_) if !path.exists() => return Ok(HashMap::new()),
-        Err(error) => return Err(ConfigError::Unreadable(path.into(), error.kind())),
-    };
-    let mut ini = Ini::new_cs();
-    // A secret may contain `#` or `;`.
-    ini.set_inline_comment_symbols(Some(&[]));
-    ini.read(text).map_err(|_| ConfigError::Malformed(path.into()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const CONFIG: &str = "[default]\nregion = eu-west-1\n# a comment\n[profile lab]\n\
-        endpoint_url = http://user:password@store:9000\n[profile admin]\nrole_arn = arn:x\n";
+    const CONFIG: &str = "[default]\nregion = eu-west-1\n# a comment\n\
+        [profile lab]\nendpoint_url = http://user:password@store:9000\ncredential_process = no\n\
+        [profile admin]\nrole_arn = arn:x\n\
+        [profile pod]\nrole_arn = arn:x\nweb_identity_token_file = /t\nservices = own\n\
+        endpoint_url = http://all\n\
+        [services own]\nsts =\n  endpoint_url = http://sts\ns3 =\n  endpoint_url = http://s3\n\
+        [profile typo]\nservices = onw\n\
+        [profile tool]\ncredential_process = '/my tool' -x\naws_access_key_id = D\n\
+        [profile bare]\n";
     const CREDENTIALS: &str = "[default]\naws_access_key_id=A\naws_secret_access_key=a#1;=\n\
         [lab]\naws_access_key_id = B\naws_secret_access_key = b\naws_session_token = t\n";
 
-    /// Returns the secret, the token and the URL of a bucket that these variables lead to.
+    /// Returns the provider and the URL of a bucket that these variables lead to.
     fn resolve(bucket: &str, variables: &[(&str, &str)]) -> Result<String, ConfigError> {
         let home = tempfile::tempdir().unwrap();
         std::fs::create_dir(home.path().join(".aws")).unwrap();
         std::fs::write(home.path().join(".aws/config"), CONFIG).unwrap();
         std::fs::write(home.path().join(".aws/credentials"), CREDENTIALS).unwrap();
         let home = [("HOME", home.path().to_str().unwrap())];
-        let find = |name: &str| variables.iter().chain(&home).find(|it| it.0 == name);
-        let config = Config::load(&|name| find(name).map(|it| it.1.into()))?;
-        let secrets = config.credentials.as_ref().map(|it| (it.secret(), it.token()));
-        Ok(format!("{secrets:?} {}", config.bucket(bucket)?.base_url()))
+        let find = |name: &str| variables.iter().chain(&home).find(|pair| pair.0 == name);
+        let config = Config::load(&|name| find(name).map(|pair| pair.1.into()))?;
+        let provider = match &config.provider {
+            Provider::Keys(keys) => format!("{} {:?}", keys.secret(), keys.token()),
+            Provider::Role(role) => role.to_string(),
+            Provider::Anonymous => "unsigned".into(),
+        };
+        Ok(format!("{provider}, {}", config.bucket(bucket)?.base_url()))
     }
 
     #[test]
     fn variables_take_precedence_over_the_profile() {
-        let aws = r#"Some(("a#1;=", None)) https://b.s3.eu-west-1.amazonaws.com/"#;
+        let aws = "a#1;= None, https://b.s3.eu-west-1.amazonaws.com/";
         assert_eq!(resolve("b", &[("AWS_ACCESS_KEY_ID", "")]).unwrap(), aws);
-        let lab = r#"Some(("b", Some("t"))) http://store:9000/b/"#;
+        let lab = r#"b Some("t"), http://store:9000/b/"#;
         assert_eq!(resolve("b", &[("AWS_PROFILE", "lab")]).unwrap(), lab);
         let variables = [
-            ("AWS_PROFILE", "lab"),
+            ("AWS_PROFILE", "pod"),
             ("AWS_ACCESS_KEY_ID", "C"),
             ("AWS_SECRET_ACCESS_KEY", "c"),
             ("AWS_ENDPOINT_URL", "https://other"),
         ];
-        assert_eq!(resolve("b", &variables).unwrap(), r#"Some(("c", None)) https://other/b/"#);
-        let unsigned = "None https://s3.us-east-1.amazonaws.com/b.c/";
-        assert_eq!(resolve("b.c", &[("HOME", "/nowhere")]).unwrap(), unsigned);
+        assert_eq!(resolve("b", &variables).unwrap(), "c None, https://other/b/");
+        let nothing = [("HOME", "/nowhere"), ("AWS_EC2_METADATA_DISABLED", "True")];
+        let unsigned = "unsigned, https://s3.us-east-1.amazonaws.com/b.c/";
+        assert_eq!(resolve("b.c", &nothing).unwrap(), unsigned);
+    }
+
+    #[test]
+    fn each_service_has_its_own_endpoint() {
+        let pod = ("AWS_PROFILE", "pod");
+        assert_eq!(resolve("b", &[pod]).unwrap(), "STS at http://sts, http://s3/b/");
+        let variables =
+            [pod, ("AWS_ENDPOINT_URL", "http://x"), ("AWS_ENDPOINT_URL_STS", "http://y")];
+        assert_eq!(resolve("b", &variables).unwrap(), "STS at http://y, http://x/b/");
+    }
+
+    #[test]
+    fn roles_are_tried_in_the_order_of_boto3() {
+        let mut variables = Vec::new();
+        for (variable, value, expected) in [
+            ("AWS_PROFILE", "bare", "the instance metadata service at http://169.254.169.254,"),
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://[::1]:1/x", "at http://[::1]:1,"),
+            ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/x", "at http://169.254.170.2,"),
+            ("AWS_PROFILE", "tool", "the credential_process /my tool,"),
+            ("AWS_ROLE_ARN", "arn:x", "the credential_process /my tool,"),
+            ("AWS_PROFILE", "default", "a#1;= None,"),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", "/t", "STS at https://sts.eu-west-1.amazonaws.com,"),
+        ] {
+            variables.insert(0, (variable, value));
+            let resolved = resolve("b", &variables).unwrap();
+            assert!(resolved.contains(expected), "{variable}: {resolved}");
+        }
     }
 
     #[test]
     fn an_unusable_configuration_never_falls_back_to_unsigned_requests() {
+        let container = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
         for (variable, value, expected) in [
             ("AWS_PROFILE", "lba", ConfigError::UnknownProfile("lba".into())),
+            ("AWS_PROFILE", "typo", ConfigError::UnknownServices("onw".into())),
             ("AWS_PROFILE", "admin", ConfigError::Unsupported("role_arn")),
             ("AWS_ACCESS_KEY_ID", "C", ConfigError::Incomplete),
             ("AWS_ENDPOINT_URL", "store:9000", ConfigError::InvalidEndpoint),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", "/t", ConfigError::NoRoleArn),
+            (container, "http://elsewhere/x", ConfigError::InsecureContainerUrl),
         ] {
-            assert_eq!(resolve("b", &[(variable, value)]), Err(expected));
+            assert_eq!(resolve("b", &[(variable, value), ("AWS_PROFILE", "bare")]), Err(expected));
         }
     }
 }

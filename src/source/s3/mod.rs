@@ -5,6 +5,14 @@
 
 mod client;
 mod config;
+mod http;
+mod pagination;
+mod profile;
+mod renewal;
+mod responses;
+mod roles;
+#[cfg(test)]
+mod tests;
 
 use std::ffi::OsStr;
 use std::io::{self, Read};
@@ -15,14 +23,13 @@ use dlc_protocol::listing::{ByteRange, FileStamp, Locator, RelativePath, S3_SCHE
 use dlc_protocol::types::Digest;
 
 pub(crate) use self::client::Client;
-use self::client::{Download, ListFrom, ListedObject, ObjectPage};
+use self::client::Download;
+use self::pagination::{ListFrom, Pagination};
+use self::responses::{ListedObject, ObjectPage};
 use crate::error::{FileError, RootError, S3Error, SourceError};
-use crate::names::is_ignored_name;
+use crate::names::{has_data_extension, is_ignored_name};
 use crate::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
-use crate::threads::record_progress;
 
-/// The most keys that S3 returns for one request.
-const KEYS_PER_REQUEST: usize = 1_000;
 /// A listing first asks only for what a fingerprint needs.
 pub(crate) const FIRST_KEYS: usize = 32;
 
@@ -66,10 +73,8 @@ impl Prefix {
     }
 
     /// Lists up to `count` objects whose paths begin with `start`.
-    fn page(&self, start: &str, from: &ListFrom, count: usize) -> Result<ObjectPage, RootError> {
-        record_progress();
-        let page = self.client.list(self.bucket(), &self.key(start), from, count);
-        page.map_err(|cause| self.error("", cause))
+    fn page(&self, start: &str, from: &ListFrom, count: usize) -> Result<ObjectPage, S3Error> {
+        self.client.list(self.bucket(), &self.key(start), from, count)
     }
 
     /// Returns `None` for a key that stands for a directory.
@@ -78,17 +83,23 @@ impl Prefix {
         if path.is_empty() || path.ends_with('/') {
             return None;
         }
-        let kind = if path.split('/').map(OsStr::new).any(is_ignored_name) {
+        let is_hidden = |name: &str| !is_dots(name) && is_ignored_name(OsStr::new(name));
+        let kind = if path.split('/').any(is_hidden) {
             EntryKind::Skipped(Skip::Hidden)
-        } else {
+        } else if !path.split('/').any(is_dots) {
             EntryKind::File(stamp(bytes, &etag))
+        } else if has_data_extension(Path::new(path)) {
+            EntryKind::Skipped(Skip::Unusable(FileError::DotsInKey))
+        } else {
+            EntryKind::Failed(FileError::DotsInKey)
         };
         Some(Entry { path: RelativePath(path.as_bytes().into()), kind })
     }
 
     /// Asks by listing: under a policy for one prefix, AWS denies the download of a missing object.
     fn find(&self, path: &str) -> Result<FileStamp, SourceError> {
-        let objects = self.page(path, &ListFrom::Start, 1)?.objects;
+        let page = self.page(path, &ListFrom::Start, 1);
+        let objects = page.map_err(|cause| self.error("", cause))?.objects;
         let object = objects.iter().find(|object| object.key == self.key(path));
         let object = object.ok_or(FileError::ObjectMissing)?;
         Ok(stamp(object.bytes, &object.etag))
@@ -112,8 +123,12 @@ impl Prefix {
 
 /// Refuses the components that a URL resolves, which could lead out of the share.
 fn plain(path: &RelativePath) -> Result<&str, FileError> {
-    let is_plain = |path: &&str| path.split('/').all(|name| !matches!(name, "." | ".."));
+    let is_plain = |path: &&str| !path.split('/').any(is_dots);
     str::from_utf8(&path.0).ok().filter(is_plain).ok_or(FileError::ObjectMissing)
+}
+
+fn is_dots(name: &str) -> bool {
+    matches!(name, "." | "..")
 }
 
 impl Store for Prefix {
@@ -143,20 +158,16 @@ impl Store for Prefix {
         }
     }
 
-    /// Lists the objects in the bytewise order of their keys.
+    /// Lists the objects in the store's order, which is usually the byte order of their keys.
     fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError> {
-        let after = after.map(|path| self.key(&path.to_string()));
-        let mut next = Some(after.map_or(ListFrom::Start, ListFrom::AfterKey));
-        let mut count = FIRST_KEYS;
-        let next_page = move || match self.page("", &next.take()?, count) {
-            Ok(page) => {
-                count = KEYS_PER_REQUEST;
-                next = page.next;
-                let entries = page.objects.into_iter().filter_map(|object| self.entry(object));
-                Some(entries.map(Ok).collect())
-            }
-            Err(error) => Some(vec![Err(error)]),
-        };
+        let mut pagination = Pagination::new(after.map(|path| self.key(&path.to_string())));
+        let next_page =
+            move || match pagination.next_page(|from, count| self.page("", from, count))? {
+                Ok(objects) => Some(
+                    objects.into_iter().filter_map(|object| self.entry(object)).map(Ok).collect(),
+                ),
+                Err(cause) => Some(vec![Err(self.error("", cause))]),
+            };
         Ok(Box::new(std::iter::from_fn(next_page).flatten()))
     }
 

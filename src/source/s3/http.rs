@@ -1,0 +1,164 @@
+//! The connections to S3 and to the services that issue credentials: TLS, timeouts and proxies.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_transport::secure::tls_provider;
+use ureq::http::Uri;
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::{Agent, Proxy, ProxyProtocol};
+
+use super::config::Variables;
+use crate::error::ConfigError;
+
+/// How long a server may be silent while this node connects, sends or receives, as in boto3.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+/// Idle connections that are kept, one for each thread of a share.
+const IDLE_CONNECTIONS_MAX: usize = 64;
+
+/// Creates an agent that uses a proxy only for requests that name one. `ca_bundle` is a PEM file
+/// that replaces the system's root certificates.
+pub(super) fn agent(ca_bundle: Option<&Path>) -> Result<Agent, ConfigError> {
+    let roots = ca_bundle.map(read_certificates).transpose()?;
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(tls_provider()))
+        .root_certs(roots.unwrap_or(RootCerts::PlatformVerifier));
+    let config = Agent::config_builder()
+        .tls_config(tls.build())
+        .proxy(None)
+        .http_status_as_error(false)
+        // Only the configuration chooses the endpoint.
+        .max_redirects(0)
+        .max_idle_connections(IDLE_CONNECTIONS_MAX)
+        .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
+        .timeout_connect(Some(TIMEOUT))
+        .timeout_per_write(Some(TIMEOUT))
+        .timeout_per_read(Some(TIMEOUT));
+    Ok(config.build().into())
+}
+
+fn read_certificates(path: &Path) -> Result<RootCerts, ConfigError> {
+    let unreadable = |error: std::io::Error| ConfigError::Unreadable(path.into(), error.kind());
+    let pem = std::fs::read(path).map_err(unreadable)?;
+    let certificate = |item| match item {
+        Ok(PemItem::Certificate(certificate)) => Some(certificate),
+        _ => None,
+    };
+    let certificates: Vec<_> = parse_pem(&pem).filter_map(certificate).collect();
+    if certificates.is_empty() {
+        return Err(ConfigError::Malformed(path.into()));
+    }
+    Ok(RootCerts::new_with_certs(&certificates))
+}
+
+/// The proxy variables, as Python's `urllib` and therefore boto3 read them. ureq's own rules would
+/// apply `HTTPS_PROXY` and `ALL_PROXY` to an `http://` endpoint.
+pub(super) struct Proxies {
+    http: String,
+    https: String,
+    exceptions: String,
+}
+
+impl Proxies {
+    /// A variable in lowercase takes precedence, even if it is empty.
+    pub(super) fn read(variables: Variables) -> Proxies {
+        let read = |name: &str| {
+            variables(name).or_else(|| variables(&name.to_uppercase())).unwrap_or_default()
+        };
+        Proxies {
+            http: read("http_proxy"),
+            https: read("https_proxy"),
+            exceptions: read("no_proxy").to_lowercase(),
+        }
+    }
+
+    /// Returns the proxy for requests to `url`.
+    pub(super) fn select(&self, url: &Uri) -> Result<Option<Proxy>, ConfigError> {
+        let (variable, address) = match url.scheme_str() {
+            Some("https") => ("HTTPS_PROXY", &self.https),
+            _ => ("HTTP_PROXY", &self.http),
+        };
+        if address.is_empty() || self.is_exception(url) {
+            return Ok(None);
+        }
+        let is_supported =
+            |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
+        let proxy = Proxy::new(address).ok().filter(is_supported);
+        proxy.map(Some).ok_or(ConfigError::InvalidProxy(variable))
+    }
+
+    /// An entry of `NO_PROXY` matches a host and its subdomains, with or without the port.
+    fn is_exception(&self, url: &Uri) -> bool {
+        let host = url.host().unwrap_or_default().to_lowercase();
+        let with_port = url.port().map(|port| format!("{host}:{port}"));
+        let matches = |entry: &str| {
+            let mut rests =
+                with_port.iter().chain([&host]).flat_map(|name| name.strip_suffix(entry));
+            !entry.is_empty() && rests.any(|rest| rest.is_empty() || rest.ends_with('.'))
+        };
+        let mut entries = self.exceptions.split(',');
+        self.exceptions == "*" || entries.any(|entry| matches(entry.trim().trim_start_matches('.')))
+    }
+}
+
+/// Returns the host and port of `proxy`, without its user and password.
+pub(super) fn proxy_name(proxy: &Proxy) -> String {
+    format!("{}:{}", proxy.host(), proxy.port())
+}
+
+/// Returns the scheme, host and port of `url`. Its other parts may be secret.
+pub(super) fn origin(url: &Uri) -> String {
+    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+    format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
+}
+
+/// Describes `error` only by what cannot contain the request's URL.
+pub(super) fn describe(error: ureq::Error) -> String {
+    match error {
+        ureq::Error::Timeout(_) => "timed out".into(),
+        // These come from the operating system, the resolver or TLS.
+        ureq::Error::Io(error) => error.to_string(),
+        ureq::Error::Rustls(error) => error.to_string(),
+        ureq::Error::HostNotFound => "unknown host".into(),
+        ureq::Error::ConnectProxyFailed(_) => "the proxy refuses or cannot connect".into(),
+        _ => "the connection failed".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn select(url: &str, variables: &[(&str, &str)]) -> Result<Option<String>, ConfigError> {
+        let find = |name: &str| variables.iter().find(|pair| pair.0 == name);
+        let proxies = Proxies::read(&|name| find(name).map(|pair| pair.1.into()));
+        Ok(proxies.select(&url.parse().unwrap())?.as_ref().map(proxy_name))
+    }
+
+    #[test]
+    fn a_proxy_applies_to_its_own_scheme() {
+        let secure = [("HTTPS_PROXY", "user:password@a:1"), ("ALL_PROXY", "b:2")];
+        assert_eq!(select("https://store", &secure), Ok(Some("a:1".into())));
+        assert_eq!(select("http://store", &secure), Ok(None));
+        let both_cases = [("HTTP_PROXY", "a:1"), ("http_proxy", "http://b:2")];
+        assert_eq!(select("http://store", &both_cases), Ok(Some("b:2".into())));
+        assert_eq!(select("http://store", &[("HTTP_PROXY", "a:1"), ("http_proxy", "")]), Ok(None));
+        let socks = [("HTTP_PROXY", "socks5://a:1")];
+        assert_eq!(select("http://store", &socks), Err(ConfigError::InvalidProxy("HTTP_PROXY")));
+    }
+
+    #[test]
+    fn exceptions_match_domains_and_ports() {
+        let is_direct = |exceptions| {
+            let variables = [("HTTP_PROXY", "a:1"), ("NO_PROXY", exceptions)];
+            select("http://s3.Lab.example:9000/b", &variables) == Ok(None)
+        };
+        for exceptions in ["*", "x, lab.example", ".LAB.example", "s3.lab.example:9000"] {
+            assert!(is_direct(exceptions), "{exceptions}");
+        }
+        for exceptions in ["", "x,", "ab.example", "s3.lab.example:9001"] {
+            assert!(!is_direct(exceptions), "{exceptions}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Interprets the responses of a store: pages of a listing, and errors.
+
+use percent_encoding::percent_decode_str;
+use roxmltree::{Document, Node};
+
+/// The error codes that concern the credentials, whatever was requested.
+const CREDENTIAL_CODES: [&str; 7] = [
+    "AuthorizationQueryParametersError",
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "InvalidTokenId",
+    "RequestTimeTooSkewed",
+    "SignatureDoesNotMatch",
+];
+
+pub(super) struct ListedObject {
+    pub(super) key: String,
+    pub(super) bytes: u64,
+    pub(super) etag: String,
+}
+
+pub(super) struct ObjectPage {
+    /// May be empty although more follow.
+    pub(super) objects: Vec<ListedObject>,
+    pub(super) is_truncated: bool,
+    /// The continuation token, which a faulty store omits.
+    pub(super) token: Option<String>,
+}
+
+/// Parses a response to `ListObjectsV2`. `rusty_s3` would reject a truncated page without a token.
+pub(super) fn parse_page(text: &str) -> Option<ObjectPage> {
+    let document = Document::parse(text).ok()?;
+    let page =
+        Some(document.root_element()).filter(|root| root.has_tag_name("ListBucketResult"))?;
+    let is_encoded = find_text(page, "EncodingType") == Some("url");
+    let object = |node| {
+        let key = find_text(node, "Key")?;
+        Some(ListedObject {
+            key: is_encoded.then(|| decode_key(key)).flatten().unwrap_or_else(|| key.into()),
+            bytes: find_text(node, "Size")?.trim().parse().ok()?,
+            etag: find_text(node, "ETag")?.into(),
+        })
+    };
+    let contents = page.children().filter(|node| node.has_tag_name("Contents"));
+    let token = find_text(page, "NextContinuationToken").filter(|token| !token.is_empty());
+    let is_truncated = match find_text(page, "IsTruncated") {
+        Some(value) => value.trim().to_lowercase().parse().ok()?,
+        None => token.is_some(),
+    };
+    let objects = contents.map(object).collect::<Option<_>>()?;
+    Some(ObjectPage { objects, is_truncated, token: token.map(String::from) })
+}
+
+/// AWS and MinIO encode a space as `+`, like an HTML form.
+fn decode_key(key: &str) -> Option<String> {
+    Some(percent_decode_str(&key.replace('+', " ")).decode_utf8().ok()?.into())
+}
+
+/// Returns the text of the first element `name` below `parent`.
+pub(super) fn find_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    let element = parent.descendants().find(|node| node.has_tag_name(name))?;
+    Some(element.text().unwrap_or_default())
+}
+
+/// Extracts the code from an AWS error. Its other fields may repeat the access key or the signature.
+pub(super) fn error_code(body: &str) -> Option<String> {
+    let document = Document::parse(body).ok()?;
+    find_text(document.root(), "Code").filter(|code| is_identifier(code)).map(String::from)
+}
+
+pub(super) fn is_identifier(text: &str) -> bool {
+    text.len() <= 48 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-.:".contains(c))
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Action {
+    List,
+    Download,
+}
+
+/// A response with an error status.
+pub(super) struct Refusal<'a> {
+    pub(super) action: Action,
+    pub(super) is_signed: bool,
+    pub(super) status: u16,
+    pub(super) code: &'a str,
+    /// The bucket's region, if it is not the configured one.
+    pub(super) region: Option<&'a str>,
+}
+
+impl Refusal<'_> {
+    /// Says what to do. It names no object, because error rows are grouped by their message.
+    pub(super) fn advice(&self) -> String {
+        if let (301 | 400, Some(region)) = (self.status, self.region) {
+            return format!("set AWS_REGION={region} for this node");
+        }
+        let advice = match (self.status, self.code) {
+            (_, "NoSuchBucket") => "check the bucket's name",
+            (_, code) if self.action == Action::Download && !CREDENTIAL_CODES.contains(&code) => {
+                self.advice_on_object()
+            }
+            (408 | 429 | 500.., _) => "it is overloaded or failing, so check its logs",
+            (400 | 401 | 403, _) if !self.is_signed => {
+                "this node has no credentials, so give it a role, or set AWS_ACCESS_KEY_ID and \
+                 AWS_SECRET_ACCESS_KEY"
+            }
+            (400 | 401 | 403, _) => "check this node's AWS credentials, their rights and its clock",
+            _ => "check this node's AWS_ENDPOINT_URL and AWS_REGION",
+        };
+        advice.into()
+    }
+
+    /// The advice must fit both one object that fails among many, and a job in which all do.
+    fn advice_on_object(&self) -> &'static str {
+        match (self.status, self.code) {
+            (_, "InvalidObjectState") => "the object is archived, so restore it first",
+            (_, code) if code.to_lowercase().starts_with("kms") => {
+                "the object cannot be decrypted, so check its KMS key"
+            }
+            (400, "InvalidRequest") => {
+                "the object is probably encrypted with a customer-provided key (SSE-C), so store a \
+                 copy without that key"
+            }
+            (401 | 403, _) if !self.is_signed => {
+                "this node sends unsigned requests, so make the object public, or give the node a \
+                 role or an access key"
+            }
+            (401 | 403, _) => {
+                "check the object's permissions, and this node's rights to s3:GetObject and, for an \
+                 encrypted object, kms:Decrypt"
+            }
+            (408 | 429 | 500.., _) => {
+                "the store is overloaded or the object is damaged, so check the store's logs"
+            }
+            _ => "try to download the object with another S3 client",
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! The client against small servers on loopback. No test here asks a real metadata address.
+
+use std::collections::HashMap;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use dlc_protocol::listing::Access;
+use parking_lot::Mutex;
+
+use super::{Client, Prefix};
+use crate::error::{FileError, RootError};
+use crate::store::{Entry, EntryKind, Skip, Store as _};
+
+const SESSION: &str = r#"{"Version": 1, "AccessKeyId": "ROLEKEY", "SecretAccessKey": "hidden",
+    "Token": "ROLETOKEN", "Expiration": "2999-01-01T00:00:00Z"}"#;
+/// Nothing listens on this port.
+const DEAD_PROXY: &str = "http://user:hidden@127.0.0.1:1";
+
+struct Server {
+    url: String,
+    /// The head of each request in lowercase, and its body.
+    requests: Arc<Mutex<Vec<String>>>,
+}
+
+fn serve(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> Server {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let server = Server { url, requests: requests.clone() };
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let mut reader = BufReader::new(&stream);
+            let lines = reader.by_ref().lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let mut request = head.join("\n").to_lowercase() + "\n";
+            let length = request.lines().find_map(|line| line.strip_prefix("content-length: "));
+            let length = length.map_or(0, |length| length.parse().unwrap());
+            reader.take(length).read_to_string(&mut request).unwrap();
+            let (status, body) = respond(&request);
+            requests.lock().push(request);
+            let head = format!("Connection: close\r\nContent-Length: {}", body.len());
+            write!(&stream, "HTTP/1.1 {status} X\r\n{head}\r\n\r\n{body}").unwrap();
+        }
+    });
+    server
+}
+
+fn page(keys: &[&str], rest: &str) -> (u16, String) {
+    let object = |key| format!("<Contents><Key>{key}</Key><Size>1</Size><ETag>e</ETag></Contents>");
+    let objects: String = keys.iter().map(object).collect();
+    let namespace = "http://s3.amazonaws.com/doc/2006-03-01/";
+    (200, format!("<ListBucketResult xmlns='{namespace}'>{objects}{rest}</ListBucketResult>"))
+}
+
+fn error(status: u16, code: &str) -> (u16, String) {
+    (status, format!("<Error><Code>{code}</Code><Message>hidden</Message></Error>"))
+}
+
+/// Creates a client of `store` that sees only these variables.
+fn client(store: &Server, variables: &[(&str, &str)]) -> Arc<Client> {
+    let defaults = [("AWS_ENDPOINT_URL_S3", &*store.url), ("AWS_EC2_METADATA_DISABLED", "true")];
+    let pairs = defaults.iter().chain(variables);
+    let variables: HashMap<_, _> =
+        pairs.map(|pair| (pair.0.to_string(), pair.1.to_string())).collect();
+    Arc::new(Client::new(Box::new(move |name| variables.get(name).cloned())).unwrap())
+}
+
+fn list(client: &Arc<Client>) -> Result<Vec<Entry>, RootError> {
+    Arc::new(Prefix::new(client.clone(), "s3://b/set")).list(None)?.collect()
+}
+
+/// Lists twice, with a proxy that only the store is exempt from. Returns the last request.
+fn request_with(variables: &[(&str, &str)]) -> Result<String, RootError> {
+    let store = serve(|_| page(&[], ""));
+    let proxy = [("HTTP_PROXY", DEAD_PROXY), ("NO_PROXY", &store.url["http://".len()..])];
+    let client = client(&store, &[&proxy, variables].concat());
+    list(&client)?;
+    list(&client)?;
+    Ok(store.requests.lock().pop().unwrap())
+}
+
+#[track_caller]
+fn assert_signed_by_role(variables: &[(&str, &str)]) {
+    let request = request_with(variables).unwrap();
+    assert!(
+        request.contains("credential=rolekey") && request.contains("token=roletoken"),
+        "{request}"
+    );
+}
+
+#[track_caller]
+fn assert_says(error: impl ToString, expected: &str) {
+    let message = error.to_string();
+    assert!(message.contains(expected) && !message.contains("hidden"), "{message}");
+}
+
+fn file_with(content: &str) -> tempfile::NamedTempFile {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, content).unwrap();
+    file
+}
+
+#[test]
+fn a_web_identity_is_exchanged_at_sts() {
+    let sts = serve(|request| {
+        let fields = "<AccessKeyId>ROLEKEY</AccessKeyId><SecretAccessKey>hidden</SecretAccessKey>\
+                      <SessionToken>ROLETOKEN</SessionToken>";
+        if request.ends_with("RoleArn=admin&RoleSessionName=dlc&WebIdentityToken=hidden") {
+            (200, format!("<Credentials>{fields}</Credentials>"))
+        } else {
+            error(400, "InvalidIdentityToken")
+        }
+    });
+    let token = file_with("hidden\n");
+    let variables = |role, exceptions| {
+        [
+            ("AWS_ENDPOINT_URL_STS", &*sts.url),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", token.path().to_str().unwrap()),
+            ("AWS_ROLE_ARN", role),
+            ("NO_PROXY", exceptions),
+        ]
+    };
+    assert_signed_by_role(&variables("admin", "*"));
+    assert_eq!(sts.requests.lock().len(), 1);
+    assert_says(request_with(&variables("other", "*")).unwrap_err(), "400 InvalidIdentityToken");
+    let error = request_with(&variables("admin", "")).unwrap_err();
+    assert!(matches!(error.access(), Access::Unavailable(_)));
+    assert_says(error, "through the proxy 127.0.0.1:1");
+}
+
+#[test]
+fn a_container_agent_gets_the_token_from_its_file() {
+    let agent = serve(|request| {
+        let is_allowed =
+            request.starts_with("get /v1 ") && request.contains("authorization: new\n");
+        if is_allowed { (200, SESSION.into()) } else { error(403, "") }
+    });
+    let token = file_with("new\n");
+    assert_signed_by_role(&[
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &format!("{}/v1", agent.url)),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "old"),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.path().to_str().unwrap()),
+    ]);
+}
+
+#[test]
+fn an_instance_uses_its_role_if_it_has_one() {
+    let with_role = serve(|request| match request.split(" http/").next().unwrap() {
+        "put /latest/api/token" if request.contains("token-ttl-seconds: ") => (200, "t".into()),
+        _ if !request.contains("x-aws-ec2-metadata-token: t\n") => error(401, ""),
+        "get /latest/meta-data/iam/security-credentials/" => (200, "reader".into()),
+        "get /latest/meta-data/iam/security-credentials/reader" => (200, SESSION.into()),
+        _ => error(404, ""),
+    });
+    let variables =
+        |url| [("AWS_EC2_METADATA_DISABLED", ""), ("AWS_EC2_METADATA_SERVICE_ENDPOINT", url)];
+    assert_signed_by_role(&variables(&with_role.url));
+
+    let other_cloud = serve(|_| error(405, ""));
+    assert!(!request_with(&variables(&other_cloud.url)).unwrap().contains("x-amz"));
+    assert_eq!(other_cloud.requests.lock().len(), 1);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent_url = format!("http://{}", silent.local_addr().unwrap());
+    assert!(!request_with(&variables(&silent_url)).unwrap().contains("x-amz"));
+}
+
+#[test]
+fn a_process_prints_the_credentials() {
+    let profile = |command: &str| file_with(&format!("[default]\ncredential_process = {command}"));
+    let session = file_with(&SESSION.replace("Token", "SessionToken"));
+    let config = profile(&format!("cat '{}'", session.path().display()));
+    assert_signed_by_role(&[("AWS_CONFIG_FILE", config.path().to_str().unwrap())]);
+    for (command, expected) in [
+        ("sh -c 'echo hidden; exit 3'", "exit status: 3"),
+        ("echo hidden", "no valid credentials"),
+        ("/nowhere hidden", "No such file"),
+    ] {
+        let config = profile(command);
+        let result = request_with(&[("AWS_CONFIG_FILE", config.path().to_str().unwrap())]);
+        assert_says(result.unwrap_err(), expected);
+    }
+}
+
+#[test]
+fn an_error_names_the_proxy_without_its_password() {
+    assert_says(request_with(&[("NO_PROXY", "")]).unwrap_err(), "through the proxy 127.0.0.1:1");
+}
+
+#[test]
+fn a_listing_that_cannot_be_completed_is_broken() {
+    let store = serve(|_| page(&["set/a.png"], "<IsTruncated>true</IsTruncated>"));
+    assert!(matches!(list(&client(&store, &[])).unwrap_err().access(), Access::Broken(_)));
+}
+
+#[test]
+fn dots_and_empty_names_in_a_key_do_not_hide_it() {
+    let keys = ["set/./a.png", "set/a/../b", "set//a.png", "set/./a.json", "set/./.git/a.png"];
+    let store = serve(move |_| page(&keys, ""));
+    let kinds: Vec<_> =
+        list(&client(&store, &[])).unwrap().into_iter().map(|entry| entry.kind).collect();
+    let expected = [
+        EntryKind::Failed(FileError::DotsInKey),
+        EntryKind::Failed(FileError::DotsInKey),
+        EntryKind::File(super::stamp(1, "e")),
+        EntryKind::Skipped(Skip::Unusable(FileError::DotsInKey)),
+        EntryKind::Skipped(Skip::Hidden),
+    ];
+    assert_eq!(kinds, expected);
+}
+
+#[test]
+fn the_advice_on_a_download_fits_its_cause() {
+    for (status, code, expected) in [
+        (400, "InvalidRequest", "SSE-C"),
+        (400, "KMS.DisabledException", "its KMS key"),
+        (403, "InvalidObjectState", "archived"),
+        (403, "AccessDenied", "the object's permissions, and this node's rights"),
+        (400, "ExpiredToken", "credentials"),
+    ] {
+        let store = serve(move |_| error(status, code));
+        let client = client(&store, &[("AWS_ACCESS_KEY_ID", "k"), ("AWS_SECRET_ACCESS_KEY", "s")]);
+        let error = client.get("b", "hidden.png", None, |_| Ok(())).unwrap_err();
+        assert_eq!(error.to_string().contains("credentials"), expected == "credentials");
+        assert_says(error, expected);
+    }
+}

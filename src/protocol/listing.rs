@@ -165,6 +165,9 @@ pub enum Access {
     Unusable(String),
     /// The mount or the store does not respond.
     Unavailable(String),
+    /// The store answers, but its listing cannot be completed. The job fails unless another node
+    /// can go on.
+    Broken(String),
 }
 
 /// Asks a node for the next page of a job's inputs.

@@ -77,7 +77,10 @@ impl Lister {
                 let reason = describe_nodes(job, nodes);
                 SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
             }
-            None => return None,
+            None => {
+                let reason = broken_listing(job.id, nodes)?;
+                SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
+            }
         };
         self.next = NextAttempt::NotBefore(now + RESEND_INTERVAL);
         self.next.is_due(now, timer);
@@ -130,6 +133,14 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
     largest.unwrap_or_default()
 }
 
+/// Returns why the listing cannot be completed, if a node has found that.
+fn broken_listing(job: JobId, nodes: &Nodes) -> Option<String> {
+    nodes.iter().find_map(|(name, node)| match node.access(job)? {
+        Access::Broken(reason) => Some(format!("{name} {reason}")),
+        _ => None,
+    })
+}
+
 /// Returns whether some nodes share the job's directory, and all of them find it unusable.
 fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
     let answers = || nodes.values().map(|node| node.access(job));
@@ -162,7 +173,7 @@ impl WorkerRecord {
 
     /// Returns why the node cannot read the directory of `job`, although it shares it.
     pub(crate) fn source_problem(&self, job: JobId) -> Option<String> {
-        if let Some(Access::Unusable(reason) | Access::Unavailable(reason)) = self.access(job) {
+        if let Some(Access::Unusable(reason) | Access::Unavailable(reason) | Access::Broken(reason)) = self.access(job) {
             return Some(reason.clone());
         }
         let reason = self.cut_off(job)?;

@@ -160,6 +160,8 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         ("GIF", ImageFormat::Gif),
         ("BMP", ImageFormat::Bmp),
         ("TIFF", ImageFormat::Tiff),
+        ("PAM", ImageFormat::Pnm),
+        ("TGA", ImageFormat::Tga),
     ] {
         add(&format!("color {name}"), encoded(sample_image(), format));
         // GIF is palette-based, and has no grayscale mode.
@@ -169,6 +171,9 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         };
         add(&format!("grayscale {name}"), encoded(gray, format));
     }
+    add("plain PGM", b"P2 3 2 255 1 2 3 4 5 6".to_vec());
+    add("PPM", [b"P6\n48 40\n255\n", &sample_image().into_raw()[..]].concat());
+    add("JPEG-compressed TIFF", include_bytes!("../data/fixtures/jpeg_ycbcr.tif").to_vec());
     add("WebP", webp(sample_image()));
     for (depth, color_type) in [(1, 0), (4, 0), (16, 0), (16, 2), (2, 3), (8, 3), (8, 4), (16, 6)] {
         for interlaced in [false, true] {
@@ -267,6 +272,9 @@ fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
     add("animated WebP", b"RIFF\x1a\0\0\0WEBPVP8X\x0a\0\0\0\x02", "WebP");
     add("BMP", b"BM\x1a\0\0\0\0\0\0\0\x1a\0\0\0\x0c\0\0\0", "BMP");
     add("TIFF", b"II*\0\x08\0\0\0", "TIFF");
+    add("huge PPM", b"P6 30000 30000 255\n", "too large");
+    add("PGM without pixels", b"P5 0 0 255\n", "PNM");
+    add("huge TGA", b"\0\0\x0a\0\0\0\0\0\0\0\0\0\xff\xff\xff\xff\x18\0", "too large");
     add("HEIC", b"\0\0\0\x18ftypheic\0\0\0\0", "HEIC");
     for (width, height) in [(30_000, 30_000), (65_000, 5_000), (16_384, 4_097)] {
         let name = format!("{width}x{height}");

@@ -2,6 +2,7 @@
 
 use dlc_client::{Client, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
+use dlc_protocol::scheduler::TwelveBitImages;
 use dlc_protocol::types::JobId;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
@@ -60,6 +61,14 @@ fn summarize(JobSummary { info, stats, .. }: JobSummary) -> Result<CommandOutput
     if info.skipped > 0 {
         let paths = counted(info.skipped, "path");
         notice(&format!("job {job} skipped {paths}: not an image, hidden, empty or listed twice"));
+    }
+    if let TwelveBitImages { count: count @ 1.., example } = &info.twelve_bit_images {
+        let images = counted(rows.min(*count), "16-bit image");
+        let example = example.as_ref().map_or(String::new(), |file| format!(" (such as {file})"));
+        notice(&format!(
+            "job {job} has {images} with at most 12 bits in use{example}. The model sees such \
+             images as nearly black: scale their values to the full range"
+        ));
     }
     match (info.status, info.problem) {
         (JobStatus::Failed, Some(reason)) => return Err(CommandError::JobFailed { job, reason }),

@@ -368,6 +368,7 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::TooManyModels { .. }
             | Refusal::JobRunning(_)
             | Refusal::JobEphemeral(_)
+            | Refusal::KeyReused(_)
             | Refusal::JobEnded(_) => ErrorKind::Conflict,
             Refusal::ModelNotLoaded { .. }
             | Refusal::TrialFailed(LoadFailure::Refused(_))

@@ -5,7 +5,7 @@ mod results;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::JobId;
 
@@ -53,6 +53,21 @@ pub fn prepare_and_submit(
 /// fails.
 pub fn submit(client: &mut Client, spec: JobSpec) -> Result<JobId, ClientError> {
     ask!(client.change(JobCommand::from(spec)), Reply::Submitted)
+}
+
+/// Returns the job that was submitted with `key`, unless it has left the history.
+///
+/// # Errors
+/// The key was used for another request, or this request fails.
+pub fn find_submitted(
+    client: &mut Client,
+    key: IdempotencyKey,
+) -> Result<Option<JobId>, ClientError> {
+    match client.request(ReadRequest::SubmittedJob(key))? {
+        Reply::Submitted(job) => Ok(Some(job)),
+        Reply::Done => Ok(None),
+        _ => Err(client.unexpected()),
+    }
 }
 
 /// Returns the current state of a job.

@@ -19,7 +19,7 @@ pub(crate) fn describe(request: &Request) -> Option<String> {
             Catalog(CatalogCommand::SetRetention(Some(newest))) => {
                 format!("keep only the newest {newest} versions of each file")
             }
-            Dataset(DatasetCommand::Commit { upload, total }) => {
+            Dataset(DatasetCommand::Commit { upload, total, .. }) => {
                 format!("create or replace dataset {:?} (files: {total})", upload.name)
             }
             Dataset(DatasetCommand::Delete(name)) => format!("delete dataset {name:?}"),

@@ -2,6 +2,7 @@
 //!
 //! `openapi.json` describes the requests and responses.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::num::NonZero;
 
@@ -11,9 +12,9 @@ use dlc_client::{Client, ClientError, ask};
 use dlc_model::manifest::{InvalidLabel, check_label};
 use dlc_model::postprocess::classification::TOP_MAX;
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
-use dlc_protocol::types::JobId;
+use dlc_protocol::types::{Digest, JobId};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -47,6 +48,8 @@ enum JobsError {
     InvalidField { name: &'static str, cause: serde_json::Error },
     #[error("dataset must have 1 to {DATASET_BYTES_MAX} bytes")]
     InvalidDataset,
+    #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
+    EmptyKey,
     #[error("top must be an integer from 1 to {TOP_MAX}")]
     InvalidTop,
     #[error("labels must list 1 to {LABELS_MAX} labels")]
@@ -121,6 +124,15 @@ impl Fields {
         self.optional(name)?.ok_or(JobsError::MissingField(name))
     }
 
+    /// Pairs `key` with the unread fields. Their order and the spacing of the JSON do not matter.
+    fn identify(&self, key: &[u8]) -> Result<IdempotencyKey, JobsError> {
+        if key.is_empty() {
+            return Err(JobsError::EmptyKey);
+        }
+        let sorted = serde_json::to_vec(&BTreeMap::from_iter(&self.0))?;
+        Ok(IdempotencyKey { key: Digest::of(key), request: Digest::of(&sorted) })
+    }
+
     fn finish(self) -> Result<(), JobsError> {
         self.0.into_iter().next().map_or(Ok(()), |(name, _)| Err(JobsError::UnknownField(name)))
     }
@@ -151,8 +163,14 @@ impl LabelList {
 }
 
 /// `POST /api/jobs`. The body has the arguments of `infer`.
-pub(crate) fn submit(inference: &Inference, body: &[u8]) -> Result<Value, HttpError> {
+pub(crate) fn submit(
+    inference: &Inference,
+    request: &Request,
+    body: &[u8],
+) -> Result<Value, HttpError> {
     let mut fields = Fields(serde_json::from_slice(body).map_err(JobsError::from)?);
+    let idempotency_key =
+        request.idempotency_key.as_ref().map(|key| fields.identify(key)).transpose()?;
     let model: String = fields.required("model")?;
     let dataset: String = fields.required("dataset")?;
     let batch_size = fields.optional("batch_size")?.or(fields.optional("batch")?).map(NonZero::get);
@@ -170,9 +188,22 @@ pub(crate) fn submit(inference: &Inference, body: &[u8]) -> Result<Value, HttpEr
     if output.top.is_some_and(|top| !(1..=TOP_MAX).contains(&top)) {
         return Err(JobsError::InvalidTop.into());
     }
-    let model = inference.find_model(&model)?;
     let mut client = inference.client();
-    let spec = JobSpec { output, batch_size, weight, ..JobSpec::new(model.model.key(), &dataset) };
+    // The model may be gone by now. Concurrent repetitions are recognized when the log is applied.
+    if let Some(key) = idempotency_key
+        && let Some(job) = jobs::find_submitted(&mut client, key)?
+    {
+        return Ok(json!({ "job": job }));
+    }
+    let model = inference.find_model(&model)?;
+    let idempotency_key = idempotency_key.map(Box::new);
+    let spec = JobSpec {
+        output,
+        batch_size,
+        weight,
+        idempotency_key,
+        ..JobSpec::new(model.model.key(), &dataset)
+    };
     Ok(json!({ "job": jobs::prepare_and_submit(&mut client, &model, spec, labels)? }))
 }
 

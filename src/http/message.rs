@@ -40,6 +40,8 @@ pub(crate) struct Request {
     pub(crate) is_cross_site: bool,
     /// The query parameter `token`, or else the bearer token in the `Authorization` header.
     pub(crate) token: Option<String>,
+    /// The `Idempotency-Key` header, which need not be UTF-8.
+    pub(crate) idempotency_key: Option<Vec<u8>>,
     /// The `Content-Length` header, in bytes.
     pub(crate) content_length: Option<u64>,
     /// Whether the client waits for `100 Continue` before it sends the body.
@@ -197,11 +199,12 @@ fn parse_request(request: &httparse::Request) -> Result<Request, Response> {
         Some("DELETE") => Method::Delete,
         _ => return Err(Response::text(405, "unsupported method: use GET, POST or DELETE\n")),
     };
-    let header = |name: &str| {
+    let raw_header = |name: &str| {
         let mut headers = request.headers.iter();
         let header = headers.find(|header| header.name.eq_ignore_ascii_case(name))?;
-        String::from_utf8(header.value.to_vec()).ok()
+        Some(header.value.to_vec())
     };
+    let header = |name: &str| String::from_utf8(raw_header(name)?).ok();
     let target = request.path.unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let query: BTreeMap<String, String> =
@@ -216,6 +219,7 @@ fn parse_request(request: &httparse::Request) -> Result<Request, Response> {
         is_cross_site: header("sec-fetch-site").is_some_and(|site| site == "cross-site"),
         token: query.get("token").cloned().or_else(bearer),
         query,
+        idempotency_key: raw_header("idempotency-key"),
         content_length: header("content-length").and_then(|length| length.parse().ok()),
         expects_continue: header("expect").is_some(),
     })

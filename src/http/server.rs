@@ -174,7 +174,7 @@ impl Server {
         let json = |value| Response::json(200, &value);
         let response = match (JobRoute::of(request)?, request.method) {
             (Some(JobRoute::Results(table)), _) => return Ok(Answer::Table(table)),
-            (Some(JobRoute::Submit), _) => json(jobs::submit(inference, &body)?),
+            (Some(JobRoute::Submit), _) => json(jobs::submit(inference, request, &body)?),
             (Some(JobRoute::List), _) => json(jobs::list(&mut inference.client())?),
             (Some(JobRoute::Status(job)), _) => json(jobs::status(&mut inference.client(), job)?),
             (Some(JobRoute::Cancel(job)), _) => json(jobs::cancel(&mut inference.client(), job)?),

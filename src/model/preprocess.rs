@@ -14,13 +14,15 @@ use dlc_resize::{FilterType, Rect, ResizeAlg, Size};
 use dlc_util::memory::available_memory;
 use image::DynamicImage;
 use image::metadata::Orientation;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::{Filter, InputSpec, Manifest, Resize};
 
 mod decode;
+mod headers;
 mod jpeg;
+mod jpeg_tiff;
 mod orientation;
 mod pixels;
 mod raw;
@@ -33,7 +35,7 @@ pub use self::raw::extract_preview;
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// to invalidate cached results.
-pub const DECODER_VERSION: u32 = 2;
+pub const DECODER_VERSION: u32 = 3;
 /// Maximum size of an image file in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum width or height of an image in pixels.
@@ -70,7 +72,7 @@ pub enum ImageError {
     #[error("this node cannot decode JPEG files ({0}): reinstall it")]
     NoDecoder(String),
     /// The file has no known image signature.
-    #[error("not an image: use JPEG, PNG, WebP, GIF, BMP, TIFF or HEIC")]
+    #[error("not an image: use JPEG, PNG, WebP, GIF, BMP, TIFF, PNM, TGA or HEIC")]
     NotAnImage,
     /// The image exceeds [`SIDE_MAX`], [`PIXELS_MAX`] or the decoder's memory limit.
     #[error(
@@ -107,7 +109,7 @@ pub enum ImageError {
 
 /// Held while a large image is in memory, so that a process has only one at a time. `None` for
 /// small images.
-pub(crate) type DecodePermit = Option<MutexGuard<'static, ()>>;
+pub(crate) type DecodePermit = Option<ReentrantMutexGuard<'static, ()>>;
 
 /// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
 /// decoding needs. For a large image, this blocks until no other one is in memory.
@@ -120,7 +122,8 @@ pub(crate) fn check_size(
     (width, height): (u32, u32),
     bytes: u64,
 ) -> Result<DecodePermit, ImageError> {
-    static LARGE_IMAGE_LOCK: Mutex<()> = Mutex::new(());
+    // It is reentrant, because a strip of a large TIFF may be a large JPEG.
+    static LARGE_IMAGE_LOCK: ReentrantMutex<()> = ReentrantMutex::new(());
     let pixels = u64::from(width) * u64::from(height);
     if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
         return Err(ImageError::TooLarge { width, height });
@@ -143,13 +146,22 @@ fn corrupt(format: &'static str, message: &str) -> ImageError {
     ImageError::Corrupt { format, reason }
 }
 
-/// What preprocessing discards, and a postprocessor needs to map coordinates back to the image.
+/// What preprocessing discards. A postprocessor needs the size to map coordinates to the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
     /// The width of the upright, full-size image, in pixels.
     pub width: u32,
     /// Its height.
     pub height: u32,
+    /// Whether it has 16-bit samples that are all below 4,096, so that it comes out nearly black.
+    pub is_twelve_bit: bool,
+}
+
+impl Geometry {
+    /// Describes an image of this size, with ordinary samples.
+    pub fn new(width: u32, height: u32) -> Geometry {
+        Geometry { width, height, is_twelve_bit: false }
+    }
 }
 
 /// Decodes an image file and converts it to the input tensor that `manifest` describes.
@@ -189,7 +201,7 @@ pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<(DynamicImage, Geometry),
     let (transposed, ..) = decompose_orientation(decoded.orientation);
     let (width, height) = swap_if(decoded.original_size, transposed);
     let image = resize_and_crop(decoded.image, decoded.original_size, decoded.orientation, input)?;
-    Ok((image, Geometry { width, height }))
+    Ok((image, Geometry { width, height, is_twelve_bit: decoded.is_twelve_bit }))
 }
 
 /// Returns the bytes of [`crop`] without alpha: `[height, width, channels]`, with 1 or 3 channels.

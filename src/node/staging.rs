@@ -148,7 +148,13 @@ mod tests {
         jobs.submit(spec, model("lenet"), inputs, WallTime(0));
         jobs.add_inputs(JOB, &server(0), 3);
         let rows = vec![(1, LoggedRow::Delivered { is_error: false })];
-        jobs.record_rows(&FinishedTask { job: JOB, node: server(0).node, elapsed: 0, rows });
+        jobs.record_rows(&FinishedTask {
+            job: JOB,
+            node: server(0).node,
+            elapsed: 0,
+            twelve_bit_images: Default::default(),
+            rows,
+        });
         staging.prune(Time(0), &jobs);
         assert_eq!(held(&staging), [0, 2]);
         jobs.control(JOB, JobControl::Cancel).unwrap();

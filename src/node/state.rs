@@ -228,8 +228,8 @@ impl ReplicatedState {
             DatasetCommand::Append { upload, offset, files } => {
                 self.datasets.append(catalog, &upload, offset, &files).map(|()| ApplyOutcome::Done)
             }
-            DatasetCommand::Commit { upload, total } => {
-                self.datasets.commit(catalog, &upload, total).map(deleted)
+            DatasetCommand::Commit { upload, total, labelled_files } => {
+                self.datasets.commit(catalog, &upload, total, labelled_files).map(deleted)
             }
             DatasetCommand::Delete(name) => {
                 if let Some(files) = self.datasets.delete(catalog, name.as_str()) {
@@ -305,6 +305,11 @@ impl ReplicatedState {
     }
 
     fn submit(&mut self, spec: JobSpec, at: WallTime) -> Result<JobId, Refusal> {
+        if let Some(key) = &spec.idempotency_key
+            && let Some(job) = self.jobs.find_submitted(key)?
+        {
+            return Ok(job);
+        }
         let model = self.exact_model(&spec.model)?;
         spec.output.parameters.iter().try_for_each(|file| self.check_exists(file))?;
         let inputs = match (spec.source, normalize_root(&spec.dataset)) {
@@ -411,7 +416,8 @@ impl ReplicatedState {
         if let Some(uploaded) = self.datasets.find(dataset)? {
             let files = describe(&uploaded.blobs);
             let prefix = uploaded.prefix.clone();
-            return Ok(StoredInputs { files, truths: uploaded.truths(), prefix });
+            let labelled_files = uploaded.labelled_files;
+            return Ok(StoredInputs { files, truths: uploaded.truths(), labelled_files, prefix });
         }
         let blobs = self.catalog.matching(dataset).map_err(|error| {
             let is_root = dataset.starts_with('/') || is_in_bucket(dataset);
@@ -425,6 +431,7 @@ impl ReplicatedState {
 mod tests {
     use std::time::Duration;
 
+    use dlc_protocol::job::IdempotencyKey;
     use dlc_protocol::model::ModelSource;
     use dlc_protocol::types::Digest;
     use test_fixtures::{blob, model_name, name, put};
@@ -578,6 +585,28 @@ mod tests {
         let gone = model(file("m.toml", 20), file("m.pt", 21));
         let refused = state.apply_job(publish(gone, false));
         assert!(matches!(refused, Err(Refusal::NotFound(_))));
+    }
+
+    #[test]
+    fn a_repeated_submission_returns_its_job_also_after_a_snapshot() {
+        let mut state = populated_state();
+        let model = state.jobs.model(&model_name("m")).expect("published").model.key();
+        let submit = |state: &mut ReplicatedState, key: &[u8], request: &[u8]| {
+            let key = IdempotencyKey { key: Digest::of(key), request: Digest::of(request) };
+            let spec = JobSpec {
+                idempotency_key: Some(key.into()),
+                ..JobSpec::new(model.clone(), "x.png")
+            };
+            state.submit(spec, WallTime(0))
+        };
+        assert_eq!(submit(&mut state, b"monday", b"request"), Ok(JobId(0)));
+        assert_eq!(submit(&mut state, b"monday", b"request"), Ok(JobId(0)));
+        assert_eq!(submit(&mut state, b"tuesday", b"request"), Ok(JobId(1)));
+        end(&mut state, JobId(0));
+        let mut state = ReplicatedState::decode(&state.encode()).expect("the state round-trips");
+        assert_eq!(submit(&mut state, b"monday", b"request"), Ok(JobId(0)));
+        assert_eq!(submit(&mut state, b"monday", b"other"), Err(Refusal::KeyReused(JobId(0))));
+        assert_eq!(state.jobs.jobs().count(), 2);
     }
 
     #[test]

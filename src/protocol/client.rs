@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 pub use self::refusal::Refusal;
 use crate::counter::Counter;
 use crate::datasets::{DatasetInfo, DatasetPage};
-use crate::job::OutputSpec;
+use crate::job::{IdempotencyKey, OutputSpec};
 use crate::log::Change;
 use crate::model::{Model, ModelFiles};
 use crate::results::Row;
-use crate::scheduler::Accuracy;
+use crate::scheduler::{Accuracy, TwelveBitImages};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::staging::{Delivery, Exchange, StagedId, StagedImage};
 use crate::task_times::TaskTimes;
@@ -182,6 +182,8 @@ pub enum ReadRequest {
         /// The number of files to skip.
         offset: usize,
     },
+    /// Finds the job with this key. The reply is [`Reply::Submitted`], or else [`Reply::Done`].
+    SubmittedJob(IdempotencyKey),
     /// Lists the uploaded datasets.
     Datasets,
     /// Lists the live nodes that hold the newest version of a file.
@@ -501,6 +503,8 @@ pub struct JobInfo {
     pub problem: Option<String>,
     /// Of the rows that are sealed so far, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
+    /// The inputs so far that its model has seen as nearly black.
+    pub twelve_bit_images: TwelveBitImages,
 }
 
 /// A row of `job_stats`.

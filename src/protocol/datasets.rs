@@ -56,6 +56,8 @@ pub enum DatasetCommand {
         upload: DatasetUpload,
         /// The number of files that the draft must have.
         total: usize,
+        /// The number of its files with a label, plus the absent files that have one.
+        labelled_files: u64,
     },
     /// Deletes a dataset, its draft and their files. Any other name is taken as a pattern.
     Delete(FileName),

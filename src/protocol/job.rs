@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::{FileRef, ModelKey};
+use crate::types::Digest;
 
 /// The parameters of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -24,6 +25,18 @@ pub struct JobSpec {
     pub batch_size: Option<u32>,
     /// The job's share of the cluster relative to other jobs, at least 1.
     pub weight: u32,
+    /// If an unfinished job or one in the history has this key, the submission returns that job.
+    pub idempotency_key: Option<Box<IdempotencyKey>>,
+}
+
+/// Identifies a submission that its sender may repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdempotencyKey {
+    /// The digest of the key that the sender has chosen.
+    pub key: Digest,
+    /// The digest of the request as it was sent. A [`JobSpec`] could not serve: the same request
+    /// gives another one once its model is replaced.
+    pub request: Digest,
 }
 
 /// Where the inputs of a job come from.
@@ -86,6 +99,7 @@ impl JobSpec {
             sink: SinkSpec::Sdfs,
             batch_size: None,
             weight: 1,
+            idempotency_key: None,
         }
     }
 

@@ -186,6 +186,8 @@ pub struct ListedPage {
     pub is_last: bool,
     /// Some of `files` if this is the first page, and otherwise none.
     pub witnesses: Vec<Witness>,
+    /// The number of files that the dataset's table of labels names. Only the first page has it.
+    pub labelled_files: u64,
 }
 
 /// An input that the worker reads in place.

@@ -75,6 +75,9 @@ pub struct ResultSummary {
     pub spec: JobSpec,
     /// The labels that it could predict.
     pub labels: Vec<String>,
+    /// The number of inputs with a true label that it would have if no file in its dataset's table
+    /// of labels were absent. It may be 0 if there is no such table.
+    pub labelled_files: u64,
     /// Where its files were.
     pub location: FileLocation,
     /// The number of rows in all segments.

@@ -57,6 +57,8 @@ pub struct FinishedTask {
     pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
+    /// Those of its inputs that are nearly black. Only a job's first such tasks name an example.
+    pub twelve_bit_images: TwelveBitImages,
     /// The rows by input index. A row for an input that already has one is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
 }
@@ -68,6 +70,8 @@ pub struct LoggedPage {
     pub job: JobId,
     /// The encoded [`ListedPage::files`].
     pub file: UploadedFile,
+    /// See [`ListedPage::labelled_files`].
+    pub labelled_files: u64,
     /// The indexes of its inputs.
     pub inputs: Range<u32>,
     /// See [`ListedPage::cursor`].
@@ -177,12 +181,33 @@ pub struct Accuracy {
     pub correct: u64,
     /// The number of rows that have a ground-truth label, including error rows.
     pub labelled: u64,
+    /// Whether the model can predict any of these labels. If not, they are no ground truth, but
+    /// other names, such as those of cameras or days.
+    pub has_known_label: bool,
 }
 
 impl Accuracy {
     /// Returns the fraction of correct rows, or `None` if no row has a ground-truth label.
     pub fn ratio(self) -> Option<f64> {
-        (self.labelled > 0).then(|| self.correct as f64 / self.labelled as f64)
+        (self.labelled > 0 && self.has_known_label)
+            .then(|| self.correct as f64 / self.labelled as f64)
+    }
+}
+
+/// Counts 16-bit images that use at most 12 bits. A model sees them as nearly black.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TwelveBitImages {
+    /// Their number. An image counts again if its row was lost and is computed again.
+    pub count: u64,
+    /// The `file` of one of their rows.
+    pub example: Option<String>,
+}
+
+impl TwelveBitImages {
+    /// Counts the images of `other`.
+    pub fn merge(&mut self, other: &TwelveBitImages) {
+        self.count += other.count;
+        self.example = self.example.take().or_else(|| other.example.clone());
     }
 }
 
@@ -253,12 +278,20 @@ pub struct TaskResult {
     pub digests: BTreeMap<u32, Digest>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
+    /// The indexes of the inputs that are [`TwelveBitImages`].
+    pub twelve_bit_inputs: BTreeSet<u32>,
 }
 
 impl TaskResult {
     /// Creates the result of a task without references.
     pub fn new(id: AssignmentId, rows: Vec<(u32, Outcome)>, waited: Duration) -> TaskResult {
-        TaskResult { id, rows, digests: BTreeMap::new(), waited }
+        TaskResult {
+            id,
+            rows,
+            digests: BTreeMap::new(),
+            waited,
+            twelve_bit_inputs: BTreeSet::new(),
+        }
     }
 
     /// Drops the outcomes beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. Their

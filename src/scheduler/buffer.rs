@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
-use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
+use dlc_protocol::scheduler::{FinishedTask, LoggedRow, TwelveBitImages};
 use dlc_protocol::staging::{Delivery, RowCursor};
 use dlc_protocol::types::{Digest, JobId, NodeId, Term, Time};
 
@@ -28,6 +28,7 @@ pub(crate) struct TaskRows {
     pub(crate) rows: Vec<(u32, Outcome)>,
     /// See [`Delivery::digests`].
     pub(crate) digests: BTreeMap<u32, Digest>,
+    pub(crate) twelve_bit_images: TwelveBitImages,
 }
 
 impl TaskRows {
@@ -39,7 +40,14 @@ impl TaskRows {
     ) -> FinishedTask {
         let rows = self.rows.iter().map(|(input, outcome)| (*input, encode(outcome)));
         let elapsed = self.elapsed.as_nanos() as u64;
-        FinishedTask { job, node: self.node.clone(), elapsed, rows: rows.collect() }
+        let twelve_bit_images = self.twelve_bit_images.clone();
+        FinishedTask {
+            job,
+            node: self.node.clone(),
+            elapsed,
+            twelve_bit_images,
+            rows: rows.collect(),
+        }
     }
 
     /// Returns the size of the rows.

@@ -74,7 +74,15 @@ impl JobFile {
                 let end = first + page.files.len() as u32;
                 let cursor = page.cursor.clone();
                 let witnesses = page.witnesses.clone();
-                let logged = LoggedPage { job, file, inputs: *first..end, cursor, witnesses };
+                let labelled_files = page.labelled_files;
+                let logged = LoggedPage {
+                    job,
+                    file,
+                    labelled_files,
+                    inputs: *first..end,
+                    cursor,
+                    witnesses,
+                };
                 let last = page.is_last.then_some(JobCommand::EndListing {
                     job,
                     total: end.into(),

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::job::JobSpec;
+use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::model::Model;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
 use dlc_protocol::types::{BlobId, JobId, ModelName, ServerId, WallTime};
@@ -256,6 +256,19 @@ impl Jobs {
     /// Returns an unfinished job, or an ended one that is still in the history.
     pub fn job(&self, job: JobId) -> Option<&Job> {
         self.jobs.get(&job)
+    }
+
+    /// Returns the job that was submitted with `key`, unless it has left the history.
+    ///
+    /// # Errors
+    /// [`Refusal::KeyReused`] if that job came from another request.
+    pub fn find_submitted(&self, key: &IdempotencyKey) -> Result<Option<JobId>, Refusal> {
+        let mut keys =
+            self.jobs().filter_map(|job| Some((job.id, job.spec.idempotency_key.as_ref()?)));
+        match keys.find(|(_, earlier)| earlier.key == key.key) {
+            Some((job, earlier)) if earlier.request != key.request => Err(Refusal::KeyReused(job)),
+            found => Ok(found.map(|(job, _)| job)),
+        }
     }
 
     /// Iterates over the unfinished jobs and the history, in order of id.

@@ -52,6 +52,7 @@ pub mod sources;
 mod suspects;
 #[cfg(test)]
 mod tests;
+mod twelve_bit;
 pub mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -331,6 +332,7 @@ impl Scheduler {
             skipped: job.inputs.listing().map_or(0, |listing| listing.skipped),
             problem: job.failure.clone().or_else(|| self.explain_wait(job)),
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
+            twelve_bit_images: job.twelve_bit_images.clone(),
         }
     }
 

@@ -100,10 +100,18 @@ impl Scheduler {
         }
         let digest = |(input, _): &(u32, Outcome)| Some((*input, *result.digests.get(input)?));
         let digests = rows.iter().filter_map(digest).collect();
+        let twelve_bit_images = self.count_twelve_bit(job, &rows, &result.twelve_bit_inputs);
         self.end_task(
             job,
             &task,
-            TaskRows { node: node.clone(), elapsed, arrived: now, rows, digests },
+            TaskRows {
+                node: node.clone(),
+                elapsed,
+                arrived: now,
+                rows,
+                digests,
+                twelve_bit_images,
+            },
         );
     }
 

@@ -208,6 +208,7 @@ fn summary(job: &Job) -> Option<JobFileContent> {
         job: job.id,
         spec: job.spec.clone(),
         labels: Vec::new(),
+        labelled_files: job.inputs.labelled_files(),
         location: job.inputs.location()?,
         rows: job.row_count,
         is_complete: !job.cancelled,

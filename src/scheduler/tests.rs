@@ -32,8 +32,15 @@ pub(crate) fn prediction(label: &str) -> Outcome {
 }
 
 pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
-    TaskRows { node: node("n0"), elapsed, arrived: Time(0), rows, digests: Default::default() }
-        .record(JobId(job), |outcome| LoggedRow::Small(outcome.clone()))
+    TaskRows {
+        node: node("n0"),
+        elapsed,
+        arrived: Time(0),
+        rows,
+        digests: Default::default(),
+        twelve_bit_images: Default::default(),
+    }
+    .record(JobId(job), |outcome| LoggedRow::Small(outcome.clone()))
 }
 
 /// Records the rows of `task` at an uptime of `millis` milliseconds.

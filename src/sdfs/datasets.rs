@@ -27,6 +27,8 @@ pub struct Dataset {
     pub prefix: String,
     /// The versions. The dataset holds one pin on each.
     pub blobs: Vec<BlobId>,
+    /// The number of versions with a label, plus the labelled files that the upload did not find.
+    pub labelled_files: u64,
     /// For each version, the index of its ground-truth label in `classes`.
     truths: Vec<Option<u32>>,
     /// The distinct labels, in order of their first occurrence.
@@ -148,6 +150,7 @@ impl Datasets {
             upload: id,
             prefix,
             blobs: Vec::new(),
+            labelled_files: 0,
             truths: Vec::new(),
             classes: Vec::new(),
             bytes: 0,
@@ -213,6 +216,7 @@ impl Datasets {
         catalog: &mut Catalog,
         upload: &DatasetUpload,
         total: usize,
+        labelled_files: u64,
     ) -> Result<usize, Refusal> {
         if self.is_committed(upload) {
             return Ok(0);
@@ -220,7 +224,8 @@ impl Datasets {
         if self.draft(upload)?.dataset.blobs.len() != total || total == 0 {
             return Err(Refusal::ProtocolViolation);
         }
-        let draft = self.drafts.remove(&upload.name).expect("found above");
+        let mut draft = self.drafts.remove(&upload.name).expect("found above");
+        draft.dataset.labelled_files = labelled_files;
         let mut obsolete = draft.leftovers;
         if let Some(previous) = self.complete.insert(upload.name.clone(), draft.dataset) {
             catalog.unpin(&previous.blobs);

@@ -36,7 +36,7 @@ impl Source for ImageFiles {
 
     /// Logs why there are no labels if their file is unusable.
     fn labels(&self) -> Result<Labels, RootError> {
-        match Labels::load(self.store()) {
+        match Labels::load(self.0.clone()) {
             Ok(labels) => Ok(labels),
             Err(LabelsError::Unreadable(SourceError::Root(error))) => Err(error),
             Err(error) => {

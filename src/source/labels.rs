@@ -2,16 +2,21 @@
 
 use std::collections::HashMap;
 use std::io::Read;
+use std::sync::{Arc, LazyLock};
 
 use dlc_protocol::listing::{Locator, RelativePath};
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, SourceError};
+use crate::names::has_image_extension;
 use crate::store::{FileReader, Store};
 
 /// The table of labels in a root, with the columns `file` and `label`.
 pub const LABELS_FILE: &str = "labels.csv";
+
+/// The number of entries that decide whether the subdirectories of a root are splits.
+const EXAMINED_ENTRIES: usize = 1_000;
 
 /// Why a [`LABELS_FILE`] cannot be used. The dataset then has no labels.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +57,10 @@ pub struct Labels(Origin);
 enum Origin {
     #[default]
     Nowhere,
-    Subdirectories,
+    Subdirectories {
+        /// Lists the root, so it is evaluated only for a subdirectory with the name of a split.
+        are_splits: LazyLock<bool, Box<dyn FnOnce() -> bool + Send>>,
+    },
     Table {
         /// Indexes into `labels`.
         files: HashMap<PathKey, u32>,
@@ -70,19 +78,20 @@ fn path_key(path: &str) -> PathKey {
 
 impl Labels {
     /// Reads the [`LABELS_FILE`] in `store`. Without one, the label of a file is the subdirectory
-    /// of the root that it is below.
+    /// of the root that it is below, or the next one in the layout `SPLIT/CLASS/`.
     ///
     /// # Errors
     /// The file is unusable. Callers report that, and continue with [`Labels::default`].
-    pub fn load(store: &dyn Store) -> Result<Labels, LabelsError> {
+    pub fn load(store: Arc<dyn Store>) -> Result<Labels, LabelsError> {
         let path = RelativePath(LABELS_FILE.as_bytes().into());
         let stamp = match store.stamp(&path) {
             Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => {
-                return Ok(Labels(Origin::Subdirectories));
+                let are_splits = LazyLock::new(Box::new(|| has_only_splits(store)) as _);
+                return Ok(Labels(Origin::Subdirectories { are_splits }));
             }
             stamp => stamp?,
         };
-        let labels = Labels::parse(FileReader::new(store, Locator::whole(path, stamp)));
+        let labels = Labels::parse(FileReader::new(&*store, Locator::whole(path, stamp)));
         if let Err(LabelsError::Malformed(error)) = &labels
             && let csv::ErrorKind::Io(error) = error.kind()
             && let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref())
@@ -135,12 +144,57 @@ impl Labels {
     pub fn get(&self, key: &str) -> Option<String> {
         match &self.0 {
             Origin::Nowhere => None,
-            Origin::Subdirectories => Some(key.split_once('/')?.0.into()),
+            Origin::Subdirectories { are_splits } => {
+                let (first, rest) = key.split_once('/')?;
+                match rest.split_once('/') {
+                    _ if !is_split_name(first) || !**are_splits => Some(first.into()),
+                    Some((class, _)) => Some(class.into()),
+                    // A training set has classes, so these are probably pictures of trains.
+                    None => first.eq_ignore_ascii_case("train").then(|| first.into()),
+                }
+            }
             Origin::Table { files, labels } => {
                 files.get(&path_key(key)).map(|index| labels[*index as usize].clone())
             }
         }
     }
+
+    /// Returns the number of files that the [`LABELS_FILE`] gives a label, or 0 if there is none.
+    pub fn table_length(&self) -> u64 {
+        if let Origin::Table { files, .. } = &self.0 { files.len() as u64 } else { 0 }
+    }
+}
+
+/// Returns whether `name` is like `train`, `Validation`, `val2017` or `seg_test`.
+fn is_split_name(name: &str) -> bool {
+    const WORDS: [&str; 14] = [
+        "dev",
+        "eval",
+        "evaluation",
+        "extra",
+        "holdout",
+        "test",
+        "testing",
+        "testset",
+        "train",
+        "training",
+        "trainset",
+        "val",
+        "valid",
+        "validation",
+    ];
+    let mut words = name.split(|letter: char| !letter.is_alphabetic());
+    words.any(|word| WORDS.iter().any(|known| word.eq_ignore_ascii_case(known)))
+}
+
+/// Returns whether the first images of `store` are in no other subdirectories than splits. Beside
+/// `bus`, `train` is a class. A failure of the store is left to the listing of the inputs.
+fn has_only_splits(store: Arc<dyn Store>) -> bool {
+    let entries = store.list(None).into_iter().flatten().map_while(Result::ok);
+    let paths = entries.take(EXAMINED_ENTRIES).map(|entry| entry.path);
+    let mut images = paths.filter(|path| has_image_extension(path.as_path()));
+    images
+        .all(|path| path.to_string().split_once('/').is_none_or(|(first, _)| is_split_name(first)))
 }
 
 /// Returns whether [`Labels::load`] reads `path`, which therefore does not count as skipped.

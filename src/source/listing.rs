@@ -76,6 +76,7 @@ impl Listing {
         }
         page.skipped = self.skipped;
         if is_first {
+            page.labelled_files = self.labels.table_length();
             page.witnesses = witnesses::choose(self.store(), &page.files)?;
         }
         // The directories of a root that has vanished are empty, and would be left out.

@@ -13,9 +13,9 @@ pub fn is_ignored_name(name: &OsStr) -> bool {
 
 /// Returns whether `path` has the extension of an image format, supported or not.
 pub fn has_image_extension(path: &Path) -> bool {
-    const EXTENSIONS: [&str; 17] = [
+    const EXTENSIONS: [&str; 23] = [
         "jpg", "jpeg", "png", "jpe", "jfif", "webp", "gif", "bmp", "tif", "tiff", "heic", "heif",
-        "hif", "avif", "jxl", "jp2", "psd",
+        "hif", "avif", "jxl", "jp2", "psd", "pbm", "pgm", "ppm", "pam", "pnm", "tga",
     ];
     has_extension(path, &EXTENSIONS) || has_raw_extension(path)
 }

@@ -188,7 +188,7 @@ fn a_table_of_labels_may_be_larger_than_one_read() {
     let padding = "x".repeat(1 << 20);
     let rows: String = (0..9).map(|row| format!("{row}.png,{padding},label{row}\n")).collect();
     tree.write("share/labels.csv", format!("file,padding,label\n{rows}").as_bytes());
-    let labels = Labels::load(&*tree.root("share")).unwrap();
+    let labels = Labels::load(tree.root("share")).unwrap();
     (0..9)
         .for_each(|row| assert_eq!(labels.get(&format!("{row}.png")), Some(format!("label{row}"))));
 }
@@ -196,7 +196,7 @@ fn a_table_of_labels_may_be_larger_than_one_read() {
 #[test]
 fn skips_are_counted_once_wherever_a_listing_resumes() {
     let tree = Tree::with_images(&["share/.hidden.png", "share/b.png"]);
-    for path in ["share/a.ppm", "share/c.tga", "share/labels.csv", "share/mount point/.keep"] {
+    for path in ["share/a.dcm", "share/c.mp3", "share/labels.csv", "share/mount point/.keep"] {
         tree.write(path, b"file,label");
     }
     let page = |after| Listing::new(tree.source("share"), after).unwrap().next_page().unwrap();
@@ -266,7 +266,7 @@ fn a_share_never_contains_a_private_path() {
 fn labels_come_from_the_table_or_else_from_subdirectories() {
     let tree = Tree::with_images(&["share/cat/x/a.png"]);
     let labels = |paths: [&str; 3]| {
-        let labels = Labels::load(&*tree.root("share")).unwrap();
+        let labels = Labels::load(tree.root("share")).unwrap();
         paths.map(|path| labels.get(path).unwrap_or_else(|| "none".into()))
     };
     assert_eq!(labels(["cat/x/a.png", "dog/b.png", "c.png"]), ["cat", "dog", "none"]);
@@ -279,6 +279,20 @@ fn labels_come_from_the_table_or_else_from_subdirectories() {
     assert!(matches!(error(b"file,label\na,\xe9\n"), LabelsError::InvalidLabel(2)));
     let twice = error(b"file,label\na,x\na,x\n./a,y\n");
     assert!(matches!(twice, LabelsError::Contradictory { line: 4, .. }), "{twice}");
+}
+
+#[test]
+fn splits_are_no_classes() {
+    let labels = |paths: &[&str]| {
+        let tree = Tree::with_images(&[]);
+        paths.iter().for_each(|path| tree.write(&format!("share/{path}"), PNG));
+        let labels = Labels::load(tree.root("share")).unwrap();
+        Vec::from_iter(paths.iter().map(|path| labels.get(path).unwrap_or_else(|| "none".into())))
+    };
+    let splits = ["train/cat/a.png", "Val2017/dog/x/a.png", "seg_test/a.png"];
+    assert_eq!(labels(&splits), ["cat", "dog", "none"]);
+    assert_eq!(labels(&["cat/train/a.png", "dog/test/a.png"]), ["cat", "dog"]);
+    assert_eq!(labels(&["bus/day/a.png", "train/day/a.png"]), ["bus", "train"]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use dlc_protocol::types::Rng;
-use image::{Rgb, RgbImage};
+use image::{ImageBuffer, Luma, Rgb, RgbImage};
 use serde_json::json;
 use test_support::onnx::columns;
 use test_support::{Browser, Cluster, TIMEOUT, skipped};
@@ -130,6 +130,40 @@ fn the_report_reads_images_from_a_share() {
     run_job(&cluster, &share);
     std::fs::remove_file(dir.join("val/wrong.png")).unwrap();
     assert_eq!(count_thumbnails(&cluster, "0"), 2);
+}
+
+#[test]
+fn absent_files_foreign_labels_and_twelve_bit_images_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_pets(dir);
+    std::fs::remove_file(dir.join("val/wrong.png")).unwrap();
+    std::fs::create_dir_all(dir.join("scans/monday")).unwrap();
+    let scan = ImageBuffer::from_pixel(4, 4, Luma([4_000u16]));
+    for name in ["1.png", "2.tif"] {
+        scan.save(dir.join("scans/monday").join(name)).unwrap();
+    }
+    let share = dir.display().to_string();
+    let mut cluster = Cluster::new(dir);
+    cluster.start_with("n1", &["--join", "--share", &format!("{share}/val")]).unwrap();
+    cluster.wait_for_members(1);
+    for dataset in ["val", "scans"] {
+        cluster.ok("n1", &["upload_data", dataset]);
+    }
+    for (job, dataset) in [("0", "val"), ("1", &format!("{share}/val"))] {
+        run_job(&cluster, dataset);
+        assert_eq!(cluster.json("n1", &["evaluate", job])["missing"], 1);
+        assert!(cluster.ok("n1", &["evaluate", job]).contains("1 of the 7 labelled files"));
+    }
+
+    run_job(&cluster, "scans");
+    let evaluation = cluster.json("n1", &["evaluate", "2"]);
+    assert!(evaluation["accuracy"].is_null(), "{evaluation}");
+    assert_eq!(evaluation["unknown_labels"], json!(["monday"]));
+    let jobs = cluster.json("n1", &["job_info"]).to_string();
+    assert_eq!(jobs.matches("\"accuracy\":null").count(), 1, "{jobs}");
+    let notices = cluster.dlc("n1", &["wait", "2"]).stderr;
+    assert!(notices.contains("2 16-bit images") && notices.contains("monday/"), "{notices}");
 }
 
 /// The model has labels that are no true class, and lacks some that are.

@@ -89,6 +89,43 @@ fn a_script_submits_a_job_and_gets_its_table() {
 }
 
 #[test]
+fn a_submission_with_a_key_starts_one_job_on_any_node_and_after_a_failover() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    image::GrayImage::new(28, 28).save(dir.join("a.png")).unwrap();
+    let mut cluster = Cluster::new(dir);
+    let names = ["n1", "n2", "n3"];
+    let servers = names.map(|name| start(&mut cluster, dir, name, "127.0.0.1:0"));
+    cluster.wait_for_members(3);
+    cluster.wait_for_voters();
+    cluster.ok("n1", &["put", "a.png", "a.png"]);
+    cluster.ok("n1", &["infer", "lenet", "a.png"]);
+    let submit = |(addr, token): &(SocketAddr, String), key: &str, weight: u32| {
+        let submission = json!({ "model": "lenet", "dataset": "a.png", "weight": weight });
+        call(*addr, &format!("{token}\r\nIdempotency-Key: {key}"), "POST /api/jobs", &submission)
+    };
+    let first = (200, json!({ "job": 1 }));
+    std::thread::scope(|scope| {
+        for server in &servers {
+            scope.spawn(|| assert_eq!(submit(server, "monday", 1), first));
+        }
+    });
+
+    let coordinator = cluster.wait_for_coordinator("n1");
+    cluster.kill(&coordinator);
+    let survivor = names.iter().position(|name| *name != coordinator).unwrap();
+    wait_until("another node coordinates", TIMEOUT, || {
+        cluster.coordinator(names[survivor]).is_some_and(|name| name != coordinator)
+    });
+    let server = &servers[survivor];
+    assert_eq!(submit(server, "monday", 2).0, 409);
+    assert_eq!(submit(server, "", 1).0, 400);
+    assert_eq!(submit(server, "tuesday", 1), (200, json!({ "job": 2 })));
+    cluster.ok(names[survivor], &["models", "remove", "lenet"]);
+    assert_eq!(submit(server, "monday", 1), first);
+}
+
+#[test]
 fn every_route_needs_the_api_token_and_takes_only_names() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(dir.path());

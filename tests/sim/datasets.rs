@@ -173,7 +173,7 @@ impl Sim {
         }
         upload.is_commit_sent = true;
         let total = upload.files.len();
-        let commit = DatasetCommand::Commit { upload: upload.id.clone(), total };
+        let commit = DatasetCommand::Commit { upload: upload.id.clone(), total, labelled_files: 0 };
         self.expect_deleted_files();
         self.send_step(commit, move |sim| {
             sim.count_succeeded("upload_data DIR");

@@ -46,13 +46,27 @@ pub(crate) fn evaluate(
         print_json(&summary, &evaluation, caller)?;
         return command_output("", Value::Null);
     }
-    let mut overview = vec![text::accuracy(&evaluation, "labelled image")];
+    let mut overview = vec![headline(&summary, &evaluation)];
     overview.extend(remarks(&summary, &evaluation));
     overview.extend(warnings(&summary, &evaluation));
     let mut sections =
         vec![overview.join("\n"), text::class_table(&evaluation), text::matrix(&evaluation)];
     sections.extend(text::mistakes("Most confident mistakes", &evaluation.mistakes));
     command_output(sections.join("\n\n"), json!({ "job": job }))
+}
+
+/// Names of which the model knows none are no true labels, so they give no accuracy.
+fn accuracy(summary: &ResultSummary, evaluation: &Evaluation) -> Option<f64> {
+    let unknown = unknown_labels(evaluation, &summary.labels);
+    let has_known_label = evaluation.correct() > 0 || unknown.len() < evaluation.classes.len();
+    has_known_label.then(|| evaluation.accuracy())
+}
+
+fn headline(summary: &ResultSummary, evaluation: &Evaluation) -> String {
+    match accuracy(summary, evaluation) {
+        Some(_) => text::accuracy(evaluation, "labelled image"),
+        None => "No accuracy: the model knows none of the dataset's labels.".into(),
+    }
 }
 
 /// Says how the rows without a true or a predicted label were counted.
@@ -74,6 +88,12 @@ fn unlabelled(summary: &ResultSummary, evaluation: &Evaluation) -> u64 {
     summary.rows.saturating_sub(evaluation.labelled())
 }
 
+/// Returns the number of labelled files that the dataset lacked. It is unknown for a job that has
+/// not reached all its inputs.
+fn missing(summary: &ResultSummary, evaluation: &Evaluation) -> Option<u64> {
+    summary.is_complete.then(|| summary.labelled_files.saturating_sub(evaluation.labelled()))
+}
+
 /// Says why the accuracy may not be that of the model on the dataset.
 fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -83,6 +103,14 @@ fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
              not represent the dataset.",
             summary.job,
             counted(summary.rows, "row")
+        ));
+    }
+    if let Some(count @ 1..) = missing(summary, evaluation) {
+        warnings.push(format!(
+            "Missing: {} of the {} in labels.csv had no image in the dataset. This evaluation \
+             covers only the others.",
+            HumanCount(count),
+            counted(summary.labelled_files, "labelled file")
         ));
     }
     let unknown = unknown_labels(evaluation, &summary.labels);
@@ -142,8 +170,9 @@ fn print_json(
         "complete": summary.is_complete,
         "labelled": evaluation.labelled(),
         "unlabelled": unlabelled(summary, evaluation),
+        "missing": missing(summary, evaluation),
         "correct": evaluation.correct(),
-        "accuracy": evaluation.accuracy(),
+        "accuracy": accuracy(summary, evaluation),
         "classes": evaluation.classes.iter().map(class_json).collect::<Value>(),
         "unknown_labels": unknown_labels(evaluation, &summary.labels),
         "mistakes": evaluation.mistakes.iter().map(mistake_json).collect::<Value>(),

@@ -18,7 +18,7 @@ use dlc_util::progress;
 use indicatif::HumanCount;
 
 use super::text::{self, OTHER, percent};
-use super::{remarks, warnings};
+use super::{headline, remarks, warnings};
 
 /// The first bytes of every report. They identify a file as a report that may be overwritten.
 pub(super) const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluate` -->";
@@ -67,7 +67,7 @@ fn page(summary: &ResultSummary, evaluation: &Evaluation, cards: &str) -> String
     let ResultSummary { job, spec: JobSpec { model, dataset, .. }, .. } = summary;
     let title = escape(&format!("Evaluation of job {job}: {} on {dataset}", model.name));
     let digest = model.digest;
-    let accuracy = text::accuracy(evaluation, "labelled image");
+    let accuracy = headline(summary, evaluation);
     let paragraphs = |class: &str, texts: Vec<String>| -> String {
         texts.iter().map(|text| format!("<p class=\"{class}\">{}</p>\n", escape(text))).collect()
     };

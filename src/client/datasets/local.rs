@@ -27,6 +27,8 @@ pub struct LocalDataset {
     pub directory: PathBuf,
     /// Why the `labels.csv` in that directory is not used, if it is unusable.
     pub labels_error: Option<LabelsError>,
+    /// The number of files in that `labels.csv` that the directory lacks.
+    pub(super) absent_files: u64,
     /// What the SDFS names have before the relative paths: `NAME/`, or nothing.
     pub(super) prefix: String,
     pub(super) files: Vec<LocalFile>,
@@ -106,7 +108,7 @@ impl LocalDataset {
         if candidates.len() > DATASET_FILES_MAX {
             return Err(DatasetError::TooManyFiles(directory.into()));
         }
-        let labels = match Labels::load(&Root::local(directory)?) {
+        let labels = match Labels::load(Arc::new(Root::local(directory)?)) {
             Err(LabelsError::Unreadable(SourceError::Root(error))) => return Err(error.into()),
             labels => labels,
         };
@@ -120,11 +122,20 @@ impl LocalDataset {
                 (Some(name), None) => files.push(LocalFile { name, truth }),
             }
         }
+        let absent_files =
+            labels.as_ref().map_or(Ok(0), |labels| count_absent(directory, labels, &files))?;
         let directory = directory.into();
         if !unusable.is_empty() {
             return Err(DatasetError::UnusableFiles { directory, files: unusable });
         }
-        Ok(LocalDataset { name, directory, labels_error: labels.err(), prefix, files })
+        Ok(LocalDataset {
+            name,
+            directory,
+            labels_error: labels.err(),
+            absent_files,
+            prefix,
+            files,
+        })
     }
 
     /// Returns the number of files.
@@ -140,6 +151,26 @@ impl LocalDataset {
     pub(super) fn path_of(&self, file: &LocalFile) -> PathBuf {
         self.directory.join(&file.name.as_str()[self.prefix.len()..])
     }
+}
+
+/// Counts the files in the table of `labels` that are not below `directory`. Those that a pattern
+/// or a limit has kept out of the `selected` ones are not absent.
+fn count_absent(
+    directory: &Path,
+    labels: &Labels,
+    selected: &[LocalFile],
+) -> Result<u64, DatasetError> {
+    let labelled = selected.iter().filter(|file| file.truth.is_some()).count() as u64;
+    if labelled >= labels.table_length() {
+        return Ok(0);
+    }
+    let mut present = 0;
+    for entry in local_images(directory, Arc::default())? {
+        let Entry { path, kind } = entry?;
+        let is_image = !matches!(kind, EntryKind::Skipped(_));
+        present += u64::from(is_image && labels.get(&path.to_string()).is_some());
+    }
+    Ok(labels.table_length().saturating_sub(present.max(labelled)))
 }
 
 /// Returns the name of `directory`, also if it is given as `.`. The root directory has none.
@@ -239,6 +270,19 @@ mod tests {
         for path in ["pets", "pets/", "pets/.", "pets/dog/.."] {
             let dataset = LocalDataset::from_tree(&root.path().join(path), None, 9).unwrap();
             assert_eq!(describe(&dataset), ["pets/cat/x/1.jpg=cat", "pets/dog/1.jpg=dog"]);
+        }
+    }
+
+    #[test]
+    fn labelled_files_are_absent_only_if_the_directory_lacks_them() {
+        let root = directory_with(&["a1.png", "a2.png", "b.png"]);
+        let table = "file,label\na1.png,x\na2.png,x\nb.png,x\ngone.png,x\n";
+        std::fs::write(root.path().join("labels.csv"), table).unwrap();
+        let tree = |limit| LocalDataset::from_tree(root.path(), Some("set"), limit);
+        for selected in
+            [tree(9), tree(1), LocalDataset::from_pattern(root.path(), "a.png", None, 9)]
+        {
+            assert_eq!(selected.unwrap().absent_files, 1);
         }
     }
 

@@ -68,7 +68,8 @@ pub fn upload(
     }
     // The node logs the commit, on its console to the terminal that shows the bar.
     bar.finish_and_clear();
-    let commit = DatasetCommand::Commit { upload, total: offset };
+    let labelled_files = dataset.labelled_count() as u64 + dataset.absent_files;
+    let commit = DatasetCommand::Commit { upload, total: offset, labelled_files };
     report.deleted = ask!(client.change(commit), Reply::Deleted)? as usize;
     Ok(report)
 }

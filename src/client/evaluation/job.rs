@@ -1,7 +1,7 @@
 //! Evaluates the stored rows of a job, which hold the true labels of its dataset.
 
-use std::collections::HashSet;
 use std::path::{Component, Path};
+use std::sync::Arc;
 
 use dlc_model::convert::{HeifDecoder, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::NOT_SURE;
@@ -101,7 +101,7 @@ fn explain_missing_truth(summary: &ResultSummary) -> EvaluationError {
     if let FileLocation::Shared(root) = &summary.location {
         let path = Path::new(root);
         let _watch = progress::watch(path);
-        if let Ok(Err(cause)) = Root::local(path).map(|root| Labels::load(&root)) {
+        if let Ok(Err(cause)) = Root::local(path).map(|root| Labels::load(Arc::new(root))) {
             return EvaluationError::UnusableLabels { job, root: root.clone(), cause };
         }
     }
@@ -117,14 +117,8 @@ fn prediction(best: Option<&classification::Prediction>) -> Prediction<'_> {
 }
 
 /// Returns the true labels that a model with these labels cannot predict, in sorted order.
-///
-/// A model without labels predicts the numbers of its outputs, so any number may be one of them.
 pub fn unknown_labels<'a>(evaluation: &'a Evaluation, model_labels: &[String]) -> Vec<&'a str> {
-    let known: HashSet<&str> = model_labels.iter().map(String::as_str).collect();
-    let is_known = |label: &str| match known.is_empty() {
-        true => label.parse::<u32>().is_ok_and(|number| number.to_string() == label),
-        false => label != NOT_SURE && known.contains(label),
-    };
+    let is_known = classification::can_predict(model_labels);
     let labels = evaluation.classes.iter().map(|class| class.label.as_str());
     labels.filter(|label| !is_known(label)).collect()
 }

@@ -17,6 +17,7 @@ fn summary(rows: usize) -> ResultSummary {
         job: JobId(3),
         spec: JobSpec::new(model, "val"),
         labels: Vec::new(),
+        labelled_files: 0,
         location: FileLocation::Stored("val/".into()),
         rows: rows as u64,
         is_complete: true,

@@ -53,7 +53,7 @@ impl Image {
             return file();
         }
         match crop_pixels(&self.bytes, input) {
-            Ok((pixels, Geometry { width, height })) => {
+            Ok((pixels, Geometry { width, height, .. })) => {
                 Ok(StagedImage::new(ImageEncoding::Pixels { width, height }, &pixels))
             }
             // This machine's fault, which a node may not have.

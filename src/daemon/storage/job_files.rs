@@ -72,6 +72,12 @@ impl JobFileThread {
             JobFileContent::Page { .. } => file.encode(),
             JobFileContent::Segment { rows, .. } => {
                 accuracy = classification::accuracy(&output, rows);
+                if accuracy.labelled > 0 && !accuracy.has_known_label {
+                    let labels = description.and_then(|file| self.read_labels(&output, &file));
+                    let mut truths = rows.iter().filter_map(|row| row.truth.as_deref());
+                    accuracy.has_known_label = labels
+                        .is_none_or(|labels| truths.any(classification::can_predict(&labels)));
+                }
                 file.encode()
             }
             JobFileContent::Summary(summary) => {

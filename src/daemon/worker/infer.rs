@@ -73,6 +73,9 @@ pub(crate) fn run(
             outcomes => outcomes.unwrap_or_else(failed),
         };
         let mut result = task.result;
+        let inputs = task.indices.iter().zip(&task.geometries);
+        result.twelve_bit_inputs =
+            inputs.filter_map(|(index, image)| image.is_twelve_bit.then_some(*index)).collect();
         result.rows.extend(task.indices.into_iter().zip(outcomes));
         result.rows.sort_by_key(|(index, _)| *index);
         if task.loaded.backend.has_exited() {

@@ -222,7 +222,7 @@ fn decode_staged(
                 let tensor = normalize_pixels(&image.bytes, manifest).ok_or_else(|| {
                     Failure::error_row("the client cropped this image for another model: update it")
                 })?;
-                Ok(Prepared { tensor, geometry: Geometry { width, height }, digest: None })
+                Ok(Prepared { tensor, geometry: Geometry::new(width, height), digest: None })
             }
             ImageEncoding::Reference => {
                 let reference = dlc_protocol::decode(&image.bytes).map_err(Failure::error_row)?;

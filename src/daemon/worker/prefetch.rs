@@ -179,7 +179,7 @@ mod tests {
             let InputId::Staged(StagedId { index, .. }) = input.id() else { panic!("not staged") };
             let key = InputKey { id: input.id(), model: model.digest };
             let tensor = vec![index as f32; count];
-            let geometry = dlc_model::preprocess::Geometry { width: 1, height: 1 };
+            let geometry = dlc_model::preprocess::Geometry::new(1, 1);
             prefetcher.add_decoded(key, now, Prepared { tensor, geometry, digest: None });
         }
     }

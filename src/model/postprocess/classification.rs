@@ -1,6 +1,8 @@
 //! Rows with the most probable labels, from a model's own scores or from a linear head on its
 //! embeddings.
 
+use std::collections::HashSet;
+
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
@@ -279,7 +281,7 @@ pub fn prediction(outcome: &Outcome) -> Result<Option<Prediction>, &str> {
 }
 
 /// Compares the rows of a job with their true labels. An error row is wrong. Only the rows of a
-/// classifier count.
+/// classifier count. Only a correct row shows [`Accuracy::has_known_label`] here.
 pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
     let mut accuracy = Accuracy::default();
     for row in rows.iter().filter(|_| spec.kind == OutputKind::Classification) {
@@ -289,7 +291,18 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
             accuracy.correct += u64::from(predicted.is_some_and(|(label, _)| label == *truth));
         }
     }
-    accuracy
+    Accuracy { has_known_label: accuracy.correct > 0, ..accuracy }
+}
+
+/// Returns a test of whether a model with these `labels` can predict a label.
+///
+/// A model without labels predicts the numbers of its outputs, so any number may be one of them.
+pub fn can_predict(labels: &[String]) -> impl Fn(&str) -> bool {
+    let known: HashSet<&str> = labels.iter().map(String::as_str).collect();
+    move |label| match known.is_empty() {
+        true => label.parse::<u32>().is_ok_and(|number| number.to_string() == label),
+        false => label != NOT_SURE && known.contains(label),
+    }
 }
 
 #[cfg(test)]
@@ -320,7 +333,7 @@ mod tests {
 
     fn run(postprocessor: &dyn Postprocessor, name: &str, images: &[&[f32]]) -> Vec<Outcome> {
         let tensors = |values: &&[f32]| [(name.into(), Tensor::vector(values.to_vec()))].into();
-        let geometry = vec![Geometry { width: 1, height: 1 }; images.len()];
+        let geometry = vec![Geometry::new(1, 1); images.len()];
         postprocessor.rows(images.iter().map(tensors).collect(), &geometry)
     }
 
@@ -389,7 +402,10 @@ mod tests {
             truth: truth.map(String::from),
             outcome,
         });
-        assert_eq!(accuracy(&spec, &rows), Accuracy { correct: 1, labelled: 3 });
+        assert_eq!(
+            accuracy(&spec, &rows),
+            Accuracy { correct: 1, labelled: 3, has_known_label: true }
+        );
         assert_eq!(accuracy(&OutputSpec::embedding(), &rows), Accuracy::default());
     }
 }

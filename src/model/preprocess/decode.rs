@@ -13,13 +13,14 @@ use std::io::{Cursor, ErrorKind};
 use std::panic::catch_unwind;
 
 use image::error::ImageError as CodecError;
+use image::metadata::Orientation;
 use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{DecodingError, Transformations};
 
 use super::orientation::{orientation_from_png_text, orientation_from_tiff};
 use super::pixels::{DecodedImage, composite_on_white, from_pixels};
-use super::{DECODED_BYTES_MAX, ImageError, check_size, corrupt, jpeg, raw};
+use super::{DECODED_BYTES_MAX, ImageError, check_size, corrupt, headers, jpeg, jpeg_tiff, raw};
 use crate::manifest::InputSpec;
 
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
@@ -54,6 +55,10 @@ pub enum Format {
     Bmp,
     /// TIFF, which includes the raw formats of many cameras.
     Tiff,
+    /// Netpbm: PBM, PGM, PPM or PAM.
+    Pnm,
+    /// Truevision TGA.
+    Tga,
     /// A camera raw file, of which the embedded JPEG preview is decoded.
     Raw,
     /// HEIC or AVIF, which must be transcoded before inference.
@@ -111,6 +116,8 @@ impl Format {
             None if has(4, b"ftyp") && is_heif(bytes) => Ok(Format::Heif),
             // Any text can start with "BM", so also check the size field of the DIB header.
             None if has(0, b"BM") && has(15, b"\0\0\0") => Ok(Format::Bmp),
+            None if headers::is_pnm(bytes) => Ok(Format::Pnm),
+            None if headers::is_tga(bytes) => Ok(Format::Tga),
             None if PNG.starts_with(bytes) => Err(ImageError::Truncated("PNG")),
             None if JPEG.starts_with(bytes) => Err(ImageError::Truncated("JPEG")),
             None => Err(ImageError::NotAnImage),
@@ -139,9 +146,12 @@ pub(super) fn decode_as_stored(
         Format::WebP => decode_webp(bytes),
         Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF"),
         Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP"),
+        Format::Pnm => decode_generic(bytes, ImageFormat::Pnm, "PNM"),
+        Format::Tga => decode_tga(bytes),
         Format::Tiff | Format::Raw => match raw::extract_preview(bytes) {
             Some(preview) => jpeg::decode(&preview, input),
             None if format == Format::Raw => Err(corrupt("raw", "no embedded preview")),
+            None if jpeg_tiff::is_jpeg_compressed(bytes) => jpeg_tiff::decode(bytes),
             None => decode_generic(bytes, ImageFormat::Tiff, "TIFF"),
         },
         Format::Heif => Err(ImageError::Heif),
@@ -190,7 +200,19 @@ fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
         Some(exif) => orientation_from_tiff(exif),
         None => orientation_from_png_text(reader.info()),
     };
-    Ok(DecodedImage::full_size(image, orientation, permit))
+    let bits = reader.info().bit_depth as u16;
+    Ok(DecodedImage::full_size(image, orientation, permit).with_sample_bits(bits))
+}
+
+fn decode_tga(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+    let mut decoded = decode_generic(bytes, ImageFormat::Tga, "TGA")?;
+    // The fourth byte is then padding, and often 0.
+    if let DynamicImage::ImageRgba8(image) = &mut decoded.image
+        && headers::tga_alpha_bits(bytes) == 0
+    {
+        image.pixels_mut().for_each(|pixel| pixel[3] = u8::MAX);
+    }
+    Ok(decoded)
 }
 
 fn decode_webp(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
@@ -225,6 +247,9 @@ fn decode_generic(
     let open = || ImageReader::with_format(Cursor::new(bytes), format);
     let decoder = open().into_decoder().map_err(convert_error)?;
     let (width, height) = decoder.dimensions();
+    if width == 0 || height == 0 {
+        return Err(corrupt(name, "it has no pixels"));
+    }
     let length = decoder.total_bytes();
     // The decoder keeps its own copy of the pixels.
     let permit = check_size((width, height), length.saturating_mul(2))?;
@@ -237,7 +262,12 @@ fn decode_generic(
         Err(CodecError::Limits(_)) => return Err(ImageError::TooLarge { width, height }),
         decoded => decoded.map_err(convert_error)?,
     };
-    Ok(DecodedImage::full_size(to_8_bit(image), orientation_from_tiff(bytes), permit))
+    let bits = image.color().bits_per_pixel() / u16::from(image.color().channel_count());
+    let orientation = match format {
+        ImageFormat::Tiff => orientation_from_tiff(bytes),
+        _ => Orientation::NoTransforms,
+    };
+    Ok(DecodedImage::full_size(to_8_bit(image), orientation, permit).with_sample_bits(bits))
 }
 
 /// Converts an image to 8 bits per channel. 16-bit samples keep their high byte.

@@ -71,7 +71,7 @@ pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
         _ => from_pixels(decoder.state().output_components as u8, size, pixels),
     };
     let image = image.expect("the buffer matches the dimensions");
-    Ok(DecodedImage { image, original_size, orientation, permit })
+    Ok(DecodedImage { image, original_size, orientation, permit, is_twelve_bit: false })
 }
 
 /// Everything that libjpeg and the callbacks share while one file is decoded.

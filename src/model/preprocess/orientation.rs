@@ -46,6 +46,17 @@ pub(super) fn tiff_integer(bytes: &[u8], tag_id: u32) -> Option<u32> {
     (value.len() <= 4).then(|| read_integer(bytes, value))
 }
 
+/// Returns the values of a TIFF tag, if it has `count` integers of 16 or 32 bits.
+pub(super) fn tiff_integers(
+    bytes: &[u8],
+    tag_id: u32,
+    count: usize,
+) -> Option<impl Iterator<Item = u32>> {
+    let values = tiff_value(bytes, tag_id)?;
+    let size = [2, 4].into_iter().find(|size| size * count == values.len())?;
+    Some(values.chunks_exact(size).map(|value| read_integer(bytes, value)))
+}
+
 /// Decodes an integer in the byte order of a TIFF file: `II` is little-endian, `MM` big-endian.
 fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
     let add = |sum: u32, byte: &u8| sum << 8 | u32::from(*byte);
@@ -54,7 +65,7 @@ fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
 
 /// Returns the raw value of a TIFF tag, searching the first image file directory (IFD) and then the
 /// EXIF IFD.
-fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
+pub(super) fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
     const EXIF_IFD: u32 = 0x8769;
     let first = read_integer(bytes, bytes.get(4..8)?);
     let value = find_in_ifd(bytes, first, tag_id);

@@ -14,6 +14,8 @@ pub(super) struct DecodedImage {
     pub(crate) orientation: Orientation,
     /// Must be held for as long as `image` is in memory.
     pub(crate) permit: DecodePermit,
+    /// See [`Geometry::is_twelve_bit`](super::Geometry::is_twelve_bit).
+    pub(crate) is_twelve_bit: bool,
 }
 
 impl DecodedImage {
@@ -23,7 +25,18 @@ impl DecodedImage {
         orientation: Orientation,
         permit: DecodePermit,
     ) -> DecodedImage {
-        DecodedImage { original_size: (image.width(), image.height()), image, orientation, permit }
+        let original_size = (image.width(), image.height());
+        DecodedImage { original_size, image, orientation, permit, is_twelve_bit: false }
+    }
+
+    /// Records the size of the file's samples. Of 16-bit ones, `image` must hold the high bytes.
+    pub(crate) fn with_sample_bits(self, bits: u16) -> DecodedImage {
+        let color = self.image.color();
+        let colors = if color.has_color() { 3 } else { 1 };
+        let is_dark = |pixel: &[u8]| pixel[..colors].iter().all(|high_byte| *high_byte < 1 << 4);
+        let mut pixels = self.image.as_bytes().chunks_exact(color.channel_count().into());
+        let is_twelve_bit = bits == 16 && pixels.all(is_dark);
+        DecodedImage { is_twelve_bit, ..self }
     }
 }
 

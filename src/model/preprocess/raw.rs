@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use image::metadata::Orientation;
 
+use super::jpeg_tiff::{COMPRESSION, HEIGHT, PHOTOMETRIC, WIDTH};
 use super::orientation::{orientation_from_tiff, tiff_integer};
 
 /// Most raw files contain a TIFF header, which starts within this many bytes.
@@ -14,10 +15,11 @@ const SEGMENTS_MAX: usize = 64;
 
 /// Returns the largest JPEG embedded in a raw file, tagged with the raw file's orientation.
 ///
-/// Returns `None` if there is none, or if the file is a TIFF whose own image is larger.
+/// Returns `None` if there is none, or if the file is an ordinary TIFF or has a larger image.
 pub fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
-    const WIDTH: u32 = 0x100;
-    const HEIGHT: u32 = 0x101;
+    if is_ordinary_tiff(bytes) {
+        return None;
+    }
     let starts = bytes.windows(3).enumerate();
     let starts = starts.filter(|(_, start)| *start == b"\xff\xd8\xff");
     let candidates =
@@ -42,10 +44,34 @@ pub fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(output)
 }
 
+/// Returns whether this is a TIFF file whose first image is the picture itself. In a raw file, that
+/// image has no size, or is a thumbnail, an old-style JPEG or sensor data.
+fn is_ordinary_tiff(bytes: &[u8]) -> bool {
+    const SUBFILE_TYPE: u32 = 0xfe;
+    const DNG_VERSION: u32 = 0xc612;
+    const OLD_STYLE_JPEG: u32 = 6;
+    /// The photometric interpretations of sensor data: a color filter array, and linear raw.
+    const SENSOR_DATA: [u32; 2] = [32_803, 34_892];
+    let tag = |tag_id| tiff_integer(bytes, tag_id).unwrap_or_default();
+    let is_raw = || {
+        tag(WIDTH) == 0
+            || tag(SUBFILE_TYPE) & 1 == 1
+            || tag(COMPRESSION) == OLD_STYLE_JPEG
+            || SENSOR_DATA.contains(&tag(PHOTOMETRIC))
+            || tag(DNG_VERSION) > 0
+    };
+    is_big_tiff(bytes) || matches!(bytes.get(..4), Some(b"II*\0" | b"MM\0*")) && !is_raw()
+}
+
+/// Returns whether this is a TIFF file with 64-bit offsets, which no camera writes.
+pub(super) fn is_big_tiff(bytes: &[u8]) -> bool {
+    matches!(bytes.get(..4), Some(b"II+\0" | b"MM\0+"))
+}
+
 /// Returns the pixel count of a lossy 8-bit JPEG, or `None` for any other data.
 ///
 /// The marker codes are defined in ITU-T T.81, annex B.
-fn pixel_count(jpeg: &[u8]) -> Option<u64> {
+pub(super) fn pixel_count(jpeg: &[u8]) -> Option<u64> {
     let mut size = None;
     for (marker, payload) in jpeg_segments(jpeg).take(SEGMENTS_MAX) {
         match (marker, &jpeg[payload]) {

@@ -370,11 +370,13 @@ fn webp_round_trips() {
 }
 
 #[test]
-fn gif_bmp_and_tiff_round_trip() {
+fn gif_bmp_tiff_pnm_and_tga_round_trip() {
     let image = DynamicImage::from(RgbImage::from_fn(31, 17, |x, y| {
         Rgb([(x / 8 * 60) as u8, (y / 6 * 90) as u8, 200])
     }));
-    for format in [ImageFormat::Gif, ImageFormat::Bmp, ImageFormat::Tiff] {
+    for format in
+        [ImageFormat::Gif, ImageFormat::Bmp, ImageFormat::Tiff, ImageFormat::Pnm, ImageFormat::Tga]
+    {
         let decoded = decode(&encode(&image, format)).expect("accepted").into_rgb8();
         assert_eq!(decoded, image.to_rgb8(), "{format:?}");
     }
@@ -499,6 +501,62 @@ fn raw_files_use_their_largest_preview() {
     for file in [tiff, olympus, canon] {
         assert_eq!(decode(&file), Ok(expected.clone()));
     }
+}
+
+#[test]
+fn every_kind_of_pnm_is_decoded() {
+    let white: [&[u8]; 7] = [
+        b"P1 1 1 0",
+        b"P2\n# a comment that is longer than the examined bytes\n1 1\n15\n15\n",
+        b"P3 1 1 255 255 255 255",
+        b"P4\n1 1\n\0",
+        b"P5 1 1 4095\n\x0f\xff",
+        b"P6\n1 1\n255\n\xff\xff\xff",
+        b"P7\nWIDTH 1\nHEIGHT 1\nDEPTH 1\nMAXVAL 255\nTUPLTYPE GRAYSCALE\nENDHDR\n\xff",
+    ];
+    white.iter().for_each(|file| assert_flat(file, &[255]));
+}
+
+#[test]
+fn other_files_are_not_taken_for_pnm_or_tga() {
+    let cursor = b"\0\0\x02\0\x01\0\x20\x20\0\0\0\0\x10\0\xa8\x10\x18\0\x16\0";
+    for file in [&b"P1 is the first priority"[..], b"P3,P4\n1,2", b"P7 notes", &[0; 64], cursor] {
+        assert_eq!(Format::detect(file), Err(ImageError::NotAnImage), "{file:?}");
+    }
+    assert_flat(b"\0\0\x02\0\0\0\0\0\0\0\0\0\x01\0\x01\0\x20\0\x03\x02\x01\0", &[1, 2, 3]);
+}
+
+/// The first page of each fixture is red above blue, in six tiles or three strips.
+#[test]
+fn a_jpeg_compressed_tiff_gives_its_first_page() {
+    let files: [&[u8]; 3] = [
+        include_bytes!("../../../data/fixtures/jpeg_tiled.tif"),
+        include_bytes!("../../../data/fixtures/jpeg_rgb.tif"),
+        include_bytes!("../../../data/fixtures/jpeg_ycbcr.tif"),
+    ];
+    for file in files {
+        assert_eq!(extract_preview(file), None);
+        let image = decode(file).expect("accepted").into_rgb8();
+        assert_eq!(image.dimensions(), (24, 40));
+        for (row, expected) in [(0, [200, 0, 0]), (39, [0, 0, 200])] {
+            let pixel = image.get_pixel(23, row).0;
+            assert!((0..3).all(|index| pixel[index].abs_diff(expected[index]) < 8), "{pixel:?}");
+        }
+    }
+}
+
+#[test]
+fn sixteen_bit_images_that_use_twelve_bits_are_recognized() {
+    let input = manifest(1, 4, 4, 4).input;
+    let is_twelve_bit = |file: Vec<u8>| crop(&file, &input).expect("accepted").1.is_twelve_bit;
+    for (brightest, expected) in [(4_095u16, true), (4_096, false)] {
+        let pixel = |x, y| Rgba([9, 9, if (x, y) == (3, 3) { brightest } else { 9 }, u16::MAX]);
+        let image = DynamicImage::from(image::ImageBuffer::from_fn(4, 4, pixel));
+        for format in [ImageFormat::Png, ImageFormat::Tiff] {
+            assert_eq!(is_twelve_bit(encode(&image, format)), expected, "{format:?}");
+        }
+    }
+    assert!(!is_twelve_bit(png(GrayImage::new(4, 4))));
 }
 
 #[test]

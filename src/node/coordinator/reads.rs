@@ -35,6 +35,9 @@ impl Coordinator {
                 let dataset = ctx.state.datasets.find(dataset)?;
                 Reply::DatasetPage(dataset.map(|it| self.locate_dataset(ctx, it, *offset)))
             }
+            ReadRequest::SubmittedJob(key) => {
+                jobs.find_submitted(key)?.map_or(Reply::Done, Reply::Submitted)
+            }
             ReadRequest::Datasets => Reply::Datasets(ctx.state.datasets.describe()),
             ReadRequest::Replicas(name) => {
                 let record = catalog.newest(name).ok_or(Refusal::NotFound(name.clone()));

@@ -247,6 +247,12 @@ pub enum Refusal {
     /// The request concerns an uploaded dataset.
     #[error(transparent)]
     Dataset(#[from] DatasetRefusal),
+    /// This job has the idempotency key of the submission, but other parameters.
+    #[error(
+        "job {0} was submitted with this Idempotency-Key and another request: use a new key for \
+         each new job"
+    )]
+    KeyReused(JobId),
 }
 
 fn unknown_model_advice(model: &str) -> &'static str {

@@ -32,6 +32,8 @@ pub struct StoredInputs {
     pub files: Vec<Blob>,
     /// The ground-truth label of each file. Empty if none has one.
     pub truths: Vec<Option<Arc<str>>>,
+    /// See [`Inputs::labelled_files`].
+    pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
 }
@@ -41,6 +43,8 @@ pub struct StoredInputs {
 pub struct Listing {
     /// The directory.
     pub source: Source,
+    /// See [`Inputs::labelled_files`].
+    pub(crate) labelled_files: u64,
     /// The first input of each page.
     pub pages: Vec<u32>,
     /// The cursor of the last page.
@@ -63,6 +67,7 @@ impl Inputs {
         let source = Source { root: root.into(), witnesses: None };
         Inputs::Listed(Listing {
             source,
+            labelled_files: 0,
             pages: Vec::new(),
             cursor: None,
             is_complete: false,
@@ -78,6 +83,15 @@ impl Inputs {
     /// Returns the listing, if the inputs are read in place.
     pub fn listing(&self) -> Option<&Listing> {
         if let Inputs::Listed(listing) = self { Some(listing) } else { None }
+    }
+
+    /// See [`ResultSummary::labelled_files`](dlc_protocol::results::ResultSummary::labelled_files).
+    pub fn labelled_files(&self) -> u64 {
+        match self {
+            Inputs::Stored(list) => list.labelled_files,
+            Inputs::Listed(listing) => listing.labelled_files,
+            Inputs::Staged { .. } => 0,
+        }
     }
 
     pub(crate) fn location(&self) -> Option<FileLocation> {

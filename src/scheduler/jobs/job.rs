@@ -13,7 +13,9 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_protocol::model::Model;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment};
+use dlc_protocol::scheduler::{
+    Accuracy, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, TwelveBitImages,
+};
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;
@@ -41,6 +43,7 @@ pub struct Job {
     pub completed: Option<WallTime>,
     /// How the sealed rows compare with the ground truth.
     pub(crate) accuracy: Accuracy,
+    pub(crate) twelve_bit_images: TwelveBitImages,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
     /// Whether the job was cancelled or has failed. It then accepts no further rows.
@@ -211,6 +214,7 @@ impl Job {
             submitted: at,
             completed: None,
             accuracy: Accuracy::default(),
+            twelve_bit_images: TwelveBitImages::default(),
             paused: false,
             cancelled: false,
             failure: None,
@@ -250,6 +254,7 @@ impl Job {
         listing.pages.push(page.inputs.start);
         listing.cursor = Some(page.cursor.clone());
         listing.source.witnesses.get_or_insert_with(|| page.witnesses.clone());
+        listing.labelled_files = listing.labelled_files.max(page.labelled_files);
         self.total = page.inputs.end.into();
         true
     }
@@ -290,6 +295,7 @@ impl Job {
             self.last_row_uptime = uptime;
             self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
             self.allocated.insert(task.node.clone(), uptime);
+            self.twelve_bit_images.merge(&task.twelve_bit_images);
             self.latency.add(task.elapsed, added + buffered);
             self.task_times.add(Duration::from_nanos(task.elapsed));
             self.throughput.add(uptime.as_millis() as u64, added + buffered);
@@ -320,6 +326,7 @@ impl Job {
         }
         self.accuracy.correct += segment.accuracy.correct;
         self.accuracy.labelled += segment.accuracy.labelled;
+        self.accuracy.has_known_label |= segment.accuracy.has_known_label;
         true
     }
 

@@ -37,7 +37,7 @@ impl State {
     }
 
     fn commit(&mut self, upload: &DatasetUpload, total: usize) -> Result<usize, Refusal> {
-        self.datasets.commit(&mut self.catalog, upload, total)
+        self.datasets.commit(&mut self.catalog, upload, total, 0)
     }
 
     /// Runs a whole upload, and returns the number of deleted files.

@@ -1,0 +1,120 @@
+//! Decodes the first page of a TIFF file whose strips or tiles are JPEG images (TIFF Technical
+//! Note 2). The `tiff` crate lacks their usual color space, YCbCr, and does not limit their size.
+
+use image::{DynamicImage, RgbImage, imageops};
+
+use super::orientation::{orientation_from_tiff, tiff_integer, tiff_integers, tiff_value};
+use super::pixels::DecodedImage;
+use super::{ImageError, PIXELS_MAX, check_size, corrupt, jpeg, raw};
+
+const NAME: &str = "JPEG-compressed TIFF";
+/// Limits that bound the decoding time. No valid file is near them.
+const TILES_MAX: u64 = 1 << 18;
+const TABLES_BYTES_MAX: usize = 4 << 10;
+
+pub(super) const WIDTH: u32 = 0x100;
+pub(super) const HEIGHT: u32 = 0x101;
+pub(super) const COMPRESSION: u32 = 0x103;
+pub(super) const PHOTOMETRIC: u32 = 0x106;
+const STRIP_OFFSETS: u32 = 0x111;
+const SAMPLES_PER_PIXEL: u32 = 0x115;
+const ROWS_PER_STRIP: u32 = 0x116;
+const STRIP_LENGTHS: u32 = 0x117;
+const PLANAR_CONFIGURATION: u32 = 0x11c;
+const TILE_WIDTH: u32 = 0x142;
+const TILE_HEIGHT: u32 = 0x143;
+const TILE_OFFSETS: u32 = 0x144;
+const TILE_LENGTHS: u32 = 0x145;
+const JPEG_TABLES: u32 = 0x15b;
+
+/// Returns whether [`decode`] is the decoder for this TIFF file.
+pub(super) fn is_jpeg_compressed(file: &[u8]) -> bool {
+    !raw::is_big_tiff(file) && tiff_integer(file, COMPRESSION) == Some(7)
+}
+
+pub(super) fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
+    let head = jpeg_head(file)?;
+    let (width, height) = (side(file, WIDTH)?, side(file, HEIGHT)?);
+    // One tile may be as large as the image.
+    let permit =
+        check_size((width, height), (u64::from(width) * u64::from(height)).saturating_mul(6))?;
+    let Tiles { size: (tile_width, tile_height), contents } = Tiles::locate(file, width, height)?;
+    let columns = width.div_ceil(tile_width);
+    let mut image = RgbImage::new(width, height);
+    for (index, content) in (0..).zip(contents) {
+        let left = index % columns * tile_width;
+        let top = index / columns * tile_height;
+        let stream = [&head, content.get(2..).unwrap_or_default()].concat();
+        let pixels_max = u64::from(tile_width) * u64::from(tile_height);
+        if raw::pixel_count(&stream).is_none_or(|pixels| pixels > pixels_max) {
+            return Err(corrupt(NAME, "a strip is no 8-bit JPEG of its size"));
+        }
+        let tile = jpeg::decode(&stream, None)?.image.into_rgb8();
+        if tile.width() < tile_width.min(width - left)
+            || tile.height() < tile_height.min(height - top)
+        {
+            return Err(corrupt(NAME, "a strip is too small"));
+        }
+        imageops::replace(&mut image, &tile, left.into(), top.into());
+    }
+    Ok(DecodedImage::full_size(DynamicImage::from(image), orientation_from_tiff(file), permit))
+}
+
+fn side(file: &[u8], tag: u32) -> Result<u32, ImageError> {
+    let side = tiff_integer(file, tag).filter(|side| *side > 0);
+    side.ok_or_else(|| corrupt(NAME, "it has no size"))
+}
+
+/// Returns what replaces the start-of-image marker of each tile to make it a complete JPEG file.
+fn jpeg_head(file: &[u8]) -> Result<Vec<u8>, ImageError> {
+    /// An Adobe segment that says that the components are not YCbCr.
+    const RGB_SEGMENT: &[u8] = b"\xff\xee\0\x0eAdobe\0\x64\0\0\0\0\0";
+    let tag = |tag| tiff_integer(file, tag).unwrap_or(1);
+    let color_space = match (tag(PHOTOMETRIC), tag(SAMPLES_PER_PIXEL), tag(PLANAR_CONFIGURATION)) {
+        // Grayscale and YCbCr.
+        (1, 1, _) | (6, 3, 1) => &[],
+        (2, 3, 1) => RGB_SEGMENT,
+        _ => return Err(ImageError::UnsupportedVariant(NAME)),
+    };
+    let tables = match tiff_value(file, JPEG_TABLES) {
+        None => &[],
+        Some([0xff, 0xd8, tables @ .., 0xff, 0xd9]) if tables.len() <= TABLES_BYTES_MAX => tables,
+        Some(_) => return Err(corrupt(NAME, "its tables are invalid")),
+    };
+    Ok([b"\xff\xd8", color_space, tables].concat())
+}
+
+/// The parts of an image. A strip is a tile as wide as the image.
+struct Tiles<'a> {
+    /// The width and height of each, in pixels.
+    size: (u32, u32),
+    /// Their JPEG streams, row by row.
+    contents: Vec<&'a [u8]>,
+}
+
+impl Tiles<'_> {
+    fn locate(file: &[u8], width: u32, height: u32) -> Result<Tiles<'_>, ImageError> {
+        let (size, offsets, lengths) = if tiff_value(file, TILE_WIDTH).is_some() {
+            ((side(file, TILE_WIDTH)?, side(file, TILE_HEIGHT)?), TILE_OFFSETS, TILE_LENGTHS)
+        } else {
+            let rows = side(file, ROWS_PER_STRIP).unwrap_or(height).min(height);
+            ((width, rows), STRIP_OFFSETS, STRIP_LENGTHS)
+        };
+        let count = u64::from(width.div_ceil(size.0)) * u64::from(height.div_ceil(size.1));
+        let pixels = count.saturating_mul(u64::from(size.0) * u64::from(size.1));
+        if count > TILES_MAX || pixels > 2 * PIXELS_MAX {
+            return Err(ImageError::UnsupportedVariant(NAME));
+        }
+        let values =
+            |tag| tiff_integers(file, tag, count as usize).ok_or(ImageError::Truncated(NAME));
+        let content =
+            |(offset, length): (u32, u32)| file.get(offset as usize..)?.get(..length as usize);
+        let contents: Option<Vec<_>> =
+            values(offsets)?.zip(values(lengths)?).map(content).collect();
+        let contents = contents.ok_or(ImageError::Truncated(NAME))?;
+        if contents.iter().map(|content| content.len()).sum::<usize>() > file.len() {
+            return Err(corrupt(NAME, "its strips overlap"));
+        }
+        Ok(Tiles { size, contents })
+    }
+}

@@ -3,6 +3,7 @@
 use dlc_client::{Client, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::omissions::{Group, Omissions};
+use dlc_protocol::scheduler::TwelveBitImages;
 use dlc_protocol::types::JobId;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
@@ -60,6 +61,14 @@ fn summarize(summary: JobSummary) -> Result<CommandOutput, CommandError> {
     let JobSummary { info, stats, omissions, .. } = summary;
     let JobStats { job, count: rows, errors, total: inputs, .. } = stats;
     describe_omissions(job, &omissions).iter().for_each(|line| notice(line));
+    if let TwelveBitImages { count: count @ 1.., example } = &info.twelve_bit_images {
+        let images = counted(rows.min(*count), "16-bit image");
+        let example = example.as_ref().map_or(String::new(), |file| format!(" (such as {file})"));
+        notice(&format!(
+            "job {job} has {images} with at most 12 bits in use{example}. The model sees such \
+             images as nearly black: scale their values to the full range"
+        ));
+    }
     match (info.status, info.problem) {
         (JobStatus::Failed, Some(reason)) => return Err(CommandError::JobFailed { job, reason }),
         (JobStatus::Cancelled, _) => return Err(CommandError::JobCancelled { job, rows, inputs }),

@@ -153,6 +153,7 @@ mod tests {
             node: server(0).node,
             elapsed: 0,
             rows,
+            twelve_bit_images: Default::default(),
             controls: Vec::new(),
         });
         staging.prune(Time(0), &jobs);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
-use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
+use dlc_protocol::scheduler::{FinishedTask, LoggedRow, TwelveBitImages};
 use dlc_protocol::staging::{Delivery, RowCursor};
 use dlc_protocol::types::{Digest, JobId, NodeId, Term, Time};
 
@@ -28,6 +28,7 @@ pub(crate) struct TaskRows {
     pub(crate) rows: Vec<(u32, Outcome)>,
     /// See [`Delivery::digests`].
     pub(crate) digests: BTreeMap<u32, Digest>,
+    pub(crate) twelve_bit_images: TwelveBitImages,
 }
 
 impl TaskRows {
@@ -44,6 +45,7 @@ impl TaskRows {
             node: self.node.clone(),
             elapsed,
             rows: rows.collect(),
+            twelve_bit_images: self.twelve_bit_images.clone(),
             controls: Vec::new(),
         }
     }

@@ -73,6 +73,7 @@ impl JobFile {
                 cursor: page.cursor.clone(),
                 witnesses: page.witnesses.clone(),
                 skipped: page.skipped.clone(),
+                labelled_files: page.labelled_files,
                 is_last: page.is_last,
             })),
             JobFileContent::Segment { rows, .. } => {

@@ -173,7 +173,10 @@ impl WorkerRecord {
 
     /// Returns why the node cannot read the directory of `job`, although it shares it.
     pub(crate) fn source_problem(&self, job: JobId) -> Option<String> {
-        if let Some(Access::Unusable(reason) | Access::Unavailable(reason) | Access::Broken(reason)) = self.access(job) {
+        if let Some(
+            Access::Unusable(reason) | Access::Unavailable(reason) | Access::Broken(reason),
+        ) = self.access(job)
+        {
             return Some(reason.clone());
         }
         let reason = self.cut_off(job)?;

@@ -237,6 +237,7 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
         job: job.id,
         spec: job.spec.clone(),
         labels: Vec::new(),
+        labelled_files: job.inputs.labelled_files(),
         location: job.inputs.location()?,
         rows: job.row_count,
         skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),

@@ -61,6 +61,7 @@ impl Listing {
             files.len() == PAGE_INPUTS_MAX || bytes >= PAGE_BYTES_MAX || Instant::now() >= deadline
         })?;
         if is_first {
+            page.labelled_files = self.labels.table_length();
             page.witnesses = witnesses::choose(self.store(), &page.files);
         }
         Ok(page)

@@ -33,6 +33,8 @@ pub struct StoredInputs {
     pub files: Vec<Blob>,
     /// The ground-truth label of each file. Empty if none has one.
     pub truths: Vec<Option<Arc<str>>>,
+    /// See [`Inputs::labelled_files`].
+    pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
 }
@@ -42,6 +44,8 @@ pub struct StoredInputs {
 pub struct Listing {
     /// The directory.
     pub source: Source,
+    /// See [`Inputs::labelled_files`].
+    pub(crate) labelled_files: u64,
     /// The pages, in order.
     pub pages: Vec<PageRecord>,
     /// Whether no further page follows.
@@ -90,6 +94,7 @@ impl Inputs {
         let source = Source { root: root.into(), witnesses: None };
         Inputs::Listed(Listing {
             source,
+            labelled_files: 0,
             pages: Vec::new(),
             is_complete: false,
             skipped: Skipped::default(),
@@ -104,6 +109,15 @@ impl Inputs {
     /// Returns the listing, if the inputs are read in place.
     pub fn listing(&self) -> Option<&Listing> {
         if let Inputs::Listed(listing) = self { Some(listing) } else { None }
+    }
+
+    /// See [`ResultSummary::labelled_files`](dlc_protocol::results::ResultSummary::labelled_files).
+    pub fn labelled_files(&self) -> u64 {
+        match self {
+            Inputs::Stored(list) => list.labelled_files,
+            Inputs::Listed(listing) => listing.labelled_files,
+            Inputs::Staged { .. } => 0,
+        }
     }
 
     pub(crate) fn location(&self) -> Option<FileLocation> {

@@ -15,7 +15,7 @@ use dlc_protocol::model::Model;
 use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
-    Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment,
+    Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, TwelveBitImages,
 };
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
@@ -44,6 +44,7 @@ pub struct Job {
     pub completed: Option<WallTime>,
     /// How the sealed rows compare with the ground truth.
     pub(crate) accuracy: Accuracy,
+    pub(crate) twelve_bit_images: TwelveBitImages,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
     /// Whether the job was cancelled or has failed. It then accepts no further rows.
@@ -243,6 +244,7 @@ impl Job {
             submitted: at,
             completed: None,
             accuracy: Accuracy::default(),
+            twelve_bit_images: TwelveBitImages::default(),
             paused: false,
             cancelled: false,
             failure: None,
@@ -293,6 +295,7 @@ impl Job {
         listing.skipped.merge(&page.skipped);
         listing.is_complete = page.is_last;
         listing.source.witnesses.get_or_insert_with(|| page.witnesses.clone());
+        listing.labelled_files = listing.labelled_files.max(page.labelled_files);
         self.total = page.inputs.end.into();
         true
     }
@@ -336,6 +339,7 @@ impl Job {
             self.progress_uptime = uptime;
             self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
             self.allocated.insert(task.node.clone(), uptime);
+            self.twelve_bit_images.merge(&task.twelve_bit_images);
             self.latency.add(task.elapsed, added + buffered);
             self.task_times.add(Duration::from_nanos(task.elapsed));
             self.throughput.add(uptime.as_millis() as u64, added + buffered);
@@ -366,6 +370,7 @@ impl Job {
         }
         self.accuracy.correct += segment.accuracy.correct;
         self.accuracy.labelled += segment.accuracy.labelled;
+        self.accuracy.has_known_label |= segment.accuracy.has_known_label;
         self.segments.insert(segment.file.blob.id, segment.clone());
         true
     }

@@ -231,8 +231,9 @@ fn inputs_that_only_one_node_can_read_get_their_rows() {
             plan.start_times = vec![Duration::ZERO; 8];
             let hide = (0..7).map(|id| ShareEvent::Hide(id, 15..FILES));
             let events = hide.chain([ShareEvent::Damage(3), ShareEvent::Damage(30)]);
-            plan.operations =
-                Vec::from_iter(events.map(|event| (Duration::ZERO, Operation::Share(event))));
+            plan.operations = Vec::from_iter(
+                events.map(|event| (Duration::from_secs(10), Operation::Share(event))),
+            );
             plan.operations.push((Duration::from_secs(12), Operation::Infer(ROOT.into(), 4, 1)));
             plan.faults.clear();
         };

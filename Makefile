@@ -84,7 +84,7 @@ test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=
 cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart
 	$(CARGO) test $(FLAGS) --test cluster
 
-chaos: build ## runs seven real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
+chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
 	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos
 
 platform-test: dist data ## installs and tests against Slurm, Compose, Kubernetes and Prometheus; PARTS= (http slurm compose kubernetes) (needs root)

@@ -211,8 +211,8 @@ pub enum RebuildError {
         /// The underlying error.
         cause: Box<ClientError>,
     },
-    /// The node knows no members, not even itself.
-    #[error("this node's member list is empty: wait until it has joined, or use another node")]
+    /// The node knows no members except workers.
+    #[error("no live member can become the coordinator: start a node without --worker")]
     NoMembers,
 }
 

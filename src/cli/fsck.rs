@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, LostReplicas, MemberInfo, NodeRequest, ReadRequest, Reply,
-    StoredVersion, UnderReplicated, Verified,
+    Role, StoredVersion, UnderReplicated, Verified,
 };
 use dlc_protocol::types::{BlobId, FileName, NodeId, Version};
 use dlc_util::progress;
@@ -51,7 +51,8 @@ pub(crate) fn fsck(
     client: &mut Client,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
-    let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    let mut members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    members.retain(|member| member.role != Role::Worker);
     let mut checks = Vec::new();
     let mut unchecked = BTreeMap::new();
     for (member, result) in members.iter().zip(check_members(client, &members)) {

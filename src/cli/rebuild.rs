@@ -74,11 +74,11 @@ fn log_state(client: &mut Client) -> Result<LogState, ClientError> {
     ask!(client.request(NodeRequest::LogState), Reply::LogState)
 }
 
-/// Connects to all live members.
+/// Connects to all live storage nodes.
 fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, CommandError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut survivors = Vec::new();
-    for member in members {
+    for member in members.into_iter().filter(|member| member.role != Role::Worker) {
         let mut client = Client::new(member.addr, client.keyring().clone());
         let log = log_state(&mut client).map_err(|cause| RebuildError::Unreachable {
             node: member.name.clone(),

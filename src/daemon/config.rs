@@ -91,6 +91,9 @@ pub struct NodeArguments {
     /// Join the cluster at startup instead of waiting for `join`, and exit after `leave`
     #[arg(long, env = "DLC_JOIN", value_parser = BoolishValueParser::new())]
     pub join: bool,
+    /// Only compute: never vote or hold replicas, so that this machine may vanish at any time
+    #[arg(long, env = "DLC_WORKER", value_parser = BoolishValueParser::new())]
+    pub(crate) worker: bool,
     /// Resume a `join` after the node has restarted itself under a new name
     #[arg(long, hide = true)]
     pub resume_join: bool,

@@ -326,8 +326,8 @@ impl NodeDriver {
                 let sent = self.outputs.log.try_send(write);
                 sent.map_err(|_| ThreadError::ChannelUnavailable("log"))?;
             }
-            Output::Fetch { blobs, are_new } => {
-                let fetch = if are_new { &self.outputs.fetch_new } else { &self.outputs.fetch };
+            Output::Fetch { blobs, are_urgent } => {
+                let fetch = if are_urgent { &self.outputs.fetch_new } else { &self.outputs.fetch };
                 if let Err(error) = fetch.try_send(blobs) {
                     let rejected = error.into_inner();
                     let failed = rejected.iter().map(|located| (located.blob.id, false));

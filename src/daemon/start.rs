@@ -39,6 +39,7 @@ use crate::storage::scrub::Scrubber;
 use crate::storage::writers::DiskCommand;
 use crate::storage::{fetch, writers};
 use crate::system::{SystemError, random_bytes};
+use crate::worker::download_cache::DownloadCache;
 use crate::worker::in_place::InPlaceReader;
 use crate::worker::infer;
 use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
@@ -156,6 +157,7 @@ pub fn open_directory(
     }
     let mut directory = opened?;
     arguments.data_dir = Some(directory.path().into());
+    directory.set_worker(arguments.worker)?;
     directory.set_address(bound.addr);
     // If the disk is full, the `disk` thread retries once there is space.
     if let Err(error) = directory.save()
@@ -216,13 +218,14 @@ impl Wiring<'_> {
         sources: JobSources,
     ) -> Result<OutputChannels, SystemError> {
         let models = ModelCache::default();
+        let downloads = self.arguments.worker.then(|| DownloadCache::new(directory.path()));
         Ok(OutputChannels {
             job_files: self.start_job_files()?,
             log: self.start_log(journal)?,
             disk: self.start_disk(directory)?,
             fetch: self.start_fetchers(0, self.arguments.repair_share)?,
             fetch_new: self.start_fetchers(fetch::POOL_THREADS, 100)?,
-            load: self.start_load(loader, models.clone())?,
+            load: self.start_load(loader, models.clone(), downloads)?,
             sources: self.start_sources(sources.clone())?,
             preprocess: self.start_inference(models, sources)?,
             ping: self.ping.clone(),
@@ -277,7 +280,8 @@ impl Wiring<'_> {
             let blobs = self.blobs.clone();
             let shared = self.shared.clone();
             let results = self.to_node.results.clone();
-            let run = move || fetch::run(requests, blobs, shared, duty_cycle, results);
+            let models = LocalModels(self.arguments.models.clone());
+            let run = move || fetch::run(requests, blobs, &models, shared, duty_cycle, results);
             self.shared.supervisor.spawn(&format!("fetch-{index}"), run)?;
         }
         Ok(sender)
@@ -287,11 +291,13 @@ impl Wiring<'_> {
         &self,
         loader: Box<dyn BackendLoader>,
         models: ModelCache,
+        downloads: Option<DownloadCache>,
     ) -> Result<Sender<LoadCommand>, SystemError> {
         let (sender, commands) = bounded(1);
         let thread = LoadThread {
             clock: self.shared.clock,
             reader: ReplicaReader::new(&self.scrubber()),
+            downloads,
             loader,
             models,
             results: self.to_node.results.clone(),

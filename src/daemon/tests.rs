@@ -41,6 +41,7 @@ use super::storage::writers::DiskCommand;
 use super::worker::in_place::InPlaceReader;
 use super::worker::infer::DecodedTask;
 use super::worker::load::{LoadCommand, LoadThread, LoadedModel, ModelCache};
+use super::worker::local_models::LocalModels;
 use super::worker::preprocess::{AssignedTask, PreprocessThread};
 use super::*;
 use crate::clock::Clock;
@@ -121,6 +122,7 @@ fn member(name: &str, addr: SocketAddr) -> Member {
         joined: WallTime(0),
         state: MemberState::Alive,
         health: Health::default(),
+        is_worker: false,
     }
 }
 
@@ -225,7 +227,7 @@ fn fetch_uses_the_first_source_with_a_matching_digest() {
     let (results, done) = bounded(1);
     requests.send(request).expect("sent");
     drop(requests);
-    fetch::run(request_queue, blobs.clone(), shared, 100, results);
+    fetch::run(request_queue, blobs.clone(), &LocalModels(dir.path().into()), shared, 100, results);
     let Ok(NodeEvent::Fetched(fetched)) = done.recv() else {
         panic!("no report");
     };
@@ -260,7 +262,8 @@ fn a_repair_during_inference_also_pauses_for_its_work_after_the_last_chunk() {
     drop(requests);
 
     let started = Instant::now();
-    fetch::run(request_queue, Arc::new(blobs), shared, DUTY_CYCLE, results);
+    let models = LocalModels(dir.path().into());
+    fetch::run(request_queue, Arc::new(blobs), &models, shared, DUTY_CYCLE, results);
     assert!(started.elapsed() >= WORK * 100 / DUTY_CYCLE);
     holder.join().expect("no panic");
 }
@@ -331,6 +334,7 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
     let loader = BrightnessLoader::default();
     let loads = loader.0.clone();
     let load_thread = LoadThread {
+        downloads: None,
         clock: shared.clock,
         reader: ReplicaReader::new(&preprocessor.reader.scrubber),
         loader: Box::new(loader),

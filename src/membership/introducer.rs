@@ -208,7 +208,7 @@ impl Introducer {
             Some(WaitReason::MembersSilent { last: *last })
         } else if now < self.bootstrap_from || self.host_has_cluster {
             Some(WaitReason::Starting)
-        } else if !request.is_first_introducer || !is_local {
+        } else if !request.is_first_introducer || !is_local || request.member.is_worker {
             Some(WaitReason::NoMembers)
         } else {
             bootstrapping.filter(is_other).map(|_| WaitReason::Forming)

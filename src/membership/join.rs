@@ -314,6 +314,9 @@ impl Membership {
     }
 
     fn bootstrap_cluster(&mut self) {
+        if self.me.is_worker {
+            return self.abort_join(JoinRefusal::WorkerCannotBootstrap);
+        }
         // The founder needs no admission.
         self.joining = JoinState::default();
         let cluster = ClusterId(self.rng.next_u128());

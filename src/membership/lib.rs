@@ -272,6 +272,7 @@ impl Membership {
             joined: wall,
             state: MemberState::Alive,
             health: Health::default(),
+            is_worker: me.is_worker,
         };
         Membership {
             members: MemberTable::default(),

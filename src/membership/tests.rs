@@ -40,6 +40,7 @@ fn member(text: &str, storage: u128, incarnation: u64, state: MemberState) -> Me
         joined: WallTime(0),
         state,
         health: Health::default(),
+        is_worker: false,
     }
 }
 
@@ -63,6 +64,7 @@ fn joining(now: Time, first_may_bootstrap: bool) -> Membership {
         incarnation: Incarnation(1),
         cluster: None,
         members: Vec::new(),
+        is_worker: false,
     };
     let mut membership = Membership::new(me, addr(0), 1, now, WallTime(0));
     membership.set_introducers(vec![addr(99)], first_may_bootstrap);

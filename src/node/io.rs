@@ -206,10 +206,11 @@ pub enum Output {
     /// Pull blobs to this node's disk unless they are already there, then verify and fsync them.
     /// Completes with [`NodeEvent::Fetched`].
     Fetch {
-        /// The blobs and their sources.
+        /// The blobs and their sources. A blob without sources is a lost file of a model, which the
+        /// driver looks for in its model directory.
         blobs: Vec<LocatedBlob>,
-        /// They belong to an uncommitted upload, so a client is waiting for these replicas.
-        are_new: bool,
+        /// A client or a job waits for them: they belong to an uncommitted upload, or are lost.
+        are_urgent: bool,
     },
     /// Upload a job's file, as a client would. Completes with [`NodeEvent::Pushed`].
     Push(JobFileUpload),

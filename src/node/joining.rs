@@ -42,6 +42,11 @@ impl Joining {
 }
 
 impl Node {
+    /// Returns whether this node has joined as a worker.
+    pub(super) fn is_worker(&self) -> bool {
+        self.joining.member.as_ref().is_some_and(|member| member.is_worker)
+    }
+
     /// Handles a client's request to join.
     pub(super) fn join(&mut self, client: RequestToken, is_new: bool) {
         let deadline = self.ctx.now + JOIN_TIMEOUT;

@@ -108,7 +108,7 @@ impl Node {
         }
         // The coordinator transfers this node's vote to another member.
         let is_voter = self.ctx.raft.may_be_needed_for_quorum();
-        let is_needed = is_voter && self.ctx.view.members.len() > 1;
+        let is_needed = is_voter && self.ctx.view.storage_nodes().count() > 1;
         let can_leave = leaving.needed.under_replicated == 0 && !is_needed;
         if can_leave || leaving.deadline <= now {
             leaving.is_announced = true;

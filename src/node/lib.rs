@@ -449,9 +449,11 @@ impl Node {
     }
 
     fn handle_view(&mut self, view: View) {
-        let members = || view.members.values();
+        let members = || view.storage_nodes();
         let live = members().map(Member::server_id).collect();
         self.ctx.raft.handle_members(self.ctx.now, live);
+        let workers = view.members.values().filter(|member| member.is_worker);
+        self.ctx.raft.handle_observers(self.ctx.now, workers.map(Member::server_id).collect());
         let hangs = |member: &&Member| {
             member.health.disk == DiskState::Hanging
                 && !failpoints::is_active(Failpoint::WaitForBadDisks)
@@ -556,7 +558,8 @@ impl Node {
     fn install_snapshot(&mut self, snapshot: &dlc_raft::Snapshot) {
         let previous = std::mem::replace(&mut self.ctx.state, decode_snapshot(snapshot));
         self.ctx.applied_at = self.ctx.now;
-        if snapshot.index.0 == 0 {
+        // The files of a worker's log are salvaged by the storage nodes that hold them.
+        if snapshot.index.0 == 0 && !self.is_worker() {
             self.salvage_files(&previous.catalog);
         }
         self.replicas.handle_restored();

@@ -25,11 +25,13 @@ impl Node {
             SdfsMessage::Pull { blobs, .. } => {
                 let blobs = self.replicas.handle_pull(blobs);
                 let catalog = &self.ctx.state.catalog;
-                let is_listed = |located: &LocatedBlob| catalog.record(&located.blob.id).is_some();
-                let (listed, new) = blobs.into_iter().partition(is_listed);
-                for (blobs, are_new) in [(listed, false), (new, true)] {
+                let is_repair = |located: &LocatedBlob| {
+                    catalog.record(&located.blob.id).is_some() && !located.sources.is_empty()
+                };
+                let (repairs, urgent) = blobs.into_iter().partition(is_repair);
+                for (blobs, are_urgent) in [(repairs, false), (urgent, true)] {
                     if !Vec::is_empty(&blobs) {
-                        self.ctx.outputs.push_back(Output::Fetch { blobs, are_new });
+                        self.ctx.outputs.push_back(Output::Fetch { blobs, are_urgent });
                     }
                 }
             }

@@ -78,6 +78,8 @@ impl Node {
                 Role::Coordinator
             } else if voters.contains(&server) {
                 Role::Standby
+            } else if member.is_worker {
+                Role::Worker
             } else {
                 Role::Member
             };
@@ -118,6 +120,9 @@ impl Node {
     /// While there is a quorum, only the coordinator accepts this, and only if the catalog has
     /// never contained a file or an interrupted `rebuild` is being resumed.
     fn rebuild(&mut self, token: RequestToken) {
+        if self.is_worker() {
+            return self.ctx.reply(token, Reply::Refused(Refusal::WorkerCannotLead));
+        }
         if self.coordinator.is_some() && self.ctx.state.is_rebuilding {
             return self.ctx.reply(token, Reply::Done);
         }

@@ -305,6 +305,8 @@ pub enum Role {
     Standby,
     /// A learner: it receives the log but does not vote.
     Member,
+    /// Only computes: it never votes, and holds no replicas.
+    Worker,
 }
 
 /// The placement of one file of an upload.

@@ -420,4 +420,10 @@ pub enum JoinRefusal {
          so start it with an empty --data-dir"
     )]
     Invalid,
+    /// `join --new` on a worker.
+    #[error(
+        "a worker cannot begin a cluster, because it never votes: begin it on a node without \
+         --worker, and then type `join` here"
+    )]
+    WorkerCannotBootstrap,
 }

@@ -266,6 +266,8 @@ pub struct Raft {
 struct Members {
     /// The live members, including this server. Empty until the driver reports them.
     live: BTreeSet<ServerId>,
+    /// Further servers that receive the log, but count toward nothing.
+    observers: BTreeSet<ServerId>,
     /// Members whose disks are stalled. Client acknowledgements do not wait for them.
     stalled_disks: BTreeSet<ServerId>,
     /// Members behind slow links, always a minority. Acknowledgements do not wait for them either.
@@ -277,7 +279,7 @@ struct Members {
 /// Volatile state of a leader.
 #[derive(Debug, Default)]
 struct LeaderState {
-    /// Replication progress of all other voters and live members.
+    /// Replication progress of all other voters, live members and observers.
     peers: BTreeMap<ServerId, Progress>,
     /// Index of the first entry of this term.
     term_start: Index,
@@ -393,6 +395,15 @@ impl Raft {
         self.members
             .last_heard
             .retain(|server, _| live.contains(server) || voters.contains(server));
+    }
+
+    /// Updates the set of observers, which are not among the live members.
+    ///
+    /// The log is replicated to them, but neither [`Output::Durable`] nor a rebuild waits for them
+    /// or counts them.
+    pub fn handle_observers(&mut self, now: Time, observers: BTreeSet<ServerId>) {
+        self.members.observers = observers;
+        self.sync_peers(now);
     }
 
     /// Updates the set of members whose disks are currently stalled.

@@ -45,7 +45,7 @@ impl Raft {
         self.append_as_leader(Payload::Empty);
     }
 
-    /// Updates the replication targets to be exactly the other voters and live members.
+    /// Updates the replication targets to be exactly the other voters, live members and observers.
     pub(super) fn sync_peers(&mut self, now: Time) {
         if self.role != Role::Leader {
             return;
@@ -53,11 +53,12 @@ impl Raft {
         let voters = self.log.voters();
         let live = &self.members.live;
         let me = &self.me;
-        self.leader_state
-            .peers
-            .retain(|server, _| live.contains(server) || voters.contains(server));
+        let observers = &self.members.observers;
+        self.leader_state.peers.retain(|server, _| {
+            live.contains(server) || voters.contains(server) || observers.contains(server)
+        });
         let next = Index(self.log.last_index().0 + 1);
-        for server in voters.iter().chain(live).filter(|server| *server != me) {
+        for server in voters.iter().chain(live).chain(observers).filter(|server| *server != me) {
             self.leader_state
                 .peers
                 .entry(server.clone())

@@ -122,7 +122,7 @@ impl PendingUploads {
             return Err(Refusal::Busy);
         }
         if members.accepting().count() < members.write_quorum() {
-            let all = members.view.members.values();
+            let all = members.view.storage_nodes();
             let unavailable = all.filter(|it| !members.accepts_replicas(&it.server_id()));
             return Err(Refusal::NoWriteQuorum(unavailable.map(|it| it.node.clone()).collect()));
         }

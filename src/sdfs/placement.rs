@@ -25,15 +25,16 @@ impl<'a> Candidates<'a> {
         Candidates { view, unreachable }
     }
 
-    /// Returns half of the members, rounded up. Writes require that many, so that a file never
-    /// depends on the last healthy disk.
+    /// Returns half of the storage nodes, rounded up. Writes require that many, so that a file
+    /// never depends on the last healthy disk.
     pub(crate) fn write_quorum(&self) -> usize {
-        self.view.members.len().div_ceil(2)
+        self.view.storage_nodes().count().div_ceil(2)
     }
 
-    /// Returns whether `server` is live, is reachable, and has a disk that accepts replicas.
+    /// Returns whether `server` is a live, reachable storage node whose disk accepts replicas.
     pub(crate) fn accepts_replicas(&self, server: &ServerId) -> bool {
-        let disk = self.view.live_member(server).map(|it| it.health.disk);
+        let member = self.view.live_member(server).filter(|member| !member.is_worker);
+        let disk = member.map(|member| member.health.disk);
         matches!(disk, Some(DiskState::Ok | DiskState::Failing))
             && !self.unreachable.contains(server)
     }
@@ -44,8 +45,8 @@ impl<'a> Candidates<'a> {
     }
 
     /// Iterates over the members that accept replicas.
-    pub(crate) fn accepting(&self) -> impl Iterator<Item = ServerId> {
-        let members = self.view.members.values().map(Member::server_id);
+    pub fn accepting(&self) -> impl Iterator<Item = ServerId> {
+        let members = self.view.storage_nodes().map(Member::server_id);
         members.filter(|server| self.accepts_replicas(server))
     }
 }
@@ -59,7 +60,7 @@ pub enum Preference {
     LastResort,
 }
 
-/// The members of a view in ring order. Build it once and reuse it for many names.
+/// The storage nodes of a view in ring order. Build it once and reuse it for many names.
 #[derive(Clone, Debug)]
 pub struct Ring<'a> {
     view: &'a View,
@@ -71,13 +72,13 @@ pub struct Ring<'a> {
 }
 
 impl<'a> Ring<'a> {
-    /// Builds the ring of all members of `view`. Those in `deprioritized` are selected last.
+    /// Builds the ring of `view`. The members in `deprioritized` are selected last.
     pub fn new(view: &'a View, deprioritized: &'a BTreeSet<ServerId>) -> Ring<'a> {
         let with_position = |member: &'a Member| (ring_position(member.node.as_str()), member);
-        let mut members: Vec<_> = view.members.values().map(with_position).collect();
+        let mut members: Vec<_> = view.storage_nodes().map(with_position).collect();
         members.sort_by_key(|it| it.0);
         let mut ring = Ring { view, members, deprioritized, machines: BTreeSet::new() };
-        let preferred = view.members.values().filter(|member| !ring.is_deprioritized(member));
+        let preferred = view.storage_nodes().filter(|member| !ring.is_deprioritized(member));
         ring.machines = preferred.map(Member::machine).collect();
         ring
     }

@@ -411,7 +411,7 @@ impl Planner {
             // A suspicion changes the view but no replica count, so it triggers no scan.
             let describe =
                 |it: &Member| (it.server_id(), (it.health, is_reachable(&it.server_id())));
-            let current = members.view.members.values().map(describe).collect();
+            let current = members.view.storage_nodes().map(describe).collect();
             self.catalog_revision.take_if(|_| current != self.members);
             self.view_number = members.view.revision;
             self.members = current;

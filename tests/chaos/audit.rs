@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use dlc_client::{ClientError, ask};
 use dlc_protocol::client::{
@@ -9,9 +10,13 @@ use dlc_protocol::client::{
 };
 use dlc_protocol::types::{BlobId, Digest, DiskState, MemberState};
 use test_checkers::replicas::ReplicaCount;
+use test_support::namespaces;
 
-use crate::machines::NODES;
+use crate::machines::{NODES, STORAGE_NODES, WORKERS};
 use crate::run::{Run, client};
+
+/// The workload makes the log large enough for compaction within this time.
+const COMPACTION_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Waits until all nodes are healthy members, and all files have their replicas. Calls `tick`
 /// meanwhile.
@@ -52,11 +57,17 @@ fn check_view(node: usize) -> Result<(), String> {
     let mut client = client(node);
     let members = ask!(client.request(NodeRequest::Members), Reply::Members);
     let members = members.map_err(|error| format!("n{node}: {error}"))?;
-    let is_healthy = |it: &&MemberInfo| {
-        it.state == MemberState::Alive && it.disk == DiskState::Ok && it.role != Role::Member
+    let is_healthy = |member: &&MemberInfo| {
+        let is_worker = WORKERS.map(namespaces::addr).any(|addr| addr == member.addr);
+        let has_its_role = match member.role {
+            Role::Coordinator | Role::Standby => !is_worker,
+            Role::Worker => is_worker,
+            Role::Member => false,
+        };
+        member.state == MemberState::Alive && member.disk == DiskState::Ok && has_its_role
     };
     if let Some(member) = members.iter().find(|it| !is_healthy(it)) {
-        return Err(format!("n{node} sees {member:?}, which is no healthy voter"));
+        return Err(format!("n{node} sees {member:?}, which is no healthy voter or worker"));
     }
     if members.len() != NODES || members.iter().all(|it| it.role != Role::Coordinator) {
         return Err(format!("n{node} sees only {} members, or no coordinator", members.len()));
@@ -77,13 +88,17 @@ pub fn check_replicas(run: &Run) {
         let mut versions: BTreeMap<BlobId, (StoredVersion, Vec<bool>)> = BTreeMap::new();
         for node in 1..=NODES {
             for (stored, is_intact) in read_replicas(run, node)? {
+                if WORKERS.contains(&node) {
+                    return Err(format!("the worker n{node} holds {}", stored.blob.name));
+                }
                 versions.entry(stored.blob.id).or_insert((stored, Vec::new())).1.push(is_intact);
             }
         }
         for (StoredVersion { version, blob }, replicas) in versions.values() {
             let intact = replicas.iter().filter(|is_intact| **is_intact).count();
             let listed = replicas.len();
-            ReplicaCount { name: &blob.name, version: *version, listed, intact }.check(NODES)?;
+            ReplicaCount { name: &blob.name, version: *version, listed, intact }
+                .check(STORAGE_NODES)?;
         }
         let expected = under_replicated()?.versions;
         if versions.len() as u64 != expected {
@@ -113,6 +128,19 @@ fn read_replicas(run: &Run, node: usize) -> Result<Vec<(StoredVersion, bool)>, S
     match files.values().next() {
         Some(path) => Err(format!("the catalog does not list {}", path.display())),
         None => Ok(replicas),
+    }
+}
+
+/// Every node must have written a snapshot, or else the faults have not met log compaction.
+pub fn check_compaction(run: &Run) {
+    let compacted = run.events().compacted.clone();
+    run.events()
+        .counts
+        .insert("nodes that have compacted their log".into(), compacted.len() as u64);
+    if run.duration >= COMPACTION_TIME_MAX
+        && let Some(node) = (1..=NODES).find(|node| !compacted.contains(node))
+    {
+        run.check("compaction", Err(format!("n{node} has never written a snapshot")));
     }
 }
 

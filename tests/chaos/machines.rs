@@ -1,12 +1,17 @@
-//! The seven machines. Each has a network namespace, an ext4 file system and a wall clock.
+//! The ten machines. Each has a network namespace, an ext4 file system and a wall clock.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::Signal;
 use test_support::{Disk, Process, namespaces};
 
-pub const NODES: usize = 7;
+/// The number of storage nodes, which are `n1` and so on.
+pub const STORAGE_NODES: usize = 7;
+/// The number of all nodes.
+pub const NODES: usize = 10;
+pub const WORKERS: RangeInclusive<usize> = STORAGE_NODES + 1..=NODES;
 const DISK_MEBIBYTES: u64 = 400;
 
 /// Returns the library that fakes a process's clock, if it is installed.
@@ -59,6 +64,12 @@ impl Machines {
         self.all.iter_mut().for_each(Machine::start);
     }
 
+    /// Kills all workers at once.
+    pub fn kill_workers(&mut self) {
+        WORKERS.for_each(|index| self.get(index).signal(Signal::STOP));
+        WORKERS.for_each(|index| self.get(index).kill());
+    }
+
     /// Cuts the power of all machines at once.
     pub fn power_off_all(&mut self) {
         self.introducer = None;
@@ -72,6 +83,7 @@ impl Machine {
         let name = format!("n{}", self.index);
         let mut command = namespaces::node_command(self.index, &name);
         command.args(["--threads", "1", "--http", "off", "--share"]).arg(self.dir.join("share"));
+        command.args(WORKERS.contains(&self.index).then_some("--worker"));
         command.env("LD_PRELOAD", libfaketime().expect("checked at the start"));
         command.env("FAKETIME_TIMESTAMP_FILE", self.clock_file());
         command.env("FAKETIME_CACHE_DURATION", "1");
@@ -95,6 +107,15 @@ impl Machine {
         self.disk.cut_power();
         self.kill();
         self.disk.remount();
+    }
+
+    /// Empties the data directory of a killed node, as if a new machine took its place.
+    pub fn erase(&self) {
+        for entry in std::fs::read_dir(self.disk.path()).expect("list the data directory") {
+            let path = entry.expect("list the data directory").path();
+            let remove = if path.is_dir() { std::fs::remove_dir_all } else { std::fs::remove_file };
+            remove(path).expect("erase the data directory");
+        }
     }
 
     /// Sets the offset of the node's wall clock.

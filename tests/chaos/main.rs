@@ -1,4 +1,5 @@
-//! `make chaos`: seven real nodes under a client workload and random faults. See `README.md`.
+//! `make chaos`: seven storage nodes and three workers under a client workload and random faults.
+//! See `README.md`.
 //!
 //! The environment sets `MINUTES` (default 1) and `SEED` (default 0).
 
@@ -89,6 +90,7 @@ fn execute(run: &Run, machines: Machines) {
         jobs.audit();
         files.audit();
         audit::check_replicas(run);
+        audit::check_compaction(run);
         resources::check_growth(run);
     }
     nemesis.check_processes();

@@ -1,9 +1,11 @@
-//! Records which node is the coordinator, and the progress of the jobs.
+//! Records which node is the coordinator, which nodes have compacted their log, and the progress
+//! of the jobs.
 
 use std::time::Duration;
 
 use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, Role};
+use dlc_protocol::Counter;
+use dlc_protocol::client::{ConnectionRequest, NodeRequest, ReadRequest, Reply, Role};
 
 use crate::run::{Run, client};
 
@@ -20,6 +22,10 @@ pub fn watch(run: &Run, node: usize) {
 }
 
 fn poll(run: &Run, node: usize, client: &mut Client) -> Result<(), ClientError> {
+    let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
+    if stats.get(&Counter::LogSnapshots).is_some_and(|snapshots| *snapshots > 0) {
+        run.events().compacted.insert(node);
+    }
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     if !members.iter().any(|it| it.role == Role::Coordinator && it.addr == client.addr()) {
         return Ok(());

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use test_support::FreezeGuard;
 use test_support::namespaces::{addr, set_filter, set_qdisc};
 
-use crate::machines::{Machines, NODES};
+use crate::machines::{Machines, NODES, STORAGE_NODES, WORKERS};
 use crate::run::{FaultRecord, Run, random_node};
 use crate::{audit, resources};
 
@@ -18,7 +18,7 @@ const ONSET_GAP: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(6)
 const FAULT_DURATION: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(15)];
 const TICK: Duration = Duration::from_millis(100);
 /// After the first third of a run these nodes are not restarted, which would hide a leak.
-pub const LONG_LIVED: [usize; 2] = [NODES - 1, NODES];
+pub const LONG_LIVED: [usize; 2] = [STORAGE_NODES - 1, STORAGE_NODES];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -32,10 +32,11 @@ pub enum Kind {
     SlowLink,
     ClockStep,
     RestartAll,
+    KillWorkers,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 10] = [
+    pub const ALL: [Kind; 11] = [
         Kind::Kill,
         Kind::PowerLoss,
         Kind::Pause,
@@ -46,6 +47,7 @@ impl Kind {
         Kind::SlowLink,
         Kind::ClockStep,
         Kind::RestartAll,
+        Kind::KillWorkers,
     ];
 
     pub fn name(self) -> &'static str {
@@ -60,11 +62,12 @@ impl Kind {
             Kind::SlowLink => "slow link",
             Kind::ClockStep => "clock step",
             Kind::RestartAll => "restart of everything",
+            Kind::KillWorkers => "loss of all workers",
         }
     }
 
     fn restarts(self) -> bool {
-        matches!(self, Kind::Kill | Kind::PowerLoss | Kind::RestartAll)
+        matches!(self, Kind::Kill | Kind::PowerLoss | Kind::RestartAll | Kind::KillWorkers)
     }
 
     /// A machine has one such fault at a time: a process on a frozen disk cannot even be killed.
@@ -170,6 +173,7 @@ impl<'a> Nemesis<'a> {
         match kind {
             Kind::Partition => nodes.extend([(); 2].map(|()| random_node(&mut self.rng))),
             Kind::RestartAll => nodes.extend(1..=NODES),
+            Kind::KillWorkers => nodes = WORKERS.collect(),
             _ => {}
         }
         nodes.sort_unstable();
@@ -223,6 +227,12 @@ impl<'a> Nemesis<'a> {
                 machine.set_clock(if rng.chance(50) { seconds } else { -seconds });
             }
             Kind::RestartAll => self.machines.power_off_all(),
+            Kind::KillWorkers => {
+                self.machines.kill_workers();
+                for worker in WORKERS.filter(|_| rng.chance(50)) {
+                    self.machines.get(worker).erase();
+                }
+            }
         }
     }
 
@@ -242,6 +252,7 @@ impl<'a> Nemesis<'a> {
             Kind::SlowLink => set_qdisc(nodes[0], "pfifo"),
             Kind::ClockStep => machine.set_clock(0),
             Kind::RestartAll => self.machines.start_all(),
+            Kind::KillWorkers => WORKERS.for_each(|worker| self.machines.get(worker).start()),
         }
         self.run.log(&format!("END {} on {nodes:?}", kind.name()));
         self.run.count(&format!("faults: {}", kind.name()));

@@ -1,6 +1,6 @@
 //! What the threads of a run share: its clock, and the events that the timeline shows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -45,6 +45,8 @@ pub struct Events {
     pub rows: Vec<(Time, u64)>,
     /// The most rows that were reported for each job.
     pub job_rows: BTreeMap<JobId, u64>,
+    /// The nodes that have written a snapshot.
+    pub compacted: BTreeSet<usize>,
     pub samples: Vec<Sample>,
     pub violations: Vec<(Time, String)>,
     /// Evidence that the checks had something to check.

@@ -37,4 +37,5 @@ mod tables;
 mod terminal;
 mod transfer_faults;
 mod web;
+mod workers;
 mod zero_shot;

@@ -38,7 +38,7 @@ pub struct HealthSamples(VecDeque<Sample>);
 
 impl HealthSamples {
     /// The nodes that have been healthy since `from`, or `None` if they ever lacked a majority.
-    fn healthy_since(&self, from: Time) -> Option<BTreeSet<HostId>> {
+    fn healthy_since(&self, from: Time, storage_count: usize) -> Option<BTreeSet<HostId>> {
         let first = self.0.partition_point(|sample| sample.at < from);
         let samples = || self.0.range(first..);
         let is_healthy_or_departed = |sample: &Sample, id: &HostId| {
@@ -53,7 +53,7 @@ impl HealthSamples {
             let is_majority = |voters: &BTreeSet<HostId>| {
                 let votes = present.intersection(voters).count();
                 let removed = departed.intersection(voters).count();
-                let replaced = removed.min(present.len() - votes);
+                let replaced = removed.min(present.range(..storage_count).count() - votes);
                 (votes + replaced) * 2 > voters.len() - removed + replaced
             };
             !sample.voters.is_empty() && sample.voters.iter().all(is_majority)
@@ -148,14 +148,15 @@ impl Sim {
         }
         self.sample_health();
         let from = started - RECOVERY_MAX;
-        let mut healthy = self.availability.healthy_since(from);
+        let mut healthy = self.availability.healthy_since(from, self.storage_count());
         if let Some(healthy) = &mut healthy {
             // A brief failure can fall between two samples.
             healthy.retain(|id| !self.checker.was_disrupted(*id, from));
         }
         // A put also needs healthy disks for its replicas.
         let must_answer = |healthy: &BTreeSet<HostId>| {
-            healthy.contains(&host) && (command != "put" || 2 * healthy.len() >= self.node_count)
+            let disks = healthy.range(..self.storage_count()).count();
+            healthy.contains(&host) && (command != "put" || 2 * disks >= self.storage_count())
         };
         let Some(healthy) = healthy.filter(must_answer) else {
             return self.count("requests without a healthy majority");

@@ -177,7 +177,7 @@ impl Sim {
             let listed = record.replicas.iter().filter(exists).count();
             let count =
                 ReplicaCount { name: &record.blob.name, version: record.version, listed, intact };
-            if let Err(message) = count.check(self.node_count) {
+            if let Err(message) = count.check(self.storage_count()) {
                 return Some(Failure::new("P5", message));
             }
         }
@@ -186,7 +186,7 @@ impl Sim {
 
     /// Finds a file with two replicas on one machine while another machine has none.
     fn find_colocated_replicas(&self, leader: HostId) -> Option<Failure> {
-        let nodes = &self.hosts[..self.node_count];
+        let nodes = &self.hosts[..self.storage_count()];
         let all: BTreeSet<IpAddr> = nodes.iter().map(|host| host.addr.ip()).collect();
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
         for record in catalog.records() {

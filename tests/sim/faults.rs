@@ -361,7 +361,7 @@ impl Sim {
     ///   failure fewer.
     fn may_lose_disk(&self, id: HostId) -> bool {
         let since = self.now - PUT_DURATION_MAX;
-        let mut others = (0..self.node_count).filter(|other| *other != id);
+        let mut others = (0..self.storage_count()).filter(|other| *other != id);
         if !others.any(|it| self.is_disk_healthy(it, since) && !self.checker.has_hung(it, since)) {
             return false;
         }
@@ -383,7 +383,7 @@ impl Sim {
         let has_majority = |voters: &[ServerId]| {
             let surviving = voters.iter().filter(|voter| survives(&voter.storage));
             let is_voter = voters.iter().any(|voter| voter.storage == own);
-            let may_be_promoted = voters.len() == 1 && self.node_count > 2 && !is_voter;
+            let may_be_promoted = voters.len() == 1 && self.storage_count() > 2 && !is_voter;
             surviving.count() * 2 > voters.len()
                 && !may_be_promoted
                 && (!is_voter || voters.iter().filter(is_reachable).count() >= 2)
@@ -467,7 +467,7 @@ impl Sim {
 
     /// Maximum number of wipes and departures per seed: a minority of the voters.
     fn lost_disks_max(&self) -> u64 {
-        if self.node_count >= 7 { 2 } else { 1 }
+        if self.storage_count() >= 7 { 2 } else { 1 }
     }
 
     fn try_leave(&mut self, id: HostId, duration: Duration) {

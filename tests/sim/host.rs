@@ -268,6 +268,7 @@ impl Sim {
     fn start_node(&mut self, id: HostId, seed: u64, introducers: Vec<SocketAddr>, wall: WallTime) {
         let now = self.now;
         let is_full = self.is_disk_full(id);
+        let is_worker = self.is_worker(id);
         let host = &mut self.hosts[id];
         let mut stored = host.disk.identity.clone();
         stored.incarnation.0 += 1;
@@ -281,6 +282,7 @@ impl Sim {
             incarnation: stored.incarnation,
             cluster: stored.cluster,
             members: stored.members.clone(),
+            is_worker,
         };
         let mut membership = Membership::new(identity, host.addr, seed, Time(0), wall);
         membership.set_introducers(introducers, true);
@@ -463,6 +465,7 @@ impl Sim {
             self.handle_output(id, output);
         }
         self.check_node(id);
+        self.check_worker(id);
         let Some(process) = self.hosts[id].process() else {
             return;
         };

@@ -91,7 +91,7 @@ struct NodeRecord {
     disrupted_at: Option<Time>,
     /// The latest membership view.
     view: View,
-    /// History of the size of the node thread's view.
+    /// History of the number of storage nodes in the node thread's view.
     view_sizes: Vec<(Time, usize)>,
     /// Intervals in which the node was the leader.
     leaderships: Vec<(Time, Option<Time>)>,
@@ -549,7 +549,8 @@ impl Sim {
         let disks = self.eligible_disks(started);
         let disks =
             disks.filter(|id| self.hosts[*id].disk.has_intact_replica(blob, content.digest));
-        let (without_entry, without_replica) = self.checker.count_exempt_disks(started, now, blob);
+        let (without_entry, without_replica) =
+            self.checker.count_exempt_disks(self.storage_count(), started, now, blob);
         let needed = |bad| members.saturating_sub(bad).clamp(1, REPLICAS);
         let half = members.div_ceil(2).min(REPLICAS);
         // Packet loss can stall a connection for as long as a partition.
@@ -582,7 +583,7 @@ impl Sim {
             self.hosts[*id].is_running()
                 || disrupted.is_some_and(|at| at + DETECTION_MAX >= started)
         };
-        (0..self.node_count).filter(counts)
+        (0..self.storage_count()).filter(counts)
     }
 
     /// Returns an error message if the log entry for `blob` is on fewer than `required` disks.
@@ -648,7 +649,7 @@ impl Sim {
             }
         }
         let server = process.server_id.clone();
-        let size = process.view.members.len();
+        let size = process.view.storage_nodes().count();
         if self.checker.is_split_brain {
             return;
         }

@@ -42,6 +42,7 @@ mod scenarios;
 mod shares;
 mod trace;
 mod transfers;
+mod workers;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -83,6 +84,9 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
 fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>) -> RunReport {
     failpoints::activate(failpoint);
     let mut sim = Sim::new(seed, step, verbose);
+    if step.is_none() {
+        workers::add_to_plan(&mut sim.plan, seed);
+    }
     sim.schedule_plan();
     let outcome = catch_unwind(AssertUnwindSafe(|| sim.run()));
     if let Err(panic) = outcome {

@@ -71,7 +71,7 @@ impl Sim {
     pub fn lose_majority(&mut self) {
         let lost = self.leader().map(|leader| self.choose_majority(leader));
         let lost = lost.unwrap_or_default();
-        let is_allowed = (1..=LOST_MAX.min(self.node_count - 1)).contains(&lost.len())
+        let is_allowed = (1..=LOST_MAX.min(self.storage_count() - 1)).contains(&lost.len())
             && self.checker.lost_disks == 0
             && self.is_settled()
             && self.has_equal_logs()
@@ -133,7 +133,8 @@ impl Sim {
             let has_quorum = log.is_quorum_reachable(host.clock.local(now));
             Some((log.last_term(), log.last_index(), *id, has_quorum))
         };
-        let logs: Vec<_> = self.current_members().iter().filter_map(log).collect();
+        let logs: Vec<_> =
+            self.current_members().range(..self.storage_count()).filter_map(log).collect();
         let chosen = logs.iter().max().filter(|_| logs.iter().all(|log| !log.3));
         let Some((_, _, chosen, _)) = chosen.copied() else {
             return retry(self);

@@ -60,6 +60,8 @@ pub enum Operation {
 pub struct Plan {
     /// Includes the node that may join late.
     pub node_count: usize,
+    /// How many of the nodes are workers. They are the last ones.
+    pub worker_count: usize,
     pub introducer_count: usize,
     /// When each node starts.
     pub start_times: Vec<Duration>,
@@ -158,6 +160,7 @@ impl Plan {
         let disk_slowness = [1, 1, 1, 5, 30][rng.below(5) as usize];
         Plan {
             node_count: nodes,
+            worker_count: 0,
             introducer_count: introducers,
             start_times: starts,
             operations,

@@ -513,7 +513,6 @@ impl BlobWriter<'_> {
     }
 
     /// Makes the blob durable and returns its digest.
-    #[cfg(test)]
     pub(crate) fn finish(self) -> Result<Digest, DiskError> {
         let mut batch = self.reservation.blobs.batch()?;
         let digest = batch.add(self)?;

@@ -33,6 +33,8 @@ struct IdentityFile {
     incarnation: u64,
     cluster: Option<String>,
     members: Vec<SocketAddr>,
+    #[serde(default)]
+    is_worker: bool,
 }
 
 /// A data directory, exclusively locked until this value is dropped. Changes become durable with
@@ -121,6 +123,7 @@ fn next_identity(
             incarnation: Incarnation(0),
             cluster: None,
             members: Vec::new(),
+            is_worker: false,
         },
     };
     // The name can be changed until the node has joined a cluster.
@@ -201,6 +204,21 @@ impl DataDirectory {
         }
     }
 
+    /// Sets whether this node is a worker. A worker may become a storage node at any start.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a storage node of a cluster would become a worker. Even without a vote or a replica
+    /// on this disk, the coordinator may be about to give it one.
+    pub(crate) fn set_worker(&mut self, is_worker: bool) -> Result<(), DiskError> {
+        if is_worker && !self.identity.is_worker && self.identity.cluster.is_some() {
+            return Err(DiskError::NotWorker(self.path.clone()));
+        }
+        self.unsaved |= self.identity.is_worker != is_worker;
+        self.identity.is_worker = is_worker;
+        Ok(())
+    }
+
     /// Sets the id of the cluster that this node belongs to.
     pub(crate) fn set_cluster(&mut self, cluster: ClusterId) {
         self.identity.cluster = Some(cluster);
@@ -270,6 +288,7 @@ fn write_identity(identity: &Identity, path: &Path) -> Result<(), DiskError> {
         incarnation: identity.incarnation.0,
         cluster: identity.cluster.map(|cluster| format!("{:032x}", cluster.0)),
         members: identity.members.clone(),
+        is_worker: identity.is_worker,
     };
     let mut text = serde_json::to_string_pretty(&record).expect("an identity is serializable");
     text.push('\n');
@@ -323,6 +342,7 @@ fn parse_identity(text: &str) -> Result<Identity, IdentityError> {
             None => None,
         },
         members: record.members,
+        is_worker: record.is_worker,
     })
 }
 

@@ -45,6 +45,13 @@ pub enum DiskError {
          (with make: NAME= or DATA_DIR=)"
     )]
     InUse(PathBuf),
+    /// `--worker` was given for the data directory of a storage node.
+    #[error(
+        "{0} belongs to a node that may hold a vote and replicas, so it cannot be used with \
+         --worker: start it without --worker and run `leave`, then start the worker with an empty \
+         --data-dir"
+    )]
+    NotWorker(PathBuf),
     /// The data directory has an incompatible format version. It was not modified.
     #[error(
         "{path} was written by another version of dlc: it has {found:?}, and this version reads \

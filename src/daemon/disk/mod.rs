@@ -3,12 +3,13 @@
 //! ```text
 //! DIR/lock            held (flock) by the process that uses the directory
 //! DIR/format          version of this layout
-//! DIR/identity.json   node name, storage id, incarnation, cluster id, known members
+//! DIR/identity.json   node name, storage id, incarnation, cluster id, known members, role
 //! DIR/address         the address that the node last listened on
 //! DIR/token           HTTP API token; readable only by the node's user and group
 //! DIR/history         the event log that `why` prints, one event per line
 //! DIR/log             the Raft log (`journal`)
 //! DIR/blobs/XX/T-C    one blob: term T, counter C; the shard XX is the counter's low byte
+//! DIR/model-cache/    a worker's copies of model files, named by digest
 //! DIR/incoming/       blobs being written; emptied at startup
 //! DIR/corrupt/        quarantined blobs, kept for inspection
 //! DIR/unreadable/     blobs that failed with an I/O error; retried at the next start

@@ -303,6 +303,7 @@ fn restart_increments_the_incarnation_and_preserves_the_identity() {
             incarnation: Incarnation(10),
             cluster: Some(ClusterId(77)),
             members,
+            is_worker: false,
         }
     );
     drop(second);

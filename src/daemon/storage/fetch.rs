@@ -2,7 +2,7 @@
 //!
 //! There are two pools. One repairs under-replicated files, and is throttled while this node runs
 //! inference. The other fetches new files, for which clients are waiting. SDFS decides which blobs
-//! to fetch.
+//! to fetch. A blob without sources is a lost model file, which the model directory may have.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +10,14 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::Time;
+use dlc_protocol::types::{Blob, Time};
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullSink, Puller};
 
 use super::throttle::Throttle;
 use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
 use crate::shared::Shared;
+use crate::worker::local_models::LocalModels;
 
 /// Number of threads in each pool.
 pub(crate) const POOL_THREADS: usize = 2;
@@ -28,11 +29,17 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) fn run(
     requests: Receiver<Vec<LocatedBlob>>,
     blobs: Arc<BlobStore>,
+    models: &LocalModels,
     shared: Arc<Shared>,
     duty_cycle: u32,
     results: Sender<NodeEvent>,
 ) {
     for request in requests {
+        for LocatedBlob { blob, .. } in request.iter().filter(|file| file.sources.is_empty()) {
+            if let Err(error) = restore_model_file(blob, models, &blobs) {
+                log::warn!("cannot restore {} from the model directory: {error}", blob.name);
+            }
+        }
         let is_present = |it: &LocatedBlob| blobs.contains_durable(it.blob.id, it.blob.digest);
         let (present, missing): (Vec<LocatedBlob>, Vec<LocatedBlob>) =
             request.into_iter().partition(is_present);
@@ -49,6 +56,25 @@ pub(crate) fn run(
             break;
         }
     }
+}
+
+/// Stores a replica of `blob`, if the model directory has its content.
+fn restore_model_file(
+    blob: &Blob,
+    models: &LocalModels,
+    blobs: &BlobStore,
+) -> Result<(), DiskError> {
+    if blobs.contains_durable(blob.id, blob.digest) {
+        return Ok(());
+    }
+    let Some(content) = models.find(blob) else {
+        return Ok(());
+    };
+    let mut writer = blobs.create(blob.id, &blob.name, blob.bytes)?;
+    writer.write(&content)?;
+    writer.finish()?;
+    log::info!("restored {}, which had no replica, from the model directory", blob.name);
+    Ok(())
 }
 
 /// Fetches blobs, and returns for each whether it is now durable on the local disk.

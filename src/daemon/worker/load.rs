@@ -13,12 +13,14 @@ use dlc_model::manifest::Manifest;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::scheduler::LoadFailure;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::Time;
 use parking_lot::Mutex;
 
+use super::download_cache::DownloadCache;
 use crate::clock::Clock;
 use crate::priority::Priority;
-use crate::storage::reader::ReplicaReader;
+use crate::storage::reader::{ReadError, ReplicaReader};
 
 /// Size limit of a model file, in bytes.
 const MODEL_BYTES_MAX: u64 = 2 << 30;
@@ -85,6 +87,8 @@ impl ModelCache {
 pub(crate) struct LoadThread {
     pub(crate) clock: Clock,
     pub(crate) reader: ReplicaReader,
+    /// Only a worker has one, because it holds no replicas.
+    pub(crate) downloads: Option<DownloadCache>,
     pub(crate) loader: Box<dyn BackendLoader>,
     pub(crate) models: ModelCache,
     pub(crate) results: Sender<NodeEvent>,
@@ -124,10 +128,22 @@ impl LoadThread {
         NodeEvent::ModelLoaded { model, result }
     }
 
+    fn read(&mut self, file: &LocatedBlob) -> Result<Vec<u8>, ReadError> {
+        let Some(downloads) = &self.downloads else {
+            return self.reader.read(file, MODEL_BYTES_MAX);
+        };
+        if let Some(content) = downloads.get(file.blob.digest) {
+            return Ok(content);
+        }
+        let content = self.reader.read(file, MODEL_BYTES_MAX)?;
+        let free_bytes = self.reader.scrubber.blobs.free_bytes().unwrap_or(0);
+        downloads.insert(file.blob.digest, &content, free_bytes);
+        Ok(content)
+    }
+
     fn read_and_load(&mut self, files: &ModelFiles) -> Result<LoadedModel, LoadFailure> {
         let unavailable = |error: &dyn Display| LoadFailure::Unavailable(error.to_string());
-        let mut read =
-            |file| self.reader.read(file, MODEL_BYTES_MAX).map_err(|error| unavailable(&error));
+        let mut read = |file| self.read(file).map_err(|error| unavailable(&error));
         let manifest = read(&files.manifest)?;
         let weights = read(&files.weights)?;
         let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())

@@ -1,4 +1,5 @@
-//! Serves this node's model directory to clients, so that they can publish its models.
+//! Serves this node's model directory to clients, so that they can publish its models, and
+//! to SDFS, which restores lost files from it.
 //!
 //! Requests carry a plain file name, never a path, so a client cannot read outside the directory.
 
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
-use dlc_protocol::types::{ModelFile, ModelName};
+use dlc_protocol::types::{Blob, Digest, ModelFile, ModelName};
 
 /// Why a model in the directory cannot be published.
 #[derive(Debug, thiserror::Error)]
@@ -35,6 +36,22 @@ impl LocalModels {
             Ok(models) => Reply::LocalModels(models),
             Err(error) => Reply::Refused(Refusal::Failed(error.to_string())),
         }
+    }
+
+    /// Returns the manifest or the weights whose content is that of `blob`, if any model has them.
+    pub(crate) fn find(&self, blob: &Blob) -> Option<Vec<u8>> {
+        let matches = |content: &Vec<u8>| Digest::of(content) == blob.digest;
+        list_models(&self.0).ok()?.into_iter().find_map(|model| {
+            let manifest = Manifest::read(&self.0.join(model.name.file("toml"))).ok()?;
+            // A manifest is published in this form, and not as its file has it.
+            let published = manifest.to_bytes();
+            if matches(&published) {
+                return Some(published);
+            }
+            let weights = self.0.join(&manifest.weights);
+            std::fs::metadata(&weights).ok().filter(|metadata| metadata.len() == blob.bytes)?;
+            std::fs::read(weights).ok().filter(matches)
+        })
     }
 
     /// Reads one chunk of `file`, starting at `offset`. The reply is empty at the end of the file.
@@ -86,6 +103,8 @@ fn check_files(path: &Path) -> Result<(), LocalModelError> {
 
 #[cfg(test)]
 mod tests {
+    use dlc_protocol::types::{BlobId, FileName, Term};
+
     use super::*;
 
     const VALID: &str = r#"
@@ -122,6 +141,27 @@ labels = ["a", "b"]
         assert!(reason.contains("bare.safetensors"), "{reason}");
         let reason = found[4].problem.as_ref().expect("wrong name");
         assert!(reason.contains("net.toml"), "{reason}");
+    }
+
+    #[test]
+    fn find_compares_digests() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        std::fs::write(dir.path().join("net.toml"), VALID).expect("written");
+        std::fs::write(dir.path().join("net.safetensors"), "weights").expect("written");
+        let is_found = |content: &[u8]| {
+            let digest = Digest::of(content);
+            let blob = Blob {
+                id: BlobId { term: Term(1), counter: 0 },
+                name: FileName::for_model(digest, "safetensors"),
+                bytes: content.len() as u64,
+                digest,
+            };
+            LocalModels(dir.path().into()).find(&blob).is_some_and(|found| found == content)
+        };
+        let manifest = Manifest::parse(VALID.as_bytes(), "net.toml").expect("valid");
+        assert!(is_found(&manifest.to_bytes()));
+        assert!(is_found(b"weights"));
+        assert!(!is_found(b"WEIGHTS"));
     }
 
     #[test]

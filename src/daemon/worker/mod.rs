@@ -1,6 +1,7 @@
 //! The inference pipeline of a node: load models, preprocess images, and run tasks.
 
 pub(crate) mod decoder;
+pub(crate) mod download_cache;
 pub(crate) mod in_place;
 pub(crate) mod infer;
 pub(crate) mod inputs;

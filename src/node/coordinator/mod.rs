@@ -10,6 +10,7 @@
 //! | [`reads`] | builds replies from the replicated state |
 //! | [`ephemeral_jobs`] | serves the clients of ephemeral jobs, and tracks their leases |
 //! | [`job_files`] | stores and loads the pages, segments and result files of jobs |
+//! | [`lost_models`] | has the lost files of models restored from model directories |
 //! | [`publications`] | ends the abandoned publications of models |
 //! | [`voters`] | chooses the voters |
 //!
@@ -20,6 +21,7 @@
 mod commands;
 mod ephemeral_jobs;
 mod job_files;
+mod lost_models;
 pub(crate) mod publications;
 mod reads;
 mod voters;
@@ -79,6 +81,8 @@ pub(crate) struct Coordinator {
     disks_probed_at: Time,
     /// The entry that a prospective voter must persist first, to prove that its disk works.
     voter_probe: Option<Index>,
+    /// When to next look for model files without a replica.
+    check_models_at: Time,
     job_files: PendingFiles,
     pending: PendingRequests,
     leases: Leases,
@@ -101,6 +105,7 @@ impl Coordinator {
             replicas_changed: Index(0),
             disks_probed_at: Time(0),
             voter_probe: None,
+            check_models_at: ctx.now,
             job_files: PendingFiles::default(),
             pending: PendingRequests::default(),
             leases: Leases::default(),
@@ -139,6 +144,7 @@ impl Coordinator {
         self.publications.advance(ctx);
         self.schedule(ctx);
         self.repair(ctx);
+        self.restore_lost_models(ctx);
         self.change_voters(ctx);
     }
 
@@ -151,6 +157,7 @@ impl Coordinator {
             self.planner.poll_timeout(self.replica_changes_applied(ctx)),
             self.leases.poll_timeout(),
             self.publications.poll_timeout(),
+            Some(self.check_models_at),
         ];
         let next = times.into_iter().flatten().min();
         next.filter(|_| self.is_active(ctx))
@@ -399,7 +406,7 @@ impl Coordinator {
 
     fn change_voters(&mut self, ctx: &mut Context) {
         let voters: BTreeSet<ServerId> = ctx.raft.voters().iter().cloned().collect();
-        let members = || ctx.view.members.values();
+        let members = || ctx.view.storage_nodes();
         let live = members().map(|it| (it.server_id(), it.machine())).collect();
         let caught_up =
             |server: &ServerId| ctx.raft.is_caught_up(server) && ctx.raft.is_responsive(server);

@@ -116,7 +116,7 @@ impl Coordinator {
 
     fn under_replicated(&self, ctx: &Context) -> UnderReplicated {
         let members = || ctx.view.members.values();
-        let bad_disks = members().filter(|it| it.health.disk != DiskState::Ok);
+        let bad_disks = ctx.view.storage_nodes().filter(|it| it.health.disk != DiskState::Ok);
         let unreachable = ctx.unreachable.iter();
         let unreachable = unreachable.filter_map(|server| ctx.view.live_member(server));
         let mut report = UnderReplicated {

@@ -1,7 +1,7 @@
 //! Chooses the Raft voters, one single-server change at a time (Ongaro's thesis, section 4.1).
 //!
 //! The target is the largest odd number of voters that exceeds neither 7 nor the number of live
-//! members. Raft decides whether a change is safe to propose at the moment.
+//! storage nodes. Raft decides whether a change is safe to propose at the moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

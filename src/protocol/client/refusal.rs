@@ -247,6 +247,9 @@ pub enum Refusal {
     /// The request concerns an uploaded dataset.
     #[error(transparent)]
     Dataset(#[from] DatasetRefusal),
+    /// `rebuild` would make a worker the coordinator.
+    #[error("a worker cannot become the coordinator: start a node without --worker, and try again")]
+    WorkerCannotLead,
 }
 
 fn unknown_model_advice(model: &str) -> &'static str {

@@ -34,6 +34,8 @@ pub struct Identity {
     pub cluster: Option<ClusterId>,
     /// The addresses of the last known members, including this node.
     pub members: Vec<SocketAddr>,
+    /// See [`Member::is_worker`].
+    pub is_worker: bool,
 }
 
 /// A member's state according to the failure detector.
@@ -68,13 +70,16 @@ pub struct Member {
     pub state: MemberState,
     /// Its self-reported health.
     pub health: Health,
+    /// It runs tasks and receives the log, but never votes or holds a replica (`node --worker`).
+    /// All other members are *storage nodes*.
+    pub is_worker: bool,
 }
 
 impl Member {
-    /// Returns whether its replicas count towards the replication factor: it is not leaving, and
-    /// its disk does not hang.
+    /// Returns whether its replicas count towards the replication factor: it is a storage node,
+    /// it is not leaving, and its disk does not hang.
     pub fn retains_replicas(&self) -> bool {
-        !self.health.is_leaving && self.health.disk != DiskState::Hanging
+        !self.is_worker && !self.health.is_leaving && self.health.disk != DiskState::Hanging
     }
 
     /// Returns whether the two addresses can reach each other: they have the same IP version, and
@@ -120,15 +125,21 @@ impl View {
         self.members.get(&server.node).filter(|member| member.storage == server.storage)
     }
 
+    /// Iterates over the members that may vote and hold replicas, which is all but the workers.
+    /// Every quorum and every replica count refers to these.
+    pub fn storage_nodes(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(|member| !member.is_worker)
+    }
+
     /// Returns whether new files should avoid `member`, because its link is slow or its disk is
     /// failing (guarantee P17).
     ///
-    /// This applies only while fewer than half of the members are degraded. Otherwise `member` is
-    /// no worse than the rest.
+    /// This applies only while fewer than half of the storage nodes are degraded. Otherwise
+    /// `member` is no worse than the rest.
     pub fn should_avoid(&self, member: &Member) -> bool {
         let is_degraded = |it: &&Member| it.health.is_slow || it.health.disk == DiskState::Failing;
         is_degraded(&member)
-            && 2 * self.members.values().filter(is_degraded).count() < self.members.len()
+            && 2 * self.storage_nodes().filter(is_degraded).count() < self.storage_nodes().count()
     }
 }
 

@@ -61,5 +61,6 @@ fn member(number: u8) -> Member {
         joined: WallTime(0),
         state: MemberState::Alive,
         health: Health::default(),
+        is_worker: false,
     }
 }

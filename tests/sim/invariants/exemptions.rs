@@ -23,7 +23,13 @@ impl InvariantChecker {
     /// The first count applies to its log entry: disks that hung, that placement avoided, or that a
     /// leader could not reach. The second applies to its replicas, and also includes disks that
     /// were full or rejected `blob`.
-    pub(super) fn count_exempt_disks(&self, from: Time, to: Time, blob: BlobId) -> (usize, usize) {
+    pub(super) fn count_exempt_disks(
+        &self,
+        storage_count: usize,
+        from: Time,
+        to: Time,
+        blob: BlobId,
+    ) -> (usize, usize) {
         let within = |intervals: &[(Time, Time)]| {
             let mut intervals = intervals.iter();
             intervals.any(|(begin, end)| *begin <= to && *end >= from)
@@ -65,7 +71,7 @@ impl InvariantChecker {
             partitions
                 .any(|partition| leaders.iter().any(|leader| partition.separates(*leader, id)))
         };
-        let nodes = || self.nodes.iter().enumerate();
+        let nodes = || self.nodes[..storage_count].iter().enumerate();
         let without_entry = nodes().filter(|(id, node)| has_hung(node) || is_unreachable(*id));
         let without_replica = nodes().filter(|(id, node)| is_bad(node) || is_unreachable(*id));
         (without_entry.count(), without_replica.count())

@@ -44,6 +44,7 @@ pub fn new_identity(node: &str, storage: StorageId) -> Identity {
         incarnation: Incarnation(1),
         cluster: None,
         members: Vec::new(),
+        is_worker: false,
     }
 }
 

@@ -253,6 +253,9 @@ pub enum Refusal {
          each new job"
     )]
     KeyReused(JobId),
+    /// `rebuild` would make a worker the coordinator.
+    #[error("a worker cannot become the coordinator: start a node without --worker, and try again")]
+    WorkerCannotLead,
 }
 
 fn unknown_model_advice(model: &str) -> &'static str {

@@ -125,10 +125,10 @@ bench-models: build models ## inference speed, for ONNX files compared with ONNX
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models
 
-bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable), NODES=, BATCHES=, ROUNDS=
 	-@tests/bench/resnet18.sh
 	-@$(MAKE) --silent data/scenes data/held-out
-	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
+	@PATH="$$PATH:$$(tests/bench/minio.sh)" PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@tests/bench/peers/run.sh $(PARTS)

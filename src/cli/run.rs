@@ -85,7 +85,7 @@ pub fn run(
         Command::JobInfo => jobs::job_info(client),
         Command::JobStats => jobs::job_stats(client),
         Command::Tail { job, rows } => results::tail(client, *job, *rows),
-        Command::Wait { job } => wait(client, *job),
+        Command::Wait { job } => wait(client, *job, caller),
         Command::Evaluate { job, report } => evaluate(client, *job, report.as_deref(), caller),
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),

@@ -11,14 +11,18 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-use crate::{CommandError, CommandOutput, command_output};
+use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// Blocks until `job` has ended.
 ///
 /// # Errors
 /// The job has error rows, is cancelled or has failed, no node can run its model, or no node is
 /// reachable.
-pub(crate) fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, CommandError> {
+pub(crate) fn wait(
+    client: &mut Client,
+    job: JobId,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
     let interruptible = Interruptible::begin();
     let mut last_notice = None;
     let mut bar = None;
@@ -46,7 +50,14 @@ pub(crate) fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, Com
     if let Some(bar) = bar {
         bar.finish_and_clear();
     }
-    summarize(ended)
+    describe_account(&ended).iter().for_each(|line| notice(line));
+    let json = describe(&ended);
+    let text = conclude(ended);
+    // A script needs the counts most when something is missing.
+    if text.is_err() && caller.wants_json {
+        (caller.print)(format!("{json}\n").as_bytes()).map_err(CommandError::Stdout)?;
+    }
+    command_output(text?, json)
 }
 
 fn explain_wait(info: &JobInfo) -> Option<String> {
@@ -57,18 +68,15 @@ fn explain_wait(info: &JobInfo) -> Option<String> {
     info.problem.as_ref().map(|problem| format!("job {job} waits: {problem}"))
 }
 
-fn summarize(summary: JobSummary) -> Result<CommandOutput, CommandError> {
-    let JobSummary { info, stats, omissions, .. } = summary;
+fn describe(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Value {
+    json!({
+        "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
+        "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
+    })
+}
+
+fn conclude(JobSummary { info, stats, .. }: JobSummary) -> Result<String, CommandError> {
     let JobStats { job, count: rows, errors, total: inputs, .. } = stats;
-    describe_omissions(job, &omissions).iter().for_each(|line| notice(line));
-    if let TwelveBitImages { count: count @ 1.., example } = &info.twelve_bit_images {
-        let images = counted(rows.min(*count), "16-bit image");
-        let example = example.as_ref().map_or(String::new(), |file| format!(" (such as {file})"));
-        notice(&format!(
-            "job {job} has {images} with at most 12 bits in use{example}. The model sees such \
-             images as nearly black: scale their values to the full range"
-        ));
-    }
     match (info.status, info.problem) {
         (JobStatus::Failed, Some(reason)) => return Err(CommandError::JobFailed { job, reason }),
         (JobStatus::Cancelled, _) => return Err(CommandError::JobCancelled { job, rows, inputs }),
@@ -81,15 +89,14 @@ fn summarize(summary: JobSummary) -> Result<CommandOutput, CommandError> {
     if info.accuracy.is_some() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
     }
-    let json = json!({
-        "job": job, "status": info.status, "count": rows, "errors": errors, "skipped": info.skipped,
-        "problem": Value::Null, "omissions": omissions,
-    });
-    command_output(text, json)
+    Ok(text)
 }
 
-/// Returns one line for each cause of error rows or of skipped paths, below a heading for each kind.
-fn describe_omissions(job: JobId, Omissions { errors, skipped }: &Omissions) -> Vec<String> {
+/// Returns one line for each cause of error rows or of skipped paths, below a heading for each kind,
+/// and the notice about images that are nearly black.
+fn describe_account(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Vec<String> {
+    let job = info.job;
+    let Omissions { errors, skipped } = omissions;
     let line = |group: &Group, cause: &str| {
         format!("{:>9}  {cause} (such as {})", HumanCount(group.count).to_string(), group.example)
     };
@@ -103,6 +110,14 @@ fn describe_omissions(job: JobId, Omissions { errors, skipped }: &Omissions) -> 
         let files = skipped.files.groups().into_iter();
         lines.extend(files.map(|group| line(group, &format!("not an image: {}", group.cause))));
         lines.extend(skipped.others.groups().into_iter().map(|group| line(group, &group.cause)));
+    }
+    if let TwelveBitImages { count: count @ 1.., example } = &info.twelve_bit_images {
+        let images = counted(stats.count.min(*count), "16-bit image");
+        let example = example.as_ref().map_or(String::new(), |file| format!(" (such as {file})"));
+        lines.push(format!(
+            "job {job} has {images} with at most 12 bits in use{example}. The model sees such \
+             images as nearly black: scale their values to the full range"
+        ));
     }
     lines
 }

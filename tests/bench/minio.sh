@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Prints a directory that has `minio`, for `make bench-scale`. Installs it into the user's cache
+# Prints a directory that has `minio`, for the benchmarks. Installs it into the user's cache
 # unless it is in PATH.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -10,5 +10,5 @@ if command -v minio >/dev/null; then
     exit
 fi
 prefix=$(cache_dir)/minio
-(conda_install "$prefix" minio-server) || say "MinIO cannot be installed, so \`bucket\` is skipped"
+(conda_install "$prefix" minio-server) || say "MinIO cannot be installed, so the parts that need it are skipped"
 echo "$prefix/bin"

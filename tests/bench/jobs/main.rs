@@ -13,7 +13,8 @@
 //! - `cold-cache`, `warm-cache`: latency with a cold and a warm embedding cache;
 //! - `large-cache`: one new photograph beside a million cached ones;
 //! - `large`: ten million inputs in one job over a share;
-//! - `many`: a million inputs, and a thousand concurrent jobs.
+//! - `many`: a million inputs, and a thousand concurrent jobs;
+//! - `unreadable`: a job over MinIO in which a tenth of the objects cannot be read.
 
 mod accuracy;
 mod baseline;
@@ -25,6 +26,7 @@ mod many;
 mod photographs;
 mod siege;
 mod throughput;
+mod unreadable;
 mod zero_shot;
 
 use std::process::ExitCode;
@@ -46,5 +48,6 @@ fn main() -> ExitCode {
         ("large-cache", cache::time_large_cache),
         ("large", large::measure),
         ("many", many::measure),
+        ("unreadable", unreadable::measure),
     ])
 }

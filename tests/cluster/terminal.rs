@@ -27,9 +27,12 @@ fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {
     wrapped.retain(|row| !row.starts_with('['));
     assert!(wrapped.is_empty(), "{wrapped:#?}");
     assert!(terminal.run("leave").contains("Left the cluster"));
-    let (row, _) = terminal.line();
+    let count_warnings = |terminal: &Terminal| {
+        terminal.rows().iter().filter(|row| row.starts_with("Ctrl-C again")).count()
+    };
+    let before = count_warnings(&terminal);
     terminal.type_keys("\x03");
-    wait_until("the warning", TIMEOUT, || terminal.line().0 > row);
+    wait_until("the warning", TIMEOUT, || count_warnings(&terminal) > before);
     terminal.wait_for_prompt();
     terminal.type_keys("\x03");
     assert_eq!(terminal.wait(), Some(0), "{:#?}", terminal.rows());

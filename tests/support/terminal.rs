@@ -117,6 +117,9 @@ impl Terminal {
 
     /// Waits for the program to exit and returns its exit code, or `None` if a signal ended it.
     pub fn wait(&mut self) -> Option<i32> {
+        wait_until("the program exits", TIMEOUT, || {
+            self.child.try_wait().expect("a child").is_some()
+        });
         self.child.wait().expect("a child").code()
     }
 }

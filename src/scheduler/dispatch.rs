@@ -169,7 +169,7 @@ impl Scheduler {
 
     /// Returns the share with the smallest pass among the competing jobs, or among the runnable
     /// ones if no job competes.
-    fn smallest_share(&self) -> Option<Share> {
+    pub(super) fn smallest_share(&self) -> Option<Share> {
         let least = |shares: &mut dyn Iterator<Item = &ActiveJob>| {
             let least = shares.min_by_key(|active| active.share.pass);
             least.map(|active| active.share.clone())

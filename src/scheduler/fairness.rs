@@ -14,7 +14,7 @@
 //! - `credit(k)` counts the queries of `k` that were dispatched, failed and were requeued, and that
 //!   later dispatches have not made up for.
 //! - `surplus(j)` counts the queries of `j` that finished without a dispatch since its last
-//!   dispatch. They are late results from nodes that were declared dead.
+//!   dispatch. They are late results from nodes that were declared dead, and failed reads.
 //!
 //! Without failures both are zero, and the passes differ by at most one batch.
 //!
@@ -79,6 +79,19 @@ impl Share {
             self.surplus += more;
         }
         self.served = served;
+    }
+
+    /// Charges the job for queries that could not be read, and no longer count as served. Otherwise
+    /// a job whose source fails slowly would keep the smallest pass, and all nodes.
+    pub(crate) fn record_failures(&mut self, queries: u64) {
+        self.pass += self.stride(queries);
+        self.credit = self.credit.saturating_sub(queries);
+        self.surplus += queries;
+    }
+
+    /// Keeps a job that has only retries left from catching up on the time between them.
+    pub(crate) fn give_up_lag(&mut self, smallest: &Share) {
+        self.pass = self.pass.max(smallest.pass);
     }
 
     /// Admits the job at the pass of `smallest`. It keeps its own pass if there is no other job.

@@ -249,6 +249,8 @@ impl ActiveJob {
         };
         if becomes_row {
             self.backlog.finish(input);
+        } else if self.blame.is_set_aside(input) {
+            self.share.record_failures(1);
         }
         becomes_row
     }

@@ -52,7 +52,8 @@ impl WorkerRecord {
     fn is_starting(&self, active: &ActiveJob) -> bool {
         let has_failed = |status: &WorkerStatus| status.failed_models.contains_key(&active.model);
         let has_refused = self.status.as_ref().is_some_and(has_failed)
-            || matches!(self.access(active.id), Some(Access::NotShared | Access::Unusable(_)));
+            || self.access(active.id) == Some(&Access::NotShared)
+            || self.source_problem(active.id).is_some();
         !has_refused && !self.is_ready_for(active)
     }
 }
@@ -72,12 +73,16 @@ impl Scheduler {
 
     /// Reserves each input whose retry is due for one node.
     pub(crate) fn plan_retries(&mut self, now: Time, jobs: &Jobs) {
+        let smallest = self.smallest_share();
         let waiting = self.jobs.values().filter(|active| active.backlog.has_deferred());
         for (id, readers) in Vec::from_iter(waiting.map(|active| (active.id, self.readers(active))))
         {
             let (Some(active), Some(job)) = (self.jobs.get_mut(&id), jobs.job(id)) else {
                 continue;
             };
+            if let Some(smallest) = smallest.as_ref().filter(|_| !active.runnable) {
+                active.share.give_up_lag(smallest);
+            }
             let ActiveJob { backlog, blame, .. } = active;
             blame.forget_finished(job);
             backlog.reserve_deferred(|input| blame.next_reader(now, job, &readers, input));

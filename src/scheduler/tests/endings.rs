@@ -169,6 +169,23 @@ fn a_job_that_has_never_read_an_input_ends_within_a_minute() {
 }
 
 #[test]
+fn a_job_that_reads_nothing_leaves_other_jobs_their_share() {
+    let mut leader = Leader::new(1_000, 1, "a");
+    let failing = super::submit(&mut leader.jobs, 1_000, 1);
+    let mut healthy_tasks = 0;
+    for _ in 0..100 {
+        leader.wait(100);
+        if leader.tasks[&node_id('a')].job == failing {
+            leader.finish_task('a', Outcome::Unavailable("overloaded".into()));
+        } else {
+            leader.succeed('a');
+            healthy_tasks += 1;
+        }
+    }
+    assert!(healthy_tasks >= 45, "{healthy_tasks} of 100");
+}
+
+#[test]
 fn a_lost_segment_is_computed_again_before_the_job_ends() {
     let mut leader = leader(inputs(2).into(), OutputSpec::embedding(), "a", 1);
     leader.succeed('a');

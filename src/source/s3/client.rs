@@ -32,16 +32,26 @@ const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// Looks up an environment variable.
 type Environment = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
+/// Fewer bytes are no progress. An object that trickles in would otherwise hold its task forever.
+const PROGRESS_BYTES: usize = 16 << 10;
+
 /// The content of an object while it arrives.
 pub(super) struct Download {
     pub(super) etag: String,
     body: BodyReader<'static>,
+    /// The bytes since the last recorded progress.
+    unrecorded_bytes: usize,
 }
 
 impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        record_progress();
-        self.body.read(buffer)
+        let count = self.body.read(buffer)?;
+        self.unrecorded_bytes += count;
+        if self.unrecorded_bytes >= PROGRESS_BYTES {
+            self.unrecorded_bytes = 0;
+            record_progress();
+        }
+        Ok(count)
     }
 }
 
@@ -140,7 +150,8 @@ impl Client {
             }
             let etag =
                 header(&response, "etag").ok_or_else(|| S3Error::NotS3(target.endpoint()))?;
-            let mut download = Download { etag, body: response.into_body().into_reader() };
+            let mut download =
+                Download { etag, body: response.into_body().into_reader(), unrecorded_bytes: 0 };
             read(&mut download).map_err(|error| target.unreachable(error.into()))
         })
     }

@@ -77,15 +77,17 @@ impl Prefix {
         self.client.list(self.bucket(), &self.key(start), from, count)
     }
 
-    /// Returns `None` for a key that stands for a directory.
+    /// Returns `None` for an empty object that stands for a directory.
     fn entry(&self, ListedObject { key, bytes, etag }: ListedObject) -> Option<Entry> {
         let path = key.strip_prefix(&self.key(""))?;
-        if path.is_empty() || path.ends_with('/') {
+        if path.is_empty() || (path.ends_with('/') && bytes == 0) {
             return None;
         }
         let is_hidden = |name: &str| !is_dots(name) && is_ignored_name(OsStr::new(name));
         let kind = if path.split('/').any(is_hidden) {
             EntryKind::Skipped(Skip::Hidden)
+        } else if path.ends_with('/') {
+            EntryKind::Skipped(Skip::Unusable(FileError::NotRegular))
         } else if !path.split('/').any(is_dots) {
             EntryKind::File(stamp(bytes, &etag))
         } else if has_data_extension(Path::new(path)) {

@@ -35,6 +35,9 @@ const TASK_INPUT_BYTES_MAX: usize = 512 << 20;
 /// Without a batch size, a task has at most this many images per compute thread. The threads wait
 /// for each other at the end of a task, which then costs 3 % on two cores. More would need memory.
 const AUTOMATIC_ROUNDS_MAX: usize = 8;
+/// The task size of a job whose reads have all failed. Failures take long too, but a task has them
+/// concurrently.
+const FAILING_TASK_INPUTS: usize = 16;
 /// A node duplicates a task that has taken this multiple of the node's own estimate. With a smaller
 /// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
 const SPECULATION_FACTOR: u32 = 2;
@@ -307,7 +310,10 @@ impl ActiveJob {
             // Guided self-scheduling: when few inputs are left, every node gets some.
             rounds = rounds.min(1 + waiting / (2 * parallelism * nodes)).min(AUTOMATIC_ROUNDS_MAX);
         }
-        (rounds.max(1) * parallelism).min(self.share.batch as usize).min(self.inputs_within_bytes())
+        let size_min =
+            if query.is_none() && !self.blame.is_empty() { FAILING_TASK_INPUTS } else { 1 };
+        let size = (rounds.max(1) * parallelism).max(size_min);
+        size.min(self.share.batch as usize).min(self.inputs_within_bytes())
     }
 
     /// Returns how many inputs a task may have, given the size of their tensors and their rows.

@@ -186,6 +186,15 @@ fn a_job_that_reads_nothing_leaves_other_jobs_their_share() {
 }
 
 #[test]
+fn failures_are_batched_before_any_task_is_timed() {
+    let mut leader = Leader::elected(super::one_job(100, 50), "a");
+    leader.parallelism = 1;
+    leader.report('a', leader.status(0), None);
+    assert_eq!(leader.inputs('a').len(), 1);
+    assert_eq!(leader.finish_task('a', Outcome::Unavailable("overloaded".into())).len(), 16);
+}
+
+#[test]
 fn a_lost_segment_is_computed_again_before_the_job_ends() {
     let mut leader = leader(inputs(2).into(), OutputSpec::embedding(), "a", 1);
     leader.succeed('a');

@@ -259,11 +259,16 @@ impl Backlog {
         self.count_of(&Reserved(node.clone()))
     }
 
-    /// Selects an input that has not failed, or else the deferred one whose `turn` it is.
-    pub(super) fn select_for_probe(&self, turn: usize) -> Option<u32> {
+    /// Selects an input that has not failed, or else the deferred one whose `turn` it is, if that
+    /// `is_spare`.
+    pub(super) fn select_for_probe(
+        &self,
+        turn: usize,
+        is_spare: impl Fn(u32) -> bool,
+    ) -> Option<u32> {
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_) | Requeued | Failed(_)));
         let deferred = || self.inputs(&Deferred).nth(turn.checked_rem(self.count_of(&Deferred))?);
-        waiting.flatten().next().copied().or_else(deferred)
+        waiting.flatten().next().copied().or_else(|| deferred().filter(|input| is_spare(*input)))
     }
 
     /// Iterates over the fresh inputs that may be assigned now, first those that `node` holds.

@@ -120,6 +120,11 @@ impl Blame {
         self.set_aside.contains_key(&input)
     }
 
+    /// Returns whether the next retry of `input` is not due yet.
+    pub(crate) fn is_waiting(&self, now: Time, input: u32) -> bool {
+        self.set_aside.get(&input).is_some_and(|history| now < history.retry_at)
+    }
+
     /// Records that `node` has read `input`.
     pub(crate) fn handle_read(&mut self, node: &NodeId, input: u32) {
         if self.set_aside.remove(&input).is_some_and(|history| history.strikes > 0) {

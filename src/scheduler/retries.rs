@@ -101,7 +101,12 @@ impl Scheduler {
                 misses.probe_at.filter(|at| *at <= now)?;
                 let is_wanted =
                     !active.is_held() && active.backlog.uncomputed(active.row_count) > 0;
-                let input = active.backlog.select_for_probe(self.counter as usize);
+                // Probes must not keep an input that is due from the nodes that can read.
+                let is_spare = |input| {
+                    active.blame.is_waiting(now, input)
+                        || !self.nodes.values().any(|node| node.can_run(active))
+                };
+                let input = active.backlog.select_for_probe(self.counter as usize, is_spare);
                 (is_wanted && node.is_ready_for(active))
                     .then(|| (name.clone(), *job, Vec::from_iter(input)))
             })

@@ -52,7 +52,12 @@ function activeRow(job) {
 
 function endedRow(job) {
   const summary = `${job.status.toLowerCase()}, ${formatNumber(job.count)} images`;
-  return jobRow(job, "ended", ...spans(title(job), summary + details(job)), ...problem(job, "failed"));
+  return jobRow(
+    job,
+    "ended",
+    ...spans(title(job), summary + details(job)),
+    ...problem(job, "failed"),
+  );
 }
 
 function activeRows({ jobs, coordinator }) {

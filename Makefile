@@ -66,7 +66,7 @@ models: ## downloads ResNet-50 and SigLIP (920 MB) from the Hugging Face hub if 
 	@models/fetch.sh
 
 default-labels: build models data/scenes ## recomputes SigLIP's calibration and its head for models/default-labels.txt
-	$(BIN)/dlc classify --embeddings --out data/scenes.jsonl data/scenes
+	$(BIN)/dlc classify --embeddings --normalize --out data/scenes.jsonl data/scenes
 	$(BIN)/train embed-labels data/scenes.jsonl
 	@$(RM) data/scenes.jsonl
 	@models/fetch.sh siglip

@@ -39,7 +39,7 @@ fn lock_serial() -> MutexGuard<'static, ()> {
 struct StubLoader;
 
 impl BackendLoader for StubLoader {
-    fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
+    fn load(&mut self, _: &mut Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
         Err(BackendError::Rejected("this test loads no models".into()))
     }
 

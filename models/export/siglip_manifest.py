@@ -10,7 +10,7 @@ import sys
 from base64 import b64encode
 from pathlib import Path
 
-from siglip import IMAGE_SIZE, rows
+from siglip import EMBEDDING_DIM, IMAGE_SIZE, rows
 
 from graph import Safetensors
 
@@ -36,6 +36,7 @@ def main():
         "mean = [0.5, 0.5, 0.5]",
         "std = [0.5, 0.5, 0.5]",
         f"labels = {toml(names['labels'])}",
+        f'outputs = [{{ name = "features", role = "embedding", shape = [{EMBEDDING_DIM}] }}]',
         "[groups]",
         *(f"{toml(group)} = {toml(labels)}" for group, labels in names["groups"].items()),
         "[zero_shot]",

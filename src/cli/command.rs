@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use clap::{ArgAction, CommandFactory as _, Parser};
 use dlc_client::images::labels::{LabelPrompts, LabelsError, parse_labels};
-use dlc_model::postprocess::classification::parse_top;
-use dlc_protocol::job::OutputSpec;
+use dlc_model::postprocess::{OutputRequest, parse_threshold};
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::error::UsageError;
@@ -23,7 +23,7 @@ const HELP_SECTIONS: [(&str, &str); 4] = [
 
 // clap prints the doc comments in this enum as help. A summary must fit 63 columns in `help`.
 /// A command of `dlc` or of the node console.
-#[derive(Clone, Debug, PartialEq, Eq, Parser)]
+#[derive(Clone, Debug, PartialEq, Parser)]
 #[command(name = "", rename_all = "snake_case", disable_help_subcommand = true)]
 #[command(mut_subcommands(allow_dashes))]
 pub enum Command {
@@ -113,12 +113,12 @@ pub enum Command {
         #[arg(long, value_name = "BACKBONE", requires = "folder")]
         model: Option<String>,
     },
-    /// List the published models, or remove one
+    /// List the published models, show a manifest, or remove a model
     #[command(after_help = "Example: models remove pets")]
     Models {
         /// Without a subcommand, lists the models.
         #[command(subcommand)]
-        remove: Option<ModelsCommand>,
+        action: Option<ModelsCommand>,
     },
     /// Start an inference job
     #[command(after_help = "Example: infer resnet50 cat.jpg 4")]
@@ -255,24 +255,43 @@ pub enum Command {
 }
 
 /// The options that `infer` and `classify` share.
-#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub struct InferenceOptions {
     /// Zero-shot labels in place of the model's own, as in "rose, tulip", or a file NAME.txt with
     /// one label per line
     #[arg(long, value_name = "LIST")]
     pub(crate) labels: Option<String>,
-    /// List up to K labels per row, from 1 to 5
-    #[arg(long, value_name = "K", value_parser = parse_top)]
-    pub(crate) top: Option<u8>,
+    /// What the rows hold: classification, embedding, detection or raw [default: the model's own]
+    #[arg(long)]
+    pub(crate) task: Option<OutputKind>,
+    /// Use this output of the model. Repeat it to select several raw outputs
+    #[arg(long = "output", value_name = "NAME")]
+    pub(crate) outputs: Vec<String>,
+    /// List up to K labels per row
+    #[arg(long, value_name = "K", value_parser = positive::<u32>)]
+    pub(crate) top: Option<u32>,
+    /// List all labels or boxes whose confidence exceeds T [default for boxes: 0.5]
+    #[arg(long, value_name = "T", value_parser = parse_threshold)]
+    pub(crate) threshold: Option<f32>,
     /// Add each image's embedding to its row. The table must be Parquet or JSON Lines
     #[arg(long)]
     pub(crate) embeddings: bool,
+    /// Scale embeddings to length 1
+    #[arg(long)]
+    pub(crate) normalize: bool,
 }
 
 impl InferenceOptions {
-    /// Returns the columns that these options ask for.
-    pub(crate) fn output(&self) -> OutputSpec {
-        OutputSpec { top: self.top, has_embedding: self.embeddings, ..OutputSpec::default() }
+    /// Returns what these options ask of the rows.
+    pub(crate) fn request(&self) -> OutputRequest {
+        OutputRequest {
+            task: self.task,
+            outputs: self.outputs.clone(),
+            top: self.top,
+            threshold: self.threshold,
+            has_embedding: self.embeddings,
+            is_normalized: self.normalize,
+        }
     }
 
     /// Returns the zero-shot labels, if any.
@@ -358,7 +377,7 @@ impl Command {
                 | Command::Datasets
                 | Command::KeepVersions { retention: None }
                 | Command::Under
-                | Command::Models { remove: None }
+                | Command::Models { action: None }
                 | Command::JobInfo
                 | Command::JobStats
                 | Command::Tail { .. }
@@ -373,6 +392,11 @@ impl Command {
 /// The subcommands of `models`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
 pub enum ModelsCommand {
+    /// Print a model's manifest: its preprocessing, outputs and labels
+    Show {
+        /// The name of a model, or anything else that `infer` takes
+        name: String,
+    },
     /// Remove a model
     Remove {
         /// The model's name
@@ -513,8 +537,9 @@ mod tests {
             ("get-versions a 0 b", "<N>"),
             ("keep-versions 0", "whole number"),
             ("keep-versions some", "whole number"),
-            ("infer lenet lenet.png --top 0", "from 1 to 5"),
-            ("classify --top 6 a", "--top"),
+            ("infer lenet lenet.png --top 0", "positive integer"),
+            ("classify --threshold 50 a", "from 0 to 1"),
+            ("infer a b --task segment", "detection or raw"),
             ("classify --top 3", "<PATH>"),
             ("put 'a b", "quote"),
         ] {

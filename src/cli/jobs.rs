@@ -2,7 +2,8 @@
 
 use std::io::IsTerminal;
 
-use dlc_client::{Client, ask, jobs, registry};
+use dlc_client::jobs::PreparedJob;
+use dlc_client::{Client, ask, registry};
 use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ReadRequest, Reply};
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
@@ -42,10 +43,10 @@ pub(crate) fn infer(
     options: &InferenceOptions,
 ) -> Result<CommandOutput, CommandError> {
     let labels = options.prompts()?;
-    let model = registry::find(client, model)?;
-    let output = options.output();
-    let spec = JobSpec { output, batch_size, weight, ..JobSpec::new(model.model.key(), dataset) };
-    let job = jobs::prepare_and_submit(client, &model, spec, labels)?;
+    let request = options.request();
+    let model = registry::find_for(client, model, &request)?;
+    let spec = JobSpec { batch_size, weight, ..JobSpec::new(model.model.key(), dataset) };
+    let job = PreparedJob::new(client, &model, spec, &request, labels)?.submit(client)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
         text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");

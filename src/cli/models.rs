@@ -1,9 +1,14 @@
-//! The commands `train [MODEL]`, `models` and `models remove`.
+//! The commands `train [MODEL]`, `models`, `models show` and `models remove`.
+
+use std::path::Path;
 
 use dlc_client::error::RegistryError;
 use dlc_client::registry::{published, saved_probes};
 use dlc_client::{Client, ClientError, registry};
+use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
+use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::ModelSource;
 use dlc_protocol::types::ModelName;
 use serde_json::json;
 
@@ -62,6 +67,7 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
         let labels = Some(it.model.labels).filter(|labels| *labels > 0);
         vec![
             it.model.name.to_string(),
+            it.model.task.to_string(),
             labels.map_or_else(String::new, |labels| labels.to_string()),
             format!("{:.1}", it.weights.blob.bytes as f64 / 1e6),
             it.model.digest.to_string()[..12].into(),
@@ -74,18 +80,34 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let saved = saved.filter(|name| !removed.contains(name));
     let saved = saved.map(|name| {
         let source = "trained by you; published on first use".into();
-        vec![name.to_string(), String::new(), String::new(), String::new(), source]
+        let task = OutputKind::Classification.to_string();
+        vec![name.to_string(), task, String::new(), String::new(), String::new(), source]
     });
     let rows = rows.chain(saved);
-    let table = tables::table(&["Name", "Labels", "MB", "Digest", "Source"], rows);
+    let table = tables::table(&["Name", "Task", "Labels", "MB", "Digest", "Source"], rows);
     let json = models.iter().map(|it| {
         json!({
             "name": it.model.name, "digest": it.model.digest.to_string(),
             "bytes": it.weights.blob.bytes, "source": it.model.source.to_string(),
-            "labels": it.model.labels,
+            "labels": it.model.labels, "task": it.model.task,
         })
     });
     command_output(table, json!({ "models": json.collect::<Vec<_>>() }))
+}
+
+/// `models show`: prints the manifest of a model, and publishes the model if necessary.
+pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
+    // A file whose task is unclear needs a manifest most, so it gets the task that always applies.
+    let request = OutputRequest { task: Some(OutputKind::Raw), ..OutputRequest::default() };
+    let model = registry::find_for(client, name, &request)?;
+    let manifest = registry::read_manifest(client, &model)?;
+    let mut text = String::from_utf8_lossy(&manifest.to_bytes()).trim_end().to_string();
+    if let ModelSource::OnnxFile(path) = &model.model.source {
+        let beside = Path::new(path).with_extension("toml");
+        let advice = format!("To change it, save it as {beside:?}, and use the ONNX file again.");
+        text = format!("# {advice}\n{text}");
+    }
+    command_output(text, json!(manifest))
 }
 
 /// `models remove`: unpublishes a model, and deletes this user's saved manifest of it.

@@ -69,10 +69,11 @@ pub fn run(
             train_probe(client, name, folder, model.as_deref(), caller.prompt)
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
-        Command::Models { remove: None } => models::list(client),
-        Command::Models { remove: Some(ModelsCommand::Remove { name }) } => {
-            models::remove(client, name)
-        }
+        Command::Models { action } => match action {
+            None => models::list(client),
+            Some(ModelsCommand::Show { name }) => models::show(client, name),
+            Some(ModelsCommand::Remove { name }) => models::remove(client, name),
+        },
         Command::Infer { model, dataset, batch, options, weight } => {
             jobs::infer(client, model, dataset, *batch, *weight, options)
         }

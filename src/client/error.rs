@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_model::manifest::ManifestError;
-use dlc_model::postprocess::classification::ClassificationError;
+use dlc_model::postprocess::RequestError;
 use dlc_protocol::WireError;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::DatasetRefusal;
@@ -18,7 +18,7 @@ use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
-pub use self::import::{HubError, ImportError, ModelFileError};
+pub use self::import::{HubError, ImportError, ModelFileError, TaskError};
 use crate::evaluation::TooManyClasses;
 use crate::evaluation::job::EvaluationError;
 use crate::images::files::InputError;
@@ -162,9 +162,14 @@ pub enum TransferError {
 /// Why a model could not be resolved, published or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// Labels were requested from a model that computes only embeddings.
-    #[error(transparent)]
-    NotClassifier(ClassificationError),
+    /// A model cannot give the requested rows.
+    #[error("model {model} {cause}")]
+    Request {
+        /// The model.
+        model: ModelName,
+        /// What it lacks.
+        cause: RequestError,
+    },
     /// `--model` names a local file of another format.
     #[error("{0} is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx")]
     NotOnnx(PathBuf),
@@ -459,7 +464,7 @@ impl RegistryError {
         match self {
             NotOnnx(_)
             | Import { .. }
-            | NotClassifier(_)
+            | Request { .. }
             | NoZeroShot(_)
             | ReservedLabel
             | PromptTooLong(_)

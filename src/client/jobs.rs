@@ -4,46 +4,69 @@ mod results;
 
 use std::time::Duration;
 
+use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputKind, OutputSpec};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::JobId;
 
 pub use self::results::{IfIncomplete, JobResults, Rows, results, rows_so_far};
 use crate::failover::Failover;
-use crate::images::classifier::Classifier;
+use crate::images::classifier::{Classifier, ZeroShot};
 use crate::images::labels::LabelPrompts;
 use crate::{Client, ClientError, ask, registry};
 
 /// Interval between polls for a job's progress.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 
-/// Completes [`JobSpec::output`], which a user has asked of `model`, and submits the job. Zero-shot
-/// `labels` replace the model's own: their head is stored in SDFS until the job has ended.
-///
-/// # Errors
-/// The model cannot fill the columns, or a label is unusable. Otherwise as for [`submit`].
-pub fn prepare_and_submit(
-    client: &mut Client,
-    model: &PublishedModel,
-    mut spec: JobSpec,
-    labels: Option<Vec<LabelPrompts>>,
-) -> Result<JobId, ClientError> {
-    // An ordinary job is accepted even while the model's files cannot be read.
-    if labels.is_none() && spec.output == OutputSpec::default() && model.model.labels > 0 {
-        return submit(client, spec);
+/// A job whose columns are known, and that has not been submitted.
+pub struct PreparedJob {
+    /// Its parameters, apart from [`OutputSpec::parameters`].
+    pub spec: JobSpec,
+    /// Has the zero-shot labels that replace the model's own.
+    zero_shot: Option<Classifier>,
+}
+
+impl PreparedJob {
+    /// Sets [`JobSpec::output`] to what `request` asks of `model`. Zero-shot `labels` replace the
+    /// model's own.
+    ///
+    /// # Errors
+    /// The model cannot give such rows, or a label is unusable.
+    pub fn new(
+        client: &mut Client,
+        model: &PublishedModel,
+        spec: JobSpec,
+        request: &OutputRequest,
+        labels: Option<Vec<LabelPrompts>>,
+    ) -> Result<PreparedJob, ClientError> {
+        // An ordinary job is accepted even while the model's files cannot be read.
+        let is_ordinary = labels.is_none() && *request == OutputRequest::default();
+        if is_ordinary && model.model.task == OutputKind::Classification {
+            let spec = JobSpec { output: OutputSpec::default(), ..spec };
+            return Ok(PreparedJob { spec, zero_shot: None });
+        }
+        let own = Classifier::load(client, model)?;
+        let zero_shot = labels.map(|labels| own.zero_shot(client, labels)).transpose()?;
+        let zero_shot = zero_shot.map(ZeroShot::with_notices);
+        let output = zero_shot.as_ref().unwrap_or(&own).resolve_output(request)?;
+        Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot })
     }
-    let classifier = Classifier::load(client, model)?;
-    let Some(labels) = labels else {
-        spec.output = classifier.resolve_output(spec.output)?;
-        return submit(client, spec);
-    };
-    let classifier = classifier.zero_shot(client, labels)?.with_notices();
-    registry::with_stored_labels(client, classifier.manifest(), |client, file| {
-        spec.output.parameters = Some(file);
-        spec.output = classifier.resolve_output(spec.output)?;
-        submit(client, spec)
-    })
+
+    /// Submits the job. The head for its zero-shot labels is stored in SDFS until it has ended.
+    ///
+    /// # Errors
+    /// As for [`submit`].
+    pub fn submit(self, client: &mut Client) -> Result<JobId, ClientError> {
+        let PreparedJob { mut spec, zero_shot } = self;
+        let Some(classifier) = zero_shot else {
+            return submit(client, spec);
+        };
+        registry::with_stored_labels(client, classifier.manifest(), |client, file| {
+            spec.output.parameters = Some(file);
+            submit(client, spec)
+        })
+    }
 }
 
 /// Submits a job.

@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
-use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
+use dlc_model::tensor::{InputTensor, NamedTensors, PROBABILITIES, Tensor};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::{ModelFiles, ModelKey};
@@ -150,7 +150,7 @@ struct BrightnessLoader(Arc<AtomicUsize>);
 impl BackendLoader for BrightnessLoader {
     fn load(
         &mut self,
-        manifest: &Manifest,
+        manifest: &mut Manifest,
         weights: &[u8],
     ) -> Result<Arc<dyn Backend>, BackendError> {
         self.0.fetch_add(1, Ordering::SeqCst);
@@ -178,13 +178,13 @@ pub(crate) struct BrightnessBackend(pub(crate) usize);
 impl Backend for BrightnessBackend {
     fn run(
         &self,
-        images: &[Vec<f32>],
+        images: &[InputTensor],
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
         assert_eq!(outputs, [PROBABILITIES], "the stub model has no embeddings");
-        assert!(images.iter().all(|image| image.len() == self.0));
+        assert!(images.iter().all(|image| image.values.len() == self.0));
         // A grey image yields NaN.
-        let probabilities = |input: &Vec<f32>| match input[0] {
+        let probabilities = |input: &InputTensor| match input.values[0] {
             0.2..0.4 => vec![f32::NAN, 0.5],
             0.4..0.5 => panic!("the stub model has a bug"),
             0.5.. => vec![0.25, 0.75],
@@ -505,7 +505,7 @@ fn hinted_inputs_are_prefetched() {
     assert!(preprocessor.preprocess(assignment(inputs, vec![]), Time(0)));
     let DecodedTask { indices, images, result, .. } = tasks.try_iter().last().expect("a task");
     assert_eq!((&indices[..], images.len()), (&[2, 1][..], 2));
-    assert!(images[0][0] > images[1][0], "{images:?}");
+    assert!(images[0].values[0] > images[1].values[0], "{images:?}");
     assert!(matches!(&result.rows[..], [(3, Outcome::Unavailable(_))]));
 }
 

@@ -7,12 +7,12 @@ use std::io::{self, Write};
 use std::num::NonZero;
 
 use dlc_client::images::labels::{LABELS_MAX, LabelPrompts, parse_label_list};
-use dlc_client::jobs::{self, IfIncomplete, JobResults};
+use dlc_client::jobs::{self, IfIncomplete, JobResults, PreparedJob};
 use dlc_client::{Client, ClientError, ask};
 use dlc_model::manifest::{InvalidLabel, check_label};
-use dlc_model::postprocess::classification::TOP_MAX;
+use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
 use dlc_protocol::types::{Digest, JobId};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
@@ -52,13 +52,17 @@ enum JobsError {
     InvalidDataset,
     #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
     EmptyKey,
-    #[error("top must be an integer from 1 to {TOP_MAX}")]
+    #[error("top must be a positive integer")]
     InvalidTop,
+    #[error("threshold must be a number from 0 to 1")]
+    InvalidThreshold,
     #[error("labels must list 1 to {LABELS_MAX} labels")]
     LabelCount,
     #[error(transparent)]
     InvalidLabel(#[from] InvalidLabel),
-    #[error("CSV cannot hold embeddings or other lists: ask for results.parquet or results.jsonl")]
+    #[error(
+        "CSV cannot hold embeddings, boxes or other lists: ask for results.parquet or results.jsonl"
+    )]
     Layout(#[from] TableError),
 }
 
@@ -176,6 +180,23 @@ impl LabelList {
     }
 }
 
+/// The values of `--output`.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "output must be a name, or a list of names")]
+enum OutputNames {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl OutputNames {
+    fn into_vec(self) -> Vec<String> {
+        match self {
+            OutputNames::One(name) => vec![name],
+            OutputNames::Several(names) => names,
+        }
+    }
+}
+
 /// `POST /api/jobs`. The body has the arguments of `infer`.
 pub(crate) fn submit(
     inference: &Inference,
@@ -190,17 +211,10 @@ pub(crate) fn submit(
     let batch_size = fields.optional("batch_size")?.or(fields.optional("batch")?).map(NonZero::get);
     let weight = fields.optional("weight")?.map_or(1, NonZero::get);
     let labels = fields.optional("labels")?.map(LabelList::into_prompts).transpose()?;
-    let output = OutputSpec {
-        top: fields.optional("top")?,
-        has_embedding: fields.optional("embeddings")?.unwrap_or(false),
-        ..OutputSpec::default()
-    };
+    let output = read_output_request(&mut fields)?;
     fields.finish()?;
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
-    }
-    if output.top.is_some_and(|top| !(1..=TOP_MAX).contains(&top)) {
-        return Err(JobsError::InvalidTop.into());
     }
     let mut client = inference.client();
     // The model may be gone by now. Concurrent repetitions are recognized when the log is applied.
@@ -212,13 +226,31 @@ pub(crate) fn submit(
     let model = inference.find_model(&model)?;
     let idempotency_key = idempotency_key.map(Box::new);
     let spec = JobSpec {
-        output,
         batch_size,
         weight,
         idempotency_key,
         ..JobSpec::new(model.model.key(), &dataset)
     };
-    Ok(json!({ "job": jobs::prepare_and_submit(&mut client, &model, spec, labels)? }))
+    let job = PreparedJob::new(&mut client, &model, spec, &output, labels)?;
+    Ok(json!({ "job": job.submit(&mut client)? }))
+}
+
+fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> {
+    let request = OutputRequest {
+        task: fields.optional("task")?,
+        outputs: fields.optional("output")?.map_or(Vec::new(), OutputNames::into_vec),
+        top: fields.optional("top")?,
+        threshold: fields.optional("threshold")?,
+        has_embedding: fields.optional("embeddings")?.unwrap_or(false),
+        is_normalized: fields.optional("normalize")?.unwrap_or(false),
+    };
+    if request.top == Some(0) {
+        return Err(JobsError::InvalidTop);
+    }
+    if request.threshold.is_some_and(|threshold| !(0.0..=1.0).contains(&threshold)) {
+        return Err(JobsError::InvalidThreshold);
+    }
+    Ok(request)
 }
 
 /// `GET /api/jobs`.

@@ -13,6 +13,7 @@ mod loader;
 mod onnx;
 pub mod runner;
 mod text_encoder;
+mod warm_up;
 mod workloads;
 
 pub use self::error::first_line;

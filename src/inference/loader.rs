@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use dlc_model::backend::{Backend, BackendError, BackendLoader, SignatureError, WeightsError};
-use dlc_model::manifest::{Architecture, Manifest};
-use dlc_model::tensor::{EMBEDDING, PROBABILITIES};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, WeightsError};
+use dlc_model::manifest::{Architecture, Fit, Manifest};
 use dlc_protocol::types::Digest;
 use dlc_util::memory::{available_memory, oom_kill_count};
 use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::runner::{GPU_COUNT_WORKLOAD, Runner, RunnerOptions};
+use crate::warm_up::warm_up;
 
 /// The program that links libtorch.
 const TORCH_RUNNER: &str = "torch-runner";
@@ -36,8 +36,8 @@ pub enum DeviceError {
     Libtorch(#[from] BackendError),
 }
 
-/// What two models must have in common to share a runner. The last part is the input shape.
-type RunnerKey = (Digest, Architecture, [u32; 3]);
+/// What two models must have in common to share a runner. The last parts describe the input.
+type RunnerKey = (Digest, Architecture, [u32; 3], Fit);
 
 /// Loads each model into a runner. Models that differ only in their heads or labels share one.
 pub struct ModelLoader {
@@ -71,12 +71,13 @@ impl ModelLoader {
     /// Returns a runner that has passed the model's warm-up: a running one, or else a new one.
     fn warm_runner(
         &mut self,
-        manifest: &Manifest,
+        manifest: &mut Manifest,
         weights: &[u8],
         digest: Digest,
     ) -> Result<Arc<Runner>, BackendError> {
         let input = manifest.input;
-        let key = (digest, manifest.architecture, [input.channels, input.height, input.width]);
+        let shape = [input.channels, input.height, input.width];
+        let key = (digest, manifest.architecture, shape, input.fit);
         self.runners.retain(|_, runner| runner.strong_count() > 0);
         let runner = match self.runners.get(&key).and_then(Weak::upgrade) {
             Some(runner) if !runner.has_exited() => runner,
@@ -106,7 +107,7 @@ impl ModelLoader {
 impl BackendLoader for ModelLoader {
     fn load(
         &mut self,
-        manifest: &Manifest,
+        manifest: &mut Manifest,
         weights: &[u8],
     ) -> Result<Arc<dyn Backend>, BackendError> {
         let digest = Digest::of(weights);
@@ -145,24 +146,6 @@ impl BackendLoader for ModelLoader {
         let threads = rayon::current_num_threads().try_into().unwrap_or(u16::MAX);
         if self.gpu.is_some() { GPU_BATCH_SIZE } else { threads }
     }
-}
-
-/// Runs a model on one blank image, and checks its output against the manifest.
-fn warm_up(runner: &Runner, manifest: &Manifest) -> Result<(), BackendError> {
-    let (name, expected) = match &manifest.head {
-        Some(head) => (EMBEDDING, head.weights.ncols()),
-        None => (PROBABILITIES, manifest.labels.len()),
-    };
-    let outputs = runner.request(&[vec![0.0; manifest.input.len()]], &[name])??;
-    let values = &outputs[0][name].values;
-    if !values.iter().all(|value| value.is_finite()) {
-        return Err(SignatureError::NotFinite.into());
-    }
-    // A manifest without labels accepts any number of outputs.
-    if expected != 0 && expected != values.len() {
-        return Err(SignatureError::OutputCount { expected, actual: values.len() }.into());
-    }
-    Ok(())
 }
 
 /// Returns the device that `auto` selects.

@@ -4,17 +4,16 @@
 //! faster than one session with intra-op parallelism, especially for small operators. Sessions do
 //! not share weights, so when memory is short there are fewer of them, each with more threads.
 
-mod outputs;
 mod session;
+mod signature;
 
 use std::ops::Range;
 use std::time::Duration;
 
 use dlc_model::backend::BackendError;
-use dlc_model::manifest::InputSpec;
-use dlc_model::onnx::{self, GraphInfo};
+use dlc_model::manifest::{Fit, InputSpec};
+use dlc_model::onnx;
 use dlc_model::tensor::NamedTensors;
-use dlc_protocol::types::Rng;
 use dlc_util::memory::{available_memory, process_memory};
 use dlc_util::sandbox::{CpuTimeLimit, limit_memory};
 use ort::session::Session;
@@ -22,15 +21,15 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
-use self::outputs::{Outputs, has_distributions};
-use self::session::{BatchDimension, check_input, evaluate, float_outputs};
-pub(crate) use self::session::{preload, start_session};
-use crate::runner::Model;
+pub(crate) use self::session::{InputShapes, preload, start_session};
+use self::signature::Signature;
+use crate::runner::{Images, Model};
 
 /// CPU time limit for loading and warming up a model. It grows by one second for every
-/// [`FILE_BYTES_PER_SECOND`] of the file.
+/// [`FILE_BYTES_PER_SECOND`] of the file, and for every [`INPUT_VALUES_PER_SECOND`] of an image.
 const WARM_UP_TIME: Duration = Duration::from_secs(8);
 const FILE_BYTES_PER_SECOND: u64 = 5 << 20;
+const INPUT_VALUES_PER_SECOND: u64 = 200_000;
 /// A model may use the available memory divided by this.
 const MEMORY_DIVISOR: u64 = 2;
 /// Even if that is less, the first session may use this multiple of the file size.
@@ -56,7 +55,7 @@ const TIME_SLACK: Duration = Duration::from_millis(300);
 /// The sessions for one ONNX file, and the resource use measured during warm-up.
 pub(crate) struct OnnxModel {
     input: InputSpec,
-    outputs: Outputs,
+    signature: Signature,
     /// Uses all compute threads, for batches that are too small to split.
     shared: Mutex<Session>,
     /// Sessions that run in parallel. Empty if there is one compute thread, or no memory for two.
@@ -85,7 +84,9 @@ impl OnnxModel {
         let file_bytes = file.len() as u64;
         let memory_budget = || available_memory().map(|bytes| bytes / MEMORY_DIVISOR);
         limit_memory(memory_budget().map(|budget| budget.max(SESSION_FILE_COPIES * file_bytes)));
-        let time = WARM_UP_TIME + Duration::from_secs(file_bytes / FILE_BYTES_PER_SECOND);
+        let seconds =
+            file_bytes / FILE_BYTES_PER_SECOND + input.len() as u64 / INPUT_VALUES_PER_SECOND;
+        let time = WARM_UP_TIME + Duration::from_secs(seconds);
         let limit = CpuTimeLimit::for_thread(time)?;
         let mut model = OnnxModel::start(file, input)?;
         drop(limit);
@@ -103,24 +104,28 @@ impl OnnxModel {
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
         let before = process_memory("VmRSS:");
-        let mut shared = start_session(file, rayon::current_num_threads())?;
+        let mut shared = start_session(file, rayon::current_num_threads(), shapes(&input))?;
         // A session holds two copies of the weights while it is being created.
         let session_bytes =
             process_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
         release_freed_memory();
         let bytes = process_memory("VmData:");
         let time = process_cpu_time();
-        let WarmUp { outputs, images, takes_batches } = warm_up(&mut shared, &input, &graph)?;
+        let signature = Signature::probe(&mut shared, &input, &graph)?;
         let activation_bytes = process_memory("VmData:").saturating_sub(bytes);
         let image_bytes =
             activation_bytes.max(IMAGE_BYTES_MIN) + (input.len() * size_of::<f32>()) as u64;
-        let image_time = (process_cpu_time() - time) / images;
-        let batch_size = (BATCH_TIME_TARGET.div_duration_f32(image_time) as usize)
-            .min((BATCH_BYTES_TARGET / image_bytes) as usize)
-            .clamp(1, if takes_batches { BATCH_SIZE_MAX } else { 1 });
+        let image_time = (process_cpu_time() - time) / signature.warm_up_images as u32;
+        let batch_size = match signature.fixed_batch {
+            _ if !signature.takes_batches => 1,
+            Some(size) => size,
+            None => (BATCH_TIME_TARGET.div_duration_f32(image_time) as usize)
+                .min((BATCH_BYTES_TARGET / image_bytes) as usize)
+                .clamp(1, BATCH_SIZE_MAX),
+        };
         Ok(OnnxModel {
             input,
-            outputs,
+            signature,
             shared: Mutex::new(shared),
             per_thread: Vec::new(),
             batch_size,
@@ -142,46 +147,41 @@ impl OnnxModel {
             let next = (per_thread.len()
                 ..session_count.min(per_thread.len() + CONCURRENT_STARTS_MAX))
                 .into_par_iter();
-            let next = next.map(|_| start_session(file, threads / session_count).map(Mutex::new));
+            let start = |_| start_session(file, threads / session_count, shapes(&self.input));
+            let next = next.map(start).map(|session| session.map(Mutex::new));
             per_thread.extend(next.collect::<Result<Vec<_>, BackendError>>()?);
             release_freed_memory();
         }
         Ok(())
     }
 
-    /// Runs one batch in `session`. Exceeding its time limit kills this process.
+    /// Runs the images in `range` as one batch. Exceeding its time limit kills this process.
     fn run_chunk(
         &self,
         session: &mut Session,
-        pixels: &[f32],
+        Images { pixels, sizes }: Images,
+        range: Range<usize>,
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
-        let count = pixels.len() / self.input.len();
+        let count = self.signature.fixed_batch.unwrap_or(range.len());
         let time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
         let _limit = CpuTimeLimit::for_thread(time)?;
-        let in_graph = names.iter().map(|name| Ok(self.outputs.find(name)?.name.as_str()));
-        let in_graph: Vec<&str> = in_graph.collect::<Result<_, BackendError>>()?;
-        let mut images = vec![NamedTensors::new(); count];
-        for (name, batch) in names.iter().zip(evaluate(session, pixels, &self.input, &in_graph)?) {
-            for (image, tensor) in images.iter_mut().zip(self.outputs.split(name, batch, count)?) {
-                image.insert(name.to_string(), tensor);
-            }
-        }
-        Ok(images)
+        let offset = |image: usize| {
+            let area: usize = sizes[..image].iter().map(|[height, width]| height * width).sum();
+            area * self.input.channels as usize
+        };
+        let pixels = &pixels[offset(range.start)..offset(range.end)];
+        self.signature.run(session, pixels, sizes[range.start], names)
     }
 }
 
 impl Model for OnnxModel {
     /// Splits a batch across the sessions.
-    fn run(&self, pixels: &[f32], outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
-        let mut batch_size = self.batch_size;
-        for name in outputs {
-            if !self.outputs.find(name)?.is_batched {
-                batch_size = 1;
-            }
-        }
-        let length = self.input.len();
-        let count = pixels.len() / length;
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+        let batch_size = if self.signature.can_split(outputs)? { self.batch_size } else { 1 };
+        // A smaller chunk than a fixed batch would take as long.
+        let chunk_min = self.signature.fixed_batch.unwrap_or(1).min(batch_size);
+        let count = images.sizes.len();
         let is_parallel = !self.per_thread.is_empty() && count >= self.per_thread.len();
         let sessions =
             if is_parallel { &self.per_thread } else { std::slice::from_ref(&self.shared) };
@@ -191,13 +191,13 @@ impl Model for OnnxModel {
         let next_chunk = || -> Option<Range<usize>> {
             let mut taken = taken.lock();
             let first = Some(*taken).filter(|first| *first < count)?;
-            *taken += ((count - first) / shares).clamp(1, batch_size);
-            Some(first * length..*taken * length)
+            *taken = count.min(first + ((count - first) / shares).clamp(chunk_min, batch_size));
+            Some(first..*taken)
         };
         let compute = |session: &Mutex<Session>| {
             let mut session = session.lock();
             let run = |chunk: Range<usize>| {
-                Ok((chunk.start, self.run_chunk(&mut session, &pixels[chunk], outputs)?))
+                Ok((chunk.start, self.run_chunk(&mut session, images, chunk, outputs)?))
             };
             std::iter::from_fn(next_chunk).map(run).collect::<Result<Vec<_>, BackendError>>()
         };
@@ -209,40 +209,8 @@ impl Model for OnnxModel {
     }
 }
 
-/// What running a model on noise has shown.
-struct WarmUp {
-    outputs: Outputs,
-    /// How many images it has computed.
-    images: u32,
-    takes_batches: bool,
-}
-
-/// Runs a model on two noise images: together if it can, or else one at a time.
-fn warm_up(
-    session: &mut Session,
-    input: &InputSpec,
-    graph: &GraphInfo,
-) -> Result<WarmUp, BackendError> {
-    let is_dynamic = check_input(session.inputs(), input)? == BatchDimension::Dynamic;
-    let names = float_outputs(session);
-    let all = Vec::from_iter(names.iter().map(String::as_str));
-    let mut rng = Rng::new(2);
-    let noise: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
-    let mut run = |pixels: &[f32]| evaluate(session, pixels, input, &all);
-    if is_dynamic
-        && !graph.depends_on_batch
-        && let Ok(tensors) = run(&noise)
-        && tensors.first().is_some_and(|scores| scores.shape.first() == Some(&2))
-    {
-        let outputs = Outputs::new(graph, names, &tensors, 2, has_distributions(&tensors, 2));
-        return Ok(WarmUp { outputs, images: 2, takes_batches: true });
-    }
-    let (first, second) = noise.split_at(input.len());
-    let tensors = run(first)?;
-    let needs_second = has_distributions(&tensors, 1);
-    let has_probabilities = needs_second && has_distributions(&run(second)?, 1);
-    let outputs = Outputs::new(graph, names, &tensors, 1, has_probabilities);
-    Ok(WarmUp { outputs, images: 1 + u32::from(needs_second), takes_batches: false })
+fn shapes(input: &InputSpec) -> InputShapes {
+    if input.fit == Fit::Variable { InputShapes::Varying } else { InputShapes::Repeated }
 }
 
 fn release_freed_memory() {

@@ -1,7 +1,7 @@
 //! The node's handle to a runner, and the messages between the two.
 //!
 //! The first request is the weights file. Each later one is a *round*: the node copies images into
-//! the shared memory, and sends their number and the names of the outputs. A task that does not fit
+//! the shared memory, and sends their sizes and the names of the outputs. A task that does not fit
 //! takes several rounds. The tensors return over the socket, so that the runner cannot change them
 //! while the node reads them.
 
@@ -11,14 +11,14 @@ mod tensors;
 use std::path::Path;
 
 use bytemuck::cast_slice;
-use dlc_model::backend::{Backend, BackendError, InputTensor};
+use dlc_model::backend::{Backend, BackendError};
 use dlc_model::manifest::{Architecture, InputSpec};
-use dlc_model::tensor::NamedTensors;
+use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_util::sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use self::server::{Model, serve_model};
+pub use self::server::{Images, Model, serve_model};
 
 /// The workload of a runner. Its argument is the [`RunnerOptions`] as JSON.
 pub const MODEL_WORKLOAD: &str = "model";
@@ -36,7 +36,7 @@ const SHARED_BYTES_MAX: usize = 1 << 30;
 pub struct RunnerOptions {
     /// The format of the weights.
     pub architecture: Architecture,
-    /// The shape of one image.
+    /// The shape of one image, or the largest one.
     pub input: InputSpec,
     /// The number of compute threads.
     pub threads: usize,
@@ -44,18 +44,18 @@ pub struct RunnerOptions {
     pub gpu: Option<u8>,
 }
 
-/// A request to run the model on the first `images` in the shared memory.
+/// A request to run the model on the images in the shared memory, which follow each other.
 #[derive(Serialize, Deserialize)]
 struct Round {
-    images: usize,
+    /// The height and width of each image.
+    sizes: Vec<[usize; 2]>,
     outputs: Vec<String>,
 }
 
 /// A model in a runner process. Concurrent calls take turns.
 pub(crate) struct Runner {
     sandbox: Mutex<Sandbox>,
-    image_bytes: usize,
-    /// How many images the shared memory holds.
+    /// How many images of the largest size the shared memory holds.
     round_images_max: usize,
 }
 
@@ -77,7 +77,7 @@ impl Runner {
         let mut sandbox = Sandbox::start(program, &[MODEL_WORKLOAD, &options], shared_bytes)?;
         sandbox.request::<BackendError>(&[weights])??;
         let round_images_max = shared_bytes / image_bytes;
-        Ok(Runner { sandbox: Mutex::new(sandbox), image_bytes, round_images_max })
+        Ok(Runner { sandbox: Mutex::new(sandbox), round_images_max })
     }
 
     /// Like [`Backend::run`], but keeps the failures of the process apart from the errors that it
@@ -91,19 +91,17 @@ impl Runner {
         let mut tensors = Vec::with_capacity(images.len());
         let mut received_bytes = 0;
         let names: Vec<String> = outputs.iter().map(|name| name.to_string()).collect();
-        let mut round = Round { images: 0, outputs: names };
+        let mut round = Round { sizes: Vec::new(), outputs: names };
         // Rounds of equal size, so that the last one does not leave cores idle.
         let rounds = images.len().div_ceil(self.round_images_max).max(1);
         for images in images.chunks(images.len().div_ceil(rounds).max(1)) {
-            for (index, image) in images.iter().enumerate() {
-                assert_eq!(
-                    size_of_val(&image[..]),
-                    self.image_bytes,
-                    "the image has the input's shape"
-                );
-                sandbox.write_shared(index * self.image_bytes, cast_slice(image));
+            let mut offset = 0;
+            for image in images {
+                sandbox.write_shared(offset, cast_slice(&image.values));
+                offset += size_of_val(&image.values[..]);
             }
-            round.images = images.len();
+            let size = |image: &InputTensor| [image.height as usize, image.width as usize];
+            round.sizes = images.iter().map(size).collect();
             let response = match sandbox.request(&[&dlc_protocol::encode(&round)])? {
                 Ok(response) => response,
                 Err(error) => return Ok(Err(error)),

@@ -21,7 +21,7 @@ use ort::value::TensorRef;
 use parking_lot::Mutex;
 
 use crate::error::ort_error;
-use crate::onnx::start_session;
+use crate::onnx::{InputShapes, start_session};
 
 /// The name of the sandbox workload. Its argument is the number of threads.
 pub(crate) const WORKLOAD: &str = "text";
@@ -128,7 +128,7 @@ impl TextModel {
         let (vocabulary, weights) = files.split_at(usize::from_le_bytes(*length));
         let tokenizer = str::from_utf8(vocabulary).ok().and_then(Tokenizer::parse);
         let tokenizer = tokenizer.ok_or(BackendError::CorruptVocabulary(VOCABULARY_FILE.into()))?;
-        Ok(TextModel { tokenizer, session: start_session(weights, threads)? })
+        Ok(TextModel { tokenizer, session: start_session(weights, threads, InputShapes::Varying)? })
     }
 
     /// Serves a later request.

@@ -11,19 +11,20 @@ use dlc_protocol::client::TextEmbeddings;
 
 pub use self::error::{BackendError, SignatureError, WeightsError};
 use crate::manifest::Manifest;
-use crate::tensor::NamedTensors;
+use crate::tensor::{InputTensor, NamedTensors};
 
 /// Creates a [`Backend`] for each model that a node loads.
 pub trait BackendLoader: Send {
     /// Loads a model and warms it up, so that its first task is as fast as later ones. Models
-    /// with the same weights may share a backend.
+    /// with the same weights may share a backend. Updates each
+    /// [`Activation::Auto`](crate::manifest::Activation::Auto) that the warm-up decides.
     ///
     /// # Errors
     ///
     /// Fails if the weights are invalid, do not match the manifest, or do not fit in memory.
     fn load(
         &mut self,
-        manifest: &Manifest,
+        manifest: &mut Manifest,
         weights: &[u8],
     ) -> Result<Arc<dyn Backend>, BackendError>;
 
@@ -34,16 +35,11 @@ pub trait BackendLoader: Send {
     fn parallelism(&self) -> u16;
 }
 
-/// A preprocessed image, as a model takes it.
-pub type InputTensor = Vec<f32>;
-
 /// A loaded model, ready for inference.
 pub trait Backend: Send + Sync {
     /// Runs the model on a batch, and returns the tensors named in `outputs` for each image.
     ///
-    /// Each image has the shape `[channels, height, width]`. Every model has the outputs
-    /// [`PROBABILITIES`](crate::tensor::PROBABILITIES) and [`EMBEDDING`](crate::tensor::EMBEDDING).
-    /// An ONNX model also has each float output of its graph. The shapes and values are untrusted.
+    /// The manifest lists the names. The shapes and values are untrusted.
     ///
     /// # Errors
     ///

@@ -15,6 +15,7 @@ use crate::convert::{ConvertError, HeifDecoder, convert};
 use crate::heif::HeifError;
 use crate::manifest::{InputSpec, Manifest};
 use crate::preprocess::{Format, Geometry, ImageError, crop_pixels, normalize_pixels};
+use crate::tensor::InputTensor;
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "decode";
@@ -73,20 +74,24 @@ impl From<ConvertError> for DecodeError {
 }
 
 /// Converts and preprocesses an image file in a sandbox. Returns the input tensor that `manifest`
-/// describes, `[channels, height, width]`, and the image's geometry. The program must serve the
+/// describes, and the image's geometry. The program must serve the
 /// [`WORKLOAD`], as `node` does.
 ///
 /// # Errors
 /// The file cannot be decoded, it has killed two sandboxes, or no sandbox can start.
-pub fn preprocess(file: &[u8], manifest: &Manifest) -> Result<(Vec<f32>, Geometry), DecodeError> {
+pub fn preprocess(
+    file: &[u8],
+    manifest: &Manifest,
+) -> Result<(InputTensor, Geometry), DecodeError> {
     // libheif has its own sandboxes, and one sandbox cannot start another.
     let file = match Format::detect(file).map_err(ConvertError::from)? {
         Format::Heif => convert(file, HeifDecoder::Sandboxed)?,
         _ => Cow::Borrowed(file),
     };
     let response = request(&[&header(&manifest.input), &file])?;
-    let decoded = split_header(&response)
-        .and_then(|(geometry, pixels)| Some((normalize_pixels(pixels, manifest)?, geometry)));
+    let decoded = split_header(&response).and_then(|(geometry, pixels)| {
+        Some((normalize_pixels(pixels, geometry, manifest)?, geometry))
+    });
     decoded.ok_or_else(|| SandboxError::MalformedMessage.into())
 }
 

@@ -6,14 +6,19 @@
 //! directory. The contents of the weights file are checked by `dlc_inference`.
 
 mod error;
+mod input;
+mod outputs;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
 pub use self::error::{FieldError, InvalidLabel, ManifestError};
+pub use self::input::{Filter, Fit, InputSpec, Resize};
+pub use self::outputs::{Activation, Detector, Layout, Output, Role, TextEncoder};
 use crate::linear::LinearHead;
 use crate::zero_shot::Calibration;
 
@@ -21,12 +26,13 @@ use crate::zero_shot::Calibration;
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 /// The abstention label, predicted when no other label matches an image.
 pub const NOT_SURE: &str = "not sure";
-const INPUT_SIDE_MAX: u32 = 4096;
-/// Bounds memory use: a node holds the preprocessed images of several tasks, at 12 bytes per pixel.
-const INPUT_PIXELS_MAX: u32 = 2 << 20;
 /// Maximum number of labels of a model.
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
+/// Limits on the outputs, whose names a job may carry in each task.
+const OUTPUTS_MAX: usize = 256;
+const OUTPUT_NAME_BYTES_MAX: usize = 400;
+const OUTPUT_RANK_MAX: usize = 8;
 
 /// Validates a label.
 ///
@@ -62,77 +68,6 @@ impl Architecture {
     }
 }
 
-/// The shape of one input tensor, and how an image is resized and center-cropped to it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct InputSpec {
-    /// 1 (grayscale) or 3 (RGB).
-    pub channels: u32,
-    /// Height of the crop in pixels.
-    pub height: u32,
-    /// Width of the crop in pixels.
-    pub width: u32,
-    /// The size before cropping. By default, the shorter side is resized to `max(height, width)`.
-    pub resize: Option<Resize>,
-    /// The resampling filter.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub filter: Filter,
-    /// Whether a half-pixel crop margin is rounded down, as Hugging Face does, rather than to
-    /// even, as torchvision does.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub rounds_down: bool,
-}
-
-/// The size to which an image is resized before cropping, in pixels.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum Resize {
-    /// Resizes the shorter side to this length, preserving the aspect ratio.
-    Shorter(u32),
-    /// Resizes to `[height, width]`, ignoring the aspect ratio.
-    Exact([u32; 2]),
-}
-
-/// A resampling filter. All except [`Filter::Linear`] match the Pillow filter of the same name.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Filter {
-    /// Nearest neighbor.
-    Nearest,
-    /// Box filter (area average).
-    Box,
-    /// Triangle filter with antialiasing.
-    #[default]
-    Bilinear,
-    /// Hamming-windowed sinc.
-    Hamming,
-    /// Catmull-Rom spline.
-    Bicubic,
-    /// Lanczos with three lobes.
-    Lanczos,
-    /// Interpolates between the four nearest pixels without antialiasing, which TensorFlow and
-    /// OpenCV call bilinear.
-    Linear,
-}
-
-impl InputSpec {
-    /// Returns the number of elements in one input tensor.
-    pub fn len(&self) -> usize {
-        self.channels as usize * self.height as usize * self.width as usize
-    }
-
-    /// Returns whether any dimension is zero.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Returns the `resize` field, or its default.
-    pub fn effective_resize(&self) -> Resize {
-        let default = Resize::Shorter(self.height.max(self.width));
-        self.resize.unwrap_or(default)
-    }
-}
-
 /// The contents of a model's `NAME.toml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -146,18 +81,26 @@ pub struct Manifest {
     /// BLAKE3 digest of the weights file, 64 hexadecimal digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
+    /// What a job computes, unless it asks for something else.
+    #[serde(default)]
+    pub task: OutputKind,
     /// Input shape and resizing.
     pub input: InputSpec,
-    /// Per-channel mean, subtracted from pixel values in the range 0 to 1.
+    /// Per-channel mean, subtracted from pixel values in the range 0 to 1. The channels are in the
+    /// model's order.
     pub mean: Vec<f32>,
     /// Per-channel standard deviation, by which the centered values are divided.
     pub std: Vec<f32>,
-    /// One label per model output, in order. If empty, predictions are output indices.
+    /// One label per class, in order. If empty, predictions are class indices.
     #[serde(default)]
     pub labels: Vec<String>,
-    /// Whether the model's own output is an embedding, whose indices are not classes.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub outputs_embedding: bool,
+    /// All outputs of the graph that are tensors of numbers. An ONNX model must list them.
+    #[serde(default = "Output::of_libtorch")]
+    pub outputs: Vec<Output>,
+    /// Present if the model is a detector.
+    pub detector: Option<Detector>,
+    /// Present if the model's source can embed zero-shot labels.
+    pub text_encoder: Option<TextEncoder>,
     /// For a linear probe: the model whose embeddings it classifies, as `--model` names it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backbone: Option<String>,
@@ -243,6 +186,9 @@ impl Manifest {
             ("std", self.check_channels(&self.std)),
             ("std", self.check_std()),
             ("labels", self.check_labels()),
+            ("outputs", self.check_outputs()),
+            ("detector", self.check_detector()),
+            ("task", self.check_task()),
             ("layer", self.check_head()),
             ("support", self.check_support()),
             ("zero_shot", self.check_zero_shot()),
@@ -274,32 +220,16 @@ impl Manifest {
     }
 
     fn check_input(&self) -> Result<(), FieldError> {
-        let InputSpec { channels, height, width, .. } = self.input;
-        if channels != 1 && channels != 3 {
-            return Err(FieldError::Channels(channels));
-        }
-        for (side, pixels) in [("height", height), ("width", width)] {
-            if !(1..=INPUT_SIDE_MAX).contains(&pixels) {
-                return Err(FieldError::Side { side, pixels, max: INPUT_SIDE_MAX });
-            }
-        }
-        if height * width > INPUT_PIXELS_MAX {
-            return Err(FieldError::TooManyPixels { width, height });
-        }
-        let sides = match self.input.effective_resize() {
-            Resize::Shorter(side) => [side; 2],
-            Resize::Exact(sides) => sides,
-        };
-        for (resize, min) in sides.into_iter().zip([height, width]) {
-            if !(min..=INPUT_SIDE_MAX).contains(&resize) {
-                return Err(FieldError::Resize { resize, min, max: INPUT_SIDE_MAX });
-            }
-        }
+        self.input.check()?;
+        let InputSpec { channels, height, width, fit, .. } = self.input;
         let shape = [channels, height, width];
         match self.architecture {
             Architecture::Lenet if shape != [1, 28, 28] => Err(FieldError::LenetShape(shape)),
             Architecture::Resnet50 if channels != 3 || height < 32 || width < 32 => {
                 Err(FieldError::ResnetShape(shape))
+            }
+            Architecture::Lenet | Architecture::Resnet50 if fit == Fit::Variable => {
+                Err(FieldError::VariableSize)
             }
             _ => Ok(()),
         }
@@ -329,6 +259,58 @@ impl Manifest {
             return Err(FieldError::LabelCount { count: self.labels.len(), max: LABELS_MAX });
         }
         Ok(self.labels.iter().try_for_each(|label| check_label(label))?)
+    }
+
+    fn check_outputs(&self) -> Result<(), FieldError> {
+        let is_bounded = |output: &Output| {
+            output.name.len() <= OUTPUT_NAME_BYTES_MAX
+                && output.shape.as_ref().is_none_or(|shape| shape.len() <= OUTPUT_RANK_MAX)
+        };
+        if !(1..=OUTPUTS_MAX).contains(&self.outputs.len()) || !self.outputs.iter().all(is_bounded)
+        {
+            return Err(FieldError::OutputCount { max: OUTPUTS_MAX });
+        }
+        for (index, output) in self.outputs.iter().enumerate() {
+            let is_repeated = |earlier: &Output| {
+                earlier.name == output.name || output.role.is_some() && earlier.role == output.role
+            };
+            if self.outputs[..index].iter().any(is_repeated) {
+                return Err(FieldError::RepeatedOutput(output.name.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_detector(&self) -> Result<(), FieldError> {
+        let Some(Detector { layout, iou, .. }) = self.detector else {
+            return Ok(());
+        };
+        if iou.is_some_and(|iou| !(0.0..=1.0).contains(&iou)) {
+            return Err(FieldError::Iou);
+        }
+        let lacks_scores = layout.has_separate_scores() && self.output(Role::Scores).is_none();
+        if lacks_scores || self.output(Role::Boxes).is_none() {
+            return Err(FieldError::DetectorOutputs);
+        }
+        Ok(())
+    }
+
+    fn check_task(&self) -> Result<(), FieldError> {
+        let scores = self.output(Role::Scores);
+        let needs = match self.task {
+            OutputKind::Classification if self.head.is_some() => return Ok(()),
+            OutputKind::Classification
+                if scores.is_none_or(|scores| scores.activation.is_none()) =>
+            {
+                "an output with role = \"scores\" and an activation"
+            }
+            OutputKind::Embedding if self.output(Role::Embedding).is_none() => {
+                "an output with role = \"embedding\""
+            }
+            OutputKind::Detection if self.detector.is_none() => "a table [detector]",
+            _ => return Ok(()),
+        };
+        Err(FieldError::Task { task: self.task, needs })
     }
 
     fn check_head(&self) -> Result<(), FieldError> {
@@ -366,6 +348,18 @@ impl Manifest {
         Ok(self.groups.keys().try_for_each(|name| check_label(name))?)
     }
 
+    /// Returns the output with this role.
+    pub fn output(&self, role: Role) -> Option<&Output> {
+        self.outputs.iter().find(|output| output.role == Some(role))
+    }
+
+    /// Returns the output that serves as the embedding. A classifier that has none offers its
+    /// scores.
+    pub fn embedding_output(&self) -> Option<&Output> {
+        let scores = self.output(Role::Scores).filter(|_| self.detector.is_none());
+        self.output(Role::Embedding).or(scores)
+    }
+
     /// Returns whether the weights are built in. User files are never published under such a name.
     pub fn is_builtin(&self) -> bool {
         self.weights.is_builtin()
@@ -374,7 +368,8 @@ impl Manifest {
     /// Identifies the embeddings that this model computes with these `weights`. It covers the
     /// preprocessing, but not the head, so that all probes on a backbone share cached embeddings.
     pub fn embedding_digest(&self, weights: Digest) -> Digest {
-        let inputs = serde_json::to_vec(&(weights, self.input, &self.mean, &self.std));
+        let output = self.embedding_output().map(|output| &output.name);
+        let inputs = serde_json::to_vec(&(weights, self.input, &self.mean, &self.std, output));
         Digest::of(&inputs.expect("plain numbers serialize to JSON"))
     }
 

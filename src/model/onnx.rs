@@ -12,8 +12,8 @@ mod schema;
 
 use std::borrow::Cow;
 
-pub use self::adapt::{AdaptOptions, adapt};
-pub use self::describe::{GraphInfo, PixelRange, describe};
+pub use self::adapt::adapt;
+pub use self::describe::{Ending, GraphInfo, GraphOutput, PixelRange, describe};
 pub use self::error::OnnxError;
 use self::protobuf::{Value, encode_header, fields, get_string};
 use self::schema::{
@@ -198,39 +198,15 @@ mod tests {
         let file = model("Relu");
         let description = describe(&file).expect("valid");
         assert_eq!(description.input_shape, [None, Some(3), Some(96), Some(128)]);
-        assert_eq!(
-            (description.output_count, description.outputs_probabilities),
-            (Some(37), false)
-        );
-        for last in ["Softmax", "Sigmoid"] {
-            assert!(describe(&model(last)).expect("valid").outputs_probabilities);
-        }
-    }
-
-    #[test]
-    fn embedding_outputs_are_recognized_by_name_or_size() {
-        let describe_outputs = |outputs: &[(&str, &[i64])]| {
-            let outputs = Vec::from_iter(outputs.iter().map(|(name, shape)| value(name, 1, shape)));
-            let file = file(graph(&[], &[], &[value("x", 1, &[-1, 3, 9, 9])], &outputs));
-            let info = describe(&file).expect("valid");
-            let kind = if info.resembles_embedding_model() { "embedding" } else { "scores" };
-            format!("{kind} {} {}", info.output_name(), info.embedding_name())
-        };
-        let tokens = ("last_hidden_state", &[-1, -1, -1][..]);
-        let pooled = ("pooler_output", &[-1, -1][..]);
-        for (outputs, expected) in [
-            (&[("y", &[-1, 768][..])][..], "embedding y y"),
-            (&[("y", &[-1, 2048, 1, 1])], "embedding y y"),
-            (&[("y", &[-1, 1000])], "scores y y"),
-            (&[("y", &[-1, 64])], "scores y y"),
-            (&[("logits", &[-1, 256])], "scores logits logits"),
-            (&[("Embedding", &[-1, 10])], "embedding Embedding Embedding"),
-            (&[tokens, pooled], "embedding pooler_output pooler_output"),
-            (&[pooled, ("image_embeds", &[-1, 512])], "embedding image_embeds image_embeds"),
-            (&[("features", &[-1, 512, 7, 7]), ("y", &[-1, 512])], "embedding y y"),
-            (&[("features", &[-1, 512]), ("y", &[-1, 256])], "scores y features"),
+        let shapes = Vec::from_iter(description.outputs.iter().map(|output| output.shape.clone()));
+        assert_eq!(shapes, [Some(vec![37]), Some(vec![5])]);
+        for (last, ending) in [
+            ("Relu", Ending::Other),
+            ("Softmax", Ending::Probabilities),
+            ("Sigmoid", Ending::Probabilities),
+            ("TopK", Ending::Sorted),
         ] {
-            assert_eq!(describe_outputs(outputs), expected, "{outputs:?}");
+            assert_eq!(describe(&model(last)).expect("valid").outputs[0].ending, ending);
         }
     }
 
@@ -251,8 +227,8 @@ mod tests {
         ));
         let description = describe(&file).expect("valid");
         assert_eq!(
-            (description.pixel_range, description.outputs_probabilities),
-            (Some(PixelRange::Bytes), true)
+            (description.pixel_range, description.outputs[0].ending),
+            (Some(PixelRange::Bytes), Ending::Probabilities)
         );
     }
 

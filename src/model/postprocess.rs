@@ -1,20 +1,23 @@
 //! Postprocessors turn the tensors of a model into result rows, on a node or on the client.
 //!
 //! A job's [`OutputSpec`] selects one. A new kind is a variant of [`OutputKind`], a module here, and
-//! an arm in [`schema`] and in [`postprocessor`].
+//! an arm in [`schema`], in [`postprocessor`] and in [`resolve`].
 
 pub mod classification;
+pub mod detection;
 pub mod embedding;
+mod raw;
+mod request;
 
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::Schema;
 
-use self::classification::{Classification, LabelSet, TOP_MAX};
-use self::embedding::Embedding;
+use self::classification::{Classification, LabelSet, USUAL_TOP};
+pub use self::request::{OutputRequest, RequestError, describe_outputs, parse_threshold, resolve};
 use crate::manifest::Manifest;
 use crate::preprocess::Geometry;
-use crate::tensor::NamedTensors;
+use crate::tensor::{NamedTensors, Tensor};
 
 /// Turns the outputs of a model into rows.
 pub trait Postprocessor {
@@ -26,20 +29,99 @@ pub trait Postprocessor {
     fn rows(&self, tensors: Vec<NamedTensors>, geometry: &[Geometry]) -> Vec<Outcome>;
 }
 
-/// Returns the columns of the rows that `spec` describes.
-pub fn schema(spec: &OutputSpec) -> Schema {
-    match spec.kind {
-        // The table of embeddings has the columns of a classifier, without labels in them.
-        OutputKind::Classification | OutputKind::Embedding => classification::schema(spec),
+/// Why the outputs of a model for one image make no row.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OutputError {
+    /// The manifest gives no output the role that the job needs.
+    #[error("the model has no output for this task: see `models show`")]
+    Missing,
+    /// An output has the wrong shape.
+    #[error(
+        "the model's output {name:?} has the shape {shape:?} per image instead of {expected}: \
+         choose another --task or --output"
+    )]
+    Shape {
+        /// The output's name.
+        name: String,
+        /// Its shape.
+        shape: Vec<usize>,
+        /// What the postprocessor needs.
+        expected: String,
+    },
+    /// The output with this name is not finite.
+    #[error(
+        "the model's output {0:?} contains NaN or infinity: retrain the model, or correct its mean \
+         and standard deviation"
+    )]
+    NotFinite(String),
+    /// The output with this name has confidences above 1.
+    #[error(
+        "the model's output {0:?} has confidences above 1, so its layout is not the assumed one: \
+         see `models show`, or use --task raw"
+    )]
+    NotProbabilities(String),
+    /// The number of classes differs from the number of labels.
+    #[error(
+        "the manifest expects {expected} outputs, but the model has {actual}: correct the labels"
+    )]
+    LabelCount {
+        /// The number of labels.
+        expected: usize,
+        /// The number of classes.
+        actual: usize,
+    },
+    /// A detector has returned a class that has no label.
+    #[error("the model predicted class {0}, which has no label: correct the labels")]
+    Unlabeled(String),
+    /// The softmax of one score is always 1.
+    #[error(
+        "the model has a single output, so every image would get the same label: use --task raw, \
+         or the activation \"sigmoid\" in its manifest"
+    )]
+    SingleScore,
+    /// The embedding does not fit the linear head.
+    #[error(
+        "the embedding has {actual} dimensions, but the model's linear head takes {expected}: \
+         retrain the head, on a model whose embeddings all have the same length"
+    )]
+    Dimensions {
+        /// The length of this embedding.
+        actual: usize,
+        /// The length that the linear head takes.
+        expected: usize,
+    },
+}
+
+impl OutputError {
+    fn shape(name: &str, tensor: &Tensor, expected: impl Into<String>) -> OutputError {
+        let shape = tensor.shape.clone();
+        OutputError::Shape { name: name.into(), shape, expected: expected.into() }
     }
 }
 
-/// Returns the schemas of the tables that do not depend on a model, to recognize earlier output.
+impl From<OutputError> for Outcome {
+    fn from(error: OutputError) -> Outcome {
+        Outcome::Error(error.to_string())
+    }
+}
+
+/// Returns the columns of the rows that `spec` describes.
+pub fn schema(spec: &OutputSpec) -> Schema {
+    match spec.kind {
+        OutputKind::Classification => classification::schema(spec),
+        OutputKind::Embedding => Schema::new(vec![embedding::column()]),
+        OutputKind::Detection => detection::schema(),
+        OutputKind::Raw => raw::schema(spec),
+    }
+}
+
+/// Returns the schemas of the usual tables, to recognize earlier output.
 pub fn known_schemas() -> Vec<Schema> {
-    let tops = (0..=TOP_MAX).map(|top| Some(top).filter(|top| *top > 0));
+    let tops = (0..=USUAL_TOP).map(|top| Some(top).filter(|top| *top > 0));
     let options = tops.flat_map(|top| [(top, false), (top, true)]);
     let spec = |(top, has_embedding)| OutputSpec { top, has_embedding, ..OutputSpec::default() };
-    options.map(|options| schema(&spec(options))).collect()
+    let classifiers = options.map(|options| schema(&spec(options)));
+    classifiers.chain([schema(&OutputSpec::embedding()), detection::schema()]).collect()
 }
 
 /// Returns the postprocessor of a job. `labels` is the content of [`OutputSpec::parameters`].
@@ -50,6 +132,33 @@ pub fn postprocessor<'a>(
 ) -> Box<dyn Postprocessor + 'a> {
     match spec.kind {
         OutputKind::Classification => Box::new(Classification::new(spec, manifest, labels)),
-        OutputKind::Embedding => Box::new(Embedding),
+        OutputKind::Embedding => Box::new(embedding::Embedding::new(spec, manifest)),
+        OutputKind::Detection => Box::new(detection::Decoder::new(spec, manifest)),
+        OutputKind::Raw => Box::new(raw::Raw(&spec.outputs)),
     }
 }
+
+/// Returns the tensor of the output `name`.
+fn tensor<'a>(tensors: &'a NamedTensors, name: &str) -> Result<&'a Tensor, OutputError> {
+    tensors.get(name).ok_or(OutputError::Missing)
+}
+
+/// Returns the values of `tensor`, which belongs to the output `name`, unless one is not finite.
+fn finite_values(name: &str, tensor: Tensor) -> Result<Vec<f32>, OutputError> {
+    let values = tensor.into_floats();
+    // Without an early exit, the loop is vectorized.
+    let is_finite = values.iter().fold(true, |is_finite, value| is_finite & value.is_finite());
+    if is_finite { Ok(values) } else { Err(OutputError::NotFinite(name.into())) }
+}
+
+/// Returns the label of `class`, which is its number if the model has no labels.
+fn label_of(labels: &[String], class: usize) -> Result<String, OutputError> {
+    match labels.get(class) {
+        Some(label) => Ok(label.clone()),
+        None if labels.is_empty() => Ok(class.to_string()),
+        None => Err(OutputError::Unlabeled(class.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -5,6 +5,8 @@
 //! `(value / 255 - mean) / std`. Transparent pixels are composited onto white, and grayscale uses
 //! the ITU-R BT.601 weights. Unlike torchvision, the EXIF orientation is applied first.
 //!
+//! Detectors take the whole image instead of a crop: see [`Fit`].
+//!
 //! Only the region that survives the crop is resized, which yields the same pixels with less work.
 //!
 //! Image files are untrusted, so the decoders bound their memory use. The message of an
@@ -17,7 +19,8 @@ use image::metadata::Orientation;
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::{Filter, InputSpec, Manifest, Resize};
+use crate::manifest::{Filter, Fit, InputSpec, Manifest, Resize};
+use crate::tensor::InputTensor;
 
 mod decode;
 mod headers;
@@ -50,6 +53,8 @@ const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
 /// A JPEG is decoded at no less than this multiple of the target size, so that the resampling
 /// filter rather than DCT scaling determines the result. Equivalent to Pillow's `reducing_gap`.
 const REDUCING_GAP: u32 = 2;
+/// The gray with which YOLO pads its input.
+const LETTERBOX_GRAY: u8 = 114;
 /// Decoder messages are truncated to this many characters.
 const REASON_LENGTH_MAX: usize = 80;
 
@@ -162,6 +167,11 @@ impl Geometry {
     pub fn new(width: u32, height: u32) -> Geometry {
         Geometry { width, height, is_twelve_bit: false }
     }
+
+    /// Returns the width and the height.
+    pub fn size(&self) -> (u32, u32) {
+        (self.width, self.height)
+    }
 }
 
 /// Decodes an image file and converts it to the input tensor that `manifest` describes.
@@ -172,7 +182,7 @@ impl Geometry {
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn preprocess_image(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError> {
-    preprocess(bytes, manifest).map(|(tensor, _)| tensor)
+    preprocess(bytes, manifest).map(|(tensor, _)| tensor.values)
 }
 
 /// Like [`preprocess_image`], and also returns the geometry of the image.
@@ -180,16 +190,17 @@ pub fn preprocess_image(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, I
 /// # Errors
 ///
 /// As for [`preprocess_image`].
-pub fn preprocess(bytes: &[u8], manifest: &Manifest) -> Result<(Vec<f32>, Geometry), ImageError> {
+pub fn preprocess(
+    bytes: &[u8],
+    manifest: &Manifest,
+) -> Result<(InputTensor, Geometry), ImageError> {
     let (image, geometry) = crop(bytes, &manifest.input)?;
-    let channels = image.color().channel_count();
-    let Manifest { mean, std, .. } = manifest;
-    let mut tensor = Vec::with_capacity(manifest.input.len());
-    append_planes(image.as_bytes(), channels, mean, std, &mut tensor);
-    Ok((tensor, geometry))
+    let size = (image.width(), image.height());
+    Ok((to_tensor(image.as_bytes(), image.color().channel_count(), size, manifest), geometry))
 }
 
-/// Returns the image as the model sees it: upright, resized and cropped, but not normalized.
+/// Returns the image as the model sees it: upright, resized, and cropped or padded, but not
+/// normalized.
 ///
 /// # Errors
 ///
@@ -201,7 +212,23 @@ pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<(DynamicImage, Geometry),
     let (transposed, ..) = decompose_orientation(decoded.orientation);
     let (width, height) = swap_if(decoded.original_size, transposed);
     let image = resize_and_crop(decoded.image, decoded.original_size, decoded.orientation, input)?;
+    let image = match input.fit {
+        Fit::Letterbox => pad(&image, input.padding((width, height)), (input.width, input.height)),
+        Fit::Crop | Fit::Variable => image,
+    };
     Ok((image, Geometry { width, height, is_twelve_bit: decoded.is_twelve_bit }))
+}
+
+/// Places `image` at `left` and `top` on a gray image of `size`.
+fn pad(image: &DynamicImage, (left, top): (u32, u32), size: (u32, u32)) -> DynamicImage {
+    let channels = image.color().channel_count();
+    let bytes = |pixels: u32| pixels as usize * usize::from(channels);
+    let mut pixels = vec![LETTERBOX_GRAY; bytes(size.0) * size.1 as usize];
+    let targets = pixels.chunks_exact_mut(bytes(size.0)).skip(top as usize);
+    for (target, row) in targets.zip(image.as_bytes().chunks_exact(bytes(image.width()))) {
+        target[bytes(left)..][..row.len()].copy_from_slice(row);
+    }
+    from_pixels(channels, size, pixels).expect("the buffer matches the dimensions")
 }
 
 /// Returns the bytes of [`crop`] without alpha: `[height, width, channels]`, with 1 or 3 channels.
@@ -224,27 +251,35 @@ pub fn crop_pixels(bytes: &[u8], input: &InputSpec) -> Result<(Vec<u8>, Geometry
 
 /// Converts the result of [`crop_pixels`] to the input tensor that `manifest` describes. Returns
 /// `None` if `pixels` has another size than the model's input.
-pub fn normalize_pixels(pixels: &[u8], manifest: &Manifest) -> Option<Vec<f32>> {
-    let Manifest { input, mean, std, .. } = manifest;
-    let area = input.height as usize * input.width as usize;
+pub fn normalize_pixels(
+    pixels: &[u8],
+    geometry: Geometry,
+    manifest: &Manifest,
+) -> Option<InputTensor> {
+    let (width, height) = manifest.input.tensor_size(geometry.size());
+    let area = height as usize * width as usize;
     let channels = [1, 3].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
-    let mut tensor = Vec::with_capacity(input.len());
-    append_planes(pixels, channels, mean, std, &mut tensor);
-    Some(tensor)
+    Some(to_tensor(pixels, channels, (width, height), manifest))
 }
 
-/// Appends one normalized plane per element of `mean`.
+/// Converts interleaved pixels to one normalized plane per channel of the model.
 ///
 /// Alpha, the last of 2 or 4 channels, is dropped. A grayscale image is replicated to all planes.
 /// Color is converted to grayscale here, after resizing, because there are fewer pixels by then.
-fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], tensor: &mut Vec<f32>) {
+fn to_tensor(
+    pixels: &[u8],
+    channels: u8,
+    (width, height): (u32, u32),
+    Manifest { input, mean, std, .. }: &Manifest,
+) -> InputTensor {
+    let mut tensor = Vec::with_capacity(mean.len() * height as usize * width as usize);
     for (plane, (plane_mean, std)) in mean.iter().zip(std).enumerate() {
         // (value / 255 - mean) / std, rearranged to avoid slow divisions. The result differs by one
         // or two ulps.
         let scale = 1.0 / (255.0 * std);
         let shift = -plane_mean / std;
         let normalize = |value: u8| f32::from(value) * scale + shift;
-        let plane = plane.min(2);
+        let plane = if input.is_bgr { 2 - plane.min(2) } else { plane.min(2) };
         let bits = 8 * plane as u32;
         let rgb = pixels.as_chunks::<3>().0.iter();
         let rgba = pixels.as_chunks::<4>().0.iter();
@@ -262,6 +297,7 @@ fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], tensor:
             })),
         }
     }
+    InputTensor { height, width, values: tensor }
 }
 
 /// Converts RGB to luma with the ITU-R BT.601 weights, as Pillow and JPEG do. The `image` crate
@@ -288,9 +324,7 @@ impl Span {
     /// pixels is resized to `resized`.
     fn center_crop(extent: u32, resized: u32, crop: u32, rounds_down: bool) -> Span {
         let scale = f64::from(extent) / f64::from(resized);
-        let offset =
-            if rounds_down { resized.saturating_sub(crop) / 2 } else { crop_offset(resized, crop) };
-        let start = f64::from(offset) * scale;
+        let start = f64::from(margin(resized, crop, rounds_down)) * scale;
         Span { start, length: f64::from(crop) * scale }.clamped(extent)
     }
 
@@ -320,17 +354,6 @@ fn crop_offset(extent: u32, crop: u32) -> u32 {
     half + (surplus % 2) * (half % 2)
 }
 
-/// Returns the width and height after resizing the shorter side to `side`. The longer side is
-/// rounded down, as in torchvision's `Resize`.
-fn resized_size(width: u32, height: u32, side: u32) -> (u32, u32) {
-    let shorter = width.min(height).max(1);
-    let scaled = |pixels: u32| {
-        let scaled = u64::from(pixels) * u64::from(side) / u64::from(shorter);
-        u32::try_from(scaled).unwrap_or(u32::MAX).max(1)
-    };
-    (scaled(width), scaled(height))
-}
-
 /// Decomposes an EXIF orientation into `(transposed, columns_reversed, rows_reversed)`, where
 /// columns and rows are those of the stored image.
 fn decompose_orientation(orientation: Orientation) -> (bool, bool, bool) {
@@ -348,13 +371,27 @@ fn decompose_orientation(orientation: Orientation) -> (bool, bool, bool) {
 
 /// Returns the minimum length of the shorter side at which an image may be decoded for `input`.
 fn decoded_side_min(input: &InputSpec) -> u32 {
-    let side = match input.effective_resize() {
+    let side = match (input.fit, input.effective_resize()) {
         // These filters sample individual source pixels, so they need the full resolution.
         _ if matches!(input.filter, Filter::Nearest | Filter::Linear) => u32::MAX,
-        Resize::Shorter(side) => side,
-        Resize::Exact([height, width]) => height.max(width),
+        (Fit::Variable, _) => input.height,
+        (_, Resize::Shorter(side)) => side,
+        (_, Resize::Exact([height, width])) => height.max(width),
     };
     side.saturating_mul(REDUCING_GAP)
+}
+
+/// Returns the width and height that remain of an upright image of this size, without any padding.
+fn cropped_size(image: (u32, u32), input: &InputSpec) -> (u32, u32) {
+    match input.fit {
+        Fit::Crop => (input.width, input.height),
+        Fit::Letterbox | Fit::Variable => input.resized_size(image),
+    }
+}
+
+/// Returns the distance of a crop of `crop` pixels from the start of an axis of `resized` pixels.
+pub(crate) fn margin(resized: u32, crop: u32, rounds_down: bool) -> u32 {
+    if rounds_down { resized.saturating_sub(crop) / 2 } else { crop_offset(resized, crop) }
 }
 
 /// Returns the columns and rows of the decoded image that the crop covers.
@@ -370,12 +407,10 @@ fn crop_region(
     let (transposed, columns_reversed, rows_reversed) = decompose_orientation(orientation);
     let upright = swap_if(decoded_size, transposed);
     let original_size = swap_if(original_size, transposed);
-    let resized = match input.effective_resize() {
-        Resize::Shorter(side) => resized_size(original_size.0, original_size.1, side),
-        Resize::Exact([height, width]) => (width, height),
-    };
-    let horizontal = Span::center_crop(upright.0, resized.0, input.width, input.rounds_down);
-    let vertical = Span::center_crop(upright.1, resized.1, input.height, input.rounds_down);
+    let resized = input.resized_size(original_size);
+    let cropped = cropped_size(original_size, input);
+    let horizontal = Span::center_crop(upright.0, resized.0, cropped.0, input.rounds_down);
+    let vertical = Span::center_crop(upright.1, resized.1, cropped.1, input.rounds_down);
     let (mut columns, mut rows) = swap_if((horizontal, vertical), transposed);
     if columns_reversed {
         columns = columns.mirrored(decoded_size.0);
@@ -416,7 +451,7 @@ fn resize_and_crop(
     let decoded_size = (image.width(), image.height());
     let transposed = decompose_orientation(orientation).0;
     let region = crop_region(decoded_size, original_size, orientation, input);
-    let target_size = swap_if((input.width, input.height), transposed);
+    let target_size = swap_if(cropped_size(swap_if(original_size, transposed), input), transposed);
     let full = [decoded_size.0, decoded_size.1].map(Span::full);
     let mut cropped = if region == full && decoded_size == target_size {
         image

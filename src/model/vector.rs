@@ -31,14 +31,13 @@ pub fn top_k(probabilities: &[f32], count: usize) -> Option<Vec<(usize, f32)>> {
     {
         return None;
     }
-    let mut top: Vec<(usize, f32)> = Vec::with_capacity(count + 1);
-    for (class, probability) in probabilities.iter().copied().enumerate() {
-        if top.len() < count || top.last().is_some_and(|(_, last)| *last < probability) {
-            let position = top.partition_point(|(_, other)| *other >= probability);
-            top.insert(position, (class, probability));
-            top.truncate(count);
-        }
+    let mut top: Vec<(usize, f32)> = probabilities.iter().copied().enumerate().collect();
+    let order = |a: &(usize, f32), b: &(usize, f32)| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0));
+    if count < top.len() {
+        top.select_nth_unstable_by(count, order);
+        top.truncate(count);
     }
+    top.sort_unstable_by(order);
     Some(top)
 }
 

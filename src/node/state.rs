@@ -459,6 +459,7 @@ mod tests {
             digest: Digest::of(&manifest.blob.counter.to_le_bytes()),
             embedding_digest: Digest::of(&[]),
             source: ModelSource::ModelDirectory,
+            task: Default::default(),
             labels: 0,
             input_bytes: 4,
             manifest,

@@ -3,6 +3,9 @@
 //! The command line and the HTTP server build a [`JobSpec`], the log stores it, and the job's
 //! results keep it.
 
+use std::fmt;
+use std::str::FromStr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::model::{FileRef, ModelKey};
@@ -69,22 +72,45 @@ pub enum SinkSpec {
 pub struct OutputSpec {
     /// The postprocessor.
     pub kind: OutputKind,
-    /// The number of labels in the column `top`, if there is one.
-    pub top: Option<u8>,
+    /// The maximum number of labels in the column `top`.
+    pub top: Option<u32>,
+    /// The column `top` or `boxes` has only what exceeds this confidence, from 0 to 1.
+    pub threshold: Option<f32>,
     /// Whether there is a column `embedding`.
     pub has_embedding: bool,
+    /// Whether embeddings are scaled to length 1.
+    pub is_normalized: bool,
+    /// The outputs of the model from which the rows are made. If there are none, the roles in its
+    /// manifest decide.
+    pub outputs: Box<[SelectedOutput]>,
     /// An SDFS file with what is too large for the log: the head for zero-shot labels.
     pub parameters: Option<FileRef>,
 }
 
-/// What a postprocessor makes of a model's outputs.
+/// What a postprocessor makes of a model's outputs. Users know it as the model's *task*.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum OutputKind {
     /// The most probable labels.
     #[default]
     Classification,
     /// An embedding, without labels.
     Embedding,
+    /// The boxes and labels of objects.
+    Detection,
+    /// The outputs as they are.
+    Raw,
+}
+
+/// An output of a model, with the type of its column. A job's table outlives its model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SelectedOutput {
+    /// Its name in the graph.
+    pub name: String,
+    /// The number of nested lists; 0 for a single value.
+    pub rank: u8,
+    /// Whether its values are integers rather than floats.
+    pub is_integer: bool,
 }
 
 impl JobSpec {
@@ -124,6 +150,41 @@ impl OutputSpec {
 
     /// Returns whether each row is small enough for the log, which gives it to the standbys at once.
     pub fn has_small_rows(&self) -> bool {
-        self.kind == OutputKind::Classification && self.top.is_none() && !self.has_embedding
+        self.kind == OutputKind::Classification && !self.has_ranking() && !self.has_embedding
+    }
+
+    /// Returns whether the rows of a classifier have the column `top`.
+    pub fn has_ranking(&self) -> bool {
+        self.top.is_some() || self.threshold.is_some()
+    }
+}
+
+impl OutputKind {
+    const ALL: [OutputKind; 4] =
+        [OutputKind::Classification, OutputKind::Embedding, OutputKind::Detection, OutputKind::Raw];
+
+    /// Returns the value of `--task` that selects it.
+    pub fn name(self) -> &'static str {
+        match self {
+            OutputKind::Classification => "classification",
+            OutputKind::Embedding => "embedding",
+            OutputKind::Detection => "detection",
+            OutputKind::Raw => "raw",
+        }
+    }
+}
+
+impl fmt::Display for OutputKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for OutputKind {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<OutputKind, &'static str> {
+        let kind = OutputKind::ALL.into_iter().find(|kind| kind.name() == name);
+        kind.ok_or("use classification, embedding, detection or raw")
     }
 }

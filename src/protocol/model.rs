@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::job::OutputKind;
 use crate::sdfs::LocatedBlob;
 use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
 
@@ -73,9 +74,11 @@ pub struct Model {
     pub embedding_digest: Digest,
     /// Where it comes from.
     pub source: ModelSource,
+    /// What a job computes with it, unless the job asks for something else.
+    pub task: OutputKind,
     /// The number of its labels; 0 for an embedding model.
     pub labels: u32,
-    /// The size of the tensor of one image, in bytes.
+    /// The largest size of the tensor of one image, in bytes.
     pub input_bytes: u32,
 }
 

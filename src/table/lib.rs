@@ -23,6 +23,6 @@ mod text;
 mod writer;
 
 pub use self::existing::is_table;
-pub use self::record::{Record, UnitVector, Value};
+pub use self::record::{Floats, Record, Value};
 pub use self::schema::{Column, ColumnType, Schema};
 pub use self::writer::{TableError, TableFormat, TableLayout, TableWriter, row_json};

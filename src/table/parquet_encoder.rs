@@ -117,9 +117,10 @@ fn shred(
                 shred(leaves, element, value, levels.element(index))?;
             }
         }
-        (ColumnType::List(element), Value::UnitVector(vector))
-            if **element == ColumnType::Float && vector.values().len() > 0 =>
-        {
+        (ColumnType::List(_), Value::Floats(vector)) if vector.values().len() == 0 => {
+            push_absent(leaves, levels)
+        }
+        (ColumnType::List(element), Value::Floats(vector)) if **element == ColumnType::Float => {
             for (index, number) in vector.values().enumerate() {
                 leaves[0].push_levels(levels.element(index)).floats.push(number);
             }

@@ -18,27 +18,23 @@ pub enum Value {
     List(Vec<Value>),
     /// The fields of a struct, in the order of its type.
     Struct(Vec<Value>),
-    /// A list of floats in half the space.
-    UnitVector(UnitVector),
+    /// A list of floats, in less space than a [`Value::List`].
+    Floats(Floats),
 }
 
-/// A vector of values from -1 to 1, as little-endian 16-bit fixed-point numbers.
+/// A vector of 32-bit floats, as their little-endian bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnitVector(#[serde(with = "serde_bytes")] pub Vec<u8>);
+pub struct Floats(#[serde(with = "serde_bytes")] pub Vec<u8>);
 
-impl UnitVector {
-    const SCALE: f32 = i16::MAX as f32;
-
-    /// Rounds `values`. Those outside -1 to 1 saturate.
-    pub fn quantize(values: &[f32]) -> UnitVector {
-        let quantize = |value: &f32| ((value * Self::SCALE).round() as i16).to_le_bytes();
-        UnitVector(values.iter().flat_map(quantize).collect())
+impl Floats {
+    /// Encodes `values` exactly.
+    pub fn new(values: &[f32]) -> Floats {
+        Floats(values.iter().flat_map(|value| value.to_le_bytes()).collect())
     }
 
     /// Iterates over the values.
     pub fn values(&self) -> impl ExactSizeIterator<Item = f32> {
-        let (values, _) = self.0.as_chunks();
-        values.iter().map(|value| f32::from(i16::from_le_bytes(*value)) * Self::SCALE.recip())
+        self.0.as_chunks().0.iter().copied().map(f32::from_le_bytes)
     }
 }
 

@@ -32,7 +32,7 @@ fn model() -> ModelKey {
 }
 
 fn embedding(values: &[f32]) -> Outcome {
-    let embedding = Value::UnitVector(UnitVector::quantize(values));
+    let embedding = Value::Floats(Floats::new(values));
     Record(vec![Value::Null, Value::Null, Value::Null, embedding]).encode()
 }
 
@@ -51,7 +51,7 @@ fn write_examples(format: TableFormat, schema: Schema) -> Vec<u8> {
     let ranks = [rank("=cat", 0.5), rank("dog", 0.25), rank("eel", 0.125)];
     let mut everything = ranks[0].clone();
     everything.push(Value::List(ranks.map(Value::Struct).into()));
-    everything.push(Value::UnitVector(UnitVector::quantize(&[0.0, -1.0])));
+    everything.push(Value::Floats(Floats::new(&[0.0, -1.0])));
     let rows = [
         (&b"a,b"[..], Record(everything).encode()),
         (b"\xe9", Outcome::Error("bad".into())),
@@ -201,7 +201,7 @@ fn a_table_is_recognized_by_its_schema() {
 #[test]
 fn quantization_round_trips_within_tolerance() {
     let values = [0.0, 0.03, -0.5, 1.0, -1.0, 7.0];
-    for (expected, actual) in values.iter().zip(UnitVector::quantize(&values).values()) {
+    for (expected, actual) in values.iter().zip(Floats::new(&values).values()) {
         assert!((expected.min(1.0) - actual).abs() < 1e-4, "{expected} became {actual}");
     }
 }

@@ -106,7 +106,7 @@ impl Serialize for JsonValue<'_> {
             JsonValue(ColumnType::Float, Value::Float(number)) => {
                 serializer.serialize_f64((*number).into())
             }
-            JsonValue(ColumnType::List(_), Value::UnitVector(vector)) => {
+            JsonValue(ColumnType::List(_), Value::Floats(vector)) => {
                 serializer.collect_seq(vector.values())
             }
             JsonValue(ColumnType::List(element), Value::List(values)) => {

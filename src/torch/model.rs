@@ -1,6 +1,6 @@
 //! Runs LeNet or ResNet-50, on the CPU's compute threads or on a GPU.
 
-use dlc_inference::runner::Model;
+use dlc_inference::runner::{Images, Model};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::{self, EMBEDDING, NamedTensors, PROBABILITIES};
@@ -144,12 +144,12 @@ impl TorchModel {
 }
 
 impl Model for TorchModel {
-    fn run(&self, pixels: &[f32], outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         if let Some(name) = outputs.iter().find(|name| !OUTPUTS.contains(name)) {
             let known = OUTPUTS.map(String::from).into();
             return Err(BackendError::UnknownOutput { name: name.to_string(), known });
         }
-        self.compute_parallel(pixels, outputs).map_err(torch_error)
+        self.compute_parallel(images.pixels, outputs).map_err(torch_error)
     }
 }
 

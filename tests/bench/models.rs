@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use dlc_inference::ModelLoader;
 use dlc_model::backend::{Backend, BackendLoader as _};
-use dlc_model::manifest::{Architecture, Manifest};
+use dlc_model::manifest::{Architecture, InputSpec, Manifest};
 use dlc_model::onnx;
-use dlc_model::tensor::PROBABILITIES;
+use dlc_model::tensor::InputTensor;
 use test_support::measurements::{env_number, env_numbers, mark_as_trial, median, record};
 use test_support::parts::run_parts;
 use test_support::{Process, executable, models, root};
@@ -55,8 +55,10 @@ fn ours(backend: Arc<dyn Backend>, manifest: &Manifest) -> Runner {
     let manifest = manifest.clone();
     Box::new(move |count, seconds| {
         let batch = batch(count, &manifest);
-        let images: Vec<Vec<f32>> = batch.chunks(manifest.input.len()).map(Vec::from).collect();
-        let classify = || backend.run(&images, &[PROBABILITIES]).map(drop);
+        let InputSpec { height, width, .. } = manifest.input;
+        let image = |values: &[f32]| InputTensor { height, width, values: values.into() };
+        let images = Vec::from_iter(batch.chunks(manifest.input.len()).map(image));
+        let classify = || backend.run(&images, &[&manifest.outputs[0].name]).map(drop);
         time(count, seconds, || Ok(classify()?))
     })
 }
@@ -99,7 +101,7 @@ fn runners(
 ) -> Result<Vec<(&'static str, Runner)>> {
     let bytes = std::fs::read(weights).with_context(|| weights.display().to_string())?;
     let programs = executable("torch-runner").with_file_name("");
-    let backend = ModelLoader::new("cpu", &programs)?.load(manifest, &bytes)?;
+    let backend = ModelLoader::new("cpu", &programs)?.load(&mut manifest.clone(), &bytes)?;
     let mut runners = vec![("ours", ours(backend, manifest))];
     if manifest.architecture == Architecture::Onnx {
         for name in ["onnxruntime", "openvino"] {
@@ -148,9 +150,11 @@ fn manifest_for(file: &Path) -> Result<Manifest> {
     let bytes = std::fs::read(file)?;
     let description = onnx::describe(&bytes)?;
     let size = description.input_shape.last().copied().flatten().unwrap_or(224);
+    let output = &description.outputs[0].name;
     let text = format!(
         "name = \"user\"\narchitecture = \"onnx\"\nweights = \"user.onnx\"\ninput = {{ channels = \
-         3, height = {size}, width = {size} }}\nmean = [0.0, 0.0, 0.0]\nstd = [1.0, 1.0, 1.0]\n"
+         3, height = {size}, width = {size} }}\nmean = [0.0, 0.0, 0.0]\nstd = [1.0, 1.0, 1.0]\n\
+         task = \"raw\"\noutputs = [{{ name = {output:?} }}]\n"
     );
     Ok(Manifest::parse(text.as_bytes(), "user.toml")?)
 }

@@ -5,7 +5,9 @@ use std::path::Path;
 
 use image::{Rgb, RgbImage};
 use test_support::Cluster;
-use test_support::onnx::{file, floats, graph, integer, integers, message, node, value, weights};
+use test_support::onnx::{
+    file, floats, graph, integer, integers, message, node, value, weights, with_metadata,
+};
 
 /// The RGB colour of the test image, whose left and right quarters are black.
 const COLOUR: [f32; 3] = [204.0, 102.0, 51.0];
@@ -38,13 +40,6 @@ fn channel_means(shape: [i64; 4], element_type: i64, first: (&str, f32)) -> Vec<
     model(value("x", element_type, &shape), axes, first, &[], &[value("m", 1, &[-1, 3])])
 }
 
-fn with_metadata(file: Vec<u8>, entries: &[(&str, &str)]) -> Vec<u8> {
-    let entry = |(key, value): &(&str, &str)| {
-        (14, message([(1, (*key).into()), (2, (*value).into())]).into())
-    };
-    [file, message(entries.iter().map(entry))].concat()
-}
-
 fn exported_by_keras(file: Vec<u8>) -> Vec<u8> {
     [file, message([(2, "tf2onnx".into())])].concat()
 }
@@ -74,6 +69,11 @@ fn single_output(last: &str) -> Vec<u8> {
         node(last, &["r"], &["y"], &[]),
     ];
     model(value("x", 1, &NCHW), &[2, 3], ("Div", 255.0), &tail, &[value("y", 1, &[-1, 1])])
+}
+
+fn disguised_softmax() -> Vec<u8> {
+    let tail = [node("Softmax", &["m"], &["p"], &[]), node("Abs", &["p"], &["y"], &[])];
+    model(value("x", 1, &NCHW), &[2, 3], ("Sub", 0.5), &tail, &[value("y", 1, &[-1, 3])])
 }
 
 fn softmax(logits: [f32; 3]) -> Vec<f32> {
@@ -143,6 +143,8 @@ fn cases() -> Vec<Case> {
         ),
         (custom_vision(), vec![], "b,g,r", softmax([2, 1, 0].map(|it| COLOUR[it] / 200.0))),
         (with_metadata(channel_means(NCHW, 1, identity), &newer), rgb, "r,g,b", softmax(squeezed)),
+        // Here only the warm-up shows that the output is a distribution.
+        (disguised_softmax(), vec![], "0,1,2", softmax(unit)),
         (single_output("Identity"), vec![("labels.txt", "cat\ndog")], "cat,dog", binary.clone()),
         (single_output("Sigmoid"), vec![("labels.txt", "red")], "not red,red", binary),
     ]

@@ -34,6 +34,7 @@ mod shares;
 mod slurm;
 mod standalone;
 mod tables;
+mod tasks;
 mod terminal;
 mod transfer_faults;
 mod web;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use dlc_inference::ModelLoader;
 use dlc_model::backend::BackendLoader as _;
 use dlc_model::manifest::Manifest;
-use dlc_model::tensor::{EMBEDDING, PROBABILITIES};
+use dlc_model::tensor::{EMBEDDING, InputTensor, PROBABILITIES};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::measurements::memory_kib;
 use test_support::onnx::columns;
@@ -222,28 +222,31 @@ fn a_device_that_does_not_exist_is_refused() {
 fn models_with_the_same_weights_share_a_runner_but_not_its_checks() {
     let mut loader = loader("cpu").unwrap();
     let (mut manifest, mut weights) = lenet();
-    let first = loader.load(&manifest, &weights).unwrap();
+    let first = loader.load(&mut manifest, &weights).unwrap();
     manifest.labels.reverse();
-    assert!(Arc::ptr_eq(&first, &loader.load(&manifest, &weights).unwrap()));
+    assert!(Arc::ptr_eq(&first, &loader.load(&mut manifest, &weights).unwrap()));
     manifest.labels.pop();
-    let error = loader.load(&manifest, &weights).err().expect("ten outputs");
+    let error = loader.load(&mut manifest, &weights).err().expect("ten outputs");
     assert!(error.to_string().contains("the model has 10"), "{error}");
     *weights.last_mut().unwrap() ^= 1;
-    let error = loader.load(&manifest, &weights).err().expect("another digest");
+    let error = loader.load(&mut manifest, &weights).err().expect("another digest");
     assert!(error.to_string().contains("have digest"), "{error}");
 }
 
 #[test]
 fn a_batch_that_exceeds_the_shared_memory_keeps_its_order() {
-    let (manifest, weights) = lenet();
-    let backend = loader("cpu").unwrap().load(&manifest, &weights).unwrap();
-    let image = |index: usize| vec![(index % 7) as f32; manifest.input.len()];
+    let (mut manifest, weights) = lenet();
+    let backend = loader("cpu").unwrap().load(&mut manifest, &weights).unwrap();
+    let image = |index: usize| {
+        let values = vec![(index % 7) as f32; manifest.input.len()];
+        InputTensor { height: 28, width: 28, values }
+    };
     // They have 36 MiB.
     let images = Vec::from_iter((0..12_000).map(image));
     let outputs = backend.run(&images, &[EMBEDDING, PROBABILITIES]).unwrap();
     assert_eq!(outputs.len(), images.len());
     assert_eq!(outputs[0][PROBABILITIES].shape, [10]);
-    let sum = |index: usize| outputs[index][EMBEDDING].values.iter().sum::<f32>();
+    let sum = |index: usize| outputs[index][EMBEDDING].clone().into_floats().iter().sum::<f32>();
     assert!((sum(0) - sum(1)).abs() > 0.1);
     assert!((0..images.len()).all(|index| (sum(index) - sum(index % 7)).abs() < 0.01));
     assert_eq!(backend.run(&[], &[EMBEDDING]), Ok(Vec::new()));

@@ -130,19 +130,19 @@ fn an_embedding_model_is_not_given_labels() {
     // These belong to the classifier that the model was cut from.
     std::fs::write(dir.path().join("labels.txt"), "cat\ndog\n").unwrap();
     assert_refused(&cluster, "classify --model net.onnx bars", "\"pooler_output\" as an embedding");
-    assert_refused(&cluster, "infer net bar.png", "use --embeddings");
+    assert_refused(&cluster, "infer net bar.png --top 2", "--top does not apply");
     let sort = "--json classify --model net --embeddings --sort-into sorted bars";
     assert_refused(&cluster, sort, "has no labels");
-    run(&cluster, "infer net bar.png --embeddings");
+    run(&cluster, "infer net bar.png");
     run(&cluster, "wait 0");
     for line in ["--json classify --model net --embeddings bars", "--json results 0 -"] {
         let rows = parse_lines(&run(&cluster, line));
         for (number, row) in rows[..4].iter().enumerate() {
-            assert!(["label", "confidence", "error"].iter().all(|it| row[it].is_null()), "{row}");
+            assert!(row.get("label").is_none() && row["error"].is_null(), "{row}");
             assert_eq!(smallest(row), number);
         }
     }
-    assert_eq!(run(&cluster, "tail 0 5").lines().next(), Some("bar0.png,,,"));
+    assert_eq!(run(&cluster, "tail 0 5").lines().next(), Some("bar0.png,"));
 }
 
 #[test]

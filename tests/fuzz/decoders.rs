@@ -87,8 +87,7 @@ fn onnx_file(bytes: &[u8]) {
     let _ = onnx::inline_external_data::<onnx::OnnxError>(bytes, &mut |external| {
         Ok(external.file.into())
     });
-    let options = onnx::AdaptOptions { is_bgr: true, is_multi_label: true };
-    let _ = onnx::describe(bytes).and_then(|it| onnx::adapt(bytes, &it, options));
+    let _ = onnx::describe(bytes).and_then(|graph| onnx::adapt(bytes, &graph));
 }
 
 fn keyring() -> Keyring {

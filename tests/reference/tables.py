@@ -116,7 +116,7 @@ def main():
     CORRUPT.write_text("not an image")
     for photo in [*PHOTOS, CORRUPT]:
         dlc("put", photo, photo)
-    options = ["--top", 3, "--embeddings"]
+    options = ["--top", 3, "--embeddings", "--normalize"]
     for model in ["classifier", "backbone"]:
         file = f"{model}.onnx"
         dlc("classify", "--model", file, *options, "--out", "classify.parquet", "photos")

@@ -200,6 +200,7 @@ impl Sim {
                     digest,
                     embedding_digest: digest,
                     source: ModelSource::ModelDirectory,
+                    task: Default::default(),
                     labels: 0,
                     input_bytes: 4,
                 };

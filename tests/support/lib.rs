@@ -4,6 +4,7 @@
 mod attackers;
 mod browser;
 mod cluster;
+pub mod detectors;
 pub mod digits;
 mod disk;
 pub mod forge;

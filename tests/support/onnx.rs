@@ -150,3 +150,11 @@ pub fn columns(channels: i64, size: i64) -> Vec<u8> {
         &[value("columns", 1, &[-1, size])],
     ))
 }
+
+/// Adds entries to the `metadata_props` of an ONNX file.
+pub fn with_metadata(file: Vec<u8>, entries: &[(&str, &str)]) -> Vec<u8> {
+    let entry = |(key, value): &(&str, &str)| {
+        (14, message([(1, (*key).into()), (2, (*value).into())]).into())
+    };
+    [file, message(entries.iter().map(entry))].concat()
+}

@@ -8,14 +8,14 @@ use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::postprocess::{self, classification};
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::job::{JobSpec, OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::Schema;
 use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
 use super::classified::ClassifiedImage;
-use super::output::{Artifacts, Destinations, OutputOptions, finish_table};
+use super::output::{Artifacts, OutputOptions, finish_table, open_table};
 use crate::command::InferenceOptions;
 use crate::error::ImagesError;
 use crate::table_output::{IfClosed, RowWriter};
@@ -34,7 +34,7 @@ const COLLAPSE_ADVICE: &str = r#"If they show different things, the model expect
   from -1 to 1:  {"image_mean": 0.5, "image_std": 0.5}"#;
 
 /// The arguments of `classify`.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+#[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct ClassifyArguments {
     /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the
     /// 1,000 labels of ImageNet [default: siglip, with 300 common labels]
@@ -62,19 +62,20 @@ pub(crate) fn classify(
 ) -> Result<CommandOutput, CommandError> {
     let paths = &arguments.output.paths;
     let prompts = arguments.options.prompts()?;
-    let output = arguments.options.output();
-    let schema = Schema { has_provenance: arguments.provenance, ..postprocess::schema(&output) };
-    let Destinations { rows, artifacts } = Destinations::open(&arguments.output, schema, caller)?;
+    let table_path = arguments.output.table_path(caller)?;
+    let artifacts = Artifacts::open(&arguments.output)?;
     let files = artifacts.find_inputs(paths)?;
     let model = find_model(client, arguments)?;
     let mut classifier = Classifier::load(client, &model)?;
     if let Some(prompts) = prompts {
         classifier = classifier.zero_shot(client, prompts)?.with_notices();
     }
-    let output = classifier.resolve_output(output)?;
-    if artifacts.are_wanted() && output.has_embedding && !classifier.has_labels() {
+    let output = classifier.resolve_output(&arguments.options.request())?;
+    if artifacts.are_wanted() && output.kind != OutputKind::Classification {
         return Err(ImagesError::NoLabels(model.model.name).into());
     }
+    let schema = Schema { has_provenance: arguments.provenance, ..postprocess::schema(&output) };
+    let rows = open_table(table_path, schema, caller)?;
     let computed = classifier.reusable_output(&output);
     let spec = JobSpec::ephemeral(model.model.key(), &files::title(paths), computed);
     let inference = CachedRun::start(client, &model.model, spec, classifier.input(), files)?;
@@ -101,7 +102,8 @@ fn find_model(
     client: &mut Client,
     arguments: &ClassifyArguments,
 ) -> Result<PublishedModel, ClientError> {
-    match registry::find(client, arguments.model.as_deref().unwrap_or(DEFAULT_MODEL)) {
+    let name = arguments.model.as_deref().unwrap_or(DEFAULT_MODEL);
+    match registry::find_for(client, name, &arguments.options.request()) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. }))
             if arguments.model.is_none() && arguments.options.labels.is_none() =>
         {
@@ -189,7 +191,9 @@ impl ClassifyRun<'_, '_> {
         let outcomes = self.classifier.apply_head(&self.output, &outcomes);
         for (index, outcome) in indexes.into_iter().zip(outcomes) {
             self.rows.write(&files[index].path, &outcome)?;
-            if let Some(best) = classification::prediction(&outcome).transpose() {
+            let has_labels = self.output.kind == OutputKind::Classification;
+            let best = classification::prediction(&outcome).map(|best| best.filter(|_| has_labels));
+            if let Some(best) = best.transpose() {
                 self.predictions.push(TopPrediction { index, best: best.map_err(String::from) });
             }
         }

@@ -16,10 +16,10 @@ use dlc_util::terminal::counted;
 use dlc_util::{progress, terminal};
 
 use super::classified::ClassifiedImage;
-use super::output::{Destinations, OutputOptions, finish_table};
+use super::output::{Artifacts, OutputOptions, finish_table, open_table};
 use crate::command::positive;
 use crate::error::{ImagesError, UsageError};
-use crate::table_output::IfClosed;
+use crate::table_output::{IfClosed, TableOutput};
 use crate::{Caller, CommandError, CommandOutput};
 
 /// The number of rows without `--top`.
@@ -69,7 +69,8 @@ pub(crate) fn find(
         None => files::escape_path(&output.paths.remove(0)),
     };
     let schema = postprocess::schema(&OutputSpec::default());
-    let destinations = Destinations::open(&output, schema, caller)?;
+    let rows = open_table(output.table_path(caller)?, schema, caller)?;
+    let destinations = Destinations { rows, artifacts: Artifacts::open(&output)? };
     // The example is the first file of the same run, so that one model embeds all images.
     let mut inputs = arguments.like.as_deref().map_or(Ok(Vec::new()), find_example)?;
     inputs.extend(destinations.artifacts.find_inputs(&output.paths)?);
@@ -84,6 +85,12 @@ pub(crate) fn find(
     let ranked = rank(&mut run, target, &output.paths)?;
     let top = arguments.top.map(|top| top as usize);
     write_results(&run, &ranked, &text, top, destinations, &model, caller)
+}
+
+/// Where the results go.
+struct Destinations {
+    rows: TableOutput,
+    artifacts: Artifacts,
 }
 
 /// Writes the rows and the report, and sorts the good matches. `ranked` has file indexes.

@@ -44,39 +44,33 @@ pub struct OutputOptions {
     pub(crate) paths: Vec<PathBuf>,
 }
 
-/// The validated destinations of a command. Nothing is replaced until the results are complete.
-pub(crate) struct Destinations {
-    pub(crate) rows: TableOutput,
-    pub(crate) artifacts: Artifacts,
-}
-
-impl Destinations {
-    /// Validates the destinations, so that the command fails before any inference.
+impl OutputOptions {
+    /// Checks the destination of the table as far as that is possible without its columns.
     ///
     /// # Errors
-    /// The format is unknown or cannot hold `schema`, or a destination is not writable or would
-    /// replace a file of the user's.
-    pub(crate) fn open(
-        output: &OutputOptions,
-        mut schema: Schema,
-        caller: &Caller,
-    ) -> Result<Destinations, CommandError> {
-        let report = output.report.as_deref();
-        if let Some(path) = report
-            && output.out.as_deref() == report
-        {
-            return Err(ImagesError::SameOutput(path.into()).into());
+    /// The format is unknown, or the report has the same path.
+    pub(crate) fn table_path(&self, caller: &Caller) -> Result<TablePath<'_>, CommandError> {
+        match &self.out {
+            Some(path) if self.report == self.out => {
+                Err(ImagesError::SameOutput(path.into()).into())
+            }
+            out => TablePath::new(out.as_deref().unwrap_or(STDOUT), caller),
         }
-        let table_path = TablePath::new(output.out.as_deref().unwrap_or(STDOUT), caller)?;
-        // The objects of `--json` always name their model.
-        schema.has_provenance |= caller.wants_json && table_path.format == TableFormat::JsonLines;
-        let rows = table_path.open(schema)?;
-        let report = report.map(|path| open_report(path, report::SIGNATURE)).transpose()?;
-        let placement = if output.link { Placement::Link } else { Placement::Copy };
-        let open = |path| SortedDirectory::open(path, &output.paths, placement);
-        let sorted = output.sort_into.as_deref().map(open).transpose()?;
-        Ok(Destinations { rows, artifacts: Artifacts { sorted, report } })
     }
+}
+
+/// Opens the table of a command. Nothing is replaced until the results are complete.
+///
+/// # Errors
+/// The format cannot hold `schema`, or the file is not writable or is one of the user's.
+pub(crate) fn open_table(
+    path: TablePath,
+    mut schema: Schema,
+    caller: &Caller,
+) -> Result<TableOutput, CommandError> {
+    // The objects of `--json` always name their model.
+    schema.has_provenance |= caller.wants_json && path.format == TableFormat::JsonLines;
+    path.open(schema)
 }
 
 /// The report and the sorted directory, which are written once all images have labels.
@@ -86,6 +80,19 @@ pub(crate) struct Artifacts {
 }
 
 impl Artifacts {
+    /// Validates their destinations, so that the command fails before any inference.
+    ///
+    /// # Errors
+    /// A destination is not writable, or would replace a file of the user's.
+    pub(crate) fn open(output: &OutputOptions) -> Result<Artifacts, CommandError> {
+        let report = output.report.as_deref();
+        let report = report.map(|path| open_report(path, report::SIGNATURE)).transpose()?;
+        let placement = if output.link { Placement::Link } else { Placement::Copy };
+        let open = |path| SortedDirectory::open(path, &output.paths, placement);
+        let sorted = output.sort_into.as_deref().map(open).transpose()?;
+        Ok(Artifacts { sorted, report })
+    }
+
     /// Returns whether the user asked for any of them.
     pub(crate) fn are_wanted(&self) -> bool {
         self.sorted.is_some() || self.report.is_some()

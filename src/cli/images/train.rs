@@ -141,7 +141,7 @@ fn collect_embeddings(
             let reason = match outcome.embedding() {
                 Ok((_, embedding))
                     if let Some(first) = rows.first()
-                        && first.len() != embedding.values().len() =>
+                        && first.len() != embedding.len() =>
                 {
                     format!(
                         "its embedding does not have the {} dimensions of the first",
@@ -151,7 +151,7 @@ fn collect_embeddings(
                 Ok((image, embedding)) => {
                     let class = *class_of.entry(image).or_insert(assignment.class);
                     if class == assignment.class {
-                        rows.push(embedding.values().collect());
+                        rows.push(embedding);
                         images.push(LabeledImage { path: path.clone(), assignment });
                         continue;
                     }

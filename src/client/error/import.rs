@@ -2,6 +2,7 @@
 //! model's name to their messages.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use dlc_model::manifest::ManifestError;
@@ -59,9 +60,26 @@ pub enum ImportError {
         /// The underlying error.
         cause: serde_json::Error,
     },
-    /// An Ultralytics model has this task instead of classification.
-    #[error("the model has the task {0:?}: export a classifier, whose name ends in -cls")]
-    NotClassifier(String),
+    /// The files do not show what the outputs mean.
+    #[error("its outputs per image are {outputs}. {cause}")]
+    Task {
+        /// What is unclear.
+        cause: TaskError,
+        /// The names and shapes of the outputs.
+        outputs: String,
+    },
+    /// The preprocessing does not suit an 8-bit input.
+    #[error(
+        "its 8-bit input holds {} to {}, but its settings give pixel values from {} to {}: correct \
+         or remove their mean and standard deviation",
+        holds.start(), holds.end(), gets.start(), gets.end()
+    )]
+    PixelRange {
+        /// The range of the input's type.
+        holds: RangeInclusive<i32>,
+        /// The values of black and white.
+        gets: RangeInclusive<i32>,
+    },
     /// `id2label` skips an output.
     #[error(
         "the model has a gap in `id2label` of config.json: label every output, starting at \"0\""
@@ -79,6 +97,51 @@ pub enum ImportError {
          height, width]"
     )]
     InputChannels,
+}
+
+/// Why the task of a model is unclear. The message follows a list of its outputs.
+#[derive(Debug, thiserror::Error)]
+pub enum TaskError {
+    /// Several outputs could be the result.
+    #[error("Choose one with --output NAME, or get all of them unchanged with --task raw")]
+    Several,
+    /// `--output` names no output.
+    #[error("It has no output {0:?}: correct --output")]
+    UnknownOutput(String),
+    /// The output of this name comes from `TopK`.
+    #[error(
+        "{0:?} is sorted by TopK, so its positions are not classes: use --task raw, or export the \
+         model without that operator"
+    )]
+    Sorted(String),
+    /// The only value is a regression or the logit of a binary classifier.
+    #[error(
+        "Use --task raw if that value is a regression, or --task classification if it is the logit \
+         of a binary classifier"
+    )]
+    SingleValue,
+    /// The only vector has no labels, and the size of a hidden layer.
+    #[error(
+        "Use --embeddings if that is an embedding. If it is class scores, use --task \
+         classification, or put a labels.txt with one label per class beside the file"
+    )]
+    MayBeEmbedding,
+    /// No output is a vector of floats, or tokens with a class token.
+    #[error(
+        "None is one float per label, or an embedding that we recognize: use --task detection for \
+         a detector, --task embedding for tokens that begin with a class token, or --task raw"
+    )]
+    NoVector,
+    /// A detector has another layout than we know, or its shape fits several.
+    #[error(
+        "They are not clearly those of DETR, RT-DETR, YOLOv5, YOLOv8 or an end-to-end export: check \
+         that its labels match, or use --task raw. After that, `models show` prints a manifest in \
+         which you can name the layout"
+    )]
+    UnknownLayout,
+    /// An Ultralytics model has this task.
+    #[error("Its task {0:?} is not supported: --task raw returns its outputs unchanged")]
+    Unsupported(String),
 }
 
 /// Why a file in a model's directory cannot be read.

@@ -33,7 +33,7 @@ use self::store::{Store, TRANSACTION_ENTRIES_MAX};
 
 /// The environment variable with the size limit of the cache, in MiB.
 const LIMIT_VARIABLE: &str = "DLC_CACHE_MIB";
-/// Enough for the SigLIP embeddings of 2.4 million images.
+/// Enough for the SigLIP embeddings of 1.2 million images.
 const DEFAULT_LIMIT_MIB: u32 = 4096;
 /// The coarsest file timestamp resolution. A file that changed more recently may change again
 /// without getting a new timestamp.
@@ -69,7 +69,7 @@ impl Cache {
 
     /// Returns the part of the cache for the text encoder with this digest.
     pub(crate) fn texts(&self, encoder: Digest) -> TextCache {
-        TextCache(self.namespace(&format!("texts {encoder}")))
+        TextCache(self.namespace(&format!("float texts {encoder}")))
     }
 
     /// Writes the new entries to disk.
@@ -163,7 +163,7 @@ impl ResultCache {
 pub(crate) struct TextCache(Namespace);
 
 impl TextCache {
-    /// Returns the quantized embedding of each prompt that has one.
+    /// Returns the encoded embedding of each prompt that has one.
     pub(crate) fn get(&self, prompts: &[String]) -> Vec<Option<Vec<u8>>> {
         let digests: Vec<Digest> = prompts.iter().map(|it| Digest::of(it.as_bytes())).collect();
         self.0.get(Table::Results, &digests).collect()

@@ -4,7 +4,8 @@
 //! Because image embeddings are cached, changing the head needs no second inference.
 
 use dlc_model::manifest::{InputSpec, Manifest, NOT_SURE};
-use dlc_model::postprocess::classification::{Classification, TOP_MAX, check_classifier};
+use dlc_model::postprocess::classification::{Classification, USUAL_TOP};
+use dlc_model::postprocess::{self, OutputRequest};
 use dlc_model::probe::Probe;
 use dlc_model::zero_shot::Calibration;
 use dlc_protocol::client::PublishedModel;
@@ -100,11 +101,13 @@ impl Classifier {
     /// Returns a classifier for the same backbone, with a probe for these `labels`.
     pub fn with_probe(&self, labels: Vec<String>, probe: Probe) -> Classifier {
         Classifier(Manifest {
+            task: OutputKind::Classification,
             labels,
             groups: Default::default(),
             head: Some(probe.head),
             support: probe.support,
             zero_shot: None,
+            text_encoder: None,
             ..self.0.clone()
         })
     }
@@ -135,35 +138,31 @@ impl Classifier {
         self.0.input
     }
 
-    /// Chooses the postprocessor for the columns that a user has asked for.
-    ///
-    /// With embeddings, a model without labels gets none: its output may well be an embedding that
-    /// was not recognized as one.
+    /// Chooses the postprocessor and the columns for what a user has asked.
     ///
     /// # Errors
-    /// The model computes only embeddings, and the columns have none.
-    pub fn resolve_output(&self, output: OutputSpec) -> Result<OutputSpec, ClientError> {
-        if output.kind != OutputKind::Classification || output.has_embedding && self.has_labels() {
-            return Ok(output);
-        }
-        if !output.has_embedding {
-            check_classifier(&self.0).map_err(RegistryError::NotClassifier)?;
-            return Ok(output);
-        }
-        if !self.0.outputs_embedding {
+    /// The model cannot give that.
+    pub fn resolve_output(&self, request: &OutputRequest) -> Result<OutputSpec, ClientError> {
+        let model = self.0.name.clone();
+        let output = postprocess::resolve(request, &self.0);
+        let output = output.map_err(|cause| RegistryError::Request { model, cause })?;
+        let is_implied = request.task.is_none() && request.outputs.is_empty();
+        if is_implied && output.kind != self.0.task {
             let name = &self.0.name;
             progress::notice(&format!("{name} has no labels, so the rows have only embeddings"));
         }
-        Ok(OutputSpec { kind: OutputKind::Embedding, ..output })
+        Ok(output)
     }
 
-    /// Returns the rows to compute and cache for `output`. They also serve other labels, and any
-    /// `--top`. Pass them through [`Classifier::apply_head`].
+    /// Returns the rows to compute and cache for `output`. They also serve other labels, and the
+    /// usual values of `--top`. Pass them through [`Classifier::apply_head`].
     pub fn reusable_output(&self, output: &OutputSpec) -> OutputSpec {
         match output.kind {
             OutputKind::Classification if self.0.head.is_some() => OutputSpec::embedding(),
-            OutputKind::Classification => OutputSpec { top: Some(TOP_MAX), ..output.clone() },
-            _ => OutputSpec { top: None, ..output.clone() },
+            OutputKind::Classification if output.threshold.is_none() => {
+                OutputSpec { top: output.top.max(Some(USUAL_TOP)), ..output.clone() }
+            }
+            _ => output.clone(),
         }
     }
 

@@ -1,9 +1,9 @@
 //! The result of a run for one file.
 
 use dlc_model::postprocess::embedding;
+use dlc_model::vector::normalize;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::Digest;
-use dlc_table::UnitVector;
 
 /// What became of a finished file.
 #[derive(Clone)]
@@ -22,13 +22,17 @@ pub enum FileOutcome {
 }
 
 impl FileOutcome {
-    /// Returns the image's digest and its embedding.
+    /// Returns the image's digest and its embedding, scaled to length 1.
     ///
     /// # Errors
     /// Why the file has no embedding, as it would appear in an error row.
-    pub fn embedding(&self) -> Result<(Digest, UnitVector), &str> {
+    pub fn embedding(&self) -> Result<(Digest, Vec<f32>), &str> {
         match self {
-            FileOutcome::Image { digest, outcome } => Ok((*digest, embedding::of_row(outcome)?)),
+            FileOutcome::Image { digest, outcome } => {
+                let mut embedding = embedding::of_row(outcome)?;
+                normalize(&mut embedding);
+                Ok((*digest, embedding))
+            }
             FileOutcome::Invalid(reason) | FileOutcome::NotImage(reason) => Err(reason),
         }
     }

@@ -6,7 +6,7 @@ use dlc_model::linear::stack_rows;
 use dlc_model::vector::normalize;
 use dlc_protocol::client::{ConnectionRequest, Reply, TEXTS_MAX, TextEmbeddings};
 use dlc_protocol::outcome::TEXT_MAX;
-use dlc_table::UnitVector;
+use dlc_table::Floats;
 use dlc_util::progress;
 use ndarray::Array2;
 
@@ -130,19 +130,19 @@ pub(crate) fn embed_texts(
             return Err(RegistryError::TextEncoderReplaced.into());
         }
         for (&index, embedding) in chunk.iter().zip(reply.embeddings) {
-            let quantized = embeddings[index].insert(UnitVector::quantize(&embedding.vector).0);
+            let encoded = embeddings[index].insert(Floats::new(&embedding.vector).0);
             if embedding.is_truncated {
                 // It stays out of the cache, so that the next use warns again.
                 let text = texts[index].clone();
                 warnings.push(PromptWarning { text, problem: Problem::Truncated });
             } else {
-                cached.insert(&prompts[index], quantized.clone());
+                cached.insert(&prompts[index], encoded.clone());
             }
         }
         cache.commit();
         bar.inc(chunk.len() as u64);
     }
-    let rows = embeddings.into_iter().flatten().map(|bytes| UnitVector(bytes).values().collect());
+    let rows = embeddings.into_iter().flatten().map(|bytes| Floats(bytes).values().collect());
     let embeddings = stack_rows(&rows.collect::<Vec<_>>()).map_err(|_| client.unexpected())?;
     Ok(EmbeddedTexts { embeddings, warnings })
 }

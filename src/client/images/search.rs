@@ -2,8 +2,7 @@
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::vector::sigmoid;
-use dlc_table::UnitVector;
-use ndarray::Array1;
+use ndarray::aview1;
 
 use super::classifier::Classifier;
 use super::prompts::PromptWarning;
@@ -32,9 +31,9 @@ impl Query {
         Ok(Query { head: calibration.search_head(&text.embeddings), warnings: text.warnings })
     }
 
-    /// Searches for images like the one with this `embedding`.
-    pub fn image(embedding: &UnitVector) -> Query {
-        let row = embedding.values().map(|value| value * SIMILARITY_SCALE).collect();
+    /// Searches for images like the one with this unit `embedding`.
+    pub fn image(embedding: &[f32]) -> Query {
+        let row = embedding.iter().map(|value| value * SIMILARITY_SCALE).collect();
         let weights = stack_rows(&[row]).expect("one row cannot be ragged");
         let biases = vec![-SIMILARITY_SCALE * SIMILARITY_THRESHOLD];
         Query { head: LinearHead { weights, biases }, warnings: Vec::new() }
@@ -42,9 +41,9 @@ impl Query {
 
     /// Returns the relevance of an image, or `None` if its embedding has another length than the
     /// query's.
-    pub fn score(&self, embedding: &UnitVector) -> Option<Relevance> {
+    pub fn score(&self, embedding: &[f32]) -> Option<Relevance> {
         let weights = self.head.weights.row(0);
-        let values = Array1::from_iter(embedding.values());
+        let values = aview1(embedding);
         (values.len() == weights.len())
             .then(|| Relevance(weights.dot(&values) + self.head.biases[0]))
     }

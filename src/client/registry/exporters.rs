@@ -10,7 +10,7 @@
 //! - **Teachable Machine, Custom Vision, users**: one label per line in `labels.txt`, `classes.txt`
 //!   or `class_names.txt`.
 //! - **Ultralytics**: `imgsz`, `names` and `task` in `metadata_props`. Its own pipeline takes a
-//!   square crop with values from 0 to 1.
+//!   square crop or a letterbox, with values from 0 to 1.
 //! - **Custom Vision**: pixel range and channel order in the `Image.…` entries of `metadata_props`;
 //!   without them, BGR from 0 to 255. The labels are the keys of the output map. Its sample code
 //!   resizes without cropping (bicubic).
@@ -22,9 +22,10 @@
 //! - **torchvision and all others**: no metadata. The default is a shorter side of 256, a center
 //!   crop of 224, and ImageNet normalization.
 //!
-//! The graph also shows whether the input is channels-last, and whether the output is a sigmoid, a
-//! softmax, logits, or a single value for binary classification: see [`dlc_model::onnx`].
+//! A detector without any settings gets those of its family. [`tasks`](super::tasks) interprets the
+//! outputs.
 
+use dlc_model::manifest::{Layout, Output};
 use dlc_model::onnx::{GraphInfo, PixelRange};
 use serde_json::{Value, json};
 
@@ -33,19 +34,22 @@ use super::preprocessor::{HUGGING_FACE_CONFIG, Sourced, parse_floats};
 use crate::error::ImportError;
 
 const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
+const KERAS_GUESS: &str = "a guess, as usual in Keras";
+/// The side of the input of YOLO, in pixels, if neither the graph nor its metadata gives one.
+const YOLO_SIDE: u32 = 640;
 
 /// The metadata found in and beside an ONNX file.
 pub(crate) struct ExportMetadata {
     /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
     pub(crate) preprocessing: Vec<Sourced<Value>>,
-    /// The labels in output order, and their source.
-    pub(crate) labels: Option<Sourced<Vec<String>>>,
-    /// Whether the labels are independent rather than mutually exclusive.
-    pub(crate) is_multi_label: bool,
+    /// Lists of labels in class order, each with its source, by precedence.
+    pub(super) label_lists: Vec<Sourced<Vec<String>>>,
+    /// The content of `config.json`, or null.
+    pub(super) config: Value,
 }
 
 impl ExportMetadata {
-    /// Reads all sources. Fails on an invalid companion file, or a model that is not a classifier.
+    /// Reads all sources. Fails on an invalid companion file.
     pub(crate) fn collect(
         model: &GraphInfo,
         directory: &ModelDirectory,
@@ -56,10 +60,13 @@ impl ExportMetadata {
             Sourced::new(Some(directory.read_json(HUGGING_FACE_CONFIG)?), HUGGING_FACE_CONFIG),
             Sourced::new(Some(config["pretrained_cfg"].clone()), "config.json"),
             Sourced::new(keras_hub_settings(&keras_hub["config"]), "image_converter.json"),
-            Sourced::new(ultralytics_settings(model)?, "as in Ultralytics"),
+            Sourced::new(ultralytics_settings(model), "as in Ultralytics"),
             Sourced::new(custom_vision_settings(model), "as in Custom Vision"),
-            Sourced::new(model.pixel_range.map(scaling_settings), "the model rescales them itself"),
-            Sourced::new(keras_settings(model), "a guess, as usual in Keras"),
+            Sourced::new(
+                model.pixel_range.map(scaling_settings),
+                "from the input's type and first operators",
+            ),
+            Sourced::new(keras_settings(model), KERAS_GUESS),
         ];
         let mut lists = vec![Sourced::new(configured_labels(&config)?, "config.json")];
         for name in LABEL_FILES {
@@ -67,20 +74,50 @@ impl ExportMetadata {
         }
         let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
         lists.push(Sourced::new(embedded.or(Some(model.class_names.clone())), "the file"));
-        let lists =
-            lists.into_iter().flatten().filter(|it| !it.value.is_empty()).map(|mut list| {
-                if let ([only], Some(1)) = (&list.value[..], model.output_count) {
-                    list.value.insert(0, format!("not {only}"));
-                }
-                list
-            });
-        // The directory may also hold another model's labels, so prefer a list of matching length.
-        let expected_count = model.output_count.map(|count| count.max(2) as usize);
         Ok(ExportMetadata {
             preprocessing: preprocessing.into_iter().flatten().collect(),
-            labels: lists.min_by_key(|list| Some(list.value.len()) != expected_count),
-            is_multi_label: config["problem_type"] == "multi_label_classification",
+            label_lists: lists
+                .into_iter()
+                .flatten()
+                .filter(|list| !list.value.is_empty())
+                .collect(),
+            config,
         })
+    }
+
+    /// Returns the labels of a model with `count` classes. The directory may also hold another
+    /// model's labels, so a list of that length is preferred.
+    pub(super) fn labels(&self, count: Option<u64>) -> Option<&Sourced<Vec<String>>> {
+        self.label_lists.iter().min_by_key(|list| Some(list.value.len() as u64) != count)
+    }
+
+    /// Returns whether some source has exactly `count` labels.
+    pub(super) fn has_labels(&self, count: u64) -> bool {
+        self.label_lists.iter().any(|list| list.value.len() as u64 == count)
+    }
+
+    /// Returns whether some source has one label per value of `output`.
+    pub(super) fn has_labels_for(&self, output: &Output) -> bool {
+        output.length().is_some_and(|length| self.has_labels(length))
+    }
+
+    /// Adds the usual settings of a detector's family, below all others.
+    pub(super) fn add_family_settings(&mut self, layout: Layout, model: &GraphInfo) {
+        let (value, source) = match layout {
+            Layout::Detr => {
+                (json!({ "image_processor_type": "DetrImageProcessor" }), "a guess, as for DETR")
+            }
+            Layout::RtDetr => (
+                json!({ "image_processor_type": "RTDetrImageProcessor" }),
+                "a guess, as for RT-DETR",
+            ),
+            Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd => {
+                (letterbox_settings(image_size(model).unwrap_or(json!(YOLO_SIDE))), "as in YOLO")
+            }
+        };
+        // The guess for Keras applies to any graph whose channels come last.
+        self.preprocessing.retain(|settings| settings.source != KERAS_GUESS);
+        self.preprocessing.push(Sourced { value, source });
     }
 }
 
@@ -99,16 +136,24 @@ fn keras_hub_settings(config: &Value) -> Option<Value> {
     }))
 }
 
-fn ultralytics_settings(model: &GraphInfo) -> Result<Option<Value>, ImportError> {
-    let (Some(task), Some(size)) = (model.metadata.get("task"), model.metadata.get("imgsz")) else {
-        return Ok(None);
-    };
-    if task != "classify" {
-        return Err(ImportError::NotClassifier(task.clone()));
+/// Returns the `[height, width]` that Ultralytics has written.
+fn image_size(model: &GraphInfo) -> Option<Value> {
+    serde_json::from_str(model.metadata.get("imgsz")?).ok()
+}
+
+fn ultralytics_settings(model: &GraphInfo) -> Option<Value> {
+    let size = image_size(model)?;
+    match model.metadata.get("task")?.as_str() {
+        "classify" => {
+            let crop_fraction = (size[0] == size[1]).then_some(1.0);
+            Some(json!({ "size": size, "crop_pct": crop_fraction, "do_normalize": false }))
+        }
+        _ => Some(letterbox_settings(size)),
     }
-    let size: Value = serde_json::from_str(size).unwrap_or_default();
-    let crop_fraction = (size[0] == size[1]).then_some(1.0);
-    Ok(Some(json!({ "size": size, "crop_pct": crop_fraction, "do_normalize": false })))
+}
+
+fn letterbox_settings(size: Value) -> Value {
+    json!({ "size": size, "letterbox": true, "interpolation": "linear", "do_normalize": false })
 }
 
 fn custom_vision_settings(model: &GraphInfo) -> Option<Value> {
@@ -126,7 +171,10 @@ fn custom_vision_settings(model: &GraphInfo) -> Option<Value> {
 }
 
 fn scaling_settings(scaling: PixelRange) -> Value {
-    json!({ "do_rescale": scaling == PixelRange::Unit, "do_normalize": false })
+    match scaling {
+        PixelRange::SignedBytes => json!({ "do_rescale": false, "mean": 128, "std": 1 }),
+        _ => json!({ "do_rescale": scaling == PixelRange::Unit, "do_normalize": false }),
+    }
 }
 
 fn keras_settings(model: &GraphInfo) -> Option<Value> {

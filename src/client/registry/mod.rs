@@ -3,30 +3,36 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`import`] | publishes a user's ONNX file |
+//! | `prepare` | derives its manifest |
 //! | `hub` | downloads an ONNX model from Hugging Face |
 //! | `directory` | reads an untrusted model and its companion files, within size limits |
 //! | `exporters` | collects the metadata that each exporter writes |
 //! | `preprocessor` | derives the image preprocessing from that metadata |
+//! | `tasks`, `detectors` | decide what the outputs mean |
 //! | [`saved_probes`] | saves the linear probes that this user has trained |
 //! | [`local`] | publishes models from a node's model directory |
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 
+mod detectors;
 mod directory;
 mod exporters;
 mod hub;
 pub(crate) mod import;
 pub(crate) mod local;
+mod prepare;
 mod preprocessor;
 pub mod probes;
 pub mod saved_probes;
 mod stored;
+mod tasks;
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::OutputRequest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::model::{FileRef, Model, ModelFiles, ModelSource};
@@ -73,6 +79,18 @@ pub fn is_onnx_path(name: &str) -> bool {
 /// [`Refusal::UnknownModel`], with the available names, if nothing matches. Downloading, importing
 /// and publishing can fail too.
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
+    find_for(client, name, &OutputRequest::default())
+}
+
+/// Like [`find`]. If the model is imported, and its files leave its task open, `request` decides.
+///
+/// # Errors
+/// As for [`find`].
+pub fn find_for(
+    client: &mut Client,
+    name: &str,
+    request: &OutputRequest,
+) -> Result<PublishedModel, ClientError> {
     let path = Path::new(name);
     if is_onnx_path(name) {
         let absolute = std::path::absolute(path).map_err(|error| RegistryError::Import {
@@ -80,10 +98,10 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
             cause: ImportError::File(error.into()),
         })?;
         let source = ModelSource::OnnxFile(absolute.to_string_lossy().into());
-        return import::import(client, path, name, &source);
+        return import::import(client, path, name, &source, request);
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
-        return find_repository(client, &repository);
+        return find_repository(client, &repository, request);
     }
     if let Ok(name) = ModelName::resolve(name)
         && let Some(model) = find_named(client, &name)?
@@ -113,13 +131,14 @@ pub fn find_by_name(client: &mut Client, name: &ModelName) -> Result<PublishedMo
 fn find_repository(
     client: &mut Client,
     repository: &Repository,
+    request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
     let source = ModelSource::Hub(repository.to_string());
     if let Some(model) = published(client)?.into_iter().find(|it| it.model.source == source) {
         return Ok(model);
     }
     let (_directory, path) = repository.download()?;
-    import::import(client, &path, &repository.to_string(), &source)
+    import::import(client, &path, &repository.to_string(), &source, request)
 }
 
 fn find_named(
@@ -251,6 +270,7 @@ fn publish(
             digest: files.digest,
             embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
             source,
+            task: manifest.task,
             labels: manifest.labels.len() as u32,
             input_bytes: (manifest.input.len() * size_of::<f32>()) as u32,
         };

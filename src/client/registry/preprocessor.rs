@@ -2,7 +2,7 @@
 //!
 //! The setting names are those of Hugging Face `transformers` and timm.
 
-use dlc_model::manifest::{Filter, InputSpec, Resize};
+use dlc_model::manifest::{Filter, Fit, InputSpec, Resize};
 use serde_json::Value;
 
 use crate::error::ImportError;
@@ -109,11 +109,15 @@ impl Preprocessor<'_> {
                 }
             },
         };
+        let is_letterbox = settings["letterbox"] == true;
         Ok(InputSpec {
+            fit: if is_letterbox { Fit::Letterbox } else { Fit::Crop },
+            multiple_of: None,
+            is_bgr: self.is_bgr() && fixed(channels, 3) == 3,
             channels: fixed(channels, 3),
             height: actual[0],
             width: actual[1],
-            resize: Some(resize),
+            resize: Some(resize).filter(|_| !is_letterbox),
             filter: self.filter(),
             rounds_down: *source == HUGGING_FACE_CONFIG,
         })

@@ -1,7 +1,9 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
 use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{PublishedModel, Refusal};
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::model::ModelSource;
 use dlc_protocol::types::ModelName;
 
@@ -21,7 +23,7 @@ pub fn find_backbone(
     name: &ModelName,
     backbone: Option<&str>,
 ) -> Result<PublishedModel, ClientError> {
-    let found = match super::find(client, backbone.unwrap_or(DEFAULT_MODEL)) {
+    let found = match find_embedding_model(client, backbone.unwrap_or(DEFAULT_MODEL)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
             return Err(RegistryError::NoDefaultBackbone {
                 name: name.clone(),
@@ -42,6 +44,20 @@ pub fn find_backbone(
     Ok(found)
 }
 
+/// Finds a model whose embeddings are wanted.
+pub(super) fn find_embedding_model(
+    client: &mut Client,
+    name: &str,
+) -> Result<PublishedModel, ClientError> {
+    let request = OutputRequest { has_embedding: true, ..OutputRequest::default() };
+    let model = super::find_for(client, name, &request)?;
+    if matches!(model.model.task, OutputKind::Detection | OutputKind::Raw) {
+        let request = OutputRequest { task: Some(OutputKind::Embedding), ..request };
+        Classifier::load(client, &model)?.resolve_output(&request)?;
+    }
+    Ok(model)
+}
+
 /// Returns the backbone of `model` if it is a probe, and otherwise `model`. A probe has the same
 /// embeddings, but lacks the calibration for the class-name prior and for `not sure`.
 fn resolve_probe(
@@ -57,7 +73,7 @@ fn resolve_probe(
     // The file from which a published backbone was imported may be gone.
     match super::published(client)?.into_iter().find(|it| reference(it) == backbone) {
         Some(published) => Ok(published),
-        None => super::find(client, &backbone),
+        None => find_embedding_model(client, &backbone),
     }
 }
 

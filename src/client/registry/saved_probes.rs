@@ -12,8 +12,9 @@ use dlc_protocol::types::ModelName;
 use dlc_util::atomic_file;
 use dlc_util::terminal::notice;
 
+use super::probes::find_embedding_model;
 use super::stored::ModelContent;
-use super::{IfTaken, find, published};
+use super::{IfTaken, published};
 use crate::error::RegistryError;
 use crate::{Client, ClientError};
 
@@ -106,5 +107,5 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
     let Some(backbone) = backbone else {
         return Ok(None);
     };
-    Ok(Some(find(client, backbone)?.weights).filter(matches))
+    Ok(Some(find_embedding_model(client, backbone)?.weights).filter(matches))
 }

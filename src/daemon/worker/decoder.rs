@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dlc_model::backend::InputTensor;
 use dlc_model::convert::{ConvertError, HeifDecoder, convert};
 use dlc_model::isolated::{self, DecodeError};
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::{Geometry, preprocess};
+use dlc_model::tensor::InputTensor;
 
 /// A state of the process, not of a task: it must also apply to the prefetches that are queued.
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);

@@ -7,10 +7,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{BackendError, InputTensor};
+use dlc_model::backend::BackendError;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::postprocessor;
 use dlc_model::preprocess::Geometry;
+use dlc_model::tensor::InputTensor;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::Counter;
 use dlc_protocol::job::OutputSpec;
@@ -23,6 +24,10 @@ use super::load::{LoadedModel, ModelCache};
 use super::runner_deaths::RunnerDeaths;
 use crate::priority::Priority;
 use crate::shared::Shared;
+
+/// The outputs of a task can be far larger than its rows: YOLOv5 returns 2 million values per image.
+/// So they are postprocessed in parts of at most this many values, which is 256 MiB.
+const OUTPUT_VALUES_MAX: u64 = 64 << 20;
 
 /// A task whose inputs are decoded.
 pub(crate) struct DecodedTask {
@@ -94,6 +99,14 @@ pub(crate) fn run(
 fn compute(task: &DecodedTask) -> Result<Vec<Outcome>, BackendError> {
     let LoadedModel { backend, manifest } = &*task.loaded;
     let postprocessor = postprocessor(&task.output, manifest, task.labels.as_deref());
-    let tensors = backend.run(&task.images, &postprocessor.outputs())?;
-    Ok(postprocessor.rows(tensors, &task.geometries))
+    let names = postprocessor.outputs();
+    let used = manifest.outputs.iter().filter(|output| names.contains(&output.name.as_str()));
+    // An output of unknown size is taken to be as large as the image.
+    let values = used.map(|output| output.length().unwrap_or(manifest.input.len() as u64));
+    let chunk = (OUTPUT_VALUES_MAX / values.fold(1, u64::saturating_add)).max(1) as usize;
+    let mut outcomes = Vec::new();
+    for (images, geometries) in task.images.chunks(chunk).zip(task.geometries.chunks(chunk)) {
+        outcomes.extend(postprocessor.rows(backend.run(images, &names)?, geometries));
+    }
+    Ok(outcomes)
 }

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use dlc_model::backend::InputTensor;
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_model::isolated::DecodeError;
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry, normalize_pixels};
+use dlc_model::tensor::InputTensor;
 use dlc_protocol::listing::SharedFile;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
@@ -212,10 +212,12 @@ fn decode_staged(
         let decoded = match image.encoding {
             ImageEncoding::File => decode_file(&image.bytes, manifest).map_err(error_row),
             ImageEncoding::Pixels { width, height } => {
-                let tensor = normalize_pixels(&image.bytes, manifest).ok_or_else(|| {
-                    error_row("the client cropped this image for another model: update it")
-                })?;
-                Ok(Prepared { tensor, geometry: Geometry::new(width, height), digest: None })
+                let geometry = Geometry::new(width, height);
+                let tensor =
+                    normalize_pixels(&image.bytes, geometry, manifest).ok_or_else(|| {
+                        error_row("the client cropped this image for another model: update it")
+                    })?;
+                Ok(Prepared { tensor, geometry, digest: None })
             }
             ImageEncoding::Reference => {
                 let reference = dlc_protocol::decode(&image.bytes).map_err(error_row)?;

@@ -146,9 +146,9 @@ impl LoadThread {
         let mut read = |file| self.read(file).map_err(|error| unavailable(&error));
         let manifest = read(&files.manifest)?;
         let weights = read(&files.weights)?;
-        let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
+        let mut manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
             .map_err(|error| unavailable(&error))?;
-        let backend = self.loader.load(&manifest, &weights).map_err(|error| {
+        let backend = self.loader.load(&mut manifest, &weights).map_err(|error| {
             let reason = format!("model {}: {error}", manifest.name);
             match error {
                 BackendError::KilledInWarmUp => LoadFailure::Unavailable(reason),

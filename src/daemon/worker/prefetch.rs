@@ -75,7 +75,7 @@ impl Prefetcher {
             let decoded = first_key.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);
             match &decoded {
-                Some(decoded) => self.decoded_bytes -= size_of_val(&decoded.tensor[..]),
+                Some(decoded) => self.decoded_bytes -= size_of_val(&decoded.tensor.values[..]),
                 None => drop(missing.insert(key.id)),
             }
             decoded
@@ -98,7 +98,7 @@ impl Prefetcher {
             let is_stale =
                 |_: &_, (decoded_at, _): &mut (Time, Prepared)| *decoded_at + STALE_AFTER <= now;
             let stale = self.decoded.extract_if(.., is_stale);
-            let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded.tensor[..]));
+            let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded.tensor.values[..]));
             self.decoded_bytes -= bytes.sum::<usize>();
         }
         if self.decoded_bytes >= capacity {
@@ -130,7 +130,7 @@ impl Prefetcher {
     }
 
     pub(crate) fn add_decoded(&mut self, key: InputKey, decoded_at: Time, decoded: Prepared) {
-        self.decoded_bytes += size_of_val(&decoded.tensor[..]);
+        self.decoded_bytes += size_of_val(&decoded.tensor.values[..]);
         self.decoded.insert((key, self.next_sequence), (decoded_at, decoded));
         self.next_sequence += 1;
     }
@@ -178,7 +178,8 @@ mod tests {
         for input in inputs {
             let InputId::Staged(StagedId { index, .. }) = input.id() else { panic!("not staged") };
             let key = InputKey { id: input.id(), model: model.digest };
-            let tensor = vec![index as f32; count];
+            let values = vec![index as f32; count];
+            let tensor = dlc_model::tensor::InputTensor { height: 1, width: count as u32, values };
             let geometry = dlc_model::preprocess::Geometry::new(1, 1);
             prefetcher.add_decoded(key, now, Prepared { tensor, geometry, digest: None });
         }
@@ -192,7 +193,7 @@ mod tests {
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
         let inputs: Vec<AssignedInput> = counters.iter().map(|counter| input(*counter)).collect();
         let taken = prefetcher.take(model, &inputs).into_iter();
-        taken.map(|it| it.map(|it| it.tensor[0])).collect()
+        taken.map(|it| it.map(|it| it.tensor.values[0])).collect()
     }
 
     #[test]

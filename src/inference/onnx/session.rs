@@ -3,12 +3,14 @@
 use std::sync::OnceLock;
 
 use dlc_model::backend::{BackendError, SignatureError};
-use dlc_model::manifest::InputSpec;
-use dlc_model::tensor::Tensor;
+use dlc_model::manifest::{Fit, InputSpec};
+use dlc_model::tensor::{Elements, Tensor};
 use half::f16;
 use ort::environment::Environment;
 use ort::session::Session;
-use ort::value::{DynValue, Outlet, TensorElementType, TensorRef, ValueType};
+use ort::value::{
+    DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, TensorRef, ValueType,
+};
 
 use crate::error::{first_line, ort_error};
 
@@ -26,7 +28,18 @@ fn load_library() -> Result<(), BackendError> {
     LOADED.get_or_init(load).clone().map_err(BackendError::OnnxRuntimeMissing)
 }
 
-pub(crate) fn start_session(file: &[u8], threads: usize) -> Result<Session, BackendError> {
+/// Whether the input of a session has the same shape in most runs.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum InputShapes {
+    Repeated,
+    Varying,
+}
+
+pub(crate) fn start_session(
+    file: &[u8],
+    threads: usize,
+    shapes: InputShapes,
+) -> Result<Session, BackendError> {
     static ENVIRONMENT: OnceLock<Result<Environment, BackendError>> = OnceLock::new();
     let environment = ENVIRONMENT.get_or_init(|| {
         load_library()?;
@@ -36,70 +49,71 @@ pub(crate) fn start_session(file: &[u8], threads: usize) -> Result<Session, Back
     let start = || {
         // Spin-waiting threads would take CPU time from other processes.
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
+        // A memory pattern is a block of its own for each shape, so the memory would keep growing.
+        let builder = builder.with_memory_pattern(shapes == InputShapes::Repeated)?;
         builder.with_intra_op_spinning(false)?.commit_from_memory(file)
     };
     start().map_err(|error: ort::Error| BackendError::Rejected(first_line(error.message())))
 }
 
-/// The batch sizes that a model's input declares.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum BatchDimension {
-    One,
-    Dynamic,
-}
-
-/// Checks the model's input against the manifest.
+/// Checks the model's input against the manifest, and returns its batch size if that is fixed.
 pub(super) fn check_input(
     inputs: &[Outlet],
     input: &InputSpec,
-) -> Result<BatchDimension, SignatureError> {
+) -> Result<Option<usize>, SignatureError> {
     let [outlet] = inputs else {
         return Err(SignatureError::InputCount(inputs.len()));
     };
-    let expected = [1, input.channels, input.height, input.width].map(i64::from);
+    let side = |pixels: u32| if input.fit == Fit::Variable { -1 } else { pixels.into() };
+    let expected = [-1, input.channels.into(), side(input.height), side(input.width)];
     let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {
         return Err(SignatureError::InputType(outlet.dtype().to_string()));
     };
     let is_match = |(actual, expected): (&i64, i64)| [-1, expected].contains(actual);
-    if shape.len() != 4 || !shape.iter().zip(expected).all(is_match) {
+    if shape.len() != 4 || !shape.iter().zip(expected).skip(1).all(is_match) {
         return Err(SignatureError::InputShape { expected, actual: shape.to_vec() });
     }
-    Ok(if shape[0] == 1 { BatchDimension::One } else { BatchDimension::Dynamic })
+    Ok(usize::try_from(shape[0]).ok().filter(|size| *size > 0))
 }
 
-/// Returns the names of the outputs that are tensors of floats, in the graph's order.
-pub(super) fn float_outputs(session: &Session) -> Vec<String> {
-    use TensorElementType::{Float16, Float32, Float64};
-    let is_float = |outlet: &&Outlet| {
-        matches!(outlet.dtype(), ValueType::Tensor { ty: Float16 | Float32 | Float64, .. })
-    };
-    session.outputs().iter().filter(is_float).map(|outlet| outlet.name().into()).collect()
-}
-
-/// Runs one batch, and returns the whole outputs with these `names`, which are [`float_outputs`].
+/// Runs one batch of the `shape` `[images, channels, height, width]`, and returns the whole outputs
+/// with these `names`.
+///
+/// # Panics
+///
+/// Panics if the model has no output of such a name.
 pub(super) fn evaluate(
     session: &mut Session,
     pixels: &[f32],
-    input: &InputSpec,
+    shape: [usize; 4],
     names: &[&str],
 ) -> Result<Vec<Tensor>, BackendError> {
-    let [channels, height, width] =
-        [input.channels, input.height, input.width].map(|size| size as usize);
-    let shape = [pixels.len() / input.len(), channels, height, width];
     let tensor = TensorRef::from_array_view((shape, pixels)).map_err(ort_error)?;
     let outputs = session.run(ort::inputs![tensor]).map_err(ort_error)?;
     names.iter().map(|name| to_tensor(&outputs[*name]).map_err(ort_error)).collect()
 }
 
 fn to_tensor(output: &DynValue) -> ort::Result<Tensor> {
-    let values = match output.dtype().tensor_type() {
-        Some(TensorElementType::Float16) => {
-            output.try_extract_tensor::<f16>()?.1.iter().map(|value| value.to_f32()).collect()
-        }
-        Some(TensorElementType::Float64) => {
-            output.try_extract_tensor::<f64>()?.1.iter().map(|value| *value as f32).collect()
-        }
-        _ => output.try_extract_tensor::<f32>()?.1.to_vec(),
+    use Elements::{Floats, Integers};
+    use TensorElementType as Type;
+    let elements = match output.dtype().tensor_type() {
+        Some(Type::Float16) => Floats(convert(output, f16::to_f32)?),
+        Some(Type::Float64) => Floats(convert(output, |value: f64| value as f32)?),
+        Some(Type::Bool) => Integers(convert::<bool, _>(output, i64::from)?),
+        Some(Type::Int8) => Integers(convert::<i8, _>(output, i64::from)?),
+        Some(Type::Uint8) => Integers(convert::<u8, _>(output, i64::from)?),
+        Some(Type::Int16) => Integers(convert::<i16, _>(output, i64::from)?),
+        Some(Type::Uint16) => Integers(convert::<u16, _>(output, i64::from)?),
+        Some(Type::Int32) => Integers(convert::<i32, _>(output, i64::from)?),
+        Some(Type::Int64) => Integers(convert::<i64, _>(output, i64::from)?),
+        _ => Floats(convert::<f32, _>(output, f32::from)?),
     };
-    Ok(Tensor { shape: output.shape().iter().map(|size| *size as usize).collect(), values })
+    Ok(Tensor { shape: output.shape().iter().map(|size| *size as usize).collect(), elements })
+}
+
+fn convert<T: PrimitiveTensorElementType + Copy, U>(
+    output: &DynValue,
+    convert: impl Fn(T) -> U,
+) -> ort::Result<Vec<U>> {
+    Ok(output.try_extract_tensor::<T>()?.1.iter().copied().map(convert).collect())
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use dlc_model::tensor::{PROBABILITIES, Tensor};
+use dlc_model::tensor::{Elements, Tensor};
 use dlc_model::vector::top_k;
 use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
 
@@ -20,6 +20,21 @@ fn load(input: InputSpec, file: &[u8]) -> Result<OnnxModel, BackendError> {
     Ok(model)
 }
 
+/// Returns the output `name` for each of the images in `pixels`, which have the model's input size.
+fn run(model: &OnnxModel, pixels: &[f32], name: &str) -> Result<Vec<Tensor>, BackendError> {
+    let size = [model.input.height, model.input.width].map(|side| side as usize);
+    let sizes = vec![size; pixels.len() / model.input.len()];
+    let images = model.run(Images { pixels, sizes: &sizes }, &[name])?;
+    Ok(images.iter().map(|tensors| tensors[name].clone()).collect())
+}
+
+/// A model that returns the mean of each image, for an input of this `shape`.
+fn mean(shape: [i64; 4]) -> Vec<u8> {
+    let mean = [integers("axes", &[1, 2, 3]), integer("keepdims", 0)];
+    let nodes = [node("ReduceMean", &["x"], &["mean"], &mean)];
+    file(graph(&nodes, &[], &[value("x", 1, &shape)], &[value("mean", 1, &shape[..1])]))
+}
+
 #[test]
 fn outputs_keep_input_order_with_any_thread_count() {
     let side = 4;
@@ -35,13 +50,13 @@ fn outputs_keep_input_order_with_any_thread_count() {
             (1..=count)
                 .map(|count| {
                     let images = images[..count].concat();
-                    model.run(&images, &[PROBABILITIES]).expect("probabilities")
+                    run(&model, &images, "columns").expect("scores")
                 })
                 .collect::<Vec<_>>()
         };
         for batch in threads.expect("started").install(classify) {
             for (image, output) in batch.iter().enumerate() {
-                let best = top_k(&output[PROBABILITIES].values, 5).expect("finite")[0].0;
+                let best = top_k(&output.clone().into_floats(), 5).expect("finite")[0].0;
                 assert_eq!(best, image % side);
             }
         }
@@ -49,33 +64,27 @@ fn outputs_keep_input_order_with_any_thread_count() {
 }
 
 #[test]
-fn softmax_is_applied_only_to_logits() {
-    // Computes the mean of each column, followed by the given operators.
-    let model = |last: &[&str]| {
-        let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
-        let mut nodes = vec![node("ReduceMean", &["x"], &["0"], &sums)];
-        for (index, operator) in last.iter().enumerate() {
-            let [from, to] = [index, index + 1].map(|name| name.to_string());
-            nodes.push(node(operator, &[&from], &[&to], &[]));
+fn a_fixed_batch_size_takes_any_number_of_images() {
+    for batch_size in [1, 3, 16] {
+        let model = load(input(1, 1), &mean([batch_size, 1, 1, 1])).expect("valid");
+        for count in [1, 2, 3, 7, 40u8] {
+            let pixels = Vec::from_iter((0..count).map(f32::from));
+            let means = run(&model, &pixels, "mean").expect("means").into_iter();
+            assert_eq!(Vec::from_iter(means.flat_map(Tensor::into_floats)), pixels);
         }
-        let output = value(&last.len().to_string(), 1, &[1, 2]);
-        file(graph(&nodes, &[], &[value("x", 1, &[1, 3, 2, 2])], &[output]))
-    };
-    let images = [0.0, 2.0].repeat(6);
-    for (last, expected) in [
-        (&["Relu"][..], [0.119, 0.881]),
-        (&["Softmax"], [0.119, 0.881]),
-        (&["Sigmoid"], [0.5, 0.881]),
-        // Here only the output values show whether they are probabilities.
-        (&["Softmax", "Abs"], [0.119, 0.881]),
-        (&["Exp", "Log"], [0.119, 0.881]),
-    ] {
-        let model = load(input(3, 2), &model(last)).expect("valid");
-        let outputs = model.run(&images, &[PROBABILITIES]).expect("probabilities");
-        let probabilities = &outputs[0][PROBABILITIES].values;
-        let error = probabilities.iter().zip(expected).map(|(a, b)| (a - b).abs());
-        assert!(error.fold(0.0, f32::max) < 0.001, "{last:?}: {probabilities:?}");
     }
+}
+
+#[test]
+fn images_of_different_sizes_share_a_round() {
+    let input = InputSpec { fit: Fit::Variable, ..input(1, 3) };
+    let model = load(input, &mean([-1, 1, -1, -1])).expect("valid");
+    let pixels = [vec![1.0; 6], vec![2.0; 1], vec![3.0; 9], vec![4.0; 3]].concat();
+    let images = Images { pixels: &pixels, sizes: &[[2, 3], [1, 1], [3, 3], [3, 1]] };
+    let means = model.run(images, &["mean"]).expect("means").into_iter();
+    let means = means.flat_map(|tensors| tensors["mean"].clone().into_floats());
+    assert_eq!(Vec::from_iter(means), [1.0, 2.0, 3.0, 4.0]);
+    assert!(load(input, &mean([-1, 1, 3, 3])).is_err(), "the graph has a fixed size");
 }
 
 #[test]
@@ -93,23 +102,21 @@ fn unusable_files_are_rejected_with_a_reason() {
         (b"PK\x03\x04 a zip file".to_vec(), "not an ONNX file"),
         (valid[..valid.len() / 2].to_vec(), "not an ONNX file"),
         (same("Frobnicate"), "Frobnicate"),
-        (same("Relu"), "instead of one float32 per label"),
         (
             simple(node("Relu", &["x"], &["y"], &[]), value("y", 1, &[1]), &[external_weights]),
             "/etc/shadow",
         ),
-        (file(graph(&[sum], &[], &two, &[value("y", 1, &[1])])), "2 inputs"),
+        (file(graph(&[sum], &[], &two, &[value("y", 1, &[1])])), "the inputs x, z"),
         (columns(3, 5), "[-1, 3, 5, 5]"),
         (columns(1, 2), "[-1, 1, 2, 2]"),
     ] {
-        let classify = |model: OnnxModel| model.run(&[0.0; 12], &[PROBABILITIES]);
-        let error = load(input(3, 2), &file).and_then(classify).expect_err(reason).to_string();
+        let error = load(input(3, 2), &file).map(drop).expect_err(reason).to_string();
         assert!(error.contains(reason) && !error.contains('\n'), "{reason}: {error}");
     }
 }
 
 #[test]
-fn any_float_output_is_returned_by_its_name() {
+fn any_output_is_returned_by_its_name() {
     let to_half = [integer("to", 10)];
     let nodes = [
         node("Neg", &["x"], &["map"], &[]),
@@ -127,15 +134,14 @@ fn any_float_output_is_returned_by_its_name() {
     let file = file(graph(&nodes, &[], &[value("x", 1, &shape)], &outputs));
     let model = load(input(1, 2), &file).expect("valid");
     let pixels = Vec::from_iter((0..40u8).map(f32::from));
-    let second = |name| model.run(&pixels, &[name]).expect("a float output")[1][name].clone();
-    let map = |values: [f32; 4]| Tensor { shape: vec![1, 2, 2], values: values.into() };
+    let second = |name| run(&model, &pixels, name).expect("an output").remove(1);
+    let map = |values: [f32; 4]| Tensor::new(vec![1, 2, 2], values.into());
     assert_eq!(second("map"), map([-4.0, -5.0, -6.0, -7.0]));
     assert_eq!(second("half"), map([4.0, 5.0, 6.0, 7.0]));
-    assert_eq!(second("unbatched"), Tensor { shape: vec![], values: vec![7.0] });
-    for name in ["sizes", "missing"] {
-        let error = model.run(&pixels, &[name]).expect_err(name).to_string();
-        assert!(error.contains(name) && error.contains("map, half, unbatched"), "{error}");
-    }
+    assert_eq!(second("unbatched"), Tensor::new(vec![], vec![7.0]));
+    assert_eq!(second("sizes").elements, Elements::Integers(vec![1, 1, 2, 2]));
+    let error = run(&model, &pixels, "missing").expect_err("unknown").to_string();
+    assert!(error.contains("\"missing\": use one of half, map, sizes, unbatched"), "{error}");
 }
 
 /// Maximum absolute error of a logit.
@@ -178,9 +184,9 @@ fn logits_match_onnx_runtime_in_python() {
         let expected = read_floats(path.with_extension("logits"));
         let side = (images.len() / 9).isqrt() as u32;
         let model = load(input(3, side), &file).expect("usable");
-        let logits = &model.outputs.find(PROBABILITIES).expect("scores").name;
-        let actual = model.run(&images, &[logits]).expect("logits");
-        let actual = Vec::from_iter(actual.iter().flat_map(|image| image[logits].values.clone()));
+        let logits = &onnx::describe(&file).expect("valid").outputs[0].name;
+        let actual = run(&model, &images, logits).expect("logits");
+        let actual = Vec::from_iter(actual.into_iter().flat_map(Tensor::into_floats));
         assert!(actual.iter().all(|logit| logit.is_finite()));
         let pairs = actual.iter().zip(&expected);
         let difference = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));

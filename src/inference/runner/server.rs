@@ -9,15 +9,25 @@ use dlc_util::sandbox::{Request, SandboxError, Server};
 
 use super::{Round, RunnerOptions, tensors};
 
+/// The input tensors of a round.
+#[derive(Clone, Copy)]
+pub struct Images<'a> {
+    /// One `[channels, height, width]` after the other.
+    pub pixels: &'a [f32],
+    /// The height and width of each. They differ only for
+    /// [`Fit::Variable`](dlc_model::manifest::Fit::Variable).
+    pub sizes: &'a [[usize; 2]],
+}
+
 /// A model in the current process.
 pub trait Model {
-    /// Like [`Backend::run`](dlc_model::backend::Backend::run), for `pixels` of the shape
-    /// `[images, channels, height, width]`. It computes on the current Rayon pool.
+    /// Like [`Backend::run`](dlc_model::backend::Backend::run). It computes on the current Rayon
+    /// pool.
     ///
     /// # Errors
     ///
     /// Fails if the model has no such output, or if the runtime reports an error.
-    fn run(&self, pixels: &[f32], outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError>;
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError>;
 }
 
 /// Serves the model that `load` makes of the weights file in the first request.
@@ -43,8 +53,10 @@ pub fn serve_model<M: Model>(
         };
         let round: Round =
             dlc_protocol::decode(&message).map_err(|_| SandboxError::MalformedMessage)?;
-        let pixels = &cast_slice(shared)[..round.images * options.input.len()];
+        let area: usize = round.sizes.iter().map(|[height, width]| height * width).sum();
+        let pixels = &cast_slice(shared)[..area * options.input.channels as usize];
+        let images = Images { pixels, sizes: &round.sizes };
         let outputs: Vec<&str> = round.outputs.iter().map(String::as_str).collect();
-        Ok(tensors::encode(&M::run(model, pixels, &outputs)?, &outputs))
+        Ok(tensors::encode(&M::run(model, images, &outputs)?, &outputs))
     })
 }

@@ -1,8 +1,11 @@
 //! The encoding of a runner's response. For each image and each requested output, it has the number
-//! of dimensions, their sizes, and the values, all in this machine's representation.
+//! of dimensions, their sizes, whether the elements are integers, and the elements, all in this machine's representation.
 
 use bytemuck::{Pod, bytes_of, cast_slice, pod_collect_to_vec};
-use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_model::tensor::{Elements, NamedTensors, Tensor};
+
+const FLOATS: u8 = 0;
+const INTEGERS: u8 = 1;
 
 /// Encodes the tensors with these `names`, which every image must have.
 pub(super) fn encode(images: &[NamedTensors], names: &[&str]) -> Vec<u8> {
@@ -10,7 +13,12 @@ pub(super) fn encode(images: &[NamedTensors], names: &[&str]) -> Vec<u8> {
     for tensor in images.iter().flat_map(|tensors| names.iter().map(|name| &tensors[*name])) {
         bytes.extend_from_slice(bytes_of(&tensor.shape.len()));
         bytes.extend_from_slice(cast_slice(&tensor.shape));
-        bytes.extend_from_slice(cast_slice(&tensor.values));
+        let (kind, elements) = match &tensor.elements {
+            Elements::Floats(values) => (FLOATS, cast_slice(values)),
+            Elements::Integers(values) => (INTEGERS, cast_slice(values)),
+        };
+        bytes.push(kind);
+        bytes.extend_from_slice(elements);
     }
     bytes
 }
@@ -21,7 +29,12 @@ pub(super) fn decode(mut bytes: &[u8], count: usize, names: &[&str]) -> Option<V
         let dimensions = take::<usize>(&mut bytes, 1)?[0];
         let shape = take::<usize>(&mut bytes, dimensions)?;
         let length = shape.iter().try_fold(1, |length: usize, size| length.checked_mul(*size))?;
-        Some((name.to_string(), Tensor { shape, values: take(&mut bytes, length)? }))
+        let elements = match take::<u8>(&mut bytes, 1)?[0] {
+            FLOATS => Elements::Floats(take(&mut bytes, length)?),
+            INTEGERS => Elements::Integers(take(&mut bytes, length)?),
+            _ => return None,
+        };
+        Some((name.to_string(), Tensor { shape, elements }))
     };
     let images = (0..count).map(|_| names.iter().map(&mut next_tensor).collect());
     images.collect::<Option<_>>().filter(|_| bytes.is_empty())
@@ -37,8 +50,8 @@ mod tests {
 
     #[test]
     fn only_the_exact_encoding_is_decoded() {
-        let matrix = Tensor { shape: vec![2, 1], values: vec![1.0, 2.0] };
-        let empty = Tensor { shape: vec![0, 4], values: vec![] };
+        let matrix = Tensor { shape: vec![2, 1], elements: Elements::Integers(vec![1, 2]) };
+        let empty = Tensor::new(vec![0, 4], vec![]);
         let images = vec![NamedTensors::from([("a".into(), matrix), ("b".into(), empty)]); 2];
         let names = ["b", "a"];
         let bytes = encode(&images, &names);

@@ -45,11 +45,11 @@ pub enum BackendError {
     )]
     LibtorchMissing(String),
     /// A caller has asked for an output that the model does not have.
-    #[error("the model has no float output {name:?}: use one of {}", known.join(", "))]
+    #[error("the model has no output {name:?}: use one of {}", known.join(", "))]
     UnknownOutput {
         /// The requested name.
         name: String,
-        /// The names of the model's float outputs.
+        /// The names of the model's outputs.
         known: Vec<String>,
     },
     /// ONNX Runtime cannot create a session, and gave this diagnostic.
@@ -133,7 +133,7 @@ pub enum WeightsError {
     NotFinite(String),
 }
 
-/// Why a model's input or output is not that of the image classifier that its manifest describes.
+/// Why a model's input or output is not what its manifest describes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SignatureError {
     /// The model has this many inputs instead of one.
@@ -148,7 +148,7 @@ pub enum SignatureError {
     /// The input shape differs from the manifest's.
     #[error(
         "the model's input has shape {actual:?} instead of {expected:?} (batch, channels, height, \
-         width): export it with a batch size of 1 or a dynamic one"
+         width): correct `input` in its manifest"
     )]
     InputShape {
         /// The shape of one image, according to the manifest.
@@ -156,33 +156,10 @@ pub enum SignatureError {
         /// The shape in the graph, in which -1 is a dynamic dimension.
         actual: Vec<i64>,
     },
-    /// An output of a batch has this shape.
-    #[error(
-        "the model returns the shape {0:?} instead of one float32 per label or one embedding per image: export \
-         it with its classification head or its pooling layer"
-    )]
+    /// An output of a batch has this shape, which does not begin with the number of images.
+    #[error("the model returns the shape {0:?} for a batch: export it with a batch size of 1")]
     OutputShape(Vec<usize>),
-    /// The output is one logit, whose softmax is always 1.
-    #[error(
-        "the model has a single output, so every image would get the same label: export it with \
-         one output per label"
-    )]
-    SingleOutput,
-    /// The number of outputs differs from the manifest's.
-    #[error(
-        "the manifest expects {expected} outputs, but the model has {actual}: correct the labels, \
-         or retrain the linear head"
-    )]
-    OutputCount {
-        /// The number of labels, or of the linear head's inputs.
-        expected: usize,
-        /// The number of values per image.
-        actual: usize,
-    },
-    /// The output of the warm-up is not finite.
-    #[error(
-        "the output for a blank image contains NaN or infinity: retrain the model, or correct its \
-         mean and standard deviation"
-    )]
-    NotFinite,
+    /// The warm-up has given an error row with this message.
+    #[error("{0}")]
+    WarmUpRow(String),
 }

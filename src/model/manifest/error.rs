@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::str::Utf8Error;
 
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::types::{ModelFile, ModelName};
 
 /// Why a manifest cannot be read.
@@ -118,6 +119,41 @@ pub enum FieldError {
         min: u32,
         /// The largest valid value.
         max: u32,
+    },
+    /// The settings of the input contradict each other.
+    #[error(
+        "`resize` needs fit = \"crop\", `multiple_of` needs fit = \"variable\", and that needs \
+         1 <= multiple_of <= height <= width"
+    )]
+    Fit,
+    /// A model on libtorch has inputs of varying size.
+    #[error("fit = \"variable\" needs an ONNX model")]
+    VariableSize,
+    /// There are no outputs, or they exceed the limits.
+    #[error("list 1 to {max} outputs, with short names and at most 8 dimensions")]
+    OutputCount {
+        /// The largest valid number.
+        max: usize,
+    },
+    /// This output has the name or the role of an earlier one.
+    #[error("{0:?}: give each name and each role to one output only")]
+    RepeatedOutput(String),
+    /// The threshold of non-maximum suppression is out of range.
+    #[error("use an `iou` from 0 to 1")]
+    Iou,
+    /// A detector lacks an output.
+    #[error(
+        "a detector needs an output with role = \"boxes\", and the layouts detr and rt-detr also \
+         one with role = \"scores\""
+    )]
+    DetectorOutputs,
+    /// Other fields do not provide for the task.
+    #[error("{task} needs {needs}")]
+    Task {
+        /// The manifest's task.
+        task: OutputKind,
+        /// What is missing.
+        needs: &'static str,
     },
     /// LeNet cannot take this `[channels, height, width]`.
     #[error(

@@ -1,10 +1,7 @@
-//! Wraps an ONNX graph in extra operators, so that nodes need to support only one signature: the
-//! input is RGB float32 in NCHW layout, and the first output is one float32 score per class, or an
-//! embedding. A classifier may have its embedding as another float32 output.
-//!
-//! The added operators have the same semantics in every ONNX version since 1.2.
+//! Wraps an ONNX graph in extra operators, so that nodes need to support only one signature: the only
+//! input is float32 in NCHW layout, and the outputs are tensors.
 
-use super::describe::GraphInfo;
+use super::describe::{GraphInfo, ValueInfo};
 use super::error::OnnxError;
 use super::protobuf::{
     Value, encode_header, encode_integer, field, fields, get_bytes, get_repeated,
@@ -14,17 +11,7 @@ use super::schema::{
     node_proto, shape_proto, tensor_proto, tensor_type_proto, type_proto, value_info_proto,
 };
 
-/// Properties of a model that cannot be inferred from its graph.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct AdaptOptions {
-    /// Whether the model expects BGR channel order.
-    pub is_bgr: bool,
-    /// Whether the classes are independent, so that logits need a sigmoid instead of a softmax.
-    pub is_multi_label: bool,
-}
-
 const INPUT_NAME: &[u8] = b"dlc/images";
-const EMBEDDING_NAME: &[u8] = b"dlc/embedding";
 
 /// Builds a chain of operators, each of which consumes the previous one's output.
 struct ChainBuilder {
@@ -57,42 +44,49 @@ impl ChainBuilder {
         self.add_node("Constant", &[], &value)
     }
 
-    fn adapt_input(&mut self, info: &GraphInfo, options: AdaptOptions) {
-        if options.is_bgr {
-            let channels = [2, 1, 0].map(i64::to_le_bytes).concat();
-            let order = self.add_constant(data_type::INT64, 3, &channels);
-            self.output =
-                self.add_node("Gather", &[INPUT_NAME, &order], &integer_attribute("axis", 1));
-        }
+    fn add_integers(&mut self, values: &[i64]) -> Vec<u8> {
+        let bytes = Vec::from_iter(values.iter().flat_map(|value| value.to_le_bytes()));
+        self.add_constant(data_type::INT64, values.len() as u64, &bytes)
+    }
+
+    /// Converts the images to the layout and the type of the graph's own input.
+    fn convert_images(&mut self, info: &GraphInfo) {
         if info.is_channels_last {
             let order =
                 [0, 2, 3, 1].map(|axis| encode_integer(attribute_proto::INTS, axis)).concat();
             self.apply("Transpose", &attribute("perm", attribute_type::INTS, order));
         }
-        if info.image_input.element_type != data_type::FLOAT {
-            self.apply("Cast", &integer_attribute("to", info.image_input.element_type));
+        let element_type = info.image_input.element_type;
+        if data_type::is_integer(element_type) {
+            // `Cast` truncates, and `Round` needs opset 11.
+            let half = self.add_constant(data_type::FLOAT, 1, &0.5f32.to_le_bytes());
+            self.output = self.add_node("Add", &[&self.output.clone(), &half], &[]);
+            self.apply("Floor", &[]);
+        }
+        if element_type != data_type::FLOAT {
+            self.apply("Cast", &integer_attribute("to", element_type));
         }
     }
 
-    fn adapt_output(&mut self, info: &GraphInfo, options: AdaptOptions) {
-        let is_binary = info.output_count == Some(1);
-        if info.score_output.element_type != data_type::FLOAT {
-            self.apply("Cast", &integer_attribute("to", data_type::FLOAT));
+    /// Fills `mask`, which is `[batch, height, width]`, with ones: no image is padded.
+    fn fill_mask(&mut self, mask: &ValueInfo) {
+        let shape = self.add_node("Shape", &[INPUT_NAME], &[]);
+        let mut sizes = Vec::new();
+        for (declared, axis) in mask.shape.iter().zip([0, 2, 3]) {
+            sizes.push(match declared {
+                Some(size) => self.add_integers(&[*size as i64]),
+                None => {
+                    let axis = self.add_integers(&[axis]);
+                    self.add_node("Gather", &[&shape, &axis], &[])
+                }
+            });
         }
-        if info.score_output.shape.len() == 1 || is_binary {
-            self.apply("Flatten", &integer_attribute("axis", is_binary.into()));
-        }
-        if (options.is_multi_label || is_binary) && !info.outputs_probabilities {
-            self.apply("Sigmoid", &[]);
-        }
-        if is_binary {
-            // A single output is the probability p of the positive class. Expand it to [1 - p, p].
-            let one = self.add_constant(data_type::FLOAT, 1, &1f32.to_le_bytes());
-            let positive = self.output.clone();
-            let negative = self.add_node("Sub", &[&one, &positive], &[]);
-            self.output =
-                self.add_node("Concat", &[&negative, &positive], &integer_attribute("axis", 1));
-        }
+        let sizes = Vec::from_iter(sizes.iter().map(Vec::as_slice));
+        let shape = self.add_node("Concat", &sizes, &integer_attribute("axis", 0));
+        let one = self.add_integers(&[1]);
+        let ones = self.add_node("Expand", &[&one, &shape], &[]);
+        let to_type = integer_attribute("to", mask.element_type);
+        self.nodes.extend(node("Cast", &[&ones], mask.name, &to_type));
     }
 }
 
@@ -101,45 +95,36 @@ impl ChainBuilder {
 /// # Errors
 ///
 /// Fails if the file is malformed.
-pub fn adapt(
-    file: &[u8],
-    info: &GraphInfo,
-    options: AdaptOptions,
-) -> Result<Option<Vec<u8>>, OnnxError> {
+pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError> {
     let mut chain = ChainBuilder { nodes: Vec::new(), output: INPUT_NAME.into() };
-    chain.adapt_input(info, options);
-    let adapted_input = std::mem::replace(&mut chain.output, info.score_output.name.into());
-    let prefix_length = chain.nodes.len();
-    chain.adapt_output(info, options);
+    chain.convert_images(info);
+    info.mask_input.iter().for_each(|mask| chain.fill_mask(mask));
     let graph = get_bytes(file, model_proto::GRAPH)?;
-    let is_first = get_repeated(graph, graph_proto::OUTPUT)?
-        .first()
-        .is_some_and(|it| get_bytes(it, value_info_proto::NAME) == Ok(info.score_output.name));
-    let embedding = info.embedding_output.as_ref().filter(|it| it.name != info.score_output.name);
-    let is_float = embedding.is_none_or(|it| it.element_type == data_type::FLOAT);
-    if chain.nodes.is_empty() && is_first && is_float {
+    let declared = get_repeated(graph, graph_proto::OUTPUT)?;
+    let is_declared = |name: &[u8]| {
+        declared.iter().any(|output| get_bytes(output, value_info_proto::NAME) == Ok(name))
+    };
+    // That is the input of a `ZipMap`.
+    let names = info.outputs.iter().map(|output| output.name.as_bytes());
+    let inner = names.filter(|name| !is_declared(name));
+    let added = inner.flat_map(|name| field(graph_proto::OUTPUT, &float_value_info(name, None)));
+    let added: Vec<u8> = added.collect();
+    if chain.nodes.is_empty() && added.is_empty() {
         return Ok(None);
     }
-    let mut output = field(graph_proto::OUTPUT, &float_value_info(&chain.output, None));
-    if let Some(embedding) = embedding {
-        let to_float = integer_attribute("to", data_type::FLOAT);
-        chain.nodes.extend(node("Cast", &[embedding.name], EMBEDDING_NAME, &to_float));
-        output.extend(field(graph_proto::OUTPUT, &float_value_info(EMBEDDING_NAME, None)));
-    }
-    let (before, after) = chain.nodes.split_at(prefix_length);
-    let bridge = node("Identity", &[&adapted_input], info.image_input.name, &[]);
+    let bridge = node("Identity", &[&chain.output], info.image_input.name, &[]);
     let input = field(graph_proto::INPUT, &float_value_info(INPUT_NAME, Some(&info.input_shape)));
-    let mut chunks = vec![before, &bridge, &input];
+    let replaced = [Some(&info.image_input), info.mask_input.as_ref()];
+    let is_replaced = |name| replaced.iter().flatten().any(|input| input.name == name);
+    let mut chunks = vec![&chain.nodes[..], &bridge, &input, &added];
     for old in fields(graph) {
         let old = old?;
         match (old.number, old.value) {
             (graph_proto::INPUT, Value::Bytes(input))
-                if get_bytes(input, value_info_proto::NAME)? == info.image_input.name => {}
-            (graph_proto::OUTPUT, _) => {}
+                if is_replaced(get_bytes(input, value_info_proto::NAME)?) => {}
             _ => chunks.push(&graph[old.start..old.end]),
         }
     }
-    chunks.extend([after, &output]);
     let graph_header =
         encode_header(model_proto::GRAPH, chunks.iter().map(|chunk| chunk.len()).sum());
     chunks.insert(0, &graph_header);

@@ -1,7 +1,7 @@
 //! Infers a model's input layout, pixel range and output semantics from its ONNX graph.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
 
 use super::error::OnnxError;
 use super::protobuf::{Value, fields, get_bytes, get_integer, get_repeated, get_string};
@@ -11,7 +11,6 @@ use super::schema::{
 };
 use super::{DEPTH_MAX, MessageType};
 
-const FLOAT_TYPES: [u64; 3] = [data_type::FLOAT, data_type::FLOAT16, data_type::DOUBLE];
 /// Operators that preserve values, apart from rounding.
 const PASS_THROUGH_OPERATORS: [&str; 10] = [
     "Identity",
@@ -34,9 +33,10 @@ const DYNAMIC_QUANTIZATION_OPERATORS: [&str; 5] = [
     "ConvInteger",
     "MatMulInteger",
 ];
-/// Parts of the names that exporters give to an embedding output, in order of preference: CLIP has
-/// both `image_embeds`, which is in the space of its texts, and `pooler_output`.
-const EMBEDDING_NAMES: [&str; 4] = ["features", "embed", "pooler", "pooled"];
+/// The operators of a layer with weights. The meaning of an output is decided after the last one.
+const LAYER_OPERATORS: [&str; 3] = ["Gemm", "MatMul", "Conv"];
+/// The second input of a DETR-like model, which marks the pixels that are not padding.
+const MASK_INPUT: &[u8] = b"pixel_mask";
 /// Number of leading operators that are searched for built-in normalization.
 const NORMALIZATION_DEPTH_MAX: usize = 8;
 
@@ -50,10 +50,10 @@ pub struct GraphInfo<'a> {
     /// The expected range of pixel values, if the input type or built-in normalization implies
     /// one.
     pub pixel_range: Option<PixelRange>,
-    /// Number of outputs per image, if the graph declares it.
-    pub output_count: Option<u64>,
-    /// Whether the outputs are probabilities rather than logits.
-    pub outputs_probabilities: bool,
+    /// The values that the input can hold, if it has an 8-bit type.
+    pub integer_range: Option<RangeInclusive<i32>>,
+    /// The outputs that are tensors of numbers, in the graph's order.
+    pub outputs: Vec<GraphOutput>,
     /// Whether the model quantizes dynamically, which makes the output for an image depend on the
     /// other images of its batch.
     pub depends_on_batch: bool,
@@ -66,38 +66,31 @@ pub struct GraphInfo<'a> {
     /// The node name of the first convolution.
     pub first_convolution: String,
     pub(super) image_input: ValueInfo<'a>,
-    /// The class scores, or the embedding if the model has no scores.
-    pub(super) score_output: ValueInfo<'a>,
-    /// The output that is named like an embedding, if any.
-    pub(super) embedding_output: Option<ValueInfo<'a>>,
+    pub(super) mask_input: Option<ValueInfo<'a>>,
 }
 
-impl GraphInfo<'_> {
-    /// Returns the name of the output with the class scores, or with the embedding if the model has
-    /// no scores.
-    pub fn output_name(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(self.score_output.name)
-    }
+/// One output of a graph.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GraphOutput {
+    /// Its name.
+    pub name: String,
+    /// Its shape without the batch dimension, if it is declared. A size of -1 varies.
+    pub shape: Option<Vec<i64>>,
+    /// Whether it holds integers or Booleans rather than floats.
+    pub is_integer: bool,
+    /// What its last operators do.
+    pub ending: Ending,
+}
 
-    /// Returns the name of the output that is named like an embedding, or else
-    /// [`GraphInfo::output_name`].
-    pub fn embedding_name(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(self.embedding_output.as_ref().unwrap_or(&self.score_output).name)
-    }
-
-    /// Guesses whether the model has an embedding as its only result, rather than class scores.
-    ///
-    /// The graph cannot prove it, because a projection and a classification head are the same
-    /// operator. The evidence is the output's name, or else a size that is typical of a hidden
-    /// layer and rare for a set of classes.
-    pub fn resembles_embedding_model(&self) -> bool {
-        let has_scores = self.outputs_probabilities || self.score_output.name_contains("logit");
-        let has_typical_size = self.output_count.is_some_and(|it| it >= 128 && it % 32 == 0);
-        match &self.embedding_output {
-            Some(embedding) => embedding.name == self.score_output.name,
-            None => has_typical_size && !has_scores,
-        }
-    }
+/// What the last operators before an output say about its values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// They come from a softmax or a sigmoid.
+    Probabilities,
+    /// They come from `TopK`, so that a position is a rank and not a class.
+    Sorted,
+    /// Nothing is known.
+    Other,
 }
 
 /// The range of pixel values that a model expects.
@@ -105,6 +98,8 @@ impl GraphInfo<'_> {
 pub enum PixelRange {
     /// 0 to 255.
     Bytes,
+    /// -128 to 127.
+    SignedBytes,
     /// 0 to 1.
     Unit,
 }
@@ -136,16 +131,17 @@ impl<'a> ValueInfo<'a> {
         })
     }
 
-    fn name_contains(&self, part: &str) -> bool {
-        String::from_utf8_lossy(self.name).to_lowercase().contains(part)
-    }
-
-    /// Returns whether this can be one vector of floats per image, as opposed to a sequence of
-    /// tokens or a spatial map. Hugging Face often declares no sizes for those.
-    fn may_be_vector(&self) -> bool {
-        FLOAT_TYPES.contains(&self.element_type)
-            && self.shape.iter().skip(2).flatten().all(|size| *size == 1)
-            && !self.name_contains("hidden_state")
+    /// Returns the shape without the batch dimension. `batch` is that dimension of the input.
+    fn shape_per_image(&self, batch: Option<u64>) -> Option<Vec<i64>> {
+        let has_batch = match self.shape[..] {
+            [] => return None,
+            // With a fixed batch, this is a list of varying length.
+            [None] => batch.is_none(),
+            [None | Some(1), ..] => true,
+            [first, ..] => first == batch,
+        };
+        let sizes = self.shape[has_batch.into()..].iter();
+        Some(sizes.map(|size| size.map_or(-1, |size| size as i64)).collect())
     }
 }
 
@@ -172,7 +168,8 @@ impl<'a> Node<'a> {
 ///
 /// # Errors
 ///
-/// Fails if the file is malformed, or if the graph has no input or no output.
+/// Fails if the file is malformed, if the graph has other inputs than images, or if it has no output
+/// of numbers.
 pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let graph = get_bytes(file, model_proto::GRAPH)?;
     let nodes: Vec<Node> = get_repeated(graph, graph_proto::NODE)?
@@ -184,11 +181,12 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
         get_repeated(graph, field)?.into_iter().map(ValueInfo::parse).collect::<Result<Vec<_>, _>>()
     };
     // Older exporters also list the weights as inputs.
-    let image_input =
-        value_infos(graph_proto::INPUT)?.into_iter().find(|it| !constants.contains_key(it.name));
-    let image_input = image_input.ok_or(OnnxError::Malformed)?;
-    let outputs = value_infos(graph_proto::OUTPUT)?;
-    let (score_output, class_names) = find_scores(&outputs, &nodes)?;
+    let mut inputs = value_infos(graph_proto::INPUT)?;
+    inputs.retain(|input| !constants.contains_key(input.name));
+    let (image_input, mask_input) = split_inputs(inputs)?;
+    let mut outputs = value_infos(graph_proto::OUTPUT)?;
+    let class_names = unwrap_class_map(&mut outputs, &nodes)?;
+    let outputs = describe_outputs(&outputs, &nodes, image_input.shape.first().copied().flatten())?;
     let mut input_shape = image_input.shape.clone();
     let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
     let is_channels_last = match input_shape[..] {
@@ -204,17 +202,17 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     Ok(GraphInfo {
         input_shape,
         is_channels_last,
-        pixel_range: if image_input.element_type == data_type::UINT8 {
-            Some(PixelRange::Bytes)
-        } else {
-            infer_pixel_range(&nodes, &constants, image_input.name)
+        pixel_range: match image_input.element_type {
+            data_type::INT8 => Some(PixelRange::SignedBytes),
+            element_type if data_type::is_integer(element_type) => Some(PixelRange::Bytes),
+            _ => infer_pixel_range(&nodes, &constants, image_input.name),
         },
-        output_count: match score_output.shape[..] {
-            // The only dimension is either the batch size or the number of classes.
-            [dimension] => dimension.or(Some(1)),
-            _ => score_output.shape.get(1).copied().flatten(),
+        integer_range: match image_input.element_type {
+            data_type::INT8 => Some(-128..=127),
+            data_type::UINT8 => Some(0..=255),
+            _ => None,
         },
-        outputs_probabilities: outputs_probabilities(&nodes, score_output.name),
+        outputs,
         depends_on_batch: quantizes_dynamically(file, MessageType::Model, DEPTH_MAX)?,
         class_names,
         producer: get_string(file, model_proto::PRODUCER_NAME)?,
@@ -227,8 +225,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
             node_proto::NAME,
         )?,
         image_input,
-        score_output,
-        embedding_output: find_embedding(&outputs).cloned(),
+        mask_input,
     })
 }
 
@@ -276,36 +273,58 @@ fn find_constants<'a>(
     Ok(constants)
 }
 
-fn find_embedding<'a, 'b>(outputs: &'b [ValueInfo<'a>]) -> Option<&'b ValueInfo<'a>> {
-    let named = |part| outputs.iter().find(|it| it.may_be_vector() && it.name_contains(part));
-    EMBEDDING_NAMES.into_iter().find_map(named)
+/// Returns the input of the images, and that of their masks if there is one.
+fn split_inputs(
+    mut inputs: Vec<ValueInfo<'_>>,
+) -> Result<(ValueInfo<'_>, Option<ValueInfo<'_>>), OnnxError> {
+    let names = inputs.iter().map(|input| String::from_utf8_lossy(input.name).into()).collect();
+    let mask = inputs.iter().position(|input| input.name == MASK_INPUT && input.shape.len() == 3);
+    let mask = mask.map(|index| inputs.remove(index));
+    match (inputs.pop(), inputs.is_empty()) {
+        (None, _) => Err(OnnxError::Malformed),
+        (Some(images), true) => Ok((images, mask)),
+        (Some(_), false) => Err(OnnxError::Inputs(names)),
+    }
 }
 
-/// Finds the output with the class scores: the first vector that is not named like an embedding, or
-/// else the embedding. If the graph has a `ZipMap`, returns that node's input and the class names.
-fn find_scores<'a>(
-    outputs: &[ValueInfo<'a>],
+/// If the graph has a `ZipMap`, makes the input of that node the only output, and returns the class
+/// names.
+fn unwrap_class_map<'a>(
+    outputs: &mut Vec<ValueInfo<'a>>,
     nodes: &[Node<'a>],
-) -> Result<(ValueInfo<'a>, Vec<String>), OnnxError> {
-    if let Some(map) = nodes.iter().find(|it| it.operator == "ZipMap") {
-        let attribute = get_bytes(map.message, node_proto::ATTRIBUTE)?;
-        let class_names = get_repeated(attribute, attribute_proto::STRINGS)?.into_iter();
-        let class_names: Vec<String> =
-            class_names.map(|key| String::from_utf8_lossy(key).into()).collect();
-        let shape = vec![None, Some(class_names.len() as u64).filter(|count| *count > 0)];
-        return Ok((
-            ValueInfo {
-                name: map.inputs.first().ok_or(OnnxError::Malformed)?,
-                element_type: data_type::UNDEFINED,
-                shape,
-            },
-            class_names,
-        ));
-    }
-    let is_embedding = |it: &ValueInfo| EMBEDDING_NAMES.iter().any(|part| it.name_contains(part));
-    let scores = outputs.iter().find(|it| it.may_be_vector() && !is_embedding(it));
-    let scores = scores.or(find_embedding(outputs)).or(outputs.first());
-    Ok((scores.ok_or(OnnxError::Malformed)?.clone(), Vec::new()))
+) -> Result<Vec<String>, OnnxError> {
+    let Some(map) = nodes.iter().find(|node| node.operator == "ZipMap") else {
+        return Ok(Vec::new());
+    };
+    let attribute = get_bytes(map.message, node_proto::ATTRIBUTE)?;
+    let class_names = get_repeated(attribute, attribute_proto::STRINGS)?.into_iter();
+    let class_names: Vec<String> =
+        class_names.map(|key| String::from_utf8_lossy(key).into()).collect();
+    *outputs = vec![ValueInfo {
+        name: map.inputs.first().ok_or(OnnxError::Malformed)?,
+        element_type: data_type::FLOAT,
+        shape: vec![None, Some(class_names.len() as u64).filter(|count| *count > 0)],
+    }];
+    Ok(class_names)
+}
+
+fn describe_outputs(
+    outputs: &[ValueInfo],
+    nodes: &[Node],
+    batch: Option<u64>,
+) -> Result<Vec<GraphOutput>, OnnxError> {
+    let producers: HashMap<&[u8], &Node> = nodes.iter().map(|node| (node.output, node)).collect();
+    let is_number = |output: &&ValueInfo| {
+        data_type::is_float(output.element_type) || data_type::is_integer(output.element_type)
+    };
+    let describe = |output: &ValueInfo| GraphOutput {
+        name: String::from_utf8_lossy(output.name).into(),
+        shape: output.shape_per_image(batch),
+        is_integer: data_type::is_integer(output.element_type),
+        ending: find_ending(&producers, output.name),
+    };
+    let outputs: Vec<GraphOutput> = outputs.iter().filter(is_number).map(describe).collect();
+    if outputs.is_empty() { Err(OnnxError::NoNumericOutput) } else { Ok(outputs) }
 }
 
 /// Infers the pixel range by following the input through the first operators, until one of them
@@ -355,14 +374,16 @@ fn max_abs(tensor: &[u8]) -> Option<f32> {
     values.iter().copied().reduce(f32::max).filter(|_| values.len() <= 3)
 }
 
-/// Returns whether the named output is produced by a softmax or a sigmoid.
-fn outputs_probabilities<'a>(nodes: &[Node<'a>], mut name: &'a [u8]) -> bool {
-    let mut nodes: HashMap<&[u8], &Node> = nodes.iter().map(|node| (node.output, node)).collect();
-    while let Some(node) = nodes.remove(name) {
-        if !PASS_THROUGH_OPERATORS.contains(&node.operator) {
-            return matches!(node.operator.trim_start_matches("QLinear"), "Softmax" | "Sigmoid");
-        }
-        name = node.inputs.first().copied().unwrap_or_default();
+/// Follows the first input of each operator back from the output `name`.
+fn find_ending(producers: &HashMap<&[u8], &Node>, name: &[u8]) -> Ending {
+    let earlier = |node: &&Node| producers.get(node.inputs.first()?).copied();
+    let chain = std::iter::successors(producers.get(name).copied(), earlier).take(DEPTH_MAX);
+    let operators = chain.map(|node| node.operator.trim_start_matches("QLinear"));
+    let operators: Vec<&str> =
+        operators.take_while(|name| !LAYER_OPERATORS.contains(name)).collect();
+    match operators.iter().find(|operator| !PASS_THROUGH_OPERATORS.contains(operator)) {
+        _ if operators.contains(&"TopK") => Ending::Sorted,
+        Some(&("Softmax" | "Sigmoid")) => Ending::Probabilities,
+        _ => Ending::Other,
     }
-    false
 }

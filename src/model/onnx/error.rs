@@ -5,9 +5,19 @@ use serde::{Deserialize, Serialize};
 /// Why an ONNX file cannot be inspected, or must not be loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum OnnxError {
-    /// The file is not a protobuf message, or has no graph with an input and an output.
+    /// The file is not a protobuf message, or has no graph with an input.
     #[error("the file is truncated or is not an ONNX file: export the model again")]
     Malformed,
+    /// The graph has these inputs.
+    #[error(
+        "the model has the inputs {}: export it with images as its only input. For Keras, export a \
+         SavedModel and convert that with tf2onnx",
+        .0.join(", ")
+    )]
+    Inputs(Vec<String>),
+    /// The outputs are all strings, maps or sequences.
+    #[error("the model has no output that is a tensor of numbers: export it with one")]
+    NoNumericOutput,
     /// Messages are nested deeper than this limit.
     #[error("the ONNX file has more than {0} levels of nesting: export a simpler model")]
     TooDeep(usize),

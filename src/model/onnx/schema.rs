@@ -116,9 +116,20 @@ pub(super) mod data_type {
     pub(crate) const UNDEFINED: u64 = 0;
     pub(crate) const FLOAT: u64 = 1;
     pub(crate) const UINT8: u64 = 2;
+    pub(crate) const INT8: u64 = 3;
     pub(crate) const INT64: u64 = 7;
+    const BOOL: u64 = 9;
     pub(crate) const FLOAT16: u64 = 10;
-    pub(crate) const DOUBLE: u64 = 11;
+    const DOUBLE: u64 = 11;
+
+    pub(crate) fn is_float(element_type: u64) -> bool {
+        matches!(element_type, FLOAT | FLOAT16 | DOUBLE)
+    }
+
+    /// The values between `UINT8` and `INT64` are the integers of the widths in between.
+    pub(crate) fn is_integer(element_type: u64) -> bool {
+        matches!(element_type, UINT8..=INT64 | BOOL)
+    }
 }
 
 /// Values of `TensorProto.DataLocation`.

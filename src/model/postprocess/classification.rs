@@ -7,22 +7,22 @@ use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::Accuracy;
-use dlc_protocol::types::ModelName;
-use dlc_table::{Column, ColumnType, Record, Schema, UnitVector, Value};
+use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 use ndarray::Array2;
 use serde::{Deserialize, Serialize};
 
-use super::Postprocessor;
-use super::embedding::{self, InvalidEmbedding, take_unit_vector};
+use super::embedding::{self, Embedding};
+use super::{OutputError, Postprocessor, label_of, tensor};
 use crate::linear::LinearHead;
-use crate::manifest::{Manifest, NOT_SURE, check_label};
+use crate::manifest::{Activation, Manifest, NOT_SURE, Output, Role, check_label};
 use crate::preprocess::Geometry;
 use crate::probe::detect_outliers;
-use crate::tensor::{EMBEDDING, NamedTensors, PROBABILITIES};
-use crate::vector::top_k;
+use crate::tensor::NamedTensors;
+use crate::vector::{normalize, top_k};
 
-/// Maximum number of labels in the column `top`.
-pub const TOP_MAX: u8 = 5;
+/// Rows with this many labels in the column `top` serve most requests, so they are the ones that
+/// are cached and shared.
+pub const USUAL_TOP: u32 = 5;
 
 // The positions of the values in a row. The embedding follows them.
 const LABEL: usize = 0;
@@ -31,44 +31,6 @@ const TOP: usize = 2;
 
 /// A label with its probability.
 pub type Prediction = (String, f32);
-
-/// Why a model's output for one image cannot be converted to labels.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ClassificationError {
-    /// The output of this model is an embedding.
-    #[error(
-        "model {0} outputs an embedding, and has no labels: use --embeddings. If it is a \
-         classifier, put a labels.txt with one label per output beside its file"
-    )]
-    EmbeddingModel(ModelName),
-    /// The output of this model is empty, or contains NaN or infinity.
-    #[error("model {0} produced no finite output for this image: train the model again")]
-    NotFinite(ModelName),
-    /// The model has more outputs than labels.
-    #[error("model {model} predicted class {class}, which has no label: correct the labels")]
-    Unlabeled {
-        /// The model.
-        model: ModelName,
-        /// The index of the output.
-        class: usize,
-    },
-    /// The length of the embedding depends on the image.
-    #[error(
-        "the embedding of this image has {actual} dimensions, but the head of model {model} takes \
-         {expected}: use a model whose embeddings all have the same length"
-    )]
-    Dimensions {
-        /// The model.
-        model: ModelName,
-        /// The length of this embedding.
-        actual: usize,
-        /// The length that the linear head takes.
-        expected: usize,
-    },
-    /// The embedding is unusable.
-    #[error(transparent)]
-    Embedding(#[from] InvalidEmbedding),
-}
 
 /// Labels that replace a model's own for one job, with the head that predicts them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -95,44 +57,17 @@ impl LabelSet {
     }
 }
 
-/// A number of labels per row that is out of range.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected an integer from 1 to {TOP_MAX}")]
-pub struct InvalidTop;
-
-/// Parses a value for [`OutputSpec::top`].
-///
-/// # Errors
-/// It is not an integer from 1 to [`TOP_MAX`].
-pub fn parse_top(text: &str) -> Result<u8, InvalidTop> {
-    text.parse().ok().filter(|top| (1..=TOP_MAX).contains(top)).ok_or(InvalidTop)
-}
-
-/// Checks that a model predicts classes.
-///
-/// # Errors
-/// It is an embedding model without a linear head.
-pub fn check_classifier(manifest: &Manifest) -> Result<(), ClassificationError> {
-    if manifest.outputs_embedding && manifest.head.is_none() {
-        return Err(ClassificationError::EmbeddingModel(manifest.name.clone()));
-    }
-    Ok(())
-}
-
 pub(super) fn schema(spec: &OutputSpec) -> Schema {
     let mut columns = vec![
         Column::new("label", LABEL, ColumnType::Text),
         Column::new("confidence", CONFIDENCE, ColumnType::Float),
     ];
-    if let Some(top) = spec.top {
+    if spec.has_ranking() {
         let fields = [("label", ColumnType::Text), ("confidence", ColumnType::Float)];
         let column = Column::new("top", TOP, ColumnType::list(ColumnType::fields(fields)));
-        columns.push(Column { ranks: Some(top.into()), ..column });
+        columns.push(Column { ranks: spec.top.map(|top| top as usize), ..column });
     }
-    if spec.has_embedding {
-        let floats = ColumnType::list(ColumnType::Float);
-        columns.push(Column::new("embedding", embedding::POSITION, floats));
-    }
+    columns.extend(spec.has_embedding.then(embedding::column));
     Schema::new(columns)
 }
 
@@ -142,6 +77,9 @@ pub struct Classification<'a> {
     manifest: &'a Manifest,
     labels: &'a [String],
     head: Option<&'a LinearHead>,
+    /// Unused if there is a head.
+    scores: Option<&'a Output>,
+    embedding: Embedding<'a>,
 }
 
 impl<'a> Classification<'a> {
@@ -151,81 +89,104 @@ impl<'a> Classification<'a> {
         manifest: &'a Manifest,
         labels: Option<&'a LabelSet>,
     ) -> Classification<'a> {
+        let scores = match spec.outputs.first() {
+            Some(selected) => manifest.outputs.iter().find(|output| output.name == selected.name),
+            None => manifest.output(Role::Scores),
+        };
         Classification {
             spec,
             manifest,
             labels: labels.map_or(&manifest.labels, |set| &set.labels),
             head: labels.map(|set| &set.head).or(manifest.head.as_ref()),
+            scores,
+            embedding: Embedding::new(spec, manifest),
         }
     }
 
-    /// Converts rows of [`OutputKind::Embedding`], such as cached ones, to exactly the rows that a
+    /// Converts rows of [`OutputSpec::embedding`], such as cached ones, to exactly the rows that a
     /// node computes with the linear head. Without a head, and for errors, nothing changes.
     pub fn apply_head(&self, rows: &[Outcome]) -> Vec<Outcome> {
         let Some(head) = self.head else {
             return rows.into();
         };
-        let embeddings = rows.iter().map(|row| embedding::of_row(row).map_err(String::from));
+        let to_error = |reason: &str| Outcome::Error(reason.into());
+        let embeddings = rows.iter().map(|row| embedding::of_row(row).map_err(to_error));
         self.rows_from_embeddings(head, embeddings.collect())
     }
 
     fn rows_from_embeddings(
         &self,
         head: &LinearHead,
-        embeddings: Vec<Result<UnitVector, String>>,
+        embeddings: Vec<Result<Vec<f32>, Outcome>>,
     ) -> Vec<Outcome> {
         let expected = head.weights.ncols();
-        // The rows of unusable embeddings stay zero, and their probabilities are not used.
+        // The rows of unusable embeddings stay zero, and their logits are not used.
         let mut matrix = Array2::zeros((embeddings.len(), expected));
         for (mut row, embedding) in matrix.outer_iter_mut().zip(&embeddings) {
-            let values = embedding.iter().flat_map(UnitVector::values);
-            row.iter_mut().zip(values).for_each(|(slot, value)| *slot = value);
+            let row = row.as_slice_mut().expect("the matrix is row-major");
+            row.iter_mut().zip(embedding.iter().flatten()).for_each(|(slot, value)| *slot = *value);
+            normalize(row);
         }
         let support = self.manifest.support.as_ref();
         let support = support.filter(|support| support.weights.ncols() == expected);
-        let scores = head.probabilities(&matrix).into_iter().zip(detect_outliers(support, &matrix));
-        let outcomes = embeddings.into_iter().zip(scores).map(|(embedding, scores)| {
-            let (probabilities, outlier) = scores;
+        let logits = head.logits(&matrix);
+        let scores = logits.outer_iter().zip(detect_outliers(support, &matrix));
+        let text_encoder = self.manifest.text_encoder.as_ref();
+        let activation = text_encoder.map_or(Activation::Softmax, |encoder| encoder.activation);
+        let outcomes = embeddings.into_iter().zip(scores).map(|(embedding, (logits, outlier))| {
             let embedding = embedding?;
-            let actual = embedding.values().len();
-            let ranking = match outlier {
-                _ if actual != expected => {
-                    let model = self.manifest.name.clone();
-                    Err(ClassificationError::Dimensions { model, actual, expected })
+            let ranking = match (embedding.len(), outlier) {
+                (actual, _) if actual != expected => {
+                    return Err(OutputError::Dimensions { actual, expected }.into());
                 }
-                Some(confidence) => Ok(vec![(NOT_SURE.into(), confidence)]),
-                None => self.rank(&probabilities),
+                (_, Some(confidence)) => vec![(NOT_SURE.into(), confidence)],
+                (_, None) => {
+                    let mut confidences = logits.to_vec();
+                    activation.apply(&mut confidences);
+                    self.rank("layer", &confidences)?
+                }
             };
-            let ranking = ranking.map_err(|error| error.to_string())?;
-            Ok(row(self.spec, ranking, Some(embedding)))
+            Ok(row(self.spec, ranking, Some(self.embedding.to_value(embedding))))
         });
-        outcomes.map(|outcome| outcome.unwrap_or_else(Outcome::Error)).collect()
+        outcomes.map(|outcome| outcome.unwrap_or_else(|error| error)).collect()
     }
 
-    fn row_from_scores(&self, mut tensors: NamedTensors) -> Result<Outcome, ClassificationError> {
-        check_classifier(self.manifest)?;
-        let embedding = self.spec.has_embedding.then(|| take_unit_vector(&mut tensors));
-        let embedding = embedding.transpose()?;
-        let probabilities = tensors.remove(PROBABILITIES).unwrap_or_default().values;
-        Ok(row(self.spec, self.rank(&probabilities)?, embedding))
+    fn row_from_scores(&self, tensors: &NamedTensors) -> Result<Outcome, OutputError> {
+        let Some(Output { name, activation: Some(activation), .. }) = self.scores else {
+            return Err(OutputError::Missing);
+        };
+        let scores = tensor(tensors, name)?;
+        if !scores.is_vector() || scores.shape.contains(&0) {
+            return Err(OutputError::shape(name, scores, "one score per label"));
+        }
+        let mut confidences = scores.clone().into_floats();
+        activation.apply(&mut confidences);
+        if let [positive] = confidences[..] {
+            if matches!(activation, Activation::Softmax | Activation::Auto) {
+                return Err(OutputError::SingleScore);
+            }
+            confidences = vec![1.0 - positive, positive];
+        }
+        let embedding = self.spec.has_embedding.then(|| self.embedding.extract(tensors));
+        let embedding = embedding.transpose()?.map(|values| self.embedding.to_value(values));
+        Ok(row(self.spec, self.rank(name, &confidences)?, embedding))
     }
 
     /// Returns the top labels in descending order, at least one. If there is the class
     /// [`NOT_SURE`], the list has only the labels that rank above it, or that class alone.
-    fn rank(&self, probabilities: &[f32]) -> Result<Vec<Prediction>, ClassificationError> {
-        let model = || self.manifest.name.clone();
-        let classes = top_k(probabilities, self.spec.top.unwrap_or(1).max(1).into());
-        let classes = classes.filter(|classes| !classes.is_empty());
+    fn rank(&self, output: &str, confidences: &[f32]) -> Result<Vec<Prediction>, OutputError> {
+        if !self.labels.is_empty() && self.labels.len() != confidences.len() {
+            let expected = self.labels.len();
+            return Err(OutputError::LabelCount { expected, actual: confidences.len() });
+        }
+        let above = |threshold| confidences.iter().filter(|value| **value > threshold).count();
+        let limits = [self.spec.top.map(|top| top as usize), self.spec.threshold.map(above)];
+        let count = limits.into_iter().flatten().min().unwrap_or(1).max(1);
+        let classes =
+            top_k(confidences, count).ok_or_else(|| OutputError::NotFinite(output.into()));
         let mut ranking = Vec::new();
-        for (class, probability) in
-            classes.ok_or_else(|| ClassificationError::NotFinite(model()))?
-        {
-            let label = match self.labels.get(class) {
-                Some(label) => label.clone(),
-                None if self.labels.is_empty() => class.to_string(),
-                None => return Err(ClassificationError::Unlabeled { model: model(), class }),
-            };
-            ranking.push((label, probability));
+        for (class, confidence) in classes? {
+            ranking.push((label_of(self.labels, class)?, confidence));
         }
         if let Some(position) = ranking.iter().position(|(label, _)| label == NOT_SURE) {
             ranking.truncate(position.max(1));
@@ -236,35 +197,35 @@ impl<'a> Classification<'a> {
 
 impl Postprocessor for Classification<'_> {
     fn outputs(&self) -> Vec<&str> {
-        match self.head {
-            Some(_) => vec![EMBEDDING],
-            None if self.spec.has_embedding => vec![PROBABILITIES, EMBEDDING],
-            None => vec![PROBABILITIES],
-        }
+        let scores = self.scores.filter(|_| self.head.is_none());
+        let needs_embedding = self.head.is_some() || self.spec.has_embedding;
+        let mut names = Vec::from_iter(scores.map(|output| output.name.as_str()));
+        names.extend(self.embedding.output.filter(|_| needs_embedding));
+        names.dedup();
+        names
     }
 
     fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry]) -> Vec<Outcome> {
         let Some(head) = self.head else {
-            let rows = tensors.into_iter().map(|tensors| self.row_from_scores(tensors));
-            let to_error = |error: ClassificationError| Outcome::Error(error.to_string());
-            return rows.map(|row| row.unwrap_or_else(to_error)).collect();
+            let rows = tensors.iter().map(|tensors| self.row_from_scores(tensors));
+            return rows.map(|row| row.unwrap_or_else(Outcome::from)).collect();
         };
-        // The head gets the embeddings rounded as in a row, so that a client gets the same labels.
-        let embedding =
-            |mut tensors| take_unit_vector(&mut tensors).map_err(|error| error.to_string());
-        self.rows_from_embeddings(head, tensors.into_iter().map(embedding).collect())
+        let embedding = |tensors| self.embedding.extract(tensors).map_err(Outcome::from);
+        self.rows_from_embeddings(head, tensors.iter().map(embedding).collect())
     }
 }
 
-/// Encodes what `spec` asks for of a ranking, best first, and an embedding.
-pub fn row(spec: &OutputSpec, ranking: Vec<Prediction>, embedding: Option<UnitVector>) -> Outcome {
+/// Encodes what `spec` asks for of a ranking, best first, and an embedding. The best label has its
+/// columns even if it is below the threshold.
+pub fn row(spec: &OutputSpec, mut ranking: Vec<Prediction>, embedding: Option<Floats>) -> Outcome {
     let values = |(label, confidence)| vec![Value::Text(label), Value::Float(confidence)];
     let mut record = ranking.first().cloned().map_or(vec![Value::Null; 2], values);
-    record.push(match spec.top {
-        Some(_) => Value::List(ranking.into_iter().map(values).map(Value::Struct).collect()),
-        None => Value::Null,
+    ranking.retain(|(_, confidence)| spec.threshold.is_none_or(|limit| *confidence > limit));
+    record.push(match spec.has_ranking() {
+        true => Value::List(ranking.into_iter().map(values).map(Value::Struct).collect()),
+        false => Value::Null,
     });
-    record.extend(embedding.filter(|_| spec.has_embedding).map(Value::UnitVector));
+    record.extend(embedding.filter(|_| spec.has_embedding).map(Value::Floats));
     Record(record).encode()
 }
 
@@ -302,110 +263,5 @@ pub fn can_predict(labels: &[String]) -> impl Fn(&str) -> bool {
     move |label| match known.is_empty() {
         true => label.parse::<u32>().is_ok_and(|number| number.to_string() == label),
         false => label != NOT_SURE && known.contains(label),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use ndarray::array;
-
-    use super::*;
-    use crate::tensor::Tensor;
-
-    fn manifest() -> Manifest {
-        let text = r#"
-            name = "net"
-            architecture = "onnx"
-            weights = "net.onnx"
-            input = { channels = 1, height = 1, width = 1 }
-            mean = [0.0]
-            std = [1.0]
-            labels = ["x", "y"]
-        "#;
-        Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
-    }
-
-    fn label_set() -> LabelSet {
-        let weights = array![[10.0, 0.0], [0.0, 10.0], [0.0, 0.0]];
-        let head = LinearHead { weights, biases: vec![0.0, 0.0, 4.0] };
-        LabelSet { labels: ["a", "b", NOT_SURE].map(String::from).into(), head }
-    }
-
-    fn run(postprocessor: &dyn Postprocessor, name: &str, images: &[&[f32]]) -> Vec<Outcome> {
-        let tensors = |values: &&[f32]| [(name.into(), Tensor::vector(values.to_vec()))].into();
-        let geometry = vec![Geometry::new(1, 1); images.len()];
-        postprocessor.rows(images.iter().map(tensors).collect(), &geometry)
-    }
-
-    fn top_labels(outcome: &Outcome) -> String {
-        let spec = OutputSpec { top: Some(TOP_MAX), ..OutputSpec::default() };
-        let model = dlc_protocol::model::ModelKey {
-            name: manifest().name,
-            digest: dlc_protocol::types::Digest::of(b""),
-        };
-        let row = dlc_table::row_json(None, outcome, &schema(&spec), &model).expect("valid");
-        let ranks = row["top"].as_array().expect("a list").iter();
-        Vec::from_iter(ranks.map(|rank| rank["label"].as_str().expect("a label"))).join(",")
-    }
-
-    #[test]
-    fn a_label_set_ranks_only_the_labels_above_not_sure() {
-        let spec = OutputSpec { top: Some(3), ..OutputSpec::default() };
-        let manifest = manifest();
-        let labels = LabelSet::parse(&label_set().to_bytes()).expect("valid");
-        let classification = Classification::new(&spec, &manifest, Some(&labels));
-        let rows = run(&classification, EMBEDDING, &[&[0.6, 0.8], &[0.9, 0.1], &[-1.0, 0.0]]);
-        assert_eq!(Vec::from_iter(rows.iter().map(top_labels)), ["b,a", "a", NOT_SURE]);
-    }
-
-    #[test]
-    fn an_embedding_of_another_length_gets_an_error_on_the_node_and_on_the_client() {
-        let spec = OutputSpec { has_embedding: true, ..OutputSpec::default() };
-        let manifest = manifest();
-        let labels = label_set();
-        let classification = Classification::new(&spec, &manifest, Some(&labels));
-        let images: [&[f32]; 4] = [&[1.0], &[0.0, 1.0], &[1.0, 0.0, 0.0], &[f32::NAN, 1.0]];
-        let on_node = run(&classification, EMBEDDING, &images);
-        let cached = run(&embedding::Embedding, EMBEDDING, &images);
-        assert_eq!(classification.apply_head(&cached), on_node);
-        assert_eq!(
-            Vec::from_iter(on_node.iter().map(Outcome::is_error)),
-            [true, false, true, true]
-        );
-        let error = on_node[2].row().expect_err("too long");
-        assert!(error.contains("has 3 dimensions") && error.contains("takes 2"), "{error}");
-    }
-
-    #[test]
-    fn scores_without_a_label_or_a_finite_value_are_errors() {
-        let spec = OutputSpec::default();
-        let manifest = manifest();
-        let images: [&[f32]; 4] = [&[0.25, 0.75], &[0.0, 0.0, 1.0], &[f32::NAN, 1.0], &[]];
-        let rows = run(&Classification::new(&spec, &manifest, None), PROBABILITIES, &images);
-        assert_eq!(prediction(&rows[0]), Ok(Some(("y".into(), 0.75))));
-        assert!(rows[1..].iter().all(Outcome::is_error), "{rows:?}");
-    }
-
-    #[test]
-    fn accuracy_counts_error_rows_as_wrong_and_ignores_rows_without_truth() {
-        let spec = OutputSpec::default();
-        let rose = || row(&spec, vec![("rose".into(), 0.5)], None);
-        let rows = [
-            (Some("rose"), rose()),
-            (Some("tulip"), rose()),
-            (Some("rose"), Outcome::Error("bad".into())),
-            (None, rose()),
-        ];
-        let rows = rows.map(|(truth, outcome)| Row {
-            index: 0,
-            file: String::new(),
-            truth: truth.map(String::from),
-            outcome,
-        });
-        assert_eq!(
-            accuracy(&spec, &rows),
-            Accuracy { correct: 1, labelled: 3, has_known_label: true }
-        );
-        assert_eq!(accuracy(&OutputSpec::embedding(), &rows), Accuracy::default());
     }
 }

@@ -1,51 +1,73 @@
-//! Rows with an embedding of unit length, and no labels.
+//! Rows with an embedding, and no labels.
 
+use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
-use dlc_table::{Record, UnitVector, Value};
+use dlc_table::{Column, ColumnType, Floats, Record, Value};
 
-use super::Postprocessor;
+use super::{OutputError, Postprocessor, finite_values, tensor};
+use crate::manifest::Manifest;
 use crate::preprocess::Geometry;
-use crate::tensor::{EMBEDDING, NamedTensors};
+use crate::tensor::NamedTensors;
 use crate::vector::normalize;
 
 /// The position of the embedding in a row. The values before it are those of a classifier.
-pub(super) const POSITION: usize = 3;
+const POSITION: usize = 3;
 
-/// A model's output that is no embedding.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the embedding is empty, or contains NaN or infinity: check the model")]
-pub struct InvalidEmbedding;
+pub(super) fn column() -> Column {
+    Column::new("embedding", POSITION, ColumnType::list(ColumnType::Float))
+}
 
-pub(super) struct Embedding;
+/// The postprocessor of embedding models, and the part of a classifier's that adds the embedding.
+pub(super) struct Embedding<'a> {
+    pub(super) output: Option<&'a str>,
+    is_normalized: bool,
+}
 
-impl Postprocessor for Embedding {
+impl<'a> Embedding<'a> {
+    pub(super) fn new(spec: &'a OutputSpec, manifest: &'a Manifest) -> Embedding<'a> {
+        let selected = spec.outputs.first().filter(|_| spec.kind == OutputKind::Embedding);
+        let selected = selected.map(|output| output.name.as_str());
+        let output = selected.or(manifest.embedding_output().map(|output| output.name.as_str()));
+        Embedding { output, is_normalized: spec.is_normalized }
+    }
+
+    /// Returns the model's own values: its vector, or the first of its tokens.
+    pub(super) fn extract(&self, tensors: &NamedTensors) -> Result<Vec<f32>, OutputError> {
+        let name = self.output.ok_or(OutputError::Missing)?;
+        let tensor = tensor(tensors, name)?;
+        let vector = match tensor.shape[..] {
+            _ if tensor.is_vector() && !tensor.shape.contains(&0) => tensor.clone(),
+            [(1..), (1..)] => tensor.slice(0),
+            _ => return Err(OutputError::shape(name, tensor, "one vector, or a list of tokens")),
+        };
+        finite_values(name, vector)
+    }
+
+    /// Returns the value of the column for a result of [`Embedding::extract`].
+    pub(super) fn to_value(&self, mut embedding: Vec<f32>) -> Floats {
+        if self.is_normalized {
+            normalize(&mut embedding);
+        }
+        Floats::new(&embedding)
+    }
+}
+
+impl Postprocessor for Embedding<'_> {
     fn outputs(&self) -> Vec<&str> {
-        vec![EMBEDDING]
+        self.output.into_iter().collect()
     }
 
     fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry]) -> Vec<Outcome> {
-        let outcome = |mut tensors| match take_unit_vector(&mut tensors) {
-            Ok(embedding) => row(embedding),
-            Err(error) => Outcome::Error(error.to_string()),
-        };
-        tensors.into_iter().map(outcome).collect()
+        let embeddings = tensors.iter().map(|tensors| self.extract(tensors));
+        let to_row = |embedding| row(self.to_value(embedding));
+        embeddings.map(|embedding| embedding.map_or_else(Outcome::from, to_row)).collect()
     }
-}
-
-/// Removes the embedding from `tensors`, and scales it to length 1.
-pub(super) fn take_unit_vector(tensors: &mut NamedTensors) -> Result<UnitVector, InvalidEmbedding> {
-    let mut values = tensors.remove(EMBEDDING).unwrap_or_default().values;
-    if values.is_empty() || !values.iter().all(|value| value.is_finite()) {
-        return Err(InvalidEmbedding);
-    }
-    normalize(&mut values);
-    Ok(UnitVector::quantize(&values))
 }
 
 /// Returns the row that holds only `embedding`.
-pub fn row(embedding: UnitVector) -> Outcome {
+pub fn row(embedding: Floats) -> Outcome {
     let mut values = vec![Value::Null; POSITION];
-    values.push(Value::UnitVector(embedding));
+    values.push(Value::Floats(embedding));
     Record(values).encode()
 }
 
@@ -53,9 +75,9 @@ pub fn row(embedding: UnitVector) -> Outcome {
 ///
 /// # Errors
 /// Why there is none, as an error row would say it.
-pub fn of_row(outcome: &Outcome) -> Result<UnitVector, &str> {
-    match Record::decode(outcome)?.0.into_iter().nth(POSITION) {
-        Some(Value::UnitVector(embedding)) => Ok(embedding),
+pub fn of_row(outcome: &Outcome) -> Result<Vec<f32>, &str> {
+    match Record::decode(outcome)?.get(POSITION) {
+        Value::Floats(embedding) => Ok(embedding.values().collect()),
         _ => Err("the model returned no embedding"),
     }
 }

@@ -24,7 +24,7 @@ use super::pixels::{DecodedImage, from_pixels};
 use super::{
     DecodePermit, ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, rows_needed,
 };
-use crate::manifest::{Filter, InputSpec};
+use crate::manifest::{Filter, Fit, InputSpec};
 
 mod bindings;
 
@@ -133,7 +133,7 @@ impl<'a> Decoder<'a> {
         // SAFETY: `self` is borrowed exclusively, and libjpeg is not running.
         let state = unsafe { &mut *self.as_ptr() };
         state.out_color_space = output_color_space(state.jpeg_color_space, input)?;
-        if input.is_some_and(|input| input.filter == Filter::Linear) {
+        if input.is_some_and(|input| input.filter == Filter::Linear && input.fit == Fit::Crop) {
             // TensorFlow decodes with this less accurate inverse DCT, and small models are
             // sensitive to the difference.
             state.dct_method = JDCT_IFAST;

@@ -20,6 +20,11 @@ fn manifest(channels: u32, height: u32, width: u32, resize: u32) -> Manifest {
     Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
 }
 
+fn fitted(fit: Fit, height: u32, width: u32) -> Manifest {
+    let input = InputSpec { channels: 3, height, width, fit, ..InputSpec::default() };
+    Manifest { input, ..manifest(3, 1, 1, 1) }
+}
+
 fn encode(image: &DynamicImage, format: ImageFormat) -> Vec<u8> {
     let mut bytes = Cursor::new(Vec::new());
     image.write_to(&mut bytes, format).expect("encoded");
@@ -42,10 +47,9 @@ fn value(byte: u8) -> f32 {
 
 /// Normalizes interleaved 8-bit pixels into one plane per element of `mean`.
 fn normalize(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
-    let mut tensor = Vec::with_capacity(pixels.len());
-    let channels = if mean.len() == 1 { 1 } else { 3 };
-    append_planes(pixels, channels, mean, std, &mut tensor);
-    tensor
+    let channels = mean.len() as u32;
+    let manifest = Manifest { mean: mean.into(), std: std.into(), ..manifest(channels, 1, 1, 1) };
+    to_tensor(pixels, channels as u8, (pixels.len() as u32 / channels, 1), &manifest).values
 }
 
 /// Regression test for a file found by the fuzzer.
@@ -217,7 +221,7 @@ fn size_and_crop_rounding_matches_torchvision() {
         ((100, 100), 28, (28, 28)),
         ((1, 16_384), 256, (256, 4_194_304)),
     ] {
-        assert_eq!(resized_size(size.0, size.1, side), expected);
+        assert_eq!(manifest(3, 1, 1, side).input.resized_size(size), expected);
     }
     // Python: round(0.5) = 0, round(1.5) = 2, round(2.5) = 2, round(58.5) = 58.
     for (whole, expected_offset) in [(224, 0), (225, 0), (226, 1), (227, 2), (229, 2), (341, 58)] {
@@ -230,7 +234,7 @@ fn resizing_only_the_crop_matches_resizing_the_full_image() {
     for (width, height) in [(61, 40), (40, 61), (27, 28), (90, 33), (29, 300), (28, 28), (7, 5)] {
         let image = DynamicImage::from(textured(width, height));
         let manifest = manifest(3, 20, 23, 28);
-        let (scaled_width, scaled_height) = resized_size(width, height, 28);
+        let (scaled_width, scaled_height) = manifest.input.resized_size((width, height));
         let all = [width, height].map(Span::full);
         let size = (scaled_width, scaled_height);
         let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
@@ -572,11 +576,45 @@ fn cropping_elsewhere_yields_exactly_the_same_tensor() {
         png(translucent),
     ];
     for (index, file) in files.iter().enumerate() {
-        for manifest in [manifest(3, 24, 20, 32), manifest(1, 24, 20, 32)] {
-            let (pixels, _) = crop_pixels(file, &manifest.input).expect("cropped");
-            let direct = preprocess_image(file, &manifest).expect("decoded");
-            assert_eq!(normalize_pixels(&pixels, &manifest), Some(direct), "file {index}");
-            assert_eq!(normalize_pixels(&pixels[1..], &manifest), None);
+        let fitted = [Fit::Letterbox, Fit::Variable].map(|fit| fitted(fit, 16, 20));
+        for manifest in [manifest(3, 24, 20, 32), manifest(1, 24, 20, 32)].into_iter().chain(fitted)
+        {
+            let (pixels, geometry) = crop_pixels(file, &manifest.input).expect("cropped");
+            let (direct, _) = preprocess(file, &manifest).expect("decoded");
+            assert_eq!(
+                normalize_pixels(&pixels, geometry, &manifest),
+                Some(direct),
+                "file {index}"
+            );
+            assert_eq!(normalize_pixels(&pixels[1..], geometry, &manifest), None);
         }
     }
+}
+
+#[test]
+fn a_letterbox_centers_the_whole_upright_image_on_gray() {
+    // Stored as 40 x 20, and shown as 20 x 40.
+    let file = jpeg_with_orientation(&RgbImage::from_pixel(40, 20, Rgb([255; 3])).into(), 6);
+    let (tensor, geometry) = preprocess(&file, &fitted(Fit::Letterbox, 8, 9)).expect("decoded");
+    assert_eq!((geometry.size(), tensor.height, tensor.width), ((20, 40), 8, 9));
+    let row = [114, 114, 255, 255, 255, 255, 114, 114, 114].map(value);
+    assert_eq!(tensor.values, row.repeat(3 * 8));
+}
+
+#[test]
+fn a_variable_input_has_the_size_of_transformers() {
+    let detr = fitted(Fit::Variable, 800, 1333).input;
+    let yolos = InputSpec { multiple_of: Some(16), ..detr };
+    for (input, image, expected) in [
+        (detr, (640, 480), (1066, 800)),
+        (detr, (427, 640), (800, 1199)),
+        (detr, (900, 400), (1333, 592)),
+        (detr, (60_000, 1), (1333, 1)),
+        (yolos, (640, 480), (1056, 800)),
+        (yolos, (1, 60_000), (16, 1328)),
+    ] {
+        assert_eq!(input.tensor_size(image), expected, "{image:?}");
+    }
+    let (tensor, _) = preprocess(&png(gradient(30, 60)), &fitted(Fit::Variable, 8, 12)).unwrap();
+    assert_eq!((tensor.width, tensor.height, tensor.values.len()), (6, 12, 3 * 6 * 12));
 }

@@ -31,8 +31,10 @@ fn load(manifest: &Manifest, weights: &[u8]) -> Result<TorchModel, BackendError>
 
 /// Returns one output of each image.
 fn run(model: &TorchModel, pixels: &[f32], output: &str) -> Vec<Vec<f32>> {
-    let images = model.run(pixels, &[output]).expect("outputs");
-    images.iter().map(|tensors| tensors[output].values.clone()).collect()
+    let size = [model.input.height, model.input.width].map(|side| side as usize);
+    let sizes = vec![size; pixels.len() / model.input.len()];
+    let images = model.run(Images { pixels, sizes: &sizes }, &[output]).expect("outputs");
+    images.iter().map(|tensors| tensors[output].clone().into_floats()).collect()
 }
 
 pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {

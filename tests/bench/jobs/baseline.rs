@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::time::Instant;
 
-use dlc_inference::runner::Model as _;
+use dlc_inference::runner::{Images, Model as _};
 use dlc_model::manifest::Manifest;
 use dlc_model::preprocess::preprocess_image;
 use dlc_model::tensor::PROBABILITIES;
@@ -68,10 +68,14 @@ impl Baseline {
             preprocess_image(&bytes, &self.manifest).expect("an image")
         };
         let pixels = Vec::from_iter(names.iter().map(preprocess)).concat();
-        let outputs = backend.run(&pixels, &[PROBABILITIES]).expect("run inference");
+        let input = self.manifest.input;
+        let sizes = vec![[input.height as usize, input.width as usize]; names.len()];
+        let images = Images { pixels: &pixels, sizes: &sizes };
+        let outputs = backend.run(images, &[PROBABILITIES]).expect("run inference");
         let mut rows = String::new();
         for (name, output) in names.iter().zip(outputs) {
-            let (label, confidence) = top_k(&output[PROBABILITIES].values, 5).expect("finite")[0];
+            let probabilities = output[PROBABILITIES].clone().into_floats();
+            let (label, confidence) = top_k(&probabilities, 5).expect("finite")[0];
             let label = &self.manifest.labels[label];
             writeln!(rows, "{name},{label},{confidence:.6},").expect("a row");
         }

@@ -13,7 +13,7 @@ use dlc_model::vector::normalize;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::{Digest, Rng};
-use dlc_table::UnitVector;
+use dlc_table::Floats;
 use test_support::measurements::{max, median, record};
 use test_support::{Cluster, dlc_command, sample_images};
 
@@ -135,7 +135,7 @@ impl Seeder {
         let mut rng = Rng::new(1);
         let mut embedding: Vec<f32> = (0..EMBEDDING_DIM).map(|_| rng.next_f32() - 0.5).collect();
         normalize(&mut embedding);
-        Seeder { cache, results, embedding: embedding::row(UnitVector::quantize(&embedding)) }
+        Seeder { cache, results, embedding: embedding::row(Floats::new(&embedding)) }
     }
 }
 

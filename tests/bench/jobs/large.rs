@@ -48,7 +48,7 @@ const EMBEDDINGS: Output = Output {
     options: &["--embeddings"],
     is_right: |row, image| {
         let Ok(embedding) = embedding::of_row(&row.outcome) else { return false };
-        let brightest = embedding.values().enumerate().max_by(|a, b| a.1.total_cmp(&b.1));
+        let brightest = embedding.into_iter().enumerate().max_by(|a, b| a.1.total_cmp(&b.1));
         brightest.is_some_and(|(position, _)| position == image % (3 * SIDE * SIDE) as usize)
     },
 };

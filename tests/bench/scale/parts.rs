@@ -8,7 +8,7 @@ use dlc_model::postprocess::{self, classification};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::{Counter, encode};
-use dlc_table::UnitVector;
+use dlc_table::Floats;
 use rayon::prelude::*;
 use serde_json::Value;
 use test_support::measurements::{env_number, record};
@@ -186,13 +186,13 @@ pub fn traffic() {
 
 /// Returns an outcome of the same size as the one that became `_row`.
 fn embedding(_row: &Value) -> Outcome {
-    postprocess::embedding::row(UnitVector::quantize(&[1.0; EMBEDDING_DIM]))
+    postprocess::embedding::row(Floats::new(&[1.0; EMBEDDING_DIM]))
 }
 
 /// Returns an outcome of the same size as the one that became `row`.
 fn ranking(row: &Value) -> Outcome {
     let labels = row["top"].as_array().expect("a list of labels").iter();
     let label = |entry: &Value| (entry["label"].as_str().expect("a label").into(), 0.0);
-    let output = OutputSpec { top: Some(classification::TOP_MAX), ..OutputSpec::default() };
+    let output = OutputSpec { top: Some(classification::USUAL_TOP), ..OutputSpec::default() };
     classification::row(&output, labels.map(label).collect(), None)
 }

@@ -54,6 +54,7 @@ fn manifest(name: &str, labels: usize) -> Manifest {
         input = {{ channels = 3, height = {SIDE}, width = {SIDE} }}
         mean = [0.5, 0.5, 0.5]
         std = [0.5, 0.5, 0.5]
+        outputs = [{{ name = "features", role = "scores", activation = "softmax" }}]
         labels = {labels:?}"#
     );
     Manifest::parse(text.as_bytes(), name).expect("a valid manifest")

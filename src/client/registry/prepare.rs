@@ -1,0 +1,174 @@
+//! Turns an ONNX file and the files beside it into the weights and the manifest that nodes run.
+
+use std::ffi::OsStr;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use dlc_model::manifest::{Activation, Architecture, Layout, Manifest, Role};
+use dlc_model::onnx::{self, GraphInfo};
+use dlc_model::postprocess::OutputRequest;
+use dlc_protocol::job::OutputKind;
+use dlc_protocol::types::ModelName;
+
+use super::directory::ModelDirectory;
+use super::exporters::ExportMetadata;
+use super::preprocessor::{Preprocessor, Sourced};
+use super::tasks::{self, Meaning};
+use super::{IMAGENET, local};
+use crate::Client;
+use crate::error::ImportError;
+
+const IMAGENET_CLASSES: u64 = 1_000;
+
+/// A model that has been adapted for the nodes, but not published yet.
+pub(super) struct PreparedModel {
+    pub(super) file: Vec<u8>,
+    /// With placeholders for the name and the weights.
+    pub(super) manifest: Manifest,
+    /// Tells the user which preprocessing, outputs and labels were assumed.
+    pub(super) note: String,
+}
+
+/// Reads the ONNX file at `path`. A manifest of the same name beside it replaces all inference from
+/// other files. `request` decides the task if the files leave a choice.
+pub(super) fn prepare(
+    client: &mut Client,
+    path: &Path,
+    request: &OutputRequest,
+) -> Result<PreparedModel, ImportError> {
+    let directory = ModelDirectory::locate(path)?;
+    let file = directory.read_model()?;
+    let graph = onnx::describe(&file)?;
+    let manifest_path = path.with_extension("toml");
+    let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
+    let (manifest, note) = match directory.read_text(name)? {
+        Some(text) => (Manifest::parse(text.as_bytes(), name)?, format!("as {name} describes it")),
+        None => derive_manifest(client, &graph, &directory, request)?,
+    };
+    if let Some(range) = &graph.integer_range {
+        check_pixel_range(&manifest, range)?;
+    }
+    let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
+    Ok(PreparedModel { file, manifest, note })
+}
+
+/// Returns the manifest, and the note about it.
+fn derive_manifest(
+    client: &mut Client,
+    graph: &GraphInfo,
+    directory: &ModelDirectory,
+    request: &OutputRequest,
+) -> Result<(Manifest, String), ImportError> {
+    let mut metadata = ExportMetadata::collect(graph, directory)?;
+    let meaning = tasks::interpret(graph, &metadata, request)?;
+    if let Some(detector) = meaning.detector {
+        metadata.add_family_settings(detector.layout, graph);
+    }
+    let preprocessor = Preprocessor(&metadata.preprocessing);
+    let input = preprocessor.input(&graph.input_shape)?;
+    let [mean, std] = preprocessor.normalization(input.channels);
+    let labels = choose_labels(client, &meaning, &metadata);
+    let note =
+        format!("{}, {}", preprocessor.describe(&input), describe(&meaning, labels.as_ref()));
+    let name = ModelName::new("model").expect("a valid name");
+    let manifest = Manifest {
+        weights: name.file("onnx"),
+        name,
+        architecture: Architecture::Onnx,
+        digest: None,
+        task: meaning.task,
+        input,
+        mean,
+        std,
+        labels: labels.map(|labels| labels.value).unwrap_or_default(),
+        outputs: meaning.outputs,
+        detector: meaning.detector,
+        text_encoder: None,
+        backbone: None,
+        head: None,
+        support: None,
+        zero_shot: None,
+        groups: Default::default(),
+    };
+    Ok((manifest, note))
+}
+
+/// Normalized values would wrap around in an 8-bit input, or be rounded to a few levels.
+fn check_pixel_range(manifest: &Manifest, range: &RangeInclusive<i32>) -> Result<(), ImportError> {
+    for (mean, std) in manifest.mean.iter().zip(&manifest.std) {
+        let [black, white] = [0.0, 1.0].map(|value| ((value - mean) / std).round() as i32);
+        if !range.contains(&black) || !range.contains(&white) || white - black < 64 {
+            return Err(ImportError::PixelRange { holds: range.clone(), gets: black..=white });
+        }
+    }
+    Ok(())
+}
+
+fn choose_labels(
+    client: &mut Client,
+    meaning: &Meaning,
+    metadata: &ExportMetadata,
+) -> Option<Sourced<Vec<String>>> {
+    let classes = count_classes(meaning);
+    let found = match meaning.task {
+        OutputKind::Embedding => return None,
+        // A job may choose another task than raw.
+        _ => metadata.labels(classes),
+    };
+    let is_classifier = meaning.task == OutputKind::Classification;
+    match found {
+        Some(Sourced { value, source }) => {
+            let mut value = value.clone();
+            if let ([only], Some(2), true) = (&value[..], classes, is_classifier) {
+                value.insert(0, format!("not {only}"));
+            }
+            Some(Sourced { value, source })
+        }
+        None if is_classifier && classes == Some(IMAGENET_CLASSES) => {
+            let manifest = local::read_manifest(client, &IMAGENET.parse().ok()?).ok()?;
+            Some(Sourced { value: manifest.labels, source: "ImageNet" })
+        }
+        None => None,
+    }
+}
+
+fn count_classes(meaning: &Meaning) -> Option<u64> {
+    let Some(detector) = meaning.detector else {
+        // A single score stands for two classes.
+        return Some(meaning.output(Role::Scores)?.length()?.max(2));
+    };
+    let size = |role, axis: usize| meaning.output(role)?.shape.as_ref()?.get(axis).copied();
+    let classes = match detector.layout {
+        Layout::Detr => size(Role::Scores, 1)? - 1,
+        Layout::RtDetr => size(Role::Scores, 1)?,
+        Layout::Yolov5 => size(Role::Boxes, 1)? - 5,
+        Layout::Yolov8 => size(Role::Boxes, 0)? - 4,
+        Layout::EndToEnd => return None,
+    };
+    classes.try_into().ok()
+}
+
+fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String {
+    let name = |role| meaning.output(role).map(|output| format!("{:?}", output.name));
+    let labels = match labels {
+        Some(labels) => format!("the labels from {}", labels.source),
+        None => {
+            "class indices as labels: add a labels.txt beside it, with one label per line".into()
+        }
+    };
+    let embedding = name(Role::Embedding).unwrap_or("the same".into());
+    match (meaning.task, meaning.output(Role::Scores), meaning.detector) {
+        (_, _, Some(detector)) => format!("boxes in the layout of {}, {labels}", detector.layout),
+        (OutputKind::Classification, Some(scores), _) => {
+            let activation = match scores.activation {
+                Some(Activation::None) => "as probabilities",
+                Some(Activation::Sigmoid) => "after a sigmoid",
+                _ => "after a softmax",
+            };
+            let name = &scores.name;
+            format!("its output {name:?} {activation}, {embedding} as its embedding, {labels}")
+        }
+        (OutputKind::Embedding, ..) => format!("its output {embedding} as an embedding"),
+        _ => "its outputs unchanged".into(),
+    }
+}

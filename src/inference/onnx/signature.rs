@@ -1,0 +1,119 @@
+//! How a graph takes a batch of images, and how its outputs are split by image.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use dlc_model::backend::{BackendError, SignatureError};
+use dlc_model::manifest::{Fit, InputSpec};
+use dlc_model::onnx::GraphInfo;
+use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_protocol::types::Rng;
+use ort::session::Session;
+
+use super::session::{check_input, evaluate};
+
+/// The limit of a fixed batch, in input values: 4 GiB.
+const VALUES_MAX: usize = 1 << 30;
+
+/// What running a graph on noise has shown.
+pub(super) struct Signature {
+    channels: usize,
+    /// The only batch size that the graph accepts, if there is one.
+    pub(super) fixed_batch: Option<usize>,
+    /// Whether different images may share a run.
+    pub(super) takes_batches: bool,
+    /// The number of images in the warm-up.
+    pub(super) warm_up_images: usize,
+    /// For each output, whether its first dimension is the batch. If not, each image must run alone.
+    is_batched: BTreeMap<String, bool>,
+}
+
+impl Signature {
+    /// Warms `session` up with noise images of the largest size: two together if it can.
+    pub(super) fn probe(
+        session: &mut Session,
+        input: &InputSpec,
+        graph: &GraphInfo,
+    ) -> Result<Signature, BackendError> {
+        let fixed_batch = check_input(session.inputs(), input)?;
+        let exists = |name: &&str| session.outputs().iter().any(|outlet| outlet.name() == *name);
+        let names = graph.outputs.iter().map(|output| output.name.as_str());
+        let names: Vec<&str> = names.filter(exists).collect();
+        let [channels, height, width] =
+            [input.channels, input.height, input.width].map(|size| size as usize);
+        let mut rng = Rng::new(2);
+        let mut run = |images: usize| {
+            let length = images.checked_mul(input.len()).filter(|length| *length <= VALUES_MAX);
+            let length = length.ok_or(BackendError::BatchOutOfMemory)?;
+            let noise: Vec<f32> = (0..length).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
+            let tensors = evaluate(session, &noise, [images, channels, height, width], &names)?;
+            let has_batch = |tensor: Tensor| tensor.shape.first() == Some(&images);
+            Ok::<_, BackendError>((images, Vec::from_iter(tensors.into_iter().map(has_batch))))
+        };
+        let may_share = !graph.depends_on_batch && input.fit != Fit::Variable;
+        let (images, is_batched) = match fixed_batch {
+            None if may_share => run(2).or_else(|_| run(1))?,
+            _ => run(fixed_batch.unwrap_or(1))?,
+        };
+        Ok(Signature {
+            channels,
+            fixed_batch,
+            takes_batches: may_share && images > 1,
+            warm_up_images: images,
+            is_batched: names.into_iter().map(String::from).zip(is_batched).collect(),
+        })
+    }
+
+    /// Returns whether all these outputs can be computed for several images at once.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the graph has no output of such a name.
+    pub(super) fn can_split(&self, names: &[&str]) -> Result<bool, BackendError> {
+        let known = || self.is_batched.keys().cloned().collect();
+        names.iter().try_fold(true, |can_split, name| match self.is_batched.get(*name) {
+            Some(is_batched) => Ok(can_split && *is_batched),
+            None => Err(BackendError::UnknownOutput { name: name.to_string(), known: known() }),
+        })
+    }
+
+    /// Runs images of one `size`, and returns the outputs `names` for each. A fixed batch is filled
+    /// with copies of them.
+    pub(super) fn run(
+        &self,
+        session: &mut Session,
+        pixels: &[f32],
+        [height, width]: [usize; 2],
+        names: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        let length = self.channels * height * width;
+        let count = pixels.len() / length;
+        let batch_size = self.fixed_batch.unwrap_or(count);
+        let pixels = match batch_size == count {
+            true => Cow::Borrowed(pixels),
+            false => pixels.iter().copied().cycle().take(batch_size * length).collect(),
+        };
+        let batches =
+            evaluate(session, &pixels, [batch_size, self.channels, height, width], names)?;
+        let mut images = vec![NamedTensors::new(); count];
+        for (name, batch) in names.iter().zip(batches) {
+            for (image, tensor) in images.iter_mut().zip(split(batch, batch_size)?) {
+                image.insert(name.to_string(), tensor);
+            }
+        }
+        Ok(images)
+    }
+}
+
+/// Returns one tensor per image. For a single image, an output need not have a batch dimension.
+fn split(mut batch: Tensor, images: usize) -> Result<Vec<Tensor>, SignatureError> {
+    let has_batch = batch.shape.first() == Some(&images);
+    if images == 1 {
+        batch.shape.drain(..usize::from(has_batch));
+        return Ok(vec![batch]);
+    }
+    if !has_batch {
+        return Err(SignatureError::OutputShape(batch.shape));
+    }
+    Ok((0..images).map(|index| batch.slice(index)).collect())
+}

@@ -1,0 +1,65 @@
+//! Checks a loaded model against its manifest, before it gets real images.
+
+use dlc_model::backend::{BackendError, SignatureError};
+use dlc_model::manifest::{Activation, InputSpec, Manifest};
+use dlc_model::postprocess::{OutputRequest, postprocessor, resolve};
+use dlc_model::preprocess::Geometry;
+use dlc_model::tensor::{InputTensor, NamedTensors};
+use dlc_protocol::job::OutputKind;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::types::Rng;
+
+use crate::runner::Runner;
+
+/// Computes the row of one blank image, and decides each [`Activation::Auto`].
+pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), BackendError> {
+    let names = Vec::from_iter(manifest.outputs.iter().map(|output| output.name.as_str()));
+    let blank = image(&manifest.input, || 0.0);
+    let geometry = Geometry::new(blank.width, blank.height);
+    let tensors = runner.request(&[blank], &names)??;
+    decide_activations(runner, manifest, &tensors[0])?;
+    // Raw outputs have no meaning to check, and a job may select only some of them.
+    if manifest.task == OutputKind::Raw {
+        return Ok(());
+    }
+    let unusable = |reason: String| SignatureError::WarmUpRow(reason).into();
+    let spec = resolve(&OutputRequest::default(), manifest);
+    let spec = spec.map_err(|error| unusable(format!("the model {error}")))?;
+    match postprocessor(&spec, manifest, None).rows(tensors, &[geometry]).pop() {
+        Some(Outcome::Error(reason)) => Err(unusable(reason)),
+        _ => Ok(()),
+    }
+}
+
+/// A graph can compute a softmax in many ways, so the evidence is that the scores of the `blank` image
+/// and of noise are all distributions.
+fn decide_activations(
+    runner: &Runner,
+    manifest: &mut Manifest,
+    blank: &NamedTensors,
+) -> Result<(), BackendError> {
+    for output in &mut manifest.outputs {
+        if output.activation == Some(Activation::Auto) && is_distribution(blank, &output.name) {
+            let mut rng = Rng::new(2);
+            let noise = [(); 2].map(|()| image(&manifest.input, || 4.0 * rng.next_f32() - 2.0));
+            let tensors = runner.request(&noise, &[&output.name])??;
+            if tensors.iter().all(|tensors| is_distribution(tensors, &output.name)) {
+                output.activation = Some(Activation::None);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the values are not negative and sum to 1. The tolerance allows for 8-bit
+/// quantization.
+fn is_distribution(tensors: &NamedTensors, name: &str) -> bool {
+    let scores = tensors[name].clone().into_floats();
+    scores.iter().all(|score| *score >= 0.0) && (scores.iter().sum::<f32>() - 1.0).abs() < 0.02
+}
+
+fn image(input: &InputSpec, value: impl FnMut() -> f32) -> InputTensor {
+    let (width, height) = input.tensor_size((1, 1));
+    let length = (input.channels * height * width) as usize;
+    InputTensor { height, width, values: std::iter::repeat_with(value).take(length).collect() }
+}

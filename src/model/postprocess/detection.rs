@@ -1,0 +1,179 @@
+//! Rows with the boxes and labels of the objects in an image.
+
+mod layouts;
+
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::Outcome;
+use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
+
+use self::layouts::{Candidate, Outputs};
+use super::{OutputError, Postprocessor, label_of};
+use crate::manifest::{Detector, Fit, InputSpec, Manifest, Role};
+use crate::preprocess::{Geometry, margin};
+use crate::tensor::NamedTensors;
+
+/// The confidence that a box must exceed, unless the job has another threshold.
+pub const DEFAULT_THRESHOLD: f32 = 0.5;
+/// Non-maximum suppression considers only this many of the best candidates, as in Ultralytics.
+const CANDIDATES_MAX: usize = 30_000;
+
+/// The objects in one image.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Detections {
+    /// The width of the upright, full-size image, in pixels.
+    pub width: u32,
+    /// Its height.
+    pub height: u32,
+    /// The most confident one comes first.
+    pub boxes: Vec<Detection>,
+}
+
+/// One object.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Detection {
+    /// Its class.
+    pub label: String,
+    /// From 0 to 1.
+    pub confidence: f32,
+    /// `[x0, y0, x1, y1]`, in pixels of the upright, full-size image.
+    pub corners: [f32; 4],
+}
+
+pub(super) fn schema() -> Schema {
+    let detection = ColumnType::fields([
+        ("label", ColumnType::Text),
+        ("confidence", ColumnType::Float),
+        ("box", ColumnType::list(ColumnType::Float)),
+    ]);
+    Schema::new(vec![
+        Column::new("width", 0, ColumnType::Integer),
+        Column::new("height", 1, ColumnType::Integer),
+        Column::new("boxes", 2, ColumnType::list(detection)),
+    ])
+}
+
+/// Encodes the row of an image.
+pub fn row(Detections { width, height, boxes }: Detections) -> Outcome {
+    let to_value = |Detection { label, confidence, corners }| {
+        let corners = Value::Floats(Floats::new(&corners));
+        Value::Struct(vec![Value::Text(label), Value::Float(confidence), corners])
+    };
+    let boxes = Value::List(boxes.into_iter().map(to_value).collect());
+    Record(vec![Value::Integer(width.into()), Value::Integer(height.into()), boxes]).encode()
+}
+
+/// Decodes the result of [`row`].
+///
+/// # Errors
+/// Why the row has no boxes, as an error row would say it.
+pub fn of_row(outcome: &Outcome) -> Result<Detections, &str> {
+    let of_value = |value: &Value| match value {
+        Value::Struct(fields)
+            if let [Value::Text(label), Value::Float(confidence), Value::Floats(corners)] =
+                &fields[..] =>
+        {
+            let corners = Vec::from_iter(corners.values()).try_into().ok()?;
+            Some(Detection { label: label.clone(), confidence: *confidence, corners })
+        }
+        _ => None,
+    };
+    let of_record = |record: Record| match &record.0[..] {
+        [Value::Integer(width), Value::Integer(height), Value::List(boxes)] => Some(Detections {
+            width: (*width).try_into().ok()?,
+            height: (*height).try_into().ok()?,
+            boxes: boxes.iter().map(of_value).collect::<Option<_>>()?,
+        }),
+        _ => None,
+    };
+    of_record(Record::decode(outcome)?).ok_or("the model returned no boxes")
+}
+
+/// The postprocessor of detectors.
+pub(super) struct Decoder<'a> {
+    manifest: &'a Manifest,
+    threshold: f32,
+}
+
+impl<'a> Decoder<'a> {
+    pub(super) fn new(spec: &OutputSpec, manifest: &'a Manifest) -> Decoder<'a> {
+        Decoder { manifest, threshold: spec.threshold.unwrap_or(DEFAULT_THRESHOLD) }
+    }
+
+    fn decode(&self, tensors: NamedTensors, image: Geometry) -> Result<Detections, OutputError> {
+        let Manifest { input, labels, detector, .. } = self.manifest;
+        let Detector { layout, iou, boxes_max } = detector.ok_or(OutputError::Missing)?;
+        let outputs = Outputs { tensors, manifest: self.manifest };
+        let decoded = outputs.decode(layout, input.tensor_size(image.size()), self.threshold)?;
+        let mut candidates = decoded.candidates;
+        candidates.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
+        let count = boxes_max.map_or(decoded.queries, |count| count as usize);
+        match iou {
+            Some(iou) => candidates = suppress(&candidates, iou, count),
+            None => candidates.truncate(count),
+        }
+        let to_detection = |Candidate { class, confidence, corners }| {
+            let mut corners = to_image_pixels(corners, input, image);
+            // Each family's own pipeline does the same: transformers leaves boxes as they are.
+            if !layout.has_separate_scores() {
+                corners = clip(corners, image);
+            }
+            Ok(Detection { label: label_of(labels, class)?, confidence, corners })
+        };
+        let boxes = candidates.into_iter().map(to_detection).collect::<Result<_, OutputError>>()?;
+        Ok(Detections { width: image.width, height: image.height, boxes })
+    }
+}
+
+impl Postprocessor for Decoder<'_> {
+    fn outputs(&self) -> Vec<&str> {
+        let outputs = [Role::Scores, Role::Boxes].map(|role| self.manifest.output(role));
+        outputs.into_iter().flatten().map(|output| output.name.as_str()).collect()
+    }
+
+    fn rows(&self, tensors: Vec<NamedTensors>, geometry: &[Geometry]) -> Vec<Outcome> {
+        let images = tensors.into_iter().zip(geometry);
+        let detections = images.map(|(tensors, image)| self.decode(tensors, *image));
+        detections.map(|detections| detections.map_or_else(Outcome::from, row)).collect()
+    }
+}
+
+/// Greedy non-maximum suppression within each class. `candidates` are sorted, best first.
+fn suppress(candidates: &[Candidate], iou_max: f32, count_max: usize) -> Vec<Candidate> {
+    let mut kept: Vec<Candidate> = Vec::new();
+    for candidate in candidates.iter().take(CANDIDATES_MAX) {
+        let covers = |better: &Candidate| {
+            better.class == candidate.class && iou(better.corners, candidate.corners) > iou_max
+        };
+        if kept.len() < count_max && !kept.iter().any(covers) {
+            kept.push(*candidate);
+        }
+    }
+    kept
+}
+
+/// Returns the intersection over union of two boxes, or NaN if both are empty.
+fn iou(a: [f32; 4], b: [f32; 4]) -> f32 {
+    let area = |[x0, y0, x1, y1]: [f32; 4]| (x1 - x0).max(0.0) * (y1 - y0).max(0.0);
+    let intersection = area([a[0].max(b[0]), a[1].max(b[1]), a[2].min(b[2]), a[3].min(b[3])]);
+    intersection / (area(a) + area(b) - intersection)
+}
+
+/// Undoes the padding or the crop, and the resizing, of corners in pixels of the input tensor.
+fn to_image_pixels([x0, y0, x1, y1]: [f32; 4], input: &InputSpec, image: Geometry) -> [f32; 4] {
+    let (width, height) = input.resized_size(image.size());
+    let (left, top) = input.padding(image.size());
+    let cropped = |resized, crop| match input.fit {
+        Fit::Crop => margin(resized, crop, input.rounds_down) as f32,
+        Fit::Letterbox | Fit::Variable => 0.0,
+    };
+    let x_offset = cropped(width, input.width) - left as f32;
+    let y_offset = cropped(height, input.height) - top as f32;
+    let to_x = |x: f32| (x + x_offset) * (image.width as f32 / width as f32);
+    let to_y = |y: f32| (y + y_offset) * (image.height as f32 / height as f32);
+    [to_x(x0), to_y(y0), to_x(x1), to_y(y1)]
+}
+
+fn clip([x0, y0, x1, y1]: [f32; 4], image: Geometry) -> [f32; 4] {
+    let clip = |position: f32, side: u32| position.clamp(0.0, side as f32);
+    [clip(x0, image.width), clip(y0, image.height), clip(x1, image.width), clip(y1, image.height)]
+}

@@ -1,0 +1,171 @@
+//! Reads the candidates for boxes from the outputs of each [`Layout`].
+
+use ndarray::{Array2, ArrayView1, ArrayView2, s};
+
+use crate::manifest::{Layout, Manifest, Role};
+use crate::postprocess::{OutputError, finite_values};
+use crate::tensor::NamedTensors;
+use crate::vector::{sigmoid, softmax};
+
+/// A box above the threshold.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate {
+    pub(super) class: usize,
+    pub(super) confidence: f32,
+    /// `[x0, y0, x1, y1]`, in pixels of the input tensor.
+    pub(super) corners: [f32; 4],
+}
+
+/// The candidates of one image.
+pub(super) struct Decoded {
+    pub(super) candidates: Vec<Candidate>,
+    /// The number of queries or anchors from which they come.
+    pub(super) queries: usize,
+}
+
+/// The tensors of one image.
+pub(super) struct Outputs<'a> {
+    pub(super) tensors: NamedTensors,
+    pub(super) manifest: &'a Manifest,
+}
+
+impl Outputs<'_> {
+    /// Returns the boxes above `threshold`. `size` is the width and height of the input tensor.
+    pub(super) fn decode(
+        mut self,
+        layout: Layout,
+        size: (u32, u32),
+        threshold: f32,
+    ) -> Result<Decoded, OutputError> {
+        let boxes = self.matrix(Role::Boxes)?;
+        let boxes = if layout == Layout::Yolov8 { boxes.t() } else { boxes.view() };
+        let mut candidates = Vec::new();
+        let mut add = |(class, confidence): (usize, f32), corners| {
+            if confidence > threshold {
+                candidates.push(Candidate { class, confidence, corners });
+            }
+        };
+        match layout {
+            Layout::Detr | Layout::RtDetr => {
+                let logits = self.logits(layout, boxes)?;
+                for (query, logits) in boxes.outer_iter().zip(logits.outer_iter()) {
+                    let corners = scale(from_center(query), size);
+                    query_classes(layout, logits).into_iter().for_each(|class| add(class, corners));
+                }
+            }
+            Layout::Yolov5 | Layout::Yolov8 => {
+                let first_class = if layout == Layout::Yolov5 { 5 } else { 4 };
+                self.check_classes(boxes.ncols().saturating_sub(first_class))?;
+                for anchor in boxes.outer_iter() {
+                    let (class, probability) = best(anchor.slice(s![first_class..]));
+                    let objectness = if layout == Layout::Yolov5 { anchor[4] } else { 1.0 };
+                    add((class, objectness * probability), from_center(anchor));
+                }
+            }
+            Layout::EndToEnd => {
+                self.check_columns(boxes, 6)?;
+                // Exporters fill the unused rows with zeros or with -1.
+                for found in boxes.outer_iter().filter(|found| found[4] > threshold) {
+                    add((to_class(found[5])?, found[4]), [found[0], found[1], found[2], found[3]]);
+                }
+            }
+        }
+        self.check_confidences(&candidates)?;
+        Ok(Decoded { candidates, queries: boxes.nrows() })
+    }
+
+    fn name(&self, role: Role) -> Result<&str, OutputError> {
+        Ok(&self.manifest.output(role).ok_or(OutputError::Missing)?.name)
+    }
+
+    fn matrix(&mut self, role: Role) -> Result<Array2<f32>, OutputError> {
+        let name = self.name(role)?.to_string();
+        let tensor = self.tensors.remove(&name).ok_or(OutputError::Missing)?;
+        let [rows, columns] = tensor.shape[..] else {
+            return Err(OutputError::shape(&name, &tensor, "a matrix"));
+        };
+        let matrix = Array2::from_shape_vec((rows, columns), finite_values(&name, tensor)?);
+        let shape = vec![rows, columns];
+        matrix.map_err(|_| OutputError::Shape { name, shape, expected: "a smaller one".into() })
+    }
+
+    /// Returns the logits that belong to the `boxes` of a DETR-like model.
+    fn logits(
+        &mut self,
+        layout: Layout,
+        boxes: ArrayView2<f32>,
+    ) -> Result<Array2<f32>, OutputError> {
+        self.check_columns(boxes, 4)?;
+        let logits = self.matrix(Role::Scores)?;
+        if logits.nrows() != boxes.nrows() {
+            return Err(self.shape_error(boxes, "one box per query")?);
+        }
+        self.check_classes(logits.ncols().saturating_sub((layout == Layout::Detr).into()))?;
+        Ok(logits)
+    }
+
+    fn check_columns(&self, boxes: ArrayView2<f32>, columns: usize) -> Result<(), OutputError> {
+        if boxes.ncols() != columns {
+            return Err(self.shape_error(boxes, &format!("[boxes, {columns}]"))?);
+        }
+        Ok(())
+    }
+
+    fn check_classes(&self, actual: usize) -> Result<(), OutputError> {
+        let expected = self.manifest.labels.len();
+        if actual == 0 || expected != 0 && expected != actual {
+            return Err(OutputError::LabelCount { expected: expected.max(1), actual });
+        }
+        Ok(())
+    }
+
+    /// A confidence above 1 shows that the output has another layout than the manifest says.
+    fn check_confidences(&self, candidates: &[Candidate]) -> Result<(), OutputError> {
+        // The margin is for quantized models.
+        if candidates.iter().any(|candidate| candidate.confidence > 1.01) {
+            return Err(OutputError::NotProbabilities(self.name(Role::Boxes)?.into()));
+        }
+        Ok(())
+    }
+
+    fn shape_error(
+        &self,
+        boxes: ArrayView2<f32>,
+        expected: &str,
+    ) -> Result<OutputError, OutputError> {
+        let name = self.name(Role::Boxes)?.into();
+        Ok(OutputError::Shape { name, shape: boxes.shape().into(), expected: expected.into() })
+    }
+}
+
+/// Returns the classes that one query proposes, with their confidences.
+fn query_classes(layout: Layout, logits: ArrayView1<f32>) -> Vec<(usize, f32)> {
+    if layout == Layout::RtDetr {
+        return logits.iter().copied().map(sigmoid).enumerate().collect();
+    }
+    let mut probabilities = logits.to_vec();
+    softmax(&mut probabilities);
+    probabilities.pop();
+    vec![best(ArrayView1::from(&probabilities))]
+}
+
+/// Returns the index and the value of the first maximum.
+fn best(scores: ArrayView1<f32>) -> (usize, f32) {
+    let better = |best: (usize, f32), next: (usize, f32)| if next.1 > best.1 { next } else { best };
+    scores.iter().copied().enumerate().fold((0, f32::MIN), better)
+}
+
+/// Converts the first four values, a center and a size, to corners.
+fn from_center(values: ArrayView1<f32>) -> [f32; 4] {
+    let [x, y, width, height] = [values[0], values[1], values[2], values[3]];
+    [x - width / 2.0, y - height / 2.0, x + width / 2.0, y + height / 2.0]
+}
+
+fn scale([x0, y0, x1, y1]: [f32; 4], (width, height): (u32, u32)) -> [f32; 4] {
+    [x0 * width as f32, y0 * height as f32, x1 * width as f32, y1 * height as f32]
+}
+
+fn to_class(value: f32) -> Result<usize, OutputError> {
+    let class = value as usize;
+    if class as f32 == value { Ok(class) } else { Err(OutputError::Unlabeled(value.to_string())) }
+}

@@ -1,0 +1,81 @@
+//! Rows with one column per output of the model, unchanged.
+
+use dlc_protocol::job::{OutputSpec, SelectedOutput};
+use dlc_protocol::outcome::Outcome;
+use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
+
+use super::{OutputError, Postprocessor, tensor};
+use crate::preprocess::Geometry;
+use crate::tensor::{Elements, NamedTensors, Tensor};
+
+/// The columns that a table has by itself. An output of such a name gets a prefix.
+const RESERVED_NAMES: [&str; 4] = ["file", "error", "model", "digest"];
+/// An empty tensor such as `[1000000000, 0]` costs a model nothing, but has this many lists.
+const LISTS_MAX: usize = 1 << 20;
+
+pub(super) fn schema(spec: &OutputSpec) -> Schema {
+    let column = |(position, output): (usize, &SelectedOutput)| {
+        let element = if output.is_integer { ColumnType::Integer } else { ColumnType::Float };
+        let kind = (0..output.rank).fold(element, |kind, _| ColumnType::list(kind));
+        let prefix = if RESERVED_NAMES.contains(&output.name.as_str()) { "output_" } else { "" };
+        Column::new(&format!("{prefix}{}", output.name), position, kind)
+    };
+    Schema::new(spec.outputs.iter().enumerate().map(column).collect())
+}
+
+pub(super) struct Raw<'a>(pub(super) &'a [SelectedOutput]);
+
+impl Postprocessor for Raw<'_> {
+    fn outputs(&self) -> Vec<&str> {
+        self.0.iter().map(|output| output.name.as_str()).collect()
+    }
+
+    fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry]) -> Vec<Outcome> {
+        let row = |tensors: NamedTensors| {
+            let values = self.0.iter().map(|output| to_value(output, &tensors));
+            let values = values.collect::<Result<_, _>>();
+            values.map_or_else(Outcome::from, |values| Record(values).encode())
+        };
+        tensors.into_iter().map(row).collect()
+    }
+}
+
+fn to_value(output: &SelectedOutput, tensors: &NamedTensors) -> Result<Value, OutputError> {
+    let name = &output.name;
+    let tensor = tensor(tensors, name)?;
+    let has_type = match &tensor.elements {
+        Elements::Floats(values) if values.iter().any(|value| value.is_nan()) => {
+            return Err(OutputError::NotFinite(name.clone()));
+        }
+        Elements::Floats(_) => !output.is_integer,
+        Elements::Integers(_) => output.is_integer,
+    };
+    let Some(shape) = column_shape(&tensor.shape, output.rank.into()).filter(|_| has_type) else {
+        return Err(OutputError::shape(name, tensor, "what its manifest declares"));
+    };
+    Ok(nest(&Tensor { shape, elements: tensor.elements.clone() }))
+}
+
+/// Returns a shape with `rank` dimensions for the same elements. The column of an output without a
+/// declared shape is one flat list, and a dimension of size 1 may have been taken for the batch.
+fn column_shape(shape: &[usize], rank: usize) -> Option<Vec<usize>> {
+    let product =
+        |sizes: &[usize]| sizes.iter().try_fold(1, |all: usize, size| all.checked_mul(*size));
+    let length = product(shape)?;
+    let lists = |end| product(&shape[..end]).filter(|lists| *lists <= LISTS_MAX);
+    match rank {
+        0 => (length == 1).then(Vec::new),
+        1 => Some(vec![length]),
+        _ if (0..shape.len()).any(|end| lists(end).is_none()) => None,
+        _ => Some([&vec![1; rank.checked_sub(shape.len())?], shape].concat()),
+    }
+}
+
+fn nest(tensor: &Tensor) -> Value {
+    match (&tensor.shape[..], &tensor.elements) {
+        ([], Elements::Floats(values)) => Value::Float(values[0]),
+        ([], Elements::Integers(values)) => Value::Integer(values[0]),
+        ([_], Elements::Floats(values)) => Value::Floats(Floats::new(values)),
+        ([count, ..], _) => Value::List((0..*count).map(|at| nest(&tensor.slice(at))).collect()),
+    }
+}

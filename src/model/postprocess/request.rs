@@ -1,0 +1,244 @@
+//! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
+
+use dlc_protocol::job::{OutputKind, OutputSpec, SelectedOutput};
+use dlc_protocol::outcome::RESULT_BYTES_MAX;
+
+use super::classification::USUAL_TOP;
+use super::detection::DEFAULT_THRESHOLD;
+use crate::manifest::{LABELS_MAX, Manifest, Output, Role};
+
+/// The options of `infer` that concern the rows.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct OutputRequest {
+    /// `--task`. The default is the model's own.
+    pub task: Option<OutputKind>,
+    /// `--output`: the names of the outputs to use.
+    pub outputs: Vec<String>,
+    /// `--top`, at least 1.
+    pub top: Option<u32>,
+    /// `--threshold`, from 0 to 1.
+    pub threshold: Option<f32>,
+    /// `--embeddings`.
+    pub has_embedding: bool,
+    /// `--normalize`.
+    pub is_normalized: bool,
+}
+
+/// Why a model cannot give the requested rows. The message follows the model's name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// `--output` names no output.
+    #[error("has no output {name:?}: its outputs are {outputs}")]
+    UnknownOutput {
+        /// The requested name.
+        name: String,
+        /// The result of [`describe_outputs`].
+        outputs: String,
+    },
+    /// The model has no output for the task, or `--output` names one that does not suit it.
+    #[error(
+        "has no such output for {task}: its outputs are {outputs}. Choose another --task or \
+         --output; --task raw returns any of them unchanged"
+    )]
+    Unsuitable {
+        /// The requested task.
+        task: OutputKind,
+        /// The result of [`describe_outputs`].
+        outputs: String,
+    },
+    /// An option does not apply to the task.
+    #[error("runs the task {task} here, to which {option} does not apply: remove that option")]
+    Option {
+        /// The task.
+        task: OutputKind,
+        /// The option as the user typed it.
+        option: &'static str,
+    },
+    /// The labels belong to another output.
+    #[error(
+        "has {labels} labels, but its output {name:?} has {classes} classes: use --task raw, or \
+         give it the labels of that output"
+    )]
+    LabelCount {
+        /// The requested output.
+        name: String,
+        /// The number of its classes.
+        classes: u64,
+        /// The number of the model's labels.
+        labels: usize,
+    },
+    /// Each row would have this many bytes.
+    #[error(
+        "returns {:.1} MiB per image, but a row holds at most {} MiB: choose smaller outputs with \
+         --output, or export the model with a smaller one",
+        *.0 as f64 / f64::from(1 << 20), RESULT_BYTES_MAX >> 20
+    )]
+    RowTooLarge(u64),
+}
+
+/// Parses a value for [`OutputRequest::threshold`].
+///
+/// # Errors
+/// It is not a number from 0 to 1.
+pub fn parse_threshold(text: &str) -> Result<f32, &'static str> {
+    let threshold = text.parse().ok().filter(|threshold| (0.0..=1.0).contains(threshold));
+    threshold.ok_or("expected a number from 0 to 1")
+}
+
+/// Lists outputs with their shapes per image, as in `"age" [1], "species" [2]`.
+pub fn describe_outputs(outputs: &[Output]) -> String {
+    let describe = |Output { name, shape, .. }: &Output| match shape {
+        Some(shape) => format!("{name:?} {}", format!("{shape:?}").replace("-1", "?")),
+        None => format!("{name:?}"),
+    };
+    Vec::from_iter(outputs.iter().map(describe)).join(", ")
+}
+
+/// Returns the postprocessor and the columns that `request` means for a model.
+///
+/// # Errors
+/// The model cannot do that, or an option would have no effect.
+pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
+    let mut selected = select(&request.outputs, manifest)?;
+    let kind = choose_task(request, &selected, manifest);
+    check_options(request, kind)?;
+    // Without a choice to make, `--task` needs no `--output`.
+    if kind != manifest.task && manifest.head.is_none() && manifest.outputs.len() == 1 {
+        selected = manifest.outputs.iter().collect();
+    }
+    let mut spec = OutputSpec {
+        kind,
+        threshold: request.threshold,
+        has_embedding: request.has_embedding || kind == OutputKind::Embedding,
+        is_normalized: request.is_normalized,
+        ..OutputSpec::default()
+    };
+    if !is_suitable(&spec, &selected, manifest) {
+        let outputs = describe_outputs(&manifest.outputs);
+        return Err(RequestError::Unsuitable { task: kind, outputs });
+    }
+    match kind {
+        OutputKind::Classification => {
+            let scores = selected.first().copied().or(manifest.output(Role::Scores));
+            let classes = count_classes(scores, manifest)?;
+            // CSV has columns for each rank.
+            spec.top = request.top.map(|top| top.min(classes.max(USUAL_TOP)));
+        }
+        OutputKind::Embedding => {}
+        OutputKind::Detection => spec.threshold = request.threshold.or(Some(DEFAULT_THRESHOLD)),
+        OutputKind::Raw => {
+            if selected.is_empty() {
+                selected = manifest.outputs.iter().collect();
+            }
+            check_row_size(&selected)?;
+        }
+    }
+    spec.outputs = selected.into_iter().map(to_column).collect();
+    Ok(spec)
+}
+
+fn choose_task(request: &OutputRequest, selected: &[&Output], manifest: &Manifest) -> OutputKind {
+    let has_labels = |output: &Output| output.length() == Some(manifest.labels.len() as u64);
+    let task = match (request.task, selected) {
+        (Some(task), _) => return task,
+        (None, []) => manifest.task,
+        (None, [_]) if manifest.detector.is_some() => OutputKind::Raw,
+        (None, [Output { role: Some(Role::Scores), .. }]) => manifest.task,
+        (None, [Output { role: Some(Role::Embedding), .. }]) => OutputKind::Embedding,
+        (None, [_]) if request.has_embedding => OutputKind::Embedding,
+        (None, [output]) if has_labels(output) && manifest.task == OutputKind::Classification => {
+            OutputKind::Classification
+        }
+        (None, _) => OutputKind::Raw,
+    };
+    // The class indices of a model without labels are of no use beside its embedding.
+    let wants_labels =
+        !manifest.labels.is_empty() || request.top.is_some() || request.threshold.is_some();
+    match task {
+        OutputKind::Classification if request.has_embedding && !wants_labels => {
+            OutputKind::Embedding
+        }
+        task => task,
+    }
+}
+
+fn check_options(request: &OutputRequest, task: OutputKind) -> Result<(), RequestError> {
+    use OutputKind::{Classification, Detection, Embedding, Raw};
+    let has_embedding = task == Embedding || task == Classification && request.has_embedding;
+    let options = [
+        ("--top", request.top.is_some(), task == Classification),
+        ("--threshold", request.threshold.is_some(), matches!(task, Classification | Detection)),
+        ("--embeddings", request.has_embedding, has_embedding),
+        ("--normalize without embeddings", request.is_normalized, has_embedding),
+        ("--output", !request.outputs.is_empty(), task != Detection),
+        ("a second --output", request.outputs.len() > 1, task == Raw),
+    ];
+    match options.into_iter().find(|(_, is_given, applies)| *is_given && !applies) {
+        Some((option, ..)) => Err(RequestError::Option { task, option }),
+        None => Ok(()),
+    }
+}
+
+fn select<'a>(names: &[String], manifest: &'a Manifest) -> Result<Vec<&'a Output>, RequestError> {
+    let mut selected = Vec::new();
+    for name in names {
+        let Some(output) = manifest.outputs.iter().find(|output| output.name == *name) else {
+            let outputs = describe_outputs(&manifest.outputs);
+            return Err(RequestError::UnknownOutput { name: name.clone(), outputs });
+        };
+        if !selected.contains(&output) {
+            selected.push(output);
+        }
+    }
+    Ok(selected)
+}
+
+fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> bool {
+    let selected = selected.first().copied();
+    match spec.kind {
+        OutputKind::Classification if manifest.head.is_some() => selected.is_none(),
+        OutputKind::Classification => {
+            let scores = selected.or(manifest.output(Role::Scores));
+            scores.is_some_and(|scores| scores.activation.is_some() && scores.may_be_vector())
+        }
+        OutputKind::Embedding => {
+            let embedding = selected.or(manifest.embedding_output());
+            embedding.is_some_and(|output| output.may_be_vector() || output.may_be_tokens())
+        }
+        OutputKind::Detection => manifest.detector.is_some(),
+        OutputKind::Raw => true,
+    }
+}
+
+/// Returns the number of classes, or an upper bound of it.
+fn count_classes(scores: Option<&Output>, manifest: &Manifest) -> Result<u32, RequestError> {
+    let scores = scores.filter(|_| manifest.head.is_none());
+    // The single score of a binary classifier stands for two classes.
+    let is_own = scores.is_some_and(|scores| scores.role == Some(Role::Scores));
+    let classes = scores.and_then(Output::length).map(|length| length.max(1 + u64::from(is_own)));
+    match (scores, classes, manifest.labels.len()) {
+        (_, classes, 0) => Ok(classes.unwrap_or(u64::MAX).min(LABELS_MAX as u64) as u32),
+        (Some(scores), Some(classes), labels) if classes != labels as u64 => {
+            Err(RequestError::LabelCount { name: scores.name.clone(), classes, labels })
+        }
+        (.., labels) => Ok(labels as u32),
+    }
+}
+
+fn check_row_size(outputs: &[&Output]) -> Result<(), RequestError> {
+    let values = outputs.iter().filter_map(|output| output.length()).fold(0, u64::saturating_add);
+    match values.saturating_mul(size_of::<f32>() as u64) {
+        bytes if bytes > RESULT_BYTES_MAX as u64 => Err(RequestError::RowTooLarge(bytes)),
+        _ => Ok(()),
+    }
+}
+
+/// A single value per image is a number, and an output without a declared shape is a flat list.
+fn to_column(Output { name, shape, is_integer, .. }: &Output) -> SelectedOutput {
+    let rank = match shape.as_deref() {
+        Some([1]) => 0,
+        Some(shape) => shape.len() as u8,
+        None => 1,
+    };
+    SelectedOutput { name: name.clone(), rank, is_integer: *is_integer }
+}

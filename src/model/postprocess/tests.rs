@@ -1,0 +1,294 @@
+//! Tests of the postprocessors, on handwritten tensors.
+
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::Accuracy;
+use dlc_protocol::types::Digest;
+use ndarray::array;
+use serde_json::{Value, json};
+
+use super::classification::{accuracy, prediction};
+use super::*;
+use crate::linear::LinearHead;
+use crate::manifest::NOT_SURE;
+use crate::tensor::{EMBEDDING, Elements, PROBABILITIES};
+
+/// Returns a manifest with the labels `x` and `y`, in which `lines` of TOML are added or replaced.
+fn manifest(lines: &str) -> Manifest {
+    let defaults = r#"
+        name = "net"
+        architecture = "onnx"
+        weights = "net.onnx"
+        input = { channels = 1, height = 1, width = 1 }
+        mean = [0.0]
+        std = [1.0]
+        labels = ["x", "y"]
+    "#;
+    let mut table: toml::Table = defaults.parse().expect("valid");
+    table.extend(lines.parse::<toml::Table>().expect("valid"));
+    Manifest::parse(table.to_string().as_bytes(), "net.toml").expect("valid")
+}
+
+/// Returns the row of an image of 200 x 100 pixels, without its `file`.
+fn json_row(manifest: &Manifest, request: &OutputRequest, tensors: &[(&str, Tensor)]) -> Value {
+    let spec = resolve(request, manifest).expect("a suitable request");
+    let tensors = tensors.iter().map(|(name, tensor)| (name.to_string(), tensor.clone())).collect();
+    let rows = postprocessor(&spec, manifest, None).rows(vec![tensors], &[Geometry::new(200, 100)]);
+    let model = ModelKey { name: manifest.name.clone(), digest: Digest::of(b"") };
+    let mut row = dlc_table::row_json(None, &rows[0], &schema(&spec), &model).expect("valid");
+    row.as_object_mut().expect("an object").remove("file");
+    row
+}
+
+fn matrix<const N: usize>(rows: &[[f32; N]]) -> Tensor {
+    Tensor::new(vec![rows.len(), N], rows.as_flattened().into())
+}
+
+fn label_set() -> LabelSet {
+    let weights = array![[10.0, 0.0], [0.0, 10.0], [0.0, 0.0]];
+    let head = LinearHead { weights, biases: vec![0.0, 0.0, 4.0] };
+    LabelSet { labels: ["a", "b", NOT_SURE].map(String::from).into(), head }
+}
+
+fn run(postprocessor: &dyn Postprocessor, name: &str, images: &[&[f32]]) -> Vec<Outcome> {
+    let tensors = |values: &&[f32]| [(name.into(), Tensor::vector(values.to_vec()))].into();
+    let geometry = vec![Geometry::new(1, 1); images.len()];
+    postprocessor.rows(images.iter().map(tensors).collect(), &geometry)
+}
+
+fn top_labels(outcome: &Outcome) -> String {
+    let spec = OutputSpec { top: Some(USUAL_TOP), ..OutputSpec::default() };
+    let model = ModelKey { name: manifest("").name, digest: Digest::of(b"") };
+    let row = dlc_table::row_json(None, outcome, &schema(&spec), &model).expect("valid");
+    let ranks = row["top"].as_array().expect("a list").iter();
+    Vec::from_iter(ranks.map(|rank| rank["label"].as_str().expect("a label"))).join(",")
+}
+
+#[test]
+fn a_label_set_ranks_only_the_labels_above_not_sure() {
+    let spec = OutputSpec { top: Some(3), ..OutputSpec::default() };
+    let manifest = manifest("");
+    let labels = LabelSet::parse(&label_set().to_bytes()).expect("valid");
+    let classification = Classification::new(&spec, &manifest, Some(&labels));
+    let rows = run(&classification, EMBEDDING, &[&[0.6, 0.8], &[0.9, 0.1], &[-1.0, 0.0]]);
+    assert_eq!(Vec::from_iter(rows.iter().map(top_labels)), ["b,a", "a", NOT_SURE]);
+}
+
+#[test]
+fn an_embedding_of_another_length_gets_an_error_on_the_node_and_on_the_client() {
+    let spec = OutputSpec { has_embedding: true, ..OutputSpec::default() };
+    let manifest = manifest("");
+    let labels = label_set();
+    let classification = Classification::new(&spec, &manifest, Some(&labels));
+    let images: [&[f32]; 4] = [&[1.0], &[0.0, 1.0], &[1.0, 0.0, 0.0], &[f32::NAN, 1.0]];
+    let on_node = run(&classification, EMBEDDING, &images);
+    let cached =
+        run(&*postprocessor(&OutputSpec::embedding(), &manifest, None), EMBEDDING, &images);
+    assert_eq!(classification.apply_head(&cached), on_node);
+    assert_eq!(Vec::from_iter(on_node.iter().map(Outcome::is_error)), [true, false, true, true]);
+    let error = on_node[2].row().expect_err("too long");
+    assert!(error.contains("has 3 dimensions") && error.contains("takes 2"), "{error}");
+}
+
+#[test]
+fn scores_without_a_label_or_a_finite_value_are_errors() {
+    let spec = OutputSpec::default();
+    let manifest = manifest("");
+    let images: [&[f32]; 4] = [&[0.25, 0.75], &[0.0, 0.0, 1.0], &[f32::NAN, 1.0], &[]];
+    let rows = run(&Classification::new(&spec, &manifest, None), PROBABILITIES, &images);
+    assert_eq!(prediction(&rows[0]), Ok(Some(("y".into(), 0.75))));
+    assert!(rows[1..].iter().all(Outcome::is_error), "{rows:?}");
+}
+
+#[test]
+fn accuracy_counts_error_rows_as_wrong_and_ignores_rows_without_truth() {
+    let spec = OutputSpec::default();
+    let rose = || classification::row(&spec, vec![("rose".into(), 0.5)], None);
+    let rows = [
+        (Some("rose"), rose()),
+        (Some("tulip"), rose()),
+        (Some("rose"), Outcome::Error("bad".into())),
+        (None, rose()),
+    ];
+    let rows = rows.map(|(truth, outcome)| Row {
+        index: 0,
+        file: String::new(),
+        truth: truth.map(String::from),
+        outcome,
+    });
+    assert_eq!(accuracy(&spec, &rows), Accuracy { correct: 1, labelled: 3, has_known_label: true });
+    assert_eq!(accuracy(&OutputSpec::embedding(), &rows), Accuracy::default());
+}
+
+#[test]
+fn a_threshold_lists_all_labels_above_it_and_top_any_number() {
+    let tagger = manifest("labels = []");
+    let scores = Vec::from_iter((0..16u8).map(|class| f32::from(class) / 16.0));
+    let listed = |top, threshold| {
+        let request = OutputRequest { top, threshold, ..OutputRequest::default() };
+        let row = json_row(&tagger, &request, &[(PROBABILITIES, Tensor::vector(scores.clone()))]);
+        assert_eq!(row["label"], "15");
+        row["top"].as_array().expect("a list").len()
+    };
+    assert_eq!(listed(Some(12), None), 12);
+    assert_eq!(listed(Some(u32::MAX), None), 16);
+    assert_eq!(listed(None, Some(0.5)), 7);
+    assert_eq!(listed(Some(3), Some(0.5)), 3);
+    assert_eq!(listed(None, Some(0.99)), 0);
+}
+
+#[test]
+fn an_embedding_is_exact_and_is_the_first_of_several_tokens() {
+    let model = manifest("task = 'embedding'\noutputs = [{ name = 'e', role = 'embedding' }]");
+    let embed = |tensor, is_normalized| {
+        let request = OutputRequest { is_normalized, ..OutputRequest::default() };
+        json_row(&model, &request, &[("e", tensor)])
+    };
+    let tokens = matrix(&[[3e7, -4e7], [1.0, 1.0]]);
+    assert_eq!(embed(tokens.clone(), false), json!({ "error": null, "embedding": [3e7, -4e7] }));
+    assert_eq!(embed(tokens, true)["embedding"], json!([0.6f32, -0.8f32]));
+    assert_eq!(
+        embed(Tensor::new(vec![2, 1, 1], vec![1.0, 2.0]), false)["embedding"],
+        json!([1.0, 2.0])
+    );
+    assert!(embed(Tensor::new(vec![2, 2, 2], vec![0.0; 8]), false)["error"].is_string());
+}
+
+#[test]
+fn raw_outputs_keep_their_shapes_and_types() {
+    let model = manifest(
+        "task = 'raw'
+         outputs = [
+             { name = 'age', shape = [1] },
+             { name = 'points', shape = [-1, 2] },
+             { name = 'error', shape = [2], integer = true },
+         ]",
+    );
+    let ids = Tensor { shape: vec![2], elements: Elements::Integers(vec![1 << 40 | 1, -1]) };
+    let row = |age, points| {
+        let tensors =
+            [("age", Tensor::vector(vec![age])), ("points", points), ("error", ids.clone())];
+        json_row(&model, &OutputRequest::default(), &tensors)
+    };
+    let expected = json!({
+        "age": 66.5, "error": null, "points": [[1.0, 2.0]], "output_error": [1i64 << 40 | 1, -1],
+    });
+    assert_eq!(row(66.5, matrix(&[[1.0, 2.0]])), expected);
+    assert_eq!(row(1.0, matrix::<2>(&[]))["points"], json!([]));
+    assert!(row(f32::NAN, matrix::<2>(&[]))["error"].is_string());
+    assert!(row(1.0, Tensor::new(vec![1 << 40, 0], vec![]))["error"].is_string());
+}
+
+/// A detector whose input is 100 x 100 pixels, with the image in its rows 25 to 75.
+fn yolo(detector: &str) -> Manifest {
+    manifest(&format!(
+        "task = 'detection'
+         input = {{ channels = 1, height = 100, width = 100, fit = 'letterbox' }}
+         outputs = [{{ name = 'boxes', role = 'boxes' }}]
+         detector = {{ {detector} }}"
+    ))
+}
+
+/// Returns each box as `LABEL CONFIDENCE [CORNERS]`, or the error.
+fn boxes(model: &Manifest, threshold: Option<f32>, tensors: &[(&str, Tensor)]) -> Vec<String> {
+    let row = json_row(model, &OutputRequest { threshold, ..OutputRequest::default() }, tensors);
+    let describe = |found: &Value| {
+        let corners = found["box"].as_array().unwrap().iter().map(|value| value.as_f64().unwrap());
+        let corners = Vec::from_iter(corners.map(|value| value.round() as i32));
+        let label = found["label"].as_str().unwrap();
+        format!("{label} {:.2} {corners:?}", found["confidence"].as_f64().unwrap())
+    };
+    match row["boxes"].as_array() {
+        Some(boxes) => boxes.iter().map(describe).collect(),
+        None => vec![row["error"].to_string()],
+    }
+}
+
+#[test]
+fn each_yolo_layout_gives_the_same_boxes_in_image_pixels() {
+    let expected =
+        ["x 0.90 [80, 30, 120, 70]", "y 0.60 [80, 30, 120, 70]", "x 0.55 [0, 0, 20, 20]"];
+    // The second anchor repeats the first, and the fourth reaches into the padding.
+    let anchors = [
+        [50.0, 50.0, 20.0, 20.0, 0.9, 0.0],
+        [51.0, 50.0, 20.0, 20.0, 0.8, 0.0],
+        [50.0, 50.0, 20.0, 20.0, 0.1, 0.6],
+        [5.0, 25.0, 10.0, 20.0, 0.55, 0.0],
+        [90.0, 50.0, 10.0, 10.0, 0.4, 0.0],
+    ];
+    let v8: [[f32; 5]; 6] = std::array::from_fn(|row| anchors.map(|anchor| anchor[row]));
+    let v8 = [("boxes", matrix(&v8))];
+    assert_eq!(boxes(&yolo("layout = 'yolov8', iou = 0.7"), None, &v8), expected);
+    assert_eq!(boxes(&yolo("layout = 'yolov8', iou = 0.7"), Some(0.3), &v8).len(), 4);
+    let v5 = anchors.map(|[x, y, w, h, a, b]| [x, y, w, h, 0.9, a / 0.9, b / 0.9]);
+    let v5 = [("boxes", matrix(&v5))];
+    assert_eq!(boxes(&yolo("layout = 'yolov5', iou = 0.45"), None, &v5), expected);
+    let final_boxes = matrix(&[
+        [40.0, 40.0, 60.0, 60.0, 0.6, 1.0],
+        [40.0, 40.0, 60.0, 60.0, 0.9, 0.0],
+        [0.0, 15.0, 10.0, 35.0, 0.55, 0.0],
+        [0.0, 0.0, 0.0, 0.0, 0.0, -1.0],
+    ]);
+    assert_eq!(
+        boxes(&yolo("layout = 'end-to-end'"), Some(0.0), &[("boxes", final_boxes)]),
+        expected
+    );
+}
+
+#[test]
+fn an_output_of_another_layout_is_an_error() {
+    let error = |layout: &str, tensor| boxes(&yolo(layout), None, &[("boxes", tensor)]).concat();
+    assert!(error("layout = 'yolov5'", matrix(&[[0.5; 6]])).contains("expects 2 outputs"));
+    assert!(error("layout = 'yolov5'", matrix(&[[0.5; 2]])).contains("expects 2 outputs"));
+    assert!(error("layout = 'yolov5'", matrix(&[[7.0; 7]])).contains("above 1"));
+    assert!(error("layout = 'end-to-end'", matrix(&[[0.7; 6]])).contains("class 0.7"));
+    assert!(error("layout = 'end-to-end'", matrix(&[[0.7; 7]])).contains("[boxes, 6]"));
+    assert!(error("layout = 'yolov8'", Tensor::vector(vec![0.0; 6])).contains("a matrix"));
+}
+
+#[test]
+fn detr_has_one_class_per_query_and_rt_detr_the_best_pairs() {
+    let model = |layout: &str| {
+        manifest(&format!(
+            "task = 'detection'
+             input = {{ channels = 1, height = 80, width = 133, fit = 'variable' }}
+             outputs = [{{ name = 'logits', role = 'scores' }}, {{ name = 'boxes', role = 'boxes' }}]
+             detector = {{ layout = '{layout}' }}"
+        ))
+    };
+    let queries = ("boxes", matrix(&[[0.5, 0.5, 0.2, 0.2], [0.1, 0.1, 0.1, 0.1]]));
+    let logits = ("logits", matrix(&[[0.0, 3.0, 0.0], [2.0, 0.0, 8.0]]));
+    let found = boxes(&model("detr"), None, &[queries.clone(), logits]);
+    assert_eq!(found, ["y 0.91 [80, 40, 120, 60]"]);
+    let logits = ("logits", matrix(&[[2.0, 3.0], [1.0, -3.0]]));
+    let found = boxes(&model("rt-detr"), None, &[queries, logits]);
+    assert_eq!(found, ["y 0.95 [80, 40, 120, 60]", "x 0.88 [80, 40, 120, 60]"]);
+}
+
+#[test]
+fn options_that_would_have_no_effect_or_mislabel_an_output_are_refused() {
+    let classifier = manifest(
+        "outputs = [
+             { name = 'age', shape = [1], activation = 'sigmoid' },
+             { name = 'species', shape = [2], activation = 'softmax', role = 'scores' },
+             { name = 'mask', shape = [9, 512, 512] },
+         ]",
+    );
+    let detector = yolo("layout = 'yolov8'");
+    let none = OutputRequest::default;
+    let select = |name: &str, task| OutputRequest { outputs: vec![name.into()], task, ..none() };
+    assert_eq!(resolve(&select("age", None), &classifier).unwrap().kind, OutputKind::Raw);
+    for (model, request, expected) in [
+        (&classifier, select("age", Some(OutputKind::Classification)), "has 2 labels"),
+        (&classifier, select("ages", None), "\"age\" [1], \"species\" [2]"),
+        (&classifier, select("mask", None), "9.0 MiB per image"),
+        (&classifier, select("mask", Some(OutputKind::Embedding)), "no such output for embedding"),
+        (&classifier, OutputRequest { is_normalized: true, ..none() }, "--normalize"),
+        (&classifier, OutputRequest { task: Some(OutputKind::Detection), ..none() }, "detection"),
+        (&detector, OutputRequest { top: Some(3), ..none() }, "--top"),
+        (&detector, OutputRequest { has_embedding: true, ..none() }, "--embeddings"),
+    ] {
+        let error = resolve(&request, model).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

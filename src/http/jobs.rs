@@ -224,7 +224,6 @@ pub(crate) fn submit(
         return Ok(json!({ "job": job }));
     }
     let model = inference.find_model(&model)?;
-    let idempotency_key = idempotency_key.map(Box::new);
     let spec = JobSpec {
         batch_size,
         weight,

@@ -259,7 +259,7 @@ impl ReplicatedState {
                 self.pin_models(&before);
             }
             JobCommand::Submit { spec, at } => {
-                return self.submit(spec, at).map(ApplyOutcome::Submitted);
+                return self.submit(*spec, at).map(ApplyOutcome::Submitted);
             }
             JobCommand::AddPage(page) => {
                 if self.jobs.add_page(&page) {
@@ -603,10 +603,8 @@ mod tests {
         let model = state.jobs.model(&model_name("m")).expect("published").model.key();
         let submit = |state: &mut ReplicatedState, key: &[u8], request: &[u8]| {
             let key = IdempotencyKey { key: Digest::of(key), request: Digest::of(request) };
-            let spec = JobSpec {
-                idempotency_key: Some(key.into()),
-                ..JobSpec::new(model.clone(), "x.png")
-            };
+            let spec =
+                JobSpec { idempotency_key: Some(key), ..JobSpec::new(model.clone(), "x.png") };
             state.submit(spec, WallTime(0))
         };
         assert_eq!(submit(&mut state, b"monday", b"request"), Ok(JobId(0)));

@@ -29,7 +29,7 @@ pub struct JobSpec {
     /// The job's share of the cluster relative to other jobs, at least 1.
     pub weight: u32,
     /// If an unfinished job or one in the history has this key, the submission returns that job.
-    pub idempotency_key: Option<Box<IdempotencyKey>>,
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// Identifies a submission that its sender may repeat.
@@ -82,7 +82,7 @@ pub struct OutputSpec {
     pub is_normalized: bool,
     /// The outputs of the model from which the rows are made. If there are none, the roles in its
     /// manifest decide.
-    pub outputs: Box<[SelectedOutput]>,
+    pub outputs: Vec<SelectedOutput>,
     /// An SDFS file with what is too large for the log: the head for zero-shot labels.
     pub parameters: Option<FileRef>,
 }

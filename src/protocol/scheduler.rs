@@ -129,7 +129,7 @@ pub enum JobCommand {
     /// Starts a job.
     Submit {
         /// Its parameters.
-        spec: JobSpec,
+        spec: Box<JobSpec>,
         /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
     },
@@ -197,7 +197,7 @@ pub enum JobCommand {
 
 impl From<JobSpec> for JobCommand {
     fn from(spec: JobSpec) -> JobCommand {
-        JobCommand::Submit { spec, at: WallTime(0) }
+        JobCommand::Submit { spec: spec.into(), at: WallTime(0) }
     }
 }
 

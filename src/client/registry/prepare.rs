@@ -41,7 +41,9 @@ pub(super) fn prepare(
     let graph = onnx::describe(&file)?;
     let manifest_path = path.with_extension("toml");
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-    let (manifest, note) = match directory.read_text(name)? {
+    // `models show > NAME.toml` creates the file before it has any content.
+    let text = directory.read_text(name)?.filter(|text| !text.is_empty());
+    let (manifest, note) = match text {
         Some(text) => (Manifest::parse(text.as_bytes(), name)?, format!("as {name} describes it")),
         None => derive_manifest(client, &graph, &directory, request)?,
     };

@@ -442,7 +442,7 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
     assert_eq!(rows[4], (7, label("dark")));
     assert_eq!(rows[5], (8, label("dark")));
     // A non-finite output fails only its own row, not the rest of the batch.
-    assert!(matches!(&rows[6], (9, Outcome::Error(e)) if e.contains("no finite output")));
+    assert!(matches!(&rows[6], (9, Outcome::Error(e)) if e.contains("contains NaN")));
 }
 
 #[test]

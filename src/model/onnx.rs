@@ -187,7 +187,7 @@ mod tests {
         let model = |last: &str| {
             let nodes = [
                 node("Conv", &["x", "w"], &["y"], &[]),
-                node(last, &["y"], &["z"], &[]),
+                node(last, &["y"], &["z", "indices"], &[]),
                 node("Flatten", &["z"], &["out"], &[]),
             ];
             // Older exporters also list the weights as inputs.

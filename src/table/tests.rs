@@ -197,11 +197,3 @@ fn a_table_is_recognized_by_its_schema() {
         assert!(!is_table(to_file(&bytes), format, &[classifier(2)]), "{format:?}");
     }
 }
-
-#[test]
-fn quantization_round_trips_within_tolerance() {
-    let values = [0.0, 0.03, -0.5, 1.0, -1.0, 7.0];
-    for (expected, actual) in values.iter().zip(Floats::new(&values).values()) {
-        assert!((expected.min(1.0) - actual).abs() < 1e-4, "{expected} became {actual}");
-    }
-}

@@ -130,7 +130,7 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
     std::fs::write(dir.join("mine.onnx"), columns(3, 4)).unwrap();
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
     let error = cluster.refused("n1", &["classify", "--model", "mine.onnx", "bars"]);
-    assert!(error.contains("expects 3 outputs, but the model has 4"), "{error}");
+    assert!(error.contains("has 3 labels, but its output \"columns\" has 4"), "{error}");
     assert_eq!(files(), before, "a failed import leaves nothing, and deletes nothing else");
 
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\nd\n").unwrap();

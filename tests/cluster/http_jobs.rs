@@ -156,7 +156,9 @@ fn every_route_needs_the_api_token_and_takes_only_names() {
         ("dataset", json!(""), 400),
         ("dataset", json!("/etc"), 404),
         ("batch_size", json!(0), 400),
-        ("top", json!(6), 400),
+        ("top", json!(0), 400),
+        ("threshold", json!(50), 400),
+        ("task", json!("segmentation"), 400),
         ("labels", json!("/etc/labels.txt"), 400),
         ("embedings", json!(true), 400),
     ] {

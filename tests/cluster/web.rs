@@ -93,7 +93,7 @@ fn classifying_over_http_requires_a_token() {
         (&with_token, "Origin: http://attacker.example\r\n", &image(0), 403),
         (&with_token, "", b"no image", 400),
         (&with_token, "", b"", 400),
-        (&format!("{with_token}&top=9"), "", &image(0), 400),
+        (&format!("{with_token}&top=0"), "", &image(0), 400),
         (&format!("{with_token}&model=none"), "", &image(0), 404),
         (&format!("{with_token}&model=../x"), "", &image(0), 400),
     ] {

@@ -149,7 +149,7 @@ struct Node<'a> {
     message: &'a [u8],
     operator: &'a str,
     inputs: Vec<&'a [u8]>,
-    output: &'a [u8],
+    outputs: Vec<&'a [u8]>,
 }
 
 impl<'a> Node<'a> {
@@ -159,8 +159,12 @@ impl<'a> Node<'a> {
             message,
             operator,
             inputs: get_repeated(message, node_proto::INPUT)?,
-            output: get_bytes(message, node_proto::OUTPUT)?,
+            outputs: get_repeated(message, node_proto::OUTPUT)?,
         })
+    }
+
+    fn first_output(&self) -> &'a [u8] {
+        self.outputs.first().copied().unwrap_or_default()
     }
 }
 
@@ -268,7 +272,7 @@ fn find_constants<'a>(
     }
     for node in nodes.iter().filter(|it| it.operator == "Constant") {
         let attribute = get_bytes(node.message, node_proto::ATTRIBUTE)?;
-        constants.insert(node.output, get_bytes(attribute, attribute_proto::T)?);
+        constants.insert(node.first_output(), get_bytes(attribute, attribute_proto::T)?);
     }
     Ok(constants)
 }
@@ -313,7 +317,8 @@ fn describe_outputs(
     nodes: &[Node],
     batch: Option<u64>,
 ) -> Result<Vec<GraphOutput>, OnnxError> {
-    let producers: HashMap<&[u8], &Node> = nodes.iter().map(|node| (node.output, node)).collect();
+    let producers = nodes.iter().flat_map(|node| node.outputs.iter().map(move |name| (*name, node)));
+    let producers: HashMap<&[u8], &Node> = producers.collect();
     let is_number = |output: &&ValueInfo| {
         data_type::is_float(output.element_type) || data_type::is_integer(output.element_type)
     };
@@ -336,7 +341,7 @@ fn infer_pixel_range<'a>(
 ) -> Option<PixelRange> {
     for _ in 0..NORMALIZATION_DEPTH_MAX {
         let node = nodes.iter().find(|it| it.operator != "Shape" && it.inputs.contains(&name))?;
-        name = node.output;
+        name = node.first_output();
         if PASS_THROUGH_OPERATORS.contains(&node.operator) || node.operator == "Resize" {
             continue;
         }

@@ -56,8 +56,8 @@ pub enum RequestError {
     },
     /// The labels belong to another output.
     #[error(
-        "has {labels} labels, but its output {name:?} has {classes} classes: use --task raw, or \
-         give it the labels of that output"
+        "has {labels} labels, but its output {name:?} has {classes} classes: correct the labels, \
+         or use --task raw"
     )]
     LabelCount {
         /// The requested output.

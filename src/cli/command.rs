@@ -198,12 +198,15 @@ pub enum Command {
         /// The job id
         job: JobId,
     },
-    /// Compare the rows of a job with the labels of its dataset
+    /// Compare the rows of a job with true labels or boxes
     #[command(after_help = "Example: evaluate 0 --report evaluation.html")]
     Evaluate {
         /// The job id
         job: JobId,
-        /// Write an HTML report with the confusion matrix and the most confident mistakes
+        /// The true boxes for a detection job, in the COCO format. Run the job with --threshold 0
+        #[arg(long, value_name = "FILE.json")]
+        annotations: Option<String>,
+        /// Write an HTML report: a classifier's confusion matrix and mistakes, or a detector's boxes
         #[arg(long, value_name = "FILE.html")]
         report: Option<String>,
     },

@@ -87,7 +87,7 @@ pub fn run(
         Command::JobStats => jobs::job_stats(client),
         Command::Tail { job, rows } => results::tail(client, *job, *rows),
         Command::Wait { job } => wait(client, *job, caller),
-        Command::Evaluate { job, report } => evaluate(client, *job, report.as_deref(), caller),
+        Command::Evaluate { job, annotations, report } => evaluate(client, *job, annotations.as_deref(), report.as_deref(), caller),
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),
         Command::Cancel { job: CancelTarget(Some(job)) } => {

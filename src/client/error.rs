@@ -20,6 +20,7 @@ use dlc_util::signals::Interrupted;
 pub use self::dataset::{DatasetError, UnusableFile};
 pub use self::import::{HubError, ImportError, ModelFileError, TaskError};
 use crate::evaluation::TooManyClasses;
+use crate::evaluation::detection::AnnotationsError;
 use crate::evaluation::job::EvaluationError;
 use crate::images::files::InputError;
 
@@ -103,6 +104,9 @@ pub enum ClientError {
     /// A job cannot be evaluated.
     #[error(transparent)]
     Evaluation(#[from] EvaluationError),
+    /// A file of true boxes is unusable.
+    #[error(transparent)]
+    Annotations(#[from] AnnotationsError),
     /// The ground truth has too many classes to evaluate.
     #[error(transparent)]
     TooManyClasses(#[from] TooManyClasses),
@@ -425,7 +429,7 @@ impl ClientError {
             ClientError::Transfer(error) => error.kind(),
             ClientError::Registry(error) => error.kind(),
             ClientError::Job(error) => error.kind(),
-            ClientError::Evaluation(_) | ClientError::TooManyClasses(_) => ErrorKind::InvalidInput,
+            ClientError::Evaluation(_) | ClientError::Annotations(_) | ClientError::TooManyClasses(_) => ErrorKind::InvalidInput,
         }
     }
 

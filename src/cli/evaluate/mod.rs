@@ -1,36 +1,65 @@
-//! `evaluate JOB`: compares the rows of an ended job with the true labels that they hold.
+//! `evaluate JOB`: compares the rows of an ended job with the true labels that they hold, or with
+//! true boxes from a file.
 
+mod boxes_report;
+mod detection;
+mod html;
 mod report;
 pub(crate) mod text;
 
-use dlc_client::evaluation::job::{self, similar_label, unknown_labels};
+use dlc_client::evaluation::job::{self, EvaluationError, similar_label, unknown_labels};
 use dlc_client::evaluation::{Class, Evaluation, Mistake};
-use dlc_client::{Client, jobs};
+use dlc_client::{Client, ClientError, jobs};
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::results::ResultSummary;
 use dlc_protocol::types::JobId;
+use dlc_util::atomic_file::AtomicFile;
 use dlc_util::progress;
 use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-use crate::output_file::{open_report, record_digest};
+use crate::output_file::open_report;
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// Maximum number of unknown labels that the text and the report name. `--json` has all.
 const UNKNOWN_LABELS_SHOWN_MAX: usize = 10;
 
-/// Evaluates `job`, and writes an HTML report to `report_path` if there is one.
+/// Evaluates `job`, and writes an HTML report to `report_path` if there is one. `annotations` is
+/// the path of a COCO file, for a detection job.
 ///
 /// # Errors
-/// The job has not ended, its rows are unreadable or lack true or predicted labels, or the report
-/// cannot be written.
+/// The job has not ended, its rows are unreadable or lack true or predicted labels, the annotations
+/// are unusable or do not suit the job, or the report cannot be written.
 pub(crate) fn evaluate(
     client: &mut Client,
     job: JobId,
+    annotations: Option<&str>,
     report_path: Option<&str>,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
-    let target = report_path.map(|path| open_report(path, report::SIGNATURE)).transpose()?;
+    let target = report_path.map(|path| open_report(path, html::SIGNATURE)).transpose()?;
+    let summary = jobs::results(client, job)?.summary;
+    let is_detection = summary.spec.output.kind == OutputKind::Detection;
+    let refusal = match (annotations, target) {
+        _ if summary.rows == 0 => EvaluationError::NoRows(job),
+        (None, target) if !is_detection => return evaluate_labels(client, job, target, caller),
+        (Some(path), target) if is_detection => {
+            return detection::compare(client, &summary, path, target, caller);
+        }
+        (None, Some(target)) => return detection::draw(client, &summary, &target),
+        (None, None) => EvaluationError::NoAnnotations(job),
+        (Some(_), _) => EvaluationError::NoBoxes { job, model: summary.spec.model.name },
+    };
+    Err(ClientError::from(refusal).into())
+}
+
+fn evaluate_labels(
+    client: &mut Client,
+    job: JobId,
+    target: Option<AtomicFile>,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
     let jobs::JobResults { summary, rows } = jobs::results(client, job)?;
     let bar = progress::files(summary.rows, "evaluate");
     let evaluation = job::evaluate(&summary, bar.wrap_iter(rows));
@@ -38,8 +67,6 @@ pub(crate) fn evaluate(
     let evaluation = evaluation?;
     if let Some(target) = target {
         report::write(client, &target, &summary, &evaluation)?;
-        record_digest(&target.display_path);
-        notice(&format!("the report is in {}", target.display_path));
     }
     if caller.wants_json {
         warnings(&summary, &evaluation).iter().for_each(|warning| notice(warning));
@@ -96,15 +123,7 @@ fn missing(summary: &ResultSummary, evaluation: &Evaluation) -> Option<u64> {
 
 /// Says why the accuracy may not be that of the model on the dataset.
 fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if !summary.is_complete {
-        warnings.push(format!(
-            "Job {} was cancelled or has failed. This evaluation covers only its {}, which may \
-             not represent the dataset.",
-            summary.job,
-            counted(summary.rows, "row")
-        ));
-    }
+    let mut warnings = Vec::from_iter(incomplete_warning(summary));
     if let Some(count @ 1..) = missing(summary, evaluation) {
         warnings.push(format!(
             "Missing: {} of the {} in labels.csv had no image in the dataset. This evaluation \
@@ -115,15 +134,7 @@ fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
     }
     let unknown = unknown_labels(evaluation, &summary.labels);
     if !unknown.is_empty() {
-        let describe = |label: &&str| match similar_label(label, &summary.labels) {
-            Some(similar) => format!("{label:?} (did you mean {similar:?}?)"),
-            None => format!("{label:?}"),
-        };
-        let shown = unknown.iter().take(UNKNOWN_LABELS_SHOWN_MAX);
-        let mut list = shown.map(describe).collect::<Vec<_>>().join(", ");
-        if let more @ 1.. = unknown.len().saturating_sub(UNKNOWN_LABELS_SHOWN_MAX) {
-            list += &format!(" and {} more", HumanCount(more as u64));
-        }
+        let list = list_labels(&unknown, &summary.labels);
         warnings.push(format!(
             "The model {} lacks {}: {list}. Labels must match exactly, so these images \
              count as wrong.",
@@ -132,6 +143,31 @@ fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
         ));
     }
     warnings
+}
+
+fn incomplete_warning(summary: &ResultSummary) -> Option<String> {
+    (!summary.is_complete).then(|| {
+        format!(
+            "Job {} was cancelled or has failed. This evaluation covers only its {}, which may \
+             not represent the dataset.",
+            summary.job,
+            counted(summary.rows, "row")
+        )
+    })
+}
+
+/// Lists the first few `labels`, each with the one of `model_labels` that it may be a spelling of.
+fn list_labels(labels: &[&str], model_labels: &[String]) -> String {
+    let describe = |label: &&str| match similar_label(label, model_labels) {
+        Some(similar) => format!("{label:?} (did you mean {similar:?}?)"),
+        None => format!("{label:?}"),
+    };
+    let shown = labels.iter().take(UNKNOWN_LABELS_SHOWN_MAX);
+    let mut list = shown.map(describe).collect::<Vec<_>>().join(", ");
+    if let more @ 1.. = labels.len().saturating_sub(UNKNOWN_LABELS_SHOWN_MAX) {
+        list += &format!(" and {} more", HumanCount(more as u64));
+    }
+    list
 }
 
 /// Returns the `--json` object of a class. An undefined precision is 0, as in scikit-learn.

@@ -1,35 +1,22 @@
-//! `evaluate --report`: a self-contained HTML file without scripts.
-//!
-//! Labels and file names are untrusted, and pass through [`escape`].
+//! `evaluate --report` for a classifier: the confusion matrix, and the most confident mistakes.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use dlc_client::Client;
-use dlc_client::evaluation::job::read_image;
 use dlc_client::evaluation::{Class, Evaluation, Mistake};
-use dlc_client::images::files;
-use dlc_protocol::job::JobSpec;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
 use indicatif::HumanCount;
 
+use super::html::{self, escape, paragraphs};
 use super::text::{self, OTHER, percent};
 use super::{headline, remarks, warnings};
 
-/// The first bytes of every report. They identify a file as a report that may be overwritten.
-pub(super) const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluate` -->";
-const STYLE: &str = include_str!("../web/evaluation.css");
-/// A second line of defence: the browser runs no script, and makes no request.
-const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:";
 /// Maximum number of classes in the confusion matrix.
 const MATRIX_CLASSES_MAX: usize = 30;
 /// Maximum length of a thumbnail's longer side, in pixels.
 const THUMBNAIL_SIDE: u32 = 256;
-const JPEG_QUALITY: u8 = 80;
 
 /// Writes the report atomically. An image that cannot be read is shown by its name alone.
 ///
@@ -43,36 +30,17 @@ pub(super) fn write(
 ) -> Result<(), WriteError> {
     let bar = progress::files(evaluation.mistakes.len() as u64, "report");
     let cards = bar.wrap_iter(evaluation.mistakes.iter()).map(|mistake| {
-        let image = read_image(client, &summary.location, &mistake.file);
-        let jpeg =
-            image.and_then(|it| files::thumbnail(&it.bytes, THUMBNAIL_SIDE, JPEG_QUALITY).ok());
-        mistake_card(mistake, jpeg.as_deref())
+        mistake_card(mistake, &html::thumbnail(client, summary, &mistake.file, THUMBNAIL_SIDE))
     });
-    let html = page(summary, evaluation, &cards.collect::<String>());
+    let body = body(summary, evaluation, &cards.collect::<String>());
     bar.finish_and_clear();
-    let mut file = target.create()?;
-    // A network file system may report a full disk only when the file is synced.
-    let written = file.write_all(html.as_bytes()).and_then(|()| file.sync_all());
-    written.map_err(|error| target.error(error))?;
-    target.commit()
+    html::write(target, summary, &body)
 }
 
-/// Escapes text for an element's content or a quoted attribute.
-fn escape(text: &str) -> String {
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    text.replace('"', "&quot;").replace('\'', "&#39;").replace(char::is_control, "\u{fffd}")
-}
-
-fn page(summary: &ResultSummary, evaluation: &Evaluation, cards: &str) -> String {
-    let ResultSummary { job, spec: JobSpec { model, dataset, .. }, .. } = summary;
-    let title = escape(&format!("Evaluation of job {job}: {} on {dataset}", model.name));
-    let digest = model.digest;
+fn body(summary: &ResultSummary, evaluation: &Evaluation, cards: &str) -> String {
     let accuracy = headline(summary, evaluation);
-    let paragraphs = |class: &str, texts: Vec<String>| -> String {
-        texts.iter().map(|text| format!("<p class=\"{class}\">{}</p>\n", escape(text))).collect()
-    };
-    let remarks = paragraphs("dim", remarks(summary, evaluation));
-    let warnings = paragraphs("warning", warnings(summary, evaluation));
+    let remarks = paragraphs("dim", &remarks(summary, evaluation));
+    let warnings = paragraphs("warning", &warnings(summary, evaluation));
     let matrix = matrix(evaluation);
     let classes: String = evaluation.classes.iter().map(class_row).collect();
     let mistakes_note = match cards {
@@ -80,19 +48,7 @@ fn page(summary: &ResultSummary, evaluation: &Evaluation, cards: &str) -> String
         _ => "The images are those that had these names when the report was written.",
     };
     format!(
-        r#"{SIGNATURE}
-<html lang="en">
-<head>
-<meta charset="utf-8">
-<meta http-equiv="Content-Security-Policy" content="{CONTENT_POLICY}">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<title>{title}</title>
-<style>{STYLE}</style>
-</head>
-<body>
-<h1>{title}</h1>
-<p class="dim">Model digest: {digest}</p>
-<p class="accuracy">{accuracy}</p>
+        r#"<p class="accuracy">{accuracy}</p>
 {remarks}{warnings}<h2>Confusion matrix</h2>
 {matrix}
 <h2>Most confident mistakes</h2>
@@ -104,8 +60,6 @@ fn page(summary: &ResultSummary, evaluation: &Evaluation, cards: &str) -> String
 <tr><th>Class</th><th>Support</th><th>Precision</th><th>Recall</th><th>Not sure</th><th>Errors</th>
 <th>Most often mistaken for</th></tr>
 {classes}</table></div>
-</body>
-</html>
 "#
     )
 }
@@ -179,15 +133,11 @@ fn matrix_row(evaluation: &Evaluation, index: usize, shown: &[usize]) -> String 
     format!("<tr>{}{cells}{}</tr>\n", matrix_title(&class.label, "row"), cell("wrong", other))
 }
 
-fn mistake_card(mistake: &Mistake, jpeg: Option<&[u8]>) -> String {
+fn mistake_card(mistake: &Mistake, image: &str) -> String {
     let file = escape(&mistake.file);
     let truth = escape(&mistake.truth);
     let label = escape(&mistake.label);
     let confidence = percent(mistake.confidence.into());
-    let image = match jpeg.map(|jpeg| BASE64_STANDARD.encode(jpeg)) {
-        Some(data) => format!("<img alt=\"{file}\" src=\"data:image/jpeg;base64,{data}\">"),
-        None => "<div class=\"missing dim\">The image is not available</div>".into(),
-    };
     format!(
         "<figure>{image}<figcaption>True: <b>{truth}</b><br>Predicted: <b>{label}</b> \
          ({confidence})<br><span class=\"dim\">{file}</span></figcaption></figure>\n"

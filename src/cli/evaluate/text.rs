@@ -11,7 +11,7 @@ use crate::tables;
 const CLASSES_SHOWN_MAX: usize = 20;
 const MISTAKES_SHOWN_MAX: usize = 10;
 /// Longer labels are cut in tables.
-const LABEL_CHARS_MAX: usize = 20;
+pub(super) const LABEL_CHARS_MAX: usize = 20;
 /// The title of the confusion matrix's last column.
 pub(super) const OTHER: &str = "other";
 
@@ -113,7 +113,7 @@ fn single_line(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }
 
-fn shorten(label: &str, chars_max: usize) -> String {
+pub(super) fn shorten(label: &str, chars_max: usize) -> String {
     let label = single_line(label);
     if label.chars().count() <= chars_max {
         return label;

@@ -39,6 +39,38 @@ pub enum EvaluationError {
         /// Its model.
         model: ModelName,
     },
+    /// A detection job was given neither true boxes nor a report to write.
+    #[error(
+        "job {0} has detected objects: give their true boxes with --annotations FILE.json, in the \
+         COCO format, or draw the detections with --report FILE.html"
+    )]
+    NoAnnotations(JobId),
+    /// True boxes were given for a job of another task.
+    #[error(
+        "job {job} has no boxes to compare with --annotations, because it did not run the model \
+         {model} as a detector: omit the option, or run `infer` with a detector"
+    )]
+    NoBoxes {
+        /// The job.
+        job: JobId,
+        /// Its model.
+        model: ModelName,
+    },
+    /// The annotations are those of other images.
+    #[error(
+        "no row of job {job} is of an annotated image: it has files such as {row:?}, and the \
+         annotations {}. A `file_name` must be the path below the dataset's directory, or end in a \
+         base name that only one image has",
+        if .image.is_empty() { "have none".into() } else { format!("such as {:?}", .image) }
+    )]
+    NoAnnotatedRow {
+        /// The job.
+        job: JobId,
+        /// The `file` of one of its rows.
+        row: String,
+        /// The name of an annotated image, or empty if there is none.
+        image: String,
+    },
     /// No row has a true label.
     #[error(
         "job {job} cannot be evaluated, because the dataset {dataset:?} had no true labels for its \

@@ -7,6 +7,7 @@
 //!
 //! Predictions are streamed. Memory grows only with the nonzero cells of the matrix.
 
+pub mod detection;
 pub mod job;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,65 @@
+//! Finds the annotated image of each row: by its relative path, or else by a base name that only
+//! one row and one annotated image have.
+
+use std::collections::HashMap;
+
+use super::annotations::Annotations;
+
+/// What the annotations have for a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pair {
+    /// The image with this index.
+    Image(usize),
+    /// Its base name, but that does not identify one image.
+    Ambiguous,
+    Nothing,
+}
+
+/// The annotated images and the rows with one base name.
+struct Namesakes {
+    first_image: usize,
+    images: u64,
+    rows: u64,
+}
+
+/// An index of the annotated images by name.
+pub(super) struct Pairing<'a> {
+    by_path: HashMap<&'a str, usize>,
+    by_base_name: HashMap<&'a str, Namesakes>,
+}
+
+impl<'a> Pairing<'a> {
+    pub(super) fn new(annotations: &'a Annotations) -> Pairing<'a> {
+        let mut by_path = HashMap::new();
+        let mut by_base_name = HashMap::new();
+        for (index, image) in annotations.images.iter().enumerate() {
+            by_path.insert(image.file.as_str(), index);
+            let first = Namesakes { first_image: index, images: 0, rows: 0 };
+            by_base_name.entry(base_name(&image.file)).or_insert(first).images += 1;
+        }
+        Pairing { by_path, by_base_name }
+    }
+
+    /// Records the `file` of a row. All rows must be recorded before the first [`Pairing::find`].
+    pub(super) fn record(&mut self, file: &str) {
+        if let Some(namesakes) = self.by_base_name.get_mut(base_name(file)) {
+            namesakes.rows += 1;
+        }
+    }
+
+    pub(super) fn find(&self, file: &str) -> Pair {
+        if let Some(image) = self.by_path.get(file) {
+            return Pair::Image(*image);
+        }
+        match self.by_base_name.get(base_name(file)) {
+            Some(Namesakes { first_image, images: 1, rows: 1 }) => Pair::Image(*first_image),
+            Some(_) => Pair::Ambiguous,
+            None => Pair::Nothing,
+        }
+    }
+}
+
+/// Annotation tools on Windows write backslashes.
+fn base_name(path: &str) -> &str {
+    path.rsplit(['/', '\\']).next().unwrap_or(path)
+}

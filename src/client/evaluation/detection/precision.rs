@@ -1,0 +1,115 @@
+//! The average precision (AP) of one class over all images.
+
+use super::matching::{
+    AREA_RANGES, IOU_THRESHOLDS, Matcher, Rectangle, TrueBox, Verdict, iou_threshold,
+};
+
+/// Only this many detections of an image and class count: the most confident ones.
+const DETECTIONS_MAX: usize = 100;
+/// Precision is sampled at the recalls 0, 0.01, … 1.
+const RECALL_POINTS: usize = 101;
+
+/// A box that a model has predicted.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScoredBox {
+    pub(super) confidence: f32,
+    pub(super) rectangle: Rectangle,
+}
+
+/// What remains of a detection once it is judged: 24 bytes.
+#[derive(Clone, Copy)]
+struct JudgedBox {
+    confidence: f32,
+    /// The index of its image in the annotations.
+    image: u32,
+    /// For each range of areas, one bit per IoU threshold.
+    true_positive: [u16; AREA_RANGES.len()],
+    /// Likewise.
+    false_positive: [u16; AREA_RANGES.len()],
+}
+
+/// The AP at each IoU threshold.
+pub(super) type Precisions = [f64; IOU_THRESHOLDS];
+
+/// Collects the detections of one class.
+#[derive(Clone, Default)]
+pub(super) struct ClassAccumulator {
+    detections: Vec<JudgedBox>,
+    /// The number of required true boxes in each range of areas.
+    support: [u64; AREA_RANGES.len()],
+}
+
+impl ClassAccumulator {
+    /// Adds an image. `detections` must be in the order of descending confidence.
+    pub(super) fn add(&mut self, image: u32, truths: &[TrueBox], detections: &[ScoredBox]) {
+        let detections = &detections[..detections.len().min(DETECTIONS_MAX)];
+        let matcher = Matcher::new(truths, detections.iter().map(|scored| scored.rectangle));
+        let first = self.detections.len();
+        self.detections.extend(detections.iter().map(|scored| JudgedBox {
+            confidence: scored.confidence,
+            image,
+            true_positive: Default::default(),
+            false_positive: Default::default(),
+        }));
+        for (range, areas) in AREA_RANGES.iter().enumerate() {
+            let required = truths.iter().filter(|truth| truth.is_required(areas));
+            self.support[range] += required.count() as u64;
+            for threshold in 0..IOU_THRESHOLDS {
+                let verdicts = matcher.judge(iou_threshold(threshold), areas);
+                for (judged, verdict) in self.detections[first..].iter_mut().zip(verdicts) {
+                    match verdict {
+                        Verdict::TruePositive(_) => judged.true_positive[range] |= 1 << threshold,
+                        Verdict::FalsePositive => judged.false_positive[range] |= 1 << threshold,
+                        Verdict::Ignored => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the number of true boxes of all sizes, without crowds.
+    pub(super) fn support(&self) -> u64 {
+        self.support[0]
+    }
+
+    /// Returns the AP in each range of areas, or `None` for a range without a true box.
+    pub(super) fn finish(mut self) -> [Option<Precisions>; AREA_RANGES.len()] {
+        // The sort is stable, so ties within an image keep the order of its row.
+        self.detections.sort_by(|left, right| {
+            right.confidence.total_cmp(&left.confidence).then(left.image.cmp(&right.image))
+        });
+        std::array::from_fn(|range| {
+            let at_threshold = |threshold| self.average_precision(range, threshold);
+            (self.support[range] > 0).then(|| std::array::from_fn(at_threshold))
+        })
+    }
+
+    fn average_precision(&self, range: usize, threshold: usize) -> f64 {
+        // The precision at each true positive. No other detection can be a maximum of the curve.
+        let mut precisions = Vec::new();
+        let mut counted = 0u64;
+        for judged in &self.detections {
+            let is_true = judged.true_positive[range] >> threshold & 1 == 1;
+            let is_false = judged.false_positive[range] >> threshold & 1 == 1;
+            counted += u64::from(is_true || is_false);
+            if is_true {
+                precisions.push((precisions.len() + 1) as f64 / counted as f64);
+            }
+        }
+        // The interpolated precision at a recall is the best one at that recall or a higher one.
+        let recall = |found: usize| found as f64 / self.support[range] as f64;
+        let mut best = 0.0f64;
+        let mut sum = 0.0;
+        for point in (0..RECALL_POINTS).rev() {
+            // Rounded as by `numpy.linspace`, which decides about a recall on the point.
+            let recall_min = point as f64 * (1.0 / (RECALL_POINTS - 1) as f64);
+            while recall(precisions.len()) >= recall_min
+                && let Some(precision) = precisions.pop()
+            {
+                best = best.max(precision);
+            }
+            sum += best;
+        }
+        sum / RECALL_POINTS as f64
+    }
+}

@@ -2,7 +2,7 @@
 //! for commands that need no cluster. Under `srun`, the tasks of a step run such a command together.
 //!
 //! Exit status: 0 on success, 1 if the command was refused or failed, 2 for a usage error or if no
-//! node responds, 3 if `classify` produced error rows, and 130 if interrupted.
+//! node responds, 3 if there are error rows, and 130 if interrupted.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
@@ -15,8 +15,8 @@ use anyhow::{anyhow, bail};
 use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, list_commands};
 use dlc_cli::slurm::{self, Leader};
-use dlc_cli::temporary_node::TemporaryNode;
-use dlc_cli::{Caller, CommandError, CommandOutput, console, run, temporary_node};
+use dlc_cli::temporary_node::{TemporaryNode, TemporaryNodeError};
+use dlc_cli::{Caller, CommandError, CommandOutput, NodeKind, console, run, temporary_node};
 use dlc_client::registry::saved_probes;
 use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
@@ -126,6 +126,7 @@ fn execute(
         print: &mut console::print_chunk,
         wants_json,
         events: EventFilter::All,
+        node: if node.is_some() { NodeKind::Temporary } else { NodeKind::Lasting },
     };
     let result = match node {
         // Once the temporary node exits, the saved manifest is all that remains of a probe.
@@ -134,11 +135,10 @@ fn execute(
             .and_then(|()| run::run(&mut client, command, &mut caller)),
         _ => run::run(&mut client, command, &mut caller),
     };
-    if node.is_some() && matches!(&result, Err(CommandError::Client(error)) if error.is_node_gone())
+    if let (Some(_), Err(error)) = (node, &result)
+        && let Some(cause) = TemporaryNodeError::behind(error)
     {
-        let reason = "the temporary node for this command exited, possibly because it ran out of \
-                      memory: run the same command again to resume";
-        return fail(1, reason);
+        return fail(1, &cause.to_string());
     }
     finish(result, wants_json)
 }
@@ -238,8 +238,9 @@ fn connect(
             start_standalone()
         }
         (None, Err(error @ KeyError::Missing(_))) => bail!(
-            "no node is running on this machine. `classify`, `find`, `models` and `train NAME \
-             FOLDER` work without one, but the other commands need a cluster: {error}"
+            "no node is running on this machine. `infer --out FILE`, `classify`, `find`, `models` \
+             and `train NAME FOLDER` work without one, but the other commands need a cluster: \
+             {error}"
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(

@@ -7,7 +7,7 @@ use dlc_protocol::client::EventFilter;
 use serde_json::{Value, json};
 
 use crate::command::Command;
-use crate::{Caller, run};
+use crate::{Caller, NodeKind, run};
 
 /// Maximum number of rows that `tail` returns over HTTP.
 const ROWS_MAX: u32 = 10_000;
@@ -41,8 +41,13 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
     };
     // Audited requests name files in free text, which cannot be redacted.
     let events = if has_token { EventFilter::All } else { EventFilter::Membership };
-    let mut caller =
-        Caller { prompt: &mut |_| String::new(), print: &mut |_| Ok(()), wants_json: true, events };
+    let mut caller = Caller {
+        prompt: &mut |_| String::new(),
+        print: &mut |_| Ok(()),
+        wants_json: true,
+        events,
+        node: NodeKind::Lasting,
+    };
     match run::run(client, &command, &mut caller) {
         Ok(output) if has_token => (200, output.json),
         Ok(output) => (200, redact_names(output.json, "")),

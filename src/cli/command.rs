@@ -12,6 +12,7 @@ use dlc_protocol::types::{FileName, JobId};
 
 use crate::error::UsageError;
 use crate::images::{classify, find};
+use crate::infer::InferArguments;
 
 /// The sections of `help`, each with the name of its first command.
 const HELP_SECTIONS: [(&str, &str); 4] = [
@@ -120,25 +121,9 @@ pub enum Command {
         #[command(subcommand)]
         action: Option<ModelsCommand>,
     },
-    /// Start an inference job
-    #[command(after_help = "Example: infer resnet50 cat.jpg 4")]
-    Infer {
-        /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face
-        model: String,
-        /// An absolute directory or s3://BUCKET/PREFIX below a share, an uploaded dataset, or a
-        /// pattern: cat.jpg means the SDFS files cat*.jpg
-        #[arg(value_parser = dataset)]
-        dataset: String,
-        /// The maximum number of images per task [default: chosen for each node]
-        #[arg(value_parser = positive::<u32>)]
-        batch: Option<u32>,
-        /// The columns of the rows.
-        #[command(flatten)]
-        options: InferenceOptions,
-        /// The job's share of the cluster relative to other jobs
-        #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
-        weight: u32,
-    },
+    /// Start an inference job; with --out, wait and write its table
+    #[command(after_help = "Example: infer resnet50 ./photos --out rows.parquet")]
+    Infer(InferArguments),
     /// Write the rows of an ended job as CSV, JSON Lines or Parquet
     #[command(after_help = "Example: results 0 rows.parquet")]
     Results {
@@ -320,11 +305,12 @@ impl Command {
     /// Checks what the argument parser cannot. It needs no node.
     ///
     /// # Errors
-    /// An argument is empty or missing.
+    /// An argument is empty, missing or not supported.
     pub fn check_usage(&self) -> Result<(), UsageError> {
         match self {
             Command::Classify(_) => {}
             Command::Find(find) => find.check_usage()?,
+            Command::Infer(infer) => infer.check_usage()?,
             _ => return Ok(()),
         }
         if self.input_paths().iter().any(|path| path.as_os_str().is_empty()) {
@@ -344,9 +330,10 @@ impl Command {
     pub fn can_run_standalone(&self) -> bool {
         self.uses_only_local_images()
             || matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
+            || matches!(self, Command::Infer(infer) if infer.out.is_some())
     }
 
-    /// Returns the local files and directories whose images the command classifies.
+    /// Returns the files, directories and S3 addresses that a temporary node must be able to read.
     pub fn input_paths(&self) -> Vec<std::path::PathBuf> {
         match self {
             Command::Classify(classify) => classify.output.paths.clone(),
@@ -354,19 +341,21 @@ impl Command {
                 find.output.paths.iter().skip(find.like.is_none().into()).cloned().collect()
             }
             Command::Train { folder: Some(folder), .. } => vec![folder.into()],
+            Command::Infer(infer) if infer.out.is_some() => vec![infer.dataset.clone().into()],
             _ => Vec::new(),
         }
     }
 
     /// Returns whether the command has `--out FILE`, so that a second run replaces its rows.
     pub(crate) fn writes_table_to_file(&self) -> bool {
-        let output = match self {
-            Command::Classify(classify) => &classify.output,
-            Command::Find(find) => &find.output,
+        let out = match self {
+            Command::Classify(classify) => &classify.output.out,
+            Command::Find(find) => &find.output.out,
+            Command::Infer(infer) => &infer.out,
             _ => return false,
         };
         // Standard output and pipes need no extension.
-        output.out.as_ref().is_some_and(|path| std::path::Path::new(path).extension().is_some())
+        out.as_ref().is_some_and(|path| std::path::Path::new(path).extension().is_some())
     }
 
     /// Returns whether the command is short and modifies neither the cluster nor a local file.
@@ -425,7 +414,7 @@ fn retention(word: &str) -> Result<Retention, &'static str> {
 }
 
 /// Parses the name or path of a dataset. Rejects an empty name, which would list every file.
-fn dataset(word: &str) -> Result<String, &'static str> {
+pub(crate) fn dataset(word: &str) -> Result<String, &'static str> {
     if word.is_empty() { Err("use a dataset such as lenet.png") } else { Ok(word.into()) }
 }
 
@@ -564,6 +553,8 @@ mod tests {
             ("find dog ''", "PATH"),
             ("find --like a ''", "PATH"),
             ("classify a ''", "PATH"),
+            ("infer lenet a --out tables/", "name a local file"),
+            ("infer lenet a --out s3://tables/rows.parquet", "name a local file"),
         ] {
             let error = crate::CommandError::from(parse(line).check_usage().expect_err(line));
             assert!(error.to_string().contains(expected), "{line}: {error}");

@@ -26,7 +26,7 @@ use rustyline::{
 
 use crate::command::Command;
 use crate::members::JoinMode;
-use crate::{Caller, CommandError, command, members, run};
+use crate::{Caller, CommandError, NodeKind, command, members, run};
 
 const GREETING: &str =
     "Type `join` to join the cluster, `help` for all commands, Ctrl-C twice to quit.";
@@ -208,6 +208,7 @@ fn run_line(
         print: &mut print_chunk,
         wants_json: false,
         events: EventFilter::All,
+        node: NodeKind::Lasting,
     };
     match run::run(client, &command, &mut caller) {
         Ok(output) if output.json.is_null() => {}

@@ -13,6 +13,8 @@ use dlc_util::atomic_file::WriteError;
 use dlc_util::terminal::counted;
 use indicatif::HumanCount;
 
+use crate::infer::LocalDatasetError;
+
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
@@ -45,6 +47,9 @@ pub enum CommandError {
     /// A path does not yield input files.
     #[error(transparent)]
     Input(#[from] InputError),
+    /// The local path that `infer` got is not a usable dataset.
+    #[error(transparent)]
+    LocalDataset(#[from] LocalDatasetError),
     /// The argument of `--labels` is invalid.
     #[error(transparent)]
     Labels(#[from] LabelsError),
@@ -112,6 +117,38 @@ pub enum CommandError {
         /// The number of all rows.
         rows: u64,
     },
+    /// `infer --out` has written its table, but some of the rows are errors.
+    #[error(
+        "{} of the {} in {path} {}: see the `error` column",
+        HumanCount(*.errors), counted(*.rows, "row"),
+        if *.errors == 1 { "is an error" } else { "are errors" }
+    )]
+    TableErrorRows {
+        /// The table's destination.
+        path: String,
+        /// The number of error rows.
+        errors: u64,
+        /// The number of all rows.
+        rows: u64,
+    },
+    /// The user has interrupted `infer --out`, whose job remains in the cluster.
+    #[error(
+        "interrupted, but job {job} goes on: `wait {job}` shows its progress, `results {job} {}` \
+         then writes its rows, and `cancel {job}` cancels it",
+        shlex::try_quote(.out).unwrap_or(.out.into())
+    )]
+    JobLeftRunning {
+        /// The job.
+        job: JobId,
+        /// The argument of `--out`.
+        out: String,
+    },
+    /// The user has interrupted `infer --out`, whose job ends with its temporary node.
+    #[error("interrupted: the job has ended with this command, and its rows are discarded")]
+    JobDiscarded,
+    /// The job of a temporary node has stalled, and the disk is full.
+    #[error("the rows cannot be stored, because the disk of TMPDIR is full: free some space")]
+    RowsNotStored,
     /// The job of `wait` was cancelled.
     #[error(
         "job {job} was cancelled: {} has {} of {} rows",
@@ -139,6 +176,12 @@ pub enum UsageError {
     /// An input path is empty.
     #[error("a PATH is empty: name an image or a directory")]
     EmptyPath,
+    /// `infer --out` names a directory or an S3 address.
+    #[error(
+        "--out cannot write to {0}, because directories and S3 addresses are not supported: name a \
+         local file that ends in .parquet, .jsonl or .csv"
+    )]
+    OutputNotAFile(String),
 }
 
 /// Why `classify` or `find` failed.
@@ -223,8 +266,12 @@ impl CommandError {
         match self {
             Self::Usage(_) => 2,
             Self::Client(ClientError::NoNode { .. } | ClientError::KeyRefused { .. }) => 2,
-            Self::Images(ImagesError::ErrorRows { .. }) | Self::JobErrorRows { .. } => 3,
-            Self::Client(ClientError::Interrupted) => 130,
+            Self::Images(ImagesError::ErrorRows { .. })
+            | Self::JobErrorRows { .. }
+            | Self::TableErrorRows { .. } => 3,
+            Self::Client(ClientError::Interrupted)
+            | Self::JobLeftRunning { .. }
+            | Self::JobDiscarded => 130,
             _ => 1,
         }
     }
@@ -239,6 +286,7 @@ impl CommandError {
             | Self::ForeignOutput(_)
             | Self::OutputEdited(_)
             | Self::Input(_)
+            | Self::LocalDataset(_)
             | Self::Labels(_)
             | Self::Examples(_)
             | Self::Images(_)
@@ -248,11 +296,15 @@ impl CommandError {
             | Self::SoleReplicas(_)
             | Self::JobFailed { .. }
             | Self::JobErrorRows { .. }
+            | Self::TableErrorRows { .. }
+            | Self::JobLeftRunning { .. }
+            | Self::JobDiscarded
             | Self::JobCancelled { .. } => ErrorKind::Conflict,
             Self::Write(_)
             | Self::EncodeTable(_)
             | Self::ReplicasCorrupt(_)
             | Self::VersionsLost(_)
+            | Self::RowsNotStored
             | Self::OutputClosed
             | Self::Stdout(_) => ErrorKind::Internal,
         }

@@ -1,16 +1,11 @@
-//! The commands that submit, control and inspect inference jobs.
+//! The commands that control and inspect inference jobs.
 
-use std::io::IsTerminal;
-
-use dlc_client::jobs::PreparedJob;
-use dlc_client::{Client, ask, registry};
+use dlc_client::{Client, ask};
 use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ReadRequest, Reply};
-use dlc_protocol::job::JobSpec;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use serde_json::{Value, json};
 
-use crate::command::InferenceOptions;
 use crate::{CommandError, CommandOutput, command_output, tables};
 
 const INFO_COLUMNS: [(&str, &str); 5] = [
@@ -32,27 +27,6 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
     ("total_rate", "rate_total"),
     ("assigned_nodes", "assigned_nodes"),
 ];
-
-/// `infer`: submits a job, and publishes its model first if necessary.
-pub(crate) fn infer(
-    client: &mut Client,
-    model: &str,
-    dataset: &str,
-    batch_size: Option<u32>,
-    weight: u32,
-    options: &InferenceOptions,
-) -> Result<CommandOutput, CommandError> {
-    let labels = options.prompts()?;
-    let request = options.request();
-    let model = registry::find_for(client, model, &request)?;
-    let spec = JobSpec { batch_size, weight, ..JobSpec::new(model.model.key(), dataset) };
-    let job = PreparedJob::new(client, &model, spec, &request, labels)?.submit(client)?;
-    let mut text = format!("Inference job submitted\njob {job}");
-    if std::io::stdout().is_terminal() {
-        text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
-    }
-    command_output(text, json!({ "job": job }))
-}
 
 /// Pauses, resumes or cancels a job, or changes its weight.
 pub(crate) fn control(

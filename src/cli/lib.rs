@@ -13,6 +13,7 @@ mod evaluate;
 mod files;
 mod fsck;
 mod images;
+mod infer;
 mod jobs;
 mod members;
 mod models;
@@ -54,6 +55,17 @@ pub struct Caller<'a> {
     pub wants_json: bool,
     /// The events that `status` and `why` may show to this caller.
     pub events: EventFilter,
+    /// The node that the command runs against.
+    pub node: NodeKind,
+}
+
+/// Whether a node outlives the command that uses it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeKind {
+    /// It does, and so do its jobs.
+    Lasting,
+    /// It is a [`TemporaryNode`](temporary_node::TemporaryNode), which no later command can use.
+    Temporary,
 }
 
 fn command_output(text: impl Into<String>, json: Value) -> Result<CommandOutput, CommandError> {

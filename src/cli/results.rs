@@ -15,7 +15,7 @@ use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 use serde_json::{Value, json};
 
-use crate::table_output::{IfClosed, TablePath};
+use crate::table_output::{IfClosed, TableOutput, TablePath, WrittenTable};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// `results`: writes the table of an ended job, with the columns that `infer` asked for.
@@ -34,8 +34,28 @@ pub(crate) fn results(
     let path = TablePath::new(path, caller)?;
     let mut results = jobs::results(client, job)?;
     results.check_complete(if_incomplete)?;
-    let JobResults { summary, rows } = results;
-    let output = path.open(rows.schema.clone())?;
+    let output = path.open(results.rows.schema.clone())?;
+    let is_complete = results.summary.is_complete;
+    let written = write_table(results, output, caller)?;
+    if !is_complete {
+        warn_of_missing_rows(job);
+    }
+    let Some(written) = written else {
+        return command_output("", Value::Null);
+    };
+    let json = json!({ "job": job, "rows": written.rows, "complete": is_complete });
+    command_output(written.to_text(), json)
+}
+
+/// Writes the rows of an ended job. Returns `None` if they went to standard output.
+///
+/// # Errors
+/// They cannot be read or written, or the user interrupts.
+pub(crate) fn write_table(
+    JobResults { summary, rows }: JobResults,
+    output: TableOutput,
+    caller: &mut Caller,
+) -> Result<Option<WrittenTable>, CommandError> {
     let interruptible = Interruptible::begin();
     let mut table = output.begin(&rows.model, IfClosed::Stop, caller)?;
     let bar = progress::files(summary.rows, "writing");
@@ -47,14 +67,7 @@ pub(crate) fn results(
     table.describe_coverage(summary.skipped, summary.is_complete);
     let written = table.finish()?;
     bar.finish_and_clear();
-    if !summary.is_complete {
-        warn_of_missing_rows(job);
-    }
-    let Some(written) = written else {
-        return command_output("", Value::Null);
-    };
-    let json = json!({ "job": job, "rows": written.rows, "complete": summary.is_complete });
-    command_output(written.to_text(), json)
+    Ok(written)
 }
 
 /// `get JOB.csv`: writes the rows of a job, or those so far if it is running.

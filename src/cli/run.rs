@@ -12,6 +12,7 @@ use crate::evaluate::evaluate;
 use crate::images::classify::classify;
 use crate::images::find::find;
 use crate::images::train::train_probe;
+use crate::infer::infer;
 use crate::members::JoinMode;
 use crate::wait::wait;
 use crate::{
@@ -74,9 +75,7 @@ pub fn run(
             Some(ModelsCommand::Show { name }) => models::show(client, name),
             Some(ModelsCommand::Remove { name }) => models::remove(client, name),
         },
-        Command::Infer { model, dataset, batch, options, weight } => {
-            jobs::infer(client, model, dataset, *batch, *weight, options)
-        }
+        Command::Infer(arguments) => infer(client, arguments, caller),
         Command::Results { job, file, partial } => {
             let if_incomplete = if *partial { IfIncomplete::Accept } else { IfIncomplete::Refuse };
             results::results(client, *job, file, if_incomplete, caller)
@@ -87,7 +86,9 @@ pub fn run(
         Command::JobStats => jobs::job_stats(client),
         Command::Tail { job, rows } => results::tail(client, *job, *rows),
         Command::Wait { job } => wait(client, *job, caller),
-        Command::Evaluate { job, annotations, report } => evaluate(client, *job, annotations.as_deref(), report.as_deref(), caller),
+        Command::Evaluate { job, annotations, report } => {
+            evaluate(client, *job, annotations.as_deref(), report.as_deref(), caller)
+        }
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),
         Command::Cancel { job: CancelTarget(Some(job)) } => {

@@ -1,5 +1,5 @@
-//! Where `results`, `classify` and `find` write their table: to standard output, a pipe, or a file
-//! that appears complete or not at all.
+//! Where `infer`, `results`, `classify` and `find` write their table: to standard output, a pipe, or
+//! a file that appears complete or not at all.
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Write};
@@ -58,6 +58,18 @@ impl<'a> TablePath<'a> {
             TableFormat::Csv
         };
         Ok(TablePath { path, kind, format })
+    }
+
+    /// Fails early where [`TablePath::open`] would fail for every schema that includes `schema`.
+    ///
+    /// # Errors
+    /// As for [`TablePath::open`].
+    pub(crate) fn check(&self, schema: Schema) -> Result<(), CommandError> {
+        TableLayout::new(self.format, schema)?;
+        if self.kind == PathKind::File {
+            output_file::prepare(self.path, |file| dlc_table::may_be_table(file, self.format))?;
+        }
+        Ok(())
     }
 
     /// Checks that the table can be written. For a named pipe, this waits for its reader.

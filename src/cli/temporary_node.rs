@@ -21,7 +21,10 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use dlc_client::Client;
+use dlc_client::error::TransferError;
+use dlc_client::{Client, ClientError};
+use dlc_protocol::client::Refusal;
+use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::types::NodeId;
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
@@ -32,8 +35,13 @@ use tempfile::TempDir;
 use crate::CommandError;
 use crate::members::{self, JoinMode};
 
-/// Free space that the node needs for the largest jobs, in bytes.
+/// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
+/// larger model or a large table needs more.
 const BYTES_MIN: u64 = 300 << 20;
+/// With less free space than this, in bytes, the node may be unable to store a job's next rows.
+const BYTES_LOW: u64 = 128 << 20;
+/// With this much free space, in bytes, the node can store the largest model.
+const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
 /// Maximum number of shares. The command sends the images of further directories itself.
 const SHARES_MAX: usize = 64;
 /// An unused port. A node that starts its own cluster needs no introducer.
@@ -48,7 +56,7 @@ const OWNER_FILE: &str = "owner";
 /// Identifies the running kernel. Containers on one machine have the same one.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Why a temporary node did not start.
+/// Why a temporary node did not start, or cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub enum TemporaryNodeError {
     /// The data directory could not be set up.
@@ -74,6 +82,25 @@ pub enum TemporaryNodeError {
         /// Free space in bytes.
         free: u64,
     },
+    /// The file system cannot hold the model or the rows.
+    #[error(
+        "the disk of {parent} has {} MB free, which is too little for this command: it needs the \
+         size of the model and of the rows, and {} MB more. Free some space, or set TMPDIR to a \
+         directory on another disk",
+        .free / 1_000_000, BYTES_LOW / 1_000_000
+    )]
+    Full {
+        /// The directory for temporary files.
+        parent: PathBuf,
+        /// Free space in bytes.
+        free: u64,
+    },
+    /// The node has exited during the command.
+    #[error(
+        "the temporary node for this command exited, possibly because it ran out of memory: run the \
+         same command again"
+    )]
+    Died,
     /// The `node` executable could not be started.
     #[error("cannot start {program}: {cause}")]
     Spawn {
@@ -91,6 +118,37 @@ pub enum TemporaryNodeError {
     /// The node could not form its cluster.
     #[error(transparent)]
     Join(#[from] CommandError),
+}
+
+impl TemporaryNodeError {
+    /// Returns the fault of a temporary node that has caused `error`, whose own advice is meant for
+    /// a lasting cluster.
+    pub fn behind(error: &CommandError) -> Option<TemporaryNodeError> {
+        use Refusal::{NoWriteQuorum, TooFewReplicas};
+        match error {
+            CommandError::Client(error) if error.is_node_gone() => Some(TemporaryNodeError::Died),
+            CommandError::Client(
+                ClientError::Refused(NoWriteQuorum(_) | TooFewReplicas { .. })
+                | ClientError::Transfer(TransferError::TargetsFailed { .. }),
+            )
+            | CommandError::RowsNotStored => {
+                let parent = std::env::temp_dir();
+                let free = free_bytes(&parent).ok().filter(|free| *free < BYTES_AMPLE)?;
+                Some(TemporaryNodeError::Full { parent, free })
+            }
+            _ => None,
+        }
+    }
+}
+
+fn free_bytes(directory: &Path) -> io::Result<u64> {
+    let space = rustix::fs::statvfs(directory)?;
+    Ok(space.f_bavail.saturating_mul(space.f_frsize))
+}
+
+/// Returns whether the disk of this machine's temporary nodes is nearly full.
+pub(crate) fn is_disk_full() -> bool {
+    free_bytes(&std::env::temp_dir()).is_ok_and(|free| free < BYTES_LOW)
 }
 
 /// What a node needs to join the cluster of another temporary node.
@@ -143,8 +201,7 @@ impl TemporaryNode {
         let failed = |cause| TemporaryNodeError::Directory { parent: parent.clone(), cause };
         let directory = NodeDirectory::create(&parent).map_err(failed)?;
         let path = directory.path.path();
-        let space = rustix::fs::statvfs(path).map_err(|errno| failed(errno.into()))?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        let free = free_bytes(path).map_err(failed)?;
         if free < BYTES_MIN {
             return Err(TemporaryNodeError::NoSpace { parent, free });
         }
@@ -191,9 +248,12 @@ impl Drop for TemporaryNode {
     }
 }
 
-/// Returns the real path of `input` if it is a directory, or else that of its directory. `None` if
-/// it does not exist or cannot be shared.
-fn directory_of(input: &Path) -> Option<String> {
+/// Returns `input` if it is an S3 address, its real path if it is a directory, or else that of its
+/// directory. `None` if it does not exist or cannot be shared.
+fn share_of(input: &Path) -> Option<String> {
+    if let Some(address) = input.to_str().filter(|input| is_in_bucket(input)) {
+        return Some(address.into());
+    }
     let _watch = progress::watch(input);
     let mut path = input.canonicalize().ok()?;
     if !path.is_dir() {
@@ -219,7 +279,7 @@ fn node_command(cluster: &Cluster, inputs: &[PathBuf]) -> Command {
     if std::env::var_os("DLC_MODELS").is_none() {
         command.arg("--models").arg(install_root().join("models"));
     }
-    let shares: BTreeSet<String> = inputs.iter().filter_map(|input| directory_of(input)).collect();
+    let shares: BTreeSet<String> = inputs.iter().filter_map(|input| share_of(input)).collect();
     command.args(shares.iter().take(SHARES_MAX).flat_map(|share| ["--share", share]));
     for name in IGNORED_VARIABLES {
         command.env_remove(name);

@@ -1,7 +1,8 @@
 //! `wait`: shows a job's progress until it ends.
 
-use dlc_client::{Client, jobs};
+use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::omissions::{Group, Omissions};
 use dlc_protocol::scheduler::TwelveBitImages;
 use dlc_protocol::types::JobId;
@@ -11,7 +12,8 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-use crate::{Caller, CommandError, CommandOutput, command_output};
+use crate::temporary_node::is_disk_full;
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
 /// Blocks until `job` has ended.
 ///
@@ -23,21 +25,55 @@ pub(crate) fn wait(
     job: JobId,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
+    let ended = follow(client, job, caller.node)?;
+    let json = describe(&ended);
+    let text = check_completed(&ended).and_then(|()| conclude(&ended));
+    finish(text, json, caller)
+}
+
+/// Returns the output of a command that has waited for a job. `--json` prints its object even if
+/// `text` is an error, because a script needs the counts most when something is missing.
+pub(crate) fn finish(
+    text: Result<String, CommandError>,
+    json: Value,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    if text.is_err() && caller.wants_json && !json.is_null() {
+        (caller.print)(format!("{json}\n").as_bytes()).map_err(CommandError::Stdout)?;
+    }
+    command_output(text?, json)
+}
+
+/// Shows the progress of `job` until it has ended, and then what it has left out.
+///
+/// # Errors
+/// No node can run its model, no node is reachable, the disk of a temporary node is full, or the
+/// user interrupts.
+pub(crate) fn follow(
+    client: &mut Client,
+    job: JobId,
+    node: NodeKind,
+) -> Result<JobSummary, CommandError> {
     let interruptible = Interruptible::begin();
     let mut last_notice = None;
     let mut bar = None;
     let ended = jobs::watch(client, job, |latest| {
         if let Some(JobSummary { info, stats, .. }) = latest {
+            // Nobody else will make room for a temporary node, or add another one.
+            if node == NodeKind::Temporary && info.problem.is_some() && is_disk_full() {
+                return Err(CommandError::RowsNotStored);
+            }
             // Large rows count only once they are sealed, which would make the bar jump.
             let bar = bar.get_or_insert_with(|| {
-                let bar = progress::files(stats.total, "classifying");
+                let bar = progress::files(stats.total, action(info));
                 progress::resume_at(&bar, stats.served);
                 bar
             });
-            bar.set_message(if info.is_listing { "listing, classifying" } else { "classifying" });
+            let listing = if info.is_listing { "listing, " } else { "" };
+            bar.set_message(format!("{listing}{}", action(info)));
             bar.set_length(stats.total);
             bar.set_position(stats.served);
-            let text = explain_wait(info);
+            let text = explain_wait(info, node);
             if let Some(text) = text.as_ref().filter(|_| text != last_notice) {
                 bar.suspend(|| notice(text));
             }
@@ -45,43 +81,61 @@ pub(crate) fn wait(
         } else if let Some(bar) = &bar {
             bar.set_message("no coordinator");
         }
-        Ok(interruptible.check()?)
+        Ok(interruptible.check().map_err(ClientError::from)?)
     })?;
     if let Some(bar) = bar {
         bar.finish_and_clear();
     }
     describe_account(&ended).iter().for_each(|line| notice(line));
-    let json = describe(&ended);
-    let text = conclude(ended);
-    // A script needs the counts most when something is missing.
-    if text.is_err() && caller.wants_json {
-        (caller.print)(format!("{json}\n").as_bytes()).map_err(CommandError::Stdout)?;
-    }
-    command_output(text?, json)
+    Ok(ended)
 }
 
-fn explain_wait(info: &JobInfo) -> Option<String> {
+fn action(info: &JobInfo) -> &'static str {
+    match info.output.kind {
+        OutputKind::Classification => "classifying",
+        OutputKind::Embedding => "embedding",
+        OutputKind::Detection => "detecting",
+        OutputKind::Raw => "inference",
+    }
+}
+
+fn explain_wait(info: &JobInfo, node: NodeKind) -> Option<String> {
     let job = info.job;
     if info.status == JobStatus::Paused {
         return Some(format!("job {job} is paused: `resume {job}` continues it"));
     }
-    info.problem.as_ref().map(|problem| format!("job {job} waits: {problem}"))
+    let problem = info.problem.as_deref()?;
+    Some(match node {
+        NodeKind::Lasting => format!("job {job} waits: {problem}"),
+        // No other command can reach this node.
+        NodeKind::Temporary => {
+            format!("the job waits: {}", problem.trim_end_matches(": see `status`"))
+        }
+    })
 }
 
-fn describe(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Value {
+/// Returns the `--json` object of an ended job.
+pub(crate) fn describe(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Value {
     json!({
         "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
     })
 }
 
-fn conclude(JobSummary { info, stats, .. }: JobSummary) -> Result<String, CommandError> {
-    let JobStats { job, count: rows, errors, total: inputs, .. } = stats;
-    match (info.status, info.problem) {
-        (JobStatus::Failed, Some(reason)) => return Err(CommandError::JobFailed { job, reason }),
-        (JobStatus::Cancelled, _) => return Err(CommandError::JobCancelled { job, rows, inputs }),
-        _ if errors > 0 => return Err(CommandError::JobErrorRows { job, errors, rows }),
-        _ => {}
+/// Fails if an ended job has failed or was cancelled.
+pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
+    let JobStats { job, count: rows, total: inputs, .. } = ended.stats;
+    match (ended.info.status, ended.info.problem.clone()) {
+        (JobStatus::Failed, Some(reason)) => Err(CommandError::JobFailed { job, reason }),
+        (JobStatus::Cancelled, _) => Err(CommandError::JobCancelled { job, rows, inputs }),
+        _ => Ok(()),
+    }
+}
+
+fn conclude(JobSummary { info, stats, .. }: &JobSummary) -> Result<String, CommandError> {
+    let JobStats { job, count: rows, errors, .. } = *stats;
+    if errors > 0 {
+        return Err(CommandError::JobErrorRows { job, errors, rows });
     }
     let noun = if rows == 1 { "row" } else { "rows" };
     let count = HumanCount(rows);

@@ -429,7 +429,9 @@ impl ClientError {
             ClientError::Transfer(error) => error.kind(),
             ClientError::Registry(error) => error.kind(),
             ClientError::Job(error) => error.kind(),
-            ClientError::Evaluation(_) | ClientError::Annotations(_) | ClientError::TooManyClasses(_) => ErrorKind::InvalidInput,
+            ClientError::Evaluation(_)
+            | ClientError::Annotations(_)
+            | ClientError::TooManyClasses(_) => ErrorKind::InvalidInput,
         }
     }
 

@@ -2,7 +2,7 @@
 
 mod results;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
@@ -16,8 +16,11 @@ use crate::images::classifier::{Classifier, ZeroShot};
 use crate::images::labels::LabelPrompts;
 use crate::{Client, ClientError, ask, registry};
 
-/// Interval between polls for a job's progress.
-const POLL_PERIOD: Duration = Duration::from_millis(500);
+/// Bounds of the interval between polls for a job's progress.
+const POLL_PERIOD_MIN: Duration = Duration::from_millis(20);
+const POLL_PERIOD_MAX: Duration = Duration::from_millis(500);
+/// The interval is the time waited so far divided by this, so that a short job ends promptly.
+const WAIT_PER_POLL_PERIOD: u32 = 50;
 
 /// A job whose columns are known, and that has not been submitted.
 pub struct PreparedJob {
@@ -78,6 +81,19 @@ pub fn submit(client: &mut Client, spec: JobSpec) -> Result<JobId, ClientError> 
     ask!(client.change(JobCommand::from(spec)), Reply::Submitted)
 }
 
+/// Checks that a job over `dataset` would not be refused for its inputs. Whether a path below a
+/// share exists shows only in the job.
+///
+/// # Errors
+/// It is neither below a share nor in SDFS, or the request fails.
+pub fn check_dataset(client: &mut Client, dataset: &str) -> Result<(), ClientError> {
+    // A coordinator stops waiting for the shares of its members a few seconds after its election.
+    while let Reply::Pending = client.request(ReadRequest::CheckDataset(dataset.into()))? {
+        std::thread::sleep(POLL_PERIOD_MIN);
+    }
+    Ok(())
+}
+
 /// Returns the job that was submitted with `key`, unless it has left the history.
 ///
 /// # Errors
@@ -117,11 +133,12 @@ pub fn wait(client: &mut Client, job: JobId) -> Result<JobSummary, ClientError> 
 ///
 /// # Errors
 /// As for [`wait`], or the first error of `observe`.
-pub fn watch(
+pub fn watch<E: From<ClientError>>(
     client: &mut Client,
     job: JobId,
-    mut observe: impl FnMut(Option<&JobSummary>) -> Result<(), ClientError>,
-) -> Result<JobSummary, ClientError> {
+    mut observe: impl FnMut(Option<&JobSummary>) -> Result<(), E>,
+) -> Result<JobSummary, E> {
+    let started = Instant::now();
     let mut failover = Failover::discover(client)?;
     let poll = |client: &mut Client| progress(client, job);
     let mut latest = Some(failover.run(client, poll)?);
@@ -130,7 +147,9 @@ pub fn watch(
             return Ok(ended);
         }
         observe(latest.as_ref())?;
-        std::thread::sleep(POLL_PERIOD);
+        std::thread::sleep(
+            (started.elapsed() / WAIT_PER_POLL_PERIOD).clamp(POLL_PERIOD_MIN, POLL_PERIOD_MAX),
+        );
         latest = match failover.run(client, poll) {
             Err(ClientError::Refused(Refusal::NoQuorum(_))) => None,
             result => Some(result?),

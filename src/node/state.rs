@@ -417,7 +417,7 @@ impl ReplicatedState {
 
     /// Resolves `dataset` to the files of the uploaded dataset, or else to the newest versions that
     /// match it as a pattern, in natural order.
-    fn resolve_inputs(&self, dataset: &str) -> Result<StoredInputs, Refusal> {
+    pub(crate) fn resolve_inputs(&self, dataset: &str) -> Result<StoredInputs, Refusal> {
         let describe = |blobs: &[BlobId]| {
             let records = blobs.iter().filter_map(|blob| self.catalog.record(blob));
             records.map(|record| record.blob.clone()).collect()

@@ -219,6 +219,8 @@ pub enum ReadRequest {
     LostSegments(JobId),
     /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
+    /// Refused if a job over this dataset would be refused for lack of inputs or of a share.
+    CheckDataset(String),
 }
 
 macro_rules! impl_from_groups {
@@ -643,7 +645,8 @@ pub enum Reply {
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
     /// Send the request again. To `Put`: replication is still in progress. To `TryModel`: the model
-    /// is still loading. To `UnsealedRows`: the page with their names is still loading.
+    /// is still loading. To `UnsealedRows`: the page with their names is still loading. To
+    /// `CheckDataset`: a member has yet to tell a new coordinator its shares.
     Pending,
     /// To `Delete`: the number of deleted versions. To the `Delete` of a dataset: the number of its
     /// files. To its `Commit`: the number of deleted files.

@@ -21,10 +21,21 @@ const HEADER_BYTES_MAX: u64 = 64 << 10;
 /// A file that is unreadable or malformed is not a table.
 pub fn is_table(file: File, format: TableFormat, schemas: &[Schema]) -> bool {
     let known = column_names(schemas, format);
+    has_columns(file, format, |names| known.contains(names))
+}
+
+/// Like [`is_table`] for a schema that is not known yet: it needs only the columns of every table.
+pub fn may_be_table(file: File, format: TableFormat) -> bool {
+    let common = ["file", "error"].map(String::from);
+    has_columns(file, format, |names| common.iter().all(|name| names.contains(name)))
+}
+
+/// `accepts` gets the sorted names of the columns.
+fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> bool) -> bool {
     match format {
         TableFormat::Csv => {
             let mut reader = csv::Reader::from_reader(file.take(HEADER_BYTES_MAX));
-            let is_known = reader.headers().is_ok_and(|header| known.contains(&sorted(header)));
+            let is_known = reader.headers().is_ok_and(|header| accepts(&sorted(header)));
             reader.get_mut().set_limit(u64::MAX);
             // The reader rejects a row with more or fewer fields than the header.
             is_known && reader.byte_records().all(|row| row.is_ok())
@@ -32,11 +43,11 @@ pub fn is_table(file: File, format: TableFormat, schemas: &[Schema]) -> bool {
         TableFormat::JsonLines => BufReader::new(file).lines().all(|line| {
             let row: Option<BTreeMap<String, IgnoredAny>> =
                 line.ok().and_then(|line| serde_json::from_str(&line).ok());
-            row.is_some_and(|row| known.contains(&sorted(row.keys())))
+            row.is_some_and(|row| accepts(&sorted(row.keys())))
         }),
         TableFormat::Parquet => SerializedFileReader::new(file).is_ok_and(|reader| {
             let fields = reader.metadata().file_metadata().schema().get_fields();
-            known.contains(&sorted(fields.iter().map(|field| field.name())))
+            accepts(&sorted(fields.iter().map(|field| field.name())))
         }),
     }
 }

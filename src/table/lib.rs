@@ -22,7 +22,7 @@ mod tests;
 mod text;
 mod writer;
 
-pub use self::existing::is_table;
+pub use self::existing::{is_table, may_be_table};
 pub use self::record::{Floats, Record, Value};
 pub use self::schema::{Column, ColumnType, Schema};
 pub use self::writer::{TableError, TableFormat, TableLayout, TableWriter, row_json};

@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Output};
+use std::process::{Child, Command, Output};
 
 use test_support::digits::{Split, write_digits};
 use test_support::{TIMEOUT, wait_until};
 
+use crate::infer::{IMAGES, start_stalled, write_model_and_photos};
 use crate::long_runs::Stall;
 use crate::standalone::{directories, dlc, nodes, text};
 
@@ -14,10 +15,14 @@ const DIGITS: usize = 60;
 const TASKS: usize = 4;
 
 fn start_task(home: &Path, rank: usize, table: &str) -> Child {
-    let mut command = dlc(home, &["classify", "--model", "lenet", "--out", table, "digits"]);
+    task(home, rank, &["classify", "--model", "lenet", "--out", table, "digits"]).spawn().unwrap()
+}
+
+fn task(home: &Path, rank: usize, arguments: &[&str]) -> Command {
+    let mut command = dlc(home, arguments);
     command.env("SLURM_JOB_ID", "7").env("SLURM_STEP_ID", "0");
     command.env("SLURM_STEP_NUM_TASKS", TASKS.to_string()).env("SLURM_PROCID", rank.to_string());
-    command.spawn().unwrap()
+    command
 }
 
 #[track_caller]
@@ -67,4 +72,19 @@ fn tasks_with_other_arguments_stay_independent() {
         succeed(task);
     }
     assert_eq!(tables.map(|table| rows(home, table)), [DIGITS; 2]);
+}
+
+#[test]
+fn the_tasks_of_infer_write_one_table() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_model_and_photos(home);
+    let infer = ["infer", "net.onnx", "photos", "--out", "rows.csv"];
+    let (leader, stall) = start_stalled(home, task(home, 0, &infer));
+    let worker = task(home, 1, &infer).spawn().unwrap();
+    wait_until("each task has a node", TIMEOUT, || nodes(home).len() == 2);
+    drop(stall);
+    let printed = [leader, worker].map(|task| text(&succeed(task).stdout));
+    assert_eq!(printed, [format!("wrote {IMAGES} rows to rows.csv\n"), String::new()]);
+    assert_eq!((nodes(home).len(), directories(home)), (0, 0));
 }

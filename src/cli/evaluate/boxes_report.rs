@@ -83,9 +83,8 @@ pub(super) fn write_overview(
     let cards = cards(client, summary, &overview.gallery, |image| {
         counted(image.boxes.len() as u64, "detection")
     });
-    let class_row = |(label, count): (&String, &u64)| {
-        table_row(label, &[HumanCount(*count).to_string()])
-    };
+    let class_row =
+        |(label, count): (&String, &u64)| table_row(label, &[HumanCount(*count).to_string()]);
     let classes: String = overview.boxes.iter().map(class_row).collect();
     let body = format!(
         r#"<p class="accuracy">{headline}</p>
@@ -101,7 +100,11 @@ pub(super) fn write_overview(
 }
 
 fn table_row(label: &str, cells: &[String]) -> String {
-    format!("<tr><th scope=\"row\">{}</th><td>{}</td></tr>\n", escape(label), cells.join("</td><td>"))
+    format!(
+        "<tr><th scope=\"row\">{}</th><td>{}</td></tr>\n",
+        escape(label),
+        cells.join("</td><td>")
+    )
 }
 
 fn css_class(kind: BoxKind) -> &'static str {

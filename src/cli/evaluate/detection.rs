@@ -141,7 +141,8 @@ fn image_warnings(mismatches: &Mismatches) -> impl Iterator<Item = String> {
 
 fn describe(tally: &Tally, effect: &str, noun: &str, cause: &str) -> Option<String> {
     let Tally { count, example } = tally;
-    (*count > 0).then(|| format!("{effect}: {}{cause}, such as {example:?}.", counted(*count, noun)))
+    (*count > 0)
+        .then(|| format!("{effect}: {}{cause}, such as {example:?}.", counted(*count, noun)))
 }
 
 fn label_warnings(summary: &ResultSummary, comparison: &Comparison) -> Vec<String> {
@@ -193,11 +194,12 @@ fn decimal(number: f32) -> Option<f64> {
     number.to_string().parse().ok()
 }
 
+fn class_json(ClassPrecision { label, support, ap, ap50 }: &ClassPrecision) -> Value {
+    json!({ "label": label, "ap": ap, "ap50": ap50, "support": support })
+}
+
 fn to_json(summary: &ResultSummary, comparison: &Comparison) -> Value {
     let Comparison { images, detections, metrics, classes, mismatches, .. } = comparison;
-    let class_json = |ClassPrecision { label, support, ap, ap50 }: &ClassPrecision| {
-        json!({ "label": label, "ap": ap, "ap50": ap50, "support": support })
-    };
     json!({
         "job": summary.job,
         "complete": summary.is_complete,

@@ -10,7 +10,6 @@ use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, 
 use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::publication::{PUBLICATION_FILES_MAX, PublicationCommand};
@@ -109,8 +108,7 @@ impl Coordinator {
                 if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change
                     && spec.source == SourceSpec::Sdfs
                 {
-                    let is_shared = |root: String| self.scheduler.is_shared(ctx.now, &root);
-                    match normalize_root(&spec.dataset).map_or(Some(false), is_shared) {
+                    match self.is_shared(ctx, &spec.dataset) {
                         Some(true) => spec.source = SourceSpec::Share,
                         Some(false) => {}
                         None => return send_retry(ctx, to),

@@ -5,6 +5,7 @@ use dlc_protocol::client::{
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use dlc_protocol::datasets::{DatasetFile, DatasetPage};
+use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
 use dlc_protocol::omissions::Omissions;
 use dlc_protocol::patterns::{Pattern, PatternError};
@@ -78,7 +79,18 @@ impl Coordinator {
                     ..self.describe_job(ctx, job)
                 }])
             }
+            ReadRequest::CheckDataset(dataset) => match self.is_shared(ctx, dataset) {
+                Some(true) => Reply::Done,
+                Some(false) => ctx.state.resolve_inputs(dataset).map(|_| Reply::Done)?,
+                None => Reply::Pending,
+            },
         })
+    }
+
+    /// Returns whether `dataset` is a path or an address below the share of a member, or `None` if
+    /// that is not known yet.
+    pub(super) fn is_shared(&self, ctx: &Context, dataset: &str) -> Option<bool> {
+        normalize_root(dataset).map_or(Some(false), |root| self.scheduler.is_shared(ctx.now, &root))
     }
 
     /// Locates a version, omitting holders that have reported their replica as corrupt.

@@ -154,7 +154,7 @@ pub enum Refusal {
     EmptyDataset(#[from] PatternError),
     /// The dataset of a job has no files.
     #[error(
-        "{0}. For local images, use `upload_data`, or give the absolute path of a directory that \
+        "{0}. For local images, use `upload_data`, or give the path of a directory that \
          the nodes share"
     )]
     NoInputs(PatternError),

@@ -75,8 +75,12 @@ impl DrawnImage {
         classes.sort_unstable();
         classes.dedup();
         for class in classes {
-            let (indexes, of_class): (Vec<usize>, Vec<TrueBox>) =
-                truths.iter().copied().enumerate().filter(|(_, truth)| truth.class == class).unzip();
+            let (indexes, of_class): (Vec<usize>, Vec<TrueBox>) = truths
+                .iter()
+                .copied()
+                .enumerate()
+                .filter(|(_, truth)| truth.class == class)
+                .unzip();
             let detections: Vec<&mut DrawnBox> =
                 self.boxes.iter_mut().filter(|drawn| class_of(drawn) == Some(class)).collect();
             let matcher = Matcher::new(&of_class, detections.iter().map(|drawn| drawn.rectangle));

@@ -120,7 +120,11 @@ impl<'a> Matcher<'a> {
                 is_required(*left).cmp(&is_required(*right)).then(left_iou.total_cmp(right_iou))
             });
             let Some(&(truth, _)) = best else {
-                return if areas.contains(area) { Verdict::FalsePositive } else { Verdict::Ignored };
+                return if areas.contains(area) {
+                    Verdict::FalsePositive
+                } else {
+                    Verdict::Ignored
+                };
             };
             is_taken[truth] = !self.truths[truth].is_crowd;
             if is_required(truth) { Verdict::TruePositive(truth) } else { Verdict::Ignored }

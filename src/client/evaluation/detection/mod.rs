@@ -265,7 +265,9 @@ impl<'a> Evaluator<'a> {
             let scored = ScoredBox { confidence: found.confidence, rectangle };
             match self.annotations.class(&found.label) {
                 Some(class) => by_class.entry(class).or_default().detections.push(scored),
-                None => *self.mismatches.foreign_labels.entry(found.label.clone()).or_default() += 1,
+                None => {
+                    *self.mismatches.foreign_labels.entry(found.label.clone()).or_default() += 1
+                }
             }
         }
         for (class, boxes) in by_class {

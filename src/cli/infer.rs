@@ -1,0 +1,156 @@
+//! `infer`: submits a job. With `--out` it also waits for the job and writes its table.
+//!
+//! Preparing a model can take minutes, and a job hours. Each argument is therefore checked as soon
+//! as that is possible.
+
+mod dataset;
+
+use std::io::IsTerminal as _;
+use std::path::Path;
+
+use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
+use dlc_client::{Client, ClientError, registry};
+use dlc_model::postprocess;
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::listing::is_in_bucket;
+use dlc_protocol::types::{JobId, ModelName};
+use dlc_util::terminal::notice;
+use serde_json::{Value, json};
+
+pub use self::dataset::LocalDatasetError;
+use crate::command::{self, InferenceOptions, positive};
+use crate::error::UsageError;
+use crate::table_output::{TableOutput, TablePath};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, results, wait};
+
+/// The arguments of `infer`.
+#[derive(Clone, Debug, PartialEq, clap::Args)]
+pub struct InferArguments {
+    /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face
+    model: String,
+    /// A directory or s3://BUCKET/PREFIX below a share, an uploaded dataset, or a pattern: cat.jpg
+    /// means the SDFS files cat*.jpg
+    #[arg(value_parser = command::dataset)]
+    pub(crate) dataset: String,
+    /// The maximum number of images per task [default: chosen for each node]
+    #[arg(value_parser = positive::<u32>)]
+    batch: Option<u32>,
+    /// Wait for the job, and write its rows to NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or -
+    /// for standard output. If no node runs, start one for this command
+    #[arg(long, value_name = "FILE")]
+    pub(crate) out: Option<String>,
+    #[command(flatten)]
+    options: InferenceOptions,
+    /// The job's share of the cluster relative to other jobs
+    #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
+    weight: u32,
+}
+
+impl InferArguments {
+    /// See [`Command::check_usage`](command::Command::check_usage).
+    pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
+        match &self.out {
+            Some(out) if out.ends_with('/') || is_in_bucket(out) => {
+                Err(UsageError::OutputNotAFile(out.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Submits a job, and publishes its model first if necessary.
+///
+/// # Errors
+/// The dataset, the model or the options are unusable. With `--out`, it also fails if the table
+/// cannot be written, if the job fails, and after writing a table that has error rows.
+pub(crate) fn infer(
+    client: &mut Client,
+    arguments: &InferArguments,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let Some(out) = &arguments.out else {
+        let job = prepare(client, arguments, caller.node)?.submit(client)?;
+        let mut text = format!("Inference job submitted\njob {job}");
+        if std::io::stdout().is_terminal() {
+            text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
+        }
+        return command_output(text, json!({ "job": job }));
+    };
+    let path = TablePath::new(out, caller)?;
+    path.check(postprocess::schema(&requested_columns(&arguments.options)))?;
+    let prepared = prepare(client, arguments, caller.node)?;
+    let output = path.open(postprocess::schema(&prepared.spec.output))?;
+    let job = prepared.submit(client)?;
+    if caller.node == NodeKind::Lasting {
+        notice(&format!("submitted job {job}"));
+    }
+    wait_and_write(client, job, output, caller).map_err(|error| match (error, caller.node) {
+        (CommandError::Client(ClientError::Interrupted), NodeKind::Lasting) => {
+            CommandError::JobLeftRunning { job, out: out.clone() }
+        }
+        (CommandError::Client(ClientError::Interrupted), NodeKind::Temporary) => {
+            CommandError::JobDiscarded
+        }
+        (error, _) => error,
+    })
+}
+
+/// Returns the columns as far as they do not depend on the model.
+fn requested_columns(options: &InferenceOptions) -> OutputSpec {
+    let kind = options.task.unwrap_or_default();
+    OutputSpec { kind, has_embedding: options.embeddings, ..OutputSpec::default() }
+}
+
+fn prepare(
+    client: &mut Client,
+    arguments: &InferArguments,
+    node: NodeKind,
+) -> Result<PreparedJob, CommandError> {
+    let InferArguments { model, dataset, batch, options, weight, .. } = arguments;
+    let labels = options.prompts()?;
+    let request = options.request();
+    // A mere name needs no export, so its error can come first, in the order of the arguments.
+    let is_name = ModelName::resolve(model).is_ok()
+        && !registry::is_onnx_path(model)
+        && !Path::new(model).exists();
+    let dataset = match dataset::resolve(client, dataset, node) {
+        Err(error) if is_name && node == NodeKind::Lasting => {
+            registry::find_for(client, model, &request)?;
+            return Err(error);
+        }
+        dataset => dataset?,
+    };
+    let model = registry::find_for(client, model, &request)?;
+    let spec = JobSpec::new(model.model.key(), &dataset);
+    let spec = JobSpec { batch_size: *batch, weight: *weight, ..spec };
+    Ok(PreparedJob::new(client, &model, spec, &request, labels)?)
+}
+
+fn wait_and_write(
+    client: &mut Client,
+    job: JobId,
+    output: TableOutput,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let ended = wait::follow(client, job, caller.node)?;
+    let mut json = wait::describe(&ended);
+    json["rows"] = json!(ended.stats.count);
+    if let Err(error) = wait::check_completed(&ended) {
+        return wait::finish(Err(error), json, caller);
+    }
+    let mut results = jobs::results(client, job)?;
+    results.check_complete(IfIncomplete::Refuse)?;
+    let (path, text) = match results::write_table(results, output, caller)? {
+        Some(written) => (written.path.clone(), written.to_text()),
+        None => {
+            // Nothing may follow the rows.
+            json = Value::Null;
+            ("the table".into(), String::new())
+        }
+    };
+    let text = match ended.stats.errors {
+        0 => Ok(text),
+        errors => Err(CommandError::TableErrorRows { path, errors, rows: ended.stats.count }),
+    };
+    wait::finish(text, json, caller)
+}

@@ -1,0 +1,114 @@
+//! `infer --out`, with a cluster and without one, and the local paths that `infer` takes.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use image::RgbImage;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use test_support::onnx::columns;
+use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+
+use crate::long_runs::Stall;
+use crate::standalone::{directories, dlc, nodes, text};
+
+pub const IMAGES: usize = 20;
+
+/// Writes the classifier `net.onnx`, and [`IMAGES`] images in `photos`.
+pub fn write_model_and_photos(dir: &Path) {
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    fs::create_dir(dir.join("photos")).unwrap();
+    for index in 0..IMAGES {
+        RgbImage::new(4, 4).save(dir.join(format!("photos/{index}.png"))).unwrap();
+    }
+}
+
+/// Returns once the job of `command` is blocked on the last of the photos.
+pub fn start_stalled(dir: &Path, mut command: Command) -> (Child, Stall) {
+    let stall = Stall::new([dir.join(format!("photos/{}.png", IMAGES - 1))].into_iter());
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_until("the job runs", TIMEOUT, || stall.is_reached());
+    (child, stall)
+}
+
+/// Interrupts `command` while its job runs, and returns its stderr.
+fn interrupt(dir: &Path, command: Command) -> String {
+    let (child, _stall) = start_stalled(dir, command);
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(130), "{output:?}");
+    text(&output.stderr)
+}
+
+#[test]
+fn a_private_node_writes_the_table_and_ends_with_the_command() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_model_and_photos(home);
+    fs::write(home.join("photos/0.png"), b"\x89PNG\r\n\x1a\n").unwrap();
+    fs::write(home.join("photos/notes.txt"), "no image").unwrap();
+    symlink("photos", home.join("link")).unwrap();
+    let infer = || dlc(home, &["--json", "infer", "net.onnx", "link/", "--out", "rows.csv"]);
+
+    let output = infer().output().unwrap();
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    let counts: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(["job", "rows", "errors", "skipped"].map(|key| &counts[key]), [0, 20, 1, 1]);
+    assert!(!text(&output.stderr).contains("`results"), "{output:?}");
+    let table = fs::read_to_string(home.join("rows.csv")).unwrap();
+    assert_eq!(table.lines().count(), 1 + IMAGES);
+
+    let message = interrupt(home, infer());
+    assert!(message.contains("discarded"), "{message}");
+    assert_eq!(fs::read_to_string(home.join("rows.csv")).unwrap(), table);
+    assert_eq!((nodes(home).len(), directories(home)), (0, 0));
+}
+
+#[test]
+fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_model_and_photos(dir);
+    fs::create_dir(dir.join("private")).unwrap();
+    fs::write(dir.join("mine.csv"), "file,label\n").unwrap();
+    symlink(dir.join("photos"), dir.join("private/link")).unwrap();
+    let share = dir.join("photos").display().to_string();
+    let mut cluster = Cluster::without_models(dir);
+    cluster.start_with("n1", &["--join", "--share", &share]).unwrap();
+    cluster.wait_for_members(1);
+    let words = |line: &'static str| Vec::from_iter(line.split(' '));
+
+    // The model is missing, so these checks come before it is prepared.
+    for (line, reason) in [
+        ("infer no.onnx photos --out rows.txt", "cannot tell the format"),
+        ("infer no.onnx photos --out rows.csv --embeddings", "CSV cannot hold"),
+        ("infer no.onnx photos --out mine.csv", "not an earlier output"),
+        ("infer no.onnx photos --out nowhere/rows.csv", "No such file"),
+        ("infer no.onnx ./nowhere --out rows.csv", "cannot open the directory ./nowhere"),
+        ("infer no.onnx photos/1.png", "is a file"),
+        ("infer no.onnx private", "upload_data private"),
+    ] {
+        let error = cluster.refused("n1", &words(line));
+        assert!(error.contains(reason), "{line}: {error}");
+    }
+
+    let infer = words("infer net.onnx private/link --out rows.csv");
+    let message = interrupt(dir, dlc_command(cluster.nodes["n1"].addr, dir, &infer));
+    assert!(message.contains("`results 0 rows.csv`"), "{message}");
+    cluster.ok("n1", &["wait", "0"]);
+    cluster.ok("n1", &["results", "0", "rows.csv"]);
+    let error = cluster.refused("n1", &words("evaluate 0 --annotations mine.csv"));
+    assert!(error.contains("has no boxes"), "{error}");
+
+    let table = fs::read_to_string(dir.join("rows.csv")).unwrap();
+    let error = cluster.refused("n1", &["infer", "net", &(share + "/gone"), "--out", "rows.csv"]);
+    assert!(error.contains("job 1 has failed"), "{error}");
+    assert_eq!(fs::read_to_string(dir.join("rows.csv")).unwrap(), table);
+
+    // An uploaded dataset comes before a directory of the same name, unless that is a path.
+    cluster.ok("n1", &["upload_data", "photos", "2"]);
+    assert_eq!(cluster.ok("n1", &words("infer net photos --out -")).lines().count(), 1 + 2);
+    assert_eq!(cluster.ok("n1", &words("infer net ./private/../photos --out -")), table.trim_end());
+}

@@ -19,12 +19,14 @@ use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
 pub use self::import::{HubError, ImportError, ModelFileError, TaskError};
+pub use self::preprocessing::PreprocessingError;
 use crate::evaluation::TooManyClasses;
 use crate::evaluation::job::EvaluationError;
 use crate::images::files::InputError;
 
 mod dataset;
 mod import;
+mod preprocessing;
 
 /// An error from a client operation.
 #[derive(Debug, thiserror::Error)]

@@ -8,6 +8,8 @@ use std::time::Duration;
 use dlc_model::manifest::ManifestError;
 use dlc_model::onnx::OnnxError;
 
+use super::PreprocessingError;
+
 /// Why an ONNX model cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
@@ -20,6 +22,12 @@ pub enum ImportError {
     /// The labels or the preprocessing settings are invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
+    /// The configuration files describe a preprocessing that we cannot reproduce.
+    #[error(
+        "{0}. Correct that, or describe the preprocessing of NAME.onnx in a manifest NAME.toml \
+         beside it: `models show` prints a manifest to start from"
+    )]
+    Preprocessing(#[from] PreprocessingError),
     /// The model and its external data exceed the size limit.
     #[error(
         "the model is {:.1} GB or more, but the limit for a model is 2 GB: export it with 16-bit \

@@ -3,7 +3,8 @@
 //! For each group of settings, the first source in this list that has it wins:
 //!
 //! - **Hugging Face**: size, crop, filter, normalization and channel order in
-//!   `preprocessor_config.json`; `id2label` and `problem_type` (multi-label) in `config.json`.
+//!   `processor_config.json` or `preprocessor_config.json`; `id2label` and `problem_type`
+//!   (multi-label) in `config.json`.
 //! - **timm**: size, crop, filter and normalization in `pretrained_cfg` of `config.json`; labels in
 //!   `label_names`.
 //! - **KerasHub**: size, crop and normalization in `image_converter.json`.
@@ -30,7 +31,7 @@ use dlc_model::onnx::{GraphInfo, PixelRange};
 use serde_json::{Value, json};
 
 use super::directory::ModelDirectory;
-use super::preprocessor::{HUGGING_FACE_CONFIG, Sourced, parse_floats};
+use super::preprocessor::{Sourced, read_processor_file};
 use crate::error::ImportError;
 
 const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
@@ -57,7 +58,7 @@ impl ExportMetadata {
         let config = directory.read_json("config.json")?;
         let keras_hub = directory.read_json("image_converter.json")?;
         let preprocessing = [
-            Sourced::new(Some(directory.read_json(HUGGING_FACE_CONFIG)?), HUGGING_FACE_CONFIG),
+            read_processor_file(directory)?,
             Sourced::new(Some(config["pretrained_cfg"].clone()), "config.json"),
             Sourced::new(keras_hub_settings(&keras_hub["config"]), "image_converter.json"),
             Sourced::new(ultralytics_settings(model), "as in Ultralytics"),
@@ -134,6 +135,12 @@ fn keras_hub_settings(config: &Value) -> Option<Value> {
         "size": [height as u32, width as u32], "crop_pct": (config["crop_to_aspect_ratio"] != false).then_some(1.0),
         "interpolation": filter.unwrap_or("linear"), "do_rescale": false, "mean": mean, "std": std,
     }))
+}
+
+/// Parses a scalar or an array of numbers.
+fn parse_floats(value: &Value) -> Vec<f64> {
+    let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    all.iter().flat_map(Value::as_f64).collect()
 }
 
 /// Returns the `[height, width]` that Ultralytics has written.

@@ -12,6 +12,7 @@ use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 
 use super::prepare::{PreparedModel, prepare};
+use super::preprocessor::Strictness;
 use super::stored::ModelContent;
 use super::{IfTaken, publish, published};
 use crate::error::RegistryError;
@@ -38,7 +39,7 @@ pub(crate) fn import(
 ) -> Result<PublishedModel, ClientError> {
     let import_error = |cause| RegistryError::Import { model: display_name.into(), cause };
     let PreparedModel { file, mut manifest, note } =
-        prepare(client, path, request).map_err(import_error)?;
+        prepare(client, path, request, Strictness::Strict).map_err(import_error)?;
     let weights = Digest::of(&file);
     manifest.digest = Some(weights.to_string());
     let models = published(client)?;
@@ -90,7 +91,7 @@ pub(crate) fn refresh_labels(
     if *labels == 0
         && matches!(task, OutputKind::Classification | OutputKind::Detection)
         && let ModelSource::OnnxFile(path) = source
-        && prepare(client, Path::new(path), &request).is_ok_and(has_new_labels)
+        && prepare(client, Path::new(path), &request, Strictness::Strict).is_ok_and(has_new_labels)
     {
         return import(client, Path::new(path), path, source, &request);
     }

@@ -12,7 +12,7 @@ use dlc_protocol::types::ModelName;
 
 use super::directory::ModelDirectory;
 use super::exporters::ExportMetadata;
-use super::preprocessor::{Preprocessor, Sourced};
+use super::preprocessor::{Preprocessing, Sourced, Strictness};
 use super::tasks::{self, Meaning};
 use super::{IMAGENET, local};
 use crate::Client;
@@ -35,6 +35,7 @@ pub(super) fn prepare(
     client: &mut Client,
     path: &Path,
     request: &OutputRequest,
+    strictness: Strictness,
 ) -> Result<PreparedModel, ImportError> {
     let directory = ModelDirectory::locate(path)?;
     let file = directory.read_model()?;
@@ -45,7 +46,7 @@ pub(super) fn prepare(
     let text = directory.read_text(name)?.filter(|text| !text.is_empty());
     let (manifest, note) = match text {
         Some(text) => (Manifest::parse(text.as_bytes(), name)?, format!("as {name} describes it")),
-        None => derive_manifest(client, &graph, &directory, request)?,
+        None => derive_manifest(client, &graph, &directory, request, strictness)?,
     };
     if let Some(range) = &graph.integer_range {
         check_pixel_range(&manifest, range)?;
@@ -60,18 +61,17 @@ fn derive_manifest(
     graph: &GraphInfo,
     directory: &ModelDirectory,
     request: &OutputRequest,
+    strictness: Strictness,
 ) -> Result<(Manifest, String), ImportError> {
     let mut metadata = ExportMetadata::collect(graph, directory)?;
     let meaning = tasks::interpret(graph, &metadata, request)?;
     if let Some(detector) = meaning.detector {
         metadata.add_family_settings(detector.layout, graph);
     }
-    let preprocessor = Preprocessor(&metadata.preprocessing);
-    let input = preprocessor.input(&graph.input_shape)?;
-    let [mean, std] = preprocessor.normalization(input.channels);
+    let Preprocessing { input, mean, std, description } =
+        Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape, strictness)?;
     let labels = choose_labels(client, &meaning, &metadata);
-    let note =
-        format!("{}, {}", preprocessor.describe(&input), describe(&meaning, labels.as_ref()));
+    let note = format!("{description}, {}", describe(&meaning, labels.as_ref()));
     let name = ModelName::new("model").expect("a valid name");
     let manifest = Manifest {
         weights: name.file("onnx"),

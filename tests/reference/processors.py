@@ -49,7 +49,7 @@ VARIANTS = {
     "integers": (SMALL, ["Siglip"]),
     "rectangle": (RECTANGLE, []),
     "cropped": ({**RECTANGLE, "do_center_crop": True}, []),
-    "shorter": (SHORTER, ["Segformer"]),
+    "shorter": (SHORTER, ["ConvNext", "Segformer"]),
     "statistics": ({**RECTANGLE, **STATISTICS, "rescale_factor": 0.01}, []),
     "bytes": ({**RECTANGLE, **STATISTICS, "do_rescale": False}, []),
     "nulls": ({**RECTANGLE, "do_center_crop": None, "do_normalize": None}, []),
@@ -174,7 +174,13 @@ def tensor_sizes(name):
     for width, height in sizes:
         image = torch.empty(0, 3, height, width)
         *_, rows, columns = processor.resize(image, processor.size, processor.resample).shape
-        yield [width, height, columns, rows]
+        # We differ in two cases, both for a longer side that is within a few pixels of the limit,
+        # so that the shorter side keeps its length. DETR then exceeds the limit, which we never do,
+        # and YOLOS still scales a portrait's height, which can cross a multiple of 16.
+        limit = processor.size.longest_edge
+        is_kept_portrait = width < height and round(limit * width / height) == width
+        if max(rows, columns) <= limit and not (name == "Yolos" and is_kept_portrait):
+            yield [width, height, columns, rows]
 
 
 torch.set_num_threads(1)

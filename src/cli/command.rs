@@ -6,9 +6,10 @@ use std::str::FromStr;
 
 use clap::{ArgAction, CommandFactory as _, Parser};
 use dlc_client::images::labels::{LabelPrompts, LabelsError, parse_labels};
-use dlc_model::postprocess::{OutputRequest, parse_threshold};
-use dlc_protocol::job::OutputKind;
+use dlc_model::postprocess::{self, OutputRequest, parse_threshold};
+use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::types::{FileName, JobId};
+use dlc_table::Schema;
 
 use crate::error::UsageError;
 use crate::images::{classify, find};
@@ -280,6 +281,16 @@ impl InferenceOptions {
             has_embedding: self.embeddings,
             is_normalized: self.normalize,
         }
+    }
+
+    /// Returns the columns as far as they do not depend on the model.
+    pub(crate) fn known_columns(&self) -> Schema {
+        let kind = self.task.unwrap_or_default();
+        postprocess::schema(&OutputSpec {
+            kind,
+            has_embedding: self.embeddings,
+            ..Default::default()
+        })
     }
 
     /// Returns the zero-shot labels, if any.

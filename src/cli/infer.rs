@@ -11,7 +11,7 @@ use std::path::Path;
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::postprocess;
-use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::job::JobSpec;
 use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::types::{JobId, ModelName};
 use dlc_util::terminal::notice;
@@ -77,7 +77,7 @@ pub(crate) fn infer(
         return command_output(text, json!({ "job": job }));
     };
     let path = TablePath::new(out, caller)?;
-    path.check(postprocess::schema(&requested_columns(&arguments.options)))?;
+    path.check(arguments.options.known_columns())?;
     let prepared = prepare(client, arguments, caller.node)?;
     let output = path.open(postprocess::schema(&prepared.spec.output))?;
     let job = prepared.submit(client)?;
@@ -93,12 +93,6 @@ pub(crate) fn infer(
         }
         (error, _) => error,
     })
-}
-
-/// Returns the columns as far as they do not depend on the model.
-fn requested_columns(options: &InferenceOptions) -> OutputSpec {
-    let kind = options.task.unwrap_or_default();
-    OutputSpec { kind, has_embedding: options.embeddings, ..OutputSpec::default() }
 }
 
 fn prepare(

@@ -19,6 +19,7 @@ use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
 pub use self::import::{HubError, ImportError, ModelFileError, TaskError};
+pub use self::preprocessing::PreprocessingError;
 use crate::evaluation::TooManyClasses;
 use crate::evaluation::detection::AnnotationsError;
 use crate::evaluation::job::EvaluationError;
@@ -26,6 +27,7 @@ use crate::images::files::InputError;
 
 mod dataset;
 mod import;
+mod preprocessing;
 
 /// An error from a client operation.
 #[derive(Debug, thiserror::Error)]

@@ -8,11 +8,7 @@ use crate::onnx::{file, floats, graph, integer, integers, node, value, weights, 
 /// The files that belong beside [`detr`]: their names and contents.
 pub const DETR_FILES: [(&str, &str); 2] = [
     ("config.json", r#"{"model_type": "detr", "id2label": {"0": "ball", "1": "brick"}}"#),
-    (
-        "preprocessor_config.json",
-        r#"{"image_processor_type": "DetrImageProcessor",
-            "size": {"shortest_edge": 160, "longest_edge": 240}}"#,
-    ),
+    ("preprocessor_config.json", r#"{"size": {"shortest_edge": 160, "longest_edge": 240}}"#),
 ];
 
 /// Draws a gray image with a red rectangle, which has the corners `[x0, y0, x1, y1]`.

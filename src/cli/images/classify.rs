@@ -63,6 +63,7 @@ pub(crate) fn classify(
     let paths = &arguments.output.paths;
     let prompts = arguments.options.prompts()?;
     let table_path = arguments.output.table_path(caller)?;
+    table_path.check(arguments.options.known_columns())?;
     let artifacts = Artifacts::open(&arguments.output)?;
     let files = artifacts.find_inputs(paths)?;
     let model = find_model(client, arguments)?;

@@ -317,7 +317,8 @@ fn describe_outputs(
     nodes: &[Node],
     batch: Option<u64>,
 ) -> Result<Vec<GraphOutput>, OnnxError> {
-    let producers = nodes.iter().flat_map(|node| node.outputs.iter().map(move |name| (*name, node)));
+    let producers =
+        nodes.iter().flat_map(|node| node.outputs.iter().map(move |name| (*name, node)));
     let producers: HashMap<&[u8], &Node> = producers.collect();
     let is_number = |output: &&ValueInfo| {
         data_type::is_float(output.element_type) || data_type::is_integer(output.element_type)

@@ -20,7 +20,7 @@ BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-network 
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist image libtorch data data-flowers samples resnet50-weights models default-labels \
-	test cluster-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
+	test cluster-test model-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -83,6 +83,9 @@ test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=
 
 cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart
 	$(CARGO) test $(FLAGS) --test cluster
+
+model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop coco), ONLY=REGEX, COCO=DIR
+	@tests/models/run.sh $(PARTS)
 
 chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
 	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos

@@ -67,6 +67,8 @@ fn help_template() -> String {
 }
 
 fn main() -> ExitCode {
+    // An exported model is verified in a runner of this program.
+    dlc_inference::run_if_sandboxed();
     let arguments = Arguments::parse();
     let command = match &arguments.action {
         Action::Run(command) => &**command,

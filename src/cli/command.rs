@@ -262,7 +262,8 @@ pub struct InferenceOptions {
     /// List all labels or boxes whose confidence exceeds T [default for boxes: 0.5]
     #[arg(long, value_name = "T", value_parser = parse_threshold)]
     pub(crate) threshold: Option<f32>,
-    /// Add each image's embedding to its row. The table must be Parquet or JSON Lines
+    /// Add each image's embedding to its row. The table must be Parquet or JSON Lines. The built-in
+    /// siglip is quantized and merges tokens: google/siglip-base-patch16-224 is exact
     #[arg(long)]
     pub(crate) embeddings: bool,
     /// Scale embeddings to length 1

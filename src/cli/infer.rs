@@ -26,7 +26,8 @@ use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, resul
 /// The arguments of `infer`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct InferArguments {
-    /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face
+    /// The name of a model, OWNER/NAME on Hugging Face, a `save_pretrained` directory, or a file
+    /// NAME.onnx
     model: String,
     /// A directory or s3://BUCKET/PREFIX below a share, an uploaded dataset, or a pattern: cat.jpg
     /// means the SDFS files cat*.jpg

@@ -18,6 +18,7 @@ use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
+pub use self::export::{ExportError, Mismatch};
 pub use self::import::{HubError, ImportError, ModelFileError, TaskError};
 pub use self::preprocessing::PreprocessingError;
 use crate::evaluation::TooManyClasses;
@@ -26,6 +27,7 @@ use crate::evaluation::job::EvaluationError;
 use crate::images::files::InputError;
 
 mod dataset;
+mod export;
 mod import;
 mod preprocessing;
 
@@ -177,7 +179,10 @@ pub enum RegistryError {
         cause: RequestError,
     },
     /// `--model` names a local file of another format.
-    #[error("{0} is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx")]
+    #[error(
+        "{0} is not an ONNX file: name the directory that `save_pretrained` has written, or export \
+         the model with `torch.onnx.export` to NAME.onnx"
+    )]
     NotOnnx(PathBuf),
     /// A user's ONNX file, or one of its companion files, is unusable.
     #[error("cannot import {model}: {cause}")]
@@ -186,6 +191,22 @@ pub enum RegistryError {
         model: String,
         /// The underlying error.
         cause: ImportError,
+    },
+    /// A transformers or timm model is unsupported, or its export has failed.
+    #[error("cannot export {model}: {cause}")]
+    Export {
+        /// The directory or repository, as the user gave it.
+        model: String,
+        /// The underlying error.
+        cause: ExportError,
+    },
+    /// The text tower of an exported model cannot be run.
+    #[error("cannot embed the labels with {model}: {cause}")]
+    EmbedLabels {
+        /// The directory or repository.
+        model: String,
+        /// The underlying error.
+        cause: ExportError,
     },
     /// A model could not be downloaded from Hugging Face.
     #[error("cannot download {repository}: {cause}")]
@@ -472,13 +493,15 @@ impl RegistryError {
         match self {
             NotOnnx(_)
             | Import { .. }
+            | Export { .. }
+            | EmbedLabels { .. }
             | Request { .. }
             | NoZeroShot(_)
             | ReservedLabel
             | PromptTooLong(_)
             | PromptWithoutWords(_) => ErrorKind::InvalidInput,
             Download { cause, .. } => match cause {
-                HubError::NoRepository { .. } | HubError::NoModel { .. } => ErrorKind::NotFound,
+                HubError::NoRepository { .. } | HubError::NoModel => ErrorKind::NotFound,
                 HubError::TooLarge { .. } => ErrorKind::InvalidInput,
                 HubError::Write(_) => ErrorKind::Internal,
                 _ => ErrorKind::Unavailable,

@@ -58,6 +58,11 @@ enum JobsError {
     InvalidThreshold,
     #[error("labels must list 1 to {LABELS_MAX} labels")]
     LabelCount,
+    #[error(
+        "labels for an imported model are embedded in Python, which the server never starts: use \
+         the model siglip, or submit the job with `dlc infer --labels`"
+    )]
+    LabelsNeedPython,
     #[error(transparent)]
     InvalidLabel(#[from] InvalidLabel),
     #[error(
@@ -224,6 +229,9 @@ pub(crate) fn submit(
         return Ok(json!({ "job": job }));
     }
     let model = inference.find_model(&model)?;
+    if labels.is_some() && model.model.source.may_be_exported() {
+        return Err(JobsError::LabelsNeedPython.into());
+    }
     let spec = JobSpec {
         batch_size,
         weight,

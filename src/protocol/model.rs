@@ -46,13 +46,25 @@ pub enum ModelSource {
         /// Where its examples were, for display. Unknown if it was published from a saved manifest.
         trained_on: Option<String>,
     },
+    /// A transformers or timm model in the directory at this absolute path, on the machine of the
+    /// client that exported it.
+    Checkpoint(String),
+}
+
+impl ModelSource {
+    /// Returns whether it can hold a checkpoint, whose text tower only Python can run.
+    pub fn may_be_exported(&self) -> bool {
+        matches!(self, ModelSource::Hub(_) | ModelSource::Checkpoint(_))
+    }
 }
 
 impl fmt::Display for ModelSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ModelSource::ModelDirectory => f.write_str("the model directory of a node"),
-            ModelSource::OnnxFile(name) | ModelSource::Hub(name) => f.write_str(name),
+            ModelSource::OnnxFile(name)
+            | ModelSource::Hub(name)
+            | ModelSource::Checkpoint(name) => f.write_str(name),
             ModelSource::Probe { trained_on: Some(examples) } => write!(f, "trained on {examples}"),
             ModelSource::Probe { trained_on: None } => f.write_str("trained earlier"),
         }

@@ -1,4 +1,58 @@
-//! The exit of a process that has loaded native libraries.
+//! Child processes that end with their parent, and the exit of a process that has loaded native
+//! libraries.
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, ExitStatus};
+
+use rustix::process::{self, Pid, Signal};
+
+use crate::signals;
+
+/// A child in its own process group. Dropping it kills the group, and the kernel kills the child
+/// when the thread that has started it ends, as it does on `kill -9`.
+pub struct TiedChild(Child);
+
+impl TiedChild {
+    /// Starts `command`. Ctrl-C at the terminal does not reach it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the program cannot be executed.
+    pub fn spawn(command: &mut Command) -> io::Result<TiedChild> {
+        let parent = process::getpid();
+        let tie = move || {
+            signals::change_mask(libc::SIG_UNBLOCK);
+            process::set_parent_process_death_signal(Some(Signal::KILL))?;
+            // The parent may have died before that call.
+            if process::getppid() != Some(parent) {
+                return Err(io::ErrorKind::BrokenPipe.into());
+            }
+            Ok(())
+        };
+        // SAFETY: `tie` only makes system calls, and does not allocate.
+        unsafe { command.pre_exec(tie) }.process_group(0).spawn().map(TiedChild)
+    }
+
+    /// Returns the exit status, if the child has ended.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system call does.
+    pub fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.0.try_wait()
+    }
+}
+
+impl Drop for TiedChild {
+    fn drop(&mut self) {
+        // Once the child has been reaped, its id may belong to another group.
+        if let Ok(None) = self.0.try_wait() {
+            let _ = process::kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+            let _ = self.0.wait();
+        }
+    }
+}
 
 /// Terminates the process immediately, without running exit handlers.
 ///

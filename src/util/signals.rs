@@ -40,7 +40,7 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
 }
 
 /// Blocks or unblocks the handled signals on the calling thread.
-fn change_mask(how: i32) {
+pub(crate) fn change_mask(how: i32) {
     // SAFETY: `sigemptyset` initializes the set, and the calls retain no pointers.
     unsafe {
         let mut set = std::mem::zeroed();

@@ -218,8 +218,9 @@ fn check_that_retraining_asks(cluster: &Cluster) {
 }
 
 /// Serves the repositories in `directory` like huggingface.co, and returns the URL. Downloads from
-/// the owner `cut` are truncated, and those from `huge` claim to be 3 GB.
-fn serve_hub(directory: PathBuf) -> String {
+/// the owner `cut` are truncated, those from `huge` claim to be 3 GB, and `gated` refuses all.
+pub fn serve_hub(directory: PathBuf) -> String {
+    const COMMIT: &str = "0123456789012345678901234567890123456789";
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -227,15 +228,17 @@ fn serve_hub(directory: PathBuf) -> String {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let path = request[0].split(' ').nth(1).unwrap().to_string();
-            let file = directory.join(path[1..].replace("/resolve/main", ""));
-            let (status, body) = match std::fs::read(file) {
+            let file = path[1..].replace(COMMIT, "main").replace("/resolve/main", "");
+            let (status, body) = match std::fs::read(directory.join(file)) {
+                _ if path.starts_with("/gated") => ("401 No\r\nX-Error-Code: GatedRepo", vec![]),
                 Ok(body) => ("200 OK", body),
                 Err(_) => ("404 Not Found", Vec::new()),
             };
             let length = body.len() + usize::from(path.starts_with("/cut") && !body.is_empty());
             let length = if path.starts_with("/huge") { 3 << 30 } else { length };
             let head = format!(
-                "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
+                "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nX-Repo-Commit: {COMMIT}\r\n\
+                 Connection: close\r\n\r\n"
             );
             let _ = stream.write_all(&[head.as_bytes(), &body].concat());
         }

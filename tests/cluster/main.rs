@@ -17,6 +17,7 @@ mod detection;
 mod disks;
 mod evaluation;
 mod exporters;
+mod exports;
 mod failures;
 mod files;
 mod http_jobs;

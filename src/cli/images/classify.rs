@@ -36,8 +36,8 @@ const COLLAPSE_ADVICE: &str = r#"If they show different things, the model expect
 /// The arguments of `classify`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct ClassifyArguments {
-    /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the
-    /// 1,000 labels of ImageNet [default: siglip, with 300 common labels]
+    /// The name of a model, OWNER/NAME on Hugging Face, a `save_pretrained` directory, or a file
+    /// NAME.onnx. `imagenet` gives the 1,000 labels of ImageNet [default: siglip, with 300 common labels]
     #[arg(long)]
     pub(crate) model: Option<String>,
     #[command(flatten)]

@@ -204,17 +204,24 @@ pub enum HubError {
         /// The hub's URL.
         endpoint: String,
     },
-    /// The repository has no ONNX export.
+    /// The user has not been granted access.
     #[error(
-        "the repository has no file {file}: check the name, or export the model with `optimum-cli \
-         export onnx --model {repository} DIR` and use DIR/model.onnx"
+        "the repository is gated: accept its terms at {endpoint}, and then set HF_TOKEN or run `hf \
+         auth login`"
     )]
-    NoModel {
-        /// `OWNER/NAME`.
-        repository: String,
-        /// Where the export is expected.
-        file: &'static str,
+    Gated {
+        /// The hub's URL.
+        endpoint: String,
     },
+    /// The repository has neither an ONNX export nor a checkpoint.
+    #[error(
+        "the repository has no file onnx/model.onnx, and no config.json with model.safetensors: \
+         check the name, which must be that of a transformers, timm or ONNX model"
+    )]
+    NoModel,
+    /// The model is in no cache, and must not be downloaded.
+    #[error("the model is not in the cache, and HF_HUB_OFFLINE is set: unset it for the first use")]
+    Offline,
     /// The hub responded with an unexpected status.
     #[error("{endpoint} returned {status}: try again later")]
     Status {
@@ -225,12 +232,17 @@ pub enum HubError {
     },
     /// A file exceeds its size limit.
     #[error(
-        "{url} is too large: the limit is 2 GB for a model and 32 MB for a configuration file. \
-         Choose a smaller model"
+        "{url} is too large: the limit is {}. Choose a smaller model",
+        match .bytes_max >> 20 {
+            megabytes @ ..1000 => format!("{megabytes} MB"),
+            megabytes => format!("{} GB", megabytes / 1000),
+        }
     )]
     TooLarge {
         /// The file's URL.
         url: String,
+        /// The limit.
+        bytes_max: u64,
     },
     /// No data arrived for this long.
     #[error("the download stalled for {} s: run the same command again", .0.as_secs())]

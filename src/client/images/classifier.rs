@@ -3,13 +3,14 @@
 //! The head is made of text embeddings (zero-shot), or trained on examples (a linear probe).
 //! Because image embeddings are cached, changing the head needs no second inference.
 
-use dlc_model::manifest::{InputSpec, Manifest, NOT_SURE};
+use dlc_model::manifest::{InputSpec, Manifest, NOT_SURE, TextEncoder};
 use dlc_model::postprocess::classification::{Classification, USUAL_TOP};
 use dlc_model::postprocess::{self, OutputRequest};
 use dlc_model::probe::Probe;
 use dlc_model::zero_shot::Calibration;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::model::ModelSource;
 use dlc_protocol::outcome::Outcome;
 use dlc_util::progress;
 use rayon::prelude::*;
@@ -21,6 +22,9 @@ use crate::{Client, ClientError, registry};
 
 /// Images per matrix multiplication.
 const BLOCK_ROWS: usize = 256;
+const APPROXIMATE_EMBEDDINGS: &str = "the built-in siglip is quantized and merges tokens, so its \
+    embeddings have a median cosine of 0.979 to the original's: for exact ones, use the model \
+    google/siglip-base-patch16-224";
 
 /// The result of [`Classifier::zero_shot`].
 pub struct ZeroShot {
@@ -50,7 +54,8 @@ impl Classifier {
         registry::read_manifest(client, model).map(Classifier)
     }
 
-    /// Builds a zero-shot classifier that has `entries` in place of the model's own labels.
+    /// Builds a zero-shot classifier that has `entries` in place of the model's own labels. For an
+    /// exported model, new labels start Python.
     ///
     /// # Errors
     /// A label is [`NOT_SURE`], the model has no text encoder, a prompt is unusable, or the encoder
@@ -64,6 +69,10 @@ impl Classifier {
             return Err(RegistryError::ReservedLabel.into());
         }
         let entries = labels::merge_duplicates(entries);
+        if let Some(encoder) = &self.0.text_encoder {
+            let classifier = self.with_text_tower(client, encoder, entries)?;
+            return Ok(ZeroShot { classifier, warnings: Vec::new() });
+        }
         let texts: Vec<String> = entries.iter().flat_map(|entry| entry.prompts.clone()).collect();
         let (calibration, texts) = self.embed_texts(client, &texts)?;
         let counts: Vec<usize> = entries.iter().map(|entry| entry.prompts.len()).collect();
@@ -73,6 +82,27 @@ impl Classifier {
             entries.into_iter().map(|entry| entry.label).chain([NOT_SURE.into()]).collect();
         let manifest = Manifest { labels, groups, head: Some(head), ..self.0.clone() };
         Ok(ZeroShot { classifier: Classifier(manifest), warnings: texts.warnings })
+    }
+
+    /// Scores labels as transformers does, which never abstains.
+    fn with_text_tower(
+        &self,
+        client: &mut Client,
+        encoder: &TextEncoder,
+        entries: Vec<LabelPrompts>,
+    ) -> Result<Classifier, ClientError> {
+        let name = &self.0.name;
+        let mut models = registry::published(client)?.into_iter().map(|published| published.model);
+        let source = models.find(|model| model.name == *name).map(|model| model.source);
+        let source = source.filter(ModelSource::may_be_exported);
+        let source = source.ok_or_else(|| RegistryError::NoZeroShot(name.clone()))?;
+        Ok(Classifier(Manifest {
+            task: OutputKind::Classification,
+            head: Some(registry::export::labels::head(&source, encoder, &entries)?),
+            groups: labels::groups(&entries),
+            labels: entries.into_iter().map(|entry| entry.label).collect(),
+            ..self.0.clone()
+        }))
     }
 
     /// Embeds `texts`. They have the same dimension as the calibration that comes with them.
@@ -150,6 +180,9 @@ impl Classifier {
         if is_implied && output.kind != self.0.task {
             let name = &self.0.name;
             progress::notice(&format!("{name} has no labels, so the rows have only embeddings"));
+        }
+        if output.has_embedding && self.0.name.as_str() == registry::DEFAULT_MODEL {
+            progress::notice(APPROXIMATE_EMBEDDINGS);
         }
         Ok(output)
     }

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`import`] | publishes a user's ONNX file |
 //! | `prepare` | derives its manifest |
-//! | `hub` | downloads an ONNX model from Hugging Face |
+//! | `export` | exports a transformers or timm model to ONNX, and verifies it |
+//! | `hub` | downloads files from Hugging Face |
 //! | `directory` | reads an untrusted model and its companion files, within size limits |
 //! | `exporters` | collects the metadata that each exporter writes |
 //! | `preprocessor` | derives the image preprocessing from that metadata |
@@ -16,6 +17,7 @@
 
 mod detectors;
 mod directory;
+pub(crate) mod export;
 mod exporters;
 mod hub;
 pub(crate) mod import;
@@ -40,6 +42,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
+use self::export::DirectoryModel;
 use self::hub::Repository;
 use self::stored::{ModelContent, during_publication};
 use crate::error::{ImportError, RegistryError};
@@ -72,8 +75,10 @@ pub fn is_onnx_path(name: &str) -> bool {
 
 /// Resolves a `--model` argument, and publishes the model if this is its first use.
 ///
-/// `name` is a file `NAME.onnx`, a repository on Hugging Face, or the name of a model: a published
-/// one, a probe that this user has trained, or one in the node's model directory.
+/// `name` is a file `NAME.onnx`, a repository on Hugging Face, a directory that `save_pretrained`
+/// has written, or the name of a model: a published one, a probe that this user has trained, or one
+/// in the node's model directory. To verify an export, the calling program must start with
+/// [`dlc_inference::run_if_sandboxed`].
 ///
 /// # Errors
 /// [`Refusal::UnknownModel`], with the available names, if nothing matches. Downloading, importing
@@ -101,14 +106,19 @@ pub fn find_for(
         return import::import(client, path, name, &source, request);
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
-        return find_repository(client, &repository, request);
+        return find_repository(client, repository, request);
     }
     if let Ok(name) = ModelName::resolve(name)
         && let Some(model) = find_named(client, &name)?
+        // The directory of that name may have been trained further.
+        && !(export::has_safetensors(path) && matches!(model.model.source, ModelSource::Checkpoint(_)))
     {
         return Ok(model);
     }
-    if path.is_file() || (path.exists() && name.contains('/')) {
+    if path.is_dir() && (name.contains('/') || path.join("config.json").exists()) {
+        return find_directory(client, name, request);
+    }
+    if path.is_file() {
         return Err(RegistryError::NotOnnx(path.into()).into());
     }
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
@@ -130,15 +140,40 @@ pub fn find_by_name(client: &mut Client, name: &ModelName) -> Result<PublishedMo
 
 fn find_repository(
     client: &mut Client,
-    repository: &Repository,
+    repository: Repository,
     request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
     let source = ModelSource::Hub(repository.to_string());
     if let Some(model) = published(client)?.into_iter().find(|it| it.model.source == source) {
         return Ok(model);
     }
-    let (_directory, path) = repository.download()?;
-    import::import(client, &path, &repository.to_string(), &source, request)
+    let name = repository.to_string();
+    if let Some(path) = export::of_repository(client, repository)? {
+        return import::import(client, &path, &name, &source, request);
+    }
+    let (_directory, path) = repository.download_onnx()?;
+    import::import(client, &path, &name, &source, request)
+}
+
+fn find_directory(
+    client: &mut Client,
+    name: &str,
+    request: &OutputRequest,
+) -> Result<PublishedModel, ClientError> {
+    let directory = Path::new(name).canonicalize().map_err(|error| RegistryError::Import {
+        model: name.into(),
+        cause: ImportError::File(error.into()),
+    })?;
+    match export::of_directory(client, &directory, name)? {
+        DirectoryModel::Exported(path) => {
+            let source = ModelSource::Checkpoint(directory.to_string_lossy().into());
+            import::import(client, &path, name, &source, request)
+        }
+        DirectoryModel::Onnx(path) => {
+            let source = ModelSource::OnnxFile(path.to_string_lossy().into());
+            import::import(client, &path, name, &source, request)
+        }
+    }
 }
 
 fn find_named(

@@ -116,7 +116,9 @@ pub fn publish(
 /// Returns the `--model` argument that resolves to this model on a cluster that lacks it.
 fn reference(published: &PublishedModel) -> &str {
     match &published.model.source {
-        ModelSource::OnnxFile(name) | ModelSource::Hub(name) => name,
+        ModelSource::OnnxFile(name) | ModelSource::Hub(name) | ModelSource::Checkpoint(name) => {
+            name
+        }
         ModelSource::ModelDirectory | ModelSource::Probe { .. } => published.model.name.as_str(),
     }
 }

@@ -241,6 +241,25 @@ pub fn prediction(outcome: &Outcome) -> Result<Option<Prediction>, &str> {
     })
 }
 
+/// Returns the column `top` of a row, which is empty unless it was asked for.
+///
+/// # Errors
+/// The message of an error row.
+pub fn ranking(outcome: &Outcome) -> Result<Vec<Prediction>, &str> {
+    let of_value = |value: &Value| match value {
+        Value::Struct(fields)
+            if let [Value::Text(label), Value::Float(confidence)] = &fields[..] =>
+        {
+            Some((label.clone(), *confidence))
+        }
+        _ => None,
+    };
+    Ok(match Record::decode(outcome)?.get(TOP) {
+        Value::List(entries) => entries.iter().filter_map(of_value).collect(),
+        _ => Vec::new(),
+    })
+}
+
 /// Compares the rows of a job with their true labels. An error row is wrong. Only the rows of a
 /// classifier count. Only a correct row shows [`Accuracy::has_known_label`] here.
 pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {

@@ -73,7 +73,6 @@ pub(crate) enum Strictness {
     Strict,
     /// A class is taken for the base class, and a setting is ignored. This is only for our own
     /// exports, whose tensors are compared with Python's afterwards.
-    #[cfg_attr(not(test), expect(dead_code, reason = "the exporter is not merged yet"))]
     Verified,
 }
 

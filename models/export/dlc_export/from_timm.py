@@ -1,0 +1,58 @@
+"""Loads a directory that timm has saved, with timm's own evaluation transform and labels."""
+
+import json
+
+import timm
+import timm.data
+
+from . import Refusal
+from .pipeline import Graph, Pipeline, class_predictor, classifier_config
+
+
+def load(directory):
+    """Returns the `Pipeline` of a classifier, or of a backbone that has no classes."""
+    config = json.loads((directory / "config.json").read_text("utf-8"))
+    architecture = config["architecture"]
+    if not timm.is_model(architecture):
+        raise Refusal(
+            f"timm {timm.__version__} does not know the architecture {architecture}: set "
+            "DLC_PYTHON to a Python with a version that does"
+        )
+    model = timm.create_model(f"local-dir:{directory}", pretrained=True, exportable=True).eval()
+    data_config = timm.data.resolve_model_data_config(model)
+    transform = timm.data.create_transform(**data_config)
+    mode = "L" if data_config["input_size"][0] == 1 else "RGB"
+
+    def preprocess(image):
+        return transform(image.convert(mode))[None]
+
+    exported = {"pretrained_cfg": data_config}
+    if model.num_classes == 0:
+        return Pipeline(Graph(model, embed), preprocess, None, {"config.json": exported})
+    exported.update(classifier_config(labels_of(model), config.get("problem_type")))
+    predict = class_predictor(model, exported)
+    return Pipeline(Graph(model, classify), preprocess, predict, {"config.json": exported})
+
+
+def embed(model, pixel_values):
+    return {"image_embeds": model(pixel_values)}
+
+
+def classify(model, pixel_values):
+    hidden = model.forward_features(pixel_values)
+    return {
+        "logits": model.forward_head(hidden),
+        "image_embeds": model.forward_head(hidden, pre_logits=True),
+    }
+
+
+def labels_of(model):
+    names = model.pretrained_cfg.get("label_names")
+    if names:
+        return [str(name) for name in names]
+    classes = range(model.num_classes)
+    subset = timm.data.infer_imagenet_subset(model)
+    if subset is None:
+        return [str(index) for index in classes]
+    dataset = timm.data.ImageNetInfo(subset)
+    return [dataset.index_to_description(index) for index in classes]

@@ -1,0 +1,91 @@
+//! Builds the zero-shot head of an exported CLIP or SigLIP model. Its text tower runs in Python,
+//! once per list of labels.
+
+use std::fs;
+use std::path::Path;
+
+use dlc_model::linear::{LinearHead, stack_rows};
+use dlc_model::manifest::TextEncoder;
+use dlc_protocol::model::ModelSource;
+use dlc_util::progress;
+use serde::Deserialize;
+
+use super::cache::Entry;
+use super::{Failure, checkpoint, python};
+use crate::ClientError;
+use crate::error::{ExportError, RegistryError};
+use crate::images::labels::LabelPrompts;
+use crate::images::prompts::average_prompts;
+use crate::registry::hub::Repository;
+
+const INPUT_FILE: &str = "labels.json";
+const OUTPUT_FILE: &str = "embeddings.json";
+
+/// The exporter's result. A logit is `scale * cosine + bias`.
+#[derive(Deserialize)]
+struct TextEmbeddings {
+    /// One unit vector per prompt.
+    embeddings: Vec<Vec<f32>>,
+    scale: f32,
+    bias: f32,
+}
+
+/// Returns the head that computes the logits of `labels` from unit image embeddings.
+///
+/// # Errors
+/// The labels are new, and the checkpoint is unavailable or Python fails.
+pub(crate) fn head(
+    source: &ModelSource,
+    encoder: &TextEncoder,
+    labels: &[LabelPrompts],
+) -> Result<LinearHead, ClientError> {
+    build_head(source, &encoder.revision, labels).map_err(|failure| match failure {
+        Failure::Export(cause) => {
+            RegistryError::EmbedLabels { model: source.to_string(), cause }.into()
+        }
+        Failure::Other(error) => error,
+    })
+}
+
+fn build_head(
+    source: &ModelSource,
+    revision: &str,
+    labels: &[LabelPrompts],
+) -> Result<LinearHead, Failure> {
+    let prompts: Vec<&String> = labels.iter().flat_map(|label| &label.prompts).collect();
+    let request = serde_json::json!(prompts).to_string();
+    let entry = Entry::new("labels", "list", &[revision, &python::exporter_version(), &request])?;
+    entry.ensure(|out| embed(source, revision, &request, out))?;
+    let path = entry.path().join(OUTPUT_FILE);
+    let bytes = fs::read(&path).map_err(ExportError::io(path))?;
+    let invalid = |reason: String| checkpoint::invalid(OUTPUT_FILE, reason);
+    let TextEmbeddings { embeddings, scale, bias } =
+        serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    if embeddings.len() != prompts.len() {
+        return Err(invalid("it has another number of labels".into()).into());
+    }
+    let embeddings = stack_rows(&embeddings).map_err(|error| invalid(error.to_string()))?;
+    let counts: Vec<usize> = labels.iter().map(|label| label.prompts.len()).collect();
+    let weights = average_prompts(&embeddings, &counts) * scale;
+    Ok(LinearHead { weights, biases: vec![bias; labels.len()] })
+}
+
+/// Writes the embeddings of the prompts in `request` into the directory `out`.
+fn embed(source: &ModelSource, revision: &str, request: &str, out: &Path) -> Result<(), Failure> {
+    let display_name = source.to_string();
+    let checkpoint = match source {
+        ModelSource::Hub(name) if let Some(repository) = Repository::parse(name) => {
+            checkpoint::download(repository.at(revision))?.path().to_owned()
+        }
+        ModelSource::Checkpoint(path) if checkpoint::digest(path.as_ref())? == revision => {
+            path.into()
+        }
+        _ => return Err(ExportError::Changed.into()),
+    };
+    progress::notice(&format!("{display_name}: embedding the new labels in Python"));
+    let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
+    let work = work.path();
+    fs::write(work.join(INPUT_FILE), request).map_err(ExportError::io(work))?;
+    python::run(python::Task::EmbedLabels, &display_name, &checkpoint, work)?;
+    Ok(fs::rename(work.join(OUTPUT_FILE), out.join(OUTPUT_FILE)).map_err(ExportError::io(work))?)
+}

@@ -1,0 +1,153 @@
+//! Runs the exporter, a Python package that is embedded in this program.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use dlc_protocol::types::Digest;
+use dlc_util::process::TiedChild;
+use dlc_util::progress;
+use dlc_util::signals::Interruptible;
+
+use super::{Failure, cache, environment};
+use crate::error::ExportError;
+
+const PACKAGE: &str = "dlc_export";
+/// The interpreters that are tried on the `PATH`.
+pub(super) const PROGRAMS: [&str; 2] = ["python3", "python"];
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+macro_rules! embed {
+    ($($name:literal),*) => {
+        [$(($name, include_str!(concat!("../../../../models/export/dlc_export/", $name)))),*]
+    };
+}
+
+/// The name and the text of each file of the package.
+const SOURCES: [(&str, &str); 8] = embed!(
+    "__init__.py",
+    "__main__.py",
+    "export.py",
+    "from_timm.py",
+    "from_transformers.py",
+    "pipeline.py",
+    "test_images.py",
+    "zero_shot.py"
+);
+
+/// Returns a text that changes with each release, and with each change to the exporter.
+pub(super) fn exporter_version() -> String {
+    let sources = SOURCES.map(|(_, text)| text).concat();
+    format!("{} {}", env!("CARGO_PKG_VERSION"), Digest::of(sources.as_bytes()))
+}
+
+/// A command of the exporter. Its `__main__.py` describes them.
+#[derive(Clone, Copy)]
+pub(super) enum Task {
+    Check,
+    Export,
+    EmbedLabels,
+}
+
+/// Runs `task` on the checkpoint in `source`. The results, and temporary files, go into `work`.
+/// Both paths are absolute.
+pub(super) fn run(
+    task: Task,
+    display_name: &str,
+    source: &Path,
+    work: &Path,
+) -> Result<(), Failure> {
+    unpack(&work.join(PACKAGE)).map_err(ExportError::io(work))?;
+    let mut command = exporter(interpreter(source, work)?, task, source, work);
+    let log = log_path(display_name)?;
+    let messages = work.join("messages");
+    command.stdout(File::create(&messages).map_err(ExportError::io(&messages))?);
+    command.stderr(File::create(&log).map_err(ExportError::io(&log))?);
+    let read = |prefix: &str| -> Vec<String> {
+        let text = fs::read_to_string(&messages).unwrap_or_default();
+        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        lines.filter_map(|line| line.strip_prefix(prefix)).map(String::from).collect()
+    };
+    let mut shown = 0;
+    let status = wait(&mut command, || {
+        for step in read("step: ").into_iter().skip(shown) {
+            progress::notice(&format!("{display_name}: {step}"));
+            shown += 1;
+        }
+    })?;
+    let refusal = read("refused: ").pop();
+    if !status.success() && refusal.is_none() {
+        let reason = read("failed: ").pop().unwrap_or_else(|| status.to_string());
+        return Err(ExportError::Failed { reason, log }.into());
+    }
+    let _ = fs::remove_file(log);
+    refusal.map_or(Ok(()), |reason| Err(ExportError::Refused(reason).into()))
+}
+
+/// Returns the file for the output of a program, which stays if the program fails.
+pub(super) fn log_path(subject: &str) -> Result<PathBuf, ExportError> {
+    let name = Path::new(subject).file_name().unwrap_or_default().to_string_lossy();
+    cache::file("logs", &format!("{name}.log"))
+}
+
+/// Runs `command`, and calls `poll` regularly until it ends. Ctrl-C kills it.
+pub(super) fn wait(command: &mut Command, mut poll: impl FnMut()) -> Result<ExitStatus, Failure> {
+    let interruptible = Interruptible::begin();
+    let program = PathBuf::from(command.get_program());
+    let failed = |cause| ExportError::Spawn { program: program.clone(), cause };
+    let mut child = TiedChild::spawn(command.stdin(Stdio::null())).map_err(failed)?;
+    loop {
+        let status = child.try_wait().map_err(failed)?;
+        poll();
+        interruptible.check()?;
+        match status {
+            Some(status) => return Ok(status),
+            None => std::thread::sleep(POLL_PERIOD),
+        }
+    }
+}
+
+/// Returns whether the program exists, and ends with status 0. Its output is discarded.
+pub(super) fn succeeds(command: &mut Command) -> Result<bool, Failure> {
+    match wait(command.stdout(Stdio::null()).stderr(Stdio::null()), || {}) {
+        Ok(status) => Ok(status.success()),
+        Err(Failure::Export(_)) => Ok(false),
+        Err(interrupted) => Err(interrupted),
+    }
+}
+
+fn unpack(directory: &Path) -> io::Result<()> {
+    fs::create_dir(directory)?;
+    SOURCES.iter().try_for_each(|(name, text)| fs::write(directory.join(name), text))
+}
+
+/// Returns `DLC_PYTHON`, or else a Python on the `PATH` that has the packages, or else that of the
+/// pinned environment.
+fn interpreter(source: &Path, work: &Path) -> Result<Command, Failure> {
+    if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty()) {
+        // The exporter runs in another directory.
+        let is_path = program.as_encoded_bytes().contains(&b'/');
+        let absolute = std::path::absolute(&program).ok().filter(|_| is_path);
+        return Ok(Command::new(absolute.unwrap_or(program.into())));
+    }
+    for program in PROGRAMS {
+        if succeeds(&mut exporter(Command::new(program), Task::Check, source, work))? {
+            return Ok(Command::new(program));
+        }
+    }
+    environment::python()
+}
+
+fn exporter(mut python: Command, task: Task, source: &Path, work: &Path) -> Command {
+    let task = match task {
+        Task::Check => "check",
+        Task::Export => "export",
+        Task::EmbedLabels => "embed-labels",
+    };
+    python.args(["-m", PACKAGE, task]).args([source, work]).current_dir(work);
+    // Whatever a checkpoint says, nothing more is downloaded.
+    python.env("HF_HUB_OFFLINE", "1").env("NO_COLOR", "1").env_remove("PYTHONSAFEPATH");
+    python
+}

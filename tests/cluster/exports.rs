@@ -1,0 +1,255 @@
+//! Export on first use, with a shell script in place of Python. `make model-test` has the real one.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use test_support::onnx::{file, graph, integer, integers, node, value};
+use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+
+use crate::custom_models::{draw_bars, serve_hub};
+
+/// Records its process id, waits while `hold` exists, and copies the prepared files to the output.
+const EXPORTER: &str = r#"#!/bin/sh
+cd "$(dirname "$0")"
+echo $$ >>calls
+while [ -e hold ]; do sleep 0.05; done
+if [ -e crash ]; then echo Traceback >&2; echo 'failed: KeyError'; exit 1; fi
+cp prepared/* "$5"
+"#;
+const NOWHERE: &str = "http://127.0.0.1:9";
+
+/// A node, a user's cache, and the checkpoint `hub/some/bars`, whose export finds bright columns.
+struct Fixture {
+    cluster: Cluster,
+    directory: TempDir,
+}
+
+impl Fixture {
+    /// `output` is the name of the exported model's output.
+    fn new(output: &str) -> Fixture {
+        let directory = tempfile::tempdir().unwrap();
+        let fixture = Fixture { cluster: Cluster::with_nodes(directory.path(), 1), directory };
+        draw_bars(&fixture.path("bars"));
+        fixture.write("python", EXPORTER);
+        fs::set_permissions(fixture.path("python"), fs::Permissions::from_mode(0o755)).unwrap();
+        fixture.write_checkpoint("bars", json!({"architectures": ["BarsForImageClassification"]}));
+        fixture.prepare_export(output);
+        fixture
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), content).unwrap();
+    }
+
+    fn write_checkpoint(&self, name: &str, config: Value) {
+        self.write(&format!("hub/some/{name}/config.json"), config.to_string());
+        self.write(&format!("hub/some/{name}/preprocessor_config.json"), "{}");
+        self.write(&format!("hub/some/{name}/model.safetensors"), "weights");
+    }
+
+    fn prepare_export(&self, output: &str) {
+        let means = [integers("axes", &[1, 2]), integer("keepdims", 0)];
+        let model = graph(
+            &[node("ReduceMean", &["image"], &[output], &means)],
+            &[],
+            &[value("image", 1, &[-1, 3, 4, 4])],
+            &[value(output, 1, &[-1, 4])],
+        );
+        self.write("prepared/model.onnx", file(model));
+        self.write("prepared/preprocessor_config.json", r#"{"size": 4, "do_normalize": false}"#);
+        self.write("prepared/test.png", fs::read(self.path("bars/bar0.png")).unwrap());
+        let row = [200.0f32, 9.0, 9.0, 9.0].map(|level| level / 255.0);
+        self.write("prepared/test.f32", row.map(f32::to_le_bytes).concat().repeat(12));
+        let mut sample = json!({
+            "image": "test.png", "tensor": "test.f32", "shape": [3, 4, 4],
+            "outputs": {output: row}, "predictions": [],
+        });
+        let mut text_activation = Some("sigmoid");
+        if output == "logits" {
+            self.write("prepared/config.json", r#"{"id2label": ["a", "b", "c", "d"]}"#);
+            let classes = [("a", 0.413), ("b", 0.196), ("c", 0.196), ("d", 0.196)];
+            let class = |(label, confidence)| json!({"label": label, "confidence": confidence});
+            sample["predictions"] = json!(classes.map(class));
+            text_activation = None;
+        }
+        let reference = json!({"samples": [sample], "text_activation": text_activation});
+        self.write("prepared/reference.json", reference.to_string());
+    }
+
+    fn classify(&self, model: &str, endpoint: &str) -> Command {
+        let arguments = ["classify", "--model", model, "bars"];
+        let node = self.cluster.nodes["n1"].addr;
+        let mut command = dlc_command(node, self.directory.path(), &arguments);
+        command.env("DLC_PYTHON", "./python").env("XDG_CACHE_HOME", self.path("cache"));
+        command.env("HF_ENDPOINT", endpoint).env("HF_HOME", self.path("huggingface"));
+        command.env_remove("HF_HUB_OFFLINE").stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Returns the process ids of the exporter's runs so far.
+    fn calls(&self) -> Vec<String> {
+        let calls = fs::read_to_string(self.path("calls")).unwrap_or_default();
+        calls.lines().map(String::from).collect()
+    }
+
+    fn cached_exports(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.path("cache/dlc/export/exports")).into_iter().flatten();
+        entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()).collect()
+    }
+}
+
+/// Returns the label of each row, and the messages.
+fn labels(output: Output) -> (String, String) {
+    let rows = String::from_utf8(output.stdout).unwrap();
+    let labels = rows.lines().skip(1).map(|row| row.split(',').nth(1).unwrap());
+    (labels.collect(), String::from_utf8(output.stderr).unwrap())
+}
+
+#[track_caller]
+fn expect_bars(command: &mut Command) -> String {
+    let (labels, messages) = labels(command.output().unwrap());
+    assert_eq!(labels, "abcd", "{messages}");
+    messages
+}
+
+#[track_caller]
+fn expect_refusal(command: &mut Command, expected: &str) -> String {
+    let output = command.output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    let (labels, messages) = labels(output);
+    let last_line = messages.lines().last().unwrap();
+    assert!(labels.is_empty() && last_line.contains(expected), "{messages}");
+    messages
+}
+
+#[test]
+fn a_hub_model_is_exported_once_and_then_needs_no_network() {
+    let fixture = Fixture::new("logits");
+    let hub = serve_hub(fixture.path("hub"));
+    expect_refusal(fixture.classify("some/bars", &hub).env("HF_HUB_OFFLINE", "1"), "OFFLINE");
+    let messages = expect_bars(&mut fixture.classify("some/bars", &hub));
+    assert!(messages.contains("agrees with the original on 1 test images"), "{messages}");
+    fixture.cluster.ok("n1", &["models", "remove", "bars"]);
+    expect_bars(&mut fixture.classify("some/bars", NOWHERE));
+    assert_eq!(fixture.calls().len(), 1);
+
+    // A damaged export is made again.
+    fixture.cluster.ok("n1", &["models", "remove", "bars"]);
+    fs::write(fixture.cached_exports()[0].join("bars.onnx"), "").unwrap();
+    expect_bars(&mut fixture.classify("some/bars", &hub));
+    // A directory is exported again only if it has changed, even if the old model has its name.
+    expect_bars(&mut fixture.classify("hub/some/bars", NOWHERE));
+    expect_bars(&mut fixture.classify("./hub/some/bars/", NOWHERE));
+    assert_eq!(fixture.calls().len(), 3);
+    fixture.write("hub/some/bars/model.safetensors", "trained");
+    expect_bars(&mut fixture.classify("hub/some/bars", NOWHERE));
+    assert_eq!(fixture.calls().len(), 4);
+}
+
+#[test]
+fn an_interrupted_or_concurrent_export_leaves_nothing_broken() {
+    let fixture = Fixture::new("logits");
+    fixture.write_checkpoint("other", json!({}));
+    fixture.write("hold", "");
+    let start = |model| {
+        let earlier = fixture.calls().len();
+        let command = fixture.classify(model, NOWHERE).spawn().unwrap();
+        wait_until("the exporter runs", TIMEOUT, || fixture.calls().len() > earlier);
+        command
+    };
+    for (signal, status, abandoned) in [(Signal::INT, Some(130), 0), (Signal::KILL, None, 1)] {
+        let mut command = start("hub/some/other");
+        kill_process(Pid::from_child(&command), signal).unwrap();
+        assert_eq!(command.wait().unwrap().code(), status);
+        // A process that has ended has no executable, even before it is reaped.
+        let exporter = Path::new("/proc").join(fixture.calls().last().unwrap()).join("exe");
+        wait_until("the exporter has ended", TIMEOUT, || !exporter.exists());
+        assert_eq!(fixture.cached_exports().len(), abandoned);
+    }
+
+    let first = start("hub/some/bars");
+    let log = fs::File::create(fixture.path("second.log")).unwrap();
+    let second = fixture.classify("hub/some/bars", NOWHERE).stderr(log).spawn().unwrap();
+    wait_until("the second command waits", TIMEOUT, || {
+        fs::read_to_string(fixture.path("second.log")).unwrap().contains("waiting for another")
+    });
+    fs::remove_file(fixture.path("hold")).unwrap();
+    for command in [first, second] {
+        assert_eq!(labels(command.wait_with_output().unwrap()).0, "abcd");
+    }
+    assert_eq!((fixture.calls().len(), fixture.cached_exports().len()), (3, 1));
+}
+
+#[test]
+fn an_export_that_differs_from_the_original_is_refused() {
+    let fixture = Fixture::new("logits");
+    let crop = r#"{"size": {"shortest_edge": 6}, "crop_size": 4, "do_normalize": false}"#;
+    let reference = fs::read_to_string(fixture.path("prepared/reference.json")).unwrap();
+    for (name, content, expected) in [
+        ("prepared/preprocessor_config.json", crop, "its preprocessing"),
+        ("prepared/reference.json", &reference.replace("[0.78", "[0.88"), "the output logits"),
+        ("prepared/config.json", r#"{"id2label": ["b", "a", "c", "d"]}"#, "a confidence differs"),
+        ("crash", "", "the exporter failed (KeyError): see "),
+    ] {
+        fixture.prepare_export("logits");
+        fixture.write(name, content);
+        let messages = expect_refusal(&mut fixture.classify("hub/some/bars", NOWHERE), expected);
+        assert!(!messages.contains("Traceback") && fixture.cached_exports().is_empty());
+    }
+    let log = fs::read_to_string(fixture.path("cache/dlc/export/logs/bars.log")).unwrap();
+    assert_eq!(log, "Traceback\n");
+    assert_eq!(fixture.cluster.json("n1", &["models"])["models"], json!([]));
+}
+
+#[test]
+fn an_unsupported_model_gets_one_sentence_without_python() {
+    let fixture = Fixture::new("logits");
+    fixture.write_checkpoint("remote", json!({"auto_map": {"AutoModel": "code.Model"}}));
+    fixture.write_checkpoint("masks", json!({"architectures": ["DetrForSegmentation"]}));
+    fixture.write("hub/some/text/config.json", r#"{"architectures": ["BertModel"]}"#);
+    fixture.write("hub/some/text/model.safetensors", "");
+    fixture.write("hub/some/pickle/config.json", "{}");
+    fixture.write("hub/some/pickle/pytorch_model.bin", "");
+    fixture.write("weights.pt", "");
+    let hub = serve_hub(fixture.path("hub"));
+    for (model, expected) in [
+        ("some/remote", "remote code"),
+        ("hub/some/remote", "remote code"),
+        ("some/masks", "DetrForSegmentation is not supported"),
+        ("some/text", "choose a model for images"),
+        ("some/pickle", "pickle"),
+        ("hub/some/pickle", "pickle"),
+        ("gated/bars", "is gated"),
+        ("weights.pt", "torch.onnx.export"),
+        ("./bars", "no model.onnx"),
+    ] {
+        let messages = expect_refusal(&mut fixture.classify(model, &hub), expected);
+        assert_eq!(messages.lines().count(), 1, "{messages}");
+    }
+    assert!(fixture.calls().is_empty());
+}
+
+#[test]
+fn only_new_zero_shot_labels_need_python() {
+    let fixture = Fixture::new("image_embeds");
+    let embeddings = json!({"embeddings": [[1, 0, 0, 0], [0, 0, 0, 1]], "scale": 4, "bias": -2});
+    fixture.write("prepared/embeddings.json", embeddings.to_string());
+    for (list, calls) in [("left, right", 2), ("left, right", 2), ("left, other", 3)] {
+        let mut command = fixture.classify("hub/some/bars", NOWHERE);
+        let output = command.args(["--labels", list]).output().unwrap();
+        let rows = String::from_utf8_lossy(&output.stdout);
+        // The cosine is 0.997, and the sigmoid of 4 * 0.997 - 2 is 0.879.
+        assert!(rows.contains("bar0.png,left,0.879"), "{output:?}");
+        assert_eq!(fixture.calls().len(), calls);
+    }
+}

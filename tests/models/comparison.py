@@ -1,0 +1,125 @@
+"""Runs dlc on photographs, and compares its rows with the original model's answers."""
+
+import json
+import math
+import os
+import subprocess
+from pathlib import Path
+
+import originals
+from PIL import Image
+
+CONFIDENCE_DIFFERENCE_MAX = 0.02
+COSINE_MIN = 0.999
+BOX_PIXELS_MAX = 4
+THRESHOLD = 0.5
+# However low their scores are, so that a detector with random weights is tested too.
+BEST_BOXES = 3
+LABELS = ["a daisy", "a dandelion", "roses", "sunflowers", "tulips", "a bee on a flower"]
+
+
+class Refused(Exception):
+    """dlc has refused the model, with this sentence."""
+
+
+class Wrong(Exception):
+    """dlc has written rows that differ from the original's, or has failed in another way."""
+
+
+def require(condition, text):
+    if not condition:
+        raise Wrong(text)
+
+
+def dlc(*arguments, **environment):
+    """Returns the standard output. The working directory and the cache are those of `main.py`."""
+    command = [os.path.join(os.environ["DLC_BIN"], "dlc"), *map(str, arguments)]
+    environment = {**os.environ, "XDG_CACHE_HOME": os.path.abspath("cache"), **environment}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True)
+    with open("dlc.log", "a") as log:
+        log.write(result.stderr)
+    last_line = result.stderr.strip().rpartition("\n")[2]
+    if result.returncode == 1 and last_line.startswith("dlc: cannot export"):
+        raise Refused(last_line.split(": ", 2)[2])
+    require(result.returncode == 0, f"status {result.returncode}: {last_line}")
+    return result.stdout
+
+
+def infer(model, photographs, *options, **environment):
+    """Returns the rows, and the images in the same order."""
+    dlc("infer", model, photographs, "--out", "rows.jsonl", *options, **environment)
+    rows = [json.loads(line) for line in Path("rows.jsonl").read_text().splitlines()]
+    os.remove("rows.jsonl")
+    require(sorted(row["file"] for row in rows) == sorted(os.listdir(photographs)), "other files")
+    return rows, [Image.open(photographs / row["file"]).convert("RGB") for row in rows]
+
+
+def compare_confidences(rows, expected):
+    largest = 0
+    for row, confidences in zip(rows, expected):
+        largest = max(largest, abs(row["confidence"] - max(confidences.values())))
+        for entry in row["top"]:
+            largest = max(largest, abs(entry["confidence"] - confidences.get(entry["label"], -1)))
+    require(largest <= CONFIDENCE_DIFFERENCE_MAX, f"a confidence differs by {largest:.3f}")
+    return f"confidences within {largest:.3f}"
+
+
+def check_classifier(model, photographs, original=None, classify=originals.classify):
+    rows, images = infer(model, photographs, "--top", 3)
+    return compare_confidences(rows, classify(original or model, images))
+
+
+def check_timm(model, photographs):
+    prefix = "local-dir:" if os.path.isdir(model) else "hf-hub:"
+    return check_classifier(model, photographs, prefix + model, originals.classify_with_timm)
+
+
+def check_embedding(model, photographs):
+    def length(vector):
+        return math.hypot(*vector)
+
+    rows, images = infer(model, photographs)
+    smallest = 1
+    for row, expected in zip(rows, originals.embed(model, images)):
+        actual = row["embedding"]
+        require(len(actual) == len(expected), "the embedding has another dimension")
+        require(math.isclose(length(actual), length(expected), rel_tol=0.02), "another length")
+        product = sum(one * other for one, other in zip(actual, expected))
+        smallest = min(smallest, product / length(actual) / length(expected))
+    require(smallest >= COSINE_MIN, f"the cosine is only {smallest:.4f}")
+    return f"cosine {smallest:.5f}"
+
+
+def check_zero_shot(model, photographs):
+    embeddings = check_embedding(model, photographs)
+    options = ["--labels", ", ".join(LABELS), "--top", len(LABELS)]
+    rows, images = infer(model, photographs, *options)
+    again, _ = infer(model, photographs, *options, DLC_PYTHON="false", HF_HUB_OFFLINE="1")
+    require(again == rows, "the cached labels give other rows")
+    scores = compare_confidences(rows, originals.zero_shot(model, images, LABELS))
+    return f"{embeddings}, zero-shot {scores}"
+
+
+def check_detector(model, photographs):
+    """Each confident box of one side must be among all boxes of the other."""
+    rows, images = infer(model, photographs, "--threshold", 0)
+    distances = []
+    for row, expected in zip(rows, originals.detect(model, images)):
+        require(len(row["boxes"]) == len(expected), f"{row['file']} has another number of boxes")
+        for boxes, others in [(row["boxes"], expected), (expected, row["boxes"])]:
+            boxes = sorted(boxes, key=lambda box: -box["confidence"])
+            limit = max(THRESHOLD, boxes[-1]["confidence"]) + CONFIDENCE_DIFFERENCE_MAX
+            count = max(BEST_BOXES, sum(box["confidence"] > limit for box in boxes))
+            distances += [distance_to_counterpart(box, others) for box in boxes[:count]]
+    require(max(distances) <= BOX_PIXELS_MAX, f"a box differs by {max(distances):.1f} pixels")
+    return f"{len(distances) // 2} boxes within {max(distances):.1f} pixels"
+
+
+def distance_to_counterpart(box, others):
+    distances = [
+        max(abs(one - corner) for one, corner in zip(box["box"], other["box"]))
+        for other in others
+        if other["label"] == box["label"]
+        and abs(other["confidence"] - box["confidence"]) <= CONFIDENCE_DIFFERENCE_MAX
+    ]
+    return min(distances, default=math.inf)

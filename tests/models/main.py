@@ -1,0 +1,193 @@
+"""`make model-test`: compares dlc with transformers and timm, from the model's name to its rows.
+
+| part | checks |
+|---|---|
+| `hub` | six real models, by name and from an empty cache, on 20 photographs |
+| `architectures` | small models with random weights; rewrites their table in models/README.md |
+| `wrong-crop` | that both the verification and this test notice a wrong crop |
+| `coco` | the mAP of DETR, if COCO names a directory with the images and their instances.json |
+
+The arguments select parts. ONLY selects the models whose names match a regular expression.
+"""
+
+import json
+import os
+import re
+import shutil
+import sys
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from subprocess import PIPE, Popen
+
+import comparison
+import torch
+import transformers
+from architectures import ARCHITECTURES
+from comparison import Refused, Wrong, require
+
+ROOT = Path(__file__).resolve().parents[2]
+DETR = "facebook/detr-resnet-50"
+HUB_MODELS = {
+    "timm/resnet18.a1_in1k": comparison.check_timm,
+    "microsoft/resnet-50": comparison.check_classifier,
+    "google/vit-base-patch16-224": comparison.check_classifier,
+    "facebook/dinov2-small": comparison.check_embedding,
+    DETR: comparison.check_detector,
+    "google/siglip2-base-patch16-224": comparison.check_zero_shot,
+}
+AGREEING_ARCHITECTURES_MIN = 22
+# By pycocotools, for transformers on the 15 images of COCO val2017 that tests/README.md names.
+DETR_MAP = 0.445
+MAP_DIFFERENCE_MAX = 0.005
+TABLE = re.compile(r"(?<=<!-- make model-test -->\n).*?(?=<!-- end -->)", re.DOTALL)
+# Stands in for DLC_PYTHON, and changes the exported settings afterwards. $5 is the output.
+WRONG_CROP_EXPORTER = """#!/bin/sh
+"{python}" "$@" && sed -i 's/"crop_pct": 0.875/"crop_pct": 0.9/' "$5/preprocessor_config.json"
+"""
+
+
+def is_selected(name):
+    return re.search(os.environ.get("ONLY", ""), name)
+
+
+def photographs(count):
+    """Returns a directory with this many flowers, of all classes."""
+    directory = Path(f"photographs-{count}").absolute()
+    directory.mkdir(exist_ok=True)
+    files = sorted(ROOT.glob("data/flowers/*/*.jpg"))
+    for file in files[:: len(files) // count][:count]:
+        shutil.copy(file, directory)
+    return directory
+
+
+def judge(name, check, *arguments):
+    """Prints and returns the verdict, which begins with `agrees`, `refused` or `WRONG`."""
+    try:
+        verdict = f"agrees: {check(*arguments)}"
+    except Refused as refusal:
+        verdict = f"refused: {refusal}"
+    except Wrong as difference:
+        verdict = f"WRONG: {difference}"
+    print(f"{name} {verdict}", flush=True)
+    return verdict
+
+
+def save(architecture):
+    """Returns the model's directory, and the name of its processor."""
+    torch.manual_seed(0)
+    directory = Path("models", architecture.name).absolute()
+    return str(directory), architecture.save(directory)
+
+
+def test_hub():
+    names = filter(is_selected, HUB_MODELS)
+    verdicts = [judge(name, HUB_MODELS[name], name, photographs(20)) for name in names]
+    require(all(verdict.startswith("agrees") for verdict in verdicts), "a model does not agree")
+
+
+def test_architectures():
+    """With ONLY, the other rows of the table stay."""
+    readme = ROOT / "models/README.md"
+    earlier = TABLE.search(readme.read_text())[0].splitlines()
+    rows = []
+    for architecture in ARCHITECTURES:
+        start = f"| `{architecture.name}` |"
+        if not is_selected(architecture.name):
+            rows += [row for row in earlier if row.startswith(start)]
+            continue
+        directory, processor = save(architecture)
+        verdict = judge(architecture.name, architecture.check, directory, photographs(5))
+        # Only the cause, without the advice and without paths.
+        verdict = re.sub(r"dlc would .*?, because | for the test image .*|: see /.*", "", verdict)
+        rows.append(f"{start} {processor} | {verdict} |")
+    table = "\n".join(["| architecture | processor | result |", "|---|---|---|", *rows, ""])
+    readme.write_text(TABLE.sub(lambda _: table, readme.read_text()))
+    require("| WRONG" not in table, "a model gives wrong rows")
+    agreeing = table.count("| agrees")
+    require(agreeing >= AGREEING_ARCHITECTURES_MIN, f"only {agreeing} architectures agree")
+
+
+def test_wrong_crop():
+    [architecture] = [one for one in ARCHITECTURES if one.name.startswith("ResNetFor")]
+    directory = shutil.copytree(save(architecture)[0], os.path.abspath("models/cropped"))
+    exporter = Path("wrong-crop.sh").absolute()
+    exporter.write_text(WRONG_CROP_EXPORTER.format(python=sys.executable))
+    exporter.chmod(0o755)
+
+    def export_wrongly():
+        return comparison.infer(directory, photographs(5), DLC_PYTHON=str(exporter))
+
+    verdict = judge("a wrong crop in the export is", export_wrongly)
+    require(re.match("refused: .*preprocessing", verdict), "the verification misses a wrong crop")
+
+    comparison.check_classifier(directory, photographs(5))
+    [manifest] = Path("cache").glob("dlc/export/exports/cropped-*/cropped.toml")
+    manifest.write_text(manifest.read_text().replace("resize = 256", "resize = 448"))
+    check = comparison.check_classifier
+    verdict = judge("a wrong crop after the verification is", check, directory, photographs(5))
+    require(verdict.startswith("WRONG: a confidence"), "this test misses a wrong crop")
+
+
+def start(processes, program, *options):
+    """Starts a program that ends with the `ExitStack`, and returns its address."""
+    path = os.path.join(os.environ["DLC_BIN"], program)
+    command = [path, "--listen", "127.0.0.1:0", "--cluster-key", "key", *options]
+    log = processes.enter_context(open(f"{program}.log", "w"))
+    process = Popen(command, stdin=PIPE, stdout=PIPE, stderr=log, text=True)
+    processes.enter_context(process)
+    processes.callback(process.kill)
+    return process.stdout.readline().split()[1]
+
+
+def test_coco():
+    if not os.environ.get("COCO"):
+        print("coco: skipped, because COCO is not set")
+        return
+    coco = ROOT / os.environ["COCO"]
+    with ExitStack() as processes:
+        introducer = start(processes, "introducer")
+        options = ["--data-dir", "node", "--http", "off", "--share", coco, "--join"]
+        node = start(processes, "node", "--introducer", introducer, *options)
+
+        def dlc(*arguments):
+            return comparison.dlc("--json", "--node", node, "--cluster-key", "key", *arguments)
+
+        job = json.loads(dlc("infer", DETR, coco, "--threshold", 0))["job"]
+        dlc("wait", job)
+        report = dlc("evaluate", job, "--annotations", coco / "instances.json")
+    mean_precision = json.loads(report)["map"]
+    print(f"{DETR} has a mAP of {mean_precision:.4f}")
+    require(abs(mean_precision - DETR_MAP) <= MAP_DIFFERENCE_MAX, f"the mAP is not {DETR_MAP}")
+
+
+PARTS = {
+    "hub": test_hub,
+    "architectures": test_architectures,
+    "wrong-crop": test_wrong_crop,
+    "coco": test_coco,
+}
+
+
+def main():
+    names = sys.argv[1:] or list(PARTS)
+    if not set(names) <= set(PARTS):
+        sys.exit(f"the parts are {', '.join(PARTS)}")
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    work = tempfile.mkdtemp(prefix="dlc-model-test-")
+    os.chdir(work)
+    print(f"dlc writes its messages to {work}/dlc.log", flush=True)
+    failures = []
+    for name in names:
+        try:
+            PARTS[name]()
+        except (Refused, Wrong) as failure:
+            failures.append(f"{name}: {failure}")
+    if failures:
+        sys.exit("\n".join([*failures, f"the files are in {work}"]))
+    shutil.rmtree(work)
+
+
+if __name__ == "__main__":
+    main()

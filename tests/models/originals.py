@@ -1,0 +1,64 @@
+"""The answers of transformers and timm, computed as their users do, without the exporter's code.
+
+Each function takes a model's name or directory and a list of Pillow images, and returns one result
+per image.
+"""
+
+import timm
+import timm.data
+import torch
+import transformers
+
+
+def as_confidences(predictions):
+    """Of classes that share a label, the best one counts."""
+    ascending = sorted(predictions, key=lambda prediction: prediction["score"])
+    return {prediction["label"]: prediction["score"] for prediction in ascending}
+
+
+def classify(model, images):
+    pipeline = transformers.pipeline("image-classification", model=model)
+    return [as_confidences(pipeline(image, top_k=50)) for image in images]
+
+
+def zero_shot(model, images, labels):
+    pipeline = transformers.pipeline("zero-shot-image-classification", model=model)
+    return [as_confidences(pipeline(image, candidate_labels=labels)) for image in images]
+
+
+@torch.no_grad()
+def classify_with_timm(source, images):
+    """`source` has the prefix `hf-hub:` or `local-dir:`."""
+    model = timm.create_model(source, pretrained=True).eval()
+    transform = timm.data.create_transform(**timm.data.resolve_model_data_config(model))
+    labels = model.pretrained_cfg.get("label_names")
+    if labels is None:
+        labels = timm.data.ImageNetInfo().label_descriptions()
+    scores = [model(transform(image)[None])[0].softmax(0).tolist() for image in images]
+    return [
+        as_confidences({"label": label, "score": score} for label, score in zip(labels, row))
+        for row in scores
+    ]
+
+
+@torch.no_grad()
+def embed(name, images):
+    processor = transformers.AutoImageProcessor.from_pretrained(name)
+    model, loading = transformers.AutoModel.from_pretrained(name, output_loading_info=True)
+    run = getattr(model, "get_image_features", model)
+    outputs = [run(**processor(images=image, return_tensors="pt")) for image in images]
+    if any(key.startswith("pooler.") for key in loading["missing_keys"]):
+        return [output.last_hidden_state[0, 0].tolist() for output in outputs]
+    return [output.pooler_output.flatten().tolist() for output in outputs]
+
+
+def detect(model, images):
+    """Returns all boxes, in the form of dlc's rows. The pipeline truncates them to whole pixels."""
+    pipeline = transformers.pipeline("object-detection", model=model)
+    return [
+        [
+            {"label": box["label"], "confidence": box["score"], "box": list(box["box"].values())}
+            for box in pipeline(image, threshold=0.0)
+        ]
+        for image in images
+    ]

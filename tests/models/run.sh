@@ -1,0 +1,16 @@
+#!/usr/bin/env bash
+# Compares exported models with transformers and timm. `make model-test` runs this script.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. bin/scripts/common.sh
+
+# The comparison needs the exporter's packages. If no Python has them, dlc creates its environment.
+if [ -z "${DLC_PYTHON:-}" ]; then
+    DLC_PYTHON=python3
+    if ! python3 -c 'import onnxscript, timm, transformers' 2>/dev/null; then
+        "$DLC_BIN/dlc" classify --model timm/resnet18.a1_in1k data/photographs >/dev/null
+        for DLC_PYTHON in "$(cache_dir)"/export/environments/*/environment/bin/python; do :; done
+    fi
+fi
+export DLC_PYTHON
+exec "$DLC_PYTHON" -B tests/models/main.py "$@"

@@ -12,6 +12,8 @@ use test_support::onnx::{file, graph, integer, integers, node, value};
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
 
 use crate::custom_models::{draw_bars, serve_hub};
+use crate::dashboard::start;
+use crate::http_jobs::call;
 
 /// Records its process id, waits while `hold` exists, and copies the prepared files to the output.
 const EXPORTER: &str = r#"#!/bin/sh
@@ -147,7 +149,7 @@ fn a_hub_model_is_exported_once_and_then_needs_no_network() {
     fixture.cluster.ok("n1", &["models", "remove", "bars"]);
     fs::write(fixture.cached_exports()[0].join("bars.onnx"), "").unwrap();
     expect_bars(&mut fixture.classify("some/bars", &hub));
-    // A directory is exported again only if it has changed, even if the old model has its name.
+    // A directory is exported again only if it has changed.
     expect_bars(&mut fixture.classify("hub/some/bars", NOWHERE));
     expect_bars(&mut fixture.classify("./hub/some/bars/", NOWHERE));
     assert_eq!(fixture.calls().len(), 3);
@@ -252,4 +254,11 @@ fn only_new_zero_shot_labels_need_python() {
         assert!(rows.contains("bar0.png,left,0.879"), "{output:?}");
         assert_eq!(fixture.calls().len(), calls);
     }
+
+    let Fixture { mut cluster, directory } = fixture;
+    let (addr, token) = start(&mut cluster, directory.path(), "n2", "127.0.0.1:0");
+    cluster.wait_for_members(2);
+    let job = json!({"model": "bars", "dataset": "bars", "labels": "up, down"});
+    let (status, body) = call(addr, &token, "POST /api/jobs", &job);
+    assert!(status == 400 && body.to_string().contains("never starts"), "{body}");
 }

@@ -11,7 +11,7 @@ use crate::dashboard::{get, parse_metrics, send, start};
 
 const DIGITS: usize = 50;
 
-fn call(addr: SocketAddr, token: &str, route: &str, body: &Value) -> (u16, Value) {
+pub fn call(addr: SocketAddr, token: &str, route: &str, body: &Value) -> (u16, Value) {
     let body = body.to_string();
     let headers = format!(
         "Host: localhost\r\nAuthorization: Bearer {token}\r\nContent-Length: {}",

@@ -9,6 +9,7 @@ import timm
 import tokenizers
 import torch
 import transformers
+
 from comparison import (
     check_classifier,
     check_detector,
@@ -114,9 +115,7 @@ def from_timm(name, **data_config):
     def save(directory):
         model = timm.create_model(name, num_classes=len(LABELS), pretrained_cfg_overlay=data_config)
         calibrate(randomize(model))
-        timm.models.save_for_hf(
-            model, directory, {"label_names": LABELS}, safe_serialization=True
-        )
+        timm.models.save_for_hf(model, directory, {"label_names": LABELS}, safe_serialization=True)
         saved = json.loads((directory / "config.json").read_text())["pretrained_cfg"]
         return f"timm: {saved['interpolation']}, {saved['crop_mode']} {saved['crop_pct']}"
 

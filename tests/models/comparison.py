@@ -6,8 +6,9 @@ import os
 import subprocess
 from pathlib import Path
 
-import originals
 from PIL import Image
+
+import originals
 
 CONFIDENCE_DIFFERENCE_MAX = 0.02
 COSINE_MIN = 0.999

@@ -20,9 +20,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from subprocess import PIPE, Popen
 
-import comparison
 import torch
 import transformers
+
+import comparison
 from architectures import ARCHITECTURES
 from comparison import Refused, Wrong, require
 

@@ -146,7 +146,7 @@ def boxes_max(processor):
 
 
 def text_activation(model):
-    """Returns how the zero-shot pipeline of transformers scores labels, if the model has a scale."""
+    """Returns how the zero-shot pipeline scores labels, or None if the model is not like CLIP."""
     if not hasattr(model, "logit_scale"):
         return None
     return "sigmoid" if "siglip" in model.config.model_type else "softmax"

@@ -11,7 +11,7 @@ SHAPES_PER_IMAGE = 12
 
 
 def write(directory, input_side):
-    """Writes the images for a model with about this input size in pixels, and returns their paths."""
+    """Writes the images for a model whose input has this side in pixels. Returns their paths."""
     # dlc decodes a JPEG at a reduced scale if it is several times larger than the input.
     jpeg_width = min(427, input_side * 3 // 2 + 1)
     sizes = {

@@ -50,7 +50,10 @@ pub enum ExportError {
         reason: String,
     },
     /// The directory of a published model no longer has the files that were exported.
-    #[error("the directory has changed since the model was published: name it by its path again")]
+    #[error(
+        "the directory is missing, or has changed since the model was published: run `models \
+         remove NAME`, and name the model by its path again"
+    )]
     Changed,
     /// There is no cache directory.
     #[error("there is no cache directory for the export: set HOME or XDG_CACHE_HOME")]

@@ -20,6 +20,7 @@ pub(crate) mod labels;
 mod python;
 mod verify;
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -115,8 +116,9 @@ fn export_repository(
 ) -> Result<Option<PathBuf>, Failure> {
     let display_name = repository.to_string();
     let export_of = |commit: &str| Export::new(&display_name, repository.name(), commit);
-    let last_commit_file = cache::file("revisions", &display_name.replace('/', "--"))?;
-    let last_commit = std::fs::read_to_string(&last_commit_file).ok();
+    // A repository with an ONNX file needs no cache.
+    let last_commit_file = cache::file("revisions", &display_name.replace('/', "--"));
+    let last_commit = last_commit_file.as_ref().ok().and_then(|file| fs::read_to_string(file).ok());
     let has_export = |commit: &String| export_of(commit).is_ok_and(|last| last.entry.is_complete());
     let commit = match (repository.pinned_commit(), last_commit.filter(has_export)) {
         (Some(commit), _) => Some(commit),
@@ -126,11 +128,11 @@ fn export_repository(
     let Some(commit) = commit else {
         return Ok(None);
     };
-    let export = export_of(&commit)?;
     let pinned = repository.at(&commit);
-    if !export.entry.is_complete() && !checkpoint::is_exportable(pinned)? {
+    if !has_export(&commit) && !checkpoint::is_exportable(pinned)? {
         return Ok(None);
     }
+    let export = export_of(&commit)?;
     export.entry.ensure(|out| {
         let source = checkpoint::download(pinned)?;
         // Only zero-shot labels need the checkpoint again.
@@ -140,7 +142,7 @@ fn export_repository(
         Ok(())
     })?;
     // Without this file, the next use only needs the hub again.
-    let _ = atomic_file::write(last_commit_file, commit.as_bytes());
+    let _ = atomic_file::write(last_commit_file?, commit.as_bytes());
     Ok(Some(export.file("onnx")))
 }
 
@@ -211,7 +213,7 @@ impl Export {
         progress::notice(&format!("{display_name} {agreement}"));
         for (extension, bytes) in [("onnx", file), ("toml", manifest.to_bytes())] {
             let path = self.file(extension);
-            std::fs::write(&path, bytes).map_err(ExportError::io(path))?;
+            fs::write(&path, bytes).map_err(ExportError::io(path))?;
         }
         Ok(manifest.text_encoder)
     }

@@ -115,7 +115,8 @@ pub fn find_for(
     {
         return Ok(model);
     }
-    if path.is_dir() && (name.contains('/') || path.join("config.json").exists()) {
+    let has_model = ["config.json", "model.onnx"].iter().any(|file| path.join(file).exists());
+    if path.is_dir() && (name.contains('/') || has_model) {
         return find_directory(client, name, request);
     }
     if path.is_file() {

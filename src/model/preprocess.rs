@@ -38,7 +38,7 @@ pub use self::raw::extract_preview;
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// to invalidate cached results.
-pub const DECODER_VERSION: u32 = 3;
+pub const DECODER_VERSION: u32 = 4;
 /// Maximum size of an image file in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum width or height of an image in pixels.
@@ -464,9 +464,10 @@ fn resize_and_crop(
 
 /// Resizes a region of an image to `size`.
 ///
-/// With filters that overshoot, the order of the two passes affects the result, so the horizontal
-/// pass (of the upright image) runs first, as in Pillow. For the other filters the resizer picks
-/// the order, which is twice as fast.
+/// The order of the two passes affects the result. Even rounding alone changes a confidence of
+/// ViT by 0.02. So with the filters that models are trained with, the horizontal pass (of the upright
+/// image) runs first, as in torchvision. For the others the resizer picks the order, which is twice
+/// as fast.
 fn scale(
     image: &DynamicImage,
     [columns, rows]: [Span; 2],
@@ -501,7 +502,7 @@ fn scale(
         Ok(from_pixels(channels, (width, height), pixels)
             .expect("the buffer matches the dimensions"))
     };
-    if !matches!(filter, Filter::Bicubic | Filter::Lanczos) {
+    if !matches!(filter, Filter::Bilinear | Filter::Bicubic | Filter::Lanczos) {
         return scale(image, columns, rows, size);
     }
     let width = image.width();

@@ -148,6 +148,8 @@ ARCHITECTURES = [
     classifier(
         "MobileViT",
         "MobileViT",
+        # As in Apple's checkpoints. The class's own default is smaller than its crop.
+        {"size": {"shortest_edge": 288}},
         hidden_sizes=[16, 16, 16],
         neck_hidden_sizes=[8, 8, 8, 8, 8, 8, 32],
     ),

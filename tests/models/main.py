@@ -42,6 +42,8 @@ AGREEING_ARCHITECTURES_MIN = 22
 DETR_MAP = 0.445
 MAP_DIFFERENCE_MAX = 0.005
 TABLE = re.compile(r"(?<=<!-- make model-test -->\n).*?(?=<!-- end -->)", re.DOTALL)
+# What the table omits from a refusal.
+ADVICE = re.compile(r"dlc would .*?, because | for the test image .*|: see /.*|\. [A-Z].*")
 # Stands in for DLC_PYTHON, and changes the exported settings afterwards. $5 is the output.
 WRONG_CROP_EXPORTER = """#!/bin/sh
 "{python}" "$@" && sed -i 's/"crop_pct": 0.875/"crop_pct": 0.9/' "$5/preprocessor_config.json"
@@ -87,23 +89,25 @@ def test_hub():
     require(all(verdict.startswith("agrees") for verdict in verdicts), "a model does not agree")
 
 
-def test_architectures():
-    """With ONLY, the other rows of the table stay."""
+def update_table(new_rows):
+    """Replaces these rows of the table in the README, and returns the whole table."""
     readme = ROOT / "models/README.md"
-    earlier = TABLE.search(readme.read_text())[0].splitlines()
-    rows = []
-    for architecture in ARCHITECTURES:
-        start = f"| `{architecture.name}` |"
-        if not is_selected(architecture.name):
-            rows += [row for row in earlier if row.startswith(start)]
-            continue
-        directory, processor = save(architecture)
-        verdict = judge(architecture.name, architecture.check, directory, photographs(5))
-        # Only the cause, without the advice and without paths.
-        verdict = re.sub(r"dlc would .*?, because | for the test image .*|: see /.*", "", verdict)
-        rows.append(f"{start} {processor} | {verdict} |")
+    text = readme.read_text()
+    rows = {row.split("`")[1]: row for row in TABLE.search(text)[0].splitlines()[2:] + new_rows}
+    rows = [rows[one.name] for one in ARCHITECTURES if one.name in rows]
     table = "\n".join(["| architecture | processor | result |", "|---|---|---|", *rows, ""])
-    readme.write_text(TABLE.sub(lambda _: table, readme.read_text()))
+    readme.write_text(TABLE.sub(lambda _: table, text))
+    return table
+
+
+def test_architectures():
+    """With ONLY, the earlier results of the other architectures count."""
+    for architecture in ARCHITECTURES:
+        if is_selected(architecture.name):
+            directory, processor = save(architecture)
+            verdict = judge(architecture.name, architecture.check, directory, photographs(5))
+            update_table([f"| `{architecture.name}` | {processor} | {ADVICE.sub('', verdict)} |"])
+    table = update_table([])
     require("| WRONG" not in table, "a model gives wrong rows")
     agreeing = table.count("| agrees")
     require(agreeing >= AGREEING_ARCHITECTURES_MIN, f"only {agreeing} architectures agree")

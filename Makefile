@@ -15,7 +15,7 @@ FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
-BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-network bench-takeover bench-models bench-jobs
+BENCHMARKS := bench-peers bench-exports bench-scale bench-membership bench-sdfs bench-network bench-takeover bench-models bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
@@ -85,7 +85,7 @@ cluster-test: dist data ## runs the tests on real processes: start, join, put, g
 	$(CARGO) test $(FLAGS) --test cluster
 
 model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop coco), ONLY=REGEX, COCO=DIR
-	@tests/models/run.sh $(PARTS)
+	@tests/models/python.sh tests/models/main.py $(PARTS)
 
 chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
 	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos
@@ -135,6 +135,9 @@ bench-jobs: build models data ## accuracy, fairness, and jobs compared with the 
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@tests/bench/peers/run.sh $(PARTS)
+
+bench-exports: build data-flowers ## hub models with a cached export, compared with a script of transformers; PARTS= (vit detr), ROUNDS=
+	@tests/models/python.sh tests/bench/peers/exports.py $(PARTS)
 
 bench-sdfs: build data ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs

@@ -2,11 +2,10 @@
 
 import datetime
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
-
-from programs.classifier import cores
 
 FILE = Path(__file__).resolve().parents[1] / "figures.json"
 # By the last component of an id.
@@ -24,7 +23,7 @@ def machine():
     cpu = Path("/proc/cpuinfo").read_text()
     name = re.search(r"model name\s*: (.*)", cpu)[1]
     vectors = "AVX-512" if "avx512f" in cpu else "AVX2" if "avx2" in cpu else "no AVX2"
-    return f"{name}, {cores()} cores, {vectors}"
+    return f"{name}, {len(os.sched_getaffinity(0))} cores, {vectors}"
 
 
 def commit():

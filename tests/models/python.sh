@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Compares exported models with transformers and timm. `make model-test` runs this script.
+# Runs a Python script that needs the exporter's packages: torch, transformers and timm.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-# The comparison needs the exporter's packages. If no Python has them, dlc creates its environment.
+# If no Python has them, dlc creates its environment.
 if [ -z "${DLC_PYTHON:-}" ]; then
     DLC_PYTHON=python3
     if ! python3 -c 'import onnxscript, timm, transformers' 2>/dev/null; then
@@ -13,4 +13,4 @@ if [ -z "${DLC_PYTHON:-}" ]; then
     fi
 fi
 export DLC_PYTHON
-exec "$DLC_PYTHON" -B tests/models/main.py "$@"
+exec "$DLC_PYTHON" -B "$@"

@@ -16,7 +16,8 @@ import re
 import shutil
 import sys
 import tempfile
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
 
@@ -41,12 +42,13 @@ AGREEING_ARCHITECTURES_MIN = 22
 # By pycocotools, for transformers on the 15 images of COCO val2017 that tests/README.md names.
 DETR_MAP = 0.445
 MAP_DIFFERENCE_MAX = 0.005
+START_SECONDS_MAX = 60
 TABLE = re.compile(r"(?<=<!-- make model-test -->\n).*?(?=<!-- end -->)", re.DOTALL)
 # What the table omits from a refusal.
 ADVICE = re.compile(r"dlc would .*?, because | for the test image .*|: see /.*|\. [A-Z].*")
 # Stands in for DLC_PYTHON, and changes the exported settings afterwards. $5 is the output.
 WRONG_CROP_EXPORTER = """#!/bin/sh
-"{python}" "$@" && sed -i 's/"crop_pct": 0.875/"crop_pct": 0.9/' "$5/preprocessor_config.json"
+"{python}" "$@" && sed -i '/shortest_edge/s/224/230/' "$5/preprocessor_config.json"
 """
 
 
@@ -114,7 +116,7 @@ def test_architectures():
 
 
 def test_wrong_crop():
-    [architecture] = [one for one in ARCHITECTURES if one.name.startswith("ResNetFor")]
+    [architecture] = [one for one in ARCHITECTURES if one.name == "Dinov2Model"]
     directory = shutil.copytree(save(architecture)[0], os.path.abspath("models/cropped"))
     exporter = Path("wrong-crop.sh").absolute()
     exporter.write_text(WRONG_CROP_EXPORTER.format(python=sys.executable))
@@ -126,12 +128,12 @@ def test_wrong_crop():
     verdict = judge("a wrong crop in the export is", export_wrongly)
     require(re.match("refused: .*preprocessing", verdict), "the verification misses a wrong crop")
 
-    comparison.check_classifier(directory, photographs(5))
+    comparison.check_embedding(directory, photographs(5))
     [manifest] = Path("cache").glob("dlc/export/exports/cropped-*/cropped.toml")
-    manifest.write_text(manifest.read_text().replace("resize = 256", "resize = 448"))
-    check = comparison.check_classifier
+    manifest.write_text(manifest.read_text().replace("resize = 224", "resize = 256"))
+    check = comparison.check_embedding
     verdict = judge("a wrong crop after the verification is", check, directory, photographs(5))
-    require(verdict.startswith("WRONG: a confidence"), "this test misses a wrong crop")
+    require(verdict.startswith("WRONG: the cosine"), "this test misses a wrong crop")
 
 
 def start(processes, program, *options):
@@ -143,6 +145,13 @@ def start(processes, program, *options):
     processes.enter_context(process)
     processes.callback(process.kill)
     return process.stdout.readline().split()[1]
+
+
+def succeeds(function, *arguments):
+    with suppress(Wrong):
+        function(*arguments)
+        return True
+    return False
 
 
 def test_coco():
@@ -158,6 +167,10 @@ def test_coco():
         def dlc(*arguments):
             return comparison.dlc("--json", "--node", node, "--cluster-key", "key", *arguments)
 
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while not succeeds(dlc, "ls"):
+            require(time.monotonic() < deadline, "the node has not formed a cluster")
+            time.sleep(0.2)
         job = json.loads(dlc("infer", DETR, coco, "--threshold", 0))["job"]
         dlc("wait", job)
         report = dlc("evaluate", job, "--annotations", coco / "instances.json")

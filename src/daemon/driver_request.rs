@@ -14,7 +14,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request to the node driver. Each `reply` channel has capacity 1.
 pub(crate) enum DriverRequest {
     /// A client request.
-    Request { request: Request, reply: Sender<Reply> },
+    Request { request: Box<Request>, reply: Sender<Reply> },
     /// Broadcasts an audit entry to all members.
     Audit(AuditEntry),
     /// The local replica of this blob is corrupt or missing.
@@ -40,7 +40,8 @@ pub(crate) fn read_staged(
     ids: &[StagedId],
 ) -> Vec<Option<StagedImage>> {
     let request = NodeRequest::ReadStaged(ids.to_vec()).into();
-    match call_driver(driver, |reply| DriverRequest::Request { request, reply }) {
+    match call_driver(driver, |reply| DriverRequest::Request { request: Box::new(request), reply })
+    {
         Some(Reply::Staged(images)) => images,
         _ => vec![None; ids.len()],
     }

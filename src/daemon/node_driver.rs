@@ -243,7 +243,7 @@ impl NodeDriver {
         Some(match request {
             DriverRequest::Request { request, reply } => {
                 self.pending_replies.insert(token, reply);
-                NodeEvent::Request { token, request }
+                NodeEvent::Request { token, request: *request }
             }
             DriverRequest::Audit(entry) => {
                 for peer in self.peers.values() {

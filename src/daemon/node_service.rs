@@ -137,9 +137,10 @@ impl NodeService {
             let request = UploadRequest::PutAbort(blobs.to_vec()).into();
             // Best effort: nobody waits for the reply. A commit in progress is not aborted.
             let (reply, _) = bounded(1);
-            let _ = self
-                .driver_requests
-                .send_timeout(DriverRequest::Request { request, reply }, SEND_TIMEOUT);
+            let _ = self.driver_requests.send_timeout(
+                DriverRequest::Request { request: Box::new(request), reply },
+                SEND_TIMEOUT,
+            );
         }
         result
     }
@@ -274,7 +275,7 @@ impl NodeService {
         request: Request,
     ) -> Option<Reply> {
         let (reply, replies) = bounded(1);
-        let request = DriverRequest::Request { request, reply };
+        let request = DriverRequest::Request { request: Box::new(request), reply };
         if let Err(error) = self.driver_requests.send_timeout(request, SEND_TIMEOUT) {
             self.shared.counters.increment(Counter::RequestsRefused);
             let refusal = if error.is_timeout() { Refusal::Busy } else { Refusal::Stopping };

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use dlc_model::backend::BackendError;
 
-use super::ImportError;
+use super::{ImportError, PreprocessingError};
 
 /// Why a model cannot be exported to ONNX, or cannot embed labels.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +99,10 @@ pub enum ExportError {
     },
     /// The exported files are not understood.
     #[error(transparent)]
-    Import(#[from] ImportError),
+    Import(ImportError),
+    /// The model's processor does something that a manifest cannot express.
+    #[error("{0}. Choose another model, or export it to ONNX yourself and write its manifest")]
+    Preprocessing(PreprocessingError),
     /// The exported graph does not run.
     #[error("the exported model does not run in ONNX Runtime: {0}")]
     Runtime(#[from] BackendError),
@@ -114,6 +117,16 @@ pub enum ExportError {
         /// What differs.
         mismatch: Mismatch,
     },
+}
+
+impl From<ImportError> for ExportError {
+    fn from(error: ImportError) -> ExportError {
+        match error {
+            // Its own advice is about files that the user does not have.
+            ImportError::Preprocessing(cause) => ExportError::Preprocessing(cause),
+            error => ExportError::Import(error),
+        }
+    }
 }
 
 /// How dlc differs from the original pipeline on one image.

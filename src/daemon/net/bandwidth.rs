@@ -95,7 +95,7 @@ impl BandwidthMonitor {
     /// responds.
     fn measure(&self, rng: &mut Rng) -> Option<f64> {
         let request = NodeRequest::Members.into();
-        let request = |reply| DriverRequest::Request { request, reply };
+        let request = |reply| DriverRequest::Request { request: Box::new(request), reply };
         let Reply::Members(mut members) = call_driver(&self.driver_requests, request)? else {
             return None;
         };

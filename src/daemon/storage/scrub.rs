@@ -41,7 +41,7 @@ impl Scrubber {
     /// Lists the replicas that the state machine expects in one shard. Returns `None` on timeout.
     pub(crate) fn shard_replicas(&self, shard: u8) -> Option<ShardReplicas> {
         let request = NodeRequest::ShardReplicas(shard).into();
-        let request = |reply| DriverRequest::Request { request, reply };
+        let request = |reply| DriverRequest::Request { request: Box::new(request), reply };
         match call_driver(&self.driver_requests, request) {
             Some(Reply::ShardReplicas(listing)) => Some(listing),
             _ => None,

@@ -60,6 +60,12 @@ pub enum OutputError {
          see `models show`, or use --task raw"
     )]
     NotProbabilities(String),
+    /// All boxes of an image lie within the first pixels.
+    #[error(
+        "the model's boxes seem to be fractions of the image, but its layout needs pixels: export it \
+         from PyTorch instead of TensorFlow, or use --task raw"
+    )]
+    NormalizedBoxes,
     /// The number of classes differs from the number of labels.
     #[error(
         "the manifest expects {expected} outputs, but the model has {actual}: correct the labels"

@@ -46,12 +46,14 @@ pub struct Column {
     /// For a *ranking*, the number of ranks to show. A ranking is a list of structs, best first,
     /// and the scalar columns repeat the first one. CSV has numbered columns for the others.
     pub ranks: Option<usize>,
+    /// Whether CSV shows all digits of its floats. Otherwise it shows six decimals, as for confidences.
+    pub is_exact: bool,
 }
 
 impl Column {
     /// Creates a column that is not a ranking.
     pub fn new(name: &str, position: usize, kind: ColumnType) -> Column {
-        Column { name: name.into(), position, kind, ranks: None }
+        Column { name: name.into(), position, kind, ranks: None, is_exact: false }
     }
 
     /// Returns the fields of each rank, or `None` if this is not a ranking.

@@ -35,6 +35,9 @@ pub(crate) fn append_csv_row(buffer: &mut Vec<u8>, schema: &Schema, cells: &Cell
             Cell::Null => fields.push(Cow::default()),
             Cell::Name(name) => fields.push(name.into()),
             Cell::Text(text) => fields.push(text.as_bytes().into()),
+            Cell::Value(column, Value::Float(number)) if column.is_exact => {
+                fields.push(format!("{number:?}").into_bytes().into())
+            }
             Cell::Value(_, value) => fields.push(csv_field(Some(value))),
             Cell::Ranking(column, ranks) => {
                 fields.extend(lower_ranks(column).map(|(rank, index, _)| match ranks.get(rank) {

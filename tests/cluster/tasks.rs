@@ -106,12 +106,13 @@ fn a_model_with_several_heads_runs_as_the_options_or_an_edited_manifest_say() {
     let raw = json!({
         "file": "0.png", "error": null, "age": 3.0, "color": [3.0, -4.0, 127.0], "channel": 2,
     });
-    assert_eq!(infer(&cluster, model, &["--task", "raw"]), [raw]);
+    assert_eq!(infer(&cluster, model, &["--task", "raw"]), std::slice::from_ref(&raw));
     let embedding = infer(&cluster, "model", &["--task", "embedding", "--output", "color"]);
     assert_eq!(embedding[0]["embedding"], json!([3.0, -4.0, 127.0]));
     assert_eq!(infer(&cluster, model, &["--output", "color"])[0]["label"], "blue");
+    assert_eq!(infer(&cluster, "model", &[]), [raw], "the other choice has its own name");
 
-    let manifest = cluster.ok("n1", &["models", "show", "model"]);
+    let manifest = cluster.ok("n1", &["models", "show", "net"]);
     let edited = manifest.replace("[input]", "[input]\nbgr = true");
     std::fs::write(dir.join("net/model.toml"), &edited).unwrap();
     assert_eq!(infer(&cluster, model, &[])[0]["label"], "red", "{edited}");

@@ -216,7 +216,7 @@ pub enum HubError {
     /// The repository has neither an ONNX export nor a checkpoint.
     #[error(
         "the repository has no file onnx/model.onnx, and no config.json with model.safetensors: \
-         check the name, which must be that of a transformers, timm or ONNX model"
+         check the name and the revision, which must be those of a transformers, timm or ONNX model"
     )]
     NoModel,
     /// The model is in no cache, and must not be downloaded.

@@ -200,7 +200,7 @@ impl Export {
         let reference = Reference::read(work)?;
         let request = OutputRequest::default();
         let prepared = prepare(client, &work.join("model.onnx"), &request, Strictness::Verified);
-        let PreparedModel { file, mut manifest, .. } = prepared.map_err(ExportError::Import)?;
+        let PreparedModel { file, mut manifest, .. } = prepared.map_err(ExportError::from)?;
         manifest.digest = Some(Digest::of(&file).to_string());
         if let Some(detector) = &mut manifest.detector {
             detector.boxes_max = reference.boxes_max;

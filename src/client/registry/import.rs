@@ -38,7 +38,7 @@ pub(crate) fn import(
     request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
     let import_error = |cause| RegistryError::Import { model: display_name.into(), cause };
-    let PreparedModel { file, mut manifest, note } =
+    let PreparedModel { file, mut manifest, note, is_chosen } =
         prepare(client, path, request, Strictness::Strict).map_err(import_error)?;
     let weights = Digest::of(&file);
     manifest.digest = Some(weights.to_string());
@@ -55,8 +55,10 @@ pub(crate) fn import(
         if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
             return Ok(existing.clone());
         }
-        // Replace the model if only its companion files changed. Otherwise try the next name.
-        if existing.weights.blob.digest == weights && existing.model.source == *source {
+        // Replace the model if only its companion files changed. The options of one job must not
+        // change it for the others. Otherwise try the next name.
+        if existing.weights.blob.digest == weights && existing.model.source == *source && !is_chosen
+        {
             if_taken = IfTaken::Replace;
             break;
         }

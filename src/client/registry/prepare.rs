@@ -27,6 +27,8 @@ pub(super) struct PreparedModel {
     pub(super) manifest: Manifest,
     /// Tells the user which preprocessing, outputs and labels were assumed.
     pub(super) note: String,
+    /// Whether the request has decided the task or the output.
+    pub(super) is_chosen: bool,
 }
 
 /// Reads the ONNX file at `path`. A manifest of the same name beside it replaces all inference from
@@ -44,25 +46,31 @@ pub(super) fn prepare(
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
     // `models show > NAME.toml` creates the file before it has any content.
     let text = directory.read_text(name)?.filter(|text| !text.is_empty());
-    let (manifest, note) = match text {
-        Some(text) => (Manifest::parse(text.as_bytes(), name)?, format!("as {name} describes it")),
+    let (manifest, mut note, is_chosen) = match text {
+        Some(text) => {
+            let note = format!("as {} describes it", manifest_path.display());
+            (Manifest::parse(text.as_bytes(), name)?, note, false)
+        }
         None => derive_manifest(client, &graph, &directory, request, strictness)?,
     };
+    if !graph.unusable_outputs.is_empty() && manifest.task == OutputKind::Raw {
+        note += &format!(", without {:?}, which are not numbers", graph.unusable_outputs);
+    }
     if let Some(range) = &graph.integer_range {
         check_pixel_range(&manifest, range)?;
     }
     let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
-    Ok(PreparedModel { file, manifest, note })
+    Ok(PreparedModel { file, manifest, note, is_chosen })
 }
 
-/// Returns the manifest, and the note about it.
+/// Returns the manifest, the note about it, and whether `request` has made a choice.
 fn derive_manifest(
     client: &mut Client,
     graph: &GraphInfo,
     directory: &ModelDirectory,
     request: &OutputRequest,
     strictness: Strictness,
-) -> Result<(Manifest, String), ImportError> {
+) -> Result<(Manifest, String, bool), ImportError> {
     let mut metadata = ExportMetadata::collect(graph, directory)?;
     let meaning = tasks::interpret(graph, &metadata, request)?;
     if let Some(detector) = meaning.detector {
@@ -92,7 +100,7 @@ fn derive_manifest(
         zero_shot: None,
         groups: Default::default(),
     };
-    Ok((manifest, note))
+    Ok((manifest, note, meaning.is_chosen))
 }
 
 /// Normalized values would wrap around in an 8-bit input, or be rounded to a few levels.

@@ -36,6 +36,8 @@ pub(super) struct Meaning {
     pub(super) task: OutputKind,
     pub(super) outputs: Vec<Output>,
     pub(super) detector: Option<Detector>,
+    /// Whether the files have left a choice, which the request has made.
+    pub(super) is_chosen: bool,
 }
 
 /// Interprets the outputs of `graph`. `request` matters only if the files leave a choice.
@@ -45,7 +47,7 @@ pub(super) fn interpret(
     request: &OutputRequest,
 ) -> Result<Meaning, ImportError> {
     let outputs = graph.outputs.iter().map(|output| to_output(output, metadata)).collect();
-    let mut meaning = Meaning { task: OutputKind::Raw, outputs, detector: None };
+    let mut meaning = Meaning { task: OutputKind::Raw, outputs, detector: None, is_chosen: false };
     let embedding = find_embedding(&meaning.outputs, metadata);
     meaning.assign(embedding.as_deref().ok(), Role::Embedding);
     let result = meaning.follow_evidence(graph, metadata).or_else(|unclear| {
@@ -53,6 +55,7 @@ pub(super) fn interpret(
         if !has_choice && request.outputs.is_empty() {
             return Err(unclear);
         }
+        meaning.is_chosen = true;
         meaning.follow_request(graph, metadata, request).map_err(|cause| cause.unwrap_or(unclear))
     });
     match result {

@@ -105,6 +105,12 @@ fn to_tensor(output: &DynValue) -> ort::Result<Tensor> {
         Some(Type::Int16) => Integers(convert::<i16, _>(output, i64::from)?),
         Some(Type::Uint16) => Integers(convert::<u16, _>(output, i64::from)?),
         Some(Type::Int32) => Integers(convert::<i32, _>(output, i64::from)?),
+        Some(Type::Uint32) => Integers(convert::<u32, _>(output, i64::from)?),
+        Some(Type::Uint64) => {
+            let values = convert::<u64, _>(output, |value| i64::try_from(value).ok())?;
+            let too_large = || ort::Error::new("an output exceeds the range of a signed integer");
+            Integers(values.into_iter().collect::<Option<_>>().ok_or_else(too_large)?)
+        }
         Some(Type::Int64) => Integers(convert::<i64, _>(output, i64::from)?),
         _ => Floats(convert::<f32, _>(output, f32::from)?),
     };

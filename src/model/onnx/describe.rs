@@ -54,6 +54,8 @@ pub struct GraphInfo<'a> {
     pub integer_range: Option<RangeInclusive<i32>>,
     /// The outputs that are tensors of numbers, in the graph's order.
     pub outputs: Vec<GraphOutput>,
+    /// The names of the others, such as strings, which no task can use.
+    pub unusable_outputs: Vec<String>,
     /// Whether the model quantizes dynamically, which makes the output for an image depend on the
     /// other images of its batch.
     pub depends_on_batch: bool,
@@ -190,6 +192,8 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let (image_input, mask_input) = split_inputs(inputs)?;
     let mut outputs = value_infos(graph_proto::OUTPUT)?;
     let class_names = unwrap_class_map(&mut outputs, &nodes)?;
+    let unusable = outputs.iter().filter(|output| !is_number(output));
+    let unusable_outputs = unusable.map(|it| String::from_utf8_lossy(it.name).into()).collect();
     let outputs = describe_outputs(&outputs, &nodes, image_input.shape.first().copied().flatten())?;
     let mut input_shape = image_input.shape.clone();
     let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
@@ -217,6 +221,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
             _ => None,
         },
         outputs,
+        unusable_outputs,
         depends_on_batch: quantizes_dynamically(file, MessageType::Model, DEPTH_MAX)?,
         class_names,
         producer: get_string(file, model_proto::PRODUCER_NAME)?,
@@ -320,17 +325,19 @@ fn describe_outputs(
     let producers =
         nodes.iter().flat_map(|node| node.outputs.iter().map(move |name| (*name, node)));
     let producers: HashMap<&[u8], &Node> = producers.collect();
-    let is_number = |output: &&ValueInfo| {
-        data_type::is_float(output.element_type) || data_type::is_integer(output.element_type)
-    };
     let describe = |output: &ValueInfo| GraphOutput {
         name: String::from_utf8_lossy(output.name).into(),
         shape: output.shape_per_image(batch),
         is_integer: data_type::is_integer(output.element_type),
         ending: find_ending(&producers, output.name),
     };
-    let outputs: Vec<GraphOutput> = outputs.iter().filter(is_number).map(describe).collect();
+    let outputs: Vec<GraphOutput> =
+        outputs.iter().filter(|it| is_number(it)).map(describe).collect();
     if outputs.is_empty() { Err(OnnxError::NoNumericOutput) } else { Ok(outputs) }
+}
+
+fn is_number(output: &ValueInfo) -> bool {
+    data_type::is_float(output.element_type) || data_type::is_integer(output.element_type)
 }
 
 /// Infers the pixel range by following the input through the first operators, until one of them

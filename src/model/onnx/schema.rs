@@ -121,6 +121,8 @@ pub(super) mod data_type {
     const BOOL: u64 = 9;
     pub(crate) const FLOAT16: u64 = 10;
     const DOUBLE: u64 = 11;
+    const UINT32: u64 = 12;
+    const UINT64: u64 = 13;
 
     pub(crate) fn is_float(element_type: u64) -> bool {
         matches!(element_type, FLOAT | FLOAT16 | DOUBLE)
@@ -128,7 +130,7 @@ pub(super) mod data_type {
 
     /// The values between `UINT8` and `INT64` are the integers of the widths in between.
     pub(crate) fn is_integer(element_type: u64) -> bool {
-        matches!(element_type, UINT8..=INT64 | BOOL)
+        matches!(element_type, UINT8..=INT64 | BOOL | UINT32 | UINT64)
     }
 }
 

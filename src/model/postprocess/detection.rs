@@ -14,6 +14,8 @@ use crate::tensor::NamedTensors;
 
 /// The confidence that a box must exceed, unless the job has another threshold.
 pub const DEFAULT_THRESHOLD: f32 = 0.5;
+/// No coordinate of boxes that are fractions of the image reaches this. Those in pixels always do.
+const NORMALIZED_EXTENT_MAX: f32 = 2.0;
 /// Non-maximum suppression considers only this many of the best candidates, as in Ultralytics.
 const CANDIDATES_MAX: usize = 30_000;
 
@@ -105,6 +107,11 @@ impl<'a> Decoder<'a> {
         let outputs = Outputs { tensors, manifest: self.manifest };
         let decoded = outputs.decode(layout, input.tensor_size(image.size()), self.threshold)?;
         let mut candidates = decoded.candidates;
+        let corners = candidates.iter().flat_map(|candidate| candidate.corners);
+        let extent = corners.fold(0.0, f32::max);
+        if !layout.has_separate_scores() && 0.0 < extent && extent < NORMALIZED_EXTENT_MAX {
+            return Err(OutputError::NormalizedBoxes);
+        }
         candidates.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
         let count = boxes_max.map_or(decoded.queries, |count| count as usize);
         match iou {

@@ -17,10 +17,18 @@ pub(super) fn schema(spec: &OutputSpec) -> Schema {
     let column = |(position, output): (usize, &SelectedOutput)| {
         let element = if output.is_integer { ColumnType::Integer } else { ColumnType::Float };
         let kind = (0..output.rank).fold(element, |kind, _| ColumnType::list(kind));
-        let prefix = if RESERVED_NAMES.contains(&output.name.as_str()) { "output_" } else { "" };
-        Column::new(&format!("{prefix}{}", output.name), position, kind)
+        Column { is_exact: true, ..Column::new(&column_name(output, spec), position, kind) }
     };
     Schema::new(spec.outputs.iter().enumerate().map(column).collect())
+}
+
+fn column_name(output: &SelectedOutput, spec: &OutputSpec) -> String {
+    let mut name = output.name.clone();
+    let is_other = |name: &str| spec.outputs.iter().any(|it| it.name == name && it != output);
+    while RESERVED_NAMES.contains(&name.as_str()) || is_other(&name) {
+        name.insert_str(0, "output_");
+    }
+    name
 }
 
 pub(super) struct Raw<'a>(pub(super) &'a [SelectedOutput]);
@@ -44,7 +52,7 @@ fn to_value(output: &SelectedOutput, tensors: &NamedTensors) -> Result<Value, Ou
     let name = &output.name;
     let tensor = tensor(tensors, name)?;
     let has_type = match &tensor.elements {
-        Elements::Floats(values) if values.iter().any(|value| value.is_nan()) => {
+        Elements::Floats(values) if values.iter().any(|value| !value.is_finite()) => {
             return Err(OutputError::NotFinite(name.clone()));
         }
         Elements::Floats(_) => !output.is_integer,

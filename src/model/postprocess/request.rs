@@ -47,7 +47,10 @@ pub enum RequestError {
         outputs: String,
     },
     /// An option does not apply to the task.
-    #[error("runs the task {task} here, to which {option} does not apply: remove that option")]
+    #[error(
+        "runs the task {task} here, to which {option} does not apply: remove that \
+         option, or choose another --task"
+    )]
     Option {
         /// The task.
         task: OutputKind,
@@ -128,13 +131,20 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
         OutputKind::Detection => spec.threshold = request.threshold.or(Some(DEFAULT_THRESHOLD)),
         OutputKind::Raw => {
             if selected.is_empty() {
-                selected = manifest.outputs.iter().collect();
+                selected = default_raw_outputs(request, manifest);
             }
             check_row_size(&selected)?;
         }
     }
     spec.outputs = selected.into_iter().map(to_column).collect();
     Ok(spec)
+}
+
+/// `--task raw` means all outputs. But the embedding of a regression is not one of its answers.
+fn default_raw_outputs<'a>(request: &OutputRequest, manifest: &'a Manifest) -> Vec<&'a Output> {
+    let is_answer = |output: &Output| output.role != Some(Role::Embedding);
+    let wants_all = request.task.is_some() || !manifest.outputs.iter().any(is_answer);
+    manifest.outputs.iter().filter(|output| wants_all || is_answer(output)).collect()
 }
 
 fn choose_task(request: &OutputRequest, selected: &[&Output], manifest: &Manifest) -> OutputKind {

@@ -175,8 +175,33 @@ fn raw_outputs_keep_their_shapes_and_types() {
     });
     assert_eq!(row(66.5, matrix(&[[1.0, 2.0]])), expected);
     assert_eq!(row(1.0, matrix::<2>(&[]))["points"], json!([]));
-    assert!(row(f32::NAN, matrix::<2>(&[]))["error"].is_string());
+    for age in [f32::NAN, f32::INFINITY] {
+        assert!(row(age, matrix::<2>(&[]))["error"].is_string());
+    }
     assert!(row(1.0, Tensor::new(vec![1 << 40, 0], vec![]))["error"].is_string());
+}
+
+#[test]
+fn a_regression_has_all_its_digits_in_csv_and_no_embedding() {
+    let model = manifest(
+        "task = 'raw'
+         outputs = [
+             { name = 'file', shape = [1] },
+             { name = 'output_file', shape = [1] },
+             { name = 'features', shape = [8], role = 'embedding' },
+         ]",
+    );
+    let spec = resolve(&OutputRequest::default(), &model).unwrap();
+    let layout = dlc_table::TableLayout::new(dlc_table::TableFormat::Csv, schema(&spec)).unwrap();
+    let key = dlc_protocol::model::ModelKey {
+        name: model.name,
+        digest: dlc_protocol::types::Digest::of(b""),
+    };
+    let mut table = dlc_table::TableWriter::new(Vec::new(), layout, &key);
+    let values = [3.2e-7, 66.25].map(dlc_table::Value::Float);
+    table.write("a".as_ref(), &dlc_table::Record(values.into()).encode()).unwrap();
+    let expected = "file,output_output_file,output_file,error\na,3.2e-7,66.25,\n";
+    assert_eq!(String::from_utf8(table.finish().unwrap()).unwrap(), expected);
 }
 
 /// A detector whose input is 100 x 100 pixels, with the image in its rows 25 to 75.
@@ -220,6 +245,10 @@ fn each_yolo_layout_gives_the_same_boxes_in_image_pixels() {
     let v8 = [("boxes", matrix(&v8))];
     assert_eq!(boxes(&yolo("layout = 'yolov8', iou = 0.7"), None, &v8), expected);
     assert_eq!(boxes(&yolo("layout = 'yolov8', iou = 0.7"), Some(0.3), &v8).len(), 4);
+    let normalized = [("boxes", matrix(&[[0.5], [0.5], [0.2], [0.2], [0.9], [0.0]]))];
+    assert!(
+        boxes(&yolo("layout = 'yolov8', iou = 0.7"), None, &normalized)[0].contains("fractions")
+    );
     let v5 = anchors.map(|[x, y, w, h, a, b]| [x, y, w, h, 0.9, a / 0.9, b / 0.9]);
     let v5 = [("boxes", matrix(&v5))];
     assert_eq!(boxes(&yolo("layout = 'yolov5', iou = 0.45"), None, &v5), expected);

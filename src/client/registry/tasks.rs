@@ -2,7 +2,7 @@
 //!
 //! | evidence | task |
 //! |---|---|
-//! | the outputs of a known detector: see [`detectors`](super::detectors) | detection |
+//! | the outputs of a known detector: see [`detectors`] | detection |
 //! | `problem_type` is `regression` in `config.json` | raw |
 //! | exactly one vector that is not named like an embedding | classification |
 //! | no such vector, but an embedding or tokens | embedding |

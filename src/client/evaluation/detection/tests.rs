@@ -164,9 +164,10 @@ fn a_malformed_file_is_refused_with_its_fault() {
 }
 
 #[test]
-#[ignore = "needs REFERENCE_PYTHON with pycocotools"]
 fn random_cases_agree_with_pycocotools() {
-    let python = std::env::var_os("REFERENCE_PYTHON").expect("set REFERENCE_PYTHON");
+    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
+        return test_support::skipped("set REFERENCE_PYTHON to a Python with pycocotools");
+    };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/reference/detection.py");
     let file = tempfile::NamedTempFile::new().unwrap();
     let status = Command::new(python).args([script, "cases", "500"]).arg(file.path()).status();

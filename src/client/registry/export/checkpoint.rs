@@ -75,7 +75,8 @@ fn check_configuration(directory: &Path) -> Result<(), ExportError> {
         }
         files.push(file);
     }
-    let (config, processors) = (&files[0], &files[1..]);
+    let config = &files[0];
+    let processors = &files[1..];
     let is_timm = config["architecture"].is_string();
     if is_timm {
         return Ok(());

@@ -24,6 +24,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     dlc_inference::run_if_sandboxed();
+    dlc_source::run_if_sandboxed();
     terminal::init_logging("info");
     let mut arguments = parse_arguments::<NodeArguments>(env!("DLC_VERSION"));
     let status = match run(&mut arguments) {

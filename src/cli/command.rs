@@ -353,7 +353,7 @@ impl Command {
                 find.output.paths.iter().skip(find.like.is_none().into()).cloned().collect()
             }
             Command::Train { folder: Some(folder), .. } => vec![folder.into()],
-            Command::Infer(infer) if infer.out.is_some() => vec![infer.dataset.clone().into()],
+            Command::Infer(infer) if infer.out.is_some() => vec![infer.root().into()],
             _ => Vec::new(),
         }
     }

@@ -11,8 +11,10 @@ use std::path::Path;
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::postprocess;
+use dlc_protocol::client::Refusal;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::listing::is_in_bucket;
+use dlc_protocol::selection::has_shards;
 use dlc_protocol::types::{JobId, ModelName};
 use dlc_util::terminal::notice;
 use serde_json::{Value, json};
@@ -29,10 +31,10 @@ pub struct InferArguments {
     /// The name of a model, OWNER/NAME on Hugging Face, a `save_pretrained` directory, or a file
     /// NAME.onnx
     model: String,
-    /// A directory or s3://BUCKET/PREFIX below a share, an uploaded dataset, or a pattern: cat.jpg
-    /// means the SDFS files cat*.jpg
+    /// A path or s3:// address below a share: a directory, a glob, .tar or .parquet shards, or a
+    /// .txt or .csv list. Or an uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg
     #[arg(value_parser = command::dataset)]
-    pub(crate) dataset: String,
+    dataset: String,
     /// The maximum number of images per task [default: chosen for each node]
     #[arg(value_parser = positive::<u32>)]
     batch: Option<u32>,
@@ -40,6 +42,12 @@ pub struct InferArguments {
     /// for standard output. If no node runs, start one for this command
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<String>,
+    /// The column of a table that has the images or their addresses, if several could
+    #[arg(long, value_name = "NAME")]
+    column: Option<String>,
+    /// Copy these columns of a table, or these members of tar shards (txt, cls, json), into the rows
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    keep: Vec<String>,
     #[command(flatten)]
     options: InferenceOptions,
     /// The job's share of the cluster relative to other jobs
@@ -48,6 +56,11 @@ pub struct InferArguments {
 }
 
 impl InferArguments {
+    /// Returns the directory or the S3 address below which the dataset is, if it is a path.
+    pub(crate) fn root(&self) -> String {
+        dataset::split(&self.dataset).0
+    }
+
     /// See [`Command::check_usage`](command::Command::check_usage).
     pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
         match &self.out {
@@ -101,7 +114,7 @@ fn prepare(
     arguments: &InferArguments,
     node: NodeKind,
 ) -> Result<PreparedJob, CommandError> {
-    let InferArguments { model, dataset, batch, options, weight, .. } = arguments;
+    let InferArguments { model, dataset, batch, column, keep, options, weight, .. } = arguments;
     let labels = options.prompts()?;
     let request = options.request();
     // A mere name needs no export, so its error can come first, in the order of the arguments.
@@ -115,10 +128,15 @@ fn prepare(
         }
         dataset => dataset?,
     };
+    if (column.is_some() || !keep.is_empty()) && !has_shards(&dataset.name) {
+        return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
+    }
     let model = registry::find_for(client, model, &request)?;
-    let spec = JobSpec::new(model.model.key(), &dataset);
+    let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
     let spec = JobSpec { batch_size: *batch, weight: *weight, ..spec };
-    Ok(PreparedJob::new(client, &model, spec, &request, labels)?)
+    let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
+    job.list = dataset.list;
+    Ok(job)
 }
 
 fn wait_and_write(

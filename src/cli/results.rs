@@ -57,12 +57,13 @@ pub(crate) fn write_table(
     caller: &mut Caller,
 ) -> Result<Option<WrittenTable>, CommandError> {
     let interruptible = Interruptible::begin();
-    let mut table = output.begin(&rows.model, IfClosed::Stop, caller)?;
+    let mut table =
+        output.with_schema(rows.schema.clone())?.begin(&rows.model, IfClosed::Stop, caller)?;
     let bar = progress::files(summary.rows, "writing");
     for row in bar.wrap_iter(rows) {
         interruptible.check().map_err(ClientError::from)?;
         let row = row?;
-        table.write(row.file.as_ref(), &row.outcome)?;
+        table.write_row(&row)?;
     }
     table.describe_coverage(summary.skipped, summary.is_complete);
     let written = table.finish()?;
@@ -124,7 +125,7 @@ fn write_csv(rows: Rows, version: Option<u64>, local: &str) -> Result<Value, Com
         TableWriter::new(file, TableLayout::plain_csv(rows.schema.clone()), &rows.model);
     for row in rows {
         let row = row?;
-        table.write(row.file.as_ref(), &row.outcome).map_err(|error| target.error(error))?;
+        table.write_row(&row).map_err(|error| target.error(error))?;
     }
     let hasher = table.finish().map_err(|error| target.error(error))?.hasher;
     target.commit()?;
@@ -164,7 +165,9 @@ pub(crate) fn tail(
         true => format!("job {job} has no rows yet"),
         false => csv_without_header(&rows, &schema, &model).map_err(CommandError::EncodeTable)?,
     };
-    let describe = |row: &Row| dlc_table::row_json(Some(&row.file), &row.outcome, &schema, &model);
+    let describe = |row: &Row| {
+        dlc_table::row_json(Some(&row.file), &row.outcome, row.kept.as_ref(), &schema, &model)
+    };
     let rows: io::Result<Vec<Value>> = rows.iter().map(describe).collect();
     let rows = rows.map_err(CommandError::EncodeTable)?;
     command_output(text, json!({ "rows": rows, "may_lack_rows": false }))
@@ -172,7 +175,7 @@ pub(crate) fn tail(
 
 fn csv_without_header(rows: &[Row], schema: &Schema, model: &ModelKey) -> io::Result<String> {
     let mut table = TableWriter::new(Vec::new(), TableLayout::plain_csv(schema.clone()), model);
-    rows.iter().try_for_each(|row| table.write(row.file.as_ref(), &row.outcome))?;
+    rows.iter().try_for_each(|row| table.write_row(row))?;
     let text = String::from_utf8(table.finish()?).map_err(io::Error::other)?;
     Ok(text.split_once('\n').unwrap_or_default().1.trim_end().into())
 }

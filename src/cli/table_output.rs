@@ -9,6 +9,7 @@ use std::path::Path;
 use dlc_model::postprocess::known_schemas;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::results::Row;
 use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
@@ -124,6 +125,14 @@ pub(crate) struct TableOutput {
 }
 
 impl TableOutput {
+    /// Replaces the schema. The types of kept columns are known only once the job has begun.
+    ///
+    /// # Errors
+    /// The format cannot hold the columns.
+    pub(crate) fn with_schema(self, schema: Schema) -> Result<TableOutput, CommandError> {
+        Ok(TableOutput { layout: TableLayout::new(self.layout.format(), schema)?, ..self })
+    }
+
     /// Begins the table of rows that `model` computes.
     ///
     /// # Errors
@@ -213,6 +222,14 @@ impl RowWriter<'_> {
     /// The destination fails. That is [`CommandError::OutputClosed`] for [`IfClosed::Stop`].
     pub(crate) fn write(&mut self, file: &Path, outcome: &Outcome) -> Result<(), CommandError> {
         self.table.write(file, outcome).map_err(unwrap_error)
+    }
+
+    /// Appends a row of a job.
+    ///
+    /// # Errors
+    /// As for [`RowWriter::write`].
+    pub(crate) fn write_row(&mut self, row: &Row) -> Result<(), CommandError> {
+        self.table.write_row(row).map_err(unwrap_error)
     }
 
     /// See [`TableWriter::describe_coverage`].

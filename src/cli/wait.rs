@@ -164,6 +164,7 @@ fn describe_account(JobSummary { info, stats, omissions, .. }: &JobSummary) -> V
         let files = skipped.files.groups().into_iter();
         lines.extend(files.map(|group| line(group, &format!("not an image: {}", group.cause))));
         lines.extend(skipped.others.groups().into_iter().map(|group| line(group, &group.cause)));
+        lines.extend(skipped.shard_hint());
     }
     if let TwelveBitImages { count: count @ 1.., example } = &info.twelve_bit_images {
         let images = counted(stats.count.min(*count), "16-bit image");

@@ -28,11 +28,13 @@ pub struct PreparedJob {
     pub spec: JobSpec,
     /// Has the zero-shot labels that replace the model's own.
     zero_shot: Option<Classifier>,
+    /// The content of its dataset, if that is a list that the nodes cannot see.
+    pub list: Option<Vec<u8>>,
 }
 
 impl PreparedJob {
-    /// Sets [`JobSpec::output`] to what `request` asks of `model`. Zero-shot `labels` replace the
-    /// model's own.
+    /// Sets [`JobSpec::output`] to what `request` asks of `model`, apart from its kept columns.
+    /// Zero-shot `labels` replace the model's own.
     ///
     /// # Errors
     /// The model cannot give such rows, or a label is unusable.
@@ -46,22 +48,29 @@ impl PreparedJob {
         // An ordinary job is accepted even while the model's files cannot be read.
         let is_ordinary = labels.is_none() && *request == OutputRequest::default();
         if is_ordinary && model.model.task == OutputKind::Classification {
-            let spec = JobSpec { output: OutputSpec::default(), ..spec };
-            return Ok(PreparedJob { spec, zero_shot: None });
+            return Ok(PreparedJob { spec, zero_shot: None, list: None });
         }
         let own = Classifier::load(client, model)?;
         let zero_shot = labels.map(|labels| own.zero_shot(client, labels)).transpose()?;
         let zero_shot = zero_shot.map(ZeroShot::with_notices);
         let output = zero_shot.as_ref().unwrap_or(&own).resolve_output(request)?;
-        Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot })
+        let output = OutputSpec { kept: spec.output.kept.clone(), ..output };
+        Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, list: None })
     }
 
-    /// Submits the job. The head for its zero-shot labels is stored in SDFS until it has ended.
+    /// Submits the job. Its list and the head for its zero-shot labels are stored in SDFS until it
+    /// has ended.
     ///
     /// # Errors
     /// As for [`submit`].
-    pub fn submit(self, client: &mut Client) -> Result<JobId, ClientError> {
-        let PreparedJob { mut spec, zero_shot } = self;
+    pub fn submit(mut self, client: &mut Client) -> Result<JobId, ClientError> {
+        if let Some(list) = self.list.take() {
+            return registry::with_stored_file(client, list, "list", |client, file| {
+                self.spec.uploaded = Some(file);
+                self.submit(client)
+            });
+        }
+        let PreparedJob { mut spec, zero_shot, .. } = self;
         let Some(classifier) = zero_shot else {
             return submit(client, spec);
         };

@@ -111,9 +111,10 @@ pub struct NodeArguments {
     /// Address of the dashboard, or `off` [default: 127.0.0.1:6080 or the next free port]
     #[arg(long, value_name = "HOST:PORT", env = "DLC_HTTP")]
     pub http: Option<HttpOption>,
-    /// Directory, or s3://BUCKET/PREFIX, whose images may be read in place. A directory must have the
-    /// same path on all machines that share it. May be repeated [env: DLC_SHARE, comma-separated]
-    #[arg(long, value_name = "DIR|S3")]
+    /// Directory or s3://BUCKET/PREFIX whose images may be read in place, or the start of the http(s)
+    /// URLs that lists may name. A directory must have the same path on all machines that share it.
+    /// May be repeated [env: DLC_SHARE, comma-separated]
+    #[arg(long, value_name = "DIR|S3|URL")]
     pub(crate) share: Vec<PathBuf>,
     /// Scrub period: every local replica is verified once in this many hours; 0 disables scrubbing
     #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
@@ -201,7 +202,11 @@ impl NodeArguments {
             let paths = list.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
             shares.extend(paths.filter(|it| !it.is_empty()).map(|it| OsStr::from_bytes(it).into()));
         }
-        Shares::new(&shares, if self.temporary { &[] } else { &private })
+        if self.temporary {
+            Shares::of_private_node(&shares)
+        } else {
+            Shares::new(&shares, &private)
+        }
     }
 
     /// The address to listen on.

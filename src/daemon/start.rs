@@ -308,7 +308,11 @@ impl Wiring<'_> {
 
     fn start_sources(&self, sources: JobSources) -> Result<Sender<SourceCommand>, SystemError> {
         let (sender, commands) = bounded(sources::COMMANDS_MAX);
-        let thread = SourcesThread { sources, results: self.to_node.results.clone() };
+        let thread = SourcesThread {
+            sources,
+            results: self.to_node.results.clone(),
+            scrubber: self.scrubber(),
+        };
         self.shared.supervisor.spawn("sources", move || thread.run(commands))?;
         Ok(sender)
     }

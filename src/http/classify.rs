@@ -58,7 +58,7 @@ pub(crate) fn classify(
     };
     let schema = Schema { has_provenance: true, ..postprocess::schema(&output) };
     let row = |outcome: &Outcome, published: &PublishedModel| {
-        let row = dlc_table::row_json(None, outcome, &schema, &published.model.key());
+        let row = dlc_table::row_json(None, outcome, None, &schema, &published.model.key());
         row.map_err(|error| HttpError::new(500, "internal", error))
     };
     let Some(prompts) = request.parameter("labels").map(labels::parse_label_list) else {

@@ -217,6 +217,8 @@ pub(crate) fn submit(
     let weight = fields.optional("weight")?.map_or(1, NonZero::get);
     let labels = fields.optional("labels")?.map(LabelList::into_prompts).transpose()?;
     let output = read_output_request(&mut fields)?;
+    let column = fields.optional("column")?;
+    let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
     fields.finish()?;
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
@@ -236,7 +238,7 @@ pub(crate) fn submit(
         batch_size,
         weight,
         idempotency_key,
-        ..JobSpec::new(model.model.key(), &dataset)
+        ..JobSpec::new(model.model.key(), &dataset).with_columns(column, &keep)
     };
     let job = PreparedJob::new(&mut client, &model, spec, &output, labels)?;
     Ok(json!({ "job": job.submit(&mut client)? }))
@@ -355,7 +357,7 @@ impl Table<'_> {
         for row in rows {
             let row = row.inspect_err(|error| log::warn!("cannot send job {job}'s table: {error}"));
             let row = row.map_err(io::Error::other)?;
-            table.write(row.file.as_ref(), &row.outcome)?;
+            table.write_row(&row)?;
         }
         table.finish()
     }

@@ -113,12 +113,13 @@ impl From<OutputError> for Outcome {
 
 /// Returns the columns of the rows that `spec` describes.
 pub fn schema(spec: &OutputSpec) -> Schema {
-    match spec.kind {
+    let own = match spec.kind {
         OutputKind::Classification => classification::schema(spec),
         OutputKind::Embedding => Schema::new(vec![embedding::column()]),
         OutputKind::Detection => detection::schema(),
         OutputKind::Raw => raw::schema(spec),
-    }
+    };
+    own.keeping(&spec.kept)
 }
 
 /// Returns the schemas of the usual tables, to recognize earlier output.

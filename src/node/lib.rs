@@ -406,7 +406,10 @@ impl Node {
     fn handle_listed(&mut self, request: ListRequest, page: Option<ListedPage>) {
         self.worker.sources.end_listing(&request);
         if let (Some(page), Some(leader)) = (page, self.ctx.raft.leader().cloned()) {
-            self.ctx.send(leader, PeerMessage::Scheduler(SchedulerMessage::Listed(request, page)));
+            self.ctx.send(
+                leader,
+                PeerMessage::Scheduler(SchedulerMessage::Listed(request, page.into())),
+            );
         }
     }
 
@@ -426,7 +429,7 @@ impl Node {
                 }
             }
             SchedulerMessage::Listed(request, page) => {
-                self.with_coordinator(|it, ctx| it.handle_listed(ctx, &request, page))
+                self.with_coordinator(|it, ctx| it.handle_listed(ctx, &from.node, &request, *page))
             }
         }
     }

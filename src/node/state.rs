@@ -11,12 +11,13 @@ use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::listing::{is_in_bucket, normalize_root};
+use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::model::{FileRef, Model, ModelKey};
 use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::selection::{Selection, has_shards, split_root};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
@@ -263,11 +264,8 @@ impl ReplicatedState {
             }
             JobCommand::AddPage(page) => {
                 if self.jobs.add_page(&page) {
-                    self.put_job_file(page.file);
+                    page.file.into_iter().for_each(|file| self.put_job_file(file));
                 }
-            }
-            JobCommand::EndListing { job, total, skipped } => {
-                self.jobs.end_listing(job, total, &skipped)
             }
             JobCommand::Seal(segment) => {
                 if self.jobs.seal(&segment) {
@@ -312,10 +310,17 @@ impl ReplicatedState {
             return Ok(job);
         }
         let model = self.exact_model(&spec.model)?;
-        spec.output.parameters.iter().try_for_each(|file| self.check_exists(file))?;
-        let inputs = match (spec.source, normalize_root(&spec.dataset)) {
+        let mut files = spec.output.parameters.iter().chain(&spec.uploaded);
+        files.try_for_each(|file| self.check_exists(file))?;
+        if (spec.column.is_some() || !spec.output.kept.is_empty()) && !has_shards(&spec.dataset) {
+            return Err(Refusal::NoColumns(spec.dataset));
+        }
+        let inputs = match (spec.source, split_root(&spec.dataset)) {
             (SourceSpec::Client { .. }, _) => Inputs::Staged { holder: None },
-            (SourceSpec::Share, Some(root)) => Inputs::below(&root),
+            (SourceSpec::Share, Some((root, glob))) => {
+                let JobSpec { column, uploaded, output, .. } = spec.clone();
+                Inputs::selected(&root, Selection { glob, column, kept: output.kept, uploaded })
+            }
             (SourceSpec::Share | SourceSpec::Sdfs, _) => {
                 let list = self.resolve_inputs(&spec.dataset)?;
                 Inputs::Stored(self.jobs.shared_inputs(&list).unwrap_or_else(|| Arc::new(list)))

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{FileRef, ModelKey};
+use crate::selection::KeptColumn;
 use crate::types::Digest;
 
 /// The parameters of a job.
@@ -18,6 +19,10 @@ pub struct JobSpec {
     pub dataset: String,
     /// Where the inputs come from.
     pub source: SourceSpec,
+    /// See [`Selection::column`](crate::selection::Selection::column).
+    pub column: Option<String>,
+    /// See [`Selection::uploaded`](crate::selection::Selection::uploaded).
+    pub uploaded: Option<FileRef>,
     /// The version of the model that computes all rows.
     pub model: ModelKey,
     /// How the model's outputs become rows.
@@ -83,6 +88,8 @@ pub struct OutputSpec {
     /// The outputs of the model from which the rows are made. If there are none, the roles in its
     /// manifest decide.
     pub outputs: Vec<SelectedOutput>,
+    /// The columns that are copied from the dataset.
+    pub kept: Vec<KeptColumn>,
     /// An SDFS file with what is too large for the log: the head for zero-shot labels.
     pub parameters: Option<FileRef>,
 }
@@ -120,6 +127,8 @@ impl JobSpec {
         JobSpec {
             dataset: dataset.into(),
             source: SourceSpec::Sdfs,
+            column: None,
+            uploaded: None,
             model,
             output: OutputSpec::default(),
             sink: SinkSpec::Sdfs,
@@ -133,6 +142,12 @@ impl JobSpec {
     pub fn ephemeral(model: ModelKey, title: &str, output: OutputSpec) -> JobSpec {
         let source = SourceSpec::Client { expected: 0 };
         JobSpec { source, output, sink: SinkSpec::Client, ..JobSpec::new(model, title) }
+    }
+
+    /// Names the `column` of a table that has the inputs, and those to `keep`.
+    pub fn with_columns(mut self, column: Option<String>, keep: &[String]) -> JobSpec {
+        self.output.kept = keep.iter().map(|name| KeptColumn::new(name.trim())).collect();
+        JobSpec { column, ..self }
     }
 
     /// Returns whether the source and the sink go together. A client that stages the inputs must

@@ -52,6 +52,7 @@ pub mod raft;
 pub mod results;
 pub mod scheduler;
 pub mod sdfs;
+pub mod selection;
 pub mod staging;
 pub mod task_times;
 mod text;

@@ -5,9 +5,12 @@
 //! coordinator ─────────────────► a node ─────────► coordinator ──► SDFS, and one log entry
 //! ```
 //!
-//! A node with the share lists the directory in a fixed order, one page at a time. The log names
-//! each page with its cursor, from which any other node can resume. Tasks carry [`SharedFile`]s, so
-//! no image passes the client or SDFS.
+//! A node with the share lists the directory in a fixed order, one page at a time. The log has the
+//! cursor, from which any other node can resume. Tasks carry [`SharedFile`]s, so no image passes the
+//! client or SDFS.
+//!
+//! If the selected files are shards, each gets a cursor of its own, and several nodes list them at
+//! once. Listing a shard reads its images, so the node *holds* them, and gets their tasks.
 //!
 //! Nothing here depends on how the inputs are stored. An input has a *key*, which names its row,
 //! and a [`Locator`]. Only the crate `dlc-source` interprets locators and [`Cursor`]s.
@@ -24,12 +27,17 @@ use serde::{Deserialize, Serialize};
 use crate::failpoints;
 use crate::failpoints::Failpoint;
 use crate::omissions::Skipped;
+use crate::outcome::RowBytes;
+use crate::sdfs::LocatedBlob;
+use crate::selection::Selection;
 use crate::types::{Digest, JobId};
 
 /// Maximum number of inputs in one page.
 pub const PAGE_INPUTS_MAX: usize = 10_000;
-/// A page takes no further file once its keys, paths, labels and errors have this many bytes.
+/// A page takes no further file once its keys, paths, labels, kept values and errors have this many bytes.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of shards that one page finds.
+pub const PAGE_SHARDS_MAX: usize = 64;
 /// Maximum number of [`Witness`]es of a job.
 pub const WITNESSES_MAX: usize = 5;
 
@@ -80,9 +88,9 @@ pub struct ByteRange {
     pub length: u64,
 }
 
-/// Where the bytes of an input are. Several inputs may be in the same file, or be the same bytes.
+/// A file as it was listed, or a range of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Locator {
+pub struct FilePart {
     /// The file.
     pub path: RelativePath,
     /// The file as it was listed. If it has another stamp by now, the input gets an error row.
@@ -91,15 +99,15 @@ pub struct Locator {
     pub range: Option<ByteRange>,
 }
 
-impl Locator {
+impl FilePart {
     /// Locates a whole file.
-    pub fn whole(path: RelativePath, stamp: FileStamp) -> Locator {
-        Locator { path, stamp, range: None }
+    pub fn whole(path: RelativePath, stamp: FileStamp) -> FilePart {
+        FilePart { path, stamp, range: None }
     }
 
     /// Locates up to `length` bytes of the same file, `offset` bytes after the file's start.
-    pub fn part(&self, offset: u64, length: u64) -> Locator {
-        Locator { range: Some(ByteRange { offset, length }), ..self.clone() }
+    pub fn part(&self, offset: u64, length: u64) -> FilePart {
+        FilePart { range: Some(ByteRange { offset, length }), ..self.clone() }
     }
 
     /// Returns the bytes to read: the range as far as the file has it, or else the whole file.
@@ -112,7 +120,55 @@ impl Locator {
     }
 }
 
-/// A position in a listing, from which any node can continue it. It is opaque to the scheduler.
+/// Where the bytes of an input are. Several inputs may be in the same file, or be the same bytes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Locator {
+    /// A file below the root, or a member of an archive.
+    Bytes(FilePart),
+    /// A row of a Parquet file below the root.
+    Row {
+        /// The whole file.
+        file: FilePart,
+        /// The index of the row in it.
+        row: u64,
+        /// The size of the image.
+        bytes: u64,
+    },
+    /// An entry of a list: an absolute path, an S3 address or a URL. It may be outside the root.
+    Address(Arc<str>),
+}
+
+impl Locator {
+    /// Returns the size of the input, if the listing knows it.
+    pub fn bytes(&self) -> Option<u64> {
+        match self {
+            Locator::Bytes(part) => Some(part.span().length),
+            Locator::Row { bytes, .. } => Some(*bytes),
+            Locator::Address(_) => None,
+        }
+    }
+
+    /// Returns the shard that contains the input.
+    pub fn shard(&self) -> Option<&RelativePath> {
+        match self {
+            Locator::Bytes(part) => part.range.map(|_| &part.path),
+            Locator::Row { file, .. } => Some(&file.path),
+            Locator::Address(_) => None,
+        }
+    }
+}
+
+/// Tells the cursors of one job apart: that of its root, and one for each shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CursorId(pub u32);
+
+impl CursorId {
+    /// The cursor that walks the root.
+    pub const ROOT: CursorId = CursorId(0);
+}
+
+/// A position in a root or a shard, from which any node can continue listing it. It is opaque to the
+/// scheduler. The default is the start of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
 
@@ -125,6 +181,8 @@ pub struct ListedFile {
     pub truth: Option<String>,
     /// Where it is, or the message of its error row if it could not be examined.
     pub locator: Result<Locator, String>,
+    /// Its values of [`Selection::kept`], if there are any.
+    pub kept: Option<RowBytes>,
 }
 
 /// A file of the first page, by which other nodes recognize that they have the same directory.
@@ -143,8 +201,17 @@ pub struct Witness {
 pub struct Source {
     /// An absolute path or `s3://BUCKET/PREFIX`, without `.`, `..` or a trailing slash.
     pub root: Arc<str>,
+    /// What is read below the root.
+    pub selection: Arc<Selection>,
     /// `None` until the first page is committed. Empty if none of its files could be read.
     pub witnesses: Option<Vec<Witness>>,
+}
+
+impl Source {
+    /// Returns whether a node with these `shares` can work on it. An uploaded list may name any.
+    pub fn is_within(&self, shares: &[String]) -> bool {
+        shares.iter().any(|share| self.selection.uploaded.is_some() || is_below(&self.root, share))
+    }
 }
 
 /// Whether a node can read a [`Source`]. Each reason is a phrase that follows the node's name, as
@@ -175,10 +242,14 @@ pub enum Access {
 pub struct ListRequest {
     /// The job.
     pub job: JobId,
-    /// See [`Source::root`].
-    pub root: Arc<str>,
-    /// The cursor of the previous page, if there is one.
-    pub after: Option<Cursor>,
+    /// Its root, as the coordinator knows it.
+    pub source: Source,
+    /// The root or the shard to list.
+    pub id: CursorId,
+    /// Where to begin.
+    pub cursor: Cursor,
+    /// The replicas of [`Selection::uploaded`].
+    pub uploaded: Option<LocatedBlob>,
     /// The inputs of a page that is lost, to list exactly as many again.
     pub lost_inputs: Option<Range<u32>>,
 }
@@ -186,18 +257,45 @@ pub struct ListRequest {
 /// The reply to a [`ListRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedPage {
-    /// The files after the cursor, in order. Empty only if this is the last page.
+    /// The inputs after the cursor, in order.
     pub files: Vec<ListedFile>,
-    /// Where the listing continues after the last of `files`.
-    pub cursor: Cursor,
+    /// What else the node has found.
+    pub findings: Findings,
+    /// Whether the node holds the images of `files` in memory.
+    pub is_held: bool,
+    /// Set if a shard could not be read. The page has its error row, which needs more evidence.
+    pub failure: Option<ShardFailure>,
+}
+
+/// What a page adds to the listing of its job, apart from inputs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// Where the next page begins. `None` at the end of the root or the shard.
+    pub next: Option<Cursor>,
+    /// The start of each shard that the page has found in the root.
+    pub shards: Vec<Cursor>,
     /// The entries since the previous page that are no inputs.
     pub skipped: Skipped,
-    /// Whether no file follows.
-    pub is_last: bool,
-    /// Some of `files` if this is the first page, and otherwise none.
+    /// Only the first page of a job has it.
+    pub survey: Option<Survey>,
+}
+
+/// What the first page has learned about the whole dataset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// Some of its files.
     pub witnesses: Vec<Witness>,
-    /// The number of files that the dataset's table of labels names. Only the first page has it.
+    /// The number of files that its table of labels names.
     pub labelled_files: u64,
+    /// The job's selection, with the column and the types that the first shard has.
+    pub selection: Selection,
+}
+
+/// A failed read of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardFailure {
+    /// Whether the store has answered for one of the job's witnesses right afterwards.
+    pub has_reached_store: bool,
 }
 
 /// An input that the worker reads in place.
@@ -209,6 +307,8 @@ pub struct SharedFile {
     pub index: u32,
     /// See [`ListedFile::locator`].
     pub locator: Result<Locator, String>,
+    /// Whether it must come from the store, even if the node holds it: it shows that the store works.
+    pub is_control: bool,
 }
 
 impl FileStamp {

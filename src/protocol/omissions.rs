@@ -88,6 +88,18 @@ impl Skipped {
         self.others.merge(&other.others);
     }
 
+    /// Says how to read the shards among the files, if there are any.
+    pub fn shard_hint(&self) -> Option<String> {
+        self.files.groups().into_iter().find_map(|Group { cause, example, .. }| {
+            if example.ends_with(".tar.gz") || cause == ".tgz" {
+                return Some(format!("decompress {example}: only plain tar files can be read"));
+            }
+            matches!(cause.as_str(), ".tar" | ".parquet").then(|| {
+                format!("to read files such as {example}, end the dataset with a glob: '*{cause}'")
+            })
+        })
+    }
+
     /// Returns the number of all entries.
     pub fn total(&self) -> u64 {
         self.files.total() + self.others.total()

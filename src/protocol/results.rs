@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::job::JobSpec;
-use crate::outcome::Outcome;
+use crate::outcome::{Outcome, RowBytes};
 use crate::types::{FileName, JobId};
 
 /// Returns the name of the page of inputs that begins with input `first`.
@@ -59,6 +59,8 @@ pub struct Row {
     pub file: String,
     /// Its ground-truth label when the job began, if it had one.
     pub truth: Option<String>,
+    /// Its values of [`OutputSpec::kept`](crate::job::OutputSpec::kept), if there are any.
+    pub kept: Option<RowBytes>,
     /// The encoded values, or the error.
     pub outcome: Outcome,
 }

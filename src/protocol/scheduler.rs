@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::job::{JobSpec, OutputSpec};
-use crate::listing::{Access, Cursor, ListRequest, ListedPage, SharedFile, Witness};
+use crate::listing::{Access, Cursor, CursorId, Findings, ListRequest, ListedPage, SharedFile};
 use crate::model::{Model, ModelKey};
-use crate::omissions::{Skipped, Tally};
+use crate::omissions::Tally;
 use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::staging::StagedId;
@@ -78,25 +78,22 @@ pub struct ControlInput {
     pub content: InputRef,
 }
 
-/// The log's record of a page of inputs. It is ignored unless it directly follows the last one.
+/// The log's record of a page. It is ignored unless it begins at a current cursor of its job, and
+/// its inputs follow the last ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedPage {
     /// The job.
     pub job: JobId,
-    /// The encoded [`ListedPage::files`].
-    pub file: UploadedFile,
-    /// See [`ListedPage::labelled_files`].
-    pub labelled_files: u64,
+    /// The root or the shard that it is from.
+    pub id: CursorId,
+    /// Where it begins.
+    pub cursor: Cursor,
     /// The indexes of its inputs.
     pub inputs: Range<u32>,
-    /// See [`ListedPage::cursor`].
-    pub cursor: Cursor,
-    /// See [`ListedPage::witnesses`].
-    pub witnesses: Vec<Witness>,
-    /// See [`ListedPage::skipped`].
-    pub skipped: Skipped,
-    /// Whether it ends the listing.
-    pub is_last: bool,
+    /// The encoded [`ListedPage::files`], unless there are none.
+    pub file: Option<UploadedFile>,
+    /// See [`ListedPage::findings`].
+    pub findings: Findings,
 }
 
 /// The log's record of a segment of rows. It is ignored whole if it overlaps an earlier one.
@@ -135,16 +132,6 @@ pub enum JobCommand {
     },
     /// Stores the next page of a job's inputs. Only the coordinator proposes it.
     AddPage(Box<LoggedPage>),
-    /// Records that a job has no inputs beyond its first `total`, if it has that many. Only the
-    /// coordinator proposes it.
-    EndListing {
-        /// The job.
-        job: JobId,
-        /// The number of inputs in all its pages.
-        total: u64,
-        /// The entries after its last input.
-        skipped: Skipped,
-    },
     /// Stores a segment of a job's rows. Only the coordinator proposes it.
     Seal(LoggedSegment),
     /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only the
@@ -429,5 +416,5 @@ pub enum SchedulerMessage {
     /// To a worker. Retransmitted until the page arrives.
     List(ListRequest),
     /// To the leader: the reply to this request.
-    Listed(ListRequest, ListedPage),
+    Listed(ListRequest, Box<ListedPage>),
 }

@@ -7,17 +7,20 @@
 //! 3. fresh inputs that it was told to prefetch;
 //! 4. fresh inputs of which it has a replica;
 //! 5. other fresh inputs;
-//! 6. fresh inputs that another node was told to prefetch.
+//! 6. inputs of shards that it [holds](crate::holdings);
+//! 7. fresh inputs that another node was told to prefetch, unless nodes hold this job's inputs.
 //!
 //! Fresh inputs are chosen from a sliding window, and use no memory before they enter it. The
 //! window grows with the cluster, so that each node finds enough inputs of which it has a replica.
 //! An input is overtaken by at most [`REORDER_WINDOWS`] windows of later ones, so none starves.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::listing::is_in_bucket;
+use dlc_protocol::listing::{Source, is_in_bucket};
+use dlc_protocol::selection::Format;
 use dlc_protocol::types::NodeId;
 
 use crate::jobs::Job;
@@ -25,7 +28,7 @@ use crate::jobs::Job;
 /// Prefetch depth per node and job, in tasks. With more than one, a core that has finished its part
 /// of the running task still has work.
 const PREFETCH_TASKS: usize = 2;
-/// The least prefetch depth for objects in a bucket, in inputs. It hides the store's latency: 160 ms
+/// The least prefetch depth for objects in a bucket and entries of a list, in inputs. It hides the store's latency: 160 ms
 /// on a node that classifies 300 images/s.
 const PREFETCH_OBJECTS_MIN: usize = 48;
 /// The window holds this many tasks for each node, within the following limits.
@@ -41,6 +44,8 @@ enum InputState {
     Fresh,
     /// Fresh, and this node was told to prefetch it.
     Hinted(NodeId),
+    /// Never assigned, and left to this node.
+    Held(NodeId),
     /// Its task is late, or ended without a result.
     Requeued,
     /// This node reported an error. Another node retries, if there is one.
@@ -56,6 +61,10 @@ enum InputState {
     Computed,
 }
 use InputState::*;
+
+fn is_waiting(state: &InputState) -> bool {
+    matches!(state, Fresh | Hinted(_) | Held(_) | Requeued)
+}
 
 fn is_deferred(state: &InputState) -> bool {
     matches!(state, Deferred | Reserved(_))
@@ -86,6 +95,8 @@ pub(super) struct Backlog {
     /// Inverse index of `states`. Only [`Backlog::set`] modifies either.
     by_state: BTreeMap<InputState, BTreeSet<u32>>,
     failures: BTreeMap<u32, FailureHistory>,
+    /// Whether an input has ever been held.
+    has_holders: bool,
 }
 
 impl Backlog {
@@ -151,7 +162,7 @@ impl Backlog {
     /// Estimates the number of inputs that have not been assigned yet.
     pub(super) fn waiting(&self) -> usize {
         let unseen = (self.total - self.window_end) as usize;
-        unseen + self.count(|state| matches!(state, Fresh | Hinted(_) | Requeued))
+        unseen + self.count(is_waiting)
     }
 
     /// Catches up with the log, which has added `new_rows` rows to `job`, and maybe inputs. Those
@@ -210,15 +221,58 @@ impl Backlog {
         self.indexed_end = self.window_end;
     }
 
-    /// Returns whether an input is waiting that any node may take.
+    /// Returns whether an input is waiting that has not failed.
     pub(super) fn has_work(&self) -> bool {
-        let is_waiting = |state: &InputState| matches!(state, Fresh | Hinted(_) | Requeued);
         self.by_state.keys().any(is_waiting)
+    }
+
+    /// Returns whether `node` may take such an input.
+    pub(super) fn has_new_work_for(&self, node: &NodeId) -> bool {
+        self.by_state.keys().any(|state| match state {
+            Held(holder) => holder == node,
+            Hinted(holder) => holder == node || !self.has_holders,
+            _ => is_waiting(state),
+        })
+    }
+
+    pub(super) fn has_holders(&self) -> bool {
+        self.has_holders
+    }
+
+    /// Leaves `inputs`, which are not assigned, to `holder`.
+    pub(super) fn set_holder(&mut self, inputs: impl Iterator<Item = u32>, holder: &NodeId) {
+        self.has_holders = true;
+        for input in inputs {
+            self.set(input, Some(Held(holder.clone())));
+        }
+    }
+
+    /// Frees the inputs that are left to nodes other than `able`. Returns whether there were any.
+    pub(super) fn release_all_but(&mut self, able: &[NodeId]) -> bool {
+        let is_stranded =
+            |state: &InputState| matches!(state, Held(node) | Hinted(node) if !able.contains(node));
+        let stranded = Vec::from_iter(self.sets(is_stranded).flatten().copied());
+        stranded.iter().for_each(|input| self.set(*input, Some(Fresh)));
+        !stranded.is_empty()
+    }
+
+    /// Iterates over the nodes that hold inputs, each with these.
+    pub(super) fn holders(&self) -> impl Iterator<Item = (&NodeId, &BTreeSet<u32>)> {
+        self.by_state.iter().filter_map(|(state, inputs)| match state {
+            Held(holder) => Some((holder, inputs)),
+            _ => None,
+        })
+    }
+
+    /// Returns whether `node` holds one of `inputs`.
+    pub(super) fn holds_any(&self, node: &NodeId, inputs: Range<u32>) -> bool {
+        let held = self.by_state.get(&Held(node.clone()));
+        held.is_some_and(|held| held.range(inputs).next().is_some())
     }
 
     /// Returns whether an input is waiting that `node` may take.
     pub(super) fn has_work_for(&self, node: &NodeId, is_only_node: impl Fn() -> bool) -> bool {
-        self.has_work()
+        self.has_new_work_for(node)
             || self.by_state.contains_key(&Reserved(node.clone()))
             || self.next_retry(node, is_only_node).is_some()
     }
@@ -243,7 +297,8 @@ impl Backlog {
             return vec![failed];
         }
         let is_foreign = |state: &InputState| matches!(state, Hinted(other) if other != node);
-        let foreign = self.states.iter().filter(|(_, state)| is_foreign(state));
+        let foreign = self.states.iter().take_while(|_| !self.has_holders);
+        let foreign = foreign.filter(|(_, state)| is_foreign(state));
         let order = (self.inputs(&Reserved(node.clone())))
             .chain(self.inputs(&Requeued))
             .chain(self.inputs(&Hinted(node.clone())))
@@ -266,12 +321,13 @@ impl Backlog {
         turn: usize,
         is_spare: impl Fn(u32) -> bool,
     ) -> Option<u32> {
-        let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_) | Requeued | Failed(_)));
+        let waiting = self.sets(|state| is_waiting(state) || matches!(state, Failed(_)));
         let deferred = || self.inputs(&Deferred).nth(turn.checked_rem(self.count_of(&Deferred))?);
         waiting.flatten().next().copied().or_else(|| deferred().filter(|input| is_spare(*input)))
     }
 
-    /// Iterates over the fresh inputs that may be assigned now, first those that `node` holds.
+    /// Iterates over the fresh inputs that may be assigned now, first those of which `node` has a
+    /// replica, and then over those that are left to it.
     fn fresh(&self, node: &NodeId) -> impl Iterator<Item = u32> {
         static NONE: VecDeque<u32> = VecDeque::new();
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_)));
@@ -282,7 +338,8 @@ impl Backlog {
         let held = local.iter().copied().take_while(is_near);
         let held = held.filter(|input| self.states.get(input) == Some(&Fresh));
         let others = self.inputs(&Fresh).take_while(is_near);
-        held.chain(others.filter(|input| local.binary_search(input).is_err()))
+        let others = others.filter(|input| local.binary_search(input).is_err());
+        held.chain(others).chain(self.inputs(&Held(node.clone())))
     }
 
     /// Selects fresh inputs for `node` to prefetch, in a cluster of `node_count` nodes.
@@ -302,7 +359,10 @@ impl Backlog {
         let hinted = Hinted(node.clone());
         let already_hinted = self.count_of(&hinted);
         let mut depth = PREFETCH_TASKS * size;
-        if job.inputs.listing().is_some_and(|listing| is_in_bucket(&listing.source.root)) {
+        let may_be_remote = |source: &Source| {
+            is_in_bucket(&source.root) || source.selection.format() != Format::Images
+        };
+        if job.inputs.listing().is_some_and(|listing| may_be_remote(&listing.source)) {
             depth = depth.max(PREFETCH_OBJECTS_MIN);
         }
         let missing = remaining_per_node.min(depth).saturating_sub(already_hinted);

@@ -141,13 +141,15 @@ impl Scheduler {
             return;
         }
         let with_work: Vec<&ActiveJob> = self.jobs.values().filter(|it| it.has_work()).collect();
-        let is_working = |node: &&WorkerRecord| with_work.iter().any(|active| node.can_run(active));
-        let working: Vec<&WorkerRecord> = self.nodes.values().filter(is_working).collect();
+        let is_working = |node: &WorkerRecord| with_work.iter().any(|active| node.can_run(active));
+        let working = Vec::from_iter(self.nodes.iter().filter(|(_, node)| is_working(node)));
         let mut entering = Vec::new();
         for (id, active) in &mut self.jobs {
-            let mut loaded = working.iter().map(|node| node.can_run(active));
-            let runnable = active.has_work() && loaded.clone().any(|loaded| loaded);
-            let competing = runnable && loaded.all(|loaded| loaded);
+            let mut able = working
+                .iter()
+                .map(|(name, node)| node.can_run(active) && active.backlog.has_new_work_for(name));
+            let runnable = active.has_work() && able.clone().any(|is_able| is_able);
+            let competing = runnable && able.all(|is_able| is_able);
             if (runnable && !active.runnable) || (competing && !active.competing) {
                 entering.push((*id, runnable, competing));
                 active.runnable = false;
@@ -259,6 +261,7 @@ impl Scheduler {
             active.node_stats.entry(node.clone()).or_default().last_assigned = task.dispatched;
             active.backlog.start(job, &task.inputs);
             self.competition_stale |= active.sync_share();
+            self.files_stale |= active.backlog.has_holders();
         }
         self.nodes.entry(node.clone()).or_default().task = Some(task);
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::listing::ListedPage;
+use dlc_protocol::listing::ListedFile;
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::results::{ResultSummary, Row, page_name, segment_name};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, LoggedPage, LoggedSegment};
@@ -26,10 +26,10 @@ pub struct JobFile {
 pub enum JobFileContent {
     /// A page of inputs.
     Page {
-        /// The index of its first input.
-        first: u32,
-        /// At least one file.
-        page: ListedPage,
+        /// At least one input.
+        files: Vec<ListedFile>,
+        /// Its log entry, apart from the file.
+        entry: Box<LoggedPage>,
     },
     /// A segment of rows.
     Segment {
@@ -46,7 +46,7 @@ impl JobFile {
     /// Returns its name in SDFS.
     pub fn name(&self) -> FileName {
         match &self.content {
-            JobFileContent::Page { first, .. } => page_name(self.job, *first),
+            JobFileContent::Page { entry, .. } => page_name(self.job, entry.inputs.start),
             JobFileContent::Segment { page, rows } => segment_name(self.job, *page, rows),
             JobFileContent::Summary(_) => FileName::for_job_results(self.job),
         }
@@ -55,7 +55,7 @@ impl JobFile {
     /// Returns its bytes.
     pub fn encode(&self) -> Vec<u8> {
         match &self.content {
-            JobFileContent::Page { page, .. } => encode(&page.files),
+            JobFileContent::Page { files, .. } => encode(files),
             JobFileContent::Segment { rows, .. } => encode(rows),
             JobFileContent::Summary(summary) => encode(summary),
         }
@@ -66,16 +66,9 @@ impl JobFile {
     pub fn command(&self, file: UploadedFile, accuracy: Accuracy, at: WallTime) -> JobCommand {
         let job = self.job;
         match &self.content {
-            JobFileContent::Page { first, page } => JobCommand::AddPage(Box::new(LoggedPage {
-                job,
-                file,
-                inputs: *first..first + page.files.len() as u32,
-                cursor: page.cursor.clone(),
-                witnesses: page.witnesses.clone(),
-                skipped: page.skipped.clone(),
-                labelled_files: page.labelled_files,
-                is_last: page.is_last,
-            })),
+            JobFileContent::Page { entry, .. } => {
+                JobCommand::AddPage(Box::new(LoggedPage { file: Some(file), ..*entry.clone() }))
+            }
             JobFileContent::Segment { rows, .. } => {
                 let errors = count_errors(rows);
                 let inputs = input_ranges(rows);

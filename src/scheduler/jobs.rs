@@ -20,7 +20,6 @@ use std::time::Duration;
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::model::Model;
-use dlc_protocol::omissions::Skipped;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
 use dlc_protocol::types::{BlobId, JobId, ModelName, ServerId, WallTime};
 use serde::{Deserialize, Serialize};
@@ -164,14 +163,9 @@ impl Jobs {
         self.update(job, |job| job.add_staged(holder, total));
     }
 
-    /// Appends a page of inputs to its job. Returns `false` unless it is the next one.
+    /// Appends a page of inputs to its job. Returns `false` if it is out of date.
     pub fn add_page(&mut self, page: &LoggedPage) -> bool {
         self.update(page.job, |job| job.add_page(page))
-    }
-
-    /// Records that `job` has no further inputs, if it has `total` of them.
-    pub fn end_listing(&mut self, job: JobId, total: u64, skipped: &Skipped) {
-        self.update(job, |job| job.end_listing(total, skipped));
     }
 
     /// Records a segment of rows. Returns `false` if the job does not accept it.

@@ -23,8 +23,8 @@
 //!   time, buffered for its client or a segment, or proposed to the log. Only the first committed row of an
 //!   input counts.
 //! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
-//!   [`fairness`]. Two jobs compete if both have inputs that any node may take, and every node that
-//!   works on such jobs can run both.
+//!   [`fairness`]. Two jobs compete if every node that works on a job with waiting inputs can take
+//!   inputs of both.
 //!
 //! # Every job ends (guarantee P19)
 //!
@@ -45,6 +45,7 @@ mod buffer;
 mod delivery;
 mod dispatch;
 pub(crate) mod fairness;
+mod holdings;
 pub mod job_file;
 pub mod jobs;
 mod latency;
@@ -264,16 +265,16 @@ impl ActiveJob {
         self.paused || self.buffer.is_full()
     }
 
-    /// Returns whether the job has an input that any node may take.
+    /// Returns whether the job has an input that any node may take, or that one holds.
     fn has_work(&self) -> bool {
         !self.is_held() && self.backlog.has_work()
     }
 
     /// Updates the share after a change of the backlog, and must follow every such change. Returns
-    /// whether `runnable` may be stale.
+    /// whether `runnable` or `competing` may be stale.
     fn sync_share(&mut self) -> bool {
         self.share.set_served(self.row_count + self.backlog.served());
-        self.runnable != self.has_work()
+        self.runnable != self.has_work() || self.backlog.has_holders()
     }
 
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.
@@ -511,7 +512,11 @@ impl Scheduler {
             self.nothing_to_assign = true;
         }
         if std::mem::take(&mut self.files_stale) {
+            let was_idle = self.nothing_to_assign;
             self.plan_files(now, jobs, holders);
+            if was_idle && !self.nothing_to_assign {
+                return self.poll_output(now, jobs, holders);
+            }
         }
         self.outputs.pop_front().or_else(|| self.next_resend(now))
     }
@@ -646,6 +651,9 @@ impl Scheduler {
         let new_rows = job.row_count.saturating_sub(active.row_count);
         if new_rows > 0 && !job.is_ephemeral() {
             active.buffer.drop_sealed(job);
+        }
+        if let Some(files) = self.files.get(&job.id) {
+            files.holdings.hand_over(job, known..open_end, &mut active.backlog);
         }
         active.backlog.handle_applied(job, new_rows, open_end);
         active.backlog.start(job, &running);

@@ -1,6 +1,8 @@
-//! Has a shared directory listed, one page at a time, by a node that can read it.
+//! Has a shared directory and its shards listed, page by page, by the nodes that can read them.
 //!
-//! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::listing`].
+//! The log has the cursors, so any node can continue for any leader. See [`dlc_protocol::listing`].
+//! A node lists one page at a time. It gets a shard only when it will soon need more inputs (see
+//! [`holdings`](crate::holdings)). A shard that cannot be read is judged like an input.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,17 +10,23 @@ use std::time::Duration;
 
 use dlc_protocol::encode;
 use dlc_protocol::listing::{
-    Access, ListRequest, ListedPage, PAGE_INPUTS_MAX, WITNESSES_MAX, is_below,
+    Access, Cursor, CursorId, ListRequest, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, Source,
+    WITNESSES_MAX,
 };
-use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::omissions::Skipped;
+use dlc_protocol::scheduler::{JobCommand, LoggedPage};
+use dlc_protocol::selection::{Format, join_glob};
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
+use crate::blame::{Attempt, Blame, Evidence, Readers};
+use crate::holdings::Holdings;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs, Listing};
-use crate::sealing::{NextAttempt, Timer};
+use crate::retries::RETRY_INTERVAL;
+use crate::sealing::{JobFiles, NextAttempt, Timer};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
 
-/// Retransmission interval of a request for a page, and of a proposal that ends the listing.
+/// Retransmission interval of a request for a page, and of a proposal that needs no file.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new leader waits to learn the shares of all members.
 const SHARES_GRACE: Duration = Duration::from_secs(2);
@@ -32,76 +40,261 @@ type Nodes = BTreeMap<NodeId, WorkerRecord>;
 /// The leader's side of listing one job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lister {
-    /// The node that was asked last. It is preferred, because it need not seek to the cursor.
-    node: Option<NodeId>,
-    /// When to ask again. An attempt runs while its page is being stored.
-    pub(crate) next: NextAttempt,
+    /// The pages that are asked for, and not committed yet.
+    pending: BTreeMap<CursorId, PendingPage>,
+    /// The node that was asked last for each cursor. It is preferred, because it need not seek.
+    last_nodes: BTreeMap<CursorId, NodeId>,
+    /// The page that is being committed. The indexes of the next one depend on it.
+    committing: Option<CursorId>,
+    /// When that is given up, or when the next commit may start.
+    next_commit: NextAttempt,
+    /// When to ask for a lost page again, or to fail the job.
+    next_remedy: NextAttempt,
     /// When the [`CHECK_GRACE`] ends.
     grace_end: Option<Time>,
     /// The first input of a page that could not be loaded, and is listed again.
     pub(crate) lost_page: Option<u32>,
+    /// The evidence against the shards, by their [`CursorId`].
+    blame: Blame,
+    /// Why a shard was last not read.
+    last_failure: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+struct PendingPage {
+    node: NodeId,
+    cursor: Cursor,
+    stage: Stage,
+}
+
+#[derive(Clone, Debug)]
+enum Stage {
+    /// With the time at which the request is sent again.
+    Requested(Time),
+    Listed(Box<ListedPage>),
+    Committing,
+    /// The shard could not be read, and rests until this time.
+    Failed(Time),
+}
+
+impl Scheduler {
+    /// Commits the next page of `job`, and asks for further ones. Fails the job if no node has its
+    /// directory.
+    pub(crate) fn plan_listing(&mut self, now: Time, job: &Job, timer: &mut Timer) {
+        let Some(listing) = job.inputs.listing() else { return };
+        let active = self.jobs.get(&job.id).filter(|_| job.is_listing());
+        let readers = active.map(|active| self.readers(active)).unwrap_or_default();
+        let Some(JobFiles { lister, holdings, .. }) = self.files.get_mut(&job.id) else { return };
+        lister.forget_committed(now, listing, timer);
+        let is_needed = job.is_listing() || lister.lost_page.is_some();
+        if !is_needed || lister.awaits_checks(now, job, &self.nodes, timer) {
+            return;
+        }
+        let capable = capable_nodes(job.id, listing, &self.nodes);
+        self.outputs.extend(lister.remedy(now, job, &capable, &self.nodes, timer));
+        let Some(active) = active.filter(|_| lister.lost_page.is_none()) else { return };
+        self.outputs.extend(lister.commit_next(now, job, holdings, timer));
+        lister.drop_requests(now, &capable, &readers, timer);
+        lister.request_root(now, listing, &capable);
+        for node in holdings.hungry_nodes(&readers.nodes, &active.backlog) {
+            lister.request_shard(now, job, &readers, node);
+        }
+        self.outputs.extend(lister.send_requests(now, job, timer));
+    }
 }
 
 impl Lister {
-    /// Asks for the next page if that is due, or fails the job if no node has its directory.
-    pub(crate) fn plan(
+    fn forget_committed(&mut self, now: Time, listing: &Listing, timer: &mut Timer) {
+        self.pending.retain(|id, page| listing.is_at(*id, &page.cursor));
+        self.last_nodes.retain(|id, _| listing.cursors.contains_key(id));
+        let is_storing = matches!(self.next_commit, NextAttempt::AfterRunning);
+        let Some(id) = self.committing.filter(|_| !is_storing) else { return };
+        if !self.pending.contains_key(&id) || self.next_commit.is_due(now, timer) {
+            self.handle_stored(NextAttempt::default());
+        }
+    }
+
+    /// Ends a commit. If it has failed, its page is listed again.
+    pub(crate) fn handle_stored(&mut self, next: NextAttempt) {
+        self.pending.retain(|_, page| !matches!(page.stage, Stage::Committing));
+        self.committing = None;
+        self.next_commit = next;
+    }
+
+    /// Returns whether the first page waits for nodes that share the directory to check it.
+    fn awaits_checks(&mut self, now: Time, job: &Job, nodes: &Nodes, timer: &mut Timer) -> bool {
+        let Some(listing) = job.inputs.listing().filter(|it| it.is_new()) else { return false };
+        let is_unchecked = |node: &WorkerRecord| {
+            node.access(job.id).is_none() && listing.source.is_within(node.shares())
+        };
+        let grace_end = *self.grace_end.get_or_insert(now + CHECK_GRACE);
+        nodes.values().any(is_unchecked) && !timer.has_passed(now, grace_end)
+    }
+
+    /// Asks for a lost page, or fails a job that no node can list.
+    fn remedy(
         &mut self,
         now: Time,
         job: &Job,
+        capable: &[&NodeId],
         nodes: &Nodes,
         timer: &mut Timer,
     ) -> Option<SchedulerOutput> {
-        let listing =
-            job.inputs.listing().filter(|_| job.is_listing() || self.lost_page.is_some())?;
-        if !self.next.is_due(now, timer) {
-            return None;
-        }
-        let is_unchecked = |node: &WorkerRecord| {
-            node.access(job.id).is_none() && node.shares(&listing.source.root)
-        };
-        let grace_end = *self.grace_end.get_or_insert(now + CHECK_GRACE);
-        if listing.pages.is_empty()
-            && nodes.values().any(is_unchecked)
-            && !timer.has_passed(now, grace_end)
-        {
-            return None;
-        }
-        let capable = capable_nodes(job.id, listing, nodes).into_iter();
-        let node = capable.min_by_key(|name| Some(*name) != self.node.as_ref());
-        let output = match node {
+        let listing = job.inputs.listing().filter(|_| self.next_remedy.is_due(now, timer))?;
+        let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
+        let output = match capable.first() {
             Some(node) => {
-                self.node = Some(node.clone());
-                SchedulerOutput::List(node.clone(), self.request(job, listing))
+                SchedulerOutput::List((*node).clone(), repetition(job, listing, self.lost_page?))
             }
-            None if listing.pages.is_empty() && is_missing_everywhere(job.id, nodes) => {
-                let reason = describe_nodes(job, nodes);
-                SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
+            None if listing.is_new() && is_missing_everywhere(job.id, nodes) => {
+                fail(describe_nodes(job, nodes))
             }
-            None => {
-                let reason = broken_listing(job.id, nodes)?;
-                SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason })
-            }
+            None => fail(broken_listing(job.id, nodes)?),
         };
-        self.next = NextAttempt::NotBefore(now + RESEND_INTERVAL);
-        self.next.is_due(now, timer);
+        self.next_remedy = NextAttempt::NotBefore(now + RESEND_INTERVAL);
+        self.next_remedy.is_due(now, timer);
         Some(output)
     }
 
-    fn request(&self, job: &Job, listing: &Listing) -> ListRequest {
-        ListRequest {
-            job: job.id,
-            root: listing.source.root.clone(),
-            after: listing.cursor_before(self.lost_page.unwrap_or(job.total as u32)),
-            lost_inputs: self.lost_page.map(|first| job.page_of(first)),
+    fn commit_next(
+        &mut self,
+        now: Time,
+        job: &Job,
+        holdings: &mut Holdings,
+        timer: &mut Timer,
+    ) -> Option<SchedulerOutput> {
+        if self.committing.is_some() || !self.next_commit.is_due(now, timer) {
+            return None;
         }
+        let listed = self.pending.iter_mut().filter(|(_, it)| matches!(it.stage, Stage::Listed(_)));
+        let (id, pending) = listed.min_by_key(|(_, it)| holdings.page_count(&it.node))?;
+        let Stage::Listed(page) = std::mem::replace(&mut pending.stage, Stage::Committing) else {
+            return None;
+        };
+        holdings.record(job.total as u32, page.files.len(), page.is_held.then_some(&pending.node));
+        let output = commit(job, *id, pending.cursor.clone(), *page)?;
+        self.committing = Some(*id);
+        self.next_commit = match output {
+            SchedulerOutput::Store(_) => NextAttempt::AfterRunning,
+            _ => NextAttempt::NotBefore(now + RESEND_INTERVAL),
+        };
+        self.next_commit.is_due(now, timer);
+        Some(output)
+    }
+
+    /// Frees the cursors whose nodes can no longer list, and the shards that have rested. Any reader
+    /// may list a shard, because its cursor has a stamp that another directory would not match.
+    fn drop_requests(
+        &mut self,
+        now: Time,
+        capable: &[&NodeId],
+        readers: &Readers,
+        timer: &mut Timer,
+    ) {
+        self.pending.retain(|id, page| match page.stage {
+            Stage::Requested(_) if *id == CursorId::ROOT => capable.contains(&&page.node),
+            Stage::Requested(_) => readers.nodes.contains(&page.node),
+            Stage::Failed(until) => !timer.has_passed(now, until),
+            Stage::Listed(_) | Stage::Committing => true,
+        });
+    }
+
+    /// Returns whether a page of `node` is on its way.
+    pub(crate) fn is_busy(&self, node: &NodeId) -> bool {
+        let mut own = self.pending.values().filter(|page| page.node == *node);
+        own.any(|page| !matches!(page.stage, Stage::Failed(_)))
+    }
+
+    /// The root is listed only a little ahead of its shards, whose cursors every member keeps.
+    fn request_root(&mut self, now: Time, listing: &Listing, capable: &[&NodeId]) {
+        let is_wanted = listing.cursors.len() <= PAGE_SHARDS_MAX.max(2 * capable.len())
+            && !self.pending.contains_key(&CursorId::ROOT);
+        let free = capable.iter().filter(|node| is_wanted && !self.is_busy(node));
+        let last = self.last_nodes.get(&CursorId::ROOT);
+        if let Some(node) = free.min_by_key(|node| Some(**node) != last) {
+            self.request(now, listing, CursorId::ROOT, node);
+        }
+    }
+
+    /// A node continues its own shard, or begins a new one, or else continues that of another.
+    fn request_shard(&mut self, now: Time, job: &Job, readers: &Readers, node: &NodeId) {
+        let Some(listing) = job.inputs.listing().filter(|_| !self.is_busy(node)) else { return };
+        let is_for_node = |id: &CursorId| {
+            !self.blame.is_set_aside(id.0)
+                || self.blame.next_reader(now, job, readers, id.0).as_ref() == Some(node)
+        };
+        let shards = listing.cursors.keys().filter(|id| **id != CursorId::ROOT);
+        let free = shards.filter(|id| !self.pending.contains_key(id) && is_for_node(id));
+        let rank = |id: &&CursorId| match self.last_nodes.get(id) {
+            Some(last) if last == node || self.blame.is_set_aside(id.0) => 0,
+            Some(last) if readers.nodes.contains(last) => 2,
+            _ => 1,
+        };
+        if let Some(id) = free.min_by_key(rank) {
+            self.request(now, listing, *id, node);
+        }
+    }
+
+    fn request(&mut self, now: Time, listing: &Listing, id: CursorId, node: &NodeId) {
+        let Some(cursor) = listing.cursors.get(&id).cloned() else { return };
+        let stage = Stage::Requested(now);
+        self.pending.insert(id, PendingPage { node: node.clone(), cursor, stage });
+        self.last_nodes.insert(id, node.clone());
+    }
+
+    fn send_requests(&mut self, now: Time, job: &Job, timer: &mut Timer) -> Vec<SchedulerOutput> {
+        if !self.blame.is_empty() {
+            timer.has_passed(now, now + RETRY_INTERVAL);
+        }
+        let send = |(id, PendingPage { node, cursor, stage }): (&CursorId, &mut PendingPage)| {
+            let Stage::Requested(due) = stage else { return None };
+            timer.has_passed(now, *due).then_some(())?;
+            *due = now + RESEND_INTERVAL;
+            timer.has_passed(now, *due);
+            let source = job.inputs.listing()?.source.clone();
+            let cursor = cursor.clone();
+            let request = ListRequest {
+                job: job.id,
+                source,
+                id: *id,
+                cursor,
+                uploaded: None,
+                lost_inputs: None,
+            };
+            Some(SchedulerOutput::List(node.clone(), request))
+        };
+        self.pending.iter_mut().filter_map(send).collect()
+    }
+
+    /// Accepts a page, unless it is the error row of a shard that may be readable after all.
+    fn handle_page(&mut self, attempt: &Attempt, id: CursorId, page: ListedPage) {
+        let is_accepted = match page.failure {
+            Some(_) => self.blame.handle_failure(attempt, id.0),
+            None => {
+                self.blame.handle_read(attempt.node, id.0);
+                true
+            }
+        };
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        if is_accepted {
+            pending.stage = Stage::Listed(page.into());
+            return;
+        }
+        pending.stage = Stage::Failed(attempt.now + RETRY_INTERVAL);
+        self.last_failure = page.files.first().and_then(|file| {
+            Some(format!("on {}, {}: {}", attempt.node, file.key, file.locator.as_ref().err()?))
+        });
     }
 
     /// Says why the next page of `job` is late, if it has one.
     pub(crate) fn explain(&self, job: &Job, nodes: &Nodes) -> Option<String> {
         let listing = job.inputs.listing().filter(|_| job.is_listing())?;
         let root = &listing.source.root;
+        if let Some(failure) = self.last_failure.as_ref().filter(|_| !self.blame.is_empty()) {
+            return Some(format!("some shards cannot be read, and are tried again: {failure}"));
+        }
         if let Some(node) = capable_nodes(job.id, listing, nodes).first() {
-            let node = self.node.as_ref().unwrap_or(node);
+            let node = self.pending.values().next().map_or(*node, |page| &page.node);
             return Some(format!("{node} is listing {root}, which is slow or has few images"));
         }
         let reason = |(name, node): (&NodeId, &WorkerRecord)| match node.access(job.id) {
@@ -121,8 +314,8 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
     let mut groups: BTreeMap<Option<Digest>, Vec<&NodeId>> = BTreeMap::new();
     for (name, node) in nodes {
         let fingerprint = match node.access(job) {
-            Some(Access::Listable(fingerprint)) if listing.pages.is_empty() => Some(*fingerprint),
-            Some(Access::Ready) if !listing.pages.is_empty() => None,
+            Some(Access::Listable(fingerprint)) if listing.is_new() => Some(*fingerprint),
+            Some(Access::Ready) if !listing.is_new() => None,
             Some(Access::Unconfirmed(_)) if node.has_read.contains(&job) => None,
             _ => continue,
         };
@@ -167,8 +360,8 @@ impl WorkerRecord {
         self.status.as_ref()?.sources.get(&job)
     }
 
-    fn shares(&self, root: &str) -> bool {
-        self.status.iter().flat_map(|status| &status.shares).any(|share| is_below(root, share))
+    fn shares(&self) -> &[String] {
+        self.status.as_ref().map_or(&[], |status| &status.shares)
     }
 
     /// Returns why the node cannot read the directory of `job`, although it shares it.
@@ -185,67 +378,120 @@ impl WorkerRecord {
 }
 
 impl Scheduler {
-    /// Returns whether `root` is below the share of a member, or `None` if a member that has not
-    /// reported to this new leader yet may share it.
-    pub fn is_shared(&self, now: Time, root: &str) -> Option<bool> {
-        let is_shared = self.nodes.values().any(|node| node.shares(root));
+    /// Returns whether a member has a share that `is_wanted`, or `None` if a member that has not
+    /// reported to this new leader yet may have one.
+    pub fn has_share(&self, now: Time, is_wanted: impl Fn(&str) -> bool) -> Option<bool> {
+        let is_shared =
+            self.nodes.values().flat_map(WorkerRecord::shares).any(|share| is_wanted(share));
         let is_certain = self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now;
         (is_shared || is_certain).then_some(is_shared)
     }
 
-    /// Handles a node's reply to a request for a page. Only the next page of a job counts.
-    pub fn handle_listed(&mut self, now: Time, jobs: &Jobs, asked: &ListRequest, page: ListedPage) {
+    /// Handles a node's reply to a request for a page. It counts only if that is still awaited.
+    pub fn handle_listed(
+        &mut self,
+        now: Time,
+        jobs: &Jobs,
+        node: &NodeId,
+        asked: &ListRequest,
+        page: ListedPage,
+    ) {
         self.handle_applied(jobs);
+        let readers = self.jobs.get(&asked.job).map(|it| self.readers(it)).unwrap_or_default();
         let (Some(job), Some(files)) = (jobs.job(asked.job), self.files.get_mut(&asked.job)) else {
             return;
         };
         let Some(listing) = job.inputs.listing() else { return };
-        let is_next = files.lister.request(job, listing) == *asked;
-        if is_next && let Some(first) = files.lister.lost_page {
-            if Digest::of(&encode(&page.files)) == listing.page(first).digest {
-                files.pages.insert(job, first, page.files.into());
-                self.refresh(jobs);
-            }
-            return;
+        if let Some(first) = files.lister.lost_page
+            && asked.lost_inputs == Some(job.page_of(first))
+            && Digest::of(&encode(&page.files)) == listing.page(first).digest
+        {
+            files.pages.insert(job, first, page.files.into());
+            return self.refresh(jobs);
         }
-        let is_storing = matches!(files.lister.next, NextAttempt::AfterRunning);
-        let is_valid = page.files.len() <= PAGE_INPUTS_MAX
-            && page.witnesses.len() <= WITNESSES_MAX
-            && (page.is_last || !page.files.is_empty());
-        if !job.is_listing() || !is_next || is_storing || !is_valid {
-            return;
-        }
-        let output = commit(job, &asked.root, page);
-        files.lister.next = match output {
-            SchedulerOutput::Store(_) => NextAttempt::AfterRunning,
-            _ => NextAttempt::NotBefore(now + RESEND_INTERVAL),
+        let is_awaited = |it: &PendingPage| {
+            it.node == *node && it.cursor == asked.cursor && matches!(it.stage, Stage::Requested(_))
         };
-        self.outputs.push_back(output);
+        let is_awaited = files.lister.pending.get(&asked.id).is_some_and(is_awaited);
+        if !is_awaited || asked.lost_inputs.is_some() || !is_valid(listing, asked, &page) {
+            return;
+        }
+        let evidence = match page.failure {
+            Some(failure) if failure.has_reached_store => Evidence::SourceWorks,
+            _ if listing.source.witnesses.iter().all(Vec::is_empty) => Evidence::NeverRead,
+            _ => Evidence::Inconclusive,
+        };
+        files.lister.handle_page(&Attempt { now, job, node, evidence, readers }, asked.id, page);
         self.files_stale = true;
     }
 }
 
-/// Returns what makes `page` the next one of `job`.
-fn commit(job: &Job, root: &str, page: ListedPage) -> SchedulerOutput {
-    let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
-    let total = job.total + page.files.len() as u64;
-    if total == 0 {
-        let skipped = page
-            .skipped
-            .files
-            .groups()
-            .first()
-            .map(|group| format!(". Other files were skipped, such as {}", group.example));
-        let skipped = skipped.unwrap_or_default();
-        fail(format!(
-            "there are no images below {root}: check the path, and any mount below it{skipped}"
-        ))
-    } else if total > u64::from(u32::MAX) {
-        fail(format!("{root} has more than {} images: run a job per subdirectory", u32::MAX))
-    } else if page.files.is_empty() {
-        SchedulerOutput::Log(JobCommand::EndListing { job: job.id, total, skipped: page.skipped })
-    } else {
-        let content = JobFileContent::Page { first: job.total as u32, page };
-        SchedulerOutput::Store(JobFile { job: job.id, content })
+/// Returns the request for the lost page that begins with input `first`.
+fn repetition(job: &Job, listing: &Listing, first: u32) -> ListRequest {
+    let page = listing.page(first);
+    ListRequest {
+        job: job.id,
+        source: listing.source.clone(),
+        id: page.id,
+        cursor: page.cursor.clone(),
+        uploaded: None,
+        lost_inputs: Some(job.page_of(first)),
     }
+}
+
+fn is_valid(listing: &Listing, asked: &ListRequest, page: &ListedPage) -> bool {
+    let findings = &page.findings;
+    page.files.len() <= PAGE_INPUTS_MAX
+        && findings.shards.len() <= PAGE_SHARDS_MAX
+        && findings.next.as_ref() != Some(&asked.cursor)
+        && findings.survey.is_some() == listing.is_new()
+        && findings.survey.iter().all(|survey| survey.witnesses.len() <= WITNESSES_MAX)
+}
+
+/// Returns what makes `page` the next one of `job`.
+fn commit(job: &Job, id: CursorId, cursor: Cursor, page: ListedPage) -> Option<SchedulerOutput> {
+    let listing = job.inputs.listing()?;
+    let ListedPage { files, findings, .. } = page;
+    let fail = |reason| Some(SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason }));
+    let Ok(total) = u32::try_from(job.total + files.len() as u64) else {
+        let root = &listing.source.root;
+        return fail(format!(
+            "{root} has more than {} images: split it into several jobs",
+            u32::MAX
+        ));
+    };
+    let is_last =
+        listing.cursors.len() == 1 && findings.next.is_none() && findings.shards.is_empty();
+    if is_last && total == 0 {
+        return fail(describe_absence(listing, &findings.skipped));
+    }
+    let inputs = job.total as u32..total;
+    let entry = Box::new(LoggedPage { job: job.id, id, cursor, inputs, file: None, findings });
+    Some(if files.is_empty() {
+        SchedulerOutput::Log(JobCommand::AddPage(entry))
+    } else {
+        let content = JobFileContent::Page { files, entry };
+        SchedulerOutput::Store(JobFile { job: job.id, content })
+    })
+}
+
+/// Says that a listing has ended without inputs. Its last page has `skipped` some entries.
+fn describe_absence(listing: &Listing, skipped: &Skipped) -> String {
+    let Source { root, selection, .. } = &listing.source;
+    let mut all = listing.skipped.clone();
+    all.merge(skipped);
+    let place = match selection.glob.as_deref() {
+        Some(glob) => format!("in {}", join_glob(root, Some(glob))),
+        None => format!("below {root}"),
+    };
+    let example = all.files.groups().first().map(|group| group.example.clone());
+    let advice = match (all.shard_hint().filter(|_| selection.format() == Format::Images), example)
+    {
+        (Some(hint), _) => hint,
+        (None, Some(example)) => format!(
+            "check the path, and any mount below it. Other files were skipped, such as {example}"
+        ),
+        (None, None) => "check the path, and any mount below it".into(),
+    };
+    format!("there are no images {place}: {advice}")
 }

@@ -99,8 +99,8 @@ impl Losses {
         } else if is_stalled && !job.is_final() && self.has_lost_model(now, job) {
             let model = &job.model.name;
             format!(
-                "model `{model}` or its labels are lost with all their replicas: publish the model \
-                 again, and submit a new job"
+                "model `{model}`, its labels or the uploaded list are lost with all their replicas: \
+                 publish the model again, and submit a new job"
             )
         } else {
             let segments = self.since.keys().filter(|blob| job.segments.contains_key(blob));

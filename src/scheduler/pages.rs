@@ -77,21 +77,21 @@ impl Pages {
             Inputs::Staged { .. } => InputRef::Staged(StagedId { job: job.id, index }),
             Inputs::Listed(_) => {
                 let locator = self.listed(index).locator.clone();
-                InputRef::Shared(SharedFile { job: job.id, index, locator })
+                InputRef::Shared(SharedFile { job: job.id, index, locator, is_control: false })
             }
         }
     }
 
-    /// Completes the outcome of an input of an open page with its name and its true label.
+    /// Completes the outcome of an input of an open page with what the listing knows.
     pub(crate) fn row(&self, job: &Job, index: u32, outcome: Outcome) -> Row {
         let Some(list) = job.inputs.stored() else {
-            let ListedFile { key, truth, .. } = self.listed(index);
-            return Row { index, file: key.clone(), truth: truth.clone(), outcome };
+            let ListedFile { key, truth, kept, .. } = self.listed(index).clone();
+            return Row { index, file: key, truth, kept, outcome };
         };
         let name = list.files[index as usize].name.as_str();
         let file = name.strip_prefix(&list.prefix).unwrap_or(name).into();
         let truth = list.truths.get(index as usize).and_then(|it| it.as_deref()).map(String::from);
-        Row { index, file, truth, outcome }
+        Row { index, file, truth, kept: None, outcome }
     }
 }
 

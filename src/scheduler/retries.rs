@@ -11,7 +11,7 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::Access;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{ControlInput, WorkerStatus};
+use dlc_protocol::scheduler::{ControlInput, InputRef, WorkerStatus};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::{Evidence, Readers};
@@ -188,9 +188,12 @@ impl Scheduler {
         let is_due = active.controls.renew_at <= now;
         let count = (CONTROLS_MAX - job.controls.len()).max(is_due.into());
         let read = rows.iter().rev().filter(|(_, outcome)| outcome.row().is_ok()).take(count);
-        let control = |(index, _): &(u32, Outcome)| ControlInput {
-            index: *index,
-            content: files.pages.input(job, *index),
+        let control = |(index, _): &(u32, Outcome)| {
+            let mut content = files.pages.input(job, *index);
+            if let InputRef::Shared(file) = &mut content {
+                file.is_control = true;
+            }
+            ControlInput { index: *index, content }
         };
         let controls = Vec::from_iter(read.map(control));
         if !controls.is_empty() {

@@ -15,6 +15,7 @@ use dlc_protocol::results::{ResultSummary, Row};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::buffer::BUFFER_BYTES_MAX;
+use crate::holdings::Holdings;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
@@ -76,6 +77,7 @@ impl Timer {
 pub(crate) struct JobFiles {
     pub(crate) pages: Pages,
     pub(crate) lister: Lister,
+    pub(crate) holdings: Holdings,
     loading: NextAttempt,
     /// Of a segment, or of the summary.
     sealing: NextAttempt,
@@ -126,7 +128,8 @@ impl Scheduler {
                         .push_back(SchedulerOutput::Store(JobFile { job: job.id, content }));
                 }
             }
-            self.outputs.extend(files.lister.plan(now, job, &self.nodes, &mut timer));
+            self.plan_listing(now, job, &mut timer);
+            self.balance_holdings(job);
         }
         self.files_timer = timer;
     }
@@ -156,7 +159,7 @@ impl Scheduler {
         let next = NextAttempt::after(now, result.is_ok());
         files.refusal = result.err();
         match file.content {
-            JobFileContent::Page { .. } => files.lister.next = next,
+            JobFileContent::Page { .. } => files.lister.handle_stored(next),
             JobFileContent::Segment { .. } | JobFileContent::Summary(_) => files.sealing = next,
         }
         self.files_stale = true;
@@ -189,7 +192,8 @@ fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
     let mut bytes = 0;
     let has_room = |row: &Row| {
         let before = bytes;
-        bytes += row.file.len() + row.outcome.bytes();
+        bytes +=
+            row.file.len() + row.kept.as_ref().map_or(0, |it| it.0.len()) + row.outcome.bytes();
         before < bytes_max
     };
     rows.take_while(has_room).collect()

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::listing::{Access, ListRequest, Source, is_below};
+use dlc_protocol::listing::{Access, ListRequest, Source};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::jobs::Jobs;
@@ -61,7 +61,7 @@ impl Sources {
         for job in jobs.unfinished().filter(|job| !job.may_end()) {
             let Some(source) = job.inputs.listing().map(|it| &it.source) else { continue };
             let record = self.records.entry(job.id).or_default();
-            if !self.shares.iter().any(|share| is_below(&source.root, share)) {
+            if !source.is_within(&self.shares) {
                 record.access = Some(Access::NotShared);
             } else if source.witnesses.is_some()
                 && matches!(record.access, Some(Access::Listable(_)))

@@ -6,6 +6,7 @@ mod ephemeral;
 mod harness;
 mod jobs;
 mod sealing;
+mod shards;
 mod sizes;
 
 use std::collections::BTreeMap;

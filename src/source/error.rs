@@ -1,14 +1,21 @@
 //! The faults of a file, and those of this machine's access to a directory.
 
 mod s3;
+mod shard;
+mod web;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_protocol::listing::{Access, RelativePath};
+use dlc_util::sandbox::SandboxError;
 use rustix::io::Errno;
 
 pub use self::s3::{ConfigError, PaginationError, RoleError, S3Error};
+pub use self::shard::ContentError;
+pub(crate) use self::shard::ShardError;
+pub use self::web::WebError;
+use crate::glob::GlobError;
 
 /// Why a directory cannot be shared.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,6 +40,11 @@ pub enum ShareError {
          server in AWS_ENDPOINT_URL"
     )]
     InvalidAddress,
+    /// It begins like a URL, but is not a plain one. It is not repeated, as it may hold a password.
+    #[error(
+        "cannot share this URL: use https://HOST or https://HOST/PREFIX, without a user or a query"
+    )]
+    InvalidUrl,
     /// The AWS variables or files are unusable.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -69,11 +81,29 @@ pub enum FileError {
     )]
     DotsInKey,
     /// The bucket no longer has the object.
-    #[error("the object is missing: it was deleted after it was listed")]
+    #[error("the object is missing: it was deleted, or a list names it wrongly")]
     ObjectMissing,
     /// The request for the object has failed.
     #[error(transparent)]
     Download(Box<S3Error>),
+    /// The entry of a list is below no share.
+    #[error("the path or address is not shared: add its directory or prefix with --share")]
+    NotShared,
+    /// The entry of a list has another scheme.
+    #[error("the address has an unknown scheme: use a path, s3://, http:// or https://")]
+    UnknownScheme,
+    /// The entry of a list has more than this many bytes.
+    #[error("the file exceeds {} MiB", .0 >> 20)]
+    TooLarge(u64),
+    /// The URL was not downloaded.
+    #[error(transparent)]
+    Web(#[from] WebError),
+    /// The shard of the input cannot be decoded.
+    #[error("cannot read its shard: {0}")]
+    Content(Box<ContentError>),
+    /// The decoder of its shard has failed.
+    #[error("cannot read its shard: {0}")]
+    Sandbox(SandboxError),
 }
 
 /// Why this machine cannot use a directory. Each message can follow the name of a node.
@@ -126,6 +156,15 @@ pub enum RootError {
         /// The underlying error.
         cause: Box<S3Error>,
     },
+    /// This glob is unusable.
+    #[error("cannot use the glob {0}: {1}")]
+    Glob(String, GlobError),
+    /// This shard does not fit the options of the job.
+    #[error("cannot use {0}: {1}")]
+    Selection(PathBuf, ContentError),
+    /// The coordinator has sent a cursor that no listing has made.
+    #[error("cannot understand the position in a shard: run the same version on all nodes")]
+    InvalidCursor,
     /// The kernel or a seccomp filter refuses `openat2`.
     #[error(
         "cannot read shares without the system call openat2: it needs Linux 5.6, and systemd's \
@@ -181,6 +220,9 @@ impl RootError {
             }
             RootError::Bucket { cause, .. } if cause.is_transient() => {
                 Access::Unavailable(self.to_string())
+            }
+            RootError::Glob(..) | RootError::Selection(..) | RootError::InvalidCursor => {
+                Access::Broken(self.to_string())
             }
             // The path is below a share, or the node would not check it. It is a link that leaves.
             RootError::NotShared(_)

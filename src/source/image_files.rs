@@ -1,67 +1,40 @@
-//! The format in which each input is a whole file: one with the extension or the first bytes of an
-//! image. Its key and its position are its path.
+//! Selects the files that are images: those with the extension or the first bytes of one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dlc_model::preprocess::{Format, ImageError};
-use dlc_protocol::listing::{ListedFile, Locator, RelativePath};
+use dlc_protocol::listing::FilePart;
 
 use crate::directory::{Root, Walk};
 use crate::error::{FileError, RootError, SourceError};
-use crate::labels::{LABELS_FILE, Labels, LabelsError, is_labels_file};
+use crate::labels::{LABELS_FILE, Labels, LabelsError};
 use crate::names::{has_data_extension, has_image_extension};
-use crate::source::{Item, Items, Source};
 use crate::store::{Entries, Entry, EntryKind, Skip, Store};
 
 /// Bytes needed to detect a file's format.
-const HEADER_BYTES: u64 = 64;
+pub(crate) const HEADER_BYTES: u64 = 64;
 /// The number of entries of a remote store that are examined at once, each on a thread if it needs
 /// a request.
 const EXAMINED_AT_ONCE: usize = 32;
 
-/// The image files of a store.
-pub struct ImageFiles(pub Arc<dyn Store>);
-
-impl Source for ImageFiles {
-    fn store(&self) -> &dyn Store {
-        &*self.0
-    }
-
-    fn list(&self, after: Option<&[u8]>) -> Result<Items, RootError> {
-        let after = after.map(|path| RelativePath(path.into()));
-        let entries = select_images(self.0.clone(), self.0.clone().list(after.as_ref())?);
-        Ok(Box::new(entries.filter_map(|entry| entry.map(to_item).transpose())))
-    }
-
-    /// Logs why there are no labels if their file is unusable.
-    fn labels(&self) -> Result<Labels, RootError> {
-        match Labels::load(self.0.clone()) {
-            Ok(labels) => Ok(labels),
-            Err(LabelsError::Unreadable(SourceError::Root(error))) => Err(error),
-            Err(LabelsError::Unreadable(SourceError::File(FileError::Download(cause))))
-                if cause.is_transient() =>
-            {
-                let address = self.0.path().join(LABELS_FILE).display().to_string();
-                Err(RootError::Bucket { address, cause })
-            }
-            Err(error) => {
-                log::warn!("the files in {} get no true labels: {error}", self.0.path().display());
-                Ok(Labels::default())
-            }
+/// Returns the true labels of the images in `store`. Logs why there are none if their file is
+/// unusable.
+pub(crate) fn load_labels(store: &Arc<dyn Store>) -> Result<Labels, RootError> {
+    match Labels::load(store.clone()) {
+        Ok(labels) => Ok(labels),
+        Err(LabelsError::Unreadable(SourceError::Root(error))) => Err(error),
+        Err(LabelsError::Unreadable(SourceError::File(FileError::Download(cause))))
+            if cause.is_transient() =>
+        {
+            let address = store.path().join(LABELS_FILE).display().to_string();
+            Err(RootError::Bucket { address, cause })
+        }
+        Err(error) => {
+            log::warn!("the files in {} get no true labels: {error}", store.path().display());
+            Ok(Labels::default())
         }
     }
-}
-
-fn to_item(Entry { path, kind }: Entry) -> Option<Item> {
-    let locator = match kind {
-        EntryKind::File(stamp) => Ok(Locator::whole(path.clone(), stamp)),
-        EntryKind::Failed(error) => Err(error.to_string()),
-        EntryKind::Skipped(_) if is_labels_file(&path) => return None,
-        EntryKind::Skipped(skip) => return Some(Item::Skipped(path, skip)),
-    };
-    let file = ListedFile { key: path.to_string(), truth: None, locator };
-    Some(Item::Input { file, position: path.0 })
 }
 
 /// Lists the images below a directory of the user's own, as a job would. `included` are the real
@@ -71,12 +44,12 @@ fn to_item(Entry { path, kind }: Entry) -> Option<Item> {
 /// The directory is missing, unreadable or empty.
 pub fn local_images(directory: &Path, included: Arc<[PathBuf]>) -> Result<Entries, RootError> {
     let root = Arc::new(Root::local(directory)?);
-    let walk = Walk::new(root.clone(), None, included)?;
+    let walk = Walk::new(root.clone(), None, None, included)?;
     Ok(select_images(root, Box::new(walk)))
 }
 
 /// Turns the files among `entries` that are no images into skips.
-fn select_images(store: Arc<dyn Store>, mut entries: Entries) -> Entries {
+pub(crate) fn select_images(store: Arc<dyn Store>, mut entries: Entries) -> Entries {
     if !store.is_remote() {
         return Box::new(entries.map(move |entry| examine(&*store, entry?)));
     }
@@ -106,12 +79,12 @@ fn examine_together(
 
 /// Returns the first bytes of a file whose name does not decide. To save requests, a well-known
 /// other extension decides in a remote store.
-fn header_to_read(store: &dyn Store, Entry { path, kind }: &Entry) -> Option<Locator> {
+fn header_to_read(store: &dyn Store, Entry { path, kind }: &Entry) -> Option<FilePart> {
     let EntryKind::File(stamp) = kind else { return None };
     let name = path.as_path();
     let is_known = has_image_extension(name) || store.is_remote() && has_data_extension(name);
     (!is_known && stamp.bytes > 0)
-        .then(|| Locator::whole(path.clone(), *stamp).part(0, HEADER_BYTES))
+        .then(|| FilePart::whole(path.clone(), *stamp).part(0, HEADER_BYTES))
 }
 
 fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
@@ -146,6 +119,6 @@ fn judge_unread(name: &Path, error: FileError) -> EntryKind {
 }
 
 /// Returns whether these are the first bytes of an image, in a supported format or not.
-fn is_image_header(header: &[u8]) -> bool {
+pub(crate) fn is_image_header(header: &[u8]) -> bool {
     !matches!(Format::detect(header), Err(ImageError::NotAnImage | ImageError::Empty))
 }

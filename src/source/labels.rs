@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::Read;
 use std::sync::{Arc, LazyLock};
 
-use dlc_protocol::listing::{Locator, RelativePath};
+use dlc_protocol::listing::{FilePart, RelativePath};
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::types::Digest;
 
@@ -91,7 +91,7 @@ impl Labels {
             }
             stamp => stamp?,
         };
-        let labels = Labels::parse(FileReader::new(&*store, Locator::whole(path, stamp)));
+        let labels = Labels::parse(FileReader::new(&*store, FilePart::whole(path, stamp)));
         if let Err(LabelsError::Malformed(error)) = &labels
             && let csv::ErrorKind::Io(error) = error.kind()
             && let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref())
@@ -190,7 +190,7 @@ fn is_split_name(name: &str) -> bool {
 /// Returns whether the first images of `store` are in no other subdirectories than splits. Beside
 /// `bus`, `train` is a class. A failure of the store is left to the listing of the inputs.
 fn has_only_splits(store: Arc<dyn Store>) -> bool {
-    let entries = store.list(None).into_iter().flatten().map_while(Result::ok);
+    let entries = store.list(None, None).into_iter().flatten().map_while(Result::ok);
     let paths = entries.take(EXAMINED_ENTRIES).map(|entry| entry.path);
     let mut images = paths.filter(|path| has_image_extension(path.as_path()));
     images

@@ -2,52 +2,54 @@
 //!
 //! | type | purpose |
 //! |---|---|
-//! | [`Shares`] | the directories and buckets that a node's owner lets it read |
+//! | [`Shares`] | the directories, buckets and URLs that a node's owner lets it read |
 //! | [`Store`] | storage: lists files and reads ranges, in a directory ([`Root`]) or an S3 bucket |
-//! | [`Source`] | a format, such as [`ImageFiles`]: finds the inputs in a store, and reads them |
-//! | [`Listing`] | the inputs of a source in pages, with the [`witnesses`] that identify the root |
+//! | [`Source`] | the files that a job selects in a store, by a [`Glob`]; reads their inputs |
+//! | [`Listing`] | those files in pages, with the [`witnesses`] that identify the root |
+//! | [`list_shard`] | the inputs in a tar archive, a Parquet file or a list |
 //! | [`Labels`] | their ground-truth labels |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
 //!
-//! Jobs get their source from [`open`]. Commands that read the user's own directories call
+//! Jobs get their source from [`Source::open`]. Commands that read the user's own directories call
 //! [`local_images`], which uses the same walk and selects the same files.
 //!
 //! A [`RootError`] interrupts a listing, and a [`FileError`] concerns one of its entries. When a job
 //! cannot read an input, the kind of error does not matter: the scheduler finds out who is to blame.
 
+mod address;
 mod directory;
 mod error;
+mod glob;
+mod http;
 mod image_files;
 mod labels;
 mod listing;
+mod memory;
 pub mod names;
 mod s3;
+mod shards;
 mod shares;
 mod source;
 mod store;
 mod threads;
+mod web;
 pub mod witnesses;
 
 pub use self::directory::{Root, file_stamp};
 pub use self::error::{
-    ConfigError, FileError, PaginationError, RoleError, RootError, S3Error, ShareError, SourceError,
+    ConfigError, ContentError, FileError, PaginationError, RoleError, RootError, S3Error,
+    ShareError, SourceError, WebError,
 };
-pub use self::image_files::{ImageFiles, local_images};
+pub use self::glob::{Glob, GlobError};
+pub use self::image_files::local_images;
 pub use self::labels::{LABELS_FILE, Labels, LabelsError, is_labels_file};
 pub use self::listing::Listing;
+pub use self::shards::parquet::{check_parquet, run_if_sandboxed};
+pub use self::shards::{ShardPage, list_shard};
 pub use self::shares::Shares;
-pub use self::source::{Item, Items, Source};
+pub use self::source::Source;
 pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
 pub use self::threads::{IoThreads, Operation};
-
-/// Opens the source of a job. This is the one place that chooses a format, and it does so from
-/// `root` alone, so that all nodes agree. May block.
-///
-/// # Errors
-/// The root is not below one of the `shares`, or cannot be opened.
-pub fn open(shares: &Shares, root: &str) -> Result<Box<dyn Source>, RootError> {
-    Ok(Box::new(ImageFiles(shares.store(root)?)))
-}
 
 #[cfg(test)]
 mod tests;

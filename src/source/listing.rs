@@ -1,41 +1,46 @@
-//! Cuts the inputs of a job into pages.
+//! Cuts the entries of a root into pages. Each image is an input, and each shard gets a cursor.
 
 use std::time::{Duration, Instant};
 
 use dlc_protocol::listing::{
-    Cursor, ListedFile, ListedPage, PAGE_BYTES_MAX, PAGE_INPUTS_MAX, RelativePath,
+    Cursor, FilePart, ListedFile, ListedPage, Locator, PAGE_BYTES_MAX, PAGE_INPUTS_MAX,
+    PAGE_SHARDS_MAX, RelativePath, Survey,
 };
-use dlc_protocol::omissions::Skipped;
+use dlc_protocol::selection::Format;
 
 use crate::error::RootError;
-use crate::labels::Labels;
-use crate::source::{Item, Items, Source};
-use crate::store::{Skip, Store};
-use crate::witnesses;
+use crate::image_files::load_labels;
+use crate::labels::{Labels, is_labels_file};
+use crate::source::Source;
+use crate::store::{Entries, Entry, EntryKind, Store};
+use crate::{shards, witnesses};
 
 /// On a slow mount, a page ends after this time. No task can start before the first one.
 const FIRST_PAGE_TIME: Duration = Duration::from_secs(1);
 const PAGE_TIME: Duration = Duration::from_secs(3);
 
-/// The inputs of a source, with their labels. Keeping it between pages avoids reading a large
+/// The entries of a source, with their labels. Keeping it between pages avoids reading a large
 /// directory again.
 pub struct Listing {
-    source: Box<dyn Source>,
-    items: Items,
+    source: Source,
+    entries: Entries,
     labels: Labels,
-    /// The position of the last input.
-    cursor: Option<Cursor>,
+    /// The path of the last entry that was not skipped.
+    cursor: Cursor,
 }
 
 impl Listing {
-    /// Starts at the beginning of `source`, or after the page with the cursor `after`.
+    /// Starts at `cursor` in the root of `source`.
     ///
     /// # Errors
-    /// The root is unreadable or empty.
-    pub fn new(source: Box<dyn Source>, after: Option<Cursor>) -> Result<Listing, RootError> {
-        let labels = source.labels()?;
-        let items = source.list(after.as_ref().map(|cursor| &*cursor.0))?;
-        Ok(Listing { items, source, labels, cursor: after })
+    /// The root is unreadable or empty, or the glob is malformed.
+    pub fn new(source: Source, cursor: Cursor) -> Result<Listing, RootError> {
+        let labels = match source.selection.format() {
+            Format::Images => load_labels(&source.store)?,
+            _ => Labels::default(),
+        };
+        let after = (!cursor.0.is_empty()).then(|| RelativePath(cursor.0.clone()));
+        Ok(Listing { entries: source.entries(after.as_ref())?, source, labels, cursor })
     }
 
     /// Returns the store that is listed.
@@ -43,26 +48,31 @@ impl Listing {
         self.source.store()
     }
 
-    /// Returns the cursor of the previous page, if there is one.
-    pub fn cursor(&self) -> Option<&Cursor> {
-        self.cursor.as_ref()
+    /// Returns where the next page begins.
+    pub fn cursor(&self) -> &Cursor {
+        &self.cursor
     }
 
-    /// Returns the inputs after the cursor.
+    /// Returns the inputs and the shards after the cursor.
     ///
     /// # Errors
-    /// The root has failed, vanished or been replaced. The listing cannot continue then.
+    /// The root has failed, vanished or been replaced, or its shards lack a selected column. The
+    /// listing cannot continue then.
     pub fn next_page(&mut self) -> Result<ListedPage, RootError> {
-        let is_first = self.cursor.is_none();
+        let is_first = self.cursor.0.is_empty();
         let deadline = Instant::now() + if is_first { FIRST_PAGE_TIME } else { PAGE_TIME };
-        let mut bytes = 0;
-        let mut page = self.take(|files| {
-            bytes += files.last().map_or(0, text_bytes);
-            files.len() == PAGE_INPUTS_MAX || bytes >= PAGE_BYTES_MAX || Instant::now() >= deadline
+        let (mut page, files) = self.take(|page, bytes| {
+            page.files.len() == PAGE_INPUTS_MAX
+                || page.findings.shards.len() == PAGE_SHARDS_MAX
+                || bytes >= PAGE_BYTES_MAX
+                || Instant::now() >= deadline
         })?;
         if is_first {
-            page.labelled_files = self.labels.table_length();
-            page.witnesses = witnesses::choose(self.store(), &page.files);
+            page.findings.survey = Some(Survey {
+                witnesses: witnesses::choose(self.store(), &files),
+                labelled_files: self.labels.table_length(),
+                selection: shards::resolve_selection(&self.source, &files)?,
+            });
         }
         Ok(page)
     }
@@ -72,51 +82,70 @@ impl Listing {
     /// # Errors
     /// As for [`Listing::next_page`].
     pub fn repeat_page(&mut self, count: usize) -> Result<ListedPage, RootError> {
-        self.take(|files| files.len() >= count.min(PAGE_INPUTS_MAX))
+        Ok(self.take(|page, _| page.files.len() >= count.min(PAGE_INPUTS_MAX))?.0)
     }
 
-    /// Collects inputs, and asks `is_full` after each. The entries that are skipped after the last
-    /// one belong to the next page.
+    /// Collects inputs and shards, and asks `is_full` after each, with the size of the inputs. The
+    /// entries that are skipped after the last one belong to the next page. Also returns the files.
     fn take(
         &mut self,
-        mut is_full: impl FnMut(&[ListedFile]) -> bool,
-    ) -> Result<ListedPage, RootError> {
-        let mut page = ListedPage { is_last: true, ..ListedPage::default() };
-        for item in &mut self.items {
-            match item? {
-                Item::Skipped(path, skip) => count(&mut page.skipped, &path, &skip),
-                Item::Input { mut file, position } => {
-                    file.truth = file.truth.or_else(|| self.labels.get(&file.key));
-                    page.files.push(file);
-                    page.cursor = Cursor(position);
-                    if is_full(&page.files) {
-                        page.is_last = false;
-                        break;
-                    }
+        is_full: impl Fn(&ListedPage, usize) -> bool,
+    ) -> Result<(ListedPage, Vec<FilePart>), RootError> {
+        let mut page = ListedPage::default();
+        let mut files = Vec::new();
+        let mut bytes = 0;
+        while let Some(Entry { path, kind }) = self.entries.next().transpose()? {
+            let file = match kind {
+                EntryKind::File(stamp) => Ok(FilePart::whole(path.clone(), stamp)),
+                EntryKind::Failed(error) => Err(error.to_string()),
+                EntryKind::Skipped(_) if is_labels_file(&path) => continue,
+                EntryKind::Skipped(skip) => {
+                    skip.count(&path, &mut page.findings.skipped);
+                    continue;
                 }
+            };
+            files.extend(file.clone());
+            bytes += self.add(&mut page, &path, file);
+            self.cursor = Cursor(path.0);
+            if is_full(&page, bytes) {
+                page.findings.next = Some(self.cursor.clone());
+                break;
             }
         }
         // The directories of a root that has vanished are empty, and would be left out.
         self.store().check()?;
-        if !page.files.is_empty() {
-            self.cursor = Some(page.cursor.clone());
+        Ok((page, files))
+    }
+
+    /// Returns by how many bytes the inputs of `page` have grown.
+    fn add(
+        &self,
+        page: &mut ListedPage,
+        path: &RelativePath,
+        file: Result<FilePart, String>,
+    ) -> usize {
+        if let Ok(file) = &file
+            && self.source.selection.format() != Format::Images
+        {
+            page.findings.shards.push(shards::first_cursor(file));
+            return 0;
         }
-        Ok(page)
+        let key = path.to_string();
+        let truth = self.labels.get(&key);
+        let input = ListedFile { key, truth, locator: file.map(Locator::Bytes), kept: None };
+        let bytes = text_bytes(&input);
+        page.files.push(input);
+        bytes
     }
 }
 
-fn count(skipped: &mut Skipped, path: &RelativePath, skip: &Skip) {
-    let example = path.to_string();
-    match (skip, path.as_path().extension()) {
-        (Skip::NotAnImage, Some(extension)) => {
-            skipped.files.add(&format!(".{}", extension.to_string_lossy().to_lowercase()), &example)
-        }
-        (Skip::NotAnImage, None) => skipped.files.add("no extension", &example),
-        _ => skipped.others.add(&skip.to_string(), &example),
-    }
-}
-
-fn text_bytes(ListedFile { key, truth, locator }: &ListedFile) -> usize {
-    let path_or_error = locator.as_ref().map_or_else(String::len, |locator| locator.path.0.len());
-    key.len() + truth.as_ref().map_or(0, String::len) + path_or_error
+/// Returns what an input counts toward [`PAGE_BYTES_MAX`].
+fn text_bytes(ListedFile { key, truth, locator, kept }: &ListedFile) -> usize {
+    let place = match locator {
+        Ok(Locator::Bytes(file) | Locator::Row { file, .. }) => file.path.0.len(),
+        Ok(Locator::Address(address)) => address.len(),
+        Err(message) => message.len(),
+    };
+    let kept = kept.as_ref().map_or(0, |values| values.0.len());
+    key.len() + truth.as_ref().map_or(0, String::len) + place + kept
 }

@@ -1,16 +1,21 @@
-//! The directories and buckets that a node may read.
+//! The directories, buckets and URLs that a node may read.
 
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use dlc_protocol::listing::{is_below, is_in_bucket, normalize_root};
+use dlc_model::convert::UNCONVERTED_BYTES_MAX;
+use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_protocol::listing::{RelativePath, S3_SCHEME, is_below, is_in_bucket, normalize_root};
 
+use crate::address::is_url;
 use crate::directory::{Root, SharedDirectories, check_privacy};
-use crate::error::{RootError, ShareError};
+use crate::error::{FileError, RootError, ShareError, SourceError, WebError};
+use crate::http::Proxies;
 use crate::s3::{Client, Prefix};
 use crate::store::Store;
 use crate::threads::{IoThreads, Limits};
+use crate::web::{UrlPrefix, Web};
 
 /// How long a starting node waits for its shares. One that takes longer is checked on each use.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,26 +25,51 @@ struct Share {
     threads: IoThreads,
 }
 
-/// The directories and buckets given with `--share`. The default is none. Clones are cheap.
-#[derive(Clone, Default)]
+/// The directories, buckets and URLs given with `--share`. The default is none. Clones are cheap.
+#[derive(Clone)]
 pub struct Shares {
     /// The directories, and then the S3 addresses.
     all: Arc<[Share]>,
     directories: SharedDirectories,
     /// `None` if no bucket is shared.
     s3: Option<Arc<Client>>,
+    /// `None` if no URL may be read.
+    web: Option<Arc<Web>>,
+    urls: Arc<[String]>,
+    /// For what is below none of `all`: uploaded lists, and the entries of lists.
+    other_threads: IoThreads,
+    /// Whether lists may name any file, object and public URL.
+    trusts_lists: bool,
+}
+
+impl Default for Shares {
+    fn default() -> Shares {
+        Shares {
+            all: Arc::default(),
+            directories: SharedDirectories::default(),
+            s3: None,
+            web: None,
+            urls: Arc::default(),
+            other_threads: IoThreads::new("the addresses in a list".into(), Limits::BUCKET),
+            trusts_lists: false,
+        }
+    }
 }
 
 impl Shares {
-    /// Shares directories and S3 addresses. A directory may be missing or hang. One that is a
+    /// Shares directories, S3 addresses and URLs. A directory may be missing or hang. One that is a
     /// symbolic link is also shared under its real path.
     ///
     /// # Errors
     /// A path or the AWS configuration is invalid, or a directory contains one of the `private`
     /// paths, which need not exist yet.
     pub fn new(paths: &[PathBuf], private: &[PathBuf]) -> Result<Shares, ShareError> {
+        let (urls, paths): (Vec<&PathBuf>, Vec<&PathBuf>) =
+            paths.iter().partition(|path| path.to_str().is_some_and(is_url));
+        let prefixes = urls.iter().map(|url| url.to_str().and_then(UrlPrefix::parse));
+        let prefixes = prefixes.collect::<Option<Vec<_>>>().ok_or(ShareError::InvalidUrl)?;
         let (addresses, directories): (Vec<&PathBuf>, Vec<&PathBuf>) =
-            paths.iter().partition(|path| path.to_str().is_some_and(is_in_bucket));
+            paths.into_iter().partition(|path| path.to_str().is_some_and(is_in_bucket));
         let private: Arc<[PathBuf]> = private.iter().flat_map(|path| locations(path)).collect();
         let mut paths: Vec<String> =
             directories.iter().map(|path| normalize(path)).collect::<Result<_, _>>()?;
@@ -59,21 +89,82 @@ impl Shares {
             all.push(Share::new(path.ok_or(ShareError::InvalidAddress)?, Limits::BUCKET));
         }
         let s3 = (!addresses.is_empty()).then(Client::from_environment).transpose()?;
+        let urls = urls.iter().map(|url| url.display().to_string()).collect();
         let directories = SharedDirectories { paths, private };
-        Ok(Shares { all: all.into(), directories, s3: s3.map(Arc::new) })
+        let shares = Shares {
+            all: all.into(),
+            directories,
+            s3: s3.map(Arc::new),
+            urls,
+            ..Shares::default()
+        };
+        if prefixes.is_empty() { Ok(shares) } else { shares.with_web(prefixes) }
     }
 
-    /// Returns the shared directories and then the S3 addresses, normalized like the root of a job.
-    pub fn paths(&self) -> Vec<String> {
-        self.all.iter().map(|share| share.path.clone()).collect()
-    }
-
-    /// Returns the threads on which to access `root`. Does not block.
+    /// Like [`Shares::new`], for a node that only its own user can reach. Its lists may also name any
+    /// file and object that this user can read, and public URLs.
     ///
     /// # Errors
-    /// [`RootError::NotShared`].
-    pub fn threads(&self, root: &str) -> Result<&IoThreads, RootError> {
-        Ok(&self.containing(root)?.threads)
+    /// A path or the AWS configuration of a shared bucket is invalid.
+    pub fn of_private_node(paths: &[PathBuf]) -> Result<Shares, ShareError> {
+        let shares = Shares::new(paths, &[])?;
+        // A fault in the AWS configuration must not stop a job that does not use it.
+        let s3 = shares.s3.clone().or_else(|| Client::from_environment().ok().map(Arc::new));
+        Shares { s3, trusts_lists: true, ..shares }.with_web(Vec::new())
+    }
+
+    fn with_web(self, prefixes: Vec<UrlPrefix>) -> Result<Shares, ShareError> {
+        let proxies = Proxies::read(&|name| std::env::var(name).ok());
+        let web = Web::new(prefixes, self.trusts_lists, proxies)?;
+        Ok(Shares { web: Some(web.into()), ..self })
+    }
+
+    /// Reads the entry of a list. May block.
+    ///
+    /// # Errors
+    /// It is not shared, or cannot be read.
+    pub fn read_address(&self, address: &str) -> Result<Vec<u8>, SourceError> {
+        if is_url(address) {
+            let web = self.web.as_ref().ok_or(WebError::NotShared);
+            return Ok(web.and_then(|web| web.download(address)).map_err(FileError::Web)?);
+        }
+        let (store, root) = match self.containing(address) {
+            Ok(share) => (self.store(&share.path)?, share.path.as_str()),
+            Err(_) if self.trusts_lists => self.top_store(address)?,
+            Err(_) => return Err(FileError::NotShared.into()),
+        };
+        let path = &address[root.trim_end_matches('/').len()..];
+        let path = RelativePath(path.strip_prefix('/').unwrap_or(".").as_bytes().into());
+        // The size of an object is not known beforehand, so no memory is reserved for it.
+        store.read_whole(
+            &path,
+            if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX },
+        )
+    }
+
+    /// Opens the file system or the bucket of `address`, and returns it with its root.
+    fn top_store<'a>(&self, address: &'a str) -> Result<(Arc<dyn Store>, &'a str), SourceError> {
+        let Some(rest) = address.strip_prefix(S3_SCHEME) else {
+            return Ok((Arc::new(Root::local(Path::new("/"))?), "/"));
+        };
+        let root = &address[..S3_SCHEME.len() + rest.find('/').unwrap_or(rest.len())];
+        normalize_root(root).ok_or(FileError::ObjectMissing)?;
+        let client = match &self.s3 {
+            Some(client) => client.clone(),
+            None => Client::from_environment().map_err(|it| RootError::Share(it.into()))?.into(),
+        };
+        Ok((Arc::new(Prefix::new(client, root)), root))
+    }
+
+    /// Returns the shared directories and S3 addresses, normalized like the root of a job, and then
+    /// the URLs.
+    pub fn paths(&self) -> Vec<String> {
+        self.all.iter().map(|share| share.path.clone()).chain(self.urls.iter().cloned()).collect()
+    }
+
+    /// Returns the threads on which to access a root, or the entry of a list. Does not block.
+    pub fn threads(&self, address: &str) -> &IoThreads {
+        self.containing(address).map_or(&self.other_threads, |share| &share.threads)
     }
 
     /// Opens a directory or an S3 address below one of the shares. Nothing outside them can be read

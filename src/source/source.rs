@@ -1,54 +1,83 @@
-//! Formats apart from any storage: a source finds the inputs in a [`Store`], and reads them.
+//! The dataset of one job: a selection of the files in a store.
 
 use std::sync::Arc;
 
-use dlc_protocol::listing::{ListedFile, Locator, RelativePath};
+use dlc_protocol::listing::{Locator, RelativePath};
+use dlc_protocol::selection::{Format, Selection, literal_start};
 
-use crate::error::{RootError, SourceError};
-use crate::labels::Labels;
-use crate::store::{Skip, Store};
+use crate::error::{FileError, RootError, SourceError};
+use crate::glob::Glob;
+use crate::image_files::select_images;
+use crate::memory::MemoryFile;
+use crate::shards;
+use crate::shares::Shares;
+use crate::store::{Entries, Entry, EntryKind, Skip, Store};
 
-/// The inputs of a job, in one format. [`open`](crate::open) chooses the implementation. All
-/// methods that return a `Result` may block.
-pub trait Source: Send + Sync {
-    /// Returns the store of the job's root.
-    fn store(&self) -> &dyn Store;
+/// The inputs of a job. All methods that return a `Result` may block.
+#[derive(Clone)]
+pub struct Source {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) selection: Arc<Selection>,
+}
 
-    /// Lists the inputs from the beginning, or after the input with the position `after`, which
-    /// another node may have listed. Their order is the same on all nodes.
+impl Source {
+    /// Opens the `selection` of the files below `root`.
     ///
     /// # Errors
-    /// The root is unreadable or empty.
-    fn list(&self, after: Option<&[u8]>) -> Result<Items, RootError>;
-
-    /// Returns the true labels of the inputs that [`Source::list`] gives none. A node also lists
-    /// just to compare its directory with those of others, and does not load these then.
-    ///
-    /// # Errors
-    /// The root has failed.
-    fn labels(&self) -> Result<Labels, RootError> {
-        Ok(Labels::default())
+    /// The root is not below one of the `shares`, or cannot be opened.
+    pub fn open(
+        shares: &Shares,
+        root: &str,
+        selection: Arc<Selection>,
+    ) -> Result<Source, RootError> {
+        Ok(Source { store: shares.store(root)?, selection })
     }
 
-    /// Returns the encoded image of each input, in order. They come together so that a format can
-    /// read neighbors with one request.
-    fn read(&self, inputs: &[Locator]) -> Vec<Result<Vec<u8>, SourceError>> {
-        inputs.iter().map(|input| self.store().read(input)).collect()
+    /// Opens a single file with this `content`, as if it were in the directory `root`. The glob of
+    /// `selection` is its name.
+    pub fn in_memory(root: &str, selection: Arc<Selection>, content: Arc<Vec<u8>>) -> Source {
+        let name = literal_start(selection.glob.as_deref().unwrap_or_default());
+        let file =
+            MemoryFile { root: root.into(), name: RelativePath(name.as_bytes().into()), content };
+        Source { store: Arc::new(file), selection }
+    }
+
+    /// Returns the store of the root.
+    pub fn store(&self) -> &dyn Store {
+        &*self.store
+    }
+
+    /// Lists the selected images or shards, from the beginning or after the entry `after`, which
+    /// another node may have listed. Their order is the same on all nodes.
+    pub(crate) fn entries(&self, after: Option<&RelativePath>) -> Result<Entries, RootError> {
+        let compile = |glob| Glob::new(glob).map_err(|cause| RootError::Glob(glob.into(), cause));
+        let glob = self.selection.glob.as_deref().map(compile).transpose()?;
+        let entries = self.store.clone().list(after, glob)?;
+        Ok(match self.selection.format() {
+            Format::Images => select_images(self.store.clone(), entries),
+            _ => Box::new(entries.map(|entry| entry.map(require_usable))),
+        })
+    }
+
+    /// Returns the encoded image of each input, in order. Neighbors in a shard share one request.
+    pub fn read(&self, inputs: &[Locator]) -> Vec<Result<Vec<u8>, SourceError>> {
+        let read = |run: &[Locator]| match &run[0] {
+            Locator::Bytes(_) if run.len() > 1 => shards::read_members(self.store(), run),
+            Locator::Bytes(part) => vec![self.store.read(part)],
+            Locator::Row { file, .. } => shards::read_rows(self, file, run),
+            // Only the shares can tell whether it may be read.
+            Locator::Address(_) => vec![Err(FileError::NotShared.into())],
+        };
+        inputs.chunk_by(shards::are_neighbors).flat_map(read).collect()
     }
 }
 
-/// A listing of a [`Source`]. It cannot continue after an error.
-pub type Items = Box<dyn Iterator<Item = Result<Item, RootError>> + Send>;
-
-/// What a [`Source`] has found.
-pub enum Item {
-    /// It gets a row, which may be an error row.
-    Input {
-        /// Its key and locator.
-        file: ListedFile,
-        /// Where the listing continues after it, in the source's own encoding.
-        position: Arc<[u8]>,
-    },
-    /// It gets no row, and is counted.
-    Skipped(RelativePath, Skip),
+/// A shard that is a broken link stands for many inputs, and must not merely be counted.
+fn require_usable(entry: Entry) -> Entry {
+    match entry.kind {
+        EntryKind::Skipped(Skip::Unusable(error)) => {
+            Entry { kind: EntryKind::Failed(error), ..entry }
+        }
+        _ => entry,
+    }
 }

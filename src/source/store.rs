@@ -5,9 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use dlc_protocol::listing::{FileStamp, Locator, RelativePath};
+use dlc_protocol::listing::{FilePart, FileStamp, RelativePath};
+use dlc_protocol::omissions::Skipped;
 
 use crate::error::{FileError, RootError, SourceError};
+use crate::glob::Glob;
 
 /// A [`FileReader`] reads this many bytes at once.
 const PART_BYTES: u64 = 8 << 20;
@@ -31,11 +33,16 @@ pub trait Store: Send + Sync {
     fn check(&self) -> Result<(), RootError>;
 
     /// Lists the entries from the beginning, or after the entry `after`, which need not exist any
-    /// more. Their order is the same on all nodes.
+    /// more. Their order is the same on all nodes. With a `glob`, only those that match are listed,
+    /// and the directories that could not be searched.
     ///
     /// # Errors
     /// The root is unreadable or empty.
-    fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError>;
+    fn list(
+        self: Arc<Self>,
+        after: Option<&RelativePath>,
+        glob: Option<Glob>,
+    ) -> Result<Entries, RootError>;
 
     /// Returns the current stamp of a file.
     ///
@@ -43,11 +50,22 @@ pub trait Store: Send + Sync {
     /// It is missing or is no regular file, or the root has failed.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError>;
 
-    /// Reads the bytes that [`Locator::span`] names.
+    /// Reads the bytes that [`FilePart::span`] names.
     ///
     /// # Errors
-    /// The file no longer has the locator's stamp, or cannot be read.
-    fn read(&self, locator: &Locator) -> Result<Vec<u8>, SourceError>;
+    /// The file no longer has this stamp, or cannot be read.
+    fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError>;
+
+    /// Reads a file that was not listed, whatever its stamp.
+    ///
+    /// # Errors
+    /// It cannot be read, or has more than `bytes_max`.
+    fn read_whole(&self, file: &RelativePath, bytes_max: u64) -> Result<Vec<u8>, SourceError> {
+        match self.stamp(file)? {
+            stamp if stamp.bytes > bytes_max => Err(FileError::TooLarge(bytes_max).into()),
+            stamp => self.read(&FilePart::whole(file.clone(), stamp)),
+        }
+    }
 }
 
 /// Identifies a directory on this machine. Other machines have other ids for it.
@@ -91,6 +109,9 @@ pub enum Skip {
     /// It has no entries, or only hidden ones.
     #[error("empty directory. If it is a share, check that it is mounted")]
     EmptyDirectory,
+    /// The glob matches it, but not its files.
+    #[error("a directory. To include its files, end the glob with a slash")]
+    MatchedDirectory,
     /// Following the link would list files twice.
     #[error("symbolic link to a directory that is included anyway, or to a parent")]
     RedundantLink,
@@ -102,17 +123,31 @@ pub enum Skip {
     NotAnImage,
 }
 
+impl Skip {
+    /// Counts the entry at `path` in `skipped`.
+    pub fn count(&self, path: &RelativePath, skipped: &mut Skipped) {
+        let example = path.to_string();
+        match (self, path.as_path().extension().map(|it| it.to_string_lossy().to_lowercase())) {
+            (Skip::NotAnImage, Some(extension)) => {
+                skipped.files.add(&format!(".{extension}"), &example)
+            }
+            (Skip::NotAnImage, None) => skipped.files.add("no extension", &example),
+            _ => skipped.others.add(&self.to_string(), &example),
+        }
+    }
+}
+
 /// Streams a file that may be too large for memory. Its I/O errors wrap a [`SourceError`].
 pub(crate) struct FileReader<'a> {
     store: &'a dyn Store,
-    file: Locator,
+    file: FilePart,
     /// Where the next part begins.
     offset: u64,
     part: io::Cursor<Vec<u8>>,
 }
 
 impl<'a> FileReader<'a> {
-    pub(crate) fn new(store: &'a dyn Store, file: Locator) -> FileReader<'a> {
+    pub(crate) fn new(store: &'a dyn Store, file: FilePart) -> FileReader<'a> {
         FileReader { store, file, offset: 0, part: io::Cursor::default() }
     }
 }

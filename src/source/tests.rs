@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use dlc_protocol::listing::{Access, FileStamp, Locator, PAGE_INPUTS_MAX, RelativePath};
+use dlc_protocol::listing::{Access, Cursor, FilePart, FileStamp, PAGE_INPUTS_MAX, RelativePath};
 use dlc_protocol::omissions::Group;
+use dlc_protocol::selection::{Selection, split_glob};
 use rustix::fs::{CWD, FileType, Mode};
 use tempfile::TempDir;
 
@@ -51,18 +52,22 @@ impl Tree {
         self.try_root(path).unwrap()
     }
 
-    fn source(&self, path: &str) -> Box<dyn Source> {
-        open(&self.shares(), self.at(path).to_str().unwrap()).unwrap()
+    fn source(&self, path: &str) -> Source {
+        let (root, glob) = split_glob(path);
+        let selection = Selection { glob, ..Selection::default() };
+        let root = self.at(root.trim_end_matches('/'));
+        Source::open(&self.shares(), root.to_str().unwrap(), selection.into()).unwrap()
+    }
+
+    fn listing(&self, path: &str, cursor: Option<Cursor>) -> Listing {
+        Listing::new(self.source(path), cursor.unwrap_or_default()).unwrap()
     }
 
     /// Returns the key of each input of a job, followed by `!` if it gets an error row.
     fn inputs(&self, path: &str, after: Option<&str>) -> Vec<String> {
-        let describe = |item: Result<Item, RootError>| match item.unwrap() {
-            Item::Input { file, .. } if file.locator.is_err() => Some(file.key + "!"),
-            Item::Input { file, .. } => Some(file.key),
-            Item::Skipped(..) => None,
-        };
-        self.source(path).list(after.map(str::as_bytes)).unwrap().filter_map(describe).collect()
+        let cursor = after.map(|path| Cursor(path.as_bytes().into()));
+        let files = self.listing(path, cursor).next_page().unwrap().files.into_iter();
+        files.map(|file| file.key + if file.locator.is_err() { "!" } else { "" }).collect()
     }
 
     /// Returns each local entry's path, followed by its error or by why it is skipped.
@@ -79,14 +84,14 @@ fn relative(path: &str) -> RelativePath {
     RelativePath(path.as_bytes().into())
 }
 
-fn locate(store: &dyn Store, path: &str) -> Result<Locator, SourceError> {
-    Ok(Locator::whole(relative(path), store.stamp(&relative(path))?))
+fn locate(store: &dyn Store, path: &str) -> Result<FilePart, SourceError> {
+    Ok(FilePart::whole(relative(path), store.stamp(&relative(path))?))
 }
 
 fn read(store: &dyn Store, path: &str) -> Result<Vec<u8>, SourceError> {
     // Only the read itself may refuse the path.
     let stamp = store.stamp(&relative(path)).unwrap_or(FileStamp { bytes: 1, revision: 0 });
-    store.read(&Locator::whole(relative(path), stamp))
+    store.read(&FilePart::whole(relative(path), stamp))
 }
 
 #[test]
@@ -103,6 +108,20 @@ fn a_walk_has_one_order_and_resumes_after_any_path() {
     }
     assert_eq!(tree.inputs("share", Some("a2/xx deleted/a.png")), expected[1..]);
     assert_eq!(tree.inputs("share", Some("a2")), expected[2..], "an unreadable directory");
+}
+
+#[test]
+fn a_glob_selects_files_and_reports_what_may_hide_some() {
+    let tree =
+        Tree::with_images(&["share/a.png", "share/x1/a.png", "share/x1/b.jpg", "share/y/a.png"]);
+    tree.write("share/x2/deep/a.png", PNG);
+    tree.link("share/x3", "missing");
+    tree.link("share/y2", "missing");
+    assert_eq!(tree.inputs("share/x*/*.png", None), ["x1/a.png", "x3!"]);
+    assert_eq!(tree.inputs("share/x[12]/", None), ["x1/a.png", "x1/b.jpg", "x2/deep/a.png"]);
+    assert_eq!(tree.inputs("share/?*/a.png", Some("x3")), ["y/a.png", "y2!"]);
+    let skipped = tree.listing("share/x1*", None).next_page().unwrap().findings.skipped;
+    assert!(skipped.others.groups()[0].cause.contains("end the glob with a slash"));
 }
 
 #[test]
@@ -200,12 +219,12 @@ fn skips_are_counted_once_wherever_a_listing_resumes() {
     for path in ["share/a.DCM", "share/c.dcm", "share/labels.csv", "share/mount point/.keep"] {
         tree.write(path, b"file,label");
     }
-    let listing = |after| Listing::new(tree.source("share"), after).unwrap();
+    let listing = |after| tree.listing("share", after);
     let first = listing(None).repeat_page(1).unwrap();
-    let rest = listing(Some(first.cursor)).next_page().unwrap();
-    assert_eq!((first.files.len(), first.skipped.total()), (1, 2));
-    assert_eq!((rest.files.len(), rest.skipped.total(), rest.is_last), (0, 2, true));
-    let files = listing(None).next_page().unwrap().skipped.files;
+    let rest = listing(first.findings.next).next_page().unwrap();
+    assert_eq!((first.files.len(), first.findings.skipped.total()), (1, 2));
+    assert_eq!((rest.files.len(), rest.findings.skipped.total(), rest.findings.next), (0, 2, None));
+    let files = listing(None).next_page().unwrap().findings.skipped.files;
     let expected = Group { cause: ".dcm".into(), count: 2, example: "a.DCM".into() };
     assert_eq!(files.groups(), [&expected]);
     assert!(tree.local_entries("share").contains(&"mount point Skipped(EmptyDirectory)".into()));
@@ -241,7 +260,7 @@ fn a_lost_root_is_told_from_a_lost_or_changed_file() {
     let file = locate(&*root, "a.png").unwrap();
     fs::File::open(tree.at("share/a.png")).unwrap().set_modified(UNIX_EPOCH).unwrap();
     assert_eq!(root.read(&file), Err(FileError::Changed.into()));
-    let mut walk = tree.root("share").list(None).unwrap();
+    let mut walk = tree.root("share").list(None, None).unwrap();
     assert!(walk.next().unwrap().is_ok());
     fs::remove_dir_all(tree.at("share")).unwrap();
     tree.write("share/not mounted", b"");
@@ -305,17 +324,17 @@ fn pages_cover_each_input_once() {
     (0..101).for_each(|number| tree.write(&format!("second/{number}.png"), PNG));
     fs::create_dir(tree.at("share")).unwrap();
     (0..100).for_each(|number| tree.link(&format!("share/{number}"), "second"));
-    let mut listing = Listing::new(tree.source("share"), None).unwrap();
+    let mut listing = tree.listing("share", None);
     let mut files = Vec::new();
     loop {
         let page = listing.next_page().unwrap();
         assert!(page.files.len() <= PAGE_INPUTS_MAX);
-        assert_eq!(page.witnesses.is_empty(), !files.is_empty());
+        assert_eq!(page.findings.survey.is_none(), !files.is_empty());
         files.extend(page.files);
-        if page.is_last {
+        if page.findings.next.is_none() {
             break;
         }
-        listing = Listing::new(tree.source("share"), listing.cursor().cloned()).unwrap();
+        listing = tree.listing("share", page.findings.next);
     }
     let names = files.iter().map(|file| (file.key.clone(), file.truth.clone().unwrap()));
     let directory = |it| (0..101).map(move |file| (format!("{it}/{file}.png"), format!("{it}")));
@@ -332,7 +351,8 @@ fn witnesses_tolerate_changed_files_but_not_another_directory() {
     write("share/a.png", b"a");
     write("share/b.png", b"b");
     let root = tree.root("share");
-    let listed = Listing::new(tree.source("share"), None).unwrap().next_page().unwrap().witnesses;
+    let listed =
+        tree.listing("share", None).next_page().unwrap().findings.survey.unwrap().witnesses;
     let verify = || witnesses::verify(&*root, &listed);
     write("share/b.png", b"x");
     assert!(matches!(verify(), Err(RootError::Different(..))));
@@ -346,7 +366,7 @@ fn witnesses_tolerate_changed_files_but_not_another_directory() {
 fn a_fingerprint_tells_another_directory_from_the_same_one() {
     let tree = Tree::with_images(&["share/a/1.png", "share/b/1.png", "share/b/2.png"]);
     tree.link("share/same", "share/a");
-    let fingerprint = |path| witnesses::fingerprint(&*tree.source(path)).unwrap();
+    let fingerprint = |path| witnesses::fingerprint(&tree.source(path)).unwrap();
     assert_eq!(fingerprint("share/a"), fingerprint("share/same"));
     assert_ne!(fingerprint("share/a"), fingerprint("share/b"));
 }

@@ -5,18 +5,16 @@
 //! with another directory would list other files, and one with other contents under the same names,
 //! sizes and times would compute wrong rows. No failed read would show either.
 
-use dlc_protocol::listing::{
-    Access, FileStamp, ListedFile, Locator, RelativePath, WITNESSES_MAX, Witness,
-};
+use dlc_protocol::listing::{Access, FilePart, FileStamp, RelativePath, WITNESSES_MAX, Witness};
 use dlc_protocol::types::Digest;
 
 use crate::error::{RootError, SourceError};
 use crate::s3::FIRST_KEYS;
-use crate::source::{Item, Source};
-use crate::store::Store;
+use crate::source::Source;
+use crate::store::{Entry, EntryKind, Store};
 
 /// Only this many bytes of a witness are hashed.
-const HASHED_BYTES_MAX: u64 = 16 << 20;
+const HASHED_BYTES_MAX: u64 = 128 << 10;
 
 /// The number of files that are tried for one witness.
 const CANDIDATES_MAX: usize = 4;
@@ -29,37 +27,37 @@ const FINGERPRINT_ENTRIES: usize = 200;
 ///
 /// # Errors
 /// The failure of the root.
-pub fn fingerprint(source: &dyn Source) -> Result<Digest, RootError> {
+pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     // A long response could be stuck behind the downloads of the nodes that have already started.
     let count = if source.store().is_remote() { FIRST_KEYS } else { FINGERPRINT_ENTRIES };
+    let is_input =
+        |entry: &Result<Entry, _>| !entry.iter().any(|it| matches!(it.kind, EntryKind::Skipped(_)));
+    let mut paths = Vec::new();
     let mut files = Vec::new();
-    for item in source.list(None)? {
-        if let Item::Input { file, .. } = item? {
-            files.push(file);
+    for entry in source.entries(None)?.filter(is_input).take(count) {
+        let Entry { path, kind } = entry?;
+        if let EntryKind::File(stamp) = kind {
+            files.push(FilePart::whole(path.clone(), stamp));
         }
-        if files.len() == count {
-            break;
-        }
+        paths.push(path);
     }
     let witness = first_witness(source.store(), &files);
-    Ok(Digest::of(&dlc_protocol::encode(&(files, witness))))
+    Ok(Digest::of(&dlc_protocol::encode(&(paths, files, witness))))
 }
 
 /// Hashes some files that are spread over `files`.
-pub(crate) fn choose(root: &dyn Store, files: &[ListedFile]) -> Vec<Witness> {
+pub(crate) fn choose(root: &dyn Store, files: &[FilePart]) -> Vec<Witness> {
     let parts = files.chunks(files.len().div_ceil(WITNESSES_MAX).max(1));
     parts.filter_map(|part| first_witness(root, part)).collect()
 }
 
 /// Hashes the first of `files` that is readable and not empty.
-fn first_witness(root: &dyn Store, files: &[ListedFile]) -> Option<Witness> {
-    let candidates = files.iter().take(CANDIDATES_MAX).flat_map(|file| &file.locator);
-    candidates.filter(|locator| locator.stamp.bytes > 0).find_map(
-        |Locator { path, stamp, .. }| {
-            let digest = hash(root, path, *stamp).ok()?;
-            Some(Witness { path: path.clone(), stamp: *stamp, digest })
-        },
-    )
+fn first_witness(root: &dyn Store, files: &[FilePart]) -> Option<Witness> {
+    let candidates = files.iter().take(CANDIDATES_MAX);
+    candidates.filter(|file| file.stamp.bytes > 0).find_map(|FilePart { path, stamp, .. }| {
+        let digest = hash(root, path, *stamp).ok()?;
+        Some(Witness { path: path.clone(), stamp: *stamp, digest })
+    })
 }
 
 /// Compares `root` with the directory that the `witnesses` come from. Files may have changed since
@@ -86,6 +84,6 @@ pub fn verify(root: &dyn Store, witnesses: &[Witness]) -> Result<Access, RootErr
 }
 
 fn hash(root: &dyn Store, path: &RelativePath, stamp: FileStamp) -> Result<Digest, SourceError> {
-    let start = Locator::whole(path.clone(), stamp).part(0, HASHED_BYTES_MAX);
+    let start = FilePart::whole(path.clone(), stamp).part(0, HASHED_BYTES_MAX);
     Ok(Digest::of(&root.read(&start)?))
 }

@@ -1,6 +1,6 @@
 //! What a table shows in each column of one row, whatever its format.
 
-use dlc_protocol::outcome::Outcome;
+use dlc_protocol::outcome::{Outcome, RowBytes};
 
 use crate::record::{Record, Value};
 use crate::schema::{Column, Field, Provenance};
@@ -23,6 +23,7 @@ pub(crate) enum Cell<'a> {
 pub(crate) struct Cells<'a> {
     file: Option<&'a [u8]>,
     record: Record,
+    kept: Record,
     error: Option<&'a str>,
     provenance: &'a Provenance,
 }
@@ -31,12 +32,13 @@ impl<'a> Cells<'a> {
     pub(crate) fn new(
         file: Option<&'a [u8]>,
         outcome: &'a Outcome,
+        kept: Option<&RowBytes>,
         provenance: &'a Provenance,
     ) -> Cells<'a> {
-        match Record::decode(outcome) {
-            Ok(record) => Cells { file, record, error: None, provenance },
-            Err(error) => Cells { file, record: Record::default(), error: Some(error), provenance },
-        }
+        let record = Record::decode(outcome);
+        let error = record.as_ref().err().copied();
+        let kept = kept.and_then(Record::decode_values).unwrap_or_default();
+        Cells { file, record: record.unwrap_or_default(), kept, error, provenance }
     }
 
     pub(crate) fn get<'b>(&'b self, field: Field<'b>) -> Cell<'b> {
@@ -45,6 +47,10 @@ impl<'a> Cells<'a> {
             Field::Error => self.error.map_or(Cell::Null, Cell::Text),
             Field::Model => Cell::Text(&self.provenance.model),
             Field::Digest => Cell::Text(&self.provenance.digest),
+            Field::Kept(column) => match self.kept.get(column.position) {
+                Value::Null => Cell::Null,
+                value => Cell::Value(column, value),
+            },
             Field::Column(column) => match (self.record.get(column.position), column.ranks) {
                 (Value::List(all), Some(ranks)) => {
                     Cell::Ranking(column, &all[..all.len().min(ranks)])

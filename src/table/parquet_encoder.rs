@@ -31,6 +31,8 @@ struct Leaf {
     text_bytes: usize,
     integers: Vec<i64>,
     floats: Vec<f32>,
+    doubles: Vec<f64>,
+    booleans: Vec<bool>,
     definitions: Vec<i16>,
     repetitions: Vec<i16>,
 }
@@ -69,7 +71,10 @@ impl Leaf {
 
     fn bytes(&self) -> usize {
         let levels = size_of_val(&self.definitions[..]) + size_of_val(&self.repetitions[..]);
-        let numbers = size_of_val(&self.integers[..]) + size_of_val(&self.floats[..]);
+        let numbers = size_of_val(&self.integers[..])
+            + size_of_val(&self.floats[..])
+            + size_of_val(&self.doubles[..])
+            + self.booleans.len();
         self.text_bytes + size_of_val(&self.texts[..]) + numbers + levels
     }
 
@@ -80,6 +85,12 @@ impl Leaf {
         match chunk.untyped() {
             ColumnWriter::FloatColumnWriter(floats) => {
                 floats.write_batch(&self.floats, definitions, repetitions)?
+            }
+            ColumnWriter::DoubleColumnWriter(doubles) => {
+                doubles.write_batch(&self.doubles, definitions, repetitions)?
+            }
+            ColumnWriter::BoolColumnWriter(booleans) => {
+                booleans.write_batch(&self.booleans, definitions, repetitions)?
             }
             ColumnWriter::Int64ColumnWriter(integers) => {
                 integers.write_batch(&self.integers, definitions, repetitions)?
@@ -108,6 +119,12 @@ fn shred(
         }
         (ColumnType::Float, Value::Float(number)) => {
             leaves[0].push_levels(levels).floats.push(*number)
+        }
+        (ColumnType::Double, Value::Double(number)) => {
+            leaves[0].push_levels(levels).doubles.push(*number)
+        }
+        (ColumnType::Boolean, Value::Boolean(value)) => {
+            leaves[0].push_levels(levels).booleans.push(*value)
         }
         (ColumnType::List(_), Value::List(values)) if values.is_empty() => {
             push_absent(leaves, levels)
@@ -150,9 +167,9 @@ fn take_leaves<'a>(rest: &mut &'a mut [Leaf], kind: &ColumnType) -> &'a mut [Lea
 
 fn leaf_count(kind: &ColumnType) -> usize {
     match kind {
-        ColumnType::Text | ColumnType::Integer | ColumnType::Float => 1,
         ColumnType::List(element) => leaf_count(element),
         ColumnType::Struct(fields) => fields.iter().map(|(_, kind)| leaf_count(kind)).sum(),
+        _ => 1,
     }
 }
 
@@ -160,7 +177,7 @@ fn leaf_count(kind: &ColumnType) -> usize {
 fn describe(field: Field<'_>) -> (&ColumnType, Repetition) {
     match field {
         Field::Column(column) if column.ranks.is_some() => (&column.kind, Repetition::REQUIRED),
-        Field::Column(column) => (&column.kind, Repetition::OPTIONAL),
+        Field::Column(column) | Field::Kept(column) => (&column.kind, Repetition::OPTIONAL),
         Field::Error => (&ColumnType::Text, Repetition::OPTIONAL),
         Field::File | Field::Model | Field::Digest => (&ColumnType::Text, Repetition::REQUIRED),
     }
@@ -177,6 +194,8 @@ fn parquet_type(name: &str, kind: &ColumnType, repetition: Repetition) -> TypePt
         }
         ColumnType::Integer => scalar(PhysicalType::INT64).build(),
         ColumnType::Float => scalar(PhysicalType::FLOAT).build(),
+        ColumnType::Double => scalar(PhysicalType::DOUBLE).build(),
+        ColumnType::Boolean => scalar(PhysicalType::BOOLEAN).build(),
         ColumnType::Struct(fields) => {
             let fields = fields.iter().map(|(name, kind)| required(name, kind));
             group.with_fields(fields.collect()).build()

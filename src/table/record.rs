@@ -20,6 +20,10 @@ pub enum Value {
     Struct(Vec<Value>),
     /// A list of floats, in less space than a [`Value::List`].
     Floats(Floats),
+    /// A [`ColumnType::Double`](crate::ColumnType::Double).
+    Double(f64),
+    /// A [`ColumnType::Boolean`](crate::ColumnType::Boolean).
+    Boolean(bool),
 }
 
 /// A vector of 32-bit floats, as their little-endian bytes.
@@ -50,8 +54,18 @@ impl Record {
 
     /// Encodes the row. Nulls at its end take no space.
     pub fn encode(&self) -> Outcome {
-        let length = self.0.iter().rposition(|value| *value != Value::Null).map_or(0, |at| at + 1);
-        Outcome::Row(RowBytes(dlc_protocol::encode(&&self.0[..length]).into()))
+        Outcome::Row(Record::encode_values(&self.0))
+    }
+
+    /// Like [`Record::encode`], for values that are not the outcome of a task.
+    pub fn encode_values(values: &[Value]) -> RowBytes {
+        let length = values.iter().rposition(|value| *value != Value::Null).map_or(0, |at| at + 1);
+        RowBytes(dlc_protocol::encode(&&values[..length]).into())
+    }
+
+    /// The inverse of [`Record::encode_values`].
+    pub fn decode_values(values: &RowBytes) -> Option<Record> {
+        dlc_protocol::decode_large(&values.0).ok().map(Record)
     }
 
     /// Decodes the row of `outcome`.
@@ -59,7 +73,6 @@ impl Record {
     /// # Errors
     /// The message of the error row that it gets instead.
     pub fn decode(outcome: &Outcome) -> Result<Record, &str> {
-        let values = dlc_protocol::decode_large(&outcome.row()?.0);
-        values.map(Record).map_err(|_| "the row is corrupt: compute it again")
+        Record::decode_values(outcome.row()?).ok_or("the row is corrupt: compute it again")
     }
 }

@@ -1,6 +1,9 @@
 //! The names and types of the columns of a table.
 
 use dlc_protocol::model::ModelKey;
+use dlc_protocol::selection::{KeptColumn, KeptType};
+
+use crate::text::csv_header;
 
 /// The type of a column, of a list's elements, or of a struct's field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,6 +14,10 @@ pub enum ColumnType {
     Integer,
     /// A 32-bit float.
     Float,
+    /// A 64-bit float.
+    Double,
+    /// True or false.
+    Boolean,
     /// Any number of elements of this type.
     List(Box<ColumnType>),
     /// Fields with these names and types.
@@ -72,6 +79,8 @@ impl Column {
 pub struct Schema {
     /// The postprocessor's columns.
     pub columns: Vec<Column>,
+    /// The columns that are copied from the dataset. Their positions are in a record of their own.
+    pub kept: Vec<Column>,
     /// Whether the table ends with the columns `model` and `digest`.
     pub has_provenance: bool,
 }
@@ -82,6 +91,7 @@ pub(crate) enum Field<'a> {
     File,
     Error,
     Column(&'a Column),
+    Kept(&'a Column),
     Model,
     Digest,
 }
@@ -89,7 +99,26 @@ pub(crate) enum Field<'a> {
 impl Schema {
     /// Creates a schema without provenance.
     pub fn new(columns: Vec<Column>) -> Schema {
-        Schema { columns, has_provenance: false }
+        Schema { columns, ..Schema::default() }
+    }
+
+    /// Sets the kept columns. One whose name is taken gets the prefix `input_`.
+    pub fn keeping(mut self, kept: &[KeptColumn]) -> Schema {
+        self.kept.clear();
+        for (position, KeptColumn { name, kind }) in kept.iter().enumerate() {
+            let mut name = name.trim_start_matches('.').to_string();
+            while csv_header(&self).contains(&name) || self.fields().any(|it| it.name() == name) {
+                name.insert_str(0, "input_");
+            }
+            let kind = match kind {
+                KeptType::Text => ColumnType::Text,
+                KeptType::Integer => ColumnType::Integer,
+                KeptType::Double => ColumnType::Double,
+                KeptType::Boolean => ColumnType::Boolean,
+            };
+            self.kept.push(Column::new(&name, position, kind));
+        }
+        self
     }
 
     /// Drops all but the scalar columns, which are those of `JOB.csv`.
@@ -105,7 +134,8 @@ impl Schema {
         };
         let provenance = [Field::Model, Field::Digest].into_iter().filter(|_| self.has_provenance);
         let before_error = [Field::File].into_iter().chain(columns(true));
-        before_error.chain([Field::Error]).chain(columns(false)).chain(provenance)
+        let kept = self.kept.iter().map(Field::Kept);
+        before_error.chain([Field::Error]).chain(columns(false)).chain(kept).chain(provenance)
     }
 }
 
@@ -114,7 +144,7 @@ impl<'a> Field<'a> {
         match self {
             Field::File => "file",
             Field::Error => "error",
-            Field::Column(column) => &column.name,
+            Field::Column(column) | Field::Kept(column) => &column.name,
             Field::Model => "model",
             Field::Digest => "digest",
         }

@@ -4,7 +4,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::Outcome;
+use dlc_protocol::outcome::{Outcome, RowBytes};
+use dlc_protocol::results::Row;
 
 use crate::cells::Cells;
 use crate::parquet_encoder::ParquetEncoder;
@@ -76,6 +77,11 @@ impl TableLayout {
         }
     }
 
+    /// Returns the format.
+    pub fn format(&self) -> TableFormat {
+        self.format
+    }
+
     /// Returns the layout of `JOB.csv`: the scalar columns of `schema`, as CSV.
     pub fn plain_csv(schema: Schema) -> TableLayout {
         TableLayout { format: TableFormat::Csv, schema: schema.scalars() }
@@ -127,8 +133,24 @@ impl<W: Write> TableWriter<W> {
     /// # Errors
     /// The output fails, or the row does not have the table's schema.
     pub fn write(&mut self, file: &Path, outcome: &Outcome) -> io::Result<()> {
-        let cells =
-            Cells::new(Some(file.as_os_str().as_encoded_bytes()), outcome, &self.provenance);
+        self.append(file.as_os_str().as_encoded_bytes(), outcome, None)
+    }
+
+    /// Appends a row of a job, with its kept values.
+    ///
+    /// # Errors
+    /// As for [`TableWriter::write`].
+    pub fn write_row(&mut self, row: &Row) -> io::Result<()> {
+        self.append(row.file.as_bytes(), &row.outcome, row.kept.as_ref())
+    }
+
+    fn append(
+        &mut self,
+        file: &[u8],
+        outcome: &Outcome,
+        kept: Option<&RowBytes>,
+    ) -> io::Result<()> {
+        let cells = Cells::new(Some(file), outcome, kept, &self.provenance);
         self.rows += 1;
         self.errors += u64::from(outcome.is_error());
         match &mut self.encoder {
@@ -194,10 +216,11 @@ impl<W: Write> TableWriter<W> {
 pub fn row_json(
     file: Option<&str>,
     outcome: &Outcome,
+    kept: Option<&RowBytes>,
     schema: &Schema,
     model: &ModelKey,
 ) -> io::Result<serde_json::Value> {
     let provenance = Provenance::from(model);
-    let cells = Cells::new(file.map(str::as_bytes), outcome, &provenance);
+    let cells = Cells::new(file.map(str::as_bytes), outcome, kept, &provenance);
     Ok(serde_json::to_value(JsonRow(schema, &cells))?)
 }

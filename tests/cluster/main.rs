@@ -33,6 +33,7 @@ mod recovery;
 mod repair;
 mod runners;
 mod security;
+mod shards;
 mod shares;
 mod slurm;
 mod standalone;

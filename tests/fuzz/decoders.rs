@@ -27,6 +27,8 @@ use dlc_protocol::{
 use dlc_transport::secure::{Channel, DatagramSessions, Key, Keyring};
 use image::{DynamicImage, ImageFormat};
 
+use crate::shards;
+
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -38,7 +40,7 @@ pub struct Decoder {
     pub bytes_max: usize,
 }
 
-pub const DECODERS: [Decoder; 10] = [
+pub const DECODERS: [Decoder; 13] = [
     Decoder { name: "datagram", decode: datagram, seeds: Vec::new, bytes_max: MIB },
     Decoder { name: "handshake", decode: handshake, seeds: Vec::new, bytes_max: MIB },
     Decoder { name: "frame", decode: frame, seeds: frame_seeds, bytes_max: 32 * MIB },
@@ -72,12 +74,32 @@ pub const DECODERS: [Decoder; 10] = [
         decode: |bytes| drop(dlc_protocol::decode::<Vec<Row>>(bytes)),
         seeds: || {
             let outcome = Outcome::Row(RowBytes(b"rose"[..].into()));
-            let row = Row { index: 0, file: "a.png".into(), truth: Some("rose".into()), outcome };
+            let row = Row {
+                index: 0,
+                file: "a.png".into(),
+                truth: Some("rose".into()),
+                kept: None,
+                outcome,
+            };
             vec![dlc_protocol::encode(&vec![row])]
         },
         bytes_max: 64 * MIB,
     },
     Decoder { name: "image", decode: image_file, seeds: image_seeds, bytes_max: 512 * MIB },
+    Decoder {
+        name: "tar",
+        decode: shards::archive,
+        seeds: shards::archive_seeds,
+        bytes_max: 8 * MIB,
+    },
+    Decoder { name: "list", decode: shards::list, seeds: shards::list_seeds, bytes_max: 8 * MIB },
+    // Its sandbox limits the memory.
+    Decoder {
+        name: "parquet",
+        decode: shards::parquet,
+        seeds: shards::parquet_seeds,
+        bytes_max: usize::MAX,
+    },
 ];
 
 const LENET: &[u8] = include_bytes!("../../models/lenet.toml");

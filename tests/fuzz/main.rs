@@ -5,6 +5,7 @@
 #![no_main]
 
 mod decoders;
+mod shards;
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::path::Path;

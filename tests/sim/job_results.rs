@@ -1,6 +1,8 @@
 //! Checks of the files of jobs: each is committed with its replicas (P3), and the segments of a job
 //! have exactly one correct row per input (P7), which is no error row if the input is readable (P19).
 
+use std::collections::BTreeSet;
+
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::decode;
 use dlc_protocol::log::{Change, LogCommand};
@@ -19,7 +21,7 @@ use crate::shares;
 fn committed_file(entry: &Entry) -> Option<UploadedFile> {
     let Payload::Command(bytes) = &entry.payload else { return None };
     match decode::<LogCommand>(bytes).ok()?.change {
-        Change::Job(JobCommand::AddPage(page)) => Some(page.file),
+        Change::Job(JobCommand::AddPage(page)) => page.file,
         Change::Job(JobCommand::Seal(segment)) => Some(segment.file),
         Change::Job(JobCommand::Completed { summary, .. }) => summary,
         _ => None,
@@ -59,8 +61,11 @@ impl Sim {
             rows.extend(segment.map_err(|error| format!("{name}: {error}"))?);
         }
         let found = rows.len() as u64;
-        let inputs =
-            if record.spec.dataset == shares::ROOT { shares::FILES.into() } else { record.total };
+        let inputs = if record.spec.dataset.starts_with(shares::ROOT) {
+            shares::FILES.into()
+        } else {
+            record.total
+        };
         if found != record.row_count || found != summary.rows {
             return Err(format!("job {job} has {found} rows for {inputs} inputs: {summary:?}"));
         }
@@ -69,6 +74,10 @@ impl Sim {
         }
         if state.catalog.newest(&page_name(job, 0)).is_some() {
             return Err(format!("the pages of job {job} outlive it"));
+        }
+        let files = BTreeSet::from_iter(rows.iter().map(|row| &row.file));
+        if record.spec.dataset == shares::SHARDS && files.len() < rows.len() {
+            return Err(format!("job {job} has listed a member of a shard twice"));
         }
         let inputs = Some(inputs).filter(|_| !record.cancelled);
         test_checkers::rows::check(&rows, inputs, |row| self.is_correct(record, row))
@@ -85,12 +94,13 @@ impl Sim {
         replica.map(|it| it.bytes.to_vec()).ok_or_else(|| format!("{name} cannot be read"))
     }
 
-    fn is_correct(&self, job: &Job, Row { index, file, truth, outcome }: &Row) -> bool {
-        if job.spec.dataset == shares::ROOT {
-            return *file == shares::file_name(*index)
-                && *truth == Some(shares::truth(*index))
+    fn is_correct(&self, job: &Job, Row { index, file, truth, outcome, .. }: &Row) -> bool {
+        if job.spec.dataset.starts_with(shares::ROOT) {
+            let Some(number) = shares::file_number(file) else { return false };
+            return (number == *index || job.spec.dataset == shares::SHARDS)
+                && *truth == Some(shares::truth(number))
                 && (self.poison.explains_shared_row(*index, outcome)
-                    || self.shares.is_correct(job.id, *index, outcome));
+                    || self.shares.is_correct(job.id, number, outcome));
         }
         let list = &self.checker.inputs[&(job.id, job.submitted)];
         let input = &list.files[*index as usize];

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
 use dlc_protocol::listing::{
-    Access, Cursor, FileStamp, ListRequest, ListedFile, ListedPage, Locator, RelativePath,
-    SharedFile, Source,
+    Access, Cursor, CursorId, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage,
+    Locator, RelativePath, ShardFailure, SharedFile, Source, Survey, Witness,
 };
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{Digest, JobId, Rng, Time};
 
 use crate::event_loop::Sim;
@@ -25,6 +26,11 @@ use crate::workload::{HEAL_AT, Operation, Plan};
 const SHARE: &str = "/share";
 /// The directory of every job that reads in place.
 pub const ROOT: &str = "/share/images";
+/// The same files as the members of shards.
+pub const SHARDS: &str = "/share/images/*.tar";
+const SHARD_FILES: u8 = 10;
+/// A piece of a shard has at most this many.
+const PIECE_FILES: u8 = 4;
 /// The number of files in it.
 pub const FILES: u32 = 40;
 /// Maximum number of files in a page. Real pages are larger, which would hide their boundaries.
@@ -76,7 +82,8 @@ pub fn shares_of(id: HostId) -> Vec<String> {
 pub fn operations(rng: &mut Rng, nodes: usize) -> Vec<(Duration, Operation)> {
     let start = rng.duration_between(Duration::from_secs(11), Duration::from_secs(35));
     let batch = 1 + rng.below(8) as u32;
-    let mut operations = vec![(start, Operation::Infer(ROOT.into(), batch, 1))];
+    let dataset = if batch.is_multiple_of(2) { SHARDS } else { ROOT };
+    let mut operations = vec![(start, Operation::Infer(dataset.into(), batch, 1))];
     for _ in 0..rng.below(4) {
         let damage = ShareEvent::Damage(rng.below(FILES.into()) as u32);
         operations.push((start, Operation::Share(damage)));
@@ -99,8 +106,13 @@ pub fn operations(rng: &mut Rng, nodes: usize) -> Vec<(Duration, Operation)> {
     operations
 }
 
-pub fn file_name(index: u32) -> String {
+fn file_name(index: u32) -> String {
     format!("{}/{index:02}.png", truth(index))
+}
+
+/// The inverse of [`file_name`].
+pub fn file_number(name: &str) -> Option<u32> {
+    (0..FILES).find(|index| file_name(*index) == name)
 }
 
 /// The true label of a file, which is the name of its subdirectory.
@@ -113,6 +125,17 @@ fn prediction(index: u32, stamp: FileStamp) -> Outcome {
 }
 
 impl Shares {
+    fn listed_file(&self, index: u8) -> ListedFile {
+        let index = index.into();
+        let path = RelativePath(Arc::from(file_name(index).as_bytes()));
+        let locator = Ok(Locator::Bytes(FilePart::whole(path, self.stamp(index))));
+        ListedFile { key: file_name(index), truth: Some(truth(index)), locator, kept: None }
+    }
+
+    fn is_hidden(&self, id: HostId, index: u32) -> bool {
+        self.hidden.get(&id).is_some_and(|files| files.contains(&index))
+    }
+
     fn stamp(&self, index: u32) -> FileStamp {
         FileStamp { bytes: 200, revision: self.versions.get(&index).copied().unwrap_or(0) }
     }
@@ -168,21 +191,12 @@ impl Sim {
 
     pub fn list_page(&mut self, id: HostId, request: ListRequest) {
         let (delay, fault) = self.use_mount(id);
-        let listed = |index| {
-            let path = RelativePath(Arc::from(file_name(index).as_bytes()));
-            let locator = Ok(Locator::whole(path, self.shares.stamp(index)));
-            ListedFile { key: file_name(index), truth: Some(truth(index)), locator }
+        // A cursor is the number of files before it.
+        let first = request.cursor.0.first().copied().unwrap_or(0);
+        let page = match request.id {
+            CursorId::ROOT => self.list_root(&request, first),
+            _ => self.list_shard(id, request.job, first),
         };
-        // The cursor is the number of files so far.
-        let first = request.after.as_ref().map_or(0, |cursor| cursor.0[0]);
-        let mut files: Vec<ListedFile> = (first.into()..FILES).map(listed).collect();
-        // A full page may be followed by an empty last one.
-        let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as usize;
-        let count = request.lost_inputs.as_ref().map_or(count, Range::len);
-        let is_last = files.len() < count;
-        files.truncate(count);
-        let cursor = Cursor([first + files.len() as u8].into());
-        let page = ListedPage { files, cursor, is_last, ..ListedPage::default() };
         let page = fault.is_none().then_some(page);
         self.count("pages listed");
         self.after_in_process(delay, self.boot_id(id), move |sim| {
@@ -191,6 +205,50 @@ impl Sim {
             }
             sim.handle_node(id, NodeEvent::Listed { request, page });
         });
+    }
+
+    /// Lists some files or shards after the first `first` files. A full page may be followed by an
+    /// empty last one.
+    fn list_root(&mut self, request: &ListRequest, first: u8) -> ListedPage {
+        let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as u8;
+        let count = request.lost_inputs.as_ref().map_or(count, |inputs| inputs.len() as u8);
+        let indexes = first..(FILES as u8).min(first + count);
+        let next = (indexes.len() == count.into()).then(|| Cursor([indexes.end].into()));
+        let selection = Selection::clone(&request.source.selection);
+        let mut page = ListedPage {
+            findings: Findings { next, ..Findings::default() },
+            ..ListedPage::default()
+        };
+        if selection.glob.is_some() {
+            let starts = indexes.filter(|index| index.is_multiple_of(SHARD_FILES));
+            page.findings.shards = starts.map(|index| Cursor([index].into())).collect();
+        } else {
+            page.files = indexes.map(|index| self.shares.listed_file(index)).collect();
+        }
+        let path = RelativePath(file_name(0).as_bytes().into());
+        let witnesses =
+            vec![Witness { path, stamp: self.shares.stamp(0), digest: Digest::of(b"") }];
+        page.findings.survey =
+            (first == 0).then_some(Survey { witnesses, labelled_files: 0, selection });
+        page
+    }
+
+    /// Lists the piece of a shard that begins with the file `first`. That reads the shard.
+    fn list_shard(&mut self, id: HostId, job: JobId, first: u8) -> ListedPage {
+        let shard_end = (first / SHARD_FILES + 1) * SHARD_FILES;
+        let indexes = first..shard_end.min(first + PIECE_FILES);
+        let is_down = self.is_source_down(id, job);
+        if is_down || self.shares.is_hidden(id, first.into()) {
+            self.count("failed reads of shards");
+            let locator = Err("access denied".into());
+            let files = vec![ListedFile { key: "shard".into(), truth: None, locator, kept: None }];
+            let failure = Some(ShardFailure { has_reached_store: !is_down });
+            return ListedPage { files, failure, ..ListedPage::default() };
+        }
+        let next = (indexes.end < shard_end).then(|| Cursor([indexes.end].into()));
+        let files = indexes.map(|index| self.shares.listed_file(index)).collect();
+        let findings = Findings { next, ..Findings::default() };
+        ListedPage { files, findings, is_held: true, failure: None }
     }
 
     /// Returns whether the whole source is down. An outage may begin now.
@@ -206,12 +264,14 @@ impl Sim {
 
     /// Reads and classifies an input on a node whose mount works.
     pub fn classify_in_place(&mut self, id: HostId, file: &SharedFile) -> Outcome {
-        let SharedFile { job, index, .. } = *file;
-        let Locator { path, stamp: listed, .. } = file.locator.clone().expect("all are readable");
-        assert_eq!(path.to_string(), file_name(index), "pages have a gap or an overlap");
+        let job = file.job;
+        let Ok(Locator::Bytes(FilePart { path, stamp: listed, .. })) = file.locator.clone() else {
+            return Outcome::Error("a readable shard was given up".into());
+        };
+        let index = file_number(&path.to_string()).expect("it was listed");
         self.shares.listed.insert((job, index), listed);
         let actual = self.shares.stamp(index);
-        let is_hidden = self.shares.hidden.get(&id).is_some_and(|files| files.contains(&index));
+        let is_hidden = self.shares.is_hidden(id, index);
         if !listed.matches(actual) || self.shares.damaged.contains(&index) {
             self.count("reads of changed or damaged files");
             self.shares.unreadable.insert((job, index));
@@ -225,7 +285,7 @@ impl Sim {
 
 #[test]
 fn inputs_that_only_one_node_can_read_get_their_rows() {
-    for seed in [0, 1, 2] {
+    for (seed, dataset) in [(0, ROOT), (1, ROOT), (2, SHARDS), (3, SHARDS)] {
         let edit = |plan: &mut Plan| {
             plan.node_count = 8;
             plan.start_times = vec![Duration::ZERO; 8];
@@ -234,7 +294,7 @@ fn inputs_that_only_one_node_can_read_get_their_rows() {
             plan.operations = Vec::from_iter(
                 events.map(|event| (Duration::from_secs(10), Operation::Share(event))),
             );
-            plan.operations.push((Duration::from_secs(12), Operation::Infer(ROOT.into(), 4, 1)));
+            plan.operations.push((Duration::from_secs(12), Operation::Infer(dataset.into(), 4, 1)));
             plan.faults.clear();
         };
         let mut sim = Sim::with_plan(seed, std::env::var_os("SHOW").is_some(), edit);

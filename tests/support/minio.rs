@@ -4,6 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use rusty_s3::{Bucket, Credentials, S3Action as _, UrlStyle};
@@ -93,8 +94,8 @@ fn credentials() -> Credentials {
 
 /// Finds a port below the ephemeral range, which nothing takes while the server is down.
 fn free_address(ip: IpAddr) -> SocketAddr {
-    static NEXT_PORT: std::sync::atomic::AtomicU16 = std::sync::atomic::AtomicU16::new(19_000);
-    let next = || NEXT_PORT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(19_000);
+    let next = || NEXT_PORT.fetch_add(1, Ordering::Relaxed);
     let mut addresses = std::iter::repeat_with(|| SocketAddr::new(ip, next()));
     addresses.find(|addr| TcpListener::bind(addr).is_ok()).expect("the iterator is endless")
 }
@@ -122,6 +123,13 @@ pub fn add_latency(server: SocketAddr, latency: Duration) -> SocketAddr {
     addr
 }
 
+static PROXIED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the size of all responses that have passed the proxies of [`add_latency`].
+pub fn proxied_bytes() -> u64 {
+    PROXIED_BYTES.load(Ordering::Relaxed)
+}
+
 fn forward(mut client: TcpStream, server: SocketAddr, latency: Duration) -> io::Result<()> {
     std::thread::sleep(latency);
     let mut server = TcpStream::connect(server)?;
@@ -129,7 +137,13 @@ fn forward(mut client: TcpStream, server: SocketAddr, latency: Duration) -> io::
     let mut responses = server.try_clone()?;
     let mut to_client = client.try_clone()?;
     std::thread::spawn(move || {
-        let _ = io::copy(&mut responses, &mut to_client);
+        let mut buffer = [0; 64 << 10];
+        while let count @ 1.. = responses.read(&mut buffer).unwrap_or(0) {
+            PROXIED_BYTES.fetch_add(count as u64, Ordering::Relaxed);
+            if to_client.write_all(&buffer[..count]).is_err() {
+                break;
+            }
+        }
         to_client.shutdown(Shutdown::Both)
     });
     // A request without a body arrives in one read.

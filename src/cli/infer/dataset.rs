@@ -3,16 +3,19 @@
 //! 1. an `s3://` address, or a path that begins with `/`, `./` or `../`;
 //! 2. an uploaded dataset;
 //! 3. a pattern that matches SDFS files;
-//! 4. an existing local path.
+//! 4. an existing local path, or a glob below an existing directory.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::client::Refusal;
 use dlc_protocol::listing::is_in_bucket;
-use dlc_source::{EntryKind, RootError};
+use dlc_protocol::omissions::Skipped;
+use dlc_protocol::selection::{Format, UPLOADED_BYTES_MAX, join_glob, split_glob};
+use dlc_source::{Entry, EntryKind, Glob, Root, RootError, Store};
 use dlc_util::progress;
 
 use crate::{CommandError, NodeKind};
@@ -21,10 +24,7 @@ use crate::{CommandError, NodeKind};
 #[derive(Debug, thiserror::Error)]
 pub enum LocalDatasetError {
     /// It is missing or inaccessible.
-    #[error(
-        "cannot open the directory {path}: {cause}{}",
-        if .path.contains('*') { ". Globs are not supported: name a directory" } else { "" }
-    )]
+    #[error("cannot open the directory {path}: {cause}")]
     Open {
         /// The path.
         path: String,
@@ -33,8 +33,8 @@ pub enum LocalDatasetError {
     },
     /// It is a file.
     #[error(
-        "{0} is a file, but `infer` reads a whole directory: name its directory, or use `classify \
-         --model MODEL {file}` for single images",
+        "{0} is a file, but no .tar, .parquet, .csv or .txt file: name its directory, or use \
+         `classify --model MODEL {file}` for single images",
         file = quote(.0)
     )]
     File(String),
@@ -42,8 +42,28 @@ pub enum LocalDatasetError {
     #[error(transparent)]
     Root(#[from] RootError),
     /// It has entries, but no images.
-    #[error("there are no images in {0}: name a directory that has some")]
-    NoImages(String),
+    #[error(
+        "there are no images in {path}: {}",
+        .hint.as_deref().unwrap_or("name a directory that has some")
+    )]
+    NoImages {
+        /// The path.
+        path: String,
+        /// How to read the shards in it.
+        hint: Option<String>,
+    },
+    /// It is a glob or the name of a shard, and there is no such file.
+    #[error("no file matches {0}")]
+    NoMatch(String),
+    /// It is a list that no node shares, and cannot be read.
+    #[error("cannot read the list {0}: {1}")]
+    ReadList(String, io::Error),
+    /// It is a list that no node shares, and is too large.
+    #[error(
+        "{0} exceeds {limit} MiB, so the nodes must read it in place: move it below a share",
+        limit = UPLOADED_BYTES_MAX >> 20
+    )]
+    TooLargeToUpload(String),
     /// Its absolute path cannot be sent to the nodes.
     #[error("the path {0:?} is not valid UTF-8: rename the directory, or move the images")]
     NotUtf8(PathBuf),
@@ -65,7 +85,15 @@ fn quote(word: &str) -> String {
     shlex::try_quote(word).map_or(word.into(), Into::into)
 }
 
-/// Returns the name or the absolute path under which the nodes find `dataset`.
+/// The dataset of a job.
+pub(super) struct Dataset {
+    /// Its name or its absolute path.
+    pub(super) name: String,
+    /// Its content, if it is a list that must be uploaded.
+    pub(super) list: Option<Vec<u8>>,
+}
+
+/// Finds `dataset`.
 ///
 /// # Errors
 /// It names no inputs that the nodes may read, or a request fails.
@@ -73,26 +101,90 @@ pub(super) fn resolve(
     client: &mut Client,
     dataset: &str,
     node: NodeKind,
-) -> Result<String, CommandError> {
+) -> Result<Dataset, CommandError> {
+    let is_list = matches!(Format::of(dataset), Format::Lines | Format::Csv | Format::Parquet);
+    match find_name(client, dataset, node) {
+        Err(CommandError::LocalDataset(LocalDatasetError::NotShared { .. }))
+            if is_list && Path::new(dataset).is_file() =>
+        {
+            Ok(read_list(dataset)?)
+        }
+        name => Ok(Dataset { name: name?, list: None }),
+    }
+}
+
+fn read_list(path: &str) -> Result<Dataset, LocalDatasetError> {
+    let _watch = progress::watch(path.as_ref());
+    let mut list = Vec::new();
+    let read =
+        File::open(path).and_then(|it| it.take(UPLOADED_BYTES_MAX + 1).read_to_end(&mut list));
+    read.map_err(|cause| LocalDatasetError::ReadList(path.into(), cause))?;
+    if list.len() as u64 > UPLOADED_BYTES_MAX {
+        return Err(LocalDatasetError::TooLargeToUpload(path.into()));
+    }
+    let (directory, name) = split(path);
+    let directory =
+        absolute_with_links(&directory).map_or_else(|| real_directory(&directory), Ok)?;
+    Ok(Dataset { name: join_glob(&directory, name.as_deref()), list: Some(list) })
+}
+
+/// Returns the name or the absolute path under which the nodes find `dataset`.
+fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<String, CommandError> {
+    let (directory, glob) = split(dataset);
+    let glob = glob.as_deref();
+    let is_path = ["/", "./", "../"].iter().any(|start| dataset.starts_with(start));
+    if !is_path && !is_in_bucket(dataset) && node == NodeKind::Lasting {
+        let is_local = || exists(dataset) || glob.is_some() && has_match(&directory, glob);
+        match jobs::check_dataset(client, dataset) {
+            Err(ClientError::Refused(Refusal::NoInputs(_))) if is_local() => {}
+            result => return Ok(result.map(|()| dataset.into())?),
+        }
+    }
+    if let Some((text, Err(cause))) = glob.map(|text| (text, Glob::new(text))) {
+        return Err(LocalDatasetError::Root(RootError::Glob(text.into(), cause)).into());
+    }
     if is_in_bucket(dataset) {
         jobs::check_dataset(client, dataset)?;
         return Ok(dataset.into());
     }
-    if node == NodeKind::Temporary {
-        let real = real_directory(dataset)?;
-        check_has_images(dataset)?;
-        return Ok(real);
+    if node == NodeKind::Lasting {
+        return resolve_shared(client, &directory, glob);
     }
-    if ["/", "./", "../"].iter().any(|start| dataset.starts_with(start)) {
-        return resolve_shared(client, dataset);
+    let real = real_directory(&directory)?;
+    match glob {
+        None => check_has_images(dataset)?,
+        Some(_) if has_match(&directory, glob) => {}
+        Some(_) => return Err(LocalDatasetError::NoMatch(dataset.into()).into()),
     }
-    match jobs::check_dataset(client, dataset) {
-        Ok(()) => Ok(dataset.into()),
-        Err(ClientError::Refused(Refusal::NoInputs(_))) if exists(dataset) => {
-            resolve_shared(client, dataset)
+    Ok(join_glob(&real, glob))
+}
+
+/// Returns the directory of `dataset`, and the glob below it. Whatever exists on this machine is
+/// taken literally, even if its name has brackets.
+pub(super) fn split(dataset: &str) -> (String, Option<String>) {
+    let _watch = progress::watch(dataset.as_ref());
+    let path = Path::new(dataset);
+    let mut existing = path.ancestors().filter(|it| !is_in_bucket(dataset) && it.is_dir());
+    let literal = existing.next().and_then(Path::to_str).unwrap_or_default();
+    let rest = dataset[literal.len()..].trim_start_matches('/');
+    let (directory, glob) = match rest {
+        "" => (literal.into(), None),
+        name if path.is_file() && Format::of(name) != Format::Images => {
+            (literal.into(), Some(join_glob(name, None).trim_end_matches('/').into()))
         }
-        Err(error) => Err(error.into()),
-    }
+        _ if path.is_file() => (dataset.into(), None),
+        _ if literal.is_empty() => split_glob(dataset),
+        _ => split_glob(&join_glob(literal, Some(rest))),
+    };
+    (if directory.is_empty() { ".".into() } else { directory }, glob)
+}
+
+fn has_match(directory: &str, glob: Option<&str>) -> bool {
+    let list = || {
+        let root: Arc<dyn Store> = Arc::new(Root::local(directory.as_ref()).ok()?);
+        root.list(None, Some(Glob::new(glob?).ok()?)).ok()?.next()
+    };
+    list().is_some()
 }
 
 fn exists(path: &str) -> bool {
@@ -100,21 +192,26 @@ fn exists(path: &str) -> bool {
     Path::new(path).symlink_metadata().is_ok()
 }
 
-/// Returns an absolute path of the directory that is below a share. It prefers one that keeps the
+/// Returns `glob` below an absolute path of the directory that is shared. It prefers one that keeps the
 /// symbolic links, because they may lead elsewhere on the nodes.
-fn resolve_shared(client: &mut Client, path: &str) -> Result<String, CommandError> {
+fn resolve_shared(
+    client: &mut Client,
+    path: &str,
+    glob: Option<&str>,
+) -> Result<String, CommandError> {
     let absolute = absolute_with_links(path);
     let real = match (real_directory(path), &absolute) {
         // The nodes may have a mount that this machine lacks.
         (Err(LocalDatasetError::Open { .. }), Some(_)) if path.starts_with('/') => {
-            jobs::check_dataset(client, path)?;
-            return Ok(path.into());
+            let dataset = join_glob(path, glob);
+            jobs::check_dataset(client, &dataset)?;
+            return Ok(dataset);
         }
         (real, _) => real?,
     };
-    for candidate in absolute.iter().chain([&real]) {
-        match jobs::check_dataset(client, candidate) {
-            Ok(()) => return Ok(candidate.clone()),
+    for candidate in absolute.iter().chain([&real]).map(|it| join_glob(it, glob)) {
+        match jobs::check_dataset(client, &candidate) {
+            Ok(()) => return Ok(candidate),
             Err(ClientError::Refused(Refusal::NotShared(_))) => {}
             Err(error) => return Err(error.into()),
         }
@@ -144,10 +241,10 @@ fn real_directory(path: &str) -> Result<String, LocalDatasetError> {
 
 /// Lists the directory up to its first image.
 fn check_has_images(path: &str) -> Result<(), LocalDatasetError> {
+    let mut skipped = Skipped::default();
     for entry in dlc_source::local_images(path.as_ref(), Arc::default())? {
-        if !matches!(entry?.kind, EntryKind::Skipped(_)) {
-            return Ok(());
-        }
+        let Entry { path, kind: EntryKind::Skipped(skip) } = entry? else { return Ok(()) };
+        skip.count(&path, &mut skipped);
     }
-    Err(LocalDatasetError::NoImages(path.into()))
+    Err(LocalDatasetError::NoImages { path: path.into(), hint: skipped.shard_hint() })
 }

@@ -31,7 +31,13 @@ fn row(truth: &str, label: &str) -> Result<Row, ClientError> {
         "!" => Outcome::Error("not an image".into()),
         label => classification::row(&OutputSpec::default(), vec![(label.into(), 0.5)], None),
     };
-    Ok(Row { index: 0, file: "a.png".into(), truth: (truth != "-").then(|| truth.into()), outcome })
+    Ok(Row {
+        index: 0,
+        file: "a.png".into(),
+        truth: (truth != "-").then(|| truth.into()),
+        kept: None,
+        outcome,
+    })
 }
 
 fn evaluate_pairs(pairs: &[(&str, &str)]) -> Result<Evaluation, ClientError> {

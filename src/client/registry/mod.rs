@@ -266,7 +266,21 @@ pub(crate) fn with_stored_labels<T>(
     let Manifest { name, labels, head, .. } = manifest.clone();
     manifest.validate(name.as_str()).map_err(RegistryError::Manifest)?;
     let labels = LabelSet { labels, head: head.ok_or(RegistryError::NoZeroShot(name))? };
-    let content = ModelContent::new(labels.to_bytes(), "toml");
+    with_stored_file(client, labels.to_bytes(), "toml", submit)
+}
+
+/// Stores a file that a job needs, and calls `submit` with it. It remains for as long as an
+/// unfinished job refers to it.
+///
+/// # Errors
+/// The file cannot be stored, or `submit` fails.
+pub(crate) fn with_stored_file<T>(
+    client: &mut Client,
+    bytes: Vec<u8>,
+    extension: &str,
+    submit: impl FnOnce(&mut Client, FileRef) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    let content = ModelContent::new(bytes, extension);
     during_publication(client, vec![content.name().clone()], |client| {
         let file = content.store(client)?;
         submit(client, (&file.blob).into())

@@ -15,13 +15,12 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::Manifest;
-use dlc_protocol::listing::{Locator, SharedFile};
+use dlc_protocol::listing::{FilePart, Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::staging::{FileReference, REFERENCE_HEADER_BYTES};
-use dlc_protocol::types::Digest;
-use dlc_source::{
-    FileError, ImageFiles, IoThreads, Operation, RootError, Shares, Source, SourceError,
-};
+use dlc_protocol::types::{Digest, JobId};
+use dlc_source::{FileError, IoThreads, Operation, RootError, Shares, Source, SourceError};
+use rayon::prelude::*;
 
 use super::inputs::{
     Decoded, InPlaceInput, InputKey, Prepared, decode_file, error_row, unavailable, undecoded,
@@ -37,6 +36,13 @@ const RUNNING_BYTES_PER_THREAD: u64 = 16 << 20;
 const RUNNING_CHUNKS_PER_THREAD: usize = 2;
 /// Maximum size of a chunk with several files.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
+/// Maximum number of inputs in a chunk of images that are in memory already.
+const HELD_CHUNK_INPUTS_MAX: usize = 8;
+/// The limits of a chunk whose inputs come from one shard, with one request.
+const SHARD_CHUNK_INPUTS_MAX: usize = 64;
+const SHARD_CHUNK_BYTES_MAX: u64 = 16 << 20;
+/// The size that is assumed for the entry of a list.
+const UNKNOWN_BYTES: u64 = 512 << 10;
 /// A task postpones an input whose read is silent for this long, and so does not become late.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// After this long the read counts as failed, for as long as it stays silent.
@@ -62,24 +68,36 @@ enum Origin {
     Job(VerifiedRoot),
     /// The directory of a reference, which is always a whole image file.
     Directory(Arc<str>),
+    /// The entry of a list, which needs no root.
+    Address(Arc<str>),
 }
 
 impl Origin {
     fn path(&self) -> &str {
-        let (Origin::Job(VerifiedRoot { path, .. }) | Origin::Directory(path)) = self;
+        let (Origin::Job(VerifiedRoot { path, .. })
+        | Origin::Directory(path)
+        | Origin::Address(path)) = self;
         path
     }
 
-    /// This may block forever.
-    fn open(&self, shares: &Shares) -> Result<Box<dyn Source>, RootError> {
-        match self {
-            Origin::Job(VerifiedRoot { path, id }) => {
-                let source = dlc_source::open(shares, path)?;
-                let is_same = source.store().id() == *id;
-                if is_same { Ok(source) } else { Err(RootError::Replaced(path.as_ref().into())) }
+    /// Returns the encoded image of each input. This may block forever.
+    fn read(&self, shares: &Shares, inputs: &[Locator]) -> Vec<Result<Vec<u8>, SourceError>> {
+        let source = match self {
+            _ if inputs.is_empty() => return Vec::new(),
+            Origin::Address(address) => return vec![shares.read_address(address); inputs.len()],
+            Origin::Directory(path) => Source::open(shares, path, Arc::default()),
+            Origin::Job(VerifiedRoot { path, selection, id }) => {
+                Source::open(shares, path, selection.clone()).and_then(|source| {
+                    let is_same = source.store().id() == *id;
+                    if is_same {
+                        Ok(source)
+                    } else {
+                        Err(RootError::Replaced(path.as_ref().into()))
+                    }
+                })
             }
-            Origin::Directory(path) => Ok(Box::new(ImageFiles(shares.store(path)?))),
-        }
+        };
+        source.map_or_else(|error| vec![Err(error.into()); inputs.len()], |it| it.read(inputs))
     }
 }
 
@@ -88,6 +106,8 @@ impl Origin {
 struct ExpectedFile {
     origin: Origin,
     locator: Locator,
+    /// The job for which this node may hold the image.
+    held_for: Option<JobId>,
     /// Known for a reference, whose row needs the digest of the whole file in return.
     header: Option<Digest>,
 }
@@ -249,19 +269,13 @@ impl InPlaceReader {
     /// Takes the next chunk from the queue, if there is room for it.
     fn next_chunk(&mut self) -> Option<Arc<[QueuedRead]>> {
         let first = self.queue.front()?;
-        let io_threads = self.sources.shares.threads(first.file.origin.path()).ok();
-        let chunks_max = RUNNING_CHUNKS_PER_THREAD * io_threads.map_or(1, IoThreads::count_max);
+        let io_threads = self.sources.shares.threads(first.file.origin.path());
+        let chunks_max = RUNNING_CHUNKS_PER_THREAD * io_threads.count_max();
         let running = || self.running.values().filter(|chunk| !chunk.is_overdue);
         if running().count() >= chunks_max {
             return None;
         }
-        let files_max = io_threads.map_or(1, IoThreads::reads_per_operation);
-        let mut file_bytes = 0;
-        let belongs = |read: &&QueuedRead| {
-            file_bytes += read.file.locator.span().length;
-            file_bytes <= CHUNK_BYTES_MAX && read.file.origin == first.file.origin && !read.is_alone
-        };
-        let count = self.queue.iter().take(files_max).take_while(belongs).count().max(1);
+        let count = self.chunk_length(io_threads);
         let needed: u64 = self.queue.iter().take(count).map(QueuedRead::bytes).sum();
         let used: u64 = running().map(|chunk| chunk.bytes).sum();
         let threads = rayon::current_num_threads() as u64;
@@ -269,26 +283,46 @@ impl InPlaceReader {
         (fits || used == 0).then(|| self.queue.drain(..count).collect())
     }
 
+    /// Returns how many of the first queued reads can share an operation on `threads`.
+    fn chunk_length(&self, threads: &IoThreads) -> usize {
+        let first = &self.queue[0].file;
+        let held = self.sources.held.lock();
+        let is_held = first.held_for.is_some_and(|job| held.contains(job, &first.locator));
+        let (files_max, bytes_max) = match first.locator.shard() {
+            Some(_) if is_held => (HELD_CHUNK_INPUTS_MAX, CHUNK_BYTES_MAX),
+            Some(_) => (SHARD_CHUNK_INPUTS_MAX, SHARD_CHUNK_BYTES_MAX),
+            None => (threads.reads_per_operation(), CHUNK_BYTES_MAX),
+        };
+        let mut bytes = 0;
+        let belongs = |QueuedRead { file, is_alone, .. }: &&QueuedRead| {
+            bytes += file.bytes();
+            let is_beside =
+                file.origin == first.origin && file.locator.shard() == first.locator.shard();
+            bytes <= bytes_max && is_beside && !is_alone
+        };
+        self.queue.iter().take(files_max).take_while(belongs).count().max(1)
+    }
+
     fn start(&mut self, reads: Arc<[QueuedRead]>) {
         let bytes = reads.iter().map(QueuedRead::bytes).sum();
         let number = self.next_number;
         self.next_number += 1;
-        let shares = self.sources.shares.clone();
-        let threads = shares.threads(reads[0].file.origin.path()).cloned();
+        let sources = self.sources.clone();
+        let threads = self.sources.shares.threads(reads[0].file.origin.path());
         let sender = self.sender.clone();
         let own_reads = reads.clone();
         let run = move || {
             let reads = own_reads;
-            let contents = read_files(&shares, &reads);
+            let contents = read_files(&sources, &reads);
             rayon::spawn(move || {
-                let inputs = reads.iter().zip(contents);
+                let inputs = reads.par_iter().zip(contents);
                 let inputs = inputs
                     .map(|(read, content)| decode(&read.file, &content?, &read.model.manifest));
                 // Fails only during shutdown.
                 let _ = sender.send(DecodedChunk { number, inputs: inputs.collect() });
             });
         };
-        match threads.and_then(|threads| threads.submit(run)) {
+        match threads.submit(run) {
             Ok(operation) => {
                 let chunk = RunningChunk { reads, bytes, operation, is_overdue: false };
                 self.running.insert(number, chunk);
@@ -298,11 +332,16 @@ impl InPlaceReader {
     }
 }
 
+impl ExpectedFile {
+    fn bytes(&self) -> u64 {
+        self.locator.bytes().unwrap_or(UNKNOWN_BYTES)
+    }
+}
+
 impl QueuedRead {
     /// Returns the size of the file and of its tensor.
     fn bytes(&self) -> u64 {
-        self.file.locator.span().length
-            + (size_of::<f32>() * self.model.manifest.input.len()) as u64
+        self.file.bytes() + (size_of::<f32>() * self.model.manifest.input.len()) as u64
     }
 }
 
@@ -314,35 +353,44 @@ fn fail(reads: &[QueuedRead], outcome: Outcome) -> impl Iterator<Item = Finished
 
 fn expect(sources: &JobSources, input: InPlaceInput) -> Result<ExpectedFile, Outcome> {
     let file = match input {
-        InPlaceInput::Listed(SharedFile { job, locator, .. }) => {
+        InPlaceInput::Listed(SharedFile { job, locator, is_control, .. }) => {
             let locator = locator.map_err(error_row)?;
             let root = sources
                 .verified_root(job)
                 .map_err(|fault| Outcome::Postponed(fault.to_string()))?;
-            ExpectedFile { origin: Origin::Job(root), locator, header: None }
+            let origin = match &locator {
+                Locator::Address(address) => Origin::Address(address.clone()),
+                _ => Origin::Job(root),
+            };
+            let held_for = (locator.shard().is_some() && !is_control).then_some(job);
+            ExpectedFile { origin, locator, held_for, header: None }
         }
         InPlaceInput::Referenced(FileReference { directory, name, stamp, header }) => {
-            let locator = Locator::whole(name, stamp);
-            ExpectedFile { origin: Origin::Directory(directory), locator, header: Some(header) }
+            let locator = Locator::Bytes(FilePart::whole(name, stamp));
+            ExpectedFile {
+                origin: Origin::Directory(directory),
+                locator,
+                held_for: None,
+                header: Some(header),
+            }
         }
     };
-    match file.locator.span().length {
+    match file.bytes() {
         0..=UNCONVERTED_BYTES_MAX => Ok(file),
         bytes => Err(error_row(ConvertError::TooLarge(bytes))),
     }
 }
 
 /// Reads the files of a chunk, which have the same origin. This may block forever.
-fn read_files(shares: &Shares, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
-    let source = match reads[0].file.origin.open(shares) {
-        Ok(source) => source,
-        Err(error) => {
-            return reads.iter().map(|_| Err(unavailable(&error))).collect();
-        }
-    };
-    let locators: Vec<Locator> = reads.iter().map(|read| read.file.locator.clone()).collect();
-    let contents = reads.iter().zip(source.read(&locators));
-    contents.map(|(read, content)| check_content(&read.file, content)).collect()
+fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
+    let take =
+        |read: &QueuedRead| sources.held.lock().take(read.file.held_for?, &read.file.locator);
+    let held = Vec::from_iter(reads.iter().map(take));
+    let others = reads.iter().zip(&held).filter(|(_, image)| image.is_none());
+    let others = Vec::from_iter(others.map(|(read, _)| read.file.locator.clone()));
+    let mut others = reads[0].file.origin.read(&sources.shares, &others).into_iter();
+    let contents = held.into_iter().filter_map(|image| image.map(Ok).or_else(|| others.next()));
+    reads.iter().zip(contents).map(|(read, content)| check_content(&read.file, content)).collect()
 }
 
 fn check_content(

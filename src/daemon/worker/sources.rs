@@ -9,10 +9,17 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::listing::{self, Access, Cursor, ListRequest, ListedPage, Witness};
-use dlc_protocol::types::JobId;
-use dlc_source::{Listing, Operation, RootError, RootId, Shares, Source, Store, witnesses};
+use dlc_protocol::listing::{self, Access, Cursor, CursorId, ListRequest, ListedPage, Witness};
+use dlc_protocol::selection::{Selection, UPLOADED_BYTES_MAX};
+use dlc_protocol::types::{Digest, JobId};
+use dlc_source::{
+    Listing, Operation, RootError, RootId, ShardPage, Shares, Source, Store, list_shard, witnesses,
+};
 use parking_lot::Mutex;
+
+use super::held_images::HeldImages;
+use crate::storage::reader::{ReadError, ReplicaReader};
+use crate::storage::scrub::Scrubber;
 
 /// Capacity of the channel to this thread.
 pub(crate) const COMMANDS_MAX: usize = 64;
@@ -35,16 +42,18 @@ pub(crate) enum NodeFault {
     Root(#[from] RootError),
     /// The root itself may look healthy, as its attributes are cached.
     #[error("{cause}")]
-    Listing { after: Option<Cursor>, cause: RootError },
+    Listing { cursor: Cursor, cause: RootError },
     #[error("has not verified the directory yet")]
     Unverified,
+    #[error("cannot read the uploaded list: {0}")]
+    Uploaded(String),
 }
 
 impl NodeFault {
     pub(crate) fn access(&self) -> Access {
         match self {
             NodeFault::Root(cause) | NodeFault::Listing { cause, .. } => cause.access(),
-            NodeFault::Unverified => Access::Unavailable(self.to_string()),
+            NodeFault::Unverified | NodeFault::Uploaded(_) => Access::Unavailable(self.to_string()),
         }
     }
 }
@@ -53,6 +62,7 @@ impl NodeFault {
 #[derive(Clone, Default)]
 pub(crate) struct JobSources {
     pub(crate) shares: Shares,
+    pub(crate) held: Arc<Mutex<HeldImages>>,
     jobs: Arc<Mutex<BTreeMap<JobId, Arc<JobSource>>>>,
 }
 
@@ -60,12 +70,13 @@ pub(crate) struct JobSources {
 #[derive(Clone, PartialEq)]
 pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
+    pub(crate) selection: Arc<Selection>,
     pub(crate) id: Option<RootId>,
 }
 
 impl JobSources {
     pub(crate) fn new(shares: Shares) -> JobSources {
-        JobSources { shares, jobs: Arc::default() }
+        JobSources { shares, ..JobSources::default() }
     }
 
     /// Returns the directory of `job`, without touching the file system.
@@ -74,7 +85,11 @@ impl JobSources {
         let source = jobs.get(&job).ok_or(NodeFault::Unverified)?;
         let state = source.state.lock();
         let verified = state.verified.as_ref().ok_or(NodeFault::Unverified)?;
-        Ok(VerifiedRoot { path: source.root.clone(), id: verified.id })
+        Ok(VerifiedRoot {
+            path: source.root.clone(),
+            selection: state.selection.clone(),
+            id: verified.id,
+        })
     }
 
     /// Makes the checks of `job` fail until `fault` is gone. Returns the event that reports it.
@@ -87,7 +102,8 @@ impl JobSources {
     }
 
     /// Returns the record of `job`, which is created if necessary, and keeps it for a while.
-    fn renew(&self, job: JobId, root: &Arc<str>) -> Arc<JobSource> {
+    fn renew(&self, job: JobId, listed: &listing::Source) -> Arc<JobSource> {
+        let root = &listed.root;
         let create = || {
             let shares = self.shares.clone();
             Arc::new(JobSource { shares, root: root.clone(), state: Mutex::default() })
@@ -97,8 +113,12 @@ impl JobSources {
         // `rebuild` may reuse the id of a job.
         if source.root != *root {
             *source = create();
+            self.held.lock().forget(job);
         }
-        source.state.lock().renewed = Some(Instant::now());
+        let mut state = source.state.lock();
+        state.renewed = Some(Instant::now());
+        state.selection = listed.selection.clone();
+        drop(state);
         source.clone()
     }
 
@@ -107,6 +127,7 @@ impl JobSources {
             source.state.lock().renewed.is_none_or(|at| at.elapsed() >= FORGET_AFTER)
         };
         let ended: Vec<_> = self.jobs.lock().extract_if(.., has_ended).collect();
+        ended.iter().for_each(|(job, _)| self.held.lock().forget(*job));
         // This closes directories, so it must not hold the lock.
         drop(ended);
     }
@@ -123,6 +144,9 @@ struct JobSource {
 #[derive(Default)]
 struct SourceState {
     renewed: Option<Instant>,
+    selection: Arc<Selection>,
+    /// The content of [`Selection::uploaded`], once this node was asked to list it.
+    uploaded: Option<Arc<Vec<u8>>>,
     verified: Option<Verified>,
     /// What the last page has failed on.
     fault: Option<NodeFault>,
@@ -139,23 +163,39 @@ struct Verified {
 }
 
 impl JobSource {
-    fn open(&self) -> Result<Box<dyn Source>, RootError> {
-        dlc_source::open(&self.shares, &self.root)
+    fn open(&self, listed: &listing::Source) -> Result<Source, RootError> {
+        let selection = listed.selection.clone();
+        let uploaded = self.state.lock().uploaded.clone().filter(|_| selection.uploaded.is_some());
+        match uploaded {
+            Some(content) => Ok(Source::in_memory(&self.root, selection, content)),
+            None => Source::open(&self.shares, &self.root, selection),
+        }
     }
 
-    fn check(&self, witnesses: Option<Vec<Witness>>) -> Result<Access, NodeFault> {
-        let source = self.open()?;
-        source.store().check()?;
-        let access = match witnesses {
-            Some(witnesses) => self.verify(source.store(), witnesses)?,
-            None => Access::Listable(witnesses::fingerprint(&*source)?),
-        };
+    fn check(&self, listed: listing::Source) -> Result<Access, NodeFault> {
+        let access = self.examine(&listed)?;
         let fault = self.state.lock().fault.clone();
-        if let Some(NodeFault::Listing { after, .. }) = &fault {
-            Listing::new(source, after.clone())?.next_page()?;
+        if let Some(NodeFault::Listing { cursor, .. }) = &fault {
+            Listing::new(self.open(&listed)?, cursor.clone())?.next_page()?;
         }
         self.state.lock().fault.take_if(|latest| Some(&*latest) == fault.as_ref());
         Ok(access)
+    }
+
+    fn examine(&self, listed: &listing::Source) -> Result<Access, RootError> {
+        if listed.selection.uploaded.is_some() {
+            // All nodes have the same one.
+            let verified = Verified { id: None, witnesses: Vec::new(), is_confirmed: true };
+            self.state.lock().verified = Some(verified);
+            let listable = Access::Listable(Digest::of(b""));
+            return Ok(listed.witnesses.as_ref().map_or(listable, |_| Access::Ready));
+        }
+        let source = self.open(listed)?;
+        source.store().check()?;
+        match &listed.witnesses {
+            Some(witnesses) => self.verify(source.store(), witnesses.clone()),
+            None => Ok(Access::Listable(witnesses::fingerprint(&source)?)),
+        }
     }
 
     fn verify(&self, root: &dyn Store, witnesses: Vec<Witness>) -> Result<Access, RootError> {
@@ -169,32 +209,43 @@ impl JobSource {
         access
     }
 
-    fn list(&self, request: &ListRequest) -> Result<ListedPage, NodeFault> {
-        let after = request.after.as_ref();
+    fn list_root(&self, request: &ListRequest) -> Result<ListedPage, NodeFault> {
+        let ListRequest { source, cursor, .. } = request;
         if let Some(inputs) = &request.lost_inputs {
             // The coordinator compares it with the lost page.
-            return Ok(Listing::new(self.open()?, after.cloned())?.repeat_page(inputs.len())?);
+            return Ok(Listing::new(self.open(source)?, cursor.clone())?.repeat_page(inputs.len())?);
         }
-        let failed = |cause| NodeFault::Listing { after: after.cloned(), cause };
+        let failed = |cause| NodeFault::Listing { cursor: cursor.clone(), cause };
         let kept = self.state.lock().listing.take();
-        let mut listing = match kept.filter(|listing| listing.cursor() == after) {
+        let mut listing = match kept.filter(|listing| listing.cursor() == cursor) {
             Some(listing) => listing,
-            None => Listing::new(self.open()?, after.cloned()).map_err(failed)?,
+            None => Listing::new(self.open(source)?, cursor.clone()).map_err(failed)?,
         };
         let id = listing.store().id();
-        let is_verified = self.state.lock().verified.as_ref().is_some_and(|it| it.id == id);
-        if after.is_some() && !is_verified {
-            return Err(NodeFault::Unverified);
+        if source.witnesses.is_some() {
+            self.check_verified(id)?;
         }
         let page = listing.next_page().map_err(failed)?;
-        if after.is_none() {
-            let witnesses = page.witnesses.clone();
+        if let Some(survey) = &page.findings.survey {
+            let witnesses = survey.witnesses.clone();
             self.state.lock().verified = Some(Verified { id, witnesses, is_confirmed: true });
         }
-        if !page.is_last {
+        if page.findings.next.is_some() {
             self.state.lock().listing = Some(listing);
         }
         Ok(page)
+    }
+
+    fn list_shard(&self, request: &ListRequest) -> Result<ShardPage, NodeFault> {
+        let source = self.open(&request.source)?;
+        self.check_verified(source.store().id())?;
+        let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
+        Ok(list_shard(&source, &request.cursor, witnesses)?)
+    }
+
+    fn check_verified(&self, id: Option<RootId>) -> Result<(), NodeFault> {
+        let is_verified = self.state.lock().verified.as_ref().is_some_and(|it| it.id == id);
+        if is_verified { Ok(()) } else { Err(NodeFault::Unverified) }
     }
 }
 
@@ -210,6 +261,7 @@ struct RunningCommand {
 pub(crate) struct SourcesThread {
     pub(crate) sources: JobSources,
     pub(crate) results: Sender<NodeEvent>,
+    pub(crate) scrubber: Scrubber,
 }
 
 impl SourcesThread {
@@ -239,15 +291,15 @@ impl SourcesThread {
 
     fn start(&self, command: SourceCommand) -> Option<RunningCommand> {
         let source = match &command {
-            SourceCommand::Check { job, source } => self.sources.renew(*job, &source.root),
-            SourceCommand::List(request) => self.sources.renew(request.job, &request.root),
+            SourceCommand::Check { job, source } => self.sources.renew(*job, source),
+            SourceCommand::List(request) => self.sources.renew(request.job, &request.source),
         };
         let threads = self.sources.shares.threads(&source.root);
         let command = Arc::new(Mutex::new(Some(command)));
         let thread = self.clone();
         let unanswered = command.clone();
         let execute = move || thread.execute(&source, &unanswered);
-        match threads.and_then(|threads| threads.submit(execute)) {
+        match threads.submit(execute) {
             Ok(operation) => Some(RunningCommand { command, operation }),
             Err(error) => {
                 self.fail(&command, error.into());
@@ -259,12 +311,12 @@ impl SourcesThread {
     fn execute(&self, directory: &JobSource, unanswered: &Unanswered) {
         let command = unanswered.lock().clone();
         let event = match command {
-            Some(SourceCommand::Check { job, source }) => directory
-                .check(source.witnesses)
-                .map(|access| NodeEvent::SourceChecked { job, access }),
-            Some(SourceCommand::List(request)) => {
-                directory.list(&request).map(|page| NodeEvent::Listed { request, page: Some(page) })
+            Some(SourceCommand::Check { job, source }) => {
+                directory.check(source).map(|access| NodeEvent::SourceChecked { job, access })
             }
+            Some(SourceCommand::List(request)) => self
+                .list(directory, &request)
+                .map(|page| NodeEvent::Listed { request, page: Some(page) }),
             None => return,
         };
         match event {
@@ -276,6 +328,22 @@ impl SourcesThread {
             }
             Err(fault) => self.fail(unanswered, fault),
         }
+    }
+
+    fn list(&self, directory: &JobSource, request: &ListRequest) -> Result<ListedPage, NodeFault> {
+        if request.source.selection.uploaded.is_some() && directory.state.lock().uploaded.is_none()
+        {
+            let read = |file| ReplicaReader::new(&self.scrubber).read(file, UPLOADED_BYTES_MAX);
+            let content = request.uploaded.as_ref().ok_or(ReadError::NoReplica).and_then(read);
+            let content = content.map_err(|error| NodeFault::Uploaded(error.to_string()))?;
+            directory.state.lock().uploaded = Some(content.into());
+        }
+        if request.id == CursorId::ROOT {
+            return directory.list_root(request);
+        }
+        let ShardPage { page, images } = directory.list_shard(request)?;
+        self.sources.held.lock().insert(request.job, images);
+        Ok(page)
     }
 
     fn fail(&self, unanswered: &Unanswered, fault: NodeFault) {

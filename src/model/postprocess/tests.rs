@@ -35,7 +35,7 @@ fn json_row(manifest: &Manifest, request: &OutputRequest, tensors: &[(&str, Tens
     let tensors = tensors.iter().map(|(name, tensor)| (name.to_string(), tensor.clone())).collect();
     let rows = postprocessor(&spec, manifest, None).rows(vec![tensors], &[Geometry::new(200, 100)]);
     let model = ModelKey { name: manifest.name.clone(), digest: Digest::of(b"") };
-    let mut row = dlc_table::row_json(None, &rows[0], &schema(&spec), &model).expect("valid");
+    let mut row = dlc_table::row_json(None, &rows[0], None, &schema(&spec), &model).expect("valid");
     row.as_object_mut().expect("an object").remove("file");
     row
 }
@@ -59,7 +59,7 @@ fn run(postprocessor: &dyn Postprocessor, name: &str, images: &[&[f32]]) -> Vec<
 fn top_labels(outcome: &Outcome) -> String {
     let spec = OutputSpec { top: Some(USUAL_TOP), ..OutputSpec::default() };
     let model = ModelKey { name: manifest("").name, digest: Digest::of(b"") };
-    let row = dlc_table::row_json(None, outcome, &schema(&spec), &model).expect("valid");
+    let row = dlc_table::row_json(None, outcome, None, &schema(&spec), &model).expect("valid");
     let ranks = row["top"].as_array().expect("a list").iter();
     Vec::from_iter(ranks.map(|rank| rank["label"].as_str().expect("a label"))).join(",")
 }
@@ -111,6 +111,7 @@ fn accuracy_counts_error_rows_as_wrong_and_ignores_rows_without_truth() {
         (None, rose()),
     ];
     let rows = rows.map(|(truth, outcome)| Row {
+        kept: None,
         index: 0,
         file: String::new(),
         truth: truth.map(String::from),

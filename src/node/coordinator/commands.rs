@@ -108,7 +108,11 @@ impl Coordinator {
                 if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change
                     && spec.source == SourceSpec::Sdfs
                 {
-                    match self.is_shared(ctx, &spec.dataset) {
+                    let is_shared = match spec.uploaded {
+                        Some(_) => self.scheduler.has_share(ctx.now, |_| true),
+                        None => self.is_shared(ctx, &spec.dataset),
+                    };
+                    match is_shared {
                         Some(true) => spec.source = SourceSpec::Share,
                         Some(false) => {}
                         None => return send_retry(ctx, to),
@@ -229,7 +233,6 @@ impl Coordinator {
                 | JobCommand::DropRows { .. }
                 | AddInputs { .. }
                 | AddPage(_)
-                | EndListing { .. }
                 | Seal(_)
                 | Fail { .. }
                 | Completed { .. },

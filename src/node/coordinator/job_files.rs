@@ -16,7 +16,7 @@ use dlc_protocol::peer::ForwardId;
 use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::Accuracy;
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{BlobId, Index, JobId};
+use dlc_protocol::types::{BlobId, Index, JobId, NodeId};
 use dlc_scheduler::job_file::JobFile;
 use dlc_sdfs::Candidates;
 
@@ -144,9 +144,15 @@ impl Coordinator {
     }
 
     /// Handles a page that a node has listed.
-    pub(crate) fn handle_listed(&mut self, ctx: &Context, request: &ListRequest, page: ListedPage) {
+    pub(crate) fn handle_listed(
+        &mut self,
+        ctx: &Context,
+        node: &NodeId,
+        request: &ListRequest,
+        page: ListedPage,
+    ) {
         if self.is_active(ctx) {
-            self.scheduler.handle_listed(ctx.now, &ctx.state.jobs, request, page);
+            self.scheduler.handle_listed(ctx.now, &ctx.state.jobs, node, request, page);
         }
     }
 }

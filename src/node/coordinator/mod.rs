@@ -379,7 +379,9 @@ impl Coordinator {
                 assignment.parameters = parameters.and_then(|file| ctx.locate_file(file));
                 send_to_worker(ctx, &to, SchedulerMessage::Assign(assignment));
             }
-            SchedulerOutput::List(to, request) => {
+            SchedulerOutput::List(to, mut request) => {
+                let uploaded = request.source.selection.uploaded.as_ref();
+                request.uploaded = uploaded.and_then(|file| ctx.locate_file(file));
                 send_to_worker(ctx, &to, SchedulerMessage::List(request))
             }
             SchedulerOutput::Propose(tasks) => ctx.propose(None, JobCommand::TasksFinished(tasks)),

@@ -5,13 +5,14 @@ use dlc_protocol::client::{
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use dlc_protocol::datasets::{DatasetFile, DatasetPage};
-use dlc_protocol::listing::normalize_root;
+use dlc_protocol::listing::is_below;
 use dlc_protocol::log::Change;
 use dlc_protocol::omissions::Omissions;
 use dlc_protocol::patterns::{Pattern, PatternError};
 use dlc_protocol::results::segments_prefix;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
+use dlc_protocol::selection::split_root;
 use dlc_protocol::types::{DiskState, FileName, JobId};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::catalog::VersionRecord;
@@ -90,7 +91,8 @@ impl Coordinator {
     /// Returns whether `dataset` is a path or an address below the share of a member, or `None` if
     /// that is not known yet.
     pub(super) fn is_shared(&self, ctx: &Context, dataset: &str) -> Option<bool> {
-        normalize_root(dataset).map_or(Some(false), |root| self.scheduler.is_shared(ctx.now, &root))
+        let Some((root, _)) = split_root(dataset) else { return Some(false) };
+        self.scheduler.has_share(ctx.now, |share| is_below(&root, share))
     }
 
     /// Locates a version, omitting holders that have reported their replica as corrupt.

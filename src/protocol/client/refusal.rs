@@ -256,6 +256,12 @@ pub enum Refusal {
     /// `rebuild` would make a worker the coordinator.
     #[error("a worker cannot become the coordinator: start a node without --worker, and try again")]
     WorkerCannotLead,
+    /// A job names columns, but its dataset has none.
+    #[error(
+        "--column and --keep need shards or a list, but {0} names image files: give a path that \
+         ends with .tar, .parquet or .csv"
+    )]
+    NoColumns(String),
 }
 
 fn unknown_model_advice(model: &str) -> &'static str {

@@ -16,7 +16,7 @@ pub const REPLICAS: usize = 4;
 /// these extensions.
 const MODELS_PREFIX: &str = "models/";
 const MODEL_NAME_DIGITS: usize = 16;
-const MODEL_EXTENSIONS: [&str; 3] = ["toml", "onnx", "safetensors"];
+const MODEL_EXTENSIONS: [&str; 4] = ["toml", "onnx", "safetensors", "list"];
 
 /// What a file is for. It determines who may write the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,12 +3,14 @@
 //! A *page* is a range of at most [`PAGE_INPUTS_MAX`] inputs. It is the unit in which a shared
 //! directory is listed, and no segment of rows spans two pages.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{Cursor, PAGE_INPUTS_MAX, Source};
+use dlc_protocol::listing::{Cursor, CursorId, Findings, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::results::FileLocation;
+use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{Blob, BlobId, Digest, ServerId};
 use serde::{Deserialize, Serialize};
 
@@ -48,8 +50,10 @@ pub struct Listing {
     pub(crate) labelled_files: u64,
     /// The pages, in order.
     pub pages: Vec<PageRecord>,
-    /// Whether no further page follows.
-    pub(crate) is_complete: bool,
+    /// Where the root and each shard continue. The listing is complete when none is left.
+    pub(crate) cursors: BTreeMap<CursorId, Cursor>,
+    /// The number of shards so far.
+    shard_count: u32,
     /// The entries so far that are no inputs.
     pub(crate) skipped: Skipped,
 }
@@ -61,7 +65,9 @@ pub struct PageRecord {
     pub first: u32,
     pub(crate) blob: BlobId,
     pub(crate) digest: Digest,
-    /// Where the next page begins.
+    /// The root or the shard that it is from.
+    pub(crate) id: CursorId,
+    /// Where it begins.
     pub(crate) cursor: Cursor,
 }
 
@@ -76,9 +82,30 @@ impl Listing {
         &self.pages[self.pages_before(first)]
     }
 
-    /// Returns where the page begins whose first input is `first`. `None` is the start.
-    pub(crate) fn cursor_before(&self, first: u32) -> Option<Cursor> {
-        Some(self.pages[self.pages_before(first).checked_sub(1)?].cursor.clone())
+    /// Returns whether no page is committed yet.
+    pub(crate) fn is_new(&self) -> bool {
+        self.source.witnesses.is_none()
+    }
+
+    /// Returns whether the next page of `id` begins at `cursor`.
+    pub(crate) fn is_at(&self, id: CursorId, cursor: &Cursor) -> bool {
+        self.cursors.get(&id) == Some(cursor)
+    }
+
+    /// Moves the cursor `id` past a page.
+    pub(super) fn advance(&mut self, id: CursorId, findings: &Findings) {
+        self.cursors.remove(&id);
+        self.cursors.extend(findings.next.clone().map(|next| (id, next)));
+        for shard in &findings.shards {
+            self.shard_count = self.shard_count.saturating_add(1);
+            self.cursors.insert(CursorId(self.shard_count), shard.clone());
+        }
+        self.skipped.merge(&findings.skipped);
+        if let Some(survey) = &findings.survey {
+            self.source.witnesses = Some(survey.witnesses.clone());
+            self.source.selection = survey.selection.clone().into();
+            self.labelled_files = survey.labelled_files;
+        }
     }
 }
 
@@ -89,14 +116,20 @@ impl From<Vec<Blob>> for Inputs {
 }
 
 impl Inputs {
-    /// Describes the files below the directory `root`, which is not listed yet.
+    /// Describes all images below the directory `root`, which is not listed yet.
     pub fn below(root: &str) -> Inputs {
-        let source = Source { root: root.into(), witnesses: None };
+        Inputs::selected(root, Selection::default())
+    }
+
+    /// Describes a `selection` of the files below the directory `root`, which is not listed yet.
+    pub fn selected(root: &str, selection: Selection) -> Inputs {
+        let source = Source { root: root.into(), selection: selection.into(), witnesses: None };
         Inputs::Listed(Listing {
             source,
             labelled_files: 0,
             pages: Vec::new(),
-            is_complete: false,
+            cursors: [(CursorId::ROOT, Cursor::default())].into(),
+            shard_count: 0,
             skipped: Skipped::default(),
         })
     }
@@ -142,7 +175,10 @@ impl Inputs {
     pub(super) fn clear(&mut self) {
         match self {
             Inputs::Stored(list) => *list = Arc::default(),
-            Inputs::Listed(listing) => listing.pages = Vec::new(),
+            Inputs::Listed(listing) => {
+                listing.pages = Vec::new();
+                listing.cursors.clear();
+            }
             Inputs::Staged { .. } => {}
         }
     }

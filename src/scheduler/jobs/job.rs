@@ -12,7 +12,7 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_protocol::model::Model;
-use dlc_protocol::omissions::{Omissions, Skipped, Tally};
+use dlc_protocol::omissions::{Omissions, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
     Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, TwelveBitImages,
@@ -116,7 +116,7 @@ impl Job {
 
     /// Returns whether further pages of inputs may come.
     pub fn is_listing(&self) -> bool {
-        !self.cancelled && self.inputs.listing().is_some_and(|listing| !listing.is_complete)
+        !self.cancelled && self.inputs.listing().is_some_and(|listing| !listing.cursors.is_empty())
     }
 
     /// Returns whether the job accepts no more rows, because it has all or was cancelled.
@@ -174,10 +174,10 @@ impl Job {
         uptime.saturating_sub(self.progress_uptime)
     }
 
-    /// Iterates over the files of its model, and the parameters of its postprocessor.
+    /// Iterates over the files of its model, the parameters of its postprocessor, and its uploaded list.
     pub(crate) fn model_blobs(&self) -> impl Iterator<Item = BlobId> {
         let files = [&self.model.manifest, &self.model.weights].into_iter();
-        files.chain(&self.spec.output.parameters).map(|file| file.blob)
+        files.chain(&self.spec.output.parameters).chain(&self.spec.uploaded).map(|file| file.blob)
     }
 
     /// Returns what the job has left out so far.
@@ -286,28 +286,19 @@ impl Job {
         let (Inputs::Listed(listing), true) = (&mut self.inputs, is_next) else {
             return false;
         };
-        listing.pages.push(PageRecord {
-            first: page.inputs.start,
-            blob: page.file.blob.id,
-            digest: page.file.blob.digest,
-            cursor: page.cursor.clone(),
-        });
-        listing.skipped.merge(&page.skipped);
-        listing.is_complete = page.is_last;
-        listing.source.witnesses.get_or_insert_with(|| page.witnesses.clone());
-        listing.labelled_files = listing.labelled_files.max(page.labelled_files);
-        self.total = page.inputs.end.into();
-        true
-    }
-
-    pub(super) fn end_listing(&mut self, total: u64, skipped: &Skipped) -> bool {
-        match &mut self.inputs {
-            Inputs::Listed(listing) if total == self.total && !listing.is_complete => {
-                listing.is_complete = true;
-                listing.skipped.merge(skipped);
-            }
-            _ => return false,
+        if !listing.is_at(page.id, &page.cursor) {
+            return false;
         }
+        listing.pages.extend(page.file.as_ref().map(|file| PageRecord {
+            first: page.inputs.start,
+            blob: file.blob.id,
+            digest: file.blob.digest,
+            id: page.id,
+            cursor: page.cursor.clone(),
+        }));
+        listing.advance(page.id, &page.findings);
+        self.spec.output.kept = listing.source.selection.kept.clone();
+        self.total = page.inputs.end.into();
         true
     }
 

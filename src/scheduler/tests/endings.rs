@@ -222,7 +222,7 @@ fn a_lost_page_is_listed_again_and_must_be_the_same() {
         leader.scheduler.handle_page(leader.now, &leader.jobs, JOB, 0, None);
         leader.drain();
         let (_, request) = leader.take_list_request();
-        assert_eq!((&request.after, &request.lost_inputs), (&None, &Some(0..2)));
+        assert_eq!((request.cursor.0.len(), &request.lost_inputs), (0, &Some(0..2)));
         leader.send_page(&request, &page(&names, false));
         if names == ["x", "y"] {
             assert_eq!(leader.inputs('a'), [0, 1]);

@@ -5,13 +5,14 @@ use std::ops::Range;
 use dlc_protocol::client::{JobInfo, JobStatus};
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::listing::{
-    Access, Cursor, FileStamp, ListRequest, ListedFile, ListedPage, Locator, PAGE_INPUTS_MAX,
-    RelativePath,
+    Access, Cursor, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage, Locator,
+    PAGE_INPUTS_MAX, RelativePath, Survey, Witness,
 };
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, LoggedSegment, WorkerStatus};
 use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{Digest, JobId, Time, WallTime};
 use test_fixtures::inputs;
 
@@ -63,9 +64,6 @@ impl Leader {
     pub(super) fn apply(&mut self, command: JobCommand) {
         match command {
             JobCommand::AddPage(page) => assert!(self.jobs.add_page(&page)),
-            JobCommand::EndListing { job, total, skipped } => {
-                self.jobs.end_listing(job, total, &skipped)
-            }
             JobCommand::Seal(segment) => assert!(self.jobs.seal(&segment)),
             JobCommand::DropRows { job, file } => assert!(self.jobs.drop_rows(job, file)),
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
@@ -108,7 +106,18 @@ impl Leader {
     }
 
     pub(super) fn send_page(&mut self, request: &ListRequest, page: &ListedPage) {
-        self.scheduler.handle_listed(self.now, &self.jobs, request, page.clone());
+        self.send_page_from('a', request, page);
+    }
+
+    pub(super) fn send_page_from(&mut self, name: char, request: &ListRequest, page: &ListedPage) {
+        let mut page = page.clone();
+        let selection = Selection::clone(&request.source.selection);
+        let path = RelativePath(b"shard"[..].into());
+        let stamp = FileStamp { bytes: 1, revision: 0 };
+        let witnesses = vec![Witness { path, stamp, digest: Digest::of(b"") }];
+        let survey = Survey { witnesses, labelled_files: 0, selection };
+        page.findings.survey = request.source.witnesses.is_none().then_some(survey);
+        self.scheduler.handle_listed(self.now, &self.jobs, &super::node_id(name), request, page);
         self.drain();
     }
 
@@ -128,13 +137,15 @@ pub(super) fn page(names: &[&str], is_last: bool) -> ListedPage {
     let file = |name: &&str| ListedFile {
         key: name.to_string(),
         truth: None,
-        locator: Ok(Locator::whole(
+        kept: None,
+        locator: Ok(Locator::Bytes(FilePart::whole(
             RelativePath(b"shard"[..].into()),
             FileStamp { bytes: 1, revision: 0 },
-        )),
+        ))),
     };
-    let cursor = Cursor(b"opaque"[..].into());
-    ListedPage { files: names.iter().map(file).collect(), cursor, is_last, ..ListedPage::default() }
+    let next = (!is_last).then(|| Cursor(names.concat().as_bytes().into()));
+    let findings = Findings { next, ..Findings::default() };
+    ListedPage { files: names.iter().map(file).collect(), findings, ..ListedPage::default() }
 }
 
 #[test]
@@ -203,7 +214,7 @@ fn another_node_resumes_a_listing_and_work_starts_with_the_first_page() {
     leader.report_access('b', Access::Ready);
     assert_eq!((leader.inputs('a'), leader.inputs('b')), (NO_INPUTS.into(), vec![0]));
     let (node, request) = leader.take_list_request();
-    assert_eq!((node.as_str(), request.after), ("b", Some(first.cursor)));
+    assert_eq!((node.as_str(), Some(request.cursor)), ("b", first.findings.next));
 }
 
 #[test]

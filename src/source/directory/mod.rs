@@ -8,12 +8,13 @@ mod walk;
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{FileStamp, Locator, RelativePath};
+use dlc_protocol::listing::{FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::confinement::{SharedDirectories, check_privacy};
 pub use self::root::{Root, file_stamp};
 pub(crate) use self::walk::Walk;
 use crate::error::{FileError, RootError, SourceError};
+use crate::glob::Glob;
 use crate::store::{Entries, RootId, Store};
 
 impl Store for Root {
@@ -33,8 +34,12 @@ impl Store for Root {
         self.check_present()
     }
 
-    fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError> {
-        Ok(Box::new(Walk::new(self, after, Arc::default())?))
+    fn list(
+        self: Arc<Self>,
+        after: Option<&RelativePath>,
+        glob: Option<Glob>,
+    ) -> Result<Entries, RootError> {
+        Ok(Box::new(Walk::new(self, after, glob, Arc::default())?))
     }
 
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
@@ -42,12 +47,12 @@ impl Store for Root {
         Ok(self.open_file(file)?.stamp)
     }
 
-    fn read(&self, locator: &Locator) -> Result<Vec<u8>, SourceError> {
-        let _watch = self.watch(&locator.path.0);
-        let file = self.open_file(&locator.path)?;
-        if !locator.stamp.matches(file.stamp) {
+    fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
+        let _watch = self.watch(&part.path.0);
+        let file = self.open_file(&part.path)?;
+        if !part.stamp.matches(file.stamp) {
             return Err(FileError::Changed.into());
         }
-        file.read(locator.span())
+        file.read(part.span())
     }
 }

@@ -14,6 +14,7 @@ use rustix::io::Errno;
 use super::open;
 use super::root::{Root, as_path, stamp_of};
 use crate::error::{FileError, RootError, SourceError};
+use crate::glob::Glob;
 use crate::names::is_ignored_name;
 use crate::store::{Entry, EntryKind, Skip};
 use crate::threads::record_progress;
@@ -33,7 +34,7 @@ const ALLOWED_DIRECTORIES_MAX: usize = 100_000;
 ///   cannot grow exponentially.
 /// - A link that leaves the shares is a failure. So is a broken link without an extension: it may
 ///   lead to a directory that is not mounted.
-/// - Whatever is left out is an entry too, with its [`Skip`].
+/// - Whatever is left out is an entry too, with its [`Skip`], unless the glob does not match it.
 ///
 /// An item is an error if the root fails, vanishes or is replaced, and is then the last one.
 pub(crate) struct Walk {
@@ -42,6 +43,7 @@ pub(crate) struct Walk {
     real: PathBuf,
     /// The real paths of directories that other walks of the same command list.
     included: Arc<[PathBuf]>,
+    glob: Option<Glob>,
     /// The directories from the root down to the current one.
     frames: Vec<Frame>,
     /// Directories that links point into and may point into, as absolute paths or from the root.
@@ -100,6 +102,7 @@ impl Walk {
     pub(crate) fn new(
         root: Arc<Root>,
         after: Option<&RelativePath>,
+        glob: Option<Glob>,
         included: Arc<[PathBuf]>,
     ) -> Result<Walk, RootError> {
         let _watch = root.watch(b"");
@@ -110,7 +113,7 @@ impl Walk {
         let children = in_order(list(&directory).map_err(failed)?);
         let frames = vec![Frame { directory, prefix: Vec::new(), children, link_target: None }];
         let mut walk =
-            Walk { root, real, included, frames, allowed_directories: RefCell::default() };
+            Walk { root, real, included, glob, frames, allowed_directories: RefCell::default() };
         if let Some(after) = after {
             walk.skip_through(after)?;
         }
@@ -155,23 +158,46 @@ impl Walk {
             record_progress();
             let frame = &self.frames[depth];
             let path = RelativePath([&frame.prefix[..], &child.name].concat().into());
-            let _watch = self.root.watch(&path.0);
-            let kind =
-                match self.visit(frame, &child) {
-                    Ok(Visit::Entry(kind)) => kind,
-                    Ok(Visit::Directory(frame)) => {
-                        self.frames.push(frame);
-                        continue;
-                    }
-                    Err(SourceError::File(
-                        error @ (FileError::Missing | FileError::NotRegular),
-                    )) if !child.may_be_directory() => EntryKind::Skipped(Skip::Unusable(error)),
-                    Err(SourceError::File(error)) => EntryKind::Failed(error),
-                    Err(SourceError::Root(error)) => return Err(error),
-                };
-            return Ok(Some(Entry { path, kind }));
+            match self.examine(frame, &child, &path)? {
+                Some(Visit::Entry(kind)) => return Ok(Some(Entry { path, kind })),
+                Some(Visit::Directory(frame)) => self.frames.push(frame),
+                None => {}
+            }
         }
         Ok(None)
+    }
+
+    /// Visits the child at `path`. Returns `None` if the glob rules it out.
+    fn examine(
+        &self,
+        parent: &Frame,
+        child: &Child,
+        path: &RelativePath,
+    ) -> Result<Option<Visit>, RootError> {
+        let glob = self.glob.as_ref();
+        let is_match = glob.is_none_or(|glob| glob.matches(path.as_path()));
+        let may_have_matches = glob.is_none_or(|glob| glob.may_match_below(path.as_path()));
+        if !is_match && (!may_have_matches || child.file_type == FileType::RegularFile) {
+            return Ok(None);
+        }
+        let _watch = self.root.watch(&path.0);
+        let kind = match self.visit(parent, child) {
+            Ok(Visit::Entry(kind)) => kind,
+            Ok(directory) if may_have_matches => return Ok(Some(directory)),
+            Ok(_) => EntryKind::Skipped(Skip::MatchedDirectory),
+            Err(SourceError::File(error @ (FileError::Missing | FileError::NotRegular)))
+                if !child.may_be_directory() =>
+            {
+                EntryKind::Skipped(Skip::Unusable(error))
+            }
+            Err(SourceError::File(error)) => EntryKind::Failed(error),
+            Err(SourceError::Root(error)) => return Err(error),
+        };
+        let may_hide_matches = match kind {
+            EntryKind::Failed(_) => child.may_be_directory(),
+            _ => kind == EntryKind::Skipped(Skip::EmptyDirectory),
+        };
+        Ok((is_match || may_hide_matches).then_some(Visit::Entry(kind)))
     }
 
     fn visit(&self, parent: &Frame, child: &Child) -> Result<Visit, SourceError> {

@@ -12,11 +12,11 @@ use ureq::typestate::WithoutBody;
 use ureq::{Agent, Body, BodyReader, Proxy, RequestBuilder};
 
 use super::config::{Config, Provider};
-use super::http::{self, TIMEOUT};
 use super::pagination::ListFrom;
 use super::renewal::SessionCache;
 use super::responses::{Action, ObjectPage, Refusal, error_code, is_identifier, parse_page};
 use crate::error::{ConfigError, S3Error};
+use crate::http::{self, TIMEOUT};
 use crate::threads::record_progress;
 
 /// The pauses before further attempts. None follows an attempt that has timed out.
@@ -72,7 +72,7 @@ impl Client {
     pub(super) fn new(environment: Environment) -> Result<Client, ConfigError> {
         let config = Config::load(&environment)?;
         Ok(Client {
-            agent: http::agent(config.ca_bundle.as_deref())?,
+            agent: http::config(config.ca_bundle.as_deref())?.into(),
             environment,
             config: Mutex::new((Instant::now(), Arc::new(config))),
             sessions: SessionCache::default(),

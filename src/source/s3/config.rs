@@ -11,10 +11,10 @@ use rusty_s3::{Bucket, Credentials, UrlStyle};
 use ureq::Proxy;
 use ureq::http::Uri;
 
-use super::http::Proxies;
 use super::profile::Profile;
 use super::roles::{Container, Role, WebIdentity};
 use crate::error::ConfigError;
+use crate::http::Proxies;
 
 const DEFAULT_REGION: &str = "us-east-1";
 const DEFAULT_SESSION_NAME: &str = "dlc";
@@ -27,8 +27,7 @@ const CONTAINER_AGENTS: [IpAddr; 3] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
 ];
 
-/// Looks up an environment variable.
-pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(super) use crate::http::Variables;
 
 /// Where the credentials come from.
 pub(super) enum Provider {

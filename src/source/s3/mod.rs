@@ -5,7 +5,6 @@
 
 mod client;
 mod config;
-mod http;
 mod pagination;
 mod profile;
 mod renewal;
@@ -19,7 +18,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{FileStamp, Locator, RelativePath, S3_SCHEME};
+use dlc_protocol::listing::{FilePart, FileStamp, RelativePath, S3_SCHEME};
 use dlc_protocol::types::Digest;
 
 pub(crate) use self::client::Client;
@@ -27,6 +26,7 @@ use self::client::Download;
 use self::pagination::{ListFrom, Pagination};
 use self::responses::{ListedObject, ObjectPage};
 use crate::error::{FileError, RootError, S3Error, SourceError};
+use crate::glob::Glob;
 use crate::names::{has_data_extension, is_ignored_name};
 use crate::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
 
@@ -146,15 +146,23 @@ impl Store for Prefix {
     }
 
     /// Lists the objects in the store's order, which is usually the byte order of their keys.
-    fn list(self: Arc<Self>, after: Option<&RelativePath>) -> Result<Entries, RootError> {
+    fn list(
+        self: Arc<Self>,
+        after: Option<&RelativePath>,
+        glob: Option<Glob>,
+    ) -> Result<Entries, RootError> {
         let mut pagination = Pagination::new(after.map(|path| self.key(&path.to_string())));
-        let next_page =
-            move || match pagination.next_page(|from, count| self.page("", from, count))? {
-                Ok(objects) => Some(
-                    objects.into_iter().filter_map(|object| self.entry(object)).map(Ok).collect(),
-                ),
-                Err(cause) => Some(vec![Err(self.error("", cause))]),
-            };
+        let next_page = move || {
+            let start = glob.as_ref().map_or("", Glob::start);
+            let is_match = |it: &Entry| glob.iter().all(|glob| glob.matches(it.path.as_path()));
+            Some(match pagination.next_page(|from, count| self.page(start, from, count))? {
+                Ok(objects) => {
+                    let entries = objects.into_iter().filter_map(|object| self.entry(object));
+                    entries.filter(is_match).map(Ok).collect()
+                }
+                Err(cause) => vec![Err(self.error("", cause))],
+            })
+        };
         Ok(Box::new(std::iter::from_fn(next_page).flatten()))
     }
 
@@ -163,11 +171,11 @@ impl Store for Prefix {
     }
 
     /// The ETag of the response is compared, because some stores ignore `If-Match`.
-    fn read(&self, locator: &Locator) -> Result<Vec<u8>, SourceError> {
-        let path = plain(&locator.path)?;
-        let listed = locator.stamp;
-        let length = locator.span().length;
-        let range = (length < listed.bytes).then_some(locator.span());
+    fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
+        let path = plain(&part.path)?;
+        let listed = part.stamp;
+        let length = part.span().length;
+        let range = (length < listed.bytes).then_some(part.span());
         if range.is_some() && length == 0 {
             // HTTP cannot ask for an empty range.
             return Ok(Vec::new());
@@ -188,6 +196,20 @@ impl Store for Prefix {
         };
         match self.client.get(self.bucket(), &self.key(path), range, read) {
             Ok(bytes) => Ok(bytes?),
+            Err(error) => Err(describe_failed_download(error).into()),
+        }
+    }
+
+    fn read_whole(&self, file: &RelativePath, bytes_max: u64) -> Result<Vec<u8>, SourceError> {
+        let read = |download: &mut Download| {
+            let mut bytes = Vec::new();
+            download.take(bytes_max + 1).read_to_end(&mut bytes).map(|_| bytes)
+        };
+        match self.client.get(self.bucket(), &self.key(plain(file)?), None, read) {
+            Ok(bytes) if bytes.len() as u64 > bytes_max => {
+                Err(FileError::TooLarge(bytes_max).into())
+            }
+            Ok(bytes) => Ok(bytes),
             Err(error) => Err(describe_failed_download(error).into()),
         }
     }

@@ -15,9 +15,9 @@ use serde_json::Value;
 use ureq::http::{Response, Uri};
 use ureq::{Agent, Body, Proxy, RequestBuilder};
 
-use super::http::{TIMEOUT, describe, origin, proxy_name};
 use super::responses::{error_code, find_text};
 use crate::error::RoleError;
+use crate::http::{TIMEOUT, describe, origin, proxy_name};
 
 /// The timeouts of boto3. Outside EC2, an unsigned request may have to wait for the first one.
 const INSTANCE_TIMEOUT: Duration = Duration::from_secs(1);

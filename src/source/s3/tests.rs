@@ -67,7 +67,7 @@ fn client(store: &Server, variables: &[(&str, &str)]) -> Arc<Client> {
 }
 
 fn list(client: &Arc<Client>) -> Result<Vec<Entry>, RootError> {
-    Arc::new(Prefix::new(client.clone(), "s3://b/set")).list(None)?.collect()
+    Arc::new(Prefix::new(client.clone(), "s3://b/set")).list(None, None)?.collect()
 }
 
 /// Lists twice, with a proxy that only the store is exempt from. Returns the last request.

@@ -14,7 +14,8 @@
 //! - `large-cache`: one new photograph beside a million cached ones;
 //! - `large`: ten million inputs in one job over a share;
 //! - `many`: a million inputs, and a thousand concurrent jobs;
-//! - `unreadable`: a job over MinIO in which a tenth of the objects cannot be read.
+//! - `unreadable`: a job over MinIO in which a tenth of the objects cannot be read;
+//! - `shards`: tar shards in MinIO, compared with their images in a directory.
 
 mod accuracy;
 mod baseline;
@@ -24,6 +25,7 @@ mod held_out;
 mod large;
 mod many;
 mod photographs;
+mod shards;
 mod siege;
 mod throughput;
 mod unreadable;
@@ -49,5 +51,6 @@ fn main() -> ExitCode {
         ("large", large::measure),
         ("many", many::measure),
         ("unreadable", unreadable::measure),
+        ("shards", shards::measure),
     ])
 }

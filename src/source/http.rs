@@ -1,25 +1,28 @@
-//! The connections to S3 and to the services that issue credentials: TLS, timeouts and proxies.
+//! The connections to S3, to the services that issue credentials, and to web servers: TLS, timeouts and proxies.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_transport::secure::tls_provider;
+use ureq::config::Config;
 use ureq::http::Uri;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Proxy, ProxyProtocol};
 
-use super::config::Variables;
 use crate::error::ConfigError;
 
 /// How long a server may be silent while this node connects, sends or receives, as in boto3.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Idle connections that are kept, one for each thread of a share.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 
-/// Creates an agent that uses a proxy only for requests that name one. `ca_bundle` is a PEM file
+/// Looks up an environment variable.
+pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Configures an agent that uses a proxy only for requests that name one. `ca_bundle` is a PEM file
 /// that replaces the system's root certificates.
-pub(super) fn agent(ca_bundle: Option<&Path>) -> Result<Agent, ConfigError> {
+pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<Config, ConfigError> {
     let roots = ca_bundle.map(read_certificates).transpose()?;
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(tls_provider()))
@@ -35,7 +38,7 @@ pub(super) fn agent(ca_bundle: Option<&Path>) -> Result<Agent, ConfigError> {
         .timeout_connect(Some(TIMEOUT))
         .timeout_per_write(Some(TIMEOUT))
         .timeout_per_read(Some(TIMEOUT));
-    Ok(config.build().into())
+    Ok(config.build())
 }
 
 fn read_certificates(path: &Path) -> Result<RootCerts, ConfigError> {
@@ -54,7 +57,7 @@ fn read_certificates(path: &Path) -> Result<RootCerts, ConfigError> {
 
 /// The proxy variables, as Python's `urllib` and therefore boto3 read them. ureq's own rules would
 /// apply `HTTPS_PROXY` and `ALL_PROXY` to an `http://` endpoint.
-pub(super) struct Proxies {
+pub(crate) struct Proxies {
     http: String,
     https: String,
     exceptions: String,
@@ -62,7 +65,7 @@ pub(super) struct Proxies {
 
 impl Proxies {
     /// A variable in lowercase takes precedence, even if it is empty.
-    pub(super) fn read(variables: Variables) -> Proxies {
+    pub(crate) fn read(variables: Variables) -> Proxies {
         let read = |name: &str| {
             variables(name).or_else(|| variables(&name.to_uppercase())).unwrap_or_default()
         };
@@ -74,7 +77,7 @@ impl Proxies {
     }
 
     /// Returns the proxy for requests to `url`.
-    pub(super) fn select(&self, url: &Uri) -> Result<Option<Proxy>, ConfigError> {
+    pub(crate) fn select(&self, url: &Uri) -> Result<Option<Proxy>, ConfigError> {
         let (variable, address) = match url.scheme_str() {
             Some("https") => ("HTTPS_PROXY", &self.https),
             _ => ("HTTP_PROXY", &self.http),
@@ -103,18 +106,18 @@ impl Proxies {
 }
 
 /// Returns the host and port of `proxy`, without its user and password.
-pub(super) fn proxy_name(proxy: &Proxy) -> String {
+pub(crate) fn proxy_name(proxy: &Proxy) -> String {
     format!("{}:{}", proxy.host(), proxy.port())
 }
 
 /// Returns the scheme, host and port of `url`. Its other parts may be secret.
-pub(super) fn origin(url: &Uri) -> String {
+pub(crate) fn origin(url: &Uri) -> String {
     let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
     format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
 }
 
 /// Describes `error` only by what cannot contain the request's URL.
-pub(super) fn describe(error: ureq::Error) -> String {
+pub(crate) fn describe(error: ureq::Error) -> String {
     match error {
         ureq::Error::Timeout(_) => "timed out".into(),
         // These come from the operating system, the resolver or TLS.

@@ -1,0 +1,193 @@
+//! Which files below a root are a job's dataset, and what it takes from them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::listing::normalize_root;
+use crate::model::FileRef;
+
+/// A list that a client uploads has at most this many bytes, because a node keeps it in memory.
+pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
+/// These make a path a glob, unless a backslash precedes them.
+const WILDCARDS: [char; 4] = ['*', '?', '[', '{'];
+
+/// What a job reads below its root. The default is all images.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    /// Selects files by their paths below the root. Its extension decides their [`Format`].
+    pub glob: Option<String>,
+    /// The column of a table that has the images or their addresses.
+    pub column: Option<String>,
+    /// What is copied from the dataset into the rows.
+    pub kept: Vec<KeptColumn>,
+    /// The one selected file, if it is a list that the nodes cannot see. They never open the root then.
+    pub uploaded: Option<FileRef>,
+}
+
+/// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Each file is an image.
+    Images,
+    /// Tar archives of images, as WebDataset writes them.
+    Tar,
+    /// Parquet files with a column of images or of addresses.
+    Parquet,
+    /// CSV files with a column of addresses.
+    Csv,
+    /// Text files with one address per line.
+    Lines,
+}
+
+/// A column of a table, or an extension of the members of a tar archive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptColumn {
+    /// Its name in the dataset.
+    pub name: String,
+    /// It is text until the listing has looked at the first shard.
+    pub kind: KeptType,
+}
+
+/// The type of a [`KeptColumn`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeptType {
+    /// UTF-8 text.
+    Text,
+    /// A 64-bit integer.
+    Integer,
+    /// A 64-bit float.
+    Double,
+    /// True or false.
+    Boolean,
+}
+
+impl KeptColumn {
+    /// Names a column whose type is not known yet.
+    pub fn new(name: &str) -> KeptColumn {
+        KeptColumn { name: name.into(), kind: KeptType::Text }
+    }
+}
+
+impl Format {
+    /// Returns the format that the extension of a path or a glob names.
+    pub fn of(path: &str) -> Format {
+        match path.rsplit_once('.').unwrap_or_default().1.to_ascii_lowercase().as_str() {
+            "tar" => Format::Tar,
+            "parquet" => Format::Parquet,
+            "csv" => Format::Csv,
+            "txt" => Format::Lines,
+            _ => Format::Images,
+        }
+    }
+}
+
+impl Selection {
+    /// Returns the format of the selected files.
+    pub fn format(&self) -> Format {
+        self.glob.as_deref().map_or(Format::Images, Format::of)
+    }
+}
+
+/// Splits a path into its fixed directory, without escapes, and the glob below it. The name of a
+/// shard counts as a glob, unless a slash follows it.
+///
+/// | path | directory | glob |
+/// |---|---|---|
+/// | `/data/photos` | `/data/photos` | |
+/// | `/data/2026-*/*.jpg` | `/data/` | `2026-*/*.jpg` |
+/// | `/data/2026-*/` | `/data/` | `2026-*/**` |
+/// | `a\[1\]/list.txt` | `a[1]/` | `list.txt` |
+pub fn split_glob(path: &str) -> (String, Option<String>) {
+    let end = first_wildcard(path).or((Format::of(path) != Format::Images).then_some(path.len()));
+    let Some(end) = end else { return (unescape(path), None) };
+    let start = path[..end].rfind('/').map_or(0, |slash| slash + 1);
+    if path[..start].ends_with("://") {
+        // A bucket may have any name, and is never searched for.
+        return (path.into(), None);
+    }
+    let below = if path.ends_with('/') { "**" } else { "" };
+    (unescape(&path[..start]), Some(format!("{}{below}", &path[start..])))
+}
+
+/// Like [`split_glob`], but normalizes the directory as a root. Returns `None` if it is none.
+pub fn split_root(dataset: &str) -> Option<(String, Option<String>)> {
+    let (directory, glob) = split_glob(dataset);
+    Some((normalize_root(&directory)?, glob))
+}
+
+/// Returns whether `dataset` names shards or lists in place.
+pub fn has_shards(dataset: &str) -> bool {
+    let glob = split_root(dataset).and_then(|(_, glob)| glob);
+    glob.is_some_and(|glob| Format::of(&glob) != Format::Images)
+}
+
+/// The inverse of [`split_glob`].
+pub fn join_glob(directory: &str, glob: Option<&str>) -> String {
+    let escape = |letter| [is_special(letter).then_some('\\'), Some(letter)].into_iter().flatten();
+    let escaped: String = directory.chars().flat_map(escape).collect();
+    match glob {
+        Some(glob) => format!("{}/{glob}", escaped.trim_end_matches('/')),
+        None if Format::of(directory) != Format::Images => escaped + "/",
+        None => escaped,
+    }
+}
+
+/// Returns the text with which every path that matches `glob` begins.
+pub fn literal_start(glob: &str) -> String {
+    unescape(&glob[..first_wildcard(glob).unwrap_or(glob.len())])
+}
+
+fn is_special(letter: char) -> bool {
+    WILDCARDS.contains(&letter) || matches!(letter, ']' | '}' | '\\')
+}
+
+fn first_wildcard(path: &str) -> Option<usize> {
+    let mut letters = path.char_indices().peekable();
+    while let Some((index, letter)) = letters.next() {
+        if letter == '\\' {
+            letters.next_if(|(_, next)| is_special(*next));
+        } else if WILDCARDS.contains(&letter) {
+            return Some(index);
+        }
+    }
+    None
+}
+
+fn unescape(text: &str) -> String {
+    let mut letters = text.chars().peekable();
+    let next = || match letters.next()? {
+        '\\' => letters.next_if(|next| is_special(*next)).or(Some('\\')),
+        letter => Some(letter),
+    };
+    std::iter::from_fn(next).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_glob_begins_with_its_first_wildcard_or_is_the_name_of_a_shard() {
+        for (dataset, root, glob) in [
+            ("/data/photos/", "/data/photos", None),
+            ("/data/2026-*/a/*.jpg", "/data", Some("2026-*/a/*.jpg")),
+            ("/data/2026-*/", "/data", Some("2026-*/**")),
+            ("/list.TXT", "/", Some("list.TXT")),
+            ("/data/table.parquet/", "/data/table.parquet", None),
+            ("s3://b/{00..10}.tar", "s3://b", Some("{00..10}.tar")),
+            ("s3://images.tar", "s3://images.tar", None),
+        ] {
+            assert_eq!(split_root(dataset), Some((root.into(), glob.map(Into::into))), "{dataset}");
+        }
+        assert_eq!(split_root("s3://b*/a"), None);
+    }
+
+    #[test]
+    fn any_directory_can_be_named() {
+        for directory in ["/a [1]", "/what?/b", r"/a\b", r"/a\*", "/{a,b}", "/out.parquet"] {
+            for glob in [None, Some("*.tar")] {
+                let expected = Some((directory.into(), glob.map(Into::into)));
+                assert_eq!(split_root(&join_glob(directory, glob)), expected);
+            }
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Why a shard cannot be listed.
+
+use dlc_util::sandbox::SandboxError;
+use parquet::errors::ParquetError;
+use serde::{Deserialize, Serialize};
+
+use super::{FileError, SourceError};
+
+/// An error names at most this many columns.
+const NAMES_MAX: usize = 30;
+/// It quotes at most this many characters of a library's message.
+const DETAIL_CHARS_MAX: usize = 200;
+
+/// Why a piece of a shard was not read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ShardError {
+    #[error(transparent)]
+    Read(#[from] SourceError),
+    #[error(transparent)]
+    Content(#[from] ContentError),
+    /// The file or this machine may be at fault.
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
+}
+
+impl From<ShardError> for SourceError {
+    fn from(error: ShardError) -> SourceError {
+        match error {
+            ShardError::Read(error) => error,
+            ShardError::Content(error) => FileError::Content(error.into()).into(),
+            ShardError::Sandbox(error) => FileError::Sandbox(error).into(),
+        }
+    }
+}
+
+/// What is wrong with the content of a shard. Each message can follow the shard's name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ContentError {
+    /// Its first header is invalid.
+    #[error("it is not a tar archive. If it is compressed, decompress it")]
+    NotTar,
+    /// It ends within a member, or without the marker for the end.
+    #[error("it is truncated: copy or write it again")]
+    Truncated,
+    /// The header at this offset is invalid.
+    #[error("it is damaged at byte {0} (an invalid tar header): copy or write it again")]
+    DamagedTar(u64),
+    /// The decoder has failed, with this message.
+    #[error("it is damaged, or no Parquet file ({0})")]
+    DamagedParquet(String),
+    /// A data page is too large, or there are too many.
+    #[error("its pages are too large or too many: write it with row groups of 100 images")]
+    ParquetTooLarge,
+    /// A file that the client has uploaded as a list has images.
+    #[error("it has images, which the nodes must read in place: share its directory with --share")]
+    UploadedImages,
+    /// The first line of a CSV file has an address.
+    #[error("it has several columns, but no header: add a line with their names")]
+    NoHeader,
+    /// `--column` or `--keep` was given for a format without columns.
+    #[error("it has no columns to name")]
+    NoColumns,
+    /// These columns could all be meant.
+    #[error("{}", describe_choice(.0))]
+    AmbiguousColumn(Vec<String>),
+    /// A column does not exist.
+    #[error("it has no column `{name}`, only {}", quote(.found))]
+    MissingColumn {
+        /// The column.
+        name: String,
+        /// Those that exist.
+        found: Vec<String>,
+    },
+    /// The first samples of an archive lack a member to keep.
+    #[error("its first samples have no `{name}` member to keep. Beside images, they have {}", quote(.found))]
+    MissingMember {
+        /// The member's extension.
+        name: String,
+        /// The extensions that occur.
+        found: Vec<String>,
+    },
+    /// The column of `--column` holds neither text nor bytes.
+    #[error("its column `{0}` holds neither images nor addresses")]
+    NotAnInputColumn(String),
+    /// The type of this column cannot be kept.
+    #[error("its column `{0}` cannot be kept: only text, signed numbers and booleans can")]
+    UnsupportedType(String),
+    /// This kept column has another type than in the first shard.
+    #[error("its column `{0}` has another type than in the first file")]
+    OtherType(String),
+}
+
+impl ContentError {
+    /// Returns whether the options of the job are at fault, rather than the file.
+    pub(crate) fn is_about_selection(&self) -> bool {
+        use ContentError::{DamagedParquet, DamagedTar, NotTar, ParquetTooLarge, Truncated};
+        !matches!(self, NotTar | Truncated | DamagedTar(_) | DamagedParquet(_) | ParquetTooLarge)
+    }
+}
+
+impl From<ParquetError> for ContentError {
+    fn from(error: ParquetError) -> ContentError {
+        let message = error.to_string();
+        let detail = message.trim_start_matches("Parquet error: ");
+        ContentError::DamagedParquet(detail.chars().take(DETAIL_CHARS_MAX).collect())
+    }
+}
+
+fn describe_choice(names: &[String]) -> String {
+    match names {
+        [] => "it has no column of images or addresses".into(),
+        _ => format!("its inputs could be in {}: choose one with --column", quote(names)),
+    }
+}
+
+fn quote(names: &[String]) -> String {
+    let quote = |name: &String| format!("`{}`", String::from_iter(name.chars().take(64)));
+    match Vec::from_iter(names.iter().take(NAMES_MAX).map(quote)) {
+        quoted if quoted.is_empty() => "none".into(),
+        quoted => quoted.join(", "),
+    }
+}

@@ -1,0 +1,154 @@
+//! Selects the files below a root by their paths.
+//!
+//! | wildcard | matches |
+//! |---|---|
+//! | `*`, `?`, `[a-z]` | characters within one name |
+//! | `**` | any number of directories |
+//! | `{a,b}` | one of the alternatives |
+//! | `{000..127}` | one of the numbers, as in the names of WebDataset shards |
+
+use std::path::Path;
+
+use dlc_protocol::selection::literal_start;
+use globset::{GlobBuilder, GlobMatcher};
+
+/// The number ranges of a glob have at most this many numbers together.
+const NUMBERS_MAX: usize = 20_000;
+
+/// Why a glob is unusable.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GlobError {
+    /// Its syntax is wrong, for this reason.
+    #[error("{0}. Put a backslash before a bracket that is part of a name")]
+    Syntax(String),
+    /// Its number ranges are too long.
+    #[error("it names more than {NUMBERS_MAX} numbers: use `*` instead")]
+    TooManyNumbers,
+}
+
+/// A compiled glob.
+#[derive(Clone, Debug)]
+pub struct Glob {
+    whole: GlobMatcher,
+    /// One for each name before the first `**`, or before alternatives that contain a slash.
+    names: Vec<GlobMatcher>,
+    /// Whether `names` has all of them.
+    has_fixed_depth: bool,
+    start: String,
+}
+
+impl Glob {
+    /// Compiles `text`.
+    ///
+    /// # Errors
+    /// It is malformed or too large.
+    pub fn new(text: &str) -> Result<Glob, GlobError> {
+        let expanded = expand_ranges(text)?;
+        let parts = Vec::from_iter(expanded.split('/').filter(|name| !matches!(*name, "" | ".")));
+        let fixed = parts.iter().take_while(|name| **name != "**");
+        let names = Vec::from_iter(fixed.map_while(|name| compile(name).ok()));
+        Ok(Glob {
+            whole: compile(&parts.join("/"))?,
+            has_fixed_depth: names.len() == parts.len(),
+            names,
+            start: literal_start(text),
+        })
+    }
+
+    /// Returns the text with which all matching paths begin.
+    pub(crate) fn start(&self) -> &str {
+        &self.start
+    }
+
+    pub(crate) fn matches(&self, path: &Path) -> bool {
+        self.whole.is_match(path)
+    }
+
+    /// Returns whether a path below `directory` could match.
+    pub(crate) fn may_match_below(&self, directory: &Path) -> bool {
+        let is_too_deep = self.has_fixed_depth && directory.iter().count() >= self.names.len();
+        !is_too_deep && directory.iter().zip(&self.names).all(|(name, glob)| glob.is_match(name))
+    }
+}
+
+fn compile(text: &str) -> Result<GlobMatcher, GlobError> {
+    let invalid = |error: globset::Error| GlobError::Syntax(error.kind().to_string());
+    let glob = GlobBuilder::new(text).literal_separator(true).build().map_err(invalid)?;
+    // A set reports an expression that is too large, where a single matcher would panic.
+    globset::GlobSet::new([&glob]).map_err(invalid)?;
+    Ok(glob.compile_matcher())
+}
+
+/// Rewrites `{08..10}` as `{08,09,10}`.
+fn expand_ranges(glob: &str) -> Result<String, GlobError> {
+    let mut parts = glob.split('{');
+    let mut expanded = parts.next().unwrap_or_default().to_string();
+    let mut count: usize = 0;
+    for part in parts {
+        let range = parse_range(part).filter(|_| !expanded.ends_with('\\'));
+        expanded.push('{');
+        let Some(NumberRange { first, last, width, rest }) = range else {
+            expanded += part;
+            continue;
+        };
+        count = count.saturating_add(last - first).saturating_add(1);
+        if count > NUMBERS_MAX {
+            return Err(GlobError::TooManyNumbers);
+        }
+        let numbers = Vec::from_iter((first..=last).map(|number| format!("{number:0width$}")));
+        expanded += &format!("{}}}{rest}", numbers.join(","));
+    }
+    Ok(expanded)
+}
+
+struct NumberRange<'a> {
+    first: usize,
+    last: usize,
+    /// Numbers are padded with zeros to this many digits.
+    width: usize,
+    /// What follows the closing brace.
+    rest: &'a str,
+}
+
+fn parse_range(after_brace: &str) -> Option<NumberRange<'_>> {
+    let (inside, rest) = after_brace.split_once('}')?;
+    let (first, last) = inside.split_once("..")?;
+    let width = first.len();
+    let range = NumberRange { first: first.parse().ok()?, last: last.parse().ok()?, width, rest };
+    Some(range).filter(|range| range.first <= range.last && width <= 20)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn matching<'a>(glob: &str, paths: &[&'a str]) -> Vec<&'a str> {
+        let glob = Glob::new(glob).unwrap();
+        paths.iter().copied().filter(|path| glob.matches(path.as_ref())).collect()
+    }
+
+    #[test]
+    fn only_two_stars_cross_directories() {
+        let paths = ["a.jpg", "b/a.jpg", "b/c/a.jpg", "a.png"];
+        assert_eq!(matching("*.jpg", &paths), ["a.jpg"]);
+        assert_eq!(matching("*/*.{jpg,png}", &paths), ["b/a.jpg"]);
+        assert_eq!(matching("**/*.jpg", &paths), paths[..3]);
+    }
+
+    #[test]
+    fn number_ranges_keep_their_zeros() {
+        let paths = ["s-007.tar", "s-008.tar", "s-8.tar", "s-010.tar", "s-011.tar"];
+        assert_eq!(matching("s-{008..010}.tar", &paths), ["s-008.tar", "s-010.tar"]);
+        assert_eq!(matching("s-{00000..19999}.tar", &["s-19999.tar"]).len(), 1);
+        assert_eq!(Glob::new("{0..20000}").err(), Some(GlobError::TooManyNumbers));
+    }
+
+    #[test]
+    fn directories_without_matches_are_not_entered() {
+        let enters = |glob, path: &str| Glob::new(glob).unwrap().may_match_below(path.as_ref());
+        assert!(enters("2026-*/*.jpg", "2026-01") && enters("a/**/*.jpg", "a/b/c"));
+        assert!(enters("{a/b,c}/*.jpg", "a/b"));
+        assert!(!enters("2026-*/*.jpg", "2025-01") && !enters("2026-*/*.jpg", "2026-01/a"));
+        assert!(!enters("*.tar", "a") && !enters("a/**/*.jpg", "b"));
+    }
+}

@@ -1,0 +1,58 @@
+//! The [`Store`] of a single file in memory: a list that a client has uploaded.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dlc_protocol::listing::{ByteRange, FilePart, FileStamp, RelativePath};
+
+use crate::error::{FileError, RootError, SourceError};
+use crate::glob::Glob;
+use crate::store::{Entries, Entry, EntryKind, RootId, Store};
+
+pub(crate) struct MemoryFile {
+    /// Its directory on the client, where its relative paths start.
+    pub(crate) root: PathBuf,
+    pub(crate) name: RelativePath,
+    pub(crate) content: Arc<Vec<u8>>,
+}
+
+impl Store for MemoryFile {
+    fn path(&self) -> &Path {
+        &self.root
+    }
+
+    fn id(&self) -> Option<RootId> {
+        None
+    }
+
+    fn is_remote(&self) -> bool {
+        false
+    }
+
+    fn check(&self) -> Result<(), RootError> {
+        Ok(())
+    }
+
+    fn list(
+        self: Arc<Self>,
+        after: Option<&RelativePath>,
+        _: Option<Glob>,
+    ) -> Result<Entries, RootError> {
+        let kind = EntryKind::File(FileStamp { bytes: self.content.len() as u64, revision: 0 });
+        let entry = after.is_none().then(|| Ok(Entry { path: self.name.clone(), kind }));
+        Ok(Box::new(entry.into_iter()))
+    }
+
+    fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
+        let stamp = FileStamp { bytes: self.content.len() as u64, revision: 0 };
+        Ok((*file == self.name).then_some(stamp).ok_or(FileError::Missing)?)
+    }
+
+    fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
+        if self.stamp(&part.path)? != part.stamp {
+            return Err(FileError::Changed.into());
+        }
+        let ByteRange { offset, length } = part.span();
+        Ok(self.content[offset as usize..][..length as usize].to_vec())
+    }
+}

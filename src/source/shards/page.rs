@@ -1,0 +1,77 @@
+//! Turns a piece of a shard into a page.
+
+use dlc_protocol::listing::{FilePart, Findings, ListedFile, ListedPage, Locator};
+use dlc_table::Record;
+
+use super::ShardCursor;
+use super::piece::{Content, Name, Piece, Position, Sample};
+use crate::address;
+use crate::source::Source;
+
+/// A page of a shard, with the images that were read for it.
+#[derive(Debug)]
+pub struct ShardPage {
+    /// What the coordinator gets.
+    pub page: ListedPage,
+    /// The encoded images of some or all of its inputs.
+    pub images: Vec<(Locator, Vec<u8>)>,
+}
+
+impl ShardPage {
+    pub(super) fn new(
+        source: &Source,
+        file: &FilePart,
+        start: Position,
+        piece: Piece,
+    ) -> ShardPage {
+        let shard = file.path.to_string();
+        let path = source.store().path().join(&shard).to_string_lossy().into_owned();
+        let mut images = Vec::new();
+        let mut list = |Sample { content, truth, kept }| {
+            let key = match content.name() {
+                Name::Member(name) => format!("{shard}/{name}"),
+                Name::Row(row) => format!("{shard}#{row}"),
+                Name::Address(address) => address,
+            };
+            let locator = locate(file, &path, content).map(|(locator, image)| {
+                images.extend(image.map(|image| (locator.clone(), image)));
+                locator
+            });
+            let kept = (!kept.is_empty()).then(|| Record::encode_values(&kept));
+            ListedFile { key, truth, locator, kept }
+        };
+        let mut files = Vec::from_iter(piece.samples.into_iter().map(&mut list));
+        if let Some(cause) = piece.damage {
+            let has_inputs = start != Position::START || !files.is_empty();
+            let loss = if has_inputs { "some inputs of this file" } else { "this file" };
+            let locator = Err(format!("cannot read {loss}: {cause}"));
+            files.push(ListedFile { key: shard, truth: None, locator, kept: None });
+        }
+        let next = piece.next.map(|position| ShardCursor { file: file.clone(), position }.into());
+        let findings = Findings { next, skipped: piece.skipped, ..Findings::default() };
+        let page = ListedPage { files, findings, is_held: !images.is_empty(), failure: None };
+        ShardPage { page, images }
+    }
+}
+
+/// Returns where an input of `file` is, and its image if that was read. `path` is the absolute path
+/// or the address of `file`.
+fn locate(
+    file: &FilePart,
+    path: &str,
+    content: Content,
+) -> Result<(Locator, Option<Vec<u8>>), String> {
+    match content {
+        Content::Member { range, image, .. } => {
+            Ok((Locator::Bytes(file.part(range.offset, range.length)), image))
+        }
+        Content::Row { row, image } => {
+            Ok((Locator::Row { file: file.clone(), row, bytes: image.len() as u64 }, Some(image)))
+        }
+        Content::Address(entry) => match address::resolve(path, &entry) {
+            Ok(address) => Ok((Locator::Address(address.into()), None)),
+            Err(error) => Err(error.to_string()),
+        },
+        Content::Invalid { cause, .. } => Err(cause),
+    }
+}

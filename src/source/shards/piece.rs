@@ -1,0 +1,165 @@
+//! What a format finds in one piece of a shard.
+
+use dlc_protocol::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
+use dlc_protocol::omissions::Skipped;
+use dlc_table::{Record, Value};
+use serde::{Deserialize, Serialize};
+
+/// A piece ends soon after this many bytes of its shard, or this many inputs.
+pub(super) const PIECE_BYTES: u64 = 64 << 20;
+pub(super) const PIECE_INPUTS: usize = 2_500;
+/// A piece holds images of at most this many bytes together.
+pub(super) const HELD_BYTES_MAX: u64 = 256 << 20;
+/// The kept values of one input have at most this many bytes.
+pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
+/// A name or an address has at most this many bytes.
+pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
+const PIECE_BYTES_MIN: u64 = 64 << 10;
+/// A piece is full this many inputs before its page, so that it can finish a sample.
+pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
+
+/// Where a piece begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Position {
+    /// In bytes or rows.
+    pub(super) offset: u64,
+    /// How many bytes of the shard the piece should cover, so that it reads none in vain.
+    pub(super) budget: u64,
+    /// The number of inputs before it.
+    pub(super) records: u64,
+}
+
+impl Position {
+    /// The first piece is small, so that work starts soon.
+    pub(super) const START: Position = Position { offset: 0, budget: 4 << 20, records: 0 };
+}
+
+/// An input in a shard.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Sample {
+    pub(super) content: Content,
+    pub(super) truth: Option<String>,
+    /// In the order of the selection.
+    pub(super) kept: Vec<Value>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Content {
+    Member {
+        name: String,
+        range: ByteRange,
+        /// `None` if the piece had no room for it.
+        image: Option<Vec<u8>>,
+    },
+    Row {
+        row: u64,
+        #[serde(with = "serde_bytes")]
+        image: Vec<u8>,
+    },
+    /// As it is written in a list.
+    Address(String),
+    /// It gets an error row.
+    Invalid { name: Name, cause: String },
+}
+
+/// What the key of an input is made from.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Name {
+    Member(String),
+    Row(u64),
+    Address(String),
+}
+
+/// The inputs of one piece.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Piece {
+    pub(super) samples: Vec<Sample>,
+    pub(super) skipped: Skipped,
+    /// Why some of the shard after the samples is lost.
+    pub(super) damage: Option<String>,
+    /// `None` at the end of the shard.
+    pub(super) next: Option<Position>,
+    /// What the samples take in a page.
+    text_bytes: usize,
+    pub(super) image_bytes: u64,
+}
+
+impl Piece {
+    /// Returns a last piece without inputs.
+    pub(super) fn lost(cause: impl ToString) -> Piece {
+        Piece { damage: Some(cause.to_string()), ..Piece::default() }
+    }
+
+    /// Adds an input of the shard whose path has `path_bytes`.
+    pub(super) fn push(&mut self, mut sample: Sample, path_bytes: usize) {
+        let mut kept_bytes = Record::encode_values(&sample.kept).0.len();
+        if kept_bytes > KEPT_BYTES_MAX || self.text_bytes + kept_bytes > 2 * PAGE_BYTES_MAX {
+            let cause = format!("its kept values exceed {KEPT_BYTES_MAX} bytes: keep less");
+            let content = Content::Invalid { name: sample.content.name(), cause };
+            sample = Sample { content, truth: None, kept: Vec::new() };
+            kept_bytes = 0;
+        }
+        let name_bytes = match sample.content.name() {
+            Name::Member(name) => name.len(),
+            Name::Row(_) => 0,
+            Name::Address(address) => 2 * address.len(),
+        };
+        let image_bytes = match &sample.content {
+            Content::Member { image: Some(image), .. } | Content::Row { image, .. } => image.len(),
+            _ => 0,
+        };
+        let truth_bytes = sample.truth.as_ref().map_or(0, String::len);
+        self.text_bytes += 2 * path_bytes + name_bytes + truth_bytes + kept_bytes;
+        self.image_bytes += image_bytes as u64;
+        self.samples.push(sample);
+    }
+
+    /// Returns whether the piece must end, even if its successor has to read some bytes again.
+    pub(super) fn is_full(&self) -> bool {
+        self.samples.len() + SAMPLE_INPUTS_MAX + 1 >= PAGE_INPUTS_MAX
+            || self.text_bytes >= PAGE_BYTES_MAX
+            || self.image_bytes >= HELD_BYTES_MAX
+    }
+
+    /// Ends a piece that began at `start`, before the byte `end`. The next one gets a budget for
+    /// [`PIECE_INPUTS`] similar inputs.
+    pub(super) fn continue_at(&mut self, start: Position, end: u64) {
+        let scaled = |wanted: usize, had: usize| {
+            (end - start.offset).saturating_mul(wanted as u64) / had.max(1) as u64
+        };
+        let budget = scaled(PIECE_INPUTS, self.samples.len())
+            .min(scaled(PAGE_BYTES_MAX * 3 / 4, self.text_bytes));
+        let budget = budget.clamp(PIECE_BYTES_MIN, PIECE_BYTES);
+        let records = start.records + self.samples.len() as u64;
+        self.next = Some(Position { offset: end, budget, records });
+    }
+}
+
+impl Content {
+    pub(super) fn name(&self) -> Name {
+        match self {
+            Content::Member { name, .. } => Name::Member(name.clone()),
+            Content::Row { row, .. } => Name::Row(*row),
+            Content::Address(address) => Name::Address(address.clone()),
+            Content::Invalid { name, .. } => name.clone(),
+        }
+    }
+
+    /// Interprets the entry in this `row` of a list.
+    pub(super) fn of_entry(entry: &[u8], row: u64) -> Content {
+        let cause = match str::from_utf8(entry) {
+            Ok(text) if text.trim().is_empty() => "the entry is empty".into(),
+            Ok(text) if text.len() <= NAME_BYTES_MAX => return Content::Address(text.into()),
+            Ok(_) => format!("the entry is no address: it exceeds {NAME_BYTES_MAX} bytes"),
+            Err(_) => "the entry is no address: it is not valid UTF-8".into(),
+        };
+        Content::Invalid { name: Name::Row(row), cause }
+    }
+}
+
+/// Returns `text` as a true label, if it can be one.
+pub(super) fn truth(text: &str) -> Option<String> {
+    let label = text.trim();
+    let is_valid = (1..=dlc_protocol::outcome::TEXT_MAX).contains(&label.len());
+    (is_valid && !label.contains('\n')).then(|| label.into())
+}

@@ -216,7 +216,7 @@ fn connect(
     };
     let has_no_cluster =
         arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
-    let start_standalone = || match TemporaryNode::start(&command.input_paths()) {
+    let start_standalone = || match TemporaryNode::start(command) {
         Ok((node, client)) => Ok((client, Some(node))),
         Err(error) => Err(error.into()),
     };

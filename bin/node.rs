@@ -25,6 +25,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     dlc_inference::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
+    dlc_daemon::run_if_sandboxed();
     terminal::init_logging("info");
     let mut arguments = parse_arguments::<NodeArguments>(env!("DLC_VERSION"));
     let status = match run(&mut arguments) {
@@ -46,7 +47,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
         arguments.models = temporary_node::install_root().join("models");
     }
     let keyring = load_key(arguments)?;
-    let shares = arguments.shares(&keyring)?;
+    let grants = arguments.grants(&keyring)?;
     if !sandbox::has_landlock() {
         log::warn!(
             "this kernel has no Landlock, so a malicious model could read this user's files and the \
@@ -65,7 +66,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
     let directory = dlc_daemon::open_directory(arguments, &sockets)?;
     let mut running =
-        dlc_daemon::start(arguments, directory, keyring.clone(), sockets, loader, shares)?;
+        dlc_daemon::start(arguments, directory, keyring.clone(), sockets, loader, grants)?;
     if let Some(sockets) = introducer_sockets {
         running.host_introducer(sockets)?;
     }

@@ -342,7 +342,7 @@ impl Command {
     pub fn can_run_standalone(&self) -> bool {
         self.uses_only_local_images()
             || matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
-            || matches!(self, Command::Infer(infer) if infer.out.is_some())
+            || matches!(self, Command::Infer(infer) if infer.out.is_some() && !infer.detach)
     }
 
     /// Returns the files, directories and S3 addresses that a temporary node must be able to read.
@@ -353,12 +353,19 @@ impl Command {
                 find.output.paths.iter().skip(find.like.is_none().into()).cloned().collect()
             }
             Command::Train { folder: Some(folder), .. } => vec![folder.into()],
-            Command::Infer(infer) if infer.out.is_some() => vec![infer.root().into()],
+            Command::Infer(infer) if infer.out.is_some() && !infer.detach => {
+                vec![infer.root().into()]
+            }
             _ => Vec::new(),
         }
     }
 
-    /// Returns whether the command has `--out FILE`, so that a second run replaces its rows.
+    /// Returns the directory or the S3 address to which a temporary node must be able to write.
+    pub(crate) fn destination(&self) -> Option<String> {
+        if let Command::Infer(infer) = self { infer.destination() } else { None }
+    }
+
+    /// Returns whether the command has `--out FILE` or `DIR/`, so that a second run replaces its rows.
     pub(crate) fn writes_table_to_file(&self) -> bool {
         let out = match self {
             Command::Classify(classify) => &classify.output.out,
@@ -367,7 +374,8 @@ impl Command {
             _ => return false,
         };
         // Standard output and pipes need no extension.
-        out.as_ref().is_some_and(|path| std::path::Path::new(path).extension().is_some())
+        let is_file = |path: &String| std::path::Path::new(path).extension().is_some();
+        out.as_ref().is_some_and(is_file) || self.destination().is_some()
     }
 
     /// Returns whether the command is short and modifies neither the cluster nor a local file.

@@ -146,6 +146,34 @@ pub enum CommandError {
     /// The user has interrupted `infer --out`, whose job ends with its temporary node.
     #[error("interrupted: the job has ended with this command, and its rows are discarded")]
     JobDiscarded,
+    /// The user has interrupted `infer --out DIR/`, whose job remains in the cluster.
+    #[error(
+        "interrupted: job {job} goes on writing to {out}. `wait {job}` shows its progress, and \
+         `cancel {job}` cancels it"
+    )]
+    JobLeftWriting {
+        /// The job.
+        job: JobId,
+        /// The argument of `--out`.
+        out: String,
+    },
+    /// The user has interrupted `infer --out DIR/`, whose job ends with its temporary node.
+    #[error("interrupted: {out} has the rows so far, and the same command continues")]
+    JobSuspended {
+        /// The argument of `--out`.
+        out: String,
+    },
+    /// A job has written its parts, with error rows.
+    #[error(
+        "this run has written {} to {out}: see the column `error`. The same command tries those \
+         inputs again", counted(*.errors, "error row")
+    )]
+    PartsErrorRows {
+        /// The argument of `--out`.
+        out: String,
+        /// The number of error rows.
+        errors: u64,
+    },
     /// The job of a temporary node has stalled, and the disk is full.
     #[error("the rows cannot be stored, because the disk of TMPDIR is full: free some space")]
     RowsNotStored,
@@ -178,10 +206,15 @@ pub enum UsageError {
     EmptyPath,
     /// `infer --out` names a directory or an S3 address.
     #[error(
-        "--out cannot write to {0}, because directories and S3 addresses are not supported: name a \
+        "--out cannot write to {0}: name a directory or s3://BUCKET/PREFIX/ with a final slash, or a \
          local file that ends in .parquet, .jsonl or .csv"
     )]
-    OutputNotAFile(String),
+    InvalidDestination(String),
+    /// `--detach` was given for a table that the command itself must write.
+    #[error(
+        "--detach needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those"
+    )]
+    DetachedFile,
 }
 
 /// Why `classify` or `find` failed.
@@ -268,9 +301,12 @@ impl CommandError {
             Self::Client(ClientError::NoNode { .. } | ClientError::KeyRefused { .. }) => 2,
             Self::Images(ImagesError::ErrorRows { .. })
             | Self::JobErrorRows { .. }
+            | Self::PartsErrorRows { .. }
             | Self::TableErrorRows { .. } => 3,
             Self::Client(ClientError::Interrupted)
             | Self::JobLeftRunning { .. }
+            | Self::JobLeftWriting { .. }
+            | Self::JobSuspended { .. }
             | Self::JobDiscarded => 130,
             _ => 1,
         }
@@ -296,8 +332,11 @@ impl CommandError {
             | Self::SoleReplicas(_)
             | Self::JobFailed { .. }
             | Self::JobErrorRows { .. }
+            | Self::PartsErrorRows { .. }
             | Self::TableErrorRows { .. }
             | Self::JobLeftRunning { .. }
+            | Self::JobLeftWriting { .. }
+            | Self::JobSuspended { .. }
             | Self::JobDiscarded
             | Self::JobCancelled { .. } => ErrorKind::Conflict,
             Self::Write(_)

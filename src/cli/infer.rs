@@ -4,6 +4,7 @@
 //! as that is possible.
 
 mod dataset;
+pub(crate) mod destination;
 
 use std::io::IsTerminal as _;
 use std::path::Path;
@@ -12,8 +13,7 @@ use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::postprocess;
 use dlc_protocol::client::Refusal;
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::listing::is_in_bucket;
+use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::selection::has_shards;
 use dlc_protocol::types::{JobId, ModelName};
 use dlc_util::terminal::notice;
@@ -39,9 +39,13 @@ pub struct InferArguments {
     #[arg(value_parser = positive::<u32>)]
     batch: Option<u32>,
     /// Wait for the job, and write its rows to NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or -
-    /// for standard output. If no node runs, start one for this command
-    #[arg(long, value_name = "FILE")]
+    /// for standard output. With DIR/ or s3://BUCKET/PREFIX/, the cluster writes Parquet parts, and
+    /// computes only what they lack. If no node runs, start one for this command
+    #[arg(long, value_name = "FILE|DIR/")]
     pub(crate) out: Option<String>,
+    /// With --out DIR/, return without waiting for the job
+    #[arg(long, requires = "out")]
+    pub(crate) detach: bool,
     /// The column of a table that has the images or their addresses, if several could
     #[arg(long, value_name = "NAME")]
     column: Option<String>,
@@ -61,12 +65,20 @@ impl InferArguments {
         dataset::split(&self.dataset).0
     }
 
+    /// Returns the absolute path or the address to which the cluster writes parts, if it does.
+    pub(crate) fn destination(&self) -> Option<String> {
+        let out = self.out.as_ref().filter(|out| destination::is_destination(out))?;
+        destination::roots(out).ok()?.into_iter().next()
+    }
+
     /// See [`Command::check_usage`](command::Command::check_usage).
     pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
         match &self.out {
-            Some(out) if out.ends_with('/') || is_in_bucket(out) => {
-                Err(UsageError::OutputNotAFile(out.clone()))
+            Some(out) if destination::is_destination(out) => destination::roots(out).map(drop),
+            Some(out) if Path::new(out).is_dir() => {
+                Err(UsageError::InvalidDestination(out.clone()))
             }
+            Some(_) if self.detach => Err(UsageError::DetachedFile),
             _ => Ok(()),
         }
     }
@@ -83,16 +95,22 @@ pub(crate) fn infer(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let Some(out) = &arguments.out else {
-        let job = prepare(client, arguments, caller.node)?.submit(client)?;
-        let mut text = format!("Inference job submitted\njob {job}");
-        if std::io::stdout().is_terminal() {
-            text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
-        }
-        return command_output(text, json!({ "job": job }));
+        return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
     };
+    if destination::is_destination(out) {
+        let sink = jobs::parts_sink(destination::resolve(client, out)?);
+        let job = prepare(client, arguments, sink, caller.node)?.submit(client)?;
+        if arguments.detach {
+            return destination::await_opening(client, job).and_then(|()| announce(job));
+        }
+        if caller.node == NodeKind::Lasting {
+            notice(&format!("submitted job {job}"));
+        }
+        return destination::wait_for_parts(client, job, out, caller);
+    }
     let path = TablePath::new(out, caller)?;
     path.check(arguments.options.known_columns())?;
-    let prepared = prepare(client, arguments, caller.node)?;
+    let prepared = prepare(client, arguments, SinkSpec::Sdfs, caller.node)?;
     let output = path.open(postprocess::schema(&prepared.spec.output))?;
     let job = prepared.submit(client)?;
     if caller.node == NodeKind::Lasting {
@@ -109,9 +127,18 @@ pub(crate) fn infer(
     })
 }
 
+fn announce(job: JobId) -> Result<CommandOutput, CommandError> {
+    let mut text = format!("Inference job submitted\njob {job}");
+    if std::io::stdout().is_terminal() {
+        text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
+    }
+    command_output(text, json!({ "job": job }))
+}
+
 fn prepare(
     client: &mut Client,
     arguments: &InferArguments,
+    sink: SinkSpec,
     node: NodeKind,
 ) -> Result<PreparedJob, CommandError> {
     let InferArguments { model, dataset, batch, column, keep, options, weight, .. } = arguments;
@@ -133,7 +160,7 @@ fn prepare(
     }
     let model = registry::find_for(client, model, &request)?;
     let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
-    let spec = JobSpec { batch_size: *batch, weight: *weight, ..spec };
+    let spec = JobSpec { batch_size: *batch, weight: *weight, sink, ..spec };
     let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
     job.list = dataset.list;
     Ok(job)

@@ -32,8 +32,8 @@ use dlc_util::{progress, terminal};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use crate::CommandError;
 use crate::members::{self, JoinMode};
+use crate::{CommandError, command};
 
 /// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
 /// larger model or a large table needs more.
@@ -47,8 +47,15 @@ const SHARES_MAX: usize = 64;
 /// An unused port. A node that starts its own cluster needs no introducer.
 const NO_INTRODUCER_PORT: u16 = 1;
 /// Settings of a deployed node that a temporary one must not inherit.
-const IGNORED_VARIABLES: [&str; 6] =
-    ["DLC_NAME", "DLC_ADVERTISE", "DLC_HOST_INTRODUCER", "DLC_JOIN", "DLC_HTTP", "DLC_SHARE"];
+const IGNORED_VARIABLES: [&str; 7] = [
+    "DLC_NAME",
+    "DLC_ADVERTISE",
+    "DLC_HOST_INTRODUCER",
+    "DLC_JOIN",
+    "DLC_HTTP",
+    "DLC_SHARE",
+    "DLC_WRITABLE",
+];
 /// Prefix of each data directory's name.
 const DIRECTORY_PREFIX: &str = "dlc-node-";
 /// The file in the data directory that the command keeps locked. It contains the boot id.
@@ -181,20 +188,22 @@ pub struct TemporaryNode {
 }
 
 impl TemporaryNode {
-    /// Starts a single-node cluster that shares the `inputs`, and returns a client of it.
+    /// Starts a single-node cluster for the files of `command`, and returns a client of it.
     ///
     /// # Errors
     /// `TMPDIR` is not writable or too small, or the node does not start.
-    pub fn start(inputs: &[PathBuf]) -> Result<(TemporaryNode, Client), TemporaryNodeError> {
+    pub fn start(
+        command: &command::Command,
+    ) -> Result<(TemporaryNode, Client), TemporaryNodeError> {
         terminal::notice("starting a node on this machine for the duration of this command");
-        TemporaryNode::start_in(&Cluster::New(Ipv4Addr::LOCALHOST.into()), &host_name(), inputs)
+        TemporaryNode::start_in(&Cluster::New(Ipv4Addr::LOCALHOST.into()), &host_name(), command)
     }
 
     /// Like [`TemporaryNode::start`], with a choice of the cluster and the node's name.
     pub(crate) fn start_in(
         cluster: &Cluster,
         name: &NodeId,
-        inputs: &[PathBuf],
+        served: &command::Command,
     ) -> Result<(TemporaryNode, Client), TemporaryNodeError> {
         let parent = std::env::temp_dir();
         remove_abandoned(&parent);
@@ -213,7 +222,7 @@ impl TemporaryNode {
         let keyring = Keyring::load_or_create(&key_file)?;
         // Read through this handle, because a node that fails removes its directory.
         let log = File::create_new(path.join("stderr")).map_err(failed)?;
-        let mut command = node_command(cluster, inputs);
+        let mut command = node_command(cluster, served);
         command.args(["--name", name.as_str()]).arg("--cluster-key").arg(key_file);
         command.arg("--data-dir").arg(path).stderr(log.try_clone().map_err(failed)?);
         let program = command.get_program().into();
@@ -262,7 +271,7 @@ fn share_of(input: &Path) -> Option<String> {
     path.into_os_string().into_string().ok()
 }
 
-fn node_command(cluster: &Cluster, inputs: &[PathBuf]) -> Command {
+fn node_command(cluster: &Cluster, served: &command::Command) -> Command {
     let mut command =
         Command::new(std::env::current_exe().unwrap_or_default().with_file_name("node"));
     let introducer = match cluster {
@@ -279,8 +288,10 @@ fn node_command(cluster: &Cluster, inputs: &[PathBuf]) -> Command {
     if std::env::var_os("DLC_MODELS").is_none() {
         command.arg("--models").arg(install_root().join("models"));
     }
-    let shares: BTreeSet<String> = inputs.iter().filter_map(|input| share_of(input)).collect();
+    let shares: BTreeSet<String> =
+        served.input_paths().iter().filter_map(|input| share_of(input)).collect();
     command.args(shares.iter().take(SHARES_MAX).flat_map(|share| ["--share", share]));
+    command.args(served.destination().iter().flat_map(|root| ["--writable", root]));
     for name in IGNORED_VARIABLES {
         command.env_remove(name);
     }

@@ -12,6 +12,7 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
+use crate::infer::destination;
 use crate::temporary_node::is_disk_full;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
@@ -70,7 +71,11 @@ pub(crate) fn follow(
                 bar
             });
             let listing = if info.is_listing { "listing, " } else { "" };
-            bar.set_message(format!("{listing}{}", action(info)));
+            let unchanged = match info.parts.as_ref().map_or(0, |(_, it)| it.unchanged) {
+                0 => String::new(),
+                count => format!("{} unchanged, ", HumanCount(count)),
+            };
+            bar.set_message(format!("{listing}{unchanged}{}", action(info)));
             bar.set_length(stats.total);
             bar.set_position(stats.served);
             let text = explain_wait(info, node);
@@ -116,10 +121,19 @@ fn explain_wait(info: &JobInfo, node: NodeKind) -> Option<String> {
 
 /// Returns the `--json` object of an ended job.
 pub(crate) fn describe(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Value {
-    json!({
+    let mut json = json!({
         "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
-    })
+    });
+    if let Some((parts, progress)) = &info.parts {
+        json["out"] = json!(parts.root);
+        json["rows"] = json!(progress.table.map(|table| table.rows));
+        json["computed"] = json!(stats.count);
+        json["unchanged"] = json!(progress.unchanged);
+        let is_complete = info.status == JobStatus::Completed;
+        json["vanished"] = json!(is_complete.then(|| progress.vanished(stats.count)));
+    }
+    json
 }
 
 /// Fails if an ended job has failed or was cancelled.
@@ -132,7 +146,8 @@ pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
     }
 }
 
-fn conclude(JobSummary { info, stats, .. }: &JobSummary) -> Result<String, CommandError> {
+fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
+    let JobSummary { info, stats, .. } = ended;
     let JobStats { job, count: rows, errors, .. } = *stats;
     if errors > 0 {
         return Err(CommandError::JobErrorRows { job, errors, rows });
@@ -140,6 +155,9 @@ fn conclude(JobSummary { info, stats, .. }: &JobSummary) -> Result<String, Comma
     let noun = if rows == 1 { "row" } else { "rows" };
     let count = HumanCount(rows);
     let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count} {noun}");
+    if let Some((parts, _)) = &info.parts {
+        text = format!("Job {job} has ended. {}", destination::describe(ended, &parts.root));
+    }
     if info.accuracy.is_some() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
     }

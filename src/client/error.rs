@@ -357,6 +357,33 @@ pub enum JobError {
     /// A file of a job cannot be decoded.
     #[error("{0} was written by another version of this program: run the job again")]
     InvalidFile(FileName),
+    /// The destination of a job no longer has the parts that it left.
+    #[error(
+        "a later run has replaced the rows of job {job} in {root}, or someone has changed its parts: \
+         ask for the rows of the latest job, or read the parts directly"
+    )]
+    PartsReplaced {
+        /// The job.
+        job: JobId,
+        /// Its destination.
+        root: String,
+    },
+    /// A part is not as it was written.
+    #[error("{path} is damaged, because {cause}: delete it, and run the job again")]
+    PartDamaged {
+        /// Its path or address.
+        path: String,
+        /// What is wrong with it.
+        cause: dlc_sink::part::DamagedPart,
+    },
+    /// A part is intact, but no table of its job.
+    #[error("{path} cannot be decoded ({cause}): delete it, and run the job again")]
+    PartUndecodable {
+        /// Its path or address.
+        path: String,
+        /// What is wrong with it.
+        cause: dlc_table::DecodeError,
+    },
     /// The segments of a job do not add up.
     #[error(
         "SDFS has {found} of the {expected} rows of job {job}: the others were deleted or lost"
@@ -410,6 +437,8 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::TooManyFiles { .. }
             | Refusal::ChangeTooLarge { .. }
             | Refusal::Undecodable(_)
+            | Refusal::NoColumns(_)
+            | Refusal::NotWritable(_)
             | Refusal::CoordinatorOnly => ErrorKind::InvalidInput,
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }
@@ -425,6 +454,7 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::JobRunning(_)
             | Refusal::JobEphemeral(_)
             | Refusal::KeyReused(_)
+            | Refusal::DestinationBusy { .. }
             | Refusal::JobEnded(_) => ErrorKind::Conflict,
             Refusal::ModelNotLoaded { .. }
             | Refusal::TrialFailed(LoadFailure::Refused(_))
@@ -525,6 +555,9 @@ impl JobError {
             JobError::Cancelled(_)
             | JobError::NotEnded(_)
             | JobError::Incomplete { .. }
+            | JobError::PartsReplaced { .. }
+            | JobError::PartDamaged { .. }
+            | JobError::PartUndecodable { .. }
             | JobError::RowsLost { .. } => ErrorKind::Conflict,
             JobError::NoResults(_) => ErrorKind::NotFound,
             JobError::TimedOut(_) | JobError::ResultsUnavailable(_) => ErrorKind::Unavailable,

@@ -1,16 +1,19 @@
 //! Submits inference jobs, waits for them, and reads their results.
 
+mod parts;
 mod results;
 
 use std::time::{Duration, Instant};
 
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputKind, OutputSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputKind, OutputSpec, SinkSpec};
+use dlc_protocol::parts::{PartsSpec, RunId};
 use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::JobId;
+use dlc_protocol::types::{Digest, JobId};
 
-pub use self::results::{IfIncomplete, JobResults, Rows, results, rows_so_far};
+pub use self::parts::find_writers;
+pub use self::results::{IfIncomplete, JobResults, Rows, await_summary, results, rows_so_far};
 use crate::failover::Failover;
 use crate::images::classifier::{Classifier, ZeroShot};
 use crate::images::labels::LabelPrompts;
@@ -41,10 +44,13 @@ impl PreparedJob {
     pub fn new(
         client: &mut Client,
         model: &PublishedModel,
-        spec: JobSpec,
+        mut spec: JobSpec,
         request: &OutputRequest,
         labels: Option<Vec<LabelPrompts>>,
     ) -> Result<PreparedJob, ClientError> {
+        if let SinkSpec::Parts(parts) = &mut spec.sink {
+            parts.labels = labels.as_deref().map(digest_of_labels);
+        }
         // An ordinary job is accepted even while the model's files cannot be read.
         let is_ordinary = labels.is_none() && *request == OutputRequest::default();
         if is_ordinary && model.model.task == OutputKind::Classification {
@@ -79,6 +85,18 @@ impl PreparedJob {
             submit(client, spec)
         })
     }
+}
+
+fn digest_of_labels(labels: &[LabelPrompts]) -> Digest {
+    let texts = Vec::from_iter(labels.iter().map(|it| (&it.label, &it.prompts, &it.group)));
+    Digest::of(&dlc_protocol::encode(&texts))
+}
+
+/// Returns the sink of a new run, whose parts the cluster writes to the normalized `root`.
+pub fn parts_sink(root: String) -> SinkSpec {
+    // The kernel's generator does not fail once the machine has booted.
+    let run = RunId(getrandom::u64().expect("the kernel provides random bytes"));
+    SinkSpec::Parts(PartsSpec { root, run, labels: None })
 }
 
 /// Submits a job.

@@ -16,7 +16,7 @@ use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use dlc_protocol::types::NodeId;
-use dlc_source::{ShareError, Shares};
+use dlc_source::{ShareError, Shares, Writable};
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring, TokenScope};
 use dlc_util::dirs::user_dir;
@@ -116,6 +116,10 @@ pub struct NodeArguments {
     /// May be repeated [env: DLC_SHARE, comma-separated]
     #[arg(long, value_name = "DIR|S3|URL")]
     pub(crate) share: Vec<PathBuf>,
+    /// Directory or s3://BUCKET/PREFIX below which jobs may write Parquet parts. May be repeated
+    /// [env: DLC_WRITABLE, comma-separated]
+    #[arg(long, value_name = "DIR|S3")]
+    pub(crate) writable: Vec<PathBuf>,
     /// Scrub period: every local replica is verified once in this many hours; 0 disables scrubbing
     #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
     #[arg(env = "DLC_SCRUB")]
@@ -186,27 +190,23 @@ impl NodeArguments {
         vec![(TokenScope::Api, self.token_file()), (TokenScope::Metrics, metrics)]
     }
 
-    /// The shares of `--share`, or else of `DLC_SHARE`. Waits up to a second for those that hang.
+    /// What `--share` and `--writable` permit, or else their variables. Waits up to a second for
+    /// directories that hang.
     ///
     /// # Errors
     ///
-    /// Fails if one is invalid, or contains the file of `keyring` or the data directory. A temporary
+    /// Fails if a path is invalid, or contains the file of `keyring` or the data directory. A temporary
     /// node is exempt from that, because only the command that started it has its key.
-    pub fn shares(&self, keyring: &Keyring) -> Result<Shares, ShareError> {
+    pub fn grants(&self, keyring: &Keyring) -> Result<Grants, GrantError> {
+        let shares = paths_or_variable(&self.share, "DLC_SHARE");
+        let writable = paths_or_variable(&self.writable, "DLC_WRITABLE");
         let private = [keyring.path().into(), self.data_directory()];
-        let mut shares = self.share.clone();
-        // clap would also split the values on the command line, which may contain commas.
-        if shares.is_empty()
-            && let Some(list) = std::env::var_os("DLC_SHARE")
-        {
-            let paths = list.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
-            shares.extend(paths.filter(|it| !it.is_empty()).map(|it| OsStr::from_bytes(it).into()));
-        }
-        if self.temporary {
-            Shares::of_private_node(&shares)
-        } else {
-            Shares::new(&shares, &private)
-        }
+        let (shares, private) = match self.temporary {
+            true => (Shares::of_private_node(&shares)?, &[][..]),
+            false => (Shares::new(&shares, &private)?, &private[..]),
+        };
+        let writable = Writable::new(&writable, private).map_err(GrantError::Writable)?;
+        Ok(Grants { shares, writable })
     }
 
     /// The address to listen on.
@@ -327,6 +327,34 @@ pub struct IntroducerArguments {
     /// Location of the cluster key file.
     #[command(flatten)]
     pub key: KeyArgument,
+}
+
+/// What a node's owner lets it read and write.
+#[derive(Default)]
+pub struct Grants {
+    pub(crate) shares: Shares,
+    pub(crate) writable: Writable,
+}
+
+/// Why a path cannot be granted.
+#[derive(Debug, thiserror::Error)]
+pub enum GrantError {
+    /// It is one of `--share`.
+    #[error(transparent)]
+    Share(#[from] ShareError),
+    /// It is one of `--writable`.
+    #[error("--writable: {0}")]
+    Writable(ShareError),
+}
+
+/// Returns `paths`, or else those in the variable `name`. clap would also split the values on the
+/// command line, which may contain commas.
+fn paths_or_variable(paths: &[PathBuf], name: &str) -> Vec<PathBuf> {
+    let Some(list) = std::env::var_os(name).filter(|_| paths.is_empty()) else {
+        return paths.into();
+    };
+    let paths = list.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+    paths.filter(|path| !path.is_empty()).map(|path| OsStr::from_bytes(path).into()).collect()
 }
 
 /// The `--cluster-key` option, shared by all executables.

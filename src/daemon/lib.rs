@@ -26,6 +26,7 @@
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
 //! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
 //! | `load` | loads and unloads models | `worker::load` |
+//! | `writer` | one for each job whose Parquet parts this node writes | `parts` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | up to 16 per directory, 64 per bucket: make all accesses to it, and may hang | `dlc_source::IoThreads` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
@@ -77,10 +78,11 @@
 //! | `node` | `fetch-N` | blobs to fetch | 64 | reported as failed; the state machine retries |
 //! | `node` | `load` | models to load or unload | 1 | `node` queues locally |
 //! | `node` | `preprocess` | tasks | 1 | never full: one task runs at a time |
+//! | `node` | `writer` | orders | 1 | the newer ones replace them |
 //! | `node` | `sources` | checks, pages to list | 64 | `node` queues locally |
 //! | `share`, `compute-N` | `preprocess` | files read in place | 2 per `share` thread | `preprocess` starts no further read |
 //! | `preprocess` | `infer` | decoded tasks | 1 | `preprocess` blocks |
-//! | `log`, `disk`, `fetch-N`, `job-files`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
+//! | `log`, `disk`, `fetch-N`, `job-files`, `writer`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
 //! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!
 //! # Deadlock freedom
@@ -109,6 +111,7 @@ mod membership;
 mod net;
 mod node_driver;
 mod node_service;
+mod parts;
 mod ping_handle;
 mod priority;
 mod process;
@@ -123,6 +126,7 @@ mod worker;
 pub use self::disk::{DataDirectory, DiskError, IdentityError, Journal, LogDamage, last_address};
 pub use self::membership::introducer::start_introducer;
 pub use self::net::address::external_ip;
+pub use self::parts::run_if_sandboxed;
 pub use self::process::{Daemon, StartError, StopHandle, stop_on_signals};
 pub use self::start::{initial_address, open_directory, replace_identity, start};
 pub use self::supervisor::{ExitReason, ThreadError, ThreadFailure};

@@ -22,6 +22,7 @@ use dlc_raft::LogWrite;
 use crate::channels::send_queued;
 use crate::driver_request::DriverRequest;
 use crate::net::peers::{Peer, PeerHandle};
+use crate::parts::WriterThreads;
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
 use crate::storage::job_files::JobFileCommand;
@@ -97,6 +98,7 @@ pub(crate) struct OutputChannels {
     pub(crate) fetch_new: Sender<Vec<LocatedBlob>>,
     pub(crate) job_files: Sender<JobFileCommand>,
     pub(crate) sources: Sender<SourceCommand>,
+    pub(crate) writers: WriterThreads,
     pub(crate) load: Sender<LoadCommand>,
     pub(crate) preprocess: Sender<AssignedTask>,
     /// Loops back to this thread. Cloned for each `peer-N` thread.
@@ -354,6 +356,8 @@ impl NodeDriver {
                 self.source_commands.push_back(SourceCommand::Check { job, source });
             }
             Output::List(request) => self.source_commands.push_back(SourceCommand::List(request)),
+            Output::Write(orders) => self.failures.extend(self.outputs.writers.send(*orders)),
+            Output::StopWriter(job) => self.outputs.writers.stop(job),
             Output::Load { files, needed } => {
                 self.load_commands.push_back(LoadCommand::Load { files: Box::new(files), needed });
             }

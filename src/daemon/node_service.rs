@@ -25,6 +25,7 @@ use dlc_protocol::{
     CHUNK_MAX, Counter, Frame, WireError, decode, frame_size, read_frame, read_message,
     write_chunk, write_message,
 };
+use dlc_source::Writable;
 use dlc_transport::push::{PushEvent, Targets, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
@@ -34,6 +35,7 @@ use crate::driver_request::{DriverRequest, call_driver, read_staged};
 use crate::history::Topic;
 use crate::net::bandwidth;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
+use crate::parts;
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
 use crate::storage::incoming::{ActiveUploads, IncomingUpload, StoreError};
@@ -65,6 +67,7 @@ pub(crate) struct NodeService {
     pub(crate) uploads: Arc<ActiveUploads>,
     pub(crate) scrubber: Scrubber,
     pub(crate) models: LocalModels,
+    pub(crate) writable: Writable,
 }
 
 impl Service for NodeService {
@@ -215,6 +218,10 @@ impl NodeService {
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
             ConnectionRequest::EmbedTexts(texts) => self.encode(&texts),
+            ConnectionRequest::ListParts(root) => parts::reading::list(&self.writable, &root),
+            ConnectionRequest::ReadPart { root, name, offset } => {
+                parts::reading::read(&self.writable, &root, name, offset)
+            }
         }))
     }
 

@@ -14,11 +14,11 @@ use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, NodeId, Rng, ServerId, StorageId, Time};
 use dlc_raft::LogWrite;
-use dlc_source::Shares;
+use dlc_source::Writable;
 use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
 
-use crate::config::{HostPort, NodeArguments, ResolvedHosts};
+use crate::config::{Grants, HostPort, NodeArguments, ResolvedHosts};
 use crate::disk::{BlobStore, DataDirectory, DiskError, Journal};
 use crate::keys::start_key_reloader;
 use crate::membership::driver::{MembershipChannels, MembershipDriver};
@@ -28,6 +28,7 @@ use crate::net::{address, connections, dial, dns};
 use crate::node_driver;
 use crate::node_driver::{InputChannels, InputSenders, NodeDriver, OutputChannels};
 use crate::node_service::NodeService;
+use crate::parts::WriterThreads;
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::priority::Priority;
 use crate::process::{Daemon, StartError};
@@ -71,7 +72,7 @@ pub fn start(
     keyring: Keyring,
     bound: BoundSockets,
     loader: Box<dyn BackendLoader>,
-    shares: Shares,
+    Grants { shares, writable }: Grants,
 ) -> Result<Daemon, StartError> {
     let addr = initial_address(arguments, &bound);
     let (journal, recovered) = Journal::open(directory.path())?;
@@ -94,6 +95,7 @@ pub fn start(
         snapshot_bytes: SNAPSHOT_BYTES,
         parallelism: loader.parallelism(),
         shares: shares.paths(),
+        writable: writable.paths(),
     };
     let node = new_node(arguments, state, clock.now());
     let membership = Membership::new(identity, addr, !seed, clock.now(), clock.wall());
@@ -101,7 +103,15 @@ pub fn start(
     let (ping, ping_commands) = PingHandle::new()?;
     let (stop, stopped) = bounded(0);
     let (to_node, inputs) = node_driver::input_channels(stopped.clone());
-    let wiring = Wiring { arguments, shared, blobs: Arc::new(blobs), ping, to_node, stop: stopped };
+    let wiring = Wiring {
+        arguments,
+        writable,
+        shared,
+        blobs: Arc::new(blobs),
+        ping,
+        to_node,
+        stop: stopped,
+    };
     let outputs = wiring.start_executors(journal, directory, loader, JobSources::new(shares))?;
     let driver = wiring.membership_driver(membership, bound.listen, &inputs, &outputs);
     wiring.start_ping(driver, bound.socket, ping_commands)?;
@@ -200,6 +210,7 @@ fn start_compute_pool(count: usize) {
 /// The handles that a node's threads are started with. Each thread gets its own clones.
 struct Wiring<'a> {
     arguments: &'a NodeArguments,
+    writable: Writable,
     shared: Arc<Shared>,
     blobs: Arc<BlobStore>,
     ping: PingHandle,
@@ -227,6 +238,11 @@ impl Wiring<'_> {
             fetch_new: self.start_fetchers(fetch::POOL_THREADS, 100)?,
             load: self.start_load(loader, models.clone(), downloads)?,
             sources: self.start_sources(sources.clone())?,
+            writers: WriterThreads::new(
+                self.writable.clone(),
+                self.scrubber(),
+                self.to_node.results.clone(),
+            ),
             preprocess: self.start_inference(models, sources)?,
             ping: self.ping.clone(),
             results: self.to_node.results.clone(),
@@ -440,6 +456,7 @@ impl Wiring<'_> {
             uploads,
             scrubber: self.scrubber(),
             models: LocalModels(self.arguments.models.clone()),
+            writable: self.writable.clone(),
         });
         connections::start(listener, &self.shared, service.clone())?;
         Ok(service)

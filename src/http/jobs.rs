@@ -12,7 +12,8 @@ use dlc_client::{Client, ClientError, ask};
 use dlc_model::manifest::{InvalidLabel, check_label};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{IdempotencyKey, JobSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
+use dlc_protocol::listing::normalize_root;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
 use dlc_protocol::types::{Digest, JobId};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
@@ -50,6 +51,8 @@ enum JobsError {
     InvalidPartial,
     #[error("dataset must have 1 to {DATASET_BYTES_MAX} bytes")]
     InvalidDataset,
+    #[error("out must be an absolute directory or s3://BUCKET/PREFIX/, with a final slash")]
+    InvalidOut,
     #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
     EmptyKey,
     #[error("top must be a positive integer")]
@@ -219,6 +222,8 @@ pub(crate) fn submit(
     let output = read_output_request(&mut fields)?;
     let column = fields.optional("column")?;
     let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
+    let out: Option<String> = fields.optional("out")?;
+    let sink = out.as_deref().map_or(Ok(SinkSpec::Sdfs), parts_sink)?;
     fields.finish()?;
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
@@ -238,10 +243,16 @@ pub(crate) fn submit(
         batch_size,
         weight,
         idempotency_key,
+        sink,
         ..JobSpec::new(model.model.key(), &dataset).with_columns(column, &keep)
     };
     let job = PreparedJob::new(&mut client, &model, spec, &output, labels)?;
     Ok(json!({ "job": job.submit(&mut client)? }))
+}
+
+fn parts_sink(out: &str) -> Result<SinkSpec, JobsError> {
+    let root = normalize_root(out).filter(|_| out.ends_with('/') && out.len() <= DATASET_BYTES_MAX);
+    root.map(jobs::parts_sink).ok_or(JobsError::InvalidOut)
 }
 
 fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> {
@@ -285,6 +296,7 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
 }
 
 fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
+    let progress = info.parts.as_ref().map(|(_, progress)| progress);
     json!({
         "job": info.job,
         "model": info.model,
@@ -301,6 +313,8 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "rate_10s": stats.rate_10s,
         "accuracy": info.accuracy.and_then(Accuracy::ratio),
         "problem": info.problem,
+        "out": info.parts.as_ref().map(|(parts, _)| &parts.root),
+        "unchanged": progress.map_or(0, |progress| progress.unchanged),
     })
 }
 

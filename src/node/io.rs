@@ -20,6 +20,7 @@ use dlc_protocol::types::{
 };
 use dlc_raft::{LogWrite, PersistentState};
 use dlc_scheduler::job_file::JobFile;
+use dlc_sink::{WriterOrders, WriterReport};
 
 /// Matches a client request to its [`Output::Reply`]. The driver chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -45,6 +46,8 @@ pub struct StartupState {
     pub parallelism: u16,
     /// The directories that jobs may read in place, normalized like [`Source::root`].
     pub shares: Vec<String>,
+    /// Those below which jobs may write parts.
+    pub writable: Vec<String>,
 }
 
 /// An event that the driver delivers to the node.
@@ -153,6 +156,8 @@ pub enum NodeEvent {
         /// The page; `None` if this node cannot read the directory.
         page: Option<ListedPage>,
     },
+    /// The state of a writer that an [`Output::Write`] has started.
+    Writer(WriterReport),
     /// Completes an [`Output::Load`].
     ModelLoaded {
         /// The model.
@@ -239,6 +244,11 @@ pub enum Output {
     /// List a page of a job's directory. Completes with [`NodeEvent::Listed`], even if the mount
     /// hangs.
     List(ListRequest),
+    /// Give these orders to the writer of their job, which starts if there is none. It sends
+    /// [`NodeEvent::Writer`] until it is stopped.
+    Write(Box<WriterOrders>),
+    /// Stop the writer of this job, whenever its current access returns. There is no reply.
+    StopWriter(JobId),
     /// Fetch, load and warm up a model. Completes with [`NodeEvent::ModelLoaded`].
     Load {
         /// The model and the locations of its files.

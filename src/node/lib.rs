@@ -15,6 +15,7 @@
 //! | `coordinator` | everything that only the leader does |
 //! | `replicas` | executes the coordinator's replication commands |
 //! | `staging` | holds the images of this node's clients for the workers |
+//! | `writers` | drives this node's writers of Parquet parts |
 //! | `salvage` | salvages the files of a log that `rebuild` has replaced |
 //! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
 //! | `health` | reports this node's disk and link health, and tracks unreachable members |
@@ -44,6 +45,7 @@ mod staging;
 pub mod state;
 #[cfg(test)]
 mod tests;
+mod writers;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -70,6 +72,7 @@ use self::joining::Joining;
 use self::leaving::Leaving;
 use self::staging::Staging;
 use self::state::ReplicatedState;
+use self::writers::Writers;
 use crate::coordinator::Coordinator;
 
 /// The state machine of one node. The crate documentation describes how to drive it.
@@ -82,6 +85,7 @@ pub struct Node {
     /// The clients that wait for this node's `rebuild`.
     rebuild_waiters: Vec<RequestToken>,
     worker: Worker,
+    writers: Writers,
     gateway: Gateway,
     staging: Staging,
     replicas: LocalReplicas,
@@ -143,12 +147,15 @@ impl Node {
         let replicas = LocalReplicas::new(start.me.clone(), start.local_blobs);
         let recovered = start.recovered;
         let raft = Raft::new(config, start.me.clone(), recovered, seeds.next_u64(), now);
+        let mut worker = Worker::new(start.parallelism, start.shares);
+        worker.writable = start.writable;
         let mut node = Node {
             coordinator: None,
             joining: Joining::default(),
             leaving: None,
             rebuild_waiters: Vec::new(),
-            worker: Worker::new(start.parallelism, start.shares),
+            worker,
+            writers: Writers::default(),
             gateway: Gateway::new(seeds.next_u64(), now),
             staging: Staging::default(),
             replicas,
@@ -231,6 +238,7 @@ impl Node {
                 }
             }
             NodeEvent::Listed { request, page } => self.handle_listed(request, page),
+            NodeEvent::Writer(report) => self.writers.handle_report(&self.ctx, report),
             NodeEvent::TaskDone(result) => self.worker.handle_result(result),
             NodeEvent::ModelLoaded { model, result } => {
                 self.worker.models.handle_loaded(now, model, result);
@@ -266,6 +274,7 @@ impl Node {
             // Once this deadline has passed, the disk is already known to hang.
             disk_deadline.filter(|deadline| *deadline > self.ctx.now),
             self.worker.poll_timeout(),
+            self.writers.poll_timeout(),
             self.gateway.poll_timeout(raft.leader().is_some()),
             self.staging.poll_timeout(),
             self.joining.poll_timeout(),
@@ -369,6 +378,7 @@ impl Node {
         self.unload_idle_models();
         self.load_next_model();
         self.check_sources();
+        self.advance_writers();
         self.advance_join();
         self.with_coordinator(|coordinator, ctx| coordinator.advance(ctx));
         self.reply_to_rebuild_waiters();
@@ -402,6 +412,13 @@ impl Node {
         }
     }
 
+    fn advance_writers(&mut self) {
+        if let Some(statuses) = self.writers.advance(&mut self.ctx) {
+            self.worker.writers = statuses;
+            self.worker.report_now();
+        }
+    }
+
     /// Sends a page to the current leader. It is valid whoever has asked for it.
     fn handle_listed(&mut self, request: ListRequest, page: Option<ListedPage>) {
         self.worker.sources.end_listing(&request);
@@ -430,6 +447,10 @@ impl Node {
             }
             SchedulerMessage::Listed(request, page) => {
                 self.with_coordinator(|it, ctx| it.handle_listed(ctx, &from.node, &request, *page))
+            }
+            SchedulerMessage::Lookup(request) => self.writers.handle_lookup(from, request),
+            SchedulerMessage::LookupReply(reply) => {
+                self.with_coordinator(|it, _| it.handle_lookup_reply(reply))
             }
         }
     }

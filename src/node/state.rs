@@ -14,6 +14,7 @@ use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::model::{FileRef, Model, ModelKey};
+use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
@@ -299,6 +300,9 @@ impl ReplicatedState {
                 }
             }
             JobCommand::Completed { job, at, summary } => self.complete(job, at, summary),
+            JobCommand::Writer { job, generation, event } => {
+                self.apply_writer_event(job, generation, &event)
+            }
         }
         Ok(ApplyOutcome::Done)
     }
@@ -308,6 +312,12 @@ impl ReplicatedState {
             && let Some(job) = self.jobs.find_submitted(key)?
         {
             return Ok(job);
+        }
+        if let Some(parts) = spec.parts()
+            && let Some(other) = self.jobs.writing_to(&parts.root).find(|job| !job.cancelled)
+        {
+            let root = other.spec.parts().unwrap_or(parts).root.clone();
+            return Err(Refusal::DestinationBusy { job: other.id, root });
         }
         let model = self.exact_model(&spec.model)?;
         let mut files = spec.output.parameters.iter().chain(&spec.uploaded);
@@ -319,7 +329,10 @@ impl ReplicatedState {
             (SourceSpec::Client { .. }, _) => Inputs::Staged { holder: None },
             (SourceSpec::Share, Some((root, glob))) => {
                 let JobSpec { column, uploaded, output, .. } = spec.clone();
-                Inputs::selected(&root, Selection { glob, column, kept: output.kept, uploaded })
+                Inputs::selected(
+                    &root,
+                    Selection { glob, column, kept: output.kept, uploaded, run: None },
+                )
             }
             (SourceSpec::Share | SourceSpec::Sdfs, _) => {
                 let list = self.resolve_inputs(&spec.dataset)?;
@@ -353,6 +366,25 @@ impl ReplicatedState {
         if self.jobs.drop_rows(job, file) {
             self.catalog.apply(&CatalogCommand::Delete(name.into_iter().collect()));
         }
+    }
+
+    /// Deletes the segments that are written. Opening may leave out some SDFS files of the job.
+    fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
+        let segments = |jobs: &Jobs| -> BTreeSet<FileName> {
+            let segments = jobs.job(job).into_iter().flat_map(|job| job.segments.values());
+            segments.map(|segment| segment.file.blob.name.clone()).collect()
+        };
+        let pinned = |jobs: &Jobs| match event {
+            WriterEvent::Opened(_) => Vec::from_iter(jobs.pinned_blobs(job)),
+            _ => Vec::new(),
+        };
+        let segments_before = segments(&self.jobs);
+        let pinned_before = pinned(&self.jobs);
+        self.jobs.apply_writer_event(job, generation, event);
+        self.catalog.pin(&pinned(&self.jobs));
+        self.catalog.unpin(&pinned_before);
+        let written = &segments_before - &segments(&self.jobs);
+        self.catalog.apply(&CatalogCommand::Delete(written.into_iter().collect()));
     }
 
     /// Ends a job, and releases its inputs, its pages and its model.

@@ -19,6 +19,7 @@ use crate::job::{IdempotencyKey, OutputSpec};
 use crate::log::Change;
 use crate::model::{Model, ModelFiles};
 use crate::omissions::Omissions;
+use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec};
 use crate::results::Row;
 use crate::scheduler::{Accuracy, TwelveBitImages};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
@@ -28,6 +29,9 @@ use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
     ModelFile, ModelName, NodeId, RequestId, ServerId, Term, Version,
 };
+
+/// The number of bytes of a part that one request reads.
+pub const PART_CHUNK_MAX: u64 = 8 << 20;
 
 /// Serves the requests of an in-process client, which needs no connection.
 pub type RequestHandler = Arc<dyn Fn(Request) -> Reply + Send + Sync>;
@@ -97,6 +101,17 @@ pub enum ConnectionRequest {
     /// Reads and verifies all replicas on this node's disk. The replies are `Verifying` about once
     /// a second, and then `Verified`.
     Verify,
+    /// Lists the parts in this destination, which must be writable for the node.
+    ListParts(String),
+    /// Reads up to [`PART_CHUNK_MAX`] bytes of a part.
+    ReadPart {
+        /// Its destination.
+        root: String,
+        /// Its name.
+        name: PartName,
+        /// The byte offset to read from, within the part.
+        offset: u64,
+    },
 }
 
 /// A request that the node's state machine serves without the coordinator.
@@ -221,6 +236,8 @@ pub enum ReadRequest {
     Progress(JobId),
     /// Refused if a job over this dataset would be refused for lack of inputs or of a share.
     CheckDataset(String),
+    /// Lists the members that may write to this destination. Refused if there is none.
+    Writers(String),
 }
 
 macro_rules! impl_from_groups {
@@ -512,6 +529,8 @@ pub struct JobInfo {
     pub accuracy: Option<Accuracy>,
     /// The inputs so far that its model has seen as nearly black.
     pub twelve_bit_images: TwelveBitImages,
+    /// Set if the cluster writes its parts.
+    pub parts: Option<(PartsSpec, PartsProgress)>,
 }
 
 /// A row of `job_stats`.
@@ -629,7 +648,11 @@ pub enum Reply {
     UnderReplicated(UnderReplicated),
     /// To `Retention`: the number of retained versions; `None` means all.
     Retention(Option<u64>),
-    /// To `ReadLocalModel`: the bytes from the offset on; empty at the end of the file.
+    /// To `ListParts`: oldest first.
+    Parts(Vec<PartFile>),
+    /// To `Writers`.
+    Writers(Vec<SocketAddr>),
+    /// To `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of the file.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
     /// To `EmbedTexts`.
     Embeddings(TextEmbeddings),
@@ -646,7 +669,7 @@ pub enum Reply {
     Placements(Vec<Placement>),
     /// Send the request again. To `Put`: replication is still in progress. To `TryModel`: the model
     /// is still loading. To `UnsealedRows`: the page with their names is still loading. To
-    /// `CheckDataset`: a member has yet to tell a new coordinator its shares.
+    /// `CheckDataset` and `Writers`: a member has yet to tell a new coordinator its shares.
     Pending,
     /// To `Delete`: the number of deleted versions. To the `Delete` of a dataset: the number of its
     /// files. To its `Commit`: the number of deleted files.

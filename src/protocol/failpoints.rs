@@ -5,7 +5,7 @@
 //! that is `false` at compile time, so release executables contain none of them. A test activates
 //! one failpoint for its own thread, as does `make sim SEEDS=2000 FAILPOINT=vote-twice`.
 
-/// A bug that can be injected. P1 to P19 are the guarantees in `bin/deploy/README.md`.
+/// A bug that can be injected. P1 to P20 are the guarantees in `bin/deploy/README.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "failpoints", derive(clap::ValueEnum))]
 pub enum Failpoint {
@@ -87,6 +87,12 @@ pub enum Failpoint {
     RetryForever,
     /// The failure of an input counts against it although the whole source is down (violates P19).
     OutageBlamedOnInputs,
+    /// A writer publishes a part without checking that it still has the lease (violates P20).
+    DeposedWriterPublishes,
+    /// A job writes its manifest while some of its rows are not in parts (violates P20).
+    ManifestBeforeParts,
+    /// A run keeps the rows that it has replaced (violates P20).
+    StaleRowKept,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{FileRef, ModelKey};
+use crate::parts::PartsSpec;
 use crate::selection::KeptColumn;
 use crate::types::Digest;
 
@@ -63,12 +64,14 @@ pub enum SourceSpec {
 }
 
 /// Where the rows of a job go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkSpec {
     /// Into segments in SDFS: see [`results`](crate::results).
     Sdfs,
     /// To the client that stages the inputs. The cluster keeps nothing of such an *ephemeral* job.
     Client,
+    /// Into Parquet parts, by way of such segments: see [`parts`](crate::parts).
+    Parts(PartsSpec),
 }
 
 /// Selects a postprocessor, and with it the columns of the rows. `dlc_model::postprocess` gives
@@ -150,6 +153,17 @@ impl JobSpec {
         JobSpec { column, ..self }
     }
 
+    /// Returns the destination, if the cluster writes parts.
+    pub fn parts(&self) -> Option<&PartsSpec> {
+        if let SinkSpec::Parts(parts) = &self.sink { Some(parts) } else { None }
+    }
+
+    /// Returns whether each row goes into the log, which gives it to the standbys at once. Such rows
+    /// are sealed only with their whole page, which would be too late for parts.
+    pub fn logs_rows(&self) -> bool {
+        self.sink == SinkSpec::Sdfs && self.output.has_small_rows()
+    }
+
     /// Returns whether the source and the sink go together. A client that stages the inputs must
     /// take the rows, because only it knows their names.
     pub fn is_consistent(&self) -> bool {
@@ -163,7 +177,7 @@ impl OutputSpec {
         OutputSpec { kind: OutputKind::Embedding, has_embedding: true, ..OutputSpec::default() }
     }
 
-    /// Returns whether each row is small enough for the log, which gives it to the standbys at once.
+    /// Returns whether each row is small enough for the log.
     pub fn has_small_rows(&self) -> bool {
         self.kind == OutputKind::Classification && !self.has_ranking() && !self.has_embedding
     }

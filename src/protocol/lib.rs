@@ -18,6 +18,7 @@
 //! | [`staging`] | the images and rows of ephemeral jobs |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
 //! | [`results`] | how the rows of a job are stored in SDFS |
+//! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
@@ -45,6 +46,7 @@ pub mod membership;
 pub mod model;
 pub mod omissions;
 pub mod outcome;
+pub mod parts;
 pub mod patterns;
 pub mod peer;
 pub mod publication;

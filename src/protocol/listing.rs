@@ -28,6 +28,7 @@ use crate::failpoints;
 use crate::failpoints::Failpoint;
 use crate::omissions::Skipped;
 use crate::outcome::RowBytes;
+use crate::parts::Identity;
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
 use crate::types::{Digest, JobId};
@@ -183,6 +184,8 @@ pub struct ListedFile {
     pub locator: Result<Locator, String>,
     /// Its values of [`Selection::kept`], if there are any.
     pub kept: Option<RowBytes>,
+    /// Set if the job writes parts.
+    pub identity: Option<Identity>,
 }
 
 /// A file of the first page, by which other nodes recognize that they have the same directory.
@@ -192,8 +195,9 @@ pub struct Witness {
     pub path: RelativePath,
     /// Its size and time when it was hashed.
     pub stamp: FileStamp,
-    /// The digest of its content, or of the start of a large file.
-    pub digest: Digest,
+    /// The digest of its content, or of the start of a large file. A repeated run has none, because
+    /// it reads no unchanged file.
+    pub digest: Option<Digest>,
 }
 
 /// The directory of a job, or its prefix in a bucket.
@@ -261,6 +265,8 @@ pub struct ListedPage {
     pub files: Vec<ListedFile>,
     /// What else the node has found.
     pub findings: Findings,
+    /// Those of [`Findings::shards`], if the job writes parts.
+    pub shard_identities: Vec<Identity>,
     /// Whether the node holds the images of `files` in memory.
     pub is_held: bool,
     /// Set if a shard could not be read. The page has its error row, which needs more evidence.
@@ -276,6 +282,10 @@ pub struct Findings {
     pub shards: Vec<Cursor>,
     /// The entries since the previous page that are no inputs.
     pub skipped: Skipped,
+    /// The number of inputs that the coordinator has left out, because they have a row already.
+    pub unchanged: u64,
+    /// The serials of the rows that the entries of a list have claimed.
+    pub claimed: Vec<Range<u64>>,
     /// Only the first page of a job has it.
     pub survey: Option<Survey>,
 }

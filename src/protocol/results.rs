@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::JobSpec;
 use crate::outcome::{Outcome, RowBytes};
+use crate::parts::{Identity, PartsSummary};
 use crate::types::{FileName, JobId};
 
 /// Returns the name of the page of inputs that begins with input `first`.
@@ -63,6 +64,16 @@ pub struct Row {
     pub kept: Option<RowBytes>,
     /// The encoded values, or the error.
     pub outcome: Outcome,
+    /// Set if its job writes parts.
+    pub identity: Option<Identity>,
+}
+
+impl Row {
+    /// Returns the size of its name and its values, in bytes.
+    pub fn bytes(&self) -> usize {
+        let kept = self.kept.as_ref().map_or(0, |values| values.0.len());
+        self.file.len() + kept + self.outcome.bytes()
+    }
 }
 
 /// Where the files of a job's rows were.
@@ -88,8 +99,10 @@ pub struct ResultSummary {
     pub labelled_files: u64,
     /// Where its files were.
     pub location: FileLocation,
-    /// The number of rows in all segments.
+    /// The number of rows in all segments or parts.
     pub rows: u64,
+    /// The table that the job has left, if it has written parts.
+    pub table: Option<PartsSummary>,
     /// See [`JobInfo::skipped`](crate::client::JobInfo::skipped).
     pub skipped: u64,
     /// Whether every input has a row, as opposed to a job that was cancelled or has failed.

@@ -12,6 +12,7 @@ use crate::listing::{Access, Cursor, CursorId, Findings, ListRequest, ListedPage
 use crate::model::{Model, ModelKey};
 use crate::omissions::Tally;
 use crate::outcome::{Outcome, RESULT_BYTES_MAX};
+use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::staging::StagedId;
 use crate::types::{
@@ -21,7 +22,7 @@ use crate::types::{
 /// What the log records of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
-    /// The row itself, or its error, if the job [has small rows](OutputSpec::has_small_rows).
+    /// The row itself, or its error, if the job [logs its rows](JobSpec::logs_rows).
     Small(Outcome),
     /// Such a row that begins like an earlier one of its job.
     Compressed {
@@ -78,12 +79,14 @@ pub struct ControlInput {
     pub content: InputRef,
 }
 
-/// The log's record of a page. It is ignored unless it begins at a current cursor of its job, and
-/// its inputs follow the last ones.
+/// The log's record of a page. It is ignored unless it is the next one of its job, and begins at a
+/// current cursor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedPage {
     /// The job.
     pub job: JobId,
+    /// The number of the job's earlier pages, including those without inputs.
+    pub number: u64,
     /// The root or the shard that it is from.
     pub id: CursorId,
     /// Where it begins.
@@ -180,6 +183,15 @@ pub enum JobCommand {
     Release(JobId),
     /// Cancels all unfinished jobs.
     CancelAll,
+    /// Records a step in writing the parts of a job. Only the coordinator proposes it.
+    Writer {
+        /// The job.
+        job: JobId,
+        /// The event is ignored unless this is the generation of the job's writer.
+        generation: u32,
+        /// What has happened.
+        event: WriterEvent,
+    },
 }
 
 impl From<JobSpec> for JobCommand {
@@ -377,6 +389,10 @@ pub struct WorkerStatus {
     pub shares: Vec<String>,
     /// The node's access to the directory of each job that reads in place, once it is known.
     pub sources: BTreeMap<JobId, Access>,
+    /// The directories and S3 addresses below which the node may write parts.
+    pub writable: Vec<String>,
+    /// The state of its writers.
+    pub writers: BTreeMap<JobId, WriterStatus>,
 }
 
 /// Why a node failed to load a model.
@@ -417,4 +433,8 @@ pub enum SchedulerMessage {
     List(ListRequest),
     /// To the leader: the reply to this request.
     Listed(ListRequest, Box<ListedPage>),
+    /// To the writer of a job. Retransmitted until the reply arrives.
+    Lookup(LookupRequest),
+    /// To the leader.
+    LookupReply(LookupReply),
 }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::listing::normalize_root;
 use crate::model::FileRef;
+use crate::parts::SettingsTag;
 
 /// A list that a client uploads has at most this many bytes, because a node keeps it in memory.
 pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
@@ -21,6 +22,17 @@ pub struct Selection {
     pub kept: Vec<KeptColumn>,
     /// The one selected file, if it is a list that the nodes cannot see. They never open the root then.
     pub uploaded: Option<FileRef>,
+    /// Set if the job writes parts. Each input then gets an [`Identity`](crate::parts::Identity).
+    pub run: Option<Run>,
+}
+
+/// What a listing needs to know about the destination of its job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// That of its parts, which are never inputs.
+    pub tag: SettingsTag,
+    /// Whether it has rows of an earlier run. The types of the kept columns are fixed then.
+    pub is_repeated: bool,
 }
 
 /// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*.
@@ -84,6 +96,11 @@ impl Selection {
     /// Returns the format of the selected files.
     pub fn format(&self) -> Format {
         self.glob.as_deref().map_or(Format::Images, Format::of)
+    }
+
+    /// Returns whether an earlier run may have rows for some inputs.
+    pub fn is_repeated(&self) -> bool {
+        self.run.is_some_and(|run| run.is_repeated)
     }
 }
 

@@ -12,14 +12,17 @@
 mod inputs;
 mod job;
 mod snapshot;
+mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::job::{IdempotencyKey, JobSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
+use dlc_protocol::listing::is_below;
 use dlc_protocol::model::Model;
+use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
 use dlc_protocol::types::{BlobId, JobId, ModelName, ServerId, WallTime};
 use serde::{Deserialize, Serialize};
@@ -27,6 +30,7 @@ use serde::{Deserialize, Serialize};
 pub use self::inputs::{Inputs, Listing, PageRecord, StoredInputs};
 pub(crate) use self::job::ASSIGNED_WINDOW;
 pub use self::job::Job;
+pub use self::writing::Writing;
 
 /// Maximum batch size. The coordinator refuses larger values, and this module clamps them.
 pub const BATCH_MAX: u32 = 1_024;
@@ -72,7 +76,7 @@ pub struct Jobs {
 
 impl Jobs {
     /// Returns a counter that increases with every change.
-    pub(crate) fn revision(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         self.revision
     }
 
@@ -180,6 +184,24 @@ impl Jobs {
         self.update(job, |job| job.drop_rows(file))
     }
 
+    /// Records what the writer of this `generation` has done, or replaces it.
+    pub fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
+        let uptime = self.uptime;
+        let Some(record) = self.jobs.get_mut(&job) else { return };
+        if record.apply_writer_event(generation, event, uptime) {
+            self.revision += 1;
+            if !matches!(event, WriterEvent::Assigned(_)) {
+                record.progress_uptime = uptime;
+            }
+        }
+    }
+
+    /// Iterates over the unfinished jobs whose destination is `root`, or is inside or around it.
+    pub fn writing_to<'a>(&'a self, root: &'a str) -> impl Iterator<Item = &'a Job> {
+        let overlaps = move |other: &str| is_below(root, other) || is_below(other, root);
+        self.unfinished().filter(move |job| job.spec.parts().is_some_and(|it| overlaps(&it.root)))
+    }
+
     /// Cancels `job` for this `reason`, unless it is cancelled or about to end.
     pub fn fail(&mut self, job: JobId, reason: String) {
         self.update(job, |job| job.fail(reason));
@@ -224,7 +246,9 @@ impl Jobs {
         let record = self.jobs.get_mut(&job).ok_or(Refusal::UnknownJob(job))?;
         let is_repeated_cancel =
             record.status(false) == JobStatus::Cancelled && control == JobControl::Cancel;
-        if record.is_final() && !is_repeated_cancel {
+        // A job may wait for its destination even when it has all its rows.
+        let has_ended = record.cancelled || record.is_final() && !record.is_writing();
+        if has_ended && !is_repeated_cancel {
             return Err(Refusal::JobEnded(job));
         }
         match control {
@@ -296,7 +320,7 @@ impl Jobs {
     /// The limits apply separately to ephemeral jobs, so that a long batch queue cannot lock out
     /// interactive requests.
     pub fn has_room(&self, spec: &JobSpec, inputs: &Inputs) -> bool {
-        let is_alike = |job: &&Job| job.spec.sink == spec.sink;
+        let is_alike = |job: &&Job| job.is_ephemeral() == (spec.sink == SinkSpec::Client);
         let has_room_for = |new: &Arc<StoredInputs>| {
             let lists = self.stored_inputs().chain([new]);
             lists.map(|list| list.files.len() as u64).sum::<u64>() <= UNFINISHED_INPUTS_MAX

@@ -51,6 +51,7 @@ pub mod jobs;
 mod latency;
 mod listing;
 pub(crate) mod loaded_models;
+mod lookup;
 mod losses;
 mod pages;
 mod prefixes;
@@ -64,6 +65,7 @@ mod suspects;
 mod tests;
 mod twelve_bit;
 pub mod worker;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -71,6 +73,7 @@ use std::time::Duration;
 use dlc_protocol::client::{JobInfo, JobStats, Straggler};
 use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::model::{Model, ModelKey};
+use dlc_protocol::parts::LookupRequest;
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
 };
@@ -127,6 +130,8 @@ pub enum SchedulerOutput {
     Log(JobCommand),
     /// Send the request to this node, which may be the leader itself.
     List(NodeId, ListRequest),
+    /// Send the request to this writer, which may be the leader itself.
+    Lookup(NodeId, LookupRequest),
     /// Read the page of this job that begins with this input, and call [`Scheduler::handle_page`].
     LoadPage(JobId, u32),
     /// Replicate the file, append its commands to the log, and call [`Scheduler::handle_stored`].
@@ -224,6 +229,8 @@ struct ActiveJob {
     node_stats: BTreeMap<NodeId, NodeStats>,
     /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
+    /// See [`Job::is_ahead_of_writer`].
+    is_ahead_of_writer: bool,
     /// Whether the job has inputs that any node may take, and some node can run it.
     runnable: bool,
     /// Whether the job is runnable, and every working node can run it.
@@ -255,6 +262,7 @@ impl ActiveJob {
             slowest_query: None,
             node_stats: BTreeMap::new(),
             paused: job.paused,
+            is_ahead_of_writer: false,
             runnable: false,
             competing: false,
         }
@@ -262,7 +270,7 @@ impl ActiveJob {
 
     /// Returns whether the job gets no new tasks: it is paused, or its sink is behind (backpressure).
     fn is_held(&self) -> bool {
-        self.paused || self.buffer.is_full()
+        self.paused || self.is_ahead_of_writer || self.buffer.is_full()
     }
 
     /// Returns whether the job has an input that any node may take, or that one holds.
@@ -364,6 +372,7 @@ impl Scheduler {
             problem: job.failure.clone().or_else(|| self.explain_wait(job, now, uptime)),
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
             twelve_bit_images: job.twelve_bit_images.clone(),
+            parts: job.spec.parts().cloned().zip(job.parts_progress()),
         }
     }
 
@@ -642,6 +651,7 @@ impl Scheduler {
         }
         let active = self.jobs.entry(job.id).or_insert_with(|| ActiveJob::new(job));
         active.paused = job.paused;
+        active.is_ahead_of_writer = job.is_ahead_of_writer();
         if active.share.weight != job.spec.weight {
             // Re-admit the job, so that it does not carry over its old lead or lag.
             active.share.weight = job.spec.weight;

@@ -14,6 +14,7 @@ use dlc_protocol::listing::{
     WITNESSES_MAX,
 };
 use dlc_protocol::omissions::Skipped;
+use dlc_protocol::parts::LookupReply;
 use dlc_protocol::scheduler::{JobCommand, LoggedPage};
 use dlc_protocol::selection::{Format, join_glob};
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
@@ -22,6 +23,7 @@ use crate::blame::{Attempt, Blame, Evidence, Readers};
 use crate::holdings::Holdings;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs, Listing};
+use crate::lookup::Lookup;
 use crate::retries::RETRY_INTERVAL;
 use crate::sealing::{JobFiles, NextAttempt, Timer};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
@@ -35,7 +37,7 @@ const CHECK_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of nodes whose reasons are named.
 const REASONS_MAX: usize = 3;
 
-type Nodes = BTreeMap<NodeId, WorkerRecord>;
+pub(crate) type Nodes = BTreeMap<NodeId, WorkerRecord>;
 
 /// The leader's side of listing one job.
 #[derive(Clone, Debug, Default)]
@@ -46,6 +48,8 @@ pub(crate) struct Lister {
     last_nodes: BTreeMap<CursorId, NodeId>,
     /// The page that is being committed. The indexes of the next one depend on it.
     committing: Option<CursorId>,
+    /// In a repeated run, it precedes each commit.
+    lookup: Option<Lookup>,
     /// When that is given up, or when the next commit may start.
     next_commit: NextAttempt,
     /// When to ask for a lost page again, or to fail the job.
@@ -81,7 +85,9 @@ impl Scheduler {
     /// Commits the next page of `job`, and asks for further ones. Fails the job if no node has its
     /// directory.
     pub(crate) fn plan_listing(&mut self, now: Time, job: &Job, timer: &mut Timer) {
-        let Some(listing) = job.inputs.listing() else { return };
+        let Some(listing) = job.inputs.listing().filter(|_| !job.awaits_destination()) else {
+            return;
+        };
         let active = self.jobs.get(&job.id).filter(|_| job.is_listing());
         let readers = active.map(|active| self.readers(active)).unwrap_or_default();
         let Some(JobFiles { lister, holdings, .. }) = self.files.get_mut(&job.id) else { return };
@@ -107,6 +113,7 @@ impl Lister {
     fn forget_committed(&mut self, now: Time, listing: &Listing, timer: &mut Timer) {
         self.pending.retain(|id, page| listing.is_at(*id, &page.cursor));
         self.last_nodes.retain(|id, _| listing.cursors.contains_key(id));
+        self.lookup.take_if(|lookup| !lookup.is_for(listing.page_count));
         let is_storing = matches!(self.next_commit, NextAttempt::AfterRunning);
         let Some(id) = self.committing.filter(|_| !is_storing) else { return };
         if !self.pending.contains_key(&id) || self.next_commit.is_due(now, timer) {
@@ -167,10 +174,27 @@ impl Lister {
             return None;
         }
         let listed = self.pending.iter_mut().filter(|(_, it)| matches!(it.stage, Stage::Listed(_)));
-        let (id, pending) = listed.min_by_key(|(_, it)| holdings.page_count(&it.node))?;
-        let Stage::Listed(page) = std::mem::replace(&mut pending.stage, Stage::Committing) else {
+        let asked = self.lookup.as_ref().map(|lookup| lookup.id);
+        let (id, pending) =
+            listed.min_by_key(|(id, it)| (Some(**id) != asked, holdings.page_count(&it.node)))?;
+        let listing = job.inputs.listing()?;
+        if let Stage::Listed(page) = &pending.stage
+            && listing.source.selection.is_repeated()
+        {
+            let ask = || Lookup::new(job.id, listing.page_count, *id, page);
+            let lookup = self.lookup.get_or_insert_with(ask);
+            if !lookup.is_answered() {
+                let writer = job.writing.as_ref()?.writer.clone()?;
+                return Some(SchedulerOutput::Lookup(writer, lookup.poll_request(now, timer)?));
+            }
+        }
+        let Stage::Listed(mut page) = std::mem::replace(&mut pending.stage, Stage::Committing)
+        else {
             return None;
         };
+        if let Some(lookup) = self.lookup.take() {
+            lookup.apply(&mut page);
+        }
         holdings.record(job.total as u32, page.files.len(), page.is_held.then_some(&pending.node));
         let output = commit(job, *id, pending.cursor.clone(), *page)?;
         self.committing = Some(*id);
@@ -197,6 +221,11 @@ impl Lister {
             Stage::Failed(until) => !timer.has_passed(now, until),
             Stage::Listed(_) | Stage::Committing => true,
         });
+    }
+
+    /// Returns whether the next page waits for the job's writer.
+    pub(crate) fn awaits_lookup(&self) -> bool {
+        self.lookup.is_some()
     }
 
     /// Returns whether a page of `node` is on its way.
@@ -383,8 +412,21 @@ impl Scheduler {
     pub fn has_share(&self, now: Time, is_wanted: impl Fn(&str) -> bool) -> Option<bool> {
         let is_shared =
             self.nodes.values().flat_map(WorkerRecord::shares).any(|share| is_wanted(share));
-        let is_certain = self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now;
-        (is_shared || is_certain).then_some(is_shared)
+        (is_shared || self.knows_all_shares(now)).then_some(is_shared)
+    }
+
+    /// Returns whether all members have reported to this leader, or have had the time.
+    pub(crate) fn knows_all_shares(&self, now: Time) -> bool {
+        self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now
+    }
+
+    /// Handles a writer's reply to a lookup.
+    pub fn handle_lookup_reply(&mut self, reply: LookupReply) {
+        let files = self.files.get_mut(&reply.job);
+        if let Some(lookup) = files.and_then(|files| files.lister.lookup.as_mut()) {
+            lookup.handle_reply(reply);
+            self.files_stale = true;
+        }
     }
 
     /// Handles a node's reply to a request for a page. It counts only if that is still awaited.
@@ -462,11 +504,14 @@ fn commit(job: &Job, id: CursorId, cursor: Cursor, page: ListedPage) -> Option<S
     };
     let is_last =
         listing.cursors.len() == 1 && findings.next.is_none() && findings.shards.is_empty();
-    if is_last && total == 0 {
+    let unchanged = findings.unchanged + job.writing.as_ref().map_or(0, |it| it.unchanged);
+    if is_last && total == 0 && unchanged == 0 {
         return fail(describe_absence(listing, &findings.skipped));
     }
     let inputs = job.total as u32..total;
-    let entry = Box::new(LoggedPage { job: job.id, id, cursor, inputs, file: None, findings });
+    let number = listing.page_count;
+    let entry =
+        Box::new(LoggedPage { job: job.id, number, id, cursor, inputs, file: None, findings });
     Some(if files.is_empty() {
         SchedulerOutput::Log(JobCommand::AddPage(entry))
     } else {

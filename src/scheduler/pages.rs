@@ -48,6 +48,9 @@ impl Pages {
 
     /// Returns the index before which every input is sealed or in an open page.
     pub(crate) fn open_end(&self, job: &Job) -> u32 {
+        if job.awaits_destination() {
+            return 0;
+        }
         let closed = with_room(job).find(|(page, has_room)| !has_room || !self.has(job, page));
         closed.map_or(job.total as u32, |(page, _)| page.start)
     }
@@ -85,13 +88,13 @@ impl Pages {
     /// Completes the outcome of an input of an open page with what the listing knows.
     pub(crate) fn row(&self, job: &Job, index: u32, outcome: Outcome) -> Row {
         let Some(list) = job.inputs.stored() else {
-            let ListedFile { key, truth, kept, .. } = self.listed(index).clone();
-            return Row { index, file: key, truth, kept, outcome };
+            let ListedFile { key, truth, kept, identity, .. } = self.listed(index).clone();
+            return Row { index, file: key, truth, kept, outcome, identity };
         };
-        let name = list.files[index as usize].name.as_str();
-        let file = name.strip_prefix(&list.prefix).unwrap_or(name).into();
-        let truth = list.truths.get(index as usize).and_then(|it| it.as_deref()).map(String::from);
-        Row { index, file, truth, kept: None, outcome }
+        let at = index as usize;
+        let truth = list.truth(at).map(String::from);
+        let identity = job.writing.is_some().then(|| list.identity(at));
+        Row { index, file: list.key(at).into(), truth, kept: None, outcome, identity }
     }
 }
 

@@ -18,11 +18,13 @@ const STALL_TIME: Duration = Duration::from_secs(20);
 const LONG_TASK: Duration = Duration::from_secs(10);
 
 impl Scheduler {
-    /// Says why `job` waits: at once if no node can read its source, and otherwise once it is
+    /// Says why `job` waits: at once if its source or its destination is unusable, and otherwise once it is
     /// stalled. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
     pub(crate) fn explain_wait(&self, job: &Job, now: Time, uptime: Duration) -> Option<String> {
         let active = self.jobs.get(&job.id)?;
-        if let Some(outage) = self.explain_outage(job, active) {
+        if let Some(outage) =
+            self.explain_writer_fault(job).or_else(|| self.explain_outage(job, active))
+        {
             return Some(outage);
         }
         let is_idle_session = job.is_ephemeral() && active.backlog.uncomputed(job.row_count) == 0;
@@ -31,6 +33,7 @@ impl Scheduler {
         }
         let files = self.files.get(&job.id);
         let cause = (files.and_then(|files| files.explain(job)))
+            .or_else(|| self.explain_slow_writer(job))
             .or_else(|| self.explain_model(job, active))
             .or_else(|| self.explain_tasks(active, now))
             .or_else(|| files?.lister.explain(job, &self.nodes))

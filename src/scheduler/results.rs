@@ -41,7 +41,10 @@ impl Scheduler {
         let is_as_capable =
             |it: &WorkerStatus| it.models == status.models && it.sources == status.sources;
         let competition_stale = !record.status.as_ref().is_some_and(is_as_capable);
-        self.files_stale |= competition_stale;
+        let has_same_writers =
+            |it: &WorkerStatus| it.writers == status.writers && it.writable == status.writable;
+        self.files_stale |=
+            competition_stale || !record.status.as_ref().is_some_and(has_same_writers);
         let previous = record.status.replace(status);
         let has_restarted =
             previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
@@ -163,11 +166,13 @@ impl Scheduler {
         let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
         let due = if is_complete { now } else { now + delay };
         let record = match job.spec.sink {
-            SinkSpec::Sdfs if job.spec.output.has_small_rows() => {
+            _ if job.spec.logs_rows() => {
                 let record = rows.record(job.id, |outcome| job.prefixes.compress(outcome));
                 return self.queue_for_log(due, FinishedTask { controls, ..record });
             }
-            SinkSpec::Sdfs => Some(rows.record(job.id, |_| LoggedRow::Buffered)),
+            SinkSpec::Sdfs | SinkSpec::Parts(_) => {
+                Some(rows.record(job.id, |_| LoggedRow::Buffered))
+            }
             // The log gets a record when the client has acknowledged the rows.
             SinkSpec::Client => None,
         };

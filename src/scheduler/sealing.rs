@@ -21,6 +21,7 @@ use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
 use crate::losses::Losses;
 use crate::pages::{Pages, pages_with_logged_rows};
+use crate::writers::Supervisor;
 use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput};
 
 /// A large row waits for at most the job's run time divided by this, within the following limits.
@@ -28,6 +29,8 @@ use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput};
 const SEAL_DELAY_DIVISOR: u32 = 20;
 const SEAL_DELAY_MIN: Duration = Duration::from_secs(2);
 const SEAL_DELAY_MAX: Duration = Duration::from_secs(60);
+/// Only rows in parts outlive the cluster, and a writer makes few of those from many segments.
+const SEAL_DELAY_MAX_FOR_PARTS: Duration = Duration::from_secs(10);
 /// Large rows are sealed as soon as they take this many bytes, and no segment takes more.
 const SEGMENT_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
 /// The delay before a file that could not be stored or loaded is tried again.
@@ -82,6 +85,7 @@ pub(crate) struct JobFiles {
     /// Of a segment, or of the summary.
     sealing: NextAttempt,
     losses: Losses,
+    supervisor: Supervisor,
     /// Why the last file was not stored.
     refusal: Option<Refusal>,
 }
@@ -116,8 +120,7 @@ impl Scheduler {
                 self.outputs.push_back(SchedulerOutput::LoadPage(job.id, first));
             }
             if files.sealing.is_due(now, &mut timer) {
-                let delay = job.run_time(jobs.uptime) / SEAL_DELAY_DIVISOR;
-                let delay = delay.clamp(SEAL_DELAY_MIN, SEAL_DELAY_MAX);
+                let delay = seal_delay(job, jobs.uptime);
                 let is_overdue = |buffered_at| timer.has_passed(now, buffered_at + delay);
                 let content = logged_segment(job, &files.pages)
                     .or_else(|| buffered_segment(job, &files.pages, active?, is_overdue))
@@ -128,6 +131,8 @@ impl Scheduler {
                         .push_back(SchedulerOutput::Store(JobFile { job: job.id, content }));
                 }
             }
+            let command = files.supervisor.plan(now, job, jobs, &self.nodes, &mut timer);
+            self.outputs.extend(command.map(SchedulerOutput::Log));
             self.plan_listing(now, job, &mut timer);
             self.balance_holdings(job);
         }
@@ -182,6 +187,11 @@ impl Scheduler {
     }
 }
 
+fn seal_delay(job: &Job, uptime: Duration) -> Duration {
+    let delay_max = if job.writing.is_some() { SEAL_DELAY_MAX_FOR_PARTS } else { SEAL_DELAY_MAX };
+    (job.run_time(uptime) / SEAL_DELAY_DIVISOR).clamp(SEAL_DELAY_MIN, delay_max)
+}
+
 fn logged_rows(job: &Job, pages: &Pages, inputs: Range<u32>, bytes_max: usize) -> Vec<Row> {
     let rows = job.rows.range(inputs);
     take_bytes(rows.map(|(input, outcome)| pages.row(job, *input, outcome.clone())), bytes_max)
@@ -192,8 +202,7 @@ fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
     let mut bytes = 0;
     let has_room = |row: &Row| {
         let before = bytes;
-        bytes +=
-            row.file.len() + row.kept.as_ref().map_or(0, |it| it.0.len()) + row.outcome.bytes();
+        bytes += row.bytes();
         before < bytes_max
     };
     rows.take_while(has_room).collect()
@@ -237,13 +246,15 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
     if !job.may_end() || (losses.has_lost_segment(job) && !job.cancelled) {
         return None;
     }
+    let table = job.writing.as_ref().and_then(|writing| writing.table);
     Some(JobFileContent::Summary(Box::new(ResultSummary {
         job: job.id,
         spec: job.spec.clone(),
         labels: Vec::new(),
         labelled_files: job.inputs.labelled_files(),
         location: job.inputs.location()?,
-        rows: job.row_count,
+        rows: if job.writing.is_some() { table.map_or(0, |it| it.rows) } else { job.row_count },
+        table,
         skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),
         is_complete: !job.cancelled,
     })))

@@ -16,12 +16,14 @@
 //! If a leader expects token 7 and receives token 8 without a result, the result went to another
 //! leader, or was lost in transit or in a crash. The leader then reassigns the inputs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::parts::WriterStatus;
 use dlc_protocol::scheduler::{Assignment, RunningTask, TaskResult, WorkerReport, WorkerStatus};
-use dlc_protocol::types::{Incarnation, NodeId, Term, Time};
+use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
 use crate::loaded_models::LoadedModels;
 use crate::sources::Sources;
@@ -45,6 +47,10 @@ pub struct Worker {
     pub models: LoadedModels,
     /// The directories that the node can read. Call [`Worker::report_now`] after they change.
     pub sources: Sources,
+    /// See [`WorkerStatus::writable`].
+    pub writable: Vec<String>,
+    /// The state of the node's writers. Call [`Worker::report_now`] after changing it.
+    pub writers: BTreeMap<JobId, WriterStatus>,
     /// Number of images that this node processes in parallel.
     parallelism: u16,
     report_at: Time,
@@ -141,6 +147,8 @@ impl Worker {
             parallelism: self.parallelism,
             shares: self.sources.shares.clone(),
             sources: self.sources.answers(),
+            writable: self.writable.clone(),
+            writers: self.writers.clone(),
         }
     }
 }

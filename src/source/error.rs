@@ -3,6 +3,7 @@
 mod s3;
 mod shard;
 mod web;
+pub(crate) mod write;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,10 +12,12 @@ use dlc_protocol::listing::{Access, RelativePath};
 use dlc_util::sandbox::SandboxError;
 use rustix::io::Errno;
 
+pub(crate) use self::s3::is_full;
 pub use self::s3::{ConfigError, PaginationError, RoleError, S3Error};
 pub use self::shard::ContentError;
 pub(crate) use self::shard::ShardError;
 pub use self::web::WebError;
+pub(crate) use self::write::WriteFault;
 use crate::glob::GlobError;
 
 /// Why a directory cannot be shared.

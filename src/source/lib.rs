@@ -8,6 +8,7 @@
 //! | [`Listing`] | those files in pages, with the [`witnesses`] that identify the root |
 //! | [`list_shard`] | the inputs in a tar archive, a Parquet file or a list |
 //! | [`Labels`] | their ground-truth labels |
+//! | [`Writable`] | the directories and buckets to which a node's owner lets it write parts |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
 //!
 //! Jobs get their source from [`Source::open`]. Commands that read the user's own directories call
@@ -26,6 +27,8 @@ mod labels;
 mod listing;
 mod memory;
 pub mod names;
+mod read_ahead;
+mod revisions;
 mod s3;
 mod shards;
 mod shares;
@@ -34,6 +37,7 @@ mod store;
 mod threads;
 mod web;
 pub mod witnesses;
+mod writable;
 
 pub use self::directory::{Root, file_stamp};
 pub use self::error::{
@@ -44,12 +48,15 @@ pub use self::glob::{Glob, GlobError};
 pub use self::image_files::local_images;
 pub use self::labels::{LABELS_FILE, Labels, LabelsError, is_labels_file};
 pub use self::listing::Listing;
+pub use self::read_ahead::ReadAhead;
+pub use self::revisions::revise_entries;
 pub use self::shards::parquet::{check_parquet, run_if_sandboxed};
 pub use self::shards::{ShardPage, list_shard};
 pub use self::shares::Shares;
 pub use self::source::Source;
 pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
 pub use self::threads::{IoThreads, Operation};
+pub use self::writable::Writable;
 
 #[cfg(test)]
 mod tests;

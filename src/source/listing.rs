@@ -6,6 +6,7 @@ use dlc_protocol::listing::{
     Cursor, FilePart, ListedFile, ListedPage, Locator, PAGE_BYTES_MAX, PAGE_INPUTS_MAX,
     PAGE_SHARDS_MAX, RelativePath, Survey,
 };
+use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_protocol::selection::Format;
 
 use crate::error::RootError;
@@ -69,7 +70,7 @@ impl Listing {
         })?;
         if is_first {
             page.findings.survey = Some(Survey {
-                witnesses: witnesses::choose(self.store(), &files),
+                witnesses: witnesses::choose(&self.source, &files),
                 labelled_files: self.labels.table_length(),
                 selection: shards::resolve_selection(&self.source, &files)?,
             });
@@ -124,15 +125,27 @@ impl Listing {
         path: &RelativePath,
         file: Result<FilePart, String>,
     ) -> usize {
+        let has_shards = self.source.selection.format() != Format::Images;
+        let has_identities = self.source.selection.run.is_some();
         if let Ok(file) = &file
-            && self.source.selection.format() != Format::Images
+            && has_shards
         {
             page.findings.shards.push(shards::first_cursor(file));
+            page.shard_identities.extend(has_identities.then(|| shards::identity(file)));
             return 0;
         }
         let key = path.to_string();
         let truth = self.labels.get(&key);
-        let input = ListedFile { key, truth, locator: file.map(Locator::Bytes), kept: None };
+        let identity = has_identities.then(|| match &file {
+            Ok(file) => Identity::new(IdentityKind::File, &path.0).revised(&(file.stamp, &truth)),
+            // The rows of a shard stay while nobody knows whether it has changed.
+            Err(_) if has_shards => {
+                Identity::new(IdentityKind::Fault, &[&path.0, &b"/"[..]].concat())
+            }
+            Err(_) => Identity::new(IdentityKind::Fault, &path.0),
+        });
+        let locator = file.map(Locator::Bytes);
+        let input = ListedFile { key, truth, locator, kept: None, identity };
         let bytes = text_bytes(&input);
         page.files.push(input);
         bytes
@@ -140,7 +153,7 @@ impl Listing {
 }
 
 /// Returns what an input counts toward [`PAGE_BYTES_MAX`].
-fn text_bytes(ListedFile { key, truth, locator, kept }: &ListedFile) -> usize {
+fn text_bytes(ListedFile { key, truth, locator, kept, .. }: &ListedFile) -> usize {
     let place = match locator {
         Ok(Locator::Bytes(file) | Locator::Row { file, .. }) => file.path.0.len(),
         Ok(Locator::Address(address)) => address.len(),

@@ -1,12 +1,15 @@
 //! The directories, buckets and URLs that a node may read.
 
+use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use dlc_model::convert::UNCONVERTED_BYTES_MAX;
 use dlc_model::preprocess::FILE_BYTES_MAX;
-use dlc_protocol::listing::{RelativePath, S3_SCHEME, is_below, is_in_bucket, normalize_root};
+use dlc_protocol::listing::{
+    FileStamp, RelativePath, S3_SCHEME, is_below, is_in_bucket, normalize_root,
+};
 
 use crate::address::is_url;
 use crate::directory::{Root, SharedDirectories, check_privacy};
@@ -70,27 +73,19 @@ impl Shares {
         let prefixes = prefixes.collect::<Option<Vec<_>>>().ok_or(ShareError::InvalidUrl)?;
         let (addresses, directories): (Vec<&PathBuf>, Vec<&PathBuf>) =
             paths.into_iter().partition(|path| path.to_str().is_some_and(is_in_bucket));
-        let private: Arc<[PathBuf]> = private.iter().flat_map(|path| locations(path)).collect();
-        let mut paths: Vec<String> =
-            directories.iter().map(|path| normalize(path)).collect::<Result<_, _>>()?;
-        for (share, real) in resolve_in_time(&paths) {
-            check_privacy(&private, &share, &real)?;
-            paths.extend(real.into_os_string().into_string());
+        let Resolved { directories, missing } = resolve_directories(&directories, private)?;
+        // In one message, because the log drops warnings that differ only in a path.
+        if !missing.is_empty() {
+            log::warn!("no directory exists at --share {}: is it mounted?", missing.join(", "));
         }
-        let mut all: Vec<Share> = Vec::new();
-        for path in paths {
-            if all.iter().all(|share| share.path != path) {
-                all.push(Share::new(path, Limits::DIRECTORY));
-            }
-        }
-        let paths = all.iter().map(|share| PathBuf::from(&share.path)).collect();
+        let share = |path: &PathBuf| Share::new(path.display().to_string(), Limits::DIRECTORY);
+        let mut all = Vec::from_iter(directories.paths.iter().map(share));
         for address in &addresses {
             let path = address.to_str().and_then(normalize_root);
             all.push(Share::new(path.ok_or(ShareError::InvalidAddress)?, Limits::BUCKET));
         }
         let s3 = (!addresses.is_empty()).then(Client::from_environment).transpose()?;
         let urls = urls.iter().map(|url| url.display().to_string()).collect();
-        let directories = SharedDirectories { paths, private };
         let shares = Shares {
             all: all.into(),
             directories,
@@ -128,18 +123,29 @@ impl Shares {
             let web = self.web.as_ref().ok_or(WebError::NotShared);
             return Ok(web.and_then(|web| web.download(address)).map_err(FileError::Web)?);
         }
+        let (store, path) = self.locate(address)?;
+        // The size of an object is not known beforehand, so no memory is reserved for it.
+        store.read_whole(
+            &path,
+            if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX },
+        )
+    }
+
+    /// Returns the stamp of the file or the object that the entry of a list names. May block.
+    pub(crate) fn stamp_address(&self, address: &str) -> Result<FileStamp, SourceError> {
+        let (store, path) = self.locate(address)?;
+        store.stamp(&path)
+    }
+
+    /// Opens the share of an absolute path or an S3 address, and returns the path below it.
+    fn locate(&self, address: &str) -> Result<(Arc<dyn Store>, RelativePath), SourceError> {
         let (store, root) = match self.containing(address) {
             Ok(share) => (self.store(&share.path)?, share.path.as_str()),
             Err(_) if self.trusts_lists => self.top_store(address)?,
             Err(_) => return Err(FileError::NotShared.into()),
         };
         let path = &address[root.trim_end_matches('/').len()..];
-        let path = RelativePath(path.strip_prefix('/').unwrap_or(".").as_bytes().into());
-        // The size of an object is not known beforehand, so no memory is reserved for it.
-        store.read_whole(
-            &path,
-            if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX },
-        )
+        Ok((store, RelativePath(path.strip_prefix('/').unwrap_or(".").as_bytes().into())))
     }
 
     /// Opens the file system or the bucket of `address`, and returns it with its root.
@@ -199,6 +205,34 @@ impl Share {
     }
 }
 
+/// The directories of an option.
+pub(crate) struct Resolved {
+    /// One that is a symbolic link is there under its real path too.
+    pub(crate) directories: SharedDirectories,
+    /// Those that do not exist, sorted.
+    pub(crate) missing: Vec<String>,
+}
+
+/// Normalizes `paths`, and checks that none contains one of the `private` paths.
+pub(crate) fn resolve_directories(
+    paths: &[&PathBuf],
+    private: &[PathBuf],
+) -> Result<Resolved, ShareError> {
+    let private: Arc<[PathBuf]> = private.iter().flat_map(|path| locations(path)).collect();
+    let mut paths: Vec<String> =
+        paths.iter().map(|path| normalize(path)).collect::<Result<_, _>>()?;
+    let mut missing = Vec::new();
+    for (share, real, is_directory) in resolve_in_time(&paths) {
+        check_privacy(&private, &share, &real)?;
+        paths.extend(real.into_os_string().into_string());
+        missing.extend((!is_directory).then(|| share.display().to_string()));
+    }
+    missing.sort();
+    let mut seen = BTreeSet::new();
+    let paths = paths.iter().filter(|path| seen.insert(*path)).map(PathBuf::from).collect();
+    Ok(Resolved { directories: SharedDirectories { paths, private }, missing })
+}
+
 fn normalize(path: &Path) -> Result<String, ShareError> {
     let absolute = if path.components().any(|component| component == Component::ParentDir) {
         path.canonicalize()
@@ -225,8 +259,9 @@ fn resolve(path: &Path) -> PathBuf {
     })
 }
 
-/// Returns each of the `shares` that responds within [`START_TIMEOUT`], with its real path.
-fn resolve_in_time(shares: &[String]) -> Vec<(PathBuf, PathBuf)> {
+/// Returns each of the `shares` that responds within [`START_TIMEOUT`], with its real path and
+/// whether it is a directory.
+fn resolve_in_time(shares: &[String]) -> Vec<(PathBuf, PathBuf, bool)> {
     let deadline = Instant::now() + START_TIMEOUT;
     let (sender, resolved) = mpsc::sync_channel(shares.len());
     for share in shares.iter().map(PathBuf::from) {
@@ -234,23 +269,11 @@ fn resolve_in_time(shares: &[String]) -> Vec<(PathBuf, PathBuf)> {
         // Without a thread, the share is treated like one that hangs.
         let _ = std::thread::Builder::new().name("share".into()).spawn(move || {
             let real = resolve(&share);
-            let _ = sender.send((share.is_dir(), share, real));
+            let is_directory = share.is_dir();
+            let _ = sender.send((share, real, is_directory));
         });
     }
     drop(sender);
     let next = || resolved.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
-    let mut missing = Vec::new();
-    let mut resolved = Vec::new();
-    for (is_directory, share, real) in std::iter::from_fn(next) {
-        if !is_directory {
-            missing.push(share.display().to_string());
-        }
-        resolved.push((share, real));
-    }
-    // In one message, because the log drops warnings that differ only in a path.
-    if !missing.is_empty() {
-        missing.sort();
-        log::warn!("no directory exists at --share {}: is it mounted?", missing.join(", "));
-    }
-    resolved
+    std::iter::from_fn(next).collect()
 }

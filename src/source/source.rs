@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dlc_protocol::listing::{Locator, RelativePath};
+use dlc_protocol::parts::{DestinationFile, SettingsTag};
 use dlc_protocol::selection::{Format, Selection, literal_start};
 
 use crate::error::{FileError, RootError, SourceError};
@@ -52,7 +53,11 @@ impl Source {
     pub(crate) fn entries(&self, after: Option<&RelativePath>) -> Result<Entries, RootError> {
         let compile = |glob| Glob::new(glob).map_err(|cause| RootError::Glob(glob.into(), cause));
         let glob = self.selection.glob.as_deref().map(compile).transpose()?;
-        let entries = self.store.clone().list(after, glob)?;
+        let mut entries = self.store.clone().list(after, glob)?;
+        if let Some(run) = self.selection.run {
+            let is_input = move |entry: &Entry| !is_of_destination(&entry.path, run.tag);
+            entries = Box::new(entries.filter(move |entry| entry.iter().all(is_input)));
+        }
         Ok(match self.selection.format() {
             Format::Images => select_images(self.store.clone(), entries),
             _ => Box::new(entries.map(|entry| entry.map(require_usable))),
@@ -70,6 +75,12 @@ impl Source {
         };
         inputs.chunk_by(shards::are_neighbors).flat_map(read).collect()
     }
+}
+
+/// Recognizes the job's own files by their names, because links can lead to them in many ways.
+fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
+    let name = path.as_path().file_name().and_then(|name| name.to_str());
+    name.and_then(DestinationFile::parse).is_some_and(|file| file.belongs_to(tag))
 }
 
 /// A shard that is a broken link stands for many inputs, and must not merely be counted.

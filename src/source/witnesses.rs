@@ -4,11 +4,13 @@
 //! A witness that is missing proves nothing, so it keeps no node from reading inputs. But a node
 //! with another directory would list other files, and one with other contents under the same names,
 //! sizes and times would compute wrong rows. No failed read would show either.
+//!
+//! A repeated run takes equal sizes and times for equal contents anyway, so it compares only those.
 
 use dlc_protocol::listing::{Access, FilePart, FileStamp, RelativePath, WITNESSES_MAX, Witness};
 use dlc_protocol::types::Digest;
 
-use crate::error::{RootError, SourceError};
+use crate::error::{FileError, RootError, SourceError};
 use crate::s3::FIRST_KEYS;
 use crate::source::Source;
 use crate::store::{Entry, EntryKind, Store};
@@ -41,21 +43,22 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
         }
         paths.push(path);
     }
-    let witness = first_witness(source.store(), &files);
+    let witness = first_witness(source, &files);
     Ok(Digest::of(&dlc_protocol::encode(&(paths, files, witness))))
 }
 
 /// Hashes some files that are spread over `files`.
-pub(crate) fn choose(root: &dyn Store, files: &[FilePart]) -> Vec<Witness> {
+pub(crate) fn choose(source: &Source, files: &[FilePart]) -> Vec<Witness> {
     let parts = files.chunks(files.len().div_ceil(WITNESSES_MAX).max(1));
-    parts.filter_map(|part| first_witness(root, part)).collect()
+    parts.filter_map(|part| first_witness(source, part)).collect()
 }
 
 /// Hashes the first of `files` that is readable and not empty.
-fn first_witness(root: &dyn Store, files: &[FilePart]) -> Option<Witness> {
+fn first_witness(source: &Source, files: &[FilePart]) -> Option<Witness> {
     let candidates = files.iter().take(CANDIDATES_MAX);
     candidates.filter(|file| file.stamp.bytes > 0).find_map(|FilePart { path, stamp, .. }| {
-        let digest = hash(root, path, *stamp).ok()?;
+        let is_hashed = !source.selection.is_repeated();
+        let digest = is_hashed.then(|| hash(source.store(), path, *stamp)).transpose().ok()?;
         Some(Witness { path: path.clone(), stamp: *stamp, digest })
     })
 }
@@ -69,7 +72,11 @@ pub fn verify(root: &dyn Store, witnesses: &[Witness]) -> Result<Access, RootErr
     let mut has_match = false;
     let mut mismatch = None;
     for Witness { path, stamp, digest } in witnesses {
-        match hash(root, path, *stamp) {
+        let found = match digest {
+            Some(_) => hash(root, path, *stamp).map(Some),
+            None => check_stamp(root, path, *stamp).map(|()| None),
+        };
+        match found {
             Ok(found) if found == *digest => has_match = true,
             Ok(_) => return Err(RootError::Different(root.path().into(), path.clone())),
             Err(error) => mismatch = mismatch.or(Some((path, error))),
@@ -81,6 +88,10 @@ pub fn verify(root: &dyn Store, witnesses: &[Witness]) -> Result<Access, RootErr
             "cannot tell that {root} is the listed directory: {path}: {error}"
         ))
     }))
+}
+
+fn check_stamp(root: &dyn Store, path: &RelativePath, stamp: FileStamp) -> Result<(), SourceError> {
+    if stamp.matches(root.stamp(path)?) { Ok(()) } else { Err(FileError::Changed.into()) }
 }
 
 fn hash(root: &dyn Store, path: &RelativePath, stamp: FileStamp) -> Result<Digest, SourceError> {

@@ -13,8 +13,10 @@
 //! | the kept columns | from the dataset, also after an error |
 //! | `model`, `digest` | the model's name and digest, if [`Schema::has_provenance`] |
 
+mod arrow_schema;
 mod cells;
 mod existing;
+mod parquet_decoder;
 mod parquet_encoder;
 mod record;
 mod schema;
@@ -24,6 +26,7 @@ mod text;
 mod writer;
 
 pub use self::existing::{is_table, may_be_table};
+pub use self::parquet_decoder::{DecodeError, decode_parquet};
 pub use self::record::{Floats, Record, Value};
 pub use self::schema::{Column, ColumnType, Schema};
 pub use self::writer::{TableError, TableFormat, TableLayout, TableWriter, row_json};

@@ -15,6 +15,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties};
 use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
 use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
 
+use crate::arrow_schema;
 use crate::cells::{Cell, Cells, escape_name};
 use crate::record::Value;
 use crate::schema::{ColumnType, Field, Provenance, Schema};
@@ -142,6 +143,15 @@ fn shred(
                 leaves[0].push_levels(levels.element(index)).floats.push(number);
             }
         }
+        (ColumnType::Vector(length), Value::Floats(vector))
+            if vector.values().len() == *length as usize =>
+        {
+            for (index, number) in vector.values().enumerate() {
+                let element = levels.element(index);
+                let present = Levels { definition: element.definition + 1, ..element };
+                leaves[0].push_levels(present).floats.push(number);
+            }
+        }
         (ColumnType::Struct(fields), Value::Struct(values)) if fields.len() == values.len() => {
             let mut rest = leaves;
             for ((_, kind), value) in fields.iter().zip(values) {
@@ -165,21 +175,11 @@ fn take_leaves<'a>(rest: &mut &'a mut [Leaf], kind: &ColumnType) -> &'a mut [Lea
     rest.split_off_mut(..leaf_count(kind)).expect("the leaves were made for this schema")
 }
 
-fn leaf_count(kind: &ColumnType) -> usize {
+pub(crate) fn leaf_count(kind: &ColumnType) -> usize {
     match kind {
         ColumnType::List(element) => leaf_count(element),
         ColumnType::Struct(fields) => fields.iter().map(|(_, kind)| leaf_count(kind)).sum(),
         _ => 1,
-    }
-}
-
-/// Returns the type of `field`, and whether it may be null.
-fn describe(field: Field<'_>) -> (&ColumnType, Repetition) {
-    match field {
-        Field::Column(column) if column.ranks.is_some() => (&column.kind, Repetition::REQUIRED),
-        Field::Column(column) | Field::Kept(column) => (&column.kind, Repetition::OPTIONAL),
-        Field::Error => (&ColumnType::Text, Repetition::OPTIONAL),
-        Field::File | Field::Model | Field::Digest => (&ColumnType::Text, Repetition::REQUIRED),
     }
 }
 
@@ -200,14 +200,21 @@ fn parquet_type(name: &str, kind: &ColumnType, repetition: Repetition) -> TypePt
             let fields = fields.iter().map(|(name, kind)| required(name, kind));
             group.with_fields(fields.collect()).build()
         }
-        ColumnType::List(element) => {
-            let list = ColumnType::fields([("element", (**element).clone())]);
-            let list = parquet_type("list", &list, Repetition::REPEATED);
-            let group = group.with_logical_type(Some(LogicalType::List));
-            group.with_converted_type(ConvertedType::LIST).with_fields(vec![list]).build()
+        ColumnType::List(element) => list_type(name, repetition, required("element", element)),
+        ColumnType::Vector(_) => {
+            let element = parquet_type("element", &ColumnType::Float, Repetition::OPTIONAL);
+            list_type(name, repetition, element)
         }
     };
     built.expect("every column type has a Parquet type").into()
+}
+
+fn list_type(name: &str, repetition: Repetition, element: TypePtr) -> Result<Type, ParquetError> {
+    let list = Type::group_type_builder("list").with_repetition(Repetition::REPEATED);
+    let list = list.with_fields(vec![element]).build()?;
+    let group = Type::group_type_builder(name).with_repetition(repetition);
+    let group = group.with_logical_type(Some(LogicalType::List));
+    group.with_converted_type(ConvertedType::LIST).with_fields(vec![list.into()]).build()
 }
 
 pub(crate) struct ParquetEncoder {
@@ -220,29 +227,41 @@ pub(crate) struct ParquetEncoder {
 impl ParquetEncoder {
     pub(crate) fn new(schema: &Schema, provenance: &Provenance) -> ParquetEncoder {
         let fields = schema.fields().map(|field| {
-            let (kind, repetition) = describe(field);
-            parquet_type(field.name(), kind, repetition)
+            let repetition =
+                if field.is_nullable() { Repetition::OPTIONAL } else { Repetition::REQUIRED };
+            parquet_type(field.name(), field.kind(), repetition)
         });
         let root = Type::group_type_builder("results").with_fields(fields.collect()).build();
         let root = Arc::new(root.expect("the schema is valid"));
         let descriptor = SchemaDescriptor::new(root.clone());
         let properties = Arc::new(properties(&descriptor, provenance));
         let writer = SerializedFileWriter::new(Vec::new(), root, properties);
-        ParquetEncoder {
+        let mut encoder = ParquetEncoder {
             writer: writer.expect("writing to a Vec cannot fail"),
             leaves: descriptor.columns().iter().map(|_| Leaf::default()).collect(),
+        };
+        // With an Arrow schema, pyarrow hides the other metadata in the schema of a table.
+        if schema.fields().any(|field| matches!(field.kind(), ColumnType::Vector(_))) {
+            encoder.annotate(arrow_schema::KEY, arrow_schema::encode(schema));
         }
+        encoder
+    }
+
+    /// Adds bytes before the next row group, which readers skip.
+    pub(crate) fn embed(&mut self, bytes: &[u8]) {
+        self.writer.write_all(bytes).expect("writing to a Vec cannot fail");
     }
 
     /// Adds a row to the current row group. After an error, the table cannot be completed.
     pub(crate) fn push(&mut self, schema: &Schema, cells: &Cells) -> Result<(), ParquetError> {
         let mut rest = &mut self.leaves[..];
         for field in schema.fields() {
-            let (kind, repetition) = describe(field);
+            let kind = field.kind();
             let leaves = take_leaves(&mut rest, kind);
-            let definition = (repetition == Repetition::OPTIONAL).into();
-            let levels = Levels { definition, ..Levels::default() };
+            let levels = Levels { definition: field.is_nullable().into(), ..Levels::default() };
             match cells.get(field) {
+                Cell::Null if let ColumnType::Vector(length) = kind => (0..*length as usize)
+                    .for_each(|index| push_absent(leaves, levels.element(index))),
                 Cell::Null => push_absent(leaves, Levels::default()),
                 Cell::Name(name) => leaves[0].push_text(levels, &escape_name(name)),
                 Cell::Text(text) => leaves[0].push_text(levels, text),

@@ -20,6 +20,9 @@ pub enum ColumnType {
     Boolean,
     /// Any number of elements of this type.
     List(Box<ColumnType>),
+    /// This many 32-bit floats. In Parquet they are all null in an error row, because pyarrow cannot
+    /// read a null list of a fixed size.
+    Vector(u32),
     /// Fields with these names and types.
     Struct(Vec<(String, ColumnType)>),
 }
@@ -36,7 +39,7 @@ impl ColumnType {
     }
 
     pub(crate) fn is_scalar(&self) -> bool {
-        !matches!(self, ColumnType::List(_) | ColumnType::Struct(_))
+        !matches!(self, ColumnType::List(_) | ColumnType::Vector(_) | ColumnType::Struct(_))
     }
 }
 
@@ -140,6 +143,21 @@ impl Schema {
 }
 
 impl<'a> Field<'a> {
+    pub(crate) fn kind(self) -> &'a ColumnType {
+        match self {
+            Field::Column(column) | Field::Kept(column) => &column.kind,
+            Field::File | Field::Error | Field::Model | Field::Digest => &ColumnType::Text,
+        }
+    }
+
+    pub(crate) fn is_nullable(self) -> bool {
+        match self {
+            Field::Column(column) => column.ranks.is_none(),
+            Field::Kept(_) | Field::Error => true,
+            Field::File | Field::Model | Field::Digest => false,
+        }
+    }
+
     pub(crate) fn name(self) -> &'a str {
         match self {
             Field::File => "file",

@@ -197,3 +197,40 @@ fn a_table_is_recognized_by_its_schema() {
         assert!(!is_table(to_file(&bytes), format, &[classifier(2)]), "{format:?}");
     }
 }
+
+#[test]
+fn decoded_parquet_gives_the_same_table_again() {
+    let mut fixed = classifier(4);
+    fixed.columns[3].kind = ColumnType::Vector(2);
+    for written in [classifier(4), fixed] {
+        let rows = decode_parquet(&classifier(4), write_examples(TableFormat::Parquet, written));
+        let rows = rows.expect("decoded");
+        let layout = TableLayout::new(TableFormat::JsonLines, classifier(4)).expect("valid");
+        let mut table = TableWriter::new(Vec::new(), layout, &model());
+        rows.iter().for_each(|row| table.write_row(row).expect("written"));
+        let again = String::from_utf8(table.finish().expect("written"));
+        assert_eq!(again, String::from_utf8(write_examples(TableFormat::JsonLines, classifier(4))));
+    }
+    let other = decode_parquet(&classifier(2), write_examples(TableFormat::Parquet, classifier(3)));
+    assert!(matches!(other, Err(DecodeError::OtherColumns)));
+}
+
+#[test]
+fn nested_and_empty_lists_are_decoded() {
+    let matrix = ColumnType::list(ColumnType::list(ColumnType::Float));
+    let integers = ColumnType::list(ColumnType::list(ColumnType::Integer));
+    let schema = Schema::new(vec![Column::new("a", 0, matrix), Column::new("b", 1, integers)]);
+    let floats = |values: &[f32]| Value::Floats(Floats::new(values));
+    let ragged = vec![Value::List(Vec::new()), Value::List(vec![Value::Integer(7); 2])];
+    let records = [
+        vec![
+            Value::List(vec![floats(&[1.0, 2.0]), floats(&[]), floats(&[3.0])]),
+            Value::List(ragged),
+        ],
+        vec![Value::List(Vec::new()), Value::Null],
+    ];
+    let rows = records.map(|values| (&b"a"[..], Record(values).encode()));
+    let decoded = decode_parquet(&schema, write(TableFormat::Parquet, schema.clone(), &rows));
+    let outcomes = decoded.expect("decoded").into_iter().map(|row| row.outcome);
+    assert_eq!(Vec::from_iter(outcomes), rows.map(|(_, outcome)| outcome));
+}

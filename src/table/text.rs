@@ -113,7 +113,7 @@ impl Serialize for JsonValue<'_> {
             }
             JsonValue(ColumnType::Double, Value::Double(number)) => number.serialize(serializer),
             JsonValue(ColumnType::Boolean, Value::Boolean(value)) => value.serialize(serializer),
-            JsonValue(ColumnType::List(_), Value::Floats(vector)) => {
+            JsonValue(ColumnType::List(_) | ColumnType::Vector(_), Value::Floats(vector)) => {
                 serializer.collect_seq(vector.values())
             }
             JsonValue(ColumnType::List(element), Value::List(values)) => {

@@ -128,6 +128,21 @@ impl<W: Write> TableWriter<W> {
         TableWriter { output, schema, provenance, encoder, buffer, rows: 0, errors: 0 }
     }
 
+    /// Begins a Parquet table whose first four bytes are followed by `preamble`.
+    pub fn with_preamble(
+        output: W,
+        schema: Schema,
+        model: &ModelKey,
+        preamble: &[u8],
+    ) -> TableWriter<W> {
+        let layout = TableLayout { format: TableFormat::Parquet, schema };
+        let mut writer = TableWriter::new(output, layout, model);
+        if let Encoder::Parquet(encoder) = &mut writer.encoder {
+            encoder.embed(preamble);
+        }
+        writer
+    }
+
     /// Appends the row of `file`. A path that is not UTF-8 is escaped, except in CSV.
     ///
     /// # Errors

@@ -27,6 +27,7 @@ mod long_runs;
 mod malicious_models;
 mod manual_start;
 mod operations;
+mod parts;
 mod poison;
 mod programs;
 mod recovery;

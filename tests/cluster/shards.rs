@@ -18,10 +18,10 @@ use test_support::{Cluster, Output, Process};
 use crate::standalone::{dlc, text};
 
 const SHARDS: usize = 4;
-const SHARD_IMAGES: usize = 30;
+pub const SHARD_IMAGES: usize = 30;
 
 /// Returns an image for which the model gives other values than for all others.
-fn png(number: usize) -> Vec<u8> {
+pub fn png(number: usize) -> Vec<u8> {
     let mut file = Cursor::new(Vec::new());
     let image = RgbImage::from_pixel(4, 4, Rgb([number as u8; 3]));
     image.write_to(&mut file, ImageFormat::Png).unwrap();
@@ -32,7 +32,7 @@ fn numbers(shard: usize) -> std::ops::Range<usize> {
     shard * SHARD_IMAGES..(shard + 1) * SHARD_IMAGES
 }
 
-fn tar_shard(shard: usize) -> Vec<u8> {
+pub fn tar_shard(shard: usize) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for number in numbers(shard) {
         for (extension, content) in [("png", png(number)), ("id", number.to_string().into())] {

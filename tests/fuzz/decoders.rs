@@ -80,6 +80,7 @@ pub const DECODERS: [Decoder; 13] = [
                 truth: Some("rose".into()),
                 kept: None,
                 outcome,
+                identity: None,
             };
             vec![dlc_protocol::encode(&vec![row])]
         },

@@ -215,26 +215,30 @@ impl Sim {
     }
 
     pub fn infer(&mut self, host: HostId, model: &str, dataset: String, batch: u32, weight: u32) {
+        // The simulated models return the same outcome for both, but embeddings bypass the log.
+        let is_large = self.streams.workload.chance(50);
+        let output = if is_large { OutputSpec::embedding() } else { OutputSpec::default() };
+        let spec = JobSpec::new(model_key(model), &dataset);
+        self.submit_job(host, JobSpec { batch_size: Some(batch), weight, output, ..spec });
+    }
+
+    pub fn submit_job(&mut self, host: HostId, spec: JobSpec) {
         self.count_started("infer");
         let id = self.next_request_id();
         let started = self.now;
         let name = Digest::of(format!("{id:?}").as_bytes());
         let submissions = &mut self.clients.submissions;
         let submission = submissions.begin(started, Some(Response::Put(name, None)));
-        // The simulated models return the same outcome for both, but embeddings bypass the log.
-        let is_large = self.streams.workload.chance(50);
-        let submit = JobCommand::from(JobSpec {
-            batch_size: Some(batch),
-            weight,
-            output: if is_large { OutputSpec::embedding() } else { OutputSpec::default() },
-            ..JobSpec::new(model_key(model), &dataset)
-        });
+        let dataset = spec.dataset.clone();
+        let submit = JobCommand::from(spec);
         self.send_request(host, Request::Change(id, submit.into()), move |sim, reply| {
             let submissions = &mut sim.clients.submissions;
             if let Some(Reply::Refused(
                 Refusal::UnknownModel { .. }
                 | Refusal::NoInputs(_)
                 | Refusal::NotShared(_)
+                | Refusal::NotWritable(_)
+                | Refusal::DestinationBusy { .. }
                 | Refusal::Dataset(_),
             )) = reply
             {

@@ -24,6 +24,7 @@ use crate::host::{Host, PingInput};
 use crate::invariants::{InvariantChecker, Violation};
 use crate::network::{HostId, Network};
 use crate::node_io::Devices;
+use crate::parts::Parts;
 use crate::poison::Poison;
 use crate::shares::Shares;
 use crate::trace::Trace;
@@ -116,6 +117,7 @@ pub struct Sim {
     pub connections: Connections,
     pub devices: Devices,
     pub shares: Shares,
+    pub parts: Parts,
     pub poison: Poison,
     pub clients: Clients,
     pub plan: Plan,
@@ -174,6 +176,7 @@ impl Sim {
             connections: Connections::default(),
             devices: Devices::default(),
             shares: Shares::default(),
+            parts: Parts::default(),
             poison: Poison::for_seed(seed),
             clients: Clients::default(),
             checker: InvariantChecker::new(plan.node_count),

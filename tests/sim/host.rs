@@ -295,6 +295,7 @@ impl Sim {
             snapshot_bytes: [600, 5_000, 40_000, usize::MAX / 2][seed as usize % 4],
             parallelism: 2,
             shares: crate::shares::shares_of(id),
+            writable: crate::parts::writable_of(id),
         };
         host.process = HostProcess::Node(Box::new(Process {
             membership,
@@ -513,6 +514,8 @@ impl Sim {
             Output::Run(assignment) => self.run_task(id, assignment),
             Output::CheckSource { job, source } => self.check_source(id, job, &source),
             Output::List(request) => self.list_page(id, request),
+            Output::Write(orders) => self.send_orders(id, *orders),
+            Output::StopWriter(job) => self.stop_writer(id, job),
             Output::Load { files, needed } => self.load_model(id, files, needed),
             Output::Unload(model) => {
                 self.hosts[id].process_mut().expect("node is running").loaded_models.remove(&model);

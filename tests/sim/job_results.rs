@@ -52,6 +52,9 @@ impl Sim {
     pub fn find_result_error(&self, leader: HostId, job: JobId) -> Result<(), String> {
         let state = self.hosts[leader].process().expect("the leader runs").node.state();
         let record = state.jobs.job(job).expect("the job is in the history");
+        if record.spec.parts().is_some() {
+            return self.find_parts_error(leader, record);
+        }
         let summary: ResultSummary =
             decode(&self.read_stored(leader, &FileName::for_job_results(job))?)
                 .map_err(|error| format!("{job}.csv: {error}"))?;

@@ -36,6 +36,7 @@ mod job_results;
 mod large_cluster;
 mod network;
 mod node_io;
+mod parts;
 mod poison;
 mod rebuild;
 mod scenarios;
@@ -86,6 +87,7 @@ fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>
     let mut sim = Sim::new(seed, step, verbose);
     if step.is_none() {
         workers::add_to_plan(&mut sim.plan, seed);
+        parts::add_to_plan(&mut sim.plan, seed);
     }
     sim.schedule_plan();
     let outcome = catch_unwind(AssertUnwindSafe(|| sim.run()));

@@ -21,6 +21,7 @@ use dlc_protocol::types::{Digest, JobId, Rng, Time};
 use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::node_io::expected_outcome;
+use crate::parts::{self, Night};
 use crate::workload::{HEAL_AT, Operation, Plan};
 
 const SHARE: &str = "/share";
@@ -129,7 +130,13 @@ impl Shares {
         let index = index.into();
         let path = RelativePath(Arc::from(file_name(index).as_bytes()));
         let locator = Ok(Locator::Bytes(FilePart::whole(path, self.stamp(index))));
-        ListedFile { key: file_name(index), truth: Some(truth(index)), locator, kept: None }
+        ListedFile {
+            key: file_name(index),
+            truth: Some(truth(index)),
+            locator,
+            kept: None,
+            identity: None,
+        }
     }
 
     fn is_hidden(&self, id: HostId, index: u32) -> bool {
@@ -193,7 +200,9 @@ impl Sim {
         let (delay, fault) = self.use_mount(id);
         // A cursor is the number of files before it.
         let first = request.cursor.0.first().copied().unwrap_or(0);
+        let night = request.source.selection.glob.as_deref().and_then(Night::of_dataset);
         let page = match request.id {
+            _ if let Some(night) = night => night.list(&request),
             CursorId::ROOT => self.list_root(&request, first),
             _ => self.list_shard(id, request.job, first),
         };
@@ -213,7 +222,7 @@ impl Sim {
         let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as u8;
         let count = request.lost_inputs.as_ref().map_or(count, |inputs| inputs.len() as u8);
         let indexes = first..(FILES as u8).min(first + count);
-        let next = (indexes.len() == count.into()).then(|| Cursor([indexes.end].into()));
+        let next = (indexes.len() == usize::from(count)).then(|| Cursor([indexes.end].into()));
         let selection = Selection::clone(&request.source.selection);
         let mut page = ListedPage {
             findings: Findings { next, ..Findings::default() },
@@ -226,8 +235,7 @@ impl Sim {
             page.files = indexes.map(|index| self.shares.listed_file(index)).collect();
         }
         let path = RelativePath(file_name(0).as_bytes().into());
-        let witnesses =
-            vec![Witness { path, stamp: self.shares.stamp(0), digest: Digest::of(b"") }];
+        let witnesses = vec![Witness { path, stamp: self.shares.stamp(0), digest: None }];
         page.findings.survey =
             (first == 0).then_some(Survey { witnesses, labelled_files: 0, selection });
         page
@@ -241,14 +249,20 @@ impl Sim {
         if is_down || self.shares.is_hidden(id, first.into()) {
             self.count("failed reads of shards");
             let locator = Err("access denied".into());
-            let files = vec![ListedFile { key: "shard".into(), truth: None, locator, kept: None }];
+            let files = vec![ListedFile {
+                key: "shard".into(),
+                truth: None,
+                locator,
+                kept: None,
+                identity: None,
+            }];
             let failure = Some(ShardFailure { has_reached_store: !is_down });
             return ListedPage { files, failure, ..ListedPage::default() };
         }
         let next = (indexes.end < shard_end).then(|| Cursor([indexes.end].into()));
         let files = indexes.map(|index| self.shares.listed_file(index)).collect();
         let findings = Findings { next, ..Findings::default() };
-        ListedPage { files, findings, is_held: true, failure: None }
+        ListedPage { files, findings, is_held: true, ..ListedPage::default() }
     }
 
     /// Returns whether the whole source is down. An outage may begin now.
@@ -264,6 +278,9 @@ impl Sim {
 
     /// Reads and classifies an input on a node whose mount works.
     pub fn classify_in_place(&mut self, id: HostId, file: &SharedFile) -> Outcome {
+        if let Some(outcome) = file.locator.as_ref().ok().and_then(parts::outcome_of) {
+            return outcome;
+        }
         let job = file.job;
         let Ok(Locator::Bytes(FilePart { path, stamp: listed, .. })) = file.locator.clone() else {
             return Outcome::Error("a readable shard was given up".into());

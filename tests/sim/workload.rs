@@ -12,6 +12,7 @@ use crate::event_loop::Sim;
 use crate::faults::Fault;
 use crate::job_controls;
 use crate::network::HostId;
+use crate::parts::Night;
 use crate::shares::{self, ShareEvent};
 
 /// When clients start. The cluster has formed by then.
@@ -52,6 +53,8 @@ pub enum Operation {
     JobStats,
     /// Classifies this many images. The client crashes after polling for rows this many times.
     Classify(u64, u64),
+    /// Submits a job that writes parts.
+    Night(Night),
     /// Not a command, but an event in the shared directory.
     Share(ShareEvent),
 }
@@ -289,6 +292,7 @@ impl Sim {
             Operation::JobInfo => self.job_info(host),
             Operation::JobStats => self.job_stats(host),
             Operation::Classify(count, polls_left) => self.classify(host, count, polls_left),
+            Operation::Night(night) => self.run_night(host, night),
             Operation::Share(event) => self.handle_share_event(event),
         }
     }

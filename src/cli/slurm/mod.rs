@@ -203,9 +203,8 @@ impl Task {
             }
             _ => format!("the task that ran this command was killed, so task {rank} takes over"),
         });
-        let inputs = command.input_paths();
         let (node, client) =
-            TemporaryNode::start_in(&Cluster::New(ip), &self.node_name(), &inputs)?;
+            TemporaryNode::start_in(&Cluster::New(ip), &self.node_name(), command)?;
         meeting.invite(term, &Invitation::new(&client))?;
         Ok(Some(Leader { leadership, node, client }))
     }
@@ -249,7 +248,7 @@ impl Task {
             if !is_invited && let Some(invitation) = meeting.invitation(term)? {
                 is_invited = true;
                 let cluster = Cluster::Existing(&invitation);
-                match TemporaryNode::start_in(&cluster, &self.node_name(), &command.input_paths()) {
+                match TemporaryNode::start_in(&cluster, &self.node_name(), command) {
                     Ok((started, _)) => node = Some(started),
                     Err(error) => self.report(&error.to_string()),
                 }

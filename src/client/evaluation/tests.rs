@@ -20,6 +20,7 @@ fn summary(rows: usize) -> ResultSummary {
         labelled_files: 0,
         location: FileLocation::Stored("val/".into()),
         rows: rows as u64,
+        table: None,
         skipped: 0,
         is_complete: true,
     }
@@ -36,6 +37,7 @@ fn row(truth: &str, label: &str) -> Result<Row, ClientError> {
         file: "a.png".into(),
         truth: (truth != "-").then(|| truth.into()),
         kept: None,
+        identity: None,
         outcome,
     })
 }

@@ -1,6 +1,6 @@
-//! Streams the rows of a job from its segments in SDFS, one segment at a time.
+//! Streams the rows of a job from its segments in SDFS or from its parts, one file at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use dlc_model::postprocess;
@@ -12,6 +12,7 @@ use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 use serde::de::DeserializeOwned;
 
+use super::parts::Parts;
 use crate::error::JobError;
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
@@ -22,6 +23,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 const POLL_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The rows of a job in input order. Only the segments that overlap the current row are in memory.
+///
+/// If the job writes parts, these are all rows of its destination, numbered in the order of the parts.
 pub struct Rows<'a> {
     /// The model that computed them.
     pub model: ModelKey,
@@ -33,6 +36,10 @@ pub struct Rows<'a> {
     segments: BTreeSet<(SegmentStart, FileName)>,
     /// Rows that were read and not returned yet, by input.
     ready: BTreeMap<u32, Row>,
+    /// They come before the segments.
+    parts: Option<Parts>,
+    /// The rows of the current part that were not returned yet.
+    decoded: VecDeque<Row>,
     job: JobId,
     /// The number of rows that the summary of an ended job promises.
     expected: Option<u64>,
@@ -70,6 +77,8 @@ impl<'a> Rows<'a> {
                     client,
                     segments,
                     ready,
+                    parts: None,
+                    decoded: VecDeque::new(),
                     job,
                     expected: None,
                     returned: 0,
@@ -94,8 +103,14 @@ impl<'a> Rows<'a> {
                 break;
             }
         }
-        let skipped = self.ready.len().saturating_sub(count);
-        Ok(self.ready.into_values().skip(skipped).collect())
+        let mut rows = Vec::from_iter(self.ready.into_values());
+        while rows.len() < count
+            && let Some(parts) = &mut self.parts
+            && let Some(file) = parts.files.pop_back()
+        {
+            rows.splice(..0, parts.read(file, &self.schema)?);
+        }
+        Ok(rows.split_off(rows.len().saturating_sub(count)))
     }
 
     /// Forgets the segments that have no live replica, and returns how many rows they had.
@@ -108,7 +123,11 @@ impl<'a> Rows<'a> {
     }
 
     fn read(&mut self, segment: &FileName) -> Result<(), ClientError> {
-        let rows: Vec<Row> = self.failover.run(self.client, |client| read_file(client, segment))?;
+        let rows: Vec<Row> = match self.failover.run(self.client, |it| read_file(it, segment)) {
+            // A running job has just moved its rows into a part.
+            Err(ClientError::Refused(Refusal::NotFound(_))) if self.parts.is_some() => Vec::new(),
+            rows => rows?,
+        };
         self.ready.extend(rows.into_iter().map(|row| (row.index, row)));
         Ok(())
     }
@@ -118,6 +137,19 @@ impl Iterator for Rows<'_> {
     type Item = Result<Row, ClientError>;
 
     fn next(&mut self) -> Option<Result<Row, ClientError>> {
+        while self.decoded.is_empty()
+            && let Some(parts) = &mut self.parts
+            && let Some(file) = parts.files.pop_front()
+        {
+            match parts.read(file, &self.schema) {
+                Ok(rows) => self.decoded = rows.into(),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        if let Some(row) = self.decoded.pop_front() {
+            self.returned += 1;
+            return Some(Ok(Row { index: (self.returned - 1) as u32, ..row }));
+        }
         while let Some((start, _)) = self.segments.first()
             && self.ready.first_key_value().is_none_or(|(next, _)| start.first <= *next)
         {
@@ -181,17 +213,26 @@ pub enum IfIncomplete {
 /// The job is running or unknown, its results were deleted or have no readable replica, or the
 /// request fails.
 pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, ClientError> {
-    let name = FileName::for_job_results(job);
-    // A cancelled job has ended for its user, a moment before it has stored its last rows.
+    await_summary(client, job)?;
+    let summary: ResultSummary = read_file(client, &FileName::for_job_results(job))?;
+    let spec = &summary.spec;
+    let written = spec.parts().filter(|_| summary.table.is_some());
+    let parts = written.map(|it| Parts::list(client, job, &it.root, summary.table)).transpose()?;
+    let rows = Rows::new(client, job, spec.model.clone(), &spec.output, Vec::new())?;
+    Ok(JobResults { rows: Rows { expected: Some(summary.rows), parts, ..rows }, summary })
+}
+
+/// Waits until an ended job has stored its last rows. A cancelled one has ended for its user a moment
+/// before that.
+///
+/// # Errors
+/// The job is running or unknown, it takes too long, or the request fails.
+pub fn await_summary(client: &mut Client, job: JobId) -> Result<(), ClientError> {
     poll(job, || match is_stored(client, job)? {
         true => Ok(Some(())),
         false if super::progress(client, job)?.info.status.has_ended() => Ok(None),
         false => Err(JobError::NotEnded(job).into()),
-    })?;
-    let summary: ResultSummary = read_file(client, &name)?;
-    let spec = &summary.spec;
-    let rows = Rows::new(client, job, spec.model.clone(), &spec.output, Vec::new())?;
-    Ok(JobResults { rows: Rows { expected: Some(summary.rows), ..rows }, summary })
+    })
 }
 
 /// Opens the rows that a job has done so far, whether it has ended or not.
@@ -203,6 +244,9 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
         return Ok(results(client, job)?.rows);
     }
     let info = super::progress(client, job)?.info;
+    // Listing them first means that a row may be missed, but is rarely shown twice.
+    let opened = info.parts.as_ref().filter(|(_, progress)| progress.is_open);
+    let parts = opened.map(|(spec, _)| Parts::list(client, job, &spec.root, None)).transpose()?;
     let mut unsealed: Vec<Row> = Vec::new();
     loop {
         let from = unsealed.last().map_or(0, |row| row.index + 1);
@@ -214,7 +258,7 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
             })?;
         if rows.is_empty() {
             let model = ModelKey { name: info.model, digest: info.digest };
-            return Rows::new(client, job, model, &info.output, unsealed);
+            return Ok(Rows { parts, ..Rows::new(client, job, model, &info.output, unsealed)? });
         }
         unsealed.extend(rows);
     }

@@ -13,7 +13,8 @@ use dlc_protocol::listing::{self, Access, Cursor, CursorId, ListRequest, ListedP
 use dlc_protocol::selection::{Selection, UPLOADED_BYTES_MAX};
 use dlc_protocol::types::{Digest, JobId};
 use dlc_source::{
-    Listing, Operation, RootError, RootId, ShardPage, Shares, Source, Store, list_shard, witnesses,
+    Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares, Source, Store, list_shard,
+    revise_entries, witnesses,
 };
 use parking_lot::Mutex;
 
@@ -150,8 +151,8 @@ struct SourceState {
     verified: Option<Verified>,
     /// What the last page has failed on.
     fault: Option<NodeFault>,
-    /// Ready for the next page.
-    listing: Option<Listing>,
+    /// The next page of the root.
+    ahead: Option<ReadAhead>,
 }
 
 /// A directory that these witnesses do not refute. If they match, that holds even after they change.
@@ -216,22 +217,27 @@ impl JobSource {
             return Ok(Listing::new(self.open(source)?, cursor.clone())?.repeat_page(inputs.len())?);
         }
         let failed = |cause| NodeFault::Listing { cursor: cursor.clone(), cause };
-        let kept = self.state.lock().listing.take();
-        let mut listing = match kept.filter(|listing| listing.cursor() == cursor) {
-            Some(listing) => listing,
-            None => Listing::new(self.open(source)?, cursor.clone()).map_err(failed)?,
+        let ahead = self.state.lock().ahead.take();
+        let (listing, page) = match ahead.and_then(|ahead| ahead.finish(cursor)) {
+            Some(listed) => listed,
+            None => {
+                let mut listing =
+                    Listing::new(self.open(source)?, cursor.clone()).map_err(failed)?;
+                let page = listing.next_page().map_err(failed)?;
+                (listing, page)
+            }
         };
         let id = listing.store().id();
         if source.witnesses.is_some() {
             self.check_verified(id)?;
         }
-        let page = listing.next_page().map_err(failed)?;
         if let Some(survey) = &page.findings.survey {
             let witnesses = survey.witnesses.clone();
             self.state.lock().verified = Some(Verified { id, witnesses, is_confirmed: true });
         }
         if page.findings.next.is_some() {
-            self.state.lock().listing = Some(listing);
+            let ahead = ReadAhead::start(listing, self.shares.threads(&self.root));
+            self.state.lock().ahead = ahead;
         }
         Ok(page)
     }
@@ -240,7 +246,9 @@ impl JobSource {
         let source = self.open(&request.source)?;
         self.check_verified(source.store().id())?;
         let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
-        Ok(list_shard(&source, &request.cursor, witnesses)?)
+        let mut listed = list_shard(&source, &request.cursor, witnesses)?;
+        revise_entries(&self.shares, &mut listed.page.files);
+        Ok(listed)
     }
 
     fn check_verified(&self, id: Option<RootId>) -> Result<(), NodeFault> {

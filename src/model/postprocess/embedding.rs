@@ -2,7 +2,7 @@
 
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
-use dlc_table::{Column, ColumnType, Floats, Record, Value};
+use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
 use super::{OutputError, Postprocessor, finite_values, tensor};
 use crate::manifest::Manifest;
@@ -69,6 +69,22 @@ pub fn row(embedding: Floats) -> Outcome {
     let mut values = vec![Value::Null; POSITION];
     values.push(Value::Floats(embedding));
     Record(values).encode()
+}
+
+/// Returns the length of the embedding in a row that `spec` describes, if it has one.
+pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
+    let is_expected = spec.has_embedding || spec.kind == OutputKind::Embedding;
+    match Record::decode(Some(outcome).filter(|_| is_expected)?).ok()?.get(POSITION) {
+        Value::Floats(embedding) => Some(embedding.values().len() as u32),
+        _ => None,
+    }
+}
+
+/// Declares that all embeddings in a table with `schema` have this `length`.
+pub fn fix_length(schema: &mut Schema, length: u32) {
+    for own in schema.columns.iter_mut().filter(|own| **own == column()) {
+        own.kind = ColumnType::Vector(length);
+    }
 }
 
 /// Returns the embedding in a row of this postprocessor, or of a classifier.

@@ -112,6 +112,7 @@ fn accuracy_counts_error_rows_as_wrong_and_ignores_rows_without_truth() {
     ];
     let rows = rows.map(|(truth, outcome)| Row {
         kept: None,
+        identity: None,
         index: 0,
         file: String::new(),
         truth: truth.map(String::from),

@@ -10,6 +10,7 @@ use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, 
 use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
+use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::publication::{PUBLICATION_FILES_MAX, PublicationCommand};
@@ -226,7 +227,11 @@ impl Coordinator {
             Change::Job(Control { control: JobControl::Weight(weight), .. }) => {
                 check_weight(*weight)
             }
-            Change::Job(Submit { spec, .. }) => check_job(spec),
+            Change::Job(Submit { spec, .. }) => {
+                check_job(spec)?;
+                // If a new coordinator cannot tell yet, the job waits and says why.
+                spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
+            }
             Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
@@ -235,6 +240,7 @@ impl Coordinator {
                 | AddPage(_)
                 | Seal(_)
                 | Fail { .. }
+                | Writer { .. }
                 | Completed { .. },
             ) => Err(Refusal::CoordinatorOnly),
             Change::Catalog(EndRebuild | SetRetention(_))
@@ -353,7 +359,8 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 }
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
-    if !spec.is_consistent() {
+    let is_normalized = |root: &String| normalize_root(root).as_ref() == Some(root);
+    if !spec.is_consistent() || spec.parts().is_some_and(|parts| !is_normalized(&parts.root)) {
         return Err(Refusal::ProtocolViolation);
     }
     spec.batch_size.map_or(Ok(()), check_batch_size)?;

@@ -12,6 +12,7 @@ use dlc_protocol::client::{Placement, Refusal};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
+use dlc_protocol::parts::LookupReply;
 use dlc_protocol::peer::ForwardId;
 use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::Accuracy;
@@ -141,6 +142,11 @@ impl Coordinator {
         files: Option<Arc<[ListedFile]>>,
     ) {
         self.scheduler.handle_page(ctx.now, &ctx.state.jobs, job, first, files);
+    }
+
+    /// Handles a writer's reply to a lookup.
+    pub(crate) fn handle_lookup_reply(&mut self, reply: LookupReply) {
+        self.scheduler.handle_lookup_reply(reply);
     }
 
     /// Handles a page that a node has listed.

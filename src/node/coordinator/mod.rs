@@ -384,6 +384,9 @@ impl Coordinator {
                 request.uploaded = uploaded.and_then(|file| ctx.locate_file(file));
                 send_to_worker(ctx, &to, SchedulerMessage::List(request))
             }
+            SchedulerOutput::Lookup(to, request) => {
+                send_to_worker(ctx, &to, SchedulerMessage::Lookup(request))
+            }
             SchedulerOutput::Propose(tasks) => ctx.propose(None, JobCommand::TasksFinished(tasks)),
             SchedulerOutput::Log(command) => ctx.propose(None, command),
             SchedulerOutput::LoadPage(job, first) => self.load_page(ctx, job, first),

@@ -1,5 +1,7 @@
 //! Builds the coordinator's replies from the replicated state.
 
+use std::net::SocketAddr;
+
 use dlc_protocol::client::{
     JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
@@ -85,7 +87,25 @@ impl Coordinator {
                 Some(false) => ctx.state.resolve_inputs(dataset).map(|_| Reply::Done)?,
                 None => Reply::Pending,
             },
+            ReadRequest::Writers(root) => {
+                self.find_writers(ctx, root)?.map_or(Reply::Pending, Reply::Writers)
+            }
         })
+    }
+
+    /// Returns the addresses of the members that may write to `root`, or `None` if that is not known
+    /// yet.
+    pub(super) fn find_writers(
+        &self,
+        ctx: &Context,
+        root: &str,
+    ) -> Result<Option<Vec<SocketAddr>>, Refusal> {
+        let Some(nodes) = self.scheduler.writers_of(ctx.now, root) else { return Ok(None) };
+        if nodes.is_empty() {
+            return Err(Refusal::NotWritable(root.into()));
+        }
+        let members = nodes.into_iter().filter_map(|node| ctx.view.members.get(node));
+        Ok(Some(members.map(|member| member.addr).collect()))
     }
 
     /// Returns whether `dataset` is a path or an address below the share of a member, or `None` if

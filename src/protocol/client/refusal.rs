@@ -262,6 +262,24 @@ pub enum Refusal {
          ends with .tar, .parquet or .csv"
     )]
     NoColumns(String),
+    /// No live member may write to this destination.
+    #[error(
+        "no live node may write to {0}: restart the nodes that can with `--writable {path}`, or give \
+         --out a local file that ends in .parquet",
+        path = if is_in_bucket(.0) { "s3://BUCKET/PREFIX" } else { "DIR" }
+    )]
+    NotWritable(String),
+    /// An unfinished job writes to the same destination, or to one inside or around it.
+    #[error(
+        "job {job} is writing to {root}: `wait {job}` waits for it, and `cancel {job}` ends it. Or \
+         choose another directory for --out"
+    )]
+    DestinationBusy {
+        /// That job.
+        job: JobId,
+        /// Its destination.
+        root: String,
+    },
 }
 
 fn unknown_model_advice(model: &str) -> &'static str {

@@ -9,9 +9,11 @@ use std::sync::Arc;
 
 use dlc_protocol::listing::{Cursor, CursorId, Findings, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::omissions::Skipped;
+use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_protocol::results::FileLocation;
 use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{Blob, BlobId, Digest, ServerId};
+use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
 /// The inputs of a job.
@@ -41,6 +43,24 @@ pub struct StoredInputs {
     pub prefix: String,
 }
 
+impl StoredInputs {
+    /// Returns the `file` of the row of an input.
+    pub(crate) fn key(&self, index: usize) -> &str {
+        let name = self.files[index].name.as_str();
+        name.strip_prefix(&self.prefix).unwrap_or(name)
+    }
+
+    pub(crate) fn truth(&self, index: usize) -> Option<&str> {
+        self.truths.get(index)?.as_deref()
+    }
+
+    /// Returns the identity of an input.
+    pub fn identity(&self, index: usize) -> Identity {
+        let identity = Identity::new(IdentityKind::File, self.key(index).as_bytes());
+        identity.revised(&(self.files[index].digest, self.truth(index)))
+    }
+}
+
 /// The progress of listing a shared directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
@@ -55,7 +75,11 @@ pub struct Listing {
     /// The number of shards so far.
     shard_count: u32,
     /// The entries so far that are no inputs.
-    pub(crate) skipped: Skipped,
+    pub skipped: Skipped,
+    /// The number of pages so far, including those without inputs.
+    pub page_count: u64,
+    /// See [`Findings::claimed`]. Empty once the listing is complete.
+    pub claimed: RangeSet<u64>,
 }
 
 /// What it takes to load a page, or to list it again.
@@ -101,6 +125,11 @@ impl Listing {
             self.cursors.insert(CursorId(self.shard_count), shard.clone());
         }
         self.skipped.merge(&findings.skipped);
+        self.page_count += 1;
+        self.claimed.extend(findings.claimed.iter().cloned());
+        if self.cursors.is_empty() {
+            self.claimed.clear();
+        }
         if let Some(survey) = &findings.survey {
             self.source.witnesses = Some(survey.witnesses.clone());
             self.source.selection = survey.selection.clone().into();
@@ -131,6 +160,8 @@ impl Inputs {
             cursors: [(CursorId::ROOT, Cursor::default())].into(),
             shard_count: 0,
             skipped: Skipped::default(),
+            page_count: 0,
+            claimed: RangeSet::new(),
         })
     }
 
@@ -178,6 +209,7 @@ impl Inputs {
             Inputs::Listed(listing) => {
                 listing.pages = Vec::new();
                 listing.cursors.clear();
+                listing.claimed.clear();
             }
             Inputs::Staged { .. } => {}
         }

@@ -22,7 +22,7 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, ServerId, SlidingWindowRate, Wa
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX};
+use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX, Writing};
 use crate::latency::LatencyHistogram;
 use crate::prefixes::Prefixes;
 
@@ -59,8 +59,10 @@ pub struct Job {
     done: RangeSet<u32>,
     /// The inputs whose rows are in a segment. Empty once the job has ended.
     sealed: RangeSet<u32>,
-    /// Those segments. Empty once the job has ended.
+    /// Those segments, until they are written as parts. Empty once the job has ended.
     pub segments: BTreeMap<BlobId, LoggedSegment>,
+    /// Set if the job writes parts.
+    pub writing: Option<Writing>,
     /// How often rows were dropped, because they were lost.
     pub(crate) drop_count: u32,
     /// Some inputs that were read recently, the newest first. Empty once the job has ended.
@@ -74,12 +76,12 @@ pub struct Job {
     pub row_count: u64,
     /// Number of error rows.
     pub(crate) errors: u64,
-    /// The error rows of all segments, once the job has ended.
-    error_causes: Tally,
+    /// The error rows that are no longer in `segments`.
+    pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
     /// The same at the newest row.
-    last_row_uptime: Duration,
+    pub(super) last_row_uptime: Duration,
     /// The same at the newest row, page or segment, or when a user last resumed the job.
     pub(crate) progress_uptime: Duration,
     latency: LatencyHistogram,
@@ -124,9 +126,9 @@ impl Job {
         self.cancelled || self.row_count == self.total && !self.is_ephemeral() && !self.is_listing()
     }
 
-    /// Returns whether the job is final, and none of its rows remains to be sealed.
+    /// Returns whether the job is final, and none of its rows remains to be sealed or written.
     pub fn may_end(&self) -> bool {
-        self.is_final() && self.rows.is_empty()
+        self.is_final() && self.rows.is_empty() && !self.is_writing()
     }
 
     /// Returns the page of an existing input.
@@ -239,6 +241,7 @@ impl Job {
         spec.weight = spec.weight.clamp(1, WEIGHT_MAX);
         Job {
             id,
+            writing: spec.parts().map(|_| Writing::default()),
             spec,
             model,
             submitted: at,
@@ -286,7 +289,7 @@ impl Job {
         let (Inputs::Listed(listing), true) = (&mut self.inputs, is_next) else {
             return false;
         };
-        if !listing.is_at(page.id, &page.cursor) {
+        if page.number != listing.page_count || !listing.is_at(page.id, &page.cursor) {
             return false;
         }
         listing.pages.extend(page.file.as_ref().map(|file| PageRecord {
@@ -299,6 +302,9 @@ impl Job {
         listing.advance(page.id, &page.findings);
         self.spec.output.kept = listing.source.selection.kept.clone();
         self.total = page.inputs.end.into();
+        if let Some(writing) = &mut self.writing {
+            writing.unchanged += page.findings.unchanged;
+        }
         true
     }
 
@@ -340,7 +346,7 @@ impl Job {
 
     /// Logged rows only move into the segment. Large rows are new, so a cancelled job refuses them.
     pub(super) fn seal(&mut self, segment: &LoggedSegment, uptime: Duration) -> bool {
-        let are_new = !self.spec.output.has_small_rows();
+        let are_new = !self.spec.logs_rows();
         let is_valid = |inputs: &Range<u32>| {
             u64::from(inputs.end) <= self.total
                 && !inputs.is_empty()
@@ -358,6 +364,9 @@ impl Job {
             self.row_count += segment.inputs.iter().map(|inputs| inputs.len() as u64).sum::<u64>();
             self.errors += segment.errors.total();
             self.last_row_uptime = uptime;
+        }
+        if let Some(writing) = self.writing.as_mut().filter(|_| self.segments.is_empty()) {
+            writing.caught_up = uptime;
         }
         self.accuracy.correct += segment.accuracy.correct;
         self.accuracy.labelled += segment.accuracy.labelled;

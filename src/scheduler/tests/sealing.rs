@@ -114,7 +114,7 @@ impl Leader {
         let selection = Selection::clone(&request.source.selection);
         let path = RelativePath(b"shard"[..].into());
         let stamp = FileStamp { bytes: 1, revision: 0 };
-        let witnesses = vec![Witness { path, stamp, digest: Digest::of(b"") }];
+        let witnesses = vec![Witness { path, stamp, digest: Some(Digest::of(b"")) }];
         let survey = Survey { witnesses, labelled_files: 0, selection };
         page.findings.survey = request.source.witnesses.is_none().then_some(survey);
         self.scheduler.handle_listed(self.now, &self.jobs, &super::node_id(name), request, page);
@@ -138,6 +138,7 @@ pub(super) fn page(names: &[&str], is_last: bool) -> ListedPage {
         key: name.to_string(),
         truth: None,
         kept: None,
+        identity: None,
         locator: Ok(Locator::Bytes(FilePart::whole(
             RelativePath(b"shard"[..].into()),
             FileStamp { bytes: 1, revision: 0 },

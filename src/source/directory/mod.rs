@@ -1,6 +1,7 @@
 //! The [`Store`] of a directory: on a share, or any local one.
 
 mod confinement;
+mod destination;
 mod open;
 mod root;
 mod walk;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use dlc_protocol::listing::{FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::confinement::{SharedDirectories, check_privacy};
+pub(crate) use self::destination::DirectoryDestination;
 pub use self::root::{Root, file_stamp};
 pub(crate) use self::walk::Walk;
 use crate::error::{FileError, RootError, SourceError};
@@ -44,12 +46,12 @@ impl Store for Root {
 
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
         let _watch = self.watch(&file.0);
-        Ok(self.open_file(file)?.stamp)
+        Ok(self.open_regular(file, open::HANDLE)?.stamp)
     }
 
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
         let _watch = self.watch(&part.path.0);
-        let file = self.open_file(&part.path)?;
+        let file = self.open_regular(&part.path, open::READ)?;
         if !part.stamp.matches(file.stamp) {
             return Err(FileError::Changed.into());
         }

@@ -83,8 +83,12 @@ impl Root {
     }
 
     /// Opens a regular file below the root.
-    pub(super) fn open_file(&self, path: &RelativePath) -> Result<OpenFile<'_>, SourceError> {
-        let file = self.open_at(&self.handle, path.as_path(), open::READ);
+    pub(super) fn open_regular(
+        &self,
+        path: &RelativePath,
+        flags: OFlags,
+    ) -> Result<OpenFile<'_>, SourceError> {
+        let file = self.open_at(&self.handle, path.as_path(), flags);
         let file = file.map_err(|cause| self.blame(cause))?;
         let stat = rustix::fs::fstat(&file).map_err(|cause| self.blame(cause))?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
@@ -183,7 +187,7 @@ mod tests {
         let path = directory.path().join("a");
         std::fs::write(&path, "x").unwrap();
         let root = Root::local(directory.path()).unwrap();
-        let file = root.open_file(&RelativePath(b"a"[..].into())).unwrap();
+        let file = root.open_regular(&RelativePath(b"a"[..].into()), open::READ).unwrap();
         File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         assert_eq!(file.read(ByteRange { offset: 0, length: 1 }), Err(FileError::Changed.into()));
     }

@@ -169,6 +169,11 @@ pub enum S3Error {
     NotS3(String),
 }
 
+/// Returns whether a response means that the store or the bucket is full.
+pub(crate) fn is_full(status: u16, code: &str) -> bool {
+    status == 507 || code.contains("Quota")
+}
+
 impl S3Error {
     /// Returns whether the same request may succeed later, without a change on this node.
     pub(crate) fn is_transient(&self) -> bool {
@@ -180,6 +185,11 @@ impl S3Error {
             }
             S3Error::Config(_) | S3Error::Pagination(_) | S3Error::NotS3(_) => false,
         }
+    }
+
+    /// Returns whether the store has refused a write for lack of space or quota.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, S3Error::Status { status, code, .. } if is_full(*status, code))
     }
 
     pub(crate) fn code(&self) -> Option<&str> {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use dlc_protocol::listing::ByteRange;
 use parking_lot::Mutex;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rusty_s3::{Bucket, Credentials, S3Action as _};
 use ureq::http::{Response, StatusCode};
 use ureq::typestate::WithoutBody;
@@ -28,6 +29,10 @@ const SIGNATURE_TTL: Duration = Duration::from_secs(15 * 60);
 /// Limits of the response to a listing, and of that to a failed request.
 const LISTING_BYTES_MAX: u64 = 16 << 20;
 const ERROR_BYTES_MAX: u64 = 64 << 10;
+
+/// The characters of a key that a header cannot carry as they are.
+const ESCAPED_IN_KEY: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 
 /// Looks up an environment variable.
 type Environment = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
@@ -156,6 +161,49 @@ impl Client {
         })
     }
 
+    /// Writes an object, unless it exists.
+    pub(super) fn create(&self, bucket: &str, key: &str, content: &[u8]) -> Result<(), S3Error> {
+        self.put(bucket, key, ("if-none-match", "*"), content)
+    }
+
+    /// Copies an object inside the store.
+    pub(super) fn copy(&self, bucket: &str, from: &str, to: &str) -> Result<(), S3Error> {
+        let source = format!("/{bucket}/{}", utf8_percent_encode(from, ESCAPED_IN_KEY));
+        self.put(bucket, to, ("x-amz-copy-source", &source), &[])
+    }
+
+    fn put(
+        &self,
+        bucket: &str,
+        key: &str,
+        (name, value): (&str, &str),
+        content: &[u8],
+    ) -> Result<(), S3Error> {
+        self.with_retries(bucket, |target| {
+            let mut action = target.bucket.put_object(target.credentials.as_ref(), key);
+            action.headers_mut().insert(name, value);
+            let request = self.agent.put(action.sign(SIGNATURE_TTL).as_str());
+            let request = request.config().proxy(target.proxy.clone()).build().header(name, value);
+            let mut body = target.check_status(Action::Write, request.send(content))?.into_body();
+            let text = body.with_config().limit(ERROR_BYTES_MAX).read_to_string();
+            // A copy sends its status before it knows whether it succeeds.
+            match error_code(&text.map_err(|error| target.unreachable(error))?) {
+                Some(code) => Err(target.refusal(Action::Write, 500, code, None)),
+                None => Ok(()),
+            }
+        })
+    }
+
+    /// Deletes an object.
+    pub(super) fn delete(&self, bucket: &str, key: &str) -> Result<(), S3Error> {
+        self.with_retries(bucket, |target| {
+            let action = target.bucket.delete_object(target.credentials.as_ref(), key);
+            let request = self.agent.delete(action.sign(SIGNATURE_TTL).as_str());
+            let response = request.config().proxy(target.proxy.clone()).build().call();
+            target.check_status(Action::Write, response).map(drop)
+        })
+    }
+
     fn request(&self, target: &Target, url: &str) -> RequestBuilder<WithoutBody> {
         self.agent.get(url).config().proxy(target.proxy.clone()).build()
     }
@@ -226,10 +274,13 @@ impl Target<'_> {
             region.filter(|region| region != self.bucket.region() && is_identifier(region));
         let body = response.body_mut().with_config().limit(ERROR_BYTES_MAX).read_to_string();
         let code = body.ok().and_then(|body| error_code(&body)).unwrap_or_default();
+        Err(self.refusal(action, status, code, region.as_deref()))
+    }
+
+    fn refusal(&self, action: Action, status: u16, code: String, region: Option<&str>) -> S3Error {
         let is_signed = self.credentials.is_some();
-        let refusal = Refusal { action, is_signed, status, code: &code, region: region.as_deref() };
-        let advice = refusal.advice();
-        Err(S3Error::Status { endpoint: self.endpoint(), status, code, advice })
+        let advice = Refusal { action, is_signed, status, code: &code, region }.advice();
+        S3Error::Status { endpoint: self.endpoint(), status, code, advice }
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod client;
 mod config;
+mod destination;
 mod pagination;
 mod profile;
 mod renewal;
@@ -23,6 +24,7 @@ use dlc_protocol::types::Digest;
 
 pub(crate) use self::client::Client;
 use self::client::Download;
+pub(crate) use self::destination::BucketDestination;
 use self::pagination::{ListFrom, Pagination};
 use self::responses::{ListedObject, ObjectPage};
 use crate::error::{FileError, RootError, S3Error, SourceError};

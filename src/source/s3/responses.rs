@@ -3,6 +3,8 @@
 use percent_encoding::percent_decode_str;
 use roxmltree::{Document, Node};
 
+use crate::error::is_full;
+
 /// The error codes that concern the credentials, whatever was requested.
 const CREDENTIAL_CODES: [&str; 7] = [
     "AuthorizationQueryParametersError",
@@ -77,6 +79,7 @@ pub(super) fn is_identifier(text: &str) -> bool {
 pub(super) enum Action {
     List,
     Download,
+    Write,
 }
 
 /// A response with an error status.
@@ -99,6 +102,13 @@ impl Refusal<'_> {
             (_, "NoSuchBucket") => "check the bucket's name",
             (_, code) if self.action == Action::Download && !CREDENTIAL_CODES.contains(&code) => {
                 self.advice_on_object()
+            }
+            (status, code) if is_full(status, code) => "it is full, so free some space",
+            (501, _) if self.action == Action::Write => {
+                "it must support conditional writes (If-None-Match) and copies, so update it"
+            }
+            (403, code) if self.action == Action::Write && !CREDENTIAL_CODES.contains(&code) => {
+                "check this node's rights to s3:PutObject, s3:GetObject and s3:DeleteObject there"
             }
             (408 | 429 | 500.., _) => "it is overloaded or failing, so check its logs",
             (400 | 401 | 403, _) if !self.is_signed => {

@@ -21,13 +21,14 @@ mod tests;
 mod text_list;
 
 use dlc_protocol::listing::{Cursor, FilePart, ListedPage, Locator, ShardFailure, Witness};
-use dlc_protocol::selection::{Format, Selection};
+use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::selection::{Format, KeptType, Selection};
 use dlc_protocol::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 pub use self::page::ShardPage;
 use self::piece::{Content, Piece, Position};
-use crate::error::{FileError, RootError, ShardError, SourceError};
+use crate::error::{ContentError, FileError, RootError, ShardError, SourceError};
 use crate::source::Source;
 use crate::store::Store;
 
@@ -54,6 +55,11 @@ impl From<ShardCursor> for Cursor {
 /// Returns the cursor at the start of a shard.
 pub(crate) fn first_cursor(file: &FilePart) -> Cursor {
     ShardCursor { file: file.clone(), position: Position::START }.into()
+}
+
+/// Returns the identity of a whole shard. Its members have the same key and revision.
+pub(crate) fn identity(file: &FilePart) -> Identity {
+    Identity::new(IdentityKind::Shard, &file.path.0).revised(&file.stamp)
 }
 
 /// Lists the piece at `cursor`. If the shard cannot be read, the page has its error row and a
@@ -106,6 +112,11 @@ pub(crate) fn resolve_selection(
     shards: &[FilePart],
 ) -> Result<Selection, RootError> {
     let Source { store, selection } = source;
+    let has_images = matches!(selection.format(), Format::Tar | Format::Parquet);
+    if selection.is_repeated() && has_images && selection.uploaded.is_none() {
+        // The earlier run has done it, and the first shard may not need to be read at all.
+        return Ok(Selection::clone(selection));
+    }
     for file in shards.iter().take(SURVEYED_SHARDS_MAX) {
         let resolved = match selection.format() {
             Format::Images => break,
@@ -113,7 +124,7 @@ pub(crate) fn resolve_selection(
             Format::Parquet => parquet::resolve(&**store, file, selection),
             Format::Csv | Format::Lines => text_list::resolve(&**store, file, selection),
         };
-        match resolved {
+        match resolved.and_then(|resolved| keep_types(selection, resolved)) {
             Ok(selection) => return Ok(selection),
             Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
             Err(ShardError::Content(cause)) if cause.is_about_selection() => {
@@ -124,6 +135,19 @@ pub(crate) fn resolve_selection(
         }
     }
     Ok(Selection::clone(selection))
+}
+
+/// A repeated run must give the kept columns the types that the earlier parts have. Any value can
+/// become text.
+fn keep_types(given: &Selection, resolved: Selection) -> Result<Selection, ShardError> {
+    if !given.is_repeated() {
+        return Ok(resolved);
+    }
+    let is_text_only = given.format() != Format::Parquet;
+    match given.kept.iter().find(|column| is_text_only && column.kind != KeptType::Text) {
+        Some(column) => Err(ContentError::OtherType(column.name.clone()).into()),
+        None => Ok(Selection { kept: given.kept.clone(), ..resolved }),
+    }
 }
 
 /// Returns whether `next` follows `first` closely in the same shard.

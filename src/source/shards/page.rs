@@ -1,6 +1,7 @@
 //! Turns a piece of a shard into a page.
 
 use dlc_protocol::listing::{FilePart, Findings, ListedFile, ListedPage, Locator};
+use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_table::Record;
 
 use super::ShardCursor;
@@ -38,19 +39,42 @@ impl ShardPage {
                 locator
             });
             let kept = (!kept.is_empty()).then(|| Record::encode_values(&kept));
-            ListedFile { key, truth, locator, kept }
+            ListedFile { key, truth, locator, kept, identity: None }
         };
         let mut files = Vec::from_iter(piece.samples.into_iter().map(&mut list));
         if let Some(cause) = piece.damage {
             let has_inputs = start != Position::START || !files.is_empty();
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
             let locator = Err(format!("cannot read {loss}: {cause}"));
-            files.push(ListedFile { key: shard, truth: None, locator, kept: None });
+            files.push(ListedFile { key: shard, truth: None, locator, kept: None, identity: None });
+        }
+        if source.selection.run.is_some() {
+            identify(&mut files, file, start, piece.next.is_none());
         }
         let next = piece.next.map(|position| ShardCursor { file: file.clone(), position }.into());
         let findings = Findings { next, skipped: piece.skipped, ..Findings::default() };
-        let page = ListedPage { files, findings, is_held: !images.is_empty(), failure: None };
+        let page =
+            ListedPage { files, findings, is_held: !images.is_empty(), ..ListedPage::default() };
         ShardPage { page, images }
+    }
+}
+
+/// Sets the identities of the `inputs` of `shard` from `start` on.
+fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_last_piece: bool) {
+    let whole = super::identity(shard);
+    let end = start.records + inputs.len() as u64;
+    for (number, input) in (start.records..).zip(inputs) {
+        input.identity = Some(match &input.locator {
+            Ok(Locator::Address(address)) => {
+                let entry = Identity::new(IdentityKind::Entry, address.as_bytes());
+                entry.revised(&(&input.key, &input.truth, &input.kept))
+            }
+            Ok(_) if is_last_piece && number + 1 == end => {
+                Identity { kind: IdentityKind::LastMember, number, ..whole }
+            }
+            Ok(_) => Identity { kind: IdentityKind::Member, number, ..whole },
+            Err(_) => Identity { kind: IdentityKind::Fault, ..whole },
+        });
     }
 }
 

@@ -25,7 +25,7 @@ fn evaluate(annotations: &Value, rows: Vec<TestRow>) -> Comparison {
             Some(boxes) => detection::row(Detections { width: 400, height: 400, boxes }),
             None => dlc_protocol::outcome::Outcome::Error("corrupt".into()),
         };
-        let row = Row { index: 0, file, truth: None, kept: None, outcome };
+        let row = Row { index: 0, file, truth: None, kept: None, identity: None, outcome };
         evaluator.add(&row.file, sorted_detections(&row).as_ref());
     }
     evaluator.finish()

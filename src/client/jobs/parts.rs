@@ -1,0 +1,114 @@
+//! Reads the parts of a job through the nodes that may write to its destination.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use dlc_protocol::client::{ConnectionRequest, ReadRequest, Refusal, Reply};
+use dlc_protocol::parts::{PartFile, PartsSummary};
+use dlc_protocol::results::Row;
+use dlc_protocol::types::JobId;
+use dlc_sink::part::{PART_BYTES_MAX, PartIndex};
+use dlc_table::{Schema, decode_parquet};
+
+use super::POLL_PERIOD_MIN;
+use crate::error::JobError;
+use crate::{Client, ClientError, ask};
+
+/// Returns the addresses of the members that may write to the destination `root`.
+///
+/// # Errors
+/// There is none, or the request fails.
+pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, ClientError> {
+    loop {
+        match client.request(ReadRequest::Writers(root.into()))? {
+            Reply::Writers(addresses) => return Ok(addresses),
+            // A coordinator stops waiting for its members a few seconds after its election.
+            Reply::Pending => std::thread::sleep(POLL_PERIOD_MIN),
+            _ => return Err(client.unexpected()),
+        }
+    }
+}
+
+/// The unread parts of a job.
+pub(super) struct Parts {
+    job: JobId,
+    root: String,
+    /// The first one is used until it fails.
+    nodes: VecDeque<Client>,
+    /// Oldest first.
+    pub(super) files: VecDeque<PartFile>,
+}
+
+impl Parts {
+    /// Lists the parts in `root`. If the job has ended, they must be its `table`.
+    pub(super) fn list(
+        client: &mut Client,
+        job: JobId,
+        root: &str,
+        table: Option<PartsSummary>,
+    ) -> Result<Parts, ClientError> {
+        let addresses = find_writers(client, root)?;
+        let connect = |addr| Client::new(addr, client.keyring().clone());
+        let nodes = addresses.into_iter().map(connect).collect();
+        let mut parts = Parts { job, root: root.into(), nodes, files: VecDeque::new() };
+        let replaced = || JobError::PartsReplaced { job, root: root.into() };
+        let files = parts.ask_any(|node| {
+            let files =
+                ask!(node.request(ConnectionRequest::ListParts(root.into())), Reply::Parts)?;
+            let is_same = table.is_none_or(|it| it.fingerprint == PartFile::fingerprint(&files));
+            if is_same { Ok(files) } else { Err(replaced().into()) }
+        })?;
+        Ok(Parts { files: files.into(), ..parts })
+    }
+
+    /// Downloads and decodes one part.
+    pub(super) fn read(
+        &mut self,
+        part: PartFile,
+        schema: &Schema,
+    ) -> Result<Vec<Row>, ClientError> {
+        let job = self.job;
+        let root = self.root.clone();
+        let content = self.ask_any(|node| download(node, &root, part))?;
+        if content.len() as u64 != part.bytes {
+            return Err(JobError::PartsReplaced { job, root }.into());
+        }
+        let path = format!("{root}/{}", part.name);
+        let damaged = |cause| JobError::PartDamaged { path: path.clone(), cause };
+        let index = PartIndex::of_file(&content).map_err(damaged)?;
+        let rows = decode_parquet(schema, content);
+        let rows = rows.map_err(|cause| JobError::PartUndecodable { path: path.clone(), cause })?;
+        Ok(index.complete(rows).map_err(damaged)?)
+    }
+
+    /// Tries the nodes in turn, because one may be down or have another directory.
+    fn ask_any<T>(
+        &mut self,
+        mut action: impl FnMut(&mut Client) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let mut result = Err(Refusal::NotWritable(self.root.clone()).into());
+        for _ in 0..self.nodes.len() {
+            result = action(&mut self.nodes[0]);
+            if result.is_ok() {
+                break;
+            }
+            self.nodes.rotate_left(1);
+        }
+        result
+    }
+}
+
+/// Reads a part up to its listed size, or less if it has shrunk.
+fn download(node: &mut Client, root: &str, part: PartFile) -> Result<Vec<u8>, ClientError> {
+    let mut content = Vec::new();
+    while (content.len() as u64) < part.bytes.min(PART_BYTES_MAX) {
+        let offset = content.len() as u64;
+        let request = ConnectionRequest::ReadPart { root: root.into(), name: part.name, offset };
+        let chunk = ask!(node.request(request), Reply::Bytes)?;
+        if chunk.is_empty() {
+            break;
+        }
+        content.extend(chunk);
+    }
+    Ok(content)
+}

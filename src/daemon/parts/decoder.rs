@@ -1,0 +1,61 @@
+//! Decodes a part in a sandbox. Whoever can write to a destination could forge one that makes the
+//! Parquet decoder allocate all memory.
+
+use std::io;
+use std::time::Duration;
+
+use dlc_model::postprocess;
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::results::Row;
+use dlc_protocol::{decode_large, encode};
+use dlc_util::sandbox::{
+    CpuTimeLimit, Hardware, OnDemandSandbox, SANDBOX_FLAG, SandboxError, Server, exit_after,
+    limit_memory,
+};
+use serde::{Deserialize, Serialize};
+
+const WORKLOAD: &str = "part";
+const MEMORY_BYTES_MAX: u64 = 4 << 30;
+const CPU_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Why a part gives no rows.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub(super) enum DecodeFailure {
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
+    /// The message of the decoder.
+    #[error("{0}")]
+    Damaged(String),
+}
+
+/// Decodes a part of a job with this `output`. May block.
+pub(super) fn decode(output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, DecodeFailure> {
+    let length = (file.len() as u64).to_le_bytes();
+    let request = [&length, file, &encode(output)];
+    let rows = OnDemandSandbox::new(WORKLOAD).request::<DecodeFailure>(&request)?;
+    Ok(decode_large(&rows).map_err(|_| SandboxError::MalformedMessage)?)
+}
+
+/// If this process was started as the sandbox for parts, runs that and exits. Otherwise returns
+/// immediately. The `main` of a node must call this first.
+pub fn run_if_sandboxed() {
+    if std::env::args_os().skip(1).eq([SANDBOX_FLAG, WORKLOAD]) {
+        exit_after(serve());
+    }
+}
+
+fn serve() -> io::Result<()> {
+    limit_memory(Some(MEMORY_BYTES_MAX));
+    Server::enter(Hardware::Cpu)?.serve::<DecodeFailure>(|request| {
+        let _limit = CpuTimeLimit::for_process(CPU_TIME_MAX)?;
+        let (file, output) = split(&request.message).ok_or(SandboxError::MalformedMessage)?;
+        let rows = dlc_table::decode_parquet(&postprocess::schema(&output), file.into());
+        Ok(encode(&rows.map_err(|error| DecodeFailure::Damaged(error.to_string()))?))
+    })
+}
+
+fn split(request: &[u8]) -> Option<(&[u8], OutputSpec)> {
+    let (length, rest) = request.split_first_chunk()?;
+    let (file, output) = rest.split_at_checked(u64::from_le_bytes(*length) as usize)?;
+    Some((file, decode_large(output).ok()?))
+}

@@ -1,0 +1,29 @@
+//! Serves parts to clients, which may lack the mount or the credentials of a destination.
+
+use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
+use dlc_protocol::listing::ByteRange;
+use dlc_protocol::parts::{DestinationFile, PartName};
+use dlc_sink::{StorageError, list_parts};
+use dlc_source::Writable;
+
+/// Lists the parts in `root`. May block.
+pub(crate) fn list(writable: &Writable, root: &str) -> Reply {
+    let parts = writable.destination(root).and_then(|storage| list_parts(&*storage));
+    parts.map_or_else(|error| refuse(root, &error), Reply::Parts)
+}
+
+/// Reads the next bytes of a part in `root`. May block.
+pub(crate) fn read(writable: &Writable, root: &str, name: PartName, offset: u64) -> Reply {
+    let range = ByteRange { offset: offset.min(i64::MAX as u64), length: PART_CHUNK_MAX };
+    let storage = writable.destination(root);
+    match storage.and_then(|storage| storage.read(DestinationFile::Part(name), range)) {
+        Ok(bytes) => Reply::Bytes(bytes),
+        // The client notices that it is shorter than it was listed.
+        Err(StorageError::Missing) => Reply::Bytes(Vec::new()),
+        Err(error) => refuse(root, &error),
+    }
+}
+
+fn refuse(root: &str, error: &StorageError) -> Reply {
+    Reply::Refused(Refusal::Failed(format!("cannot read {root}: {error}")))
+}

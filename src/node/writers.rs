@@ -1,0 +1,197 @@
+//! This node's side of writing parts: it turns the replicated state into the orders of its writers,
+//! passes on their status, and answers lookups. See [`dlc_protocol::parts`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::parts::{
+    LookupReply, LookupRequest, SourceColumns, WriterActivity, WriterStatus,
+};
+use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::scheduler::SchedulerMessage;
+use dlc_protocol::types::{JobId, ServerId, Time};
+use dlc_scheduler::jobs::{Job, StoredInputs};
+use dlc_sink::{EarlierRows, Goal, RunCounts, WriterOrders, WriterReport};
+
+use crate::context::Context;
+use crate::io::Output;
+
+/// The orders are made again this often, because the replicas of their segments move.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// A writer without a report for this long is stuck in an access.
+const SILENCE_MAX: Duration = Duration::from_secs(45);
+
+/// The writers on this node, by their jobs.
+#[derive(Default)]
+pub(crate) struct Writers {
+    records: BTreeMap<JobId, WriterRecord>,
+    /// The revision of the jobs that the orders reflect.
+    revision: Option<u64>,
+    refresh_at: Time,
+    /// Whether the coordinator must get a new status.
+    has_changed: bool,
+}
+
+struct WriterRecord {
+    orders: WriterOrders,
+    status: WriterStatus,
+    reported_at: Time,
+    /// Dropped when the listing has ended.
+    earlier: Option<Arc<EarlierRows>>,
+    /// The last request, until this node has applied the pages before it.
+    lookup: Option<(ServerId, LookupRequest)>,
+}
+
+impl Writers {
+    /// Starts, updates and stops the writers. Returns all their statuses if one has changed.
+    pub(crate) fn advance(&mut self, ctx: &mut Context) -> Option<BTreeMap<JobId, WriterStatus>> {
+        let revision = ctx.state.jobs.revision();
+        if self.revision.replace(revision) != Some(revision) || self.refresh_at <= ctx.now {
+            self.refresh_at = ctx.now + REFRESH_INTERVAL;
+            self.follow(ctx);
+        }
+        self.records.values_mut().for_each(|record| record.answer(ctx));
+        let statuses = self.records.iter().map(|(job, record)| (*job, record.status.clone()));
+        std::mem::take(&mut self.has_changed).then(|| statuses.collect())
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        (!self.records.is_empty()).then_some(self.refresh_at)
+    }
+
+    fn follow(&mut self, ctx: &mut Context) {
+        let jobs = ctx.state.jobs.unfinished();
+        let wanted = BTreeMap::from_iter(jobs.filter_map(|job| Some((job.id, orders(ctx, job)?))));
+        let has_ended = |job: &JobId, record: &mut WriterRecord| {
+            let current = &record.orders;
+            let is_same = |new: &WriterOrders| {
+                new.generation == current.generation && new.parts == current.parts
+            };
+            !wanted.get(job).is_some_and(is_same)
+        };
+        for (job, _) in self.records.extract_if(.., has_ended) {
+            ctx.outputs.push_back(Output::StopWriter(job));
+            self.has_changed = true;
+        }
+        for (job, orders) in wanted {
+            let is_new = self.records.get(&job).is_none_or(|record| record.orders != orders);
+            let record = self.records.entry(job).or_insert_with(|| WriterRecord::new(ctx, &orders));
+            if is_new {
+                record.orders = orders.clone();
+                ctx.outputs.push_back(Output::Write(orders.into()));
+            }
+            self.has_changed |= record.refresh(ctx);
+        }
+    }
+
+    pub(crate) fn handle_report(&mut self, ctx: &Context, report: WriterReport) {
+        let WriterReport { job, mut status, earlier } = report;
+        let record = self.records.get_mut(&job);
+        let Some(record) = record.filter(|it| it.orders.generation == status.generation) else {
+            return;
+        };
+        record.reported_at = ctx.now;
+        let is_awaited = record.orders.first_epoch.is_none();
+        let opened = status.opened.take().filter(|_| is_awaited);
+        status.opened = record.status.opened.clone().or_else(|| {
+            let mut opened = opened?;
+            if let Some((list, earlier)) =
+                ctx.state.jobs.job(job)?.inputs.stored().zip(earlier.as_ref())
+            {
+                opened.unchanged_files = find_unchanged(list, earlier);
+            }
+            Some(opened)
+        });
+        record.earlier = earlier.or(record.earlier.take());
+        self.has_changed |= status != record.status;
+        record.status = status;
+    }
+
+    pub(crate) fn handle_lookup(&mut self, from: ServerId, request: LookupRequest) {
+        if let Some(record) = self.records.get_mut(&request.job) {
+            record.lookup = Some((from, request));
+        }
+    }
+}
+
+impl WriterRecord {
+    fn new(ctx: &Context, orders: &WriterOrders) -> WriterRecord {
+        WriterRecord {
+            orders: orders.clone(),
+            status: WriterStatus { generation: orders.generation, ..WriterStatus::default() },
+            reported_at: ctx.now,
+            earlier: None,
+            lookup: None,
+        }
+    }
+
+    /// Frees what the job no longer needs, and notices silence. Returns whether the status has changed.
+    fn refresh(&mut self, ctx: &Context) -> bool {
+        let is_open = self.orders.first_epoch.is_some();
+        let is_listing = ctx.state.jobs.job(self.orders.job).is_some_and(Job::is_listing);
+        self.earlier.take_if(|_| is_open && !is_listing);
+        let is_stuck = ctx.now.since(self.reported_at) >= SILENCE_MAX
+            && matches!(self.status.activity, WriterActivity::Working | WriterActivity::Waiting(_));
+        if is_stuck {
+            self.status.activity = WriterActivity::Failing(format!(
+                "cannot write to {}, which has not responded for {} s: check its disk, mount or link",
+                self.orders.parts.root,
+                SILENCE_MAX.as_secs()
+            ));
+        }
+        self.status.opened.take_if(|_| is_open).is_some() || is_stuck
+    }
+
+    fn answer(&mut self, ctx: &mut Context) {
+        let job = self.orders.job;
+        let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
+        let Some((listing, earlier)) = listing.zip(self.earlier.as_ref()) else { return };
+        let is_due =
+            |(_, request): &mut (_, LookupRequest)| request.page_number <= listing.page_count;
+        let Some((to, request)) = self.lookup.take_if(is_due) else { return };
+        if request.page_number == listing.page_count {
+            let verdicts = earlier.lookup(&request.identities, &listing.claimed);
+            let reply = LookupReply { job, request: request.digest(), verdicts };
+            ctx.send(to, PeerMessage::Scheduler(SchedulerMessage::LookupReply(reply)));
+        }
+    }
+}
+
+/// Returns the orders for `job`, if this node is its writer.
+fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
+    let writing = job.writing.as_ref().filter(|writing| !writing.is_closed)?;
+    writing.writer.as_ref().filter(|writer| **writer == ctx.me.node)?;
+    let listing = job.inputs.listing();
+    let goal = match job.is_final() {
+        _ if job.cancelled => Goal::Abandon,
+        false => Goal::Collect,
+        true if !job.segments.is_empty() => Goal::Flush,
+        true => Goal::Complete(RunCounts {
+            computed: job.row_count,
+            unchanged: writing.unchanged,
+            skipped: listing.map_or(0, |listing| listing.skipped.total()),
+        }),
+    };
+    let records = job.segments.keys().filter_map(|blob| ctx.state.catalog.record(blob));
+    Some(WriterOrders {
+        job: job.id,
+        generation: writing.generation,
+        spec: job.spec.clone(),
+        parts: job.spec.parts()?.clone(),
+        columns: SourceColumns {
+            input: listing.and_then(|listing| listing.source.selection.column.clone()),
+            kept: job.spec.output.kept.clone(),
+        },
+        first_epoch: writing.first_epoch,
+        segments: records.map(|record| ctx.locate_blob(record)).collect(),
+        goal,
+    })
+}
+
+/// Returns [`Opened::unchanged_files`](dlc_protocol::parts::Opened::unchanged_files).
+fn find_unchanged(list: &StoredInputs, earlier: &EarlierRows) -> Arc<[u8]> {
+    let bit = |index: usize| index < list.files.len() && earlier.has_row(&list.identity(index));
+    let byte = |first: usize| (0..8).map(|at| u8::from(bit(first + at)) << at).sum();
+    (0..list.files.len()).step_by(8).map(byte).collect()
+}

@@ -1,0 +1,106 @@
+//! The names of the files in a destination. Arrow readers ignore those that begin with `_`.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A larger number in a name is not ours, so that no epoch overflows.
+const NUMBER_MAX: u32 = 1 << 30;
+
+/// A hash of the model and the options of a job. All parts of a destination have the same one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SettingsTag(pub u64);
+
+/// The name of a part, which is never used for another one. Older parts sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PartName {
+    /// The lease under which it was first written.
+    pub epoch: u32,
+    /// Counts the parts of that lease.
+    pub sequence: u32,
+    /// What its rows were computed with.
+    pub tag: SettingsTag,
+}
+
+/// A file that a writer makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DestinationFile {
+    /// A part of the table.
+    Part(PartName),
+    /// Describes the table.
+    Manifest,
+    /// The lease with this epoch. Only the highest one counts, and it is never deleted.
+    Lease(u32),
+    /// The next content of another file.
+    Staged {
+        /// The lease of its writer.
+        epoch: u32,
+        /// Counts the staged files of that lease.
+        sequence: u32,
+    },
+}
+
+impl DestinationFile {
+    /// The start of the names of all leases.
+    pub const LEASE_PREFIX: &str = "_lease-";
+
+    /// Returns `None` for a foreign file.
+    pub fn parse(name: &str) -> Option<DestinationFile> {
+        let number = |text: &str| text.parse().ok().filter(|number| *number < NUMBER_MAX);
+        let file = match Vec::from_iter(name.split(['-', '.']))[..] {
+            ["part", epoch, sequence, tag, "parquet"] => DestinationFile::Part(PartName {
+                epoch: number(epoch)?,
+                sequence: number(sequence)?,
+                tag: SettingsTag(u64::from_str_radix(tag, 16).ok()?),
+            }),
+            ["_manifest", "json"] => DestinationFile::Manifest,
+            ["_lease", epoch, "json"] => DestinationFile::Lease(number(epoch)?),
+            ["_staged", epoch, sequence, "tmp"] => {
+                DestinationFile::Staged { epoch: number(epoch)?, sequence: number(sequence)? }
+            }
+            _ => return None,
+        };
+        (file.to_string() == name).then_some(file)
+    }
+
+    /// Returns whether a destination whose parts have `tag` can contain it.
+    pub fn belongs_to(self, tag: SettingsTag) -> bool {
+        !matches!(self, DestinationFile::Part(name) if name.tag != tag)
+    }
+}
+
+impl fmt::Display for PartName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "part-{:05}-{:05}-{:016x}.parquet", self.epoch, self.sequence, self.tag.0)
+    }
+}
+
+impl fmt::Display for DestinationFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            DestinationFile::Part(name) => name.fmt(f),
+            DestinationFile::Manifest => f.write_str("_manifest.json"),
+            DestinationFile::Lease(epoch) => write!(f, "{}{epoch:05}.json", Self::LEASE_PREFIX),
+            DestinationFile::Staged { epoch, sequence } => {
+                write!(f, "_staged-{epoch:05}-{sequence:05}.tmp")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_names_are_ours() {
+        let part = PartName { epoch: 123_456, sequence: 7, tag: SettingsTag(0xab) };
+        let staged = DestinationFile::Staged { epoch: 1, sequence: 2 };
+        for file in [DestinationFile::Part(part), DestinationFile::Lease(3), staged] {
+            assert_eq!(DestinationFile::parse(&file.to_string()), Some(file));
+        }
+        for name in ["part-00000.parquet", "_lease-3.json", "_lease-4294967295.json", "../x"] {
+            assert_eq!(DestinationFile::parse(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The replicated state of a job that writes parts. See [`dlc_protocol::parts`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::parts::{Opened, PartsProgress, PartsSummary, WriterEvent};
+use dlc_protocol::selection::{Format, Run, Selection};
+use dlc_protocol::types::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::{Inputs, Job, StoredInputs};
+
+/// A job gets no tasks while its segments have this many bytes, or have waited this long for their
+/// writer (backpressure).
+const UNWRITTEN_BYTES_MAX: u64 = 256 << 20;
+const UNWRITTEN_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Who writes the parts of a job, and how far that has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Writing {
+    /// The node that was assigned last.
+    pub writer: Option<NodeId>,
+    /// The number of assignments so far.
+    pub generation: u32,
+    /// Set once the destination is open.
+    pub first_epoch: Option<u32>,
+    /// Whether nothing more is written.
+    pub is_closed: bool,
+    /// See [`PartsProgress::table`].
+    pub(crate) table: Option<PartsSummary>,
+    /// See [`PartsProgress::unchanged`].
+    pub unchanged: u64,
+    /// The uptime at which the writer last had no segment, or wrote some.
+    pub(super) caught_up: Duration,
+}
+
+impl Job {
+    /// Returns whether the job writes parts, and has not closed them.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.writing.as_ref().is_some_and(|writing| !writing.is_closed)
+    }
+
+    /// Returns whether the job waits for its destination to be opened.
+    pub(crate) fn awaits_destination(&self) -> bool {
+        self.writing.as_ref().is_some_and(|writing| writing.first_epoch.is_none())
+    }
+
+    /// Returns whether the job must wait for its writer before it computes more rows.
+    pub(crate) fn is_ahead_of_writer(&self) -> bool {
+        let Some(writing) = &self.writing else { return false };
+        let bytes: u64 = self.segments.values().map(|segment| segment.file.blob.bytes).sum();
+        let wait = self.last_row_uptime.saturating_sub(writing.caught_up);
+        let is_behind = bytes >= UNWRITTEN_BYTES_MAX || bytes > 0 && wait >= UNWRITTEN_TIME_MAX;
+        self.awaits_destination() || is_behind
+    }
+
+    pub(crate) fn parts_progress(&self) -> Option<PartsProgress> {
+        let Writing { first_epoch, unchanged, table, .. } = *self.writing.as_ref()?;
+        Some(PartsProgress { is_open: first_epoch.is_some(), unchanged, table })
+    }
+
+    /// Returns whether `event` has changed the job.
+    pub(super) fn apply_writer_event(
+        &mut self,
+        generation: u32,
+        event: &WriterEvent,
+        uptime: Duration,
+    ) -> bool {
+        let may_close = self.cancelled || self.is_final() && self.segments.is_empty();
+        let is_current = |it: &&mut Writing| it.generation == generation && !it.is_closed;
+        let Some(writing) = self.writing.as_mut().filter(is_current) else { return false };
+        match event {
+            WriterEvent::Assigned(node) => {
+                writing.writer = Some(node.clone());
+                writing.generation += 1;
+            }
+            WriterEvent::Opened(opened) if writing.first_epoch.is_none() => {
+                writing.first_epoch = Some(opened.first_epoch);
+                writing.unchanged = self.inputs.begin_run(opened);
+                self.total -= writing.unchanged;
+                if let Some(columns) = &opened.earlier_columns {
+                    self.spec.output.kept = columns.kept.clone();
+                }
+            }
+            WriterEvent::Written(segments) => {
+                writing.caught_up = uptime;
+                for segment in segments.iter().filter_map(|id| self.segments.remove(id)) {
+                    self.error_causes.merge(&segment.errors);
+                }
+            }
+            WriterEvent::Closed(table) if may_close => {
+                writing.is_closed = true;
+                writing.table = *table;
+                for segment in std::mem::take(&mut self.segments).into_values() {
+                    self.error_causes.merge(&segment.errors);
+                }
+            }
+            WriterEvent::Opened(_) | WriterEvent::Closed(_) => return false,
+        }
+        true
+    }
+}
+
+impl Inputs {
+    /// Adapts the inputs to what a destination has. Returns how many SDFS files are left out.
+    fn begin_run(&mut self, opened: &Opened) -> u64 {
+        match self {
+            Inputs::Listed(listing) => {
+                let mut selection = Selection::clone(&listing.source.selection);
+                let is_repeated = opened.earlier_columns.is_some();
+                selection.run = Some(Run { tag: opened.tag, is_repeated });
+                if let Some(columns) = opened.earlier_columns.clone() {
+                    selection.kept = columns.kept;
+                    if selection.format() == Format::Parquet && selection.uploaded.is_none() {
+                        selection.column = columns.input;
+                    }
+                }
+                listing.source.selection = selection.into();
+                0
+            }
+            Inputs::Stored(list) if opened.unchanged_files.iter().any(|bits| *bits != 0) => {
+                let before = list.files.len();
+                *list = Arc::new(StoredInputs {
+                    files: without(&list.files, &opened.unchanged_files),
+                    truths: without(&list.truths, &opened.unchanged_files),
+                    labelled_files: list.labelled_files,
+                    prefix: list.prefix.clone(),
+                });
+                (before - list.files.len()) as u64
+            }
+            Inputs::Stored(_) | Inputs::Staged { .. } => 0,
+        }
+    }
+}
+
+/// Returns the `items` whose bits are not set. The first one has the lowest bit.
+fn without<T: Clone>(items: &[T], bits: &[u8]) -> Vec<T> {
+    let is_set =
+        |index: usize| bits.get(index / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1);
+    items
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| !is_set(*index))
+        .map(|(_, it)| it.clone())
+        .collect()
+}

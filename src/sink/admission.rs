@@ -1,0 +1,125 @@
+//! Decides whether a job may write to its destination, and acquires the lease. A destination that is
+//! refused is not changed.
+
+use dlc_protocol::parts::{DestinationFile, PartFile};
+use dlc_protocol::types::Time;
+
+use crate::contents::{Contents, IfForeign};
+use crate::environment::Storage;
+use crate::error::WriteError;
+use crate::lease::{LEASE_TIME, Lease, LeaseRecord};
+use crate::manifest::Manifest;
+use crate::orders::WriterOrders;
+use crate::settings::Settings;
+
+/// A writer without a lease.
+#[derive(Default)]
+pub(crate) struct Admission {
+    /// The lease of another run, and when it was first seen.
+    watched: Option<(LeaseRecord, Time)>,
+    /// The lease to create in the next step.
+    decided: Option<(u32, LeaseRecord)>,
+}
+
+/// The result of one step.
+pub(crate) enum Decision {
+    /// Step again.
+    Undecided,
+    /// The lease of this job has not expired yet.
+    Wait(u64),
+    Acquired(Box<Lease>),
+}
+
+impl Admission {
+    pub(crate) fn step(
+        &mut self,
+        now: Time,
+        orders: &WriterOrders,
+        storage: &dyn Storage,
+    ) -> Result<Decision, WriteError> {
+        if let Some((epoch, record)) = self.decided.take() {
+            let lease = Lease::acquire(storage, epoch, record)?;
+            return Ok(lease.map_or(Decision::Undecided, |lease| Decision::Acquired(lease.into())));
+        }
+        if orders.first_epoch.is_none() {
+            storage.prepare()?;
+        }
+        let if_foreign = orders.first_epoch.map_or(IfForeign::Stop, |_| IfForeign::Continue);
+        let contents = Contents::list(storage, "", if_foreign)?;
+        if let Some(name) = contents.foreign.clone().filter(|_| if_foreign == IfForeign::Stop) {
+            return Err(WriteError::Foreign(name));
+        }
+        let latest = LeaseRecord::read_latest(storage, &contents.leases)?;
+        let mut record = new_record(orders, contents.next_epoch());
+        match latest {
+            Some(latest) if latest.run == record.run => record = succeed(latest, orders)?,
+            Some(_) if orders.first_epoch.is_some() => return Err(WriteError::TakenOver),
+            None if orders.first_epoch.is_some() => return Err(WriteError::LeaseMissing),
+            latest => {
+                check_settings(&contents.parts, &record.settings, latest.as_ref())?;
+                if contents.has_manifest && Manifest::read(storage)?.is_none() {
+                    return Err(WriteError::Foreign(DestinationFile::Manifest.to_string()));
+                }
+                if let Some(held) = latest.filter(|latest| !latest.is_released)
+                    && !self.has_expired(now, &held)?
+                {
+                    return Ok(Decision::Wait(held.job));
+                }
+            }
+        }
+        self.decided = Some((contents.next_epoch(), record));
+        Ok(Decision::Undecided)
+    }
+
+    /// Uses only this node's clock. Fails if the lease is in use.
+    fn has_expired(&mut self, now: Time, held: &LeaseRecord) -> Result<bool, WriteError> {
+        let (first, since) = self.watched.get_or_insert_with(|| (held.clone(), now));
+        if first != held {
+            return Err(WriteError::Busy(held.job));
+        }
+        Ok(*since + LEASE_TIME <= now)
+    }
+}
+
+fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
+    LeaseRecord {
+        run: orders.parts.run.to_string(),
+        job: orders.job.0,
+        generation: orders.generation,
+        first_epoch: epoch,
+        renewals: 0,
+        is_released: false,
+        table: None,
+        settings: Settings::new(&orders.spec, &orders.parts),
+    }
+}
+
+/// Continues the lease of the job's previous writer. The log has deposed it, so nothing must expire.
+fn succeed(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, WriteError> {
+    if previous.generation > orders.generation {
+        return Err(WriteError::Deposed);
+    }
+    if orders.first_epoch.is_some_and(|epoch| epoch != previous.first_epoch) {
+        return Err(WriteError::TakenOver);
+    }
+    Ok(LeaseRecord {
+        generation: orders.generation,
+        renewals: previous.renewals.wrapping_add(1),
+        is_released: previous.table.is_some(),
+        ..previous
+    })
+}
+
+/// Fails if one of `parts` was computed with other settings. The `latest` lease may say with which.
+pub(crate) fn check_settings(
+    parts: &[PartFile],
+    settings: &Settings,
+    latest: Option<&LeaseRecord>,
+) -> Result<(), WriteError> {
+    let tag = settings.tag();
+    let Some(other) = parts.iter().find(|part| part.name.tag != tag) else { return Ok(()) };
+    let known = latest.map(|lease| &lease.settings).filter(|known| known.tag() == other.name.tag);
+    let difference = known.and_then(|known| known.describe_difference(settings));
+    let unknown = || format!("another model or other options ({})", other.name);
+    Err(WriteError::OtherSettings(difference.unwrap_or_else(unknown)))
+}

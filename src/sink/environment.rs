@@ -1,0 +1,98 @@
+//! What a writer needs from its driver.
+
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::listing::ByteRange;
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::results::Row;
+use dlc_protocol::sdfs::LocatedBlob;
+
+/// The error of a driver, which is only ever displayed.
+pub type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why an access to a destination has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    /// [`Storage::create`] has found the file.
+    #[error("the file exists already")]
+    Exists,
+    /// The file, or the whole destination, is not there.
+    #[error("it is missing, or a file in it was deleted")]
+    Missing,
+    /// It will fail until someone changes the permissions or the configuration.
+    #[error(transparent)]
+    Denied(Cause),
+    /// It may succeed later.
+    #[error(transparent)]
+    Failed(Cause),
+}
+
+/// An entry of a destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredFile {
+    /// Its path below the destination.
+    pub name: String,
+    /// Its size in bytes. `None` unless it is a regular file.
+    pub bytes: Option<u64>,
+}
+
+/// The entries of a destination, in any order.
+pub type Listing<'a> = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + 'a>;
+
+/// A destination: a directory, or a prefix in a bucket. All methods may block, and fail with a
+/// [`StorageError`]. Only a writer's own names can be changed through it.
+pub trait Storage {
+    /// Creates the destination if it does not exist.
+    fn prepare(&self) -> Result<(), StorageError>;
+
+    /// Lists the entries whose names begin with `prefix`.
+    fn list(&self, prefix: &str) -> Result<Listing<'_>, StorageError>;
+
+    /// Reads as much of `range` as the file has. The range must begin within it, or at 0.
+    fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError>;
+
+    /// Durably writes a file, unless it exists. Others may see it before it is complete.
+    fn create(&self, file: DestinationFile, content: &[u8]) -> Result<(), StorageError>;
+
+    /// Durably and atomically replaces `to` with `from`, unless `from` is missing.
+    fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError>;
+
+    /// Durably deletes a file, if it exists.
+    fn delete(&self, file: DestinationFile) -> Result<(), StorageError>;
+}
+
+/// What decides the columns of a part.
+#[derive(Clone, Copy)]
+pub struct TableLayout<'a> {
+    /// The model that has computed the rows.
+    pub model: &'a ModelKey,
+    /// Their columns.
+    pub output: &'a OutputSpec,
+    /// The length of all embeddings in the table, if they have one.
+    pub embedding_length: Option<u32>,
+}
+
+/// The outside of a writer. All methods may block.
+pub trait Environment {
+    /// Returns the job's destination.
+    fn storage(&self) -> &dyn Storage;
+
+    /// Reads a segment from SDFS. Returns `None` if no replica can be read.
+    fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>>;
+
+    /// Returns the length of the embedding in `row`, if it has one.
+    fn embedding_length(&self, output: &OutputSpec, row: &Row) -> Option<u32>;
+
+    /// Encodes a file with `rows`, which has `preamble` after its first four bytes.
+    ///
+    /// # Errors
+    /// A row does not fit the layout.
+    fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause>;
+
+    /// Decodes the result of [`Environment::encode`], which may have been tampered with. The rows
+    /// need only their file, kept values and outcome.
+    ///
+    /// # Errors
+    /// The file is damaged, or has other columns.
+    fn decode(&mut self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause>;
+}

@@ -1,0 +1,70 @@
+//! Why a writer cannot go on.
+
+use dlc_protocol::outcome::TEXT_MAX;
+use dlc_protocol::parts::{PartName, WriterActivity};
+
+use crate::environment::{Cause, StorageError};
+use crate::part::DamagedPart;
+
+/// Each message can follow "cannot write to DESTINATION: ".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WriteError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(
+        "it contains {0}, which `dlc` has not written: choose a new or empty directory for --out"
+    )]
+    Foreign(String),
+    #[error(
+        "its rows were computed with {0}: use the same model, options and dataset, or choose \
+         another directory for --out"
+    )]
+    OtherSettings(String),
+    #[error(
+        "another job is writing there (job {0} of its cluster): wait until it has ended, or choose \
+         another directory for --out"
+    )]
+    Busy(u64),
+    #[error(
+        "another job has taken it over, because this one did not renew its lease: run the same \
+         command again to see whether any input is left"
+    )]
+    TakenOver,
+    #[error(
+        "it lacks the lease of this job: check that it is the same directory on all nodes, and was \
+         not deleted"
+    )]
+    LeaseMissing,
+    #[error("another writer has taken its lease")]
+    Deposed,
+    #[error(
+        "{0} is damaged, because {1}: delete it, and run the command again to compute its rows"
+    )]
+    Damaged(PartName, DamagedPart),
+    #[error("the rows cannot be encoded: {0}")]
+    Encode(Cause),
+    #[error(
+        "{0} cannot be decoded ({1}): delete it, and run the command again to compute its rows"
+    )]
+    Decode(PartName, Cause),
+}
+
+impl WriteError {
+    pub(crate) fn to_activity(&self, root: &str) -> WriterActivity {
+        // Parts of the message come from the files in the destination.
+        let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
+        match self {
+            WriteError::Storage(StorageError::Denied(_)) | WriteError::LeaseMissing => {
+                WriterActivity::Denied(reason)
+            }
+            WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
+            WriteError::Foreign(_)
+            | WriteError::OtherSettings(_)
+            | WriteError::Busy(_)
+            | WriteError::TakenOver
+            | WriteError::Damaged(..)
+            | WriteError::Encode(_)
+            | WriteError::Decode(..) => WriterActivity::Refused(reason),
+        }
+    }
+}

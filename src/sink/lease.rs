@@ -1,0 +1,183 @@
+//! The right to change a destination, and the fence that keeps earlier writers out.
+//!
+//! A writer acquires the lease by creating the file with the next epoch, which only one can. It
+//! changes a file in three steps, and its successor begins with two:
+//!
+//! | the writer | its successor |
+//! |---|---|
+//! | 1. stages the content under a name of its own | 1. creates the next lease |
+//! | 2. checks that its lease is the highest | 2. deletes all staged files |
+//! | 3. renames the staged file | |
+//!
+//! Whenever the writer is paused, either its check fails, or the successor has deleted what it would
+//! rename. So safety needs no clock: the lease's time only decides when a successor may begin.
+//!
+//! Deletions are not fenced. Their names are never used again, and what they delete is never needed
+//! again.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::parts::{DestinationFile, PartsSummary};
+use dlc_protocol::types::Time;
+use serde::{Deserialize, Serialize};
+
+use crate::contents::{Contents, IfForeign, read_json};
+use crate::environment::{Storage, StorageError};
+use crate::error::WriteError;
+use crate::settings::Settings;
+
+/// How often the lease is renewed. A second job is refused as soon as it sees a renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
+/// Another run may take over a lease that it has seen unchanged for this long.
+pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
+
+/// The content of a lease file.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct LeaseRecord {
+    pub(crate) run: String,
+    pub(crate) job: u64,
+    pub(crate) generation: u32,
+    pub(crate) first_epoch: u32,
+    pub(crate) renewals: u64,
+    pub(crate) is_released: bool,
+    /// Set once the run has ended, so that none of its writers starts again.
+    pub(crate) table: Option<PartsSummary>,
+    pub(crate) settings: Settings,
+}
+
+impl LeaseRecord {
+    /// Returns the highest of `leases` that is valid. A writer has done nothing under
+    /// a lease that it has not written completely.
+    pub(crate) fn read_latest(
+        storage: &dyn Storage,
+        leases: &[u32],
+    ) -> Result<Option<LeaseRecord>, StorageError> {
+        for epoch in leases.iter().rev() {
+            if let Some(record) = read_json(storage, DestinationFile::Lease(*epoch))? {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("a lease is valid JSON")
+    }
+}
+
+/// One access to the destination.
+enum Action {
+    Stage(DestinationFile, Vec<u8>),
+    Check,
+    Rename {
+        from: DestinationFile,
+        to: DestinationFile,
+    },
+    Delete(DestinationFile),
+    /// Queues the deletion of what earlier writers have left.
+    Sweep,
+}
+
+/// An acquired lease, and the changes that are queued under it.
+pub(crate) struct Lease {
+    pub(crate) epoch: u32,
+    pub(crate) record: LeaseRecord,
+    renew_at: Time,
+    staged_count: u32,
+    /// The last file that was staged.
+    staged: Option<DestinationFile>,
+    actions: VecDeque<Action>,
+}
+
+impl Lease {
+    /// Creates the lease `epoch`, and queues the fencing. Returns `None` if another writer was faster.
+    pub(crate) fn acquire(
+        storage: &dyn Storage,
+        epoch: u32,
+        record: LeaseRecord,
+    ) -> Result<Option<Lease>, StorageError> {
+        match storage.create(DestinationFile::Lease(epoch), &record.encode()) {
+            Err(StorageError::Exists) => return Ok(None),
+            result => result?,
+        }
+        let actions = [Action::Check, Action::Sweep].into();
+        // The first renewal shows at once whether all permissions are there.
+        Ok(Some(Lease { epoch, record, renew_at: Time(0), staged_count: 0, staged: None, actions }))
+    }
+
+    /// Queues the atomic replacement of `file`.
+    pub(crate) fn publish(&mut self, file: DestinationFile, content: Vec<u8>) {
+        self.staged_count += 1;
+        let staged = DestinationFile::Staged { epoch: self.epoch, sequence: self.staged_count };
+        let rename = Action::Rename { from: staged, to: file };
+        self.actions.extend([Action::Stage(staged, content), Action::Check, rename]);
+    }
+
+    /// Queues the deletion of `file`.
+    pub(crate) fn delete(&mut self, file: DestinationFile) {
+        self.actions.extend([Action::Check, Action::Delete(file)]);
+    }
+
+    /// Queues a renewal if it is due, and returns when the next one is.
+    pub(crate) fn renew(&mut self, now: Time) -> Time {
+        if self.renew_at <= now {
+            self.renew_at = now + RENEWAL_INTERVAL;
+            self.record.renewals = self.record.renewals.wrapping_add(1);
+            self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
+        }
+        self.renew_at
+    }
+
+    /// Queues the end of the run. Another one may then begin at once.
+    pub(crate) fn release(&mut self, table: Option<PartsSummary>) {
+        self.record.is_released = true;
+        self.record.table = table;
+        self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
+    }
+
+    /// Returns whether all queued changes are made.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.actions.is_empty()
+    }
+
+    /// Makes the next access. After an error, the lease must not be used any more.
+    pub(crate) fn step(&mut self, storage: &dyn Storage) -> Result<(), WriteError> {
+        let is_fenced = !failpoints::is_active(Failpoint::DeposedWriterPublishes);
+        let result = match self.actions.pop_front() {
+            Some(Action::Stage(file, content)) => {
+                Ok(storage.create(*self.staged.insert(file), &content)?)
+            }
+            Some(Action::Check) if is_fenced => self.check(storage),
+            Some(Action::Rename { from, to }) => match storage.rename(from, to) {
+                Err(StorageError::Missing) => Err(WriteError::Deposed),
+                result => Ok(result?),
+            },
+            Some(Action::Delete(file)) => Ok(storage.delete(file)?),
+            Some(Action::Sweep) => Ok(self.sweep(storage)?),
+            Some(Action::Check) | None => Ok(()),
+        };
+        if result.is_err()
+            && let Some(staged) = self.staged.take()
+        {
+            // The next writer deletes it anyway, but there may be none.
+            let _ = storage.delete(staged);
+        }
+        result
+    }
+
+    fn check(&self, storage: &dyn Storage) -> Result<(), WriteError> {
+        let contents = Contents::list(storage, DestinationFile::LEASE_PREFIX, IfForeign::Continue)?;
+        if contents.leases.last() == Some(&self.epoch) { Ok(()) } else { Err(WriteError::Deposed) }
+    }
+
+    fn sweep(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
+        let Contents { staged, leases, .. } = Contents::list(storage, "_", IfForeign::Continue)?;
+        let leases = leases.into_iter().map(|epoch| (epoch, DestinationFile::Lease(epoch)));
+        // The staged files go first, because one may be a renewal.
+        let older = staged.into_iter().chain(leases).filter(|(epoch, _)| *epoch < self.epoch);
+        self.actions.extend(older.map(|(_, file)| Action::Delete(file)));
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! The writer of one job on one node.
+//!
+//! After any failure it forgets everything and acquires the next lease, as a successor would.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::parts::{WriterActivity, WriterStatus};
+use dlc_protocol::types::{BlobId, JobId, Time};
+
+use crate::admission::{Admission, Decision};
+use crate::earlier::EarlierRows;
+use crate::environment::Environment;
+use crate::error::WriteError;
+use crate::lease::LEASE_TIME;
+use crate::orders::{Goal, WriterOrders};
+use crate::session::{Progress, Session};
+
+/// How often the lease of another run is read.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// A writer that is not stuck reports at least this often.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What a writer tells its node.
+#[derive(Clone, Debug)]
+pub struct WriterReport {
+    /// The job.
+    pub job: JobId,
+    /// What the coordinator needs to know.
+    pub status: WriterStatus,
+    /// Sent once, when the destination is opened.
+    pub earlier: Option<Arc<EarlierRows>>,
+}
+
+enum State {
+    Admission(Box<Admission>),
+    Session(Box<Session>),
+    Ended,
+}
+
+/// Carries out [`WriterOrders`]. The crate documentation describes how to drive it.
+pub struct Writer {
+    orders: WriterOrders,
+    state: State,
+    status: WriterStatus,
+    written: BTreeSet<BlobId>,
+    earlier: Option<Arc<EarlierRows>>,
+    /// No step is made before this time, even with new orders.
+    retry_at: Time,
+    /// The last reported status, and when.
+    reported: Option<(WriterStatus, Time)>,
+}
+
+impl Writer {
+    /// Creates a writer that has not looked at its destination yet.
+    pub fn new(orders: WriterOrders) -> Writer {
+        Writer {
+            status: WriterStatus { generation: orders.generation, ..WriterStatus::default() },
+            orders,
+            state: State::Admission(Box::default()),
+            written: BTreeSet::new(),
+            earlier: None,
+            retry_at: Time(0),
+            reported: None,
+        }
+    }
+
+    /// Replaces the orders with newer ones of the same generation. Make a step afterwards.
+    pub fn handle_orders(&mut self, orders: WriterOrders) {
+        self.written.retain(|id| orders.segments.iter().any(|segment| segment.blob.id == *id));
+        self.orders = orders;
+    }
+
+    /// Does the next piece of work, which may block. Returns when to call it again: `now` unless it
+    /// is idle.
+    pub fn step(&mut self, now: Time, environment: &mut dyn Environment) -> Time {
+        if now < self.retry_at {
+            return self.retry_at;
+        }
+        let next = self.try_step(now, environment).unwrap_or_else(|error| {
+            self.handle_error(&error, environment);
+            self.retry_at = now + RETRY_DELAY;
+            self.retry_at
+        });
+        next.min(now + REPORT_INTERVAL)
+    }
+
+    /// Returns a report if the status has changed, or as a sign of life. Call it after each step.
+    pub fn poll_report(&mut self, now: Time) -> Option<WriterReport> {
+        self.status.written = self.written.iter().copied().collect();
+        let is_known = |(status, at): &(WriterStatus, Time)| {
+            *status == self.status && now < *at + REPORT_INTERVAL
+        };
+        if self.reported.as_ref().is_some_and(is_known) {
+            return None;
+        }
+        self.reported = Some((self.status.clone(), now));
+        let status = self.status.clone();
+        Some(WriterReport { job: self.orders.job, status, earlier: self.earlier.take() })
+    }
+
+    fn try_step(
+        &mut self,
+        now: Time,
+        environment: &mut dyn Environment,
+    ) -> Result<Time, WriteError> {
+        let orders = &self.orders;
+        match &mut self.state {
+            State::Admission(_) if orders.goal == Goal::Abandon && orders.first_epoch.is_none() => {
+                self.end(WriterActivity::Closed(None));
+            }
+            State::Admission(admission) => {
+                match admission.step(now, orders, environment.storage())? {
+                    Decision::Undecided => {}
+                    Decision::Acquired(lease) => {
+                        self.state = State::Session(Session::new(*lease).into())
+                    }
+                    Decision::Wait(job) => {
+                        self.status.activity = WriterActivity::Waiting(format!(
+                            "job {job} of an earlier or another cluster holds the lease of {}, which is \
+                         taken over if it is not renewed for {} s",
+                            orders.parts.root,
+                            LEASE_TIME.as_secs()
+                        ));
+                        return Ok(now + WATCH_INTERVAL);
+                    }
+                }
+            }
+            State::Session(session) => {
+                session.set_urgent(self.status.activity != WriterActivity::Working);
+                let progress = session.step(now, orders, &self.written, environment)?;
+                return Ok(self.handle_progress(now, progress));
+            }
+            State::Ended => return Ok(now + REPORT_INTERVAL),
+        }
+        Ok(now)
+    }
+
+    /// A failure stays in the status until rows are written, because a full disk may have room for a
+    /// lease.
+    fn handle_progress(&mut self, now: Time, progress: Progress) -> Time {
+        match progress {
+            Progress::Busy => {}
+            Progress::Idle(until) => {
+                if self.orders.segments.len() == self.written.len() {
+                    self.status.activity = WriterActivity::Working;
+                }
+                return until;
+            }
+            Progress::Opened(opened, earlier) => {
+                if self.status.opened.replace(opened).is_none() {
+                    self.status.activity = WriterActivity::Working;
+                    self.earlier = Some(earlier);
+                }
+            }
+            Progress::Written(segments) => {
+                self.written.extend(segments);
+                self.status.activity = WriterActivity::Working;
+            }
+            Progress::Closed(table) => self.end(WriterActivity::Closed(table)),
+        }
+        now
+    }
+
+    fn end(&mut self, activity: WriterActivity) {
+        self.status.activity = activity;
+        self.state = State::Ended;
+    }
+
+    fn handle_error(&mut self, error: &WriteError, environment: &dyn Environment) {
+        let activity = error.to_activity(&self.orders.parts.root);
+        let state = std::mem::replace(&mut self.state, State::Admission(Box::default()));
+        if !matches!(activity, WriterActivity::Refused(_)) {
+            self.status.activity = activity;
+            return;
+        }
+        if let State::Session(mut session) = state {
+            // If this fails, the next run waits for the lease to expire.
+            let lease = &mut session.destination.lease;
+            lease.release(None);
+            while !lease.is_idle() && lease.step(environment.storage()).is_ok() {}
+        }
+        self.end(activity);
+    }
+}

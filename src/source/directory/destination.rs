@@ -1,0 +1,152 @@
+//! The [`Storage`] of a directory.
+//!
+//! Each access opens the directory again, below the writable ones, and then names one file in it
+//! without following a link.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use dlc_protocol::listing::ByteRange;
+use dlc_protocol::parts::DestinationFile;
+use dlc_sink::{Listing, Storage, StorageError, StoredFile};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags};
+use rustix::io::Errno;
+
+use super::confinement::{Confinement, SharedDirectories};
+use super::open;
+use crate::error::write::{of_errno, of_root};
+
+/// The umask decides, as for any other program.
+const FILE_MODE: Mode = Mode::from_raw_mode(0o666);
+const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o777);
+
+pub(crate) struct DirectoryDestination {
+    writable: SharedDirectories,
+    path: PathBuf,
+}
+
+fn of_io(error: io::Error) -> StorageError {
+    of_errno(open::errno(&error))
+}
+
+impl DirectoryDestination {
+    pub(crate) fn new(writable: SharedDirectories, path: &Path) -> DirectoryDestination {
+        DirectoryDestination { writable, path: path.into() }
+    }
+
+    fn open(&self, path: &Path) -> Result<OwnedFd, StorageError> {
+        let (handle, _) = Confinement::enter(&self.writable, path).map_err(of_root)?;
+        open::beneath(&handle, Path::new("."), open::LIST).map_err(of_errno)
+    }
+
+    fn create_directory(&self, path: &Path) -> Result<OwnedFd, StorageError> {
+        match (self.open(path), path.parent().zip(path.file_name())) {
+            (Err(StorageError::Missing), _) if self.writable.paths.iter().any(|it| it == path) => {
+                std::fs::create_dir_all(path).map_err(of_io)?
+            }
+            (Err(StorageError::Missing), Some((parent, name))) => {
+                let parent = self.create_directory(parent)?;
+                match rustix::fs::mkdirat(&parent, name, DIRECTORY_MODE) {
+                    Ok(()) | Err(Errno::EXIST) => sync(&parent)?,
+                    Err(cause) => return Err(of_errno(cause)),
+                }
+            }
+            (result, _) => return result,
+        }
+        self.open(path).map_err(|error| match error {
+            // It is a link to nowhere.
+            StorageError::Missing => of_errno(Errno::NOTDIR),
+            error => error,
+        })
+    }
+
+    fn open_file(
+        directory: &OwnedFd,
+        file: DestinationFile,
+        flags: OFlags,
+    ) -> Result<File, StorageError> {
+        let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let opened = rustix::fs::openat(directory, file.to_string(), flags, FILE_MODE);
+        Ok(opened.map_err(of_errno)?.into())
+    }
+}
+
+/// Some network and FUSE file systems cannot sync a directory, and need not.
+fn sync(directory: &OwnedFd) -> Result<(), StorageError> {
+    match rustix::fs::fsync(directory) {
+        Ok(()) | Err(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS) => Ok(()),
+        Err(cause) => Err(of_errno(cause)),
+    }
+}
+
+/// Returns `None` for a file that was deleted meanwhile.
+fn describe(directory: &OwnedFd, name: String) -> Option<Result<StoredFile, StorageError>> {
+    if DestinationFile::parse(&name).is_none() {
+        return Some(Ok(StoredFile { name, bytes: None }));
+    }
+    match rustix::fs::statat(directory, &name, AtFlags::SYMLINK_NOFOLLOW) {
+        Ok(stat) => {
+            let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+            Some(Ok(StoredFile { name, bytes: is_regular.then_some(stat.st_size as u64) }))
+        }
+        Err(Errno::NOENT) => None,
+        Err(cause) => Some(Err(of_errno(cause))),
+    }
+}
+
+impl Storage for DirectoryDestination {
+    fn prepare(&self) -> Result<(), StorageError> {
+        self.create_directory(&self.path).map(drop)
+    }
+
+    fn list(&self, prefix: &str) -> Result<Listing<'_>, StorageError> {
+        let directory = self.open(&self.path)?;
+        let prefix = prefix.to_string();
+        let entries = Dir::read_from(&directory).map_err(of_errno)?;
+        Ok(Box::new(entries.filter_map(move |entry| {
+            let name = match entry {
+                Ok(entry) => entry.file_name().to_string_lossy().into_owned(),
+                Err(cause) => return Some(Err(of_errno(cause))),
+            };
+            let is_wanted = name.starts_with(&prefix) && !matches!(name.as_str(), "." | "..");
+            is_wanted.then(|| describe(&directory, name))?
+        })))
+    }
+
+    fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError> {
+        let mut file = Self::open_file(&self.open(&self.path)?, file, open::READ)?;
+        file.seek(SeekFrom::Start(range.offset)).map_err(of_io)?;
+        let mut content = Vec::new();
+        file.take(range.length).read_to_end(&mut content).map_err(of_io)?;
+        Ok(content)
+    }
+
+    fn create(&self, name: DestinationFile, content: &[u8]) -> Result<(), StorageError> {
+        let directory = self.open(&self.path)?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let mut file = Self::open_file(&directory, name, flags)?;
+        if let Err(error) = file.write_all(content).and_then(|()| file.sync_all()) {
+            // A full disk must not fill with attempts.
+            let _ = rustix::fs::unlinkat(&directory, name.to_string(), AtFlags::empty());
+            return Err(of_io(error));
+        }
+        sync(&directory)
+    }
+
+    fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {
+        let directory = self.open(&self.path)?;
+        rustix::fs::renameat(&directory, from.to_string(), &directory, to.to_string())
+            .map_err(of_errno)?;
+        sync(&directory)
+    }
+
+    fn delete(&self, file: DestinationFile) -> Result<(), StorageError> {
+        let directory = self.open(&self.path)?;
+        match rustix::fs::unlinkat(&directory, file.to_string(), AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => sync(&directory),
+            Err(cause) => Err(of_errno(cause)),
+        }
+    }
+}

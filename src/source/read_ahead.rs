@@ -1,0 +1,46 @@
+//! Lists the next page while the coordinator looks up and commits the last one.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use dlc_protocol::listing::{Cursor, ListedPage};
+
+use crate::error::RootError;
+use crate::listing::Listing;
+use crate::threads::{IoThreads, Operation, record_progress};
+
+/// How often a waiting thread checks whether the listing has stalled.
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+
+/// A page that is being listed on a thread of its share.
+pub struct ReadAhead {
+    cursor: Cursor,
+    operation: Operation,
+    result: Receiver<Result<(Listing, ListedPage), RootError>>,
+}
+
+impl ReadAhead {
+    /// Starts the next page of `listing`. Returns `None` if the share has stalled.
+    pub fn start(mut listing: Listing, threads: &IoThreads) -> Option<ReadAhead> {
+        let cursor = listing.cursor().clone();
+        let (sender, result) = sync_channel(1);
+        let list = move || {
+            let page = listing.next_page();
+            // Nobody receives if another node was asked for the page.
+            let _ = sender.send(page.map(|page| (listing, page)));
+        };
+        Some(ReadAhead { cursor, operation: threads.submit(list).ok()?, result })
+    }
+
+    /// Waits for the page, and returns it with its listing. Returns `None` if it does not begin at
+    /// `cursor`, or has failed: the fault may be gone by now.
+    pub fn finish(self, cursor: &Cursor) -> Option<(Listing, ListedPage)> {
+        while self.cursor == *cursor && self.operation.check().is_ok() {
+            match self.result.recv_timeout(POLL_PERIOD) {
+                Err(RecvTimeoutError::Timeout) => record_progress(),
+                result => return result.ok()?.ok(),
+            }
+        }
+        None
+    }
+}

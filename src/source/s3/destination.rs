@@ -1,0 +1,83 @@
+//! The [`Storage`] of a prefix in a bucket. A rename is a copy inside the store, which fails if its
+//! source is gone, and a deletion.
+
+use std::io::Read as _;
+use std::sync::Arc;
+
+use dlc_protocol::listing::ByteRange;
+use dlc_protocol::parts::DestinationFile;
+use dlc_sink::{Listing, Storage, StorageError, StoredFile};
+
+use super::Prefix;
+use super::client::{Client, Download};
+use super::pagination::Pagination;
+use super::responses::ListedObject;
+use crate::error::write::of_s3;
+
+pub(crate) struct BucketDestination(Prefix);
+
+impl BucketDestination {
+    pub(crate) fn new(client: Arc<Client>, address: &str) -> BucketDestination {
+        BucketDestination(Prefix::new(client, address))
+    }
+
+    fn key(&self, file: DestinationFile) -> String {
+        self.0.key(&file.to_string())
+    }
+
+    /// Returns `None` for the empty object that stands for the prefix itself.
+    fn describe(&self, object: ListedObject) -> Option<StoredFile> {
+        let name = object.key.strip_prefix(&self.0.key("")).filter(|name| !name.is_empty())?;
+        Some(StoredFile { name: name.into(), bytes: Some(object.bytes) })
+    }
+}
+
+impl Storage for BucketDestination {
+    fn prepare(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn list(&self, prefix: &str) -> Result<Listing<'_>, StorageError> {
+        let prefix = prefix.to_string();
+        let mut pagination = Pagination::new(None);
+        let next_page = move || {
+            Some(match pagination.next_page(|from, count| self.0.page(&prefix, from, count))? {
+                Ok(objects) => {
+                    objects.into_iter().filter_map(|it| self.describe(it)).map(Ok).collect()
+                }
+                Err(cause) => vec![Err(of_s3(cause))],
+            })
+        };
+        Ok(Box::new(std::iter::from_fn(next_page).flatten()))
+    }
+
+    fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError> {
+        let read = |download: &mut Download| {
+            let mut content = Vec::new();
+            // Only a read past the end returns the connection to the pool.
+            download.take(range.length + 1).read_to_end(&mut content)?;
+            content.truncate(range.length as usize);
+            Ok(content)
+        };
+        match self.0.client.get(self.0.bucket(), &self.key(file), Some(range), read) {
+            Err(error) if error.code() == Some("InvalidRange") => Ok(Vec::new()),
+            result => result.map_err(of_s3),
+        }
+    }
+
+    fn create(&self, file: DestinationFile, content: &[u8]) -> Result<(), StorageError> {
+        self.0.client.create(self.0.bucket(), &self.key(file), content).map_err(of_s3)
+    }
+
+    fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {
+        self.0.client.copy(self.0.bucket(), &self.key(from), &self.key(to)).map_err(of_s3)?;
+        self.delete(from)
+    }
+
+    fn delete(&self, file: DestinationFile) -> Result<(), StorageError> {
+        match self.0.client.delete(self.0.bucket(), &self.key(file)).map_err(of_s3) {
+            Err(StorageError::Missing) => Ok(()),
+            result => result,
+        }
+    }
+}

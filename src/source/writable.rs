@@ -1,0 +1,61 @@
+//! The directories and buckets below which a node may write parts.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dlc_protocol::listing::{is_below, is_in_bucket, normalize_root};
+use dlc_sink::{Storage, StorageError};
+
+use crate::directory::{DirectoryDestination, SharedDirectories};
+use crate::error::{ShareError, WriteFault};
+use crate::s3::{BucketDestination, Client};
+use crate::shares::{Resolved, resolve_directories};
+
+/// The directories and buckets given with `--writable`. The default is none. Clones are cheap.
+#[derive(Clone, Default)]
+pub struct Writable {
+    directories: SharedDirectories,
+    addresses: Arc<[String]>,
+    /// `None` if there are no `addresses`.
+    s3: Option<Arc<Client>>,
+}
+
+impl Writable {
+    /// Permits writes below directories and S3 addresses. A directory may be missing or hang.
+    ///
+    /// # Errors
+    /// As for [`Shares::new`](crate::Shares::new).
+    pub fn new(paths: &[PathBuf], private: &[PathBuf]) -> Result<Writable, ShareError> {
+        let (addresses, directories): (Vec<&PathBuf>, Vec<&PathBuf>) =
+            paths.iter().partition(|path| path.to_str().is_some_and(|text| text.contains("://")));
+        let normalize = |path: &&PathBuf| {
+            let address = path.to_str().filter(|text| is_in_bucket(text)).and_then(normalize_root);
+            address.ok_or(ShareError::InvalidAddress)
+        };
+        let addresses: Arc<[String]> = addresses.iter().map(normalize).collect::<Result<_, _>>()?;
+        let s3 = (!addresses.is_empty()).then(Client::from_environment).transpose()?;
+        let Resolved { directories, .. } = resolve_directories(&directories, private)?;
+        Ok(Writable { directories, addresses, s3: s3.map(Arc::new) })
+    }
+
+    /// Returns the directories and S3 addresses, normalized like the root of a destination.
+    pub fn paths(&self) -> Vec<String> {
+        let directories = self.directories.paths.iter().map(|path| path.display().to_string());
+        directories.chain(self.addresses.iter().cloned()).collect()
+    }
+
+    /// Returns the destination `root`. Nothing outside it can be changed through it. Does not block.
+    ///
+    /// # Errors
+    /// It is not below one of the paths.
+    pub fn destination(&self, root: &str) -> Result<Box<dyn Storage + Send>, StorageError> {
+        let is_normalized = normalize_root(root).is_some_and(|normalized| normalized == root);
+        if !is_normalized || !self.paths().iter().any(|path| is_below(root, path)) {
+            return Err(WriteFault::NotWritable.into());
+        }
+        Ok(match self.s3.clone().filter(|_| is_in_bucket(root)) {
+            Some(client) => Box::new(BucketDestination::new(client, root)),
+            None => Box::new(DirectoryDestination::new(self.directories.clone(), Path::new(root))),
+        })
+    }
+}

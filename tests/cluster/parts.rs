@@ -1,0 +1,217 @@
+//! `infer --out DIR/`: the cluster writes Parquet parts, and a second run computes what they lack.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::UNIX_EPOCH;
+
+use parquet::file::reader::{FileReader as _, SerializedFileReader};
+use parquet::record::RowAccessor as _;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
+use test_support::onnx::columns;
+use test_support::{Cluster, Disk, Process, TIMEOUT, dlc_command, wait_until};
+
+use crate::infer::{IMAGES, start_stalled, write_model_and_photos};
+use crate::shards::{SHARD_IMAGES, png, tar_shard};
+use crate::standalone::{dlc, text};
+
+/// Returns the command line of a job that writes embeddings to `out`.
+fn infer<'a>(dataset: &'a str, out: &'a str, options: &[&'a str]) -> Vec<&'a str> {
+    let start = ["--json", "infer", "net.onnx", dataset, "--task", "embedding", "--out", out];
+    [&start, options].concat()
+}
+
+/// Returns `rows`, `computed`, `errors` and `vanished` of a command's output.
+fn counts(stdout: &str) -> [u64; 4] {
+    let json: Value = serde_json::from_str(stdout).unwrap_or_else(|_| panic!("{stdout:?}"));
+    ["rows", "computed", "errors", "vanished"].map(|key| json[key].as_u64().unwrap())
+}
+
+fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+/// Returns the sorted column `file` of all parts in `directory`.
+fn files(directory: &Path) -> Vec<String> {
+    let mut files = Vec::new();
+    for path in contents(directory).keys().filter(|it| it.extension().unwrap() == "parquet") {
+        let reader = SerializedFileReader::new(File::open(path).unwrap()).unwrap();
+        let rows = reader.get_row_iter(None).unwrap();
+        files.extend(rows.map(|row| row.unwrap().get_string(0).unwrap().clone()));
+    }
+    files.sort();
+    files
+}
+
+#[test]
+fn the_same_command_computes_only_new_changed_and_failed_inputs() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_model_and_photos(home);
+    fs::write(home.join("photos/0.png"), b"\x89PNG\r\n\x1a\n").unwrap();
+    let table = home.join("photos/table");
+    let run = |options, status| {
+        let output = dlc(home, &infer("photos", "photos/table/", options)).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        text(if status == 1 { &output.stderr } else { &output.stdout })
+    };
+    assert_eq!(counts(&run(&[], 3)), [20, 20, 1, 0]);
+    let first = files(&table);
+
+    fs::write(home.join("photos/0.png"), png(0)).unwrap();
+    fs::write(home.join("photos/1.png"), png(1)).unwrap();
+    fs::write(home.join("photos/new.png"), png(2)).unwrap();
+    fs::remove_file(home.join("photos/2.png")).unwrap();
+    let output = run(&[], 0);
+    assert_eq!(counts(&output), [21, 3, 0, 1]);
+    assert!(output.contains(r#""skipped":0"#), "the table is listed as input: {output}");
+    assert_eq!(files(&table), [first, vec!["new.png".into()]].concat());
+
+    let before = contents(&table);
+    assert!(run(&["--normalize"], 1).contains("no option --normalize"));
+    assert_eq!(contents(&table), before);
+    assert_eq!(counts(&run(&[], 0)), [21, 0, 0, 1]);
+    let parts = |all: BTreeMap<PathBuf, _>| {
+        all.into_iter().filter(|it| it.0.extension().unwrap() != "json")
+    };
+    assert!(parts(contents(&table)).eq(parts(before)));
+    fs::write(table.join("notes.txt"), "mine").unwrap();
+    assert!(run(&[], 1).contains("contains notes.txt"));
+}
+
+#[test]
+fn an_interrupted_run_keeps_its_rows_and_releases_its_lease() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_model_and_photos(home);
+    let infer = || dlc(home, &infer("photos", "table/", &["1"]));
+    let (child, stall) = start_stalled(home, infer());
+    let has_segment = || {
+        let is_node =
+            |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("dlc-node");
+        let node = fs::read_dir(home).unwrap().flatten().find(is_node).unwrap();
+        text(&fs::read(node.path().join("log")).unwrap()).contains("/rows-")
+    };
+    wait_until("some rows are sealed", TIMEOUT, has_segment);
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    let output = child.wait_with_output().unwrap();
+    drop(stall);
+    assert_eq!(output.status.code(), Some(130), "{output:?}");
+    assert!(!home.join("table/_manifest.json").exists());
+    let kept = files(&home.join("table")).len() as u64;
+    assert!(kept > 0);
+
+    let output = infer().output().unwrap();
+    assert!(!text(&output.stderr).contains("lease"), "{output:?}");
+    assert_eq!(counts(&text(&output.stdout)), [IMAGES as u64, IMAGES as u64 - kept, 0, 0]);
+}
+
+#[test]
+fn one_node_writes_the_rows_of_shards_to_a_bucket() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let Some(store) = Minio::start(&dir.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
+    write_model_and_photos(dir);
+    (0..3).for_each(|shard| store.put(&format!("set/{shard}.tar"), &tar_shard(shard)));
+    let bucket = format!("s3://{BUCKET}");
+    let mut cluster = Cluster::without_models(dir);
+    for (name, option) in [("n1", "--share"), ("n2", "--share"), ("n3", "--writable")] {
+        let mut command = cluster.node_command(name, &["--join", option, &bucket]);
+        minio::configure(&mut command, store.addr, SECRET_KEY);
+        let node = Process::start(command, &dir.join(format!("{name}.log"))).unwrap();
+        cluster.nodes.insert(name.into(), node);
+    }
+    cluster.wait_for_members(3);
+    let dataset = format!("{bucket}/set/*.tar");
+    let out = format!("{bucket}/a table+/");
+    let command = infer(&dataset, &out, &["--keep", "id"]);
+    let images = SHARD_IMAGES as u64;
+    assert_eq!(counts(&cluster.ok("n1", &command)), [3 * images, 3 * images, 0, 0]);
+    assert!(!cluster.ok("n1", &["store"]).contains("rows-"));
+    let rows = |job| {
+        let lines = cluster.ok("n1", &["--json", "results", job, "-"]);
+        Vec::from_iter(lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()))
+    };
+    let first = rows("0");
+
+    store.put("set/1.tar", &tar_shard(3));
+    assert_eq!(counts(&cluster.ok("n1", &command)), [3 * images, images, 0, 0]);
+    let second = rows("1");
+    let is_changed = |row: &&Value| row["file"].as_str().unwrap().starts_with("1.tar");
+    let unchanged =
+        |rows: &[Value]| Vec::from_iter(rows.iter().filter(|row| !is_changed(row)).cloned());
+    assert_eq!(unchanged(&first), unchanged(&second));
+    assert_eq!(second.iter().find(is_changed).unwrap()["id"], (3 * images).to_string());
+    assert_eq!(
+        cluster.json("n1", &["tail", "1", "1"])["rows"][0]["file"],
+        second.last().unwrap()["file"]
+    );
+    let refusal = cluster.refused("n1", &["results", "0", "rows.jsonl"]);
+    assert!(refusal.contains("a later run has replaced"), "{refusal}");
+}
+
+#[test]
+fn a_full_destination_makes_the_job_wait_and_links_lead_nowhere() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let Some(disk) = Disk::tmpfs(&dir.join("out"), 1) else { return };
+    write_model_and_photos(dir);
+    fs::create_dir(dir.join("elsewhere")).unwrap();
+    symlink("../elsewhere", dir.join("out/link")).unwrap();
+    let mut cluster = Cluster::without_models(dir);
+    cluster.start_with("n1", &["--join", "--writable", disk.path().to_str().unwrap()]).unwrap();
+    cluster.wait_for_members(1);
+    cluster.ok("n1", &["upload_data", "photos"]);
+    let refusal = |out| cluster.refused("n1", &infer("photos", out, &["--detach"]));
+    assert!(refusal("elsewhere/").contains("--writable"));
+    assert!(refusal("out/link/table/").contains("outside the writable"));
+    assert_eq!(fs::read_dir(dir.join("elsewhere")).unwrap().count(), 0);
+    assert_eq!(counts(&cluster.ok("n1", &infer("photos", "out/table/", &[]))), [20, 20, 0, 0]);
+
+    fs::write(dir.join("photos/1.png"), png(1)).unwrap();
+    File::open(dir.join("photos/2.png")).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    cluster.ok("n1", &["upload_data", "photos"]);
+    disk.fill();
+    let output = cluster.dlc("n1", &infer("photos", "out/table/", &["--detach"]));
+    assert!(output.status == 0 && output.stderr.contains("its disk is full"), "{output:?}");
+    assert!(refusal("out/table/").contains("job 2 is writing to"));
+    disk.clear();
+    assert_eq!(counts(&cluster.ok("n1", &["--json", "wait", "2"])), [20, 1, 0, 0]);
+}
+
+#[test]
+fn other_tools_write_the_shards_and_read_the_parts() {
+    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
+        return test_support::skipped(
+            "set REFERENCE_PYTHON to a Python with the packages in tests/reference/shards.py",
+        );
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let Some(store) = Minio::start(&dir.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
+    test_support::write_examples("roses", 12, &dir.join("site/photos"));
+    fs::write(dir.join("net.onnx"), columns(3, 8)).unwrap();
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let mut cluster = Cluster::without_models(dir);
+    let mut node = cluster.node_command("n1", &["--join", "--share", "site", "--writable", "out"]);
+    node.args(["--share", &format!("http://127.0.0.1:{port}/photos")]);
+    node.args(["--writable", &format!("s3://{BUCKET}")]);
+    minio::configure(node.current_dir(dir), store.addr, SECRET_KEY);
+    cluster.nodes.insert("n1".into(), Process::start(node, &dir.join("n1.log")).unwrap());
+    cluster.wait_for_members(1);
+
+    let dlc = dlc_command(cluster.nodes["n1"].addr, dir, &[]);
+    let mut script = Command::new(python);
+    script.arg(test_support::root().join("tests/reference/shards.py")).current_dir(dir);
+    script.arg(dlc.get_program()).args(dlc.get_args());
+    script.envs(dlc.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    script.env("PORT", port.to_string()).env("BUCKET", BUCKET).env("AWS_ALLOW_HTTP", "true");
+    minio::configure(&mut script, store.addr, SECRET_KEY);
+    assert!(script.status().unwrap().success());
+}

@@ -1,0 +1,197 @@
+//! Writers without a cluster. One is paused at every step in turn, another one takes over and
+//! completes, and then the first one wakes up.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::encode;
+use dlc_protocol::job::{JobSpec, SourceSpec};
+use dlc_protocol::listing::ListedFile;
+use dlc_protocol::parts::{DestinationFile, SourceColumns, Verdict, WriterActivity};
+use dlc_protocol::results::Row;
+use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
+use dlc_sink::{EarlierRows, Goal, RunCounts, Writer, WriterOrders};
+
+use super::checks::History;
+use super::dataset::{Night, outcome_of};
+use super::job_spec;
+use super::storage::{MemoryEnvironment, MemoryStorage};
+
+const SEGMENT_ROWS: usize = 5;
+
+/// The state of a job, which gives its writer one segment at a time.
+#[derive(Clone)]
+struct Coordinator {
+    orders: WriterOrders,
+    night: Night,
+    unwritten: Vec<Arc<[u8]>>,
+    counts: RunCounts,
+}
+
+struct Run {
+    coordinator: Coordinator,
+    writer: Writer,
+    now: Time,
+    activity: WriterActivity,
+}
+
+impl Coordinator {
+    fn new(night: Night) -> Coordinator {
+        let spec = JobSpec { source: SourceSpec::Share, ..job_spec(night) };
+        let orders = WriterOrders {
+            job: JobId(0),
+            generation: 1,
+            parts: spec.parts().expect("it writes parts").clone(),
+            spec,
+            columns: SourceColumns::default(),
+            first_epoch: None,
+            segments: Vec::new(),
+            goal: Goal::Collect,
+        };
+        Coordinator { orders, night, unwritten: Vec::new(), counts: RunCounts::default() }
+    }
+
+    fn compute(&mut self, earlier: &EarlierRows) {
+        let files = self.night.list_all();
+        let identities = Vec::from_iter(files.iter().filter_map(|file| file.identity));
+        let verdicts = earlier.lookup(&identities, &Default::default());
+        let needed =
+            files.into_iter().zip(verdicts).filter(|(_, verdict)| verdict.current_rows == 0);
+        let rows =
+            Vec::from_iter((0..).zip(needed).map(|(index, (file, it))| row(index, file, it)));
+        self.counts.computed = rows.len() as u64;
+        self.counts.unchanged = (identities.len() - rows.len()) as u64;
+        self.unwritten = rows.chunks(SEGMENT_ROWS).map(|rows| encode(&rows).into()).collect();
+    }
+
+    fn segment_id(&self) -> BlobId {
+        BlobId { term: Term(1), counter: self.unwritten.len() as u64 }
+    }
+
+    fn update_orders(&mut self) {
+        let name = FileName::for_job_results(JobId(0));
+        let blob = Blob { id: self.segment_id(), name, bytes: 0, digest: Digest::of(b"") };
+        let segment = LocatedBlob { blob, sources: Vec::new() };
+        self.orders.segments = self.unwritten.last().map(|_| segment).into_iter().collect();
+        self.orders.goal =
+            if self.unwritten.is_empty() { Goal::Complete(self.counts) } else { Goal::Flush };
+    }
+}
+
+fn row(index: u32, file: ListedFile, verdict: Verdict) -> Row {
+    let outcome = file.locator.ok().and_then(|locator| outcome_of(&locator)).expect("an input");
+    let mut identity = file.identity;
+    if let Some((identity, serial)) = identity.as_mut().zip(verdict.claimed) {
+        identity.number = serial;
+    }
+    Row { index, file: file.key, truth: None, kept: None, outcome, identity }
+}
+
+impl Run {
+    fn new(coordinator: Coordinator) -> Run {
+        let writer = Writer::new(coordinator.orders.clone());
+        Run { coordinator, writer, now: Time(0), activity: WriterActivity::Working }
+    }
+
+    fn has_ended(&self) -> bool {
+        matches!(self.activity, WriterActivity::Closed(_) | WriterActivity::Refused(_))
+    }
+
+    fn step(&mut self, storage: &MemoryStorage, history: &mut History) {
+        let coordinator = &mut self.coordinator;
+        let next =
+            coordinator.unwritten.last().map(|rows| (coordinator.segment_id(), rows.clone()));
+        let mut environment = MemoryEnvironment { storage, segments: BTreeMap::from_iter(next) };
+        self.now = self.writer.step(self.now, &mut environment) + Duration::from_millis(100);
+        if let Some(change) = storage.take_change() {
+            history.check(storage).unwrap_or_else(|problem| panic!("it {change}, and {problem}"));
+        }
+        let Some(report) = self.writer.poll_report(self.now) else { return };
+        self.activity = report.status.activity;
+        if let Some((opened, earlier)) = report.status.opened.zip(report.earlier)
+            && coordinator.orders.first_epoch.is_none()
+        {
+            coordinator.orders.first_epoch = Some(opened.first_epoch);
+            coordinator.compute(&earlier);
+        } else if report.status.written.contains(&coordinator.segment_id()) {
+            coordinator.unwritten.pop();
+        } else {
+            return;
+        }
+        coordinator.update_orders();
+        self.writer.handle_orders(coordinator.orders.clone());
+    }
+
+    /// Makes up to `steps` steps.
+    fn advance(&mut self, steps: usize, storage: &MemoryStorage, history: &mut History) {
+        for _ in 0..steps {
+            if !self.has_ended() {
+                self.step(storage, history);
+            }
+        }
+    }
+
+    fn complete(mut self, storage: &MemoryStorage, history: &mut History) {
+        self.advance(1_000, storage, history);
+        assert!(matches!(self.activity, WriterActivity::Closed(Some(_))), "{:?}", self.activity);
+        assert!(history.has_completed(self.coordinator.night));
+    }
+}
+
+/// Pauses the second night at each step, and lets the writer that `succeed` returns complete.
+fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
+    for seed in 0..6 {
+        for steps in 0.. {
+            let storage = MemoryStorage::default();
+            let mut history = History::default();
+            Run::new(Coordinator::new(Night::new(seed, 0))).complete(&storage, &mut history);
+            let mut paused = Run::new(Coordinator::new(Night::new(seed, 1)));
+            paused.advance(steps, &storage, &mut history);
+            let successor = succeed(&paused.coordinator);
+            let is_other_run = successor.night != paused.coordinator.night;
+            Run::new(successor).complete(&storage, &mut history);
+            if paused.has_ended() {
+                assert!(steps > 20, "seed {seed} has had nothing to do");
+                break;
+            }
+            // A job that has not begun simply becomes the next run.
+            if !is_other_run || paused.coordinator.orders.first_epoch.is_some() {
+                let completed = storage.files.borrow().clone();
+                paused.advance(30, &storage, &mut history);
+                assert!(*storage.files.borrow() == completed, "seed {seed}, step {steps}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_paused_writer_changes_nothing_after_its_job_has_completed() {
+    pause_at_every_step(|paused| {
+        let orders = WriterOrders { generation: 2, ..paused.orders.clone() };
+        Coordinator { orders, ..paused.clone() }
+    });
+}
+
+#[test]
+fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
+    pause_at_every_step(|paused| Coordinator::new(Night { number: 3, ..paused.night }));
+}
+
+#[test]
+fn a_second_job_is_refused_while_the_lease_is_renewed() {
+    let storage = MemoryStorage::default();
+    let mut history = History::default();
+    let mut first = Run::new(Coordinator::new(Night::new(0, 0)));
+    let mut second = Run::new(Coordinator::new(Night::new(0, 1)));
+    first.advance(2, &storage, &mut history);
+    second.advance(2, &storage, &mut history);
+    assert!(matches!(second.activity, WriterActivity::Waiting(_)), "{:?}", second.activity);
+    first.advance(10, &storage, &mut history);
+    second.advance(2, &storage, &mut history);
+    assert!(matches!(second.activity, WriterActivity::Refused(_)), "{:?}", second.activity);
+    first.complete(&storage, &mut history);
+    let is_staged = |file: &DestinationFile| matches!(file, DestinationFile::Staged { .. });
+    assert!(!storage.files.borrow().keys().any(is_staged));
+}

@@ -128,7 +128,7 @@ bench-models: build models ## inference speed, for ONNX files compared with ONNX
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models
 
-bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable shards), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable shards rerun lost-cluster), NODES=, BATCHES=, ROUNDS=
 	-@tests/bench/resnet18.sh
 	-@$(MAKE) --silent data/scenes data/held-out
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs

@@ -1,4 +1,5 @@
-//! Keeps one job over SDFS and one over a share running, and checks their rows (P7, P11).
+//! Keeps three jobs running, and checks their rows (P7, P11, P20): one over SDFS, one over a share,
+//! and one that writes parts, each time to the same directory from another list.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,7 +8,7 @@ use dlc_client::{Client, ClientError, ask};
 use dlc_client::{jobs, registry};
 use dlc_model::postprocess::classification::prediction;
 use dlc_protocol::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::JobSpec;
+use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{FileName, JobId};
@@ -22,12 +23,16 @@ const INPUTS: u32 = 1_500;
 const CLASSES: u32 = 16;
 /// Small tasks make a job last long enough to meet faults.
 const BATCH_SIZE: u32 = 4;
+/// The lists name the same images, with other true labels for some, which are then computed again.
+const LISTS: u32 = 3;
 const MODEL: &str = "columns";
 
 pub struct Jobs<'a> {
     run: &'a Run,
     /// The same images as an uploaded dataset, and in place.
     datasets: [String; 2],
+    /// The paths of the lists.
+    lists: Vec<String>,
     ledger: Mutex<Ledger>,
 }
 
@@ -55,9 +60,23 @@ fn write_images(directory: &Path) {
     }
 }
 
+fn truth_of(input: u32, list: u32) -> String {
+    (input % LISTS == list).to_string()
+}
+
+fn write_list(path: &Path, list: u32) {
+    let line = |input| format!("images/{input}.png,{}\n", truth_of(input, list));
+    let lines = String::from_iter((0..INPUTS).map(line));
+    std::fs::write(path, format!("path,label\n{lines}")).expect("write the list");
+}
+
+fn input_of(row: &Row) -> Option<u32> {
+    let name = row.file.trim_start_matches("images/").strip_suffix(".png")?;
+    name.parse().ok().filter(|input| *input < INPUTS)
+}
+
 fn is_correct(row: &Row) -> bool {
-    let input = row.file.strip_suffix(".png").and_then(|it| it.parse().ok());
-    let expected = input.filter(|it| *it < INPUTS).map(|it| class_of(it).to_string());
+    let expected = input_of(row).map(|it| class_of(it).to_string());
     let label = prediction(&row.outcome).ok().flatten().map(|(label, _)| label);
     expected.is_some() && label == expected
 }
@@ -78,7 +97,10 @@ impl<'a> Jobs<'a> {
             let output = test_support::dlc(namespaces::addr(1), &run.dir, command);
             assert_eq!(output.status, 0, "{command:?}: {output:?}");
         }
-        Jobs { run, datasets: ["images".into(), images], ledger: Mutex::default() }
+        let list_path = |list| run.dir.join(format!("share/{list}.csv"));
+        (0..LISTS).for_each(|list| write_list(&list_path(list), list));
+        let lists = (0..LISTS).map(|list| list_path(list).display().to_string()).collect();
+        Jobs { run, datasets: ["images".into(), images], lists, ledger: Mutex::default() }
     }
 
     pub fn run_client(&self) {
@@ -97,12 +119,27 @@ impl<'a> Jobs<'a> {
         for dataset in
             self.datasets.iter().filter(|it| running.iter().all(|job| job.dataset != **it))
         {
-            let spec = JobSpec::new(registry::find(client, MODEL)?.model.key(), dataset);
-            let job = jobs::submit(client, JobSpec { batch_size: Some(BATCH_SIZE), ..spec })?;
-            let is_new = !self.ledger.lock().checked.contains(&job)
-                && self.ledger.lock().pending.insert(job);
-            self.run.check("P11", is_new.then_some(()).ok_or(format!("job id {job} is reused")));
+            self.submit(client, dataset, SinkSpec::Sdfs)?;
         }
+        if running.iter().all(|job| job.parts.is_none()) {
+            let list = &self.lists[self.run.now().millis() as usize % self.lists.len()];
+            let root = self.run.dir.join("out/table").display().to_string();
+            self.submit(client, list, jobs::parts_sink(root))?;
+        }
+        Ok(())
+    }
+
+    fn submit(
+        &self,
+        client: &mut Client,
+        dataset: &str,
+        sink: SinkSpec,
+    ) -> Result<(), ClientError> {
+        let spec = JobSpec::new(registry::find(client, MODEL)?.model.key(), dataset);
+        let job = jobs::submit(client, JobSpec { batch_size: Some(BATCH_SIZE), sink, ..spec })?;
+        let is_new =
+            !self.ledger.lock().checked.contains(&job) && self.ledger.lock().pending.insert(job);
+        self.run.check("P11", is_new.then_some(()).ok_or(format!("job id {job} is reused")));
         Ok(())
     }
 
@@ -116,13 +153,16 @@ impl<'a> Jobs<'a> {
         {
             self.run.check("P11", Err(format!("job {job} was submitted, and is lost")));
         }
+        let last_run = listed.iter().rfind(|it| it.info.parts.is_some()).map(|it| it.info.job);
         let (ended, running): (Vec<_>, _) =
             listed.into_iter().map(|it| it.info).partition(|it| it.status.has_ended());
         for info in ended {
-            if !ledger.checked.contains(&info.job) {
+            // A submission that was not acknowledged may have started the next run.
+            let is_replaced = info.parts.is_some() && Some(info.job) != last_run;
+            if !ledger.checked.contains(&info.job) && !is_replaced {
                 self.check_rows(client, &info)?;
-                ledger.checked.insert(info.job);
             }
+            ledger.checked.insert(info.job);
             if !ledger.deleted.contains(&info.job) {
                 match client
                     .change(CatalogCommand::Delete(vec![FileName::for_job_results(info.job)]))
@@ -139,15 +179,26 @@ impl<'a> Jobs<'a> {
 
     fn check_rows(&self, client: &mut Client, info: &JobInfo) -> Result<(), ClientError> {
         let JobInfo { job, status, dataset, problem, .. } = info;
+        let list = (0..).zip(&self.lists).find(|(_, path)| *path == dataset).map(|(list, _)| list);
         let result = if *status == JobStatus::Completed {
             let rows: Vec<Row> = jobs::results(client, *job)?.rows.collect::<Result<_, _>>()?;
-            test_checkers::rows::check(&rows, Some(INPUTS.into()), is_correct)
+            let is_current = |row: &Row| {
+                list.zip(input_of(row))
+                    .is_none_or(|(list, input)| row.truth == Some(truth_of(input, list)))
+            };
+            test_checkers::rows::check(&rows, Some(INPUTS.into()), |row| {
+                is_correct(row) && is_current(row)
+            })
         } else {
             Err(format!("is {status:?}: {problem:?}"))
         };
-        self.run.check("P7", result.map_err(|it| format!("job {job} over {dataset} {it}")));
-        let source = if *dataset == self.datasets[0] { "SDFS" } else { "the share" };
-        self.run.count(&format!("jobs checked: from {source}"));
+        let (guarantee, kind) = match list {
+            Some(_) => ("P20", "into parts"),
+            None if *dataset == self.datasets[0] => ("P7", "from SDFS"),
+            None => ("P7", "from the share"),
+        };
+        self.run.check(guarantee, result.map_err(|it| format!("job {job} over {dataset} {it}")));
+        self.run.count(&format!("jobs checked: {kind}"));
         Ok(())
     }
 

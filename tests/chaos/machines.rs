@@ -83,6 +83,7 @@ impl Machine {
         let name = format!("n{}", self.index);
         let mut command = namespaces::node_command(self.index, &name);
         command.args(["--threads", "1", "--http", "off", "--share"]).arg(self.dir.join("share"));
+        command.arg("--writable").arg(self.dir.join("out"));
         command.args(WORKERS.contains(&self.index).then_some("--worker"));
         command.env("LD_PRELOAD", libfaketime().expect("checked at the start"));
         command.env("FAKETIME_TIMESTAMP_FILE", self.clock_file());

@@ -17,7 +17,7 @@ use test_support::measurements::{env_number, memory_kib, record};
 use test_support::onnx::{columns, file, graph, node, value};
 
 /// The number of distinct images. Every directory of a job links to all of them.
-const IMAGES: usize = 1_000;
+pub const IMAGES: usize = 1_000;
 /// Their width and height in pixels. With three channels, that makes an embedding of 768 values.
 const SIDE: u32 = 16;
 const BASELINE_INPUTS: usize = 100_000;
@@ -108,7 +108,7 @@ fn column(image: usize) -> u32 {
 }
 
 /// Writes images with a single bright value, whose position and level make them distinct.
-fn write_images(dir: &Path) {
+pub fn write_images(dir: &Path) {
     std::fs::create_dir_all(dir).expect("create the directory");
     let values = 3 * SIDE * SIDE;
     for number in 0..IMAGES as u32 {
@@ -122,7 +122,7 @@ fn write_images(dir: &Path) {
 }
 
 /// Writes a model whose label is the brightest column, and one whose embedding is the pixels.
-fn write_models(dir: &Path) {
+pub fn write_models(dir: &Path) {
     let side = i64::from(SIDE);
     let pixels = graph(
         &[node("Flatten", &["image"], &["features"], &[])],
@@ -137,7 +137,7 @@ fn write_models(dir: &Path) {
 }
 
 /// Returns a directory with `inputs` images, in subdirectories that are links.
-fn link_images(share: &Path, inputs: usize) -> PathBuf {
+pub fn link_images(share: &Path, inputs: usize) -> PathBuf {
     let root = share.join(inputs.to_string());
     if std::fs::create_dir(&root).is_ok() {
         for number in 0..inputs / IMAGES {

@@ -15,7 +15,9 @@
 //! - `large`: ten million inputs in one job over a share;
 //! - `many`: a million inputs, and a thousand concurrent jobs;
 //! - `unreadable`: a job over MinIO in which a tenth of the objects cannot be read;
-//! - `shards`: tar shards in MinIO, compared with their images in a directory.
+//! - `shards`: tar shards in MinIO, compared with their images in a directory;
+//! - `rerun`: the same command again over a million inputs, with 1 % new ones;
+//! - `lost-cluster`: a job from MinIO to MinIO that a new cluster completes.
 
 mod accuracy;
 mod baseline;
@@ -25,6 +27,7 @@ mod held_out;
 mod large;
 mod many;
 mod photographs;
+mod reruns;
 mod shards;
 mod siege;
 mod throughput;
@@ -52,5 +55,7 @@ fn main() -> ExitCode {
         ("many", many::measure),
         ("unreadable", unreadable::measure),
         ("shards", shards::measure),
+        ("rerun", reruns::measure_rerun),
+        ("lost-cluster", reruns::measure_lost_cluster),
     ])
 }

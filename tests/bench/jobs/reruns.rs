@@ -1,0 +1,128 @@
+//! Jobs that write parts, and the same command again: over a million inputs with a few new ones, and
+//! on a new cluster after the first one is lost.
+//!
+//! `INPUTS` sets the number of inputs of the first, in multiples of 1,000.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use test_support::measurements::{env_number, memory_kib, record};
+use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
+use test_support::{Cluster, Process, TIMEOUT, dlc_command, sample_images, wait_until};
+
+use crate::large::{IMAGES, link_images, write_images, write_models};
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+const SHARDS: usize = 24;
+const SHARD_IMAGES: usize = 150;
+
+/// Runs `infer` to its end. Returns its `--json` object and its time in seconds.
+fn infer(cluster: &Cluster, arguments: &[&str]) -> (Value, f64) {
+    let started = Instant::now();
+    let arguments = [&["--json", "infer"], arguments].concat();
+    let output = dlc_command(cluster.nodes["n1"].addr, &cluster.dir, &arguments).output();
+    let output = output.expect("`dlc` starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    (serde_json::from_slice(&output.stdout).expect("JSON"), started.elapsed().as_secs_f64())
+}
+
+pub fn measure_rerun(dir: &Path) {
+    let share = dir.join("rerun-share");
+    write_images(&share.join("images"));
+    let mut cluster = Cluster::without_models(&dir.join("rerun"));
+    write_models(&cluster.dir);
+    let path = share.to_string_lossy();
+    for name in NODES {
+        let arguments = ["--join", "--share", &path, "--writable", &path];
+        cluster.start_with(name, &arguments).expect("start the node");
+    }
+    cluster.wait_for_voters();
+    let inputs: usize = env_number("INPUTS", 1_000_000);
+    let new = (inputs / 100).next_multiple_of(IMAGES);
+    let run = |root: &Path, out: &str| {
+        let out = format!("{path}/{out}/");
+        infer(&cluster, &["columns.onnx", &root.to_string_lossy(), "--out", &out])
+    };
+    let root = link_images(&share, inputs);
+    let (first, first_seconds) = run(&root, "table");
+    assert_eq!(first["computed"], inputs);
+    let (_, computing) = run(&link_images(&share, new), "new");
+    for number in 0..new / IMAGES {
+        let link = root.join(format!("{}-new", number * inputs / new));
+        symlink("../images", link).expect("create the link");
+    }
+    let started = Instant::now();
+    let listed = dlc_source::local_images(&root, Default::default()).expect("it is readable");
+    assert_eq!(listed.count(), inputs + new);
+    let listing = started.elapsed().as_secs_f64();
+    let (second, seconds) = run(&root, "table");
+    assert_eq!([&second["computed"], &second["rows"]], [new, inputs + new]);
+    println!("first run {first_seconds:.1} s; listing {listing:.1} s; computing {computing:.1} s");
+    record("jobs.rerun.seconds", seconds, "s");
+    record("jobs.rerun.floor", listing + computing, "s");
+    let peak = |node: &Process| memory_kib(&node.child.id().to_string(), "VmHWM");
+    let megabytes = cluster.nodes.values().map(peak).max().unwrap_or(0) * 1_024 / 1_000_000;
+    record("jobs.rerun.memory", megabytes as f64, "MB");
+}
+
+pub fn measure_lost_cluster(dir: &Path) {
+    let Some(store) = Minio::start(&dir.join("lost-minio"), Ipv4Addr::LOCALHOST.into()) else {
+        return;
+    };
+    let shard = tar_of_flowers();
+    (0..SHARDS).for_each(|number| store.put(&format!("shards/{number}.tar"), &shard));
+    let dataset = format!("s3://{BUCKET}/shards/*.tar");
+    let command = ["resnet50", &dataset, "--out", &format!("s3://{BUCKET}/table/")];
+    let total = (SHARDS * SHARD_IMAGES) as u64;
+
+    let mut cluster = start_cluster(&dir.join("lost"), &store);
+    cluster.ok("n1", &[&["infer", "--detach"], &command[..]].concat());
+    let mut stats = Value::Null;
+    wait_until("half of the inputs are computed", 20 * TIMEOUT, || {
+        std::thread::sleep(Duration::from_millis(500));
+        stats = cluster.json("n1", &["job_stats"])["jobs"][0].take();
+        stats["count"].as_u64().is_some_and(|count| count >= total / 2)
+    });
+    cluster.kill_all(&NODES);
+    drop(cluster);
+    fs::remove_dir_all(dir.join("lost")).expect("remove the disks");
+
+    let (second, _) = infer(&start_cluster(&dir.join("successor"), &store), &command);
+    assert_eq!([&second["rows"], &second["errors"], &second["vanished"]], [total, 0, 0]);
+    let number = |value: &Value| value.as_f64().expect("a number");
+    let repeated = number(&stats["count"]) - number(&second["unchanged"]);
+    println!("{} rows were sealed, and {} in parts", stats["count"], second["unchanged"]);
+    // Rows count once they are sealed, which takes up to this long.
+    let unsealed_seconds = 10.0;
+    record(
+        "jobs.lost_cluster.repeated",
+        repeated / number(&stats["rate_total"]) + unsealed_seconds,
+        "s",
+    );
+}
+
+fn tar_of_flowers() -> Vec<u8> {
+    let mut builder = tar::Builder::new(Vec::new());
+    for (number, path) in sample_images(100).iter().cycle().take(SHARD_IMAGES).enumerate() {
+        builder.append_path_with_name(path, format!("{number}.jpg")).expect("read the image");
+    }
+    builder.into_inner().expect("it is in memory")
+}
+
+fn start_cluster(dir: &Path, store: &Minio) -> Cluster {
+    let mut cluster = Cluster::new(dir);
+    let bucket = format!("s3://{BUCKET}");
+    for name in NODES {
+        let options = ["--join", "--share", &bucket, "--writable", &bucket];
+        let mut command = cluster.node_command(name, &options);
+        minio::configure(&mut command, store.addr, SECRET_KEY);
+        let node = Process::start(command, &dir.join(format!("{name}.log")));
+        cluster.nodes.insert(name.into(), node.expect("it starts"));
+    }
+    cluster.wait_for_members(NODES.len());
+    cluster
+}

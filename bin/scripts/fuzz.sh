@@ -5,7 +5,7 @@ cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
 CARGO=${CARGO:-cargo}
-DECODERS=${DECODER:-datagram handshake frame log snapshot manifest onnx command table image}
+DECODERS=${DECODER:-datagram handshake frame log snapshot manifest onnx command segment image tar list parquet}
 SECONDS_EACH=${SECONDS_EACH:-1800}
 
 # SanitizerCoverage instrumentation, which guides libFuzzer's mutations.

@@ -196,4 +196,6 @@ pub struct Verdict {
     pub current_rows: u64,
     /// For the entry of a list, the serial of the row that it keeps or replaces.
     pub claimed: Option<u64>,
+    /// Whether there are rows with its key, of whatever revision.
+    pub is_known: bool,
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dlc_protocol::listing::{CursorId, ListedPage};
-use dlc_protocol::parts::{LookupReply, LookupRequest, Verdict};
+use dlc_protocol::parts::{IdentityKind, LookupReply, LookupRequest, Verdict};
 use dlc_protocol::types::{Digest, JobId, Time};
 use rangemap::RangeSet;
 
@@ -66,6 +66,10 @@ impl Lookup {
             let Some(identity) = &mut file.identity else { return true };
             let verdict = verdicts.next().unwrap_or_default();
             identity.number = verdict.claimed.unwrap_or(identity.number);
+            if identity.kind == IdentityKind::Shard {
+                identity.kind = IdentityKind::Fault;
+                return verdict.is_known;
+            }
             verdict.current_rows == 0
         });
         page.findings.shards.retain(|_| verdicts.next().is_none_or(|it| it.current_rows == 0));

@@ -5,7 +5,7 @@ use dlc_protocol::parts::{DestinationFile, PartFile};
 use dlc_protocol::types::Time;
 
 use crate::contents::{Contents, IfForeign};
-use crate::environment::Storage;
+use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::lease::{LEASE_TIME, Lease, LeaseRecord};
 use crate::manifest::Manifest;
@@ -35,13 +35,15 @@ impl Admission {
         &mut self,
         now: Time,
         orders: &WriterOrders,
-        storage: &dyn Storage,
+        environment: &dyn Environment,
     ) -> Result<Decision, WriteError> {
+        let storage = environment.storage();
         if let Some((epoch, record)) = self.decided.take() {
             let lease = Lease::acquire(storage, epoch, record)?;
             return Ok(lease.map_or(Decision::Undecided, |lease| Decision::Acquired(lease.into())));
         }
         if orders.first_epoch.is_none() {
+            check_ancestors(environment)?;
             storage.prepare()?;
         }
         let if_foreign = orders.first_epoch.map_or(IfForeign::Stop, |_| IfForeign::Continue);
@@ -79,6 +81,17 @@ impl Admission {
         }
         Ok(*since + LEASE_TIME <= now)
     }
+}
+
+/// Fails if the destination is inside another one. An ancestor that cannot be listed is none.
+fn check_ancestors(environment: &dyn Environment) -> Result<(), WriteError> {
+    for (path, storage) in environment.ancestors() {
+        let contents = Contents::list(&*storage, "_lease-", IfForeign::Continue);
+        if contents.is_ok_and(|contents| !contents.leases.is_empty()) {
+            return Err(WriteError::Nested(path));
+        }
+    }
+    Ok(())
 }
 
 fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {

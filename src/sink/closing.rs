@@ -7,13 +7,14 @@ use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, IdentityKind, PartFile};
 use dlc_protocol::results::Row;
 
+use crate::contents::list_parts;
 use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::manifest;
-use crate::orders::{Goal, WriterOrders};
+use crate::orders::{Goal, RunCounts, WriterOrders};
 use crate::part::PartIndex;
 use crate::session::Destination;
-use crate::table::find_current;
+use crate::table::{Part, find_current};
 
 pub(crate) struct Closing {
     goal: Goal,
@@ -47,6 +48,7 @@ impl Closing {
         let at = destination.table.parts.len() - self.remaining.len();
         let Some(staying) = self.remaining.pop_front() else {
             if let Goal::Complete(counts) = self.goal {
+                check_parts(destination, counts, environment)?;
                 let manifest = manifest::complete(orders, &destination.table, counts);
                 destination.lease.publish(DestinationFile::Manifest, manifest);
             }
@@ -69,6 +71,22 @@ impl Closing {
         }
         Ok(())
     }
+}
+
+/// Fails if someone has deleted or overwritten a part during the run. The listing shows what this
+/// writer has lost, and the counts what its predecessors have.
+fn check_parts(
+    Destination { lease, table, .. }: &Destination,
+    counts: RunCounts,
+    environment: &dyn Environment,
+) -> Result<(), WriteError> {
+    let rows = |parts: &[Part]| parts.iter().map(|part| part.rows() as u64).sum::<u64>();
+    let (earlier, own) = table.parts.split_at(table.count_before(lease.record.first_epoch));
+    let stored = list_parts(environment.storage())?;
+    let is_intact = table.parts.iter().map(|part| part.file).eq(stored)
+        && rows(own) >= counts.computed
+        && rows(earlier) >= counts.unchanged;
+    if is_intact { Ok(()) } else { Err(WriteError::PartsChanged) }
 }
 
 fn read_rows(

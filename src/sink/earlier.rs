@@ -77,6 +77,7 @@ impl EarlierRows {
         let bucket = bucket_of(identity, self.starts.len() - 1);
         let bucket = &self.rows[self.starts[bucket]..self.starts[bucket + 1]];
         let all = equal_range(bucket, identity.key, |row| row.identity.key);
+        let is_known = !all.is_empty();
         let usable = match identity.revision {
             Identity::UNKNOWN_REVISION => &[],
             revision => equal_range(all, (revision, false), class),
@@ -89,14 +90,14 @@ impl EarlierRows {
             IdentityKind::Shard | IdentityKind::Fault => 0,
             IdentityKind::Entry => {
                 if let Some(serial) = claims.take(usable) {
-                    return Verdict { current_rows: 1, claimed: Some(serial) };
+                    return Verdict { current_rows: 1, claimed: Some(serial), is_known };
                 }
                 let mut classes = all.chunk_by(|a, b| class(a) == class(b));
                 let claimed = classes.find_map(|rows| claims.take(rows));
-                return Verdict { current_rows: 0, claimed };
+                return Verdict { current_rows: 0, claimed, is_known };
             }
         };
-        Verdict { current_rows: current_rows as u64, claimed: None }
+        Verdict { current_rows: current_rows as u64, claimed: None, is_known }
     }
 }
 

@@ -77,6 +77,9 @@ pub trait Environment {
     /// Returns the job's destination.
     fn storage(&self) -> &dyn Storage;
 
+    /// Returns the writable directories that contain the destination, each with its path.
+    fn ancestors(&self) -> Vec<(String, Box<dyn Storage + Send>)>;
+
     /// Reads a segment from SDFS. Returns `None` if no replica can be read.
     fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>>;
 

@@ -16,6 +16,11 @@ pub(crate) enum WriteError {
     )]
     Foreign(String),
     #[error(
+        "it is inside the table {0}, whose readers would get its rows too: choose a directory \
+         beside that for --out"
+    )]
+    Nested(String),
+    #[error(
         "its rows were computed with {0}: use the same model, options and dataset, or choose \
          another directory for --out"
     )]
@@ -41,6 +46,11 @@ pub(crate) enum WriteError {
         "{0} is damaged, because {1}: delete it, and run the command again to compute its rows"
     )]
     Damaged(PartName, DamagedPart),
+    #[error(
+        "some of its parts were deleted or changed while the job ran: run the command again to \
+         compute their rows"
+    )]
+    PartsChanged,
     #[error("the rows cannot be encoded: {0}")]
     Encode(Cause),
     #[error(
@@ -59,10 +69,12 @@ impl WriteError {
             }
             WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
             WriteError::Foreign(_)
+            | WriteError::Nested(_)
             | WriteError::OtherSettings(_)
             | WriteError::Busy(_)
             | WriteError::TakenOver
             | WriteError::Damaged(..)
+            | WriteError::PartsChanged
             | WriteError::Encode(_)
             | WriteError::Decode(..) => WriterActivity::Refused(reason),
         }

@@ -56,9 +56,11 @@ impl Settings {
                 if *model == wanted.model { "another version of" } else { "another model," };
             return Some(format!("{other} `{model}` (digest {digest:.12})"));
         }
-        let mut names = self.options.keys().chain(wanted.options.keys());
+        // Another task implies other options.
+        let names = self.options.keys().chain(wanted.options.keys()).map(String::as_str);
+        let mut names = std::iter::once("task").chain(names);
         let name = names.find(|name| self.options.get(*name) != wanted.options.get(*name))?;
-        Some(match (name.as_str(), self.options.get(name)) {
+        Some(match (name, self.options.get(name)) {
             ("root", Some(root)) => format!("`file` relative to another dataset, {root}"),
             ("root", None) => "a list as the dataset".into(),
             ("labels", Some(_)) => "other --labels".into(),

@@ -112,23 +112,21 @@ impl Writer {
             State::Admission(_) if orders.goal == Goal::Abandon && orders.first_epoch.is_none() => {
                 self.end(WriterActivity::Closed(None));
             }
-            State::Admission(admission) => {
-                match admission.step(now, orders, environment.storage())? {
-                    Decision::Undecided => {}
-                    Decision::Acquired(lease) => {
-                        self.state = State::Session(Session::new(*lease).into())
-                    }
-                    Decision::Wait(job) => {
-                        self.status.activity = WriterActivity::Waiting(format!(
-                            "job {job} of an earlier or another cluster holds the lease of {}, which is \
-                         taken over if it is not renewed for {} s",
-                            orders.parts.root,
-                            LEASE_TIME.as_secs()
-                        ));
-                        return Ok(now + WATCH_INTERVAL);
-                    }
+            State::Admission(admission) => match admission.step(now, orders, environment)? {
+                Decision::Undecided => {}
+                Decision::Acquired(lease) => {
+                    self.state = State::Session(Session::new(*lease).into())
                 }
-            }
+                Decision::Wait(job) => {
+                    self.status.activity = WriterActivity::Waiting(format!(
+                        "job {job} of an earlier or another cluster holds the lease of {}, which is \
+                         taken over if it is not renewed for {} s",
+                        orders.parts.root,
+                        LEASE_TIME.as_secs()
+                    ));
+                    return Ok(now + WATCH_INTERVAL);
+                }
+            },
             State::Session(session) => {
                 session.set_urgent(self.status.activity != WriterActivity::Working);
                 let progress = session.step(now, orders, &self.written, environment)?;

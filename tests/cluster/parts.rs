@@ -81,8 +81,28 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
         all.into_iter().filter(|it| it.0.extension().unwrap() != "json")
     };
     assert!(parts(contents(&table)).eq(parts(before)));
+    let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();
+    assert!(text(&inner.stderr).contains("inside the table"), "{inner:?}");
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));
+}
+
+#[test]
+fn a_shard_that_loses_all_images_loses_its_rows() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_model_and_photos(home);
+    let empty = [0; 1_024];
+    fs::create_dir(home.join("set")).unwrap();
+    fs::write(home.join("set/0.tar"), tar_shard(0)).unwrap();
+    fs::write(home.join("set/1.tar"), tar_shard(1)).unwrap();
+    fs::write(home.join("set/2.tar"), empty).unwrap();
+    let run = || dlc(home, &infer("set/*.tar", "table/", &[])).output().unwrap().stdout;
+    let images = SHARD_IMAGES as u64;
+    assert_eq!(counts(&text(&run())), [2 * images, 2 * images, 0, 0]);
+    fs::write(home.join("set/1.tar"), empty).unwrap();
+    assert_eq!(counts(&text(&run())), [images + 1, 1, 1, 0]);
+    assert_eq!(counts(&text(&run())), [images, 0, 0, 0]);
 }
 
 #[test]

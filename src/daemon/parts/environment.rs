@@ -5,6 +5,7 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_sink::{Cause, Environment, Storage, TableLayout};
+use dlc_source::Writable;
 use dlc_table::TableWriter;
 
 use super::decoder;
@@ -14,6 +15,9 @@ use crate::storage::reader::ReplicaReader;
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) struct NodeEnvironment {
+    pub(super) writable: Writable,
+    /// The path or address of the destination.
+    pub(super) root: String,
     pub(super) storage: Box<dyn Storage + Send>,
     pub(super) reader: ReplicaReader,
 }
@@ -21,6 +25,13 @@ pub(super) struct NodeEnvironment {
 impl Environment for NodeEnvironment {
     fn storage(&self) -> &dyn Storage {
         &*self.storage
+    }
+
+    fn ancestors(&self) -> Vec<(String, Box<dyn Storage + Send>)> {
+        let paths = self.root.match_indices('/').map(|(slash, _)| &self.root[..slash]);
+        paths
+            .filter_map(|path| Some((path.into(), self.writable.destination(path).ok()?)))
+            .collect()
     }
 
     fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>> {

@@ -63,8 +63,12 @@ impl WriterThreads {
 
     fn start(&mut self, orders: WriterOrders) -> Result<(), Cause> {
         let job = orders.job;
-        let storage = self.writable.destination(&orders.parts.root)?;
-        let environment = NodeEnvironment { storage, reader: ReplicaReader::new(&self.scrubber) };
+        let environment = NodeEnvironment {
+            writable: self.writable.clone(),
+            root: orders.parts.root.clone(),
+            storage: self.writable.destination(&orders.parts.root)?,
+            reader: ReplicaReader::new(&self.scrubber),
+        };
         let (sender, unread) = bounded(1);
         let thread = WriterThread {
             writer: Writer::new(orders),

@@ -35,7 +35,8 @@ pub enum IdentityKind {
     Entry,
     /// Something that the listing could not examine. Its error row lasts until a later run completes.
     Fault,
-    /// A whole shard, which has no row of its own.
+    /// A whole shard, which has no row of its own. One that has lost all its images gets the row of a
+    /// fault once, because only a newer row removes older ones.
     Shard,
 }
 

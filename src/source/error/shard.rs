@@ -45,6 +45,15 @@ pub enum ContentError {
     /// The header at this offset is invalid.
     #[error("it is damaged at byte {0} (an invalid tar header): copy or write it again")]
     DamagedTar(u64),
+    /// There are only zeros between these offsets, where a header should be.
+    #[error(
+        "it has zeros instead of members from byte {0} to {1}: copy it again, or join archives with \
+         `tar --concatenate`"
+    )]
+    ZerosInTar(u64, u64),
+    /// The record of a CSV file with this number, from 1, reaches to the end of the file.
+    #[error("its record {0} opens a quote and never closes it: correct that line")]
+    UnclosedQuote(u64),
     /// The decoder has failed, with this message.
     #[error("it is damaged, or no Parquet file ({0})")]
     DamagedParquet(String),

@@ -5,7 +5,7 @@
 //! `cls` is the true label.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek as _, SeekFrom};
 use std::path::Component;
 
 use dlc_model::preprocess::FILE_BYTES_MAX;
@@ -86,11 +86,25 @@ fn scan<'a>(
     reader.finish()?;
     scan.close_sample();
     match result {
-        Ok(true) => scan.piece.continue_at(start, scan.end),
-        Ok(false) => {}
+        Ok(Stop::Full) => scan.piece.continue_at(start, scan.end),
+        Ok(Stop::Zeros { end }) => {
+            scan.piece.damage = Some(ContentError::ZerosInTar(scan.end, end).to_string());
+            scan.piece.continue_at(start, end);
+        }
+        Ok(Stop::End) => {}
         Err(error) => scan.piece.damage = Some(error.to_string()),
     }
     Ok(scan)
+}
+
+/// Why a piece ends.
+enum Stop {
+    Full,
+    /// The marker for the end is followed by more data, at this offset.
+    Zeros {
+        end: u64,
+    },
+    End,
 }
 
 struct Scan<'a> {
@@ -118,11 +132,8 @@ struct OpenSample {
 }
 
 impl Scan<'_> {
-    /// Returns whether another piece follows.
-    fn run(&mut self, reader: &mut PieceReader) -> Result<bool, ContentError> {
-        let mut archive = tar::Archive::new(reader);
-        // Archives may be concatenated, and a block that is wiped must not pass for the end.
-        archive.set_ignore_zeros(true);
+    fn run(&mut self, reader: &mut PieceReader) -> Result<Stop, ContentError> {
+        let mut archive = tar::Archive::new(&mut *reader);
         let size = self.file.stamp.bytes;
         let mut entries = archive.entries_with_seek().map_err(|_| self.damage())?;
         while let Some(mut entry) = entries.next().transpose().map_err(|_| self.damage())? {
@@ -130,7 +141,7 @@ impl Scan<'_> {
             if self.is_new_sample(&name) {
                 self.close_sample();
                 if self.piece.is_full() || self.end - self.start.offset >= self.start.budget {
-                    return Ok(true);
+                    return Ok(Stop::Full);
                 }
                 self.sample.stem = split_name(&name).0.into();
             }
@@ -143,9 +154,27 @@ impl Scan<'_> {
             self.add_member(&mut entry, name, range).map_err(|_| self.damage())?;
             self.end = offset + length.next_multiple_of(BLOCK_BYTES);
         }
+        self.read_padding(reader)
+    }
+
+    /// Checks that only zeros follow the last member, because a wiped header looks like the end.
+    fn read_padding(&self, reader: &mut PieceReader) -> Result<Stop, ContentError> {
+        let size = self.file.stamp.bytes;
+        reader.seek(SeekFrom::Start(self.end - self.start.offset)).map_err(|_| self.damage())?;
+        let mut block = Vec::new();
+        for offset in (self.end..size).step_by(BLOCK_BYTES as usize) {
+            block.clear();
+            block = read_exactly(reader, BLOCK_BYTES.min(size - offset), block)
+                .map_err(|_| ContentError::Truncated)?;
+            match block.iter().all(|byte| *byte == 0) {
+                true => {}
+                false if offset == self.end => return Err(self.damage()),
+                false => return Ok(Stop::Zeros { end: offset }),
+            }
+        }
         let is_complete =
             (BLOCK_BYTES..=PADDING_BYTES_MAX).contains(&size.saturating_sub(self.end));
-        if is_complete { Ok(false) } else { Err(ContentError::Truncated) }
+        if is_complete { Ok(Stop::End) } else { Err(ContentError::Truncated) }
     }
 
     fn damage(&self) -> ContentError {

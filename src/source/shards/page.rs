@@ -50,12 +50,31 @@ impl ShardPage {
         }
         if source.selection.run.is_some() {
             identify(&mut files, file, start, piece.next.is_none());
+            if start.records == 0 && files.is_empty() && piece.next.is_none() {
+                files.push(emptied(file));
+            }
         }
-        let next = piece.next.map(|position| ShardCursor { file: file.clone(), position }.into());
+        // An error row takes a position too, so that the shard never counts as complete.
+        let records = start.records + files.len() as u64;
+        let next = piece
+            .next
+            .map(|position| Position { records: records.max(position.records), ..position });
+        let next = next.map(|position| ShardCursor { file: file.clone(), position }.into());
         let findings = Findings { next, skipped: piece.skipped, ..Findings::default() };
         let page =
             ListedPage { files, findings, is_held: !images.is_empty(), ..ListedPage::default() };
         ShardPage { page, images }
+    }
+}
+
+/// Returns the input that stands for a `shard` without images, if an earlier run has rows of it.
+fn emptied(shard: &FilePart) -> ListedFile {
+    ListedFile {
+        key: shard.path.to_string(),
+        truth: None,
+        locator: Err("this file no longer has any images, so its rows were removed".into()),
+        kept: None,
+        identity: Some(super::identity(shard)),
     }
 }
 

@@ -219,7 +219,6 @@ fn a_damaged_archive_gives_its_first_members_and_an_error_row() {
         (whole[..2 * member].to_vec(), 2, "truncated"),
         ([&whole[..2 * member], &vec![0; 2 << 20]].concat(), 2, "truncated"),
         (wiped(member..member + 8, b'x'), 1, "damaged at byte 1536"),
-        (wiped(member..member + 512, 0), 1, "damaged at byte 1536"),
         (b"\x1f\x8b".repeat(1_000), 0, "not a tar archive"),
         (Vec::new(), 0, "truncated"),
     ] {
@@ -230,7 +229,9 @@ fn a_damaged_archive_gives_its_first_members_and_an_error_row() {
             "{rows:?}"
         );
     }
-    assert_eq!(Shard::new("s.tar", whole.repeat(2), &[]).files().len(), 8, "a concatenation");
+    let rows = Shard::new("s.tar", wiped(member..2 * member, 0), &[]).describe();
+    assert!(rows[1].contains("zeros instead of members from byte 1536 to 3072"), "{rows:?}");
+    assert_eq!(rows[2..], ["s.tar/2.png", "s.tar/3.png"]);
 }
 
 #[test]
@@ -264,6 +265,8 @@ fn a_list_has_a_row_for_each_entry_as_it_is_written() {
     assert!(rows[2] == rows[3] && rows[4].contains("unknown scheme"), "{rows:?}");
     assert_eq!(rows[5..], ["https://h/a?b -> https://h/a?b"]);
     assert_eq!(Shard::new("l.csv", "a.png\nb.png", &[]).files().len(), 2, "it has no header");
+    let rows = Shard::new("l.csv", "url,note\na.png,\"x\n\"\nb.png,\"y\nc.png,z\n", &[]).describe();
+    assert!(rows.len() == 2 && rows[1].contains("record 2 opens a quote"), "{rows:?}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Lists of paths and addresses: text files with one per line, and CSV files with a header.
 
+use std::io::Read;
+
 use csv::ByteRecord;
 use dlc_protocol::listing::FilePart;
 use dlc_protocol::selection::{Format, Selection};
@@ -13,6 +15,9 @@ use crate::store::Store;
 
 /// Enough for a header and the rows that choose the column.
 const SURVEY_BYTES: u64 = 32 << 10;
+/// Appended to the file. The parser accepts a quote that is never closed, but then this line becomes
+/// part of a field.
+const END_MARK: &[u8] = b"\n\x04";
 
 /// The indexes of the fields of a record.
 #[derive(Default)]
@@ -40,12 +45,18 @@ pub(super) fn read_piece(
 ) -> Result<Piece, ShardError> {
     let layout = layout(store, file, selection)?;
     let mut reader = PieceReader::new(store, file, start);
-    let mut records = records(selection.format(), &mut reader);
+    let mut records = records(selection.format(), (&mut reader).chain(END_MARK));
     let mut piece = Piece::default();
     let mut record = ByteRecord::new();
     let mut is_header = start.offset == 0 && layout.column_name.is_some();
     loop {
         match records.read_byte_record(&mut record) {
+            Ok(true) if record.as_slice() == END_MARK.trim_ascii() => {}
+            Ok(true) if record.as_slice().ends_with(END_MARK) => {
+                let number = start.records + piece.samples.len() as u64 + 1;
+                piece.damage = Some(ContentError::UnclosedQuote(number).to_string());
+                break;
+            }
             Ok(true) if std::mem::take(&mut is_header) || is_blank(&record) => {}
             Ok(true) => {
                 let row = start.records + piece.samples.len() as u64;
@@ -67,7 +78,7 @@ pub(super) fn read_piece(
     Ok(piece)
 }
 
-fn records<R: std::io::Read>(format: Format, reader: R) -> csv::Reader<R> {
+fn records<R: Read>(format: Format, reader: R) -> csv::Reader<R> {
     let mut builder = csv::ReaderBuilder::new();
     builder.has_headers(false).flexible(true);
     if format == Format::Lines {

@@ -129,6 +129,10 @@ impl Environment for MemoryEnvironment<'_> {
         self.storage
     }
 
+    fn ancestors(&self) -> Vec<(String, Box<dyn Storage + Send>)> {
+        Vec::new()
+    }
+
     fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>> {
         Some(decode(self.segments.get(&segment.blob.id)?).expect("a segment"))
     }

@@ -180,6 +180,26 @@ fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
 }
 
 #[test]
+fn a_job_fails_if_one_of_its_parts_is_deleted() {
+    for has_successor in [false, true] {
+        let storage = MemoryStorage::default();
+        let mut history = History::default();
+        let mut run = Run::new(Coordinator::new(Night::new(0, 0)));
+        while !matches!(run.coordinator.orders.goal, Goal::Complete(_)) {
+            run.step(&storage, &mut history);
+        }
+        let is_part = |file: &DestinationFile, _: &mut _| matches!(file, DestinationFile::Part(_));
+        storage.files.borrow_mut().extract_if(.., is_part).next().expect("a part");
+        if has_successor {
+            run.coordinator.orders.generation += 1;
+            run = Run::new(run.coordinator);
+        }
+        run.advance(1_000, &storage, &mut history);
+        assert!(matches!(run.activity, WriterActivity::Refused(_)), "{:?}", run.activity);
+    }
+}
+
+#[test]
 fn a_second_job_is_refused_while_the_lease_is_renewed() {
     let storage = MemoryStorage::default();
     let mut history = History::default();

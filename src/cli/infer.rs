@@ -178,6 +178,7 @@ fn wait_and_write(
     if let Err(error) = wait::check_completed(&ended) {
         return wait::finish(Err(error), json, caller);
     }
+    wait::announce_limit(&ended);
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
     let (path, text) = match results::write_table(results, output, caller)? {

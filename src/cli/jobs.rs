@@ -1,7 +1,7 @@
 //! The commands that control and inspect inference jobs.
 
 use dlc_client::{Client, ask};
-use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ReadRequest, Reply};
+use dlc_protocol::client::{JobStatus, JobSummary, ReadRequest, Reply};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use serde_json::{Value, json};
@@ -86,6 +86,11 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
 /// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
 pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
-    let jobs: Vec<JobStats> = jobs.into_iter().map(|job| job.stats).collect();
+    let describe = |JobSummary { stats, stages, .. }| {
+        let mut job = json!(stats);
+        crate::stages::add_to_json(&mut job, &stages);
+        job
+    };
+    let jobs = Vec::from_iter(jobs.into_iter().map(describe));
     command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
 }

@@ -22,6 +22,7 @@ mod rebuild;
 mod results;
 pub mod run;
 pub mod slurm;
+mod stages;
 mod status;
 mod table_output;
 mod tables;

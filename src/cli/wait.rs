@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::infer::destination;
 use crate::temporary_node::is_disk_full;
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, stages};
 
 /// Blocks until `job` has ended.
 ///
@@ -120,11 +120,12 @@ fn explain_wait(info: &JobInfo, node: NodeKind) -> Option<String> {
 }
 
 /// Returns the `--json` object of an ended job.
-pub(crate) fn describe(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Value {
+pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSummary) -> Value {
     let mut json = json!({
         "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
     });
+    stages::add_to_json(&mut json, stages);
     if let Some((parts, progress)) = &info.parts {
         json["out"] = json!(parts.root);
         json["rows"] = json!(progress.table.map(|table| table.rows));
@@ -134,6 +135,13 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, .. }: &JobSummary) -
         json["vanished"] = json!(is_complete.then(|| progress.vanished(stats.count)));
     }
     json
+}
+
+/// Says on stderr what has limited a job, for a command whose output is something else.
+pub(crate) fn announce_limit(ended: &JobSummary) {
+    if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+        notice(&format!("the job was {limit}"));
+    }
 }
 
 /// Fails if an ended job has failed or was cancelled.
@@ -160,6 +168,9 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     }
     if info.accuracy.is_some() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
+    }
+    if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+        text += &format!("\nIt was {limit}");
     }
     Ok(text)
 }

@@ -101,6 +101,9 @@ pub struct NodeArguments {
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
     #[arg(env = "DLC_THREADS")]
     pub(crate) threads: Option<usize>,
+    /// Compute at nice 19, so that other programs on this machine come first
+    #[arg(long, env = "DLC_LOW_PRIORITY", value_parser = BoolishValueParser::new())]
+    pub(crate) low_priority: bool,
     /// Device for inference: auto, cpu or cuda:N
     #[arg(long, default_value = "auto", value_parser = device, env = "DLC_DEVICE")]
     pub device: String,

@@ -3,23 +3,41 @@
 //!
 //! Linux divides CPU time by nice value, and also derives a thread's I/O priority from it.
 
-/// A thread's nice value.
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The kind of a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Priority {
     /// Latency-sensitive threads. Every thread starts at this priority.
-    Responsive = 0,
-    /// The scrubber. Repairs use `storage::throttle` instead: with this priority alone, jobs drop
-    /// to a fifth of their throughput.
-    Background = 18,
+    Responsive,
+    /// The scrubber. Repairs use `storage::throttle` instead.
+    Background,
     /// CPU-bound threads.
-    Compute = 19,
+    Compute,
 }
+
+/// A state of the process, because its threads are started in many places.
+static YIELDS: AtomicBool = AtomicBool::new(false);
 
 /// The shortest time slice that Linux accepts. Since Linux 6.12, a waking thread immediately
 /// preempts a running thread that has a longer slice.
 const SLICE_MIN_NANOS: u64 = 100_000;
 
 impl Priority {
+    /// Makes the compute threads that start from now on run only when other programs do not need
+    /// the CPU. Beside one busy process, they then get 1.5 % of a core.
+    pub(crate) fn yield_to_other_programs() {
+        YIELDS.store(true, Ordering::Relaxed);
+    }
+
+    fn niceness(self) -> i32 {
+        match self {
+            Priority::Background => 18,
+            Priority::Compute if YIELDS.load(Ordering::Relaxed) => 19,
+            Priority::Compute | Priority::Responsive => 0,
+        }
+    }
+
     /// Sets the priority of the calling thread, which threads that it spawns inherit. A failure is
     /// only logged, because the node works without priorities.
     pub(crate) fn apply(self) {
@@ -28,7 +46,7 @@ impl Priority {
             sched_policy: libc::SCHED_OTHER as u32,
             sched_flags: 0,
             // Never decrease the nice value, which only root may do.
-            sched_nice: current_niceness().max(self as i32),
+            sched_nice: current_niceness().max(self.niceness()),
             sched_priority: 0,
             // 0 selects the default slice.
             sched_runtime: SLICE_MIN_NANOS * u64::from(self == Priority::Responsive),
@@ -53,10 +71,10 @@ mod tests {
     #[test]
     fn priority_is_inherited_and_never_raised() {
         let thread = std::thread::spawn(|| {
-            Priority::Compute.apply();
+            Priority::Background.apply();
             Priority::Responsive.apply();
             std::thread::spawn(current_niceness).join().expect("no panic")
         });
-        assert_eq!(thread.join().expect("no panic"), 19);
+        assert_eq!(thread.join().expect("no panic"), current_niceness().max(18));
     }
 }

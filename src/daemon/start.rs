@@ -45,7 +45,6 @@ use crate::worker::in_place::InPlaceReader;
 use crate::worker::infer;
 use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
 use crate::worker::local_models::LocalModels;
-use crate::worker::prefetch::Prefetcher;
 use crate::worker::preprocess::{AssignedTask, PreprocessThread};
 use crate::worker::sources::{self, JobSources, SourceCommand, SourcesThread};
 
@@ -82,6 +81,9 @@ pub fn start(
     let (shared, exit_reasons) = Shared::new(me, addr, identity.cluster, keyring);
     shared.history.restore(&directory.history());
     let seed = u64::from_le_bytes(random_bytes()?);
+    if arguments.low_priority {
+        Priority::yield_to_other_programs();
+    }
     // Must precede any use of Rayon, which would create a default pool with one thread per core.
     start_compute_pool(arguments.compute_threads());
     let unchecked_blobs = local_blobs.clone();
@@ -198,7 +200,7 @@ fn new_node(arguments: &NodeArguments, state: StartupState, now: Time) -> Node {
     node
 }
 
-/// Starts the global Rayon pool, on which `preprocess` decodes images and `infer` runs models. Its
+/// Starts the global Rayon pool, on which `preprocess` decodes images. Its
 /// threads never receive tasks directly.
 fn start_compute_pool(count: usize) {
     let pool = rayon::ThreadPoolBuilder::new().num_threads(count);
@@ -343,16 +345,10 @@ impl Wiring<'_> {
         let (infer, decoded) = bounded(1);
         let shared = self.shared.clone();
         let results = self.to_node.results.clone();
-        let thread = PreprocessThread {
-            reader: ReplicaReader::new(&self.scrubber()),
-            shared: shared.clone(),
-            results: results.clone(),
-            infer,
-            models: models.clone(),
-            label_sets: Default::default(),
-            prefetcher: Prefetcher::default(),
-            in_place: InPlaceReader::new(sources),
-        };
+        let reader = ReplicaReader::new(&self.scrubber());
+        let in_place = InPlaceReader::new(sources);
+        let thread =
+            PreprocessThread::new(reader, in_place, models.clone(), infer, results.clone());
         let supervisor = &self.shared.supervisor;
         supervisor.spawn("preprocess", move || thread.run(assigned))?;
         supervisor.spawn("infer", move || infer::run(decoded, results, &models, &shared))?;

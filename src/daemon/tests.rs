@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use dlc_model::backend::{Backend, BackendError, BackendLoader};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
+use dlc_model::input_image::InputImage;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
-use dlc_model::tensor::{InputTensor, NamedTensors, PROBABILITIES, Tensor};
+use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::{ModelFiles, ModelKey};
@@ -39,7 +40,7 @@ use super::storage::reader::ReplicaReader;
 use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;
 use super::worker::in_place::InPlaceReader;
-use super::worker::infer::DecodedTask;
+use super::worker::infer::InferenceTask;
 use super::worker::load::{LoadCommand, LoadThread, LoadedModel, ModelCache};
 use super::worker::local_models::LocalModels;
 use super::worker::preprocess::{AssignedTask, PreprocessThread};
@@ -178,13 +179,13 @@ pub(crate) struct BrightnessBackend(pub(crate) usize);
 impl Backend for BrightnessBackend {
     fn run(
         &self,
-        images: &[InputTensor],
+        images: &[InputImage],
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
         assert_eq!(outputs, [PROBABILITIES], "the stub model has no embeddings");
-        assert!(images.iter().all(|image| image.values.len() == self.0));
+        assert!(images.iter().all(|it| (it.layout.height * it.layout.width) as usize == self.0));
         // A grey image yields NaN.
-        let probabilities = |input: &InputTensor| match input.values[0] {
+        let probabilities = |input: &InputImage| match f32::from(input.bytes[0]) / 255.0 {
             0.2..0.4 => vec![f32::NAN, 0.5],
             0.4..0.5 => panic!("the stub model has a bug"),
             0.5.. => vec![0.25, 0.75],
@@ -192,6 +193,10 @@ impl Backend for BrightnessBackend {
         };
         let output = |values| NamedTensors::from([(PROBABILITIES.into(), Tensor::vector(values))]);
         Ok(images.iter().map(probabilities).map(output).collect())
+    }
+
+    fn placement(&self) -> &Placement {
+        &Placement { runners: 1, batch_size: 2, is_on_gpu: false }
     }
 }
 
@@ -291,29 +296,6 @@ pub(crate) fn manifest() -> Manifest {
     Manifest::parse(MANIFEST.as_bytes(), "m.toml").expect("valid")
 }
 
-/// A preprocessing stage that reads from `blobs`, with the receivers of its task results and of its
-/// lost-replica reports.
-fn preprocess_thread(
-    blobs: Arc<BlobStore>,
-    infer: Sender<DecodedTask>,
-) -> (PreprocessThread, Receiver<NodeEvent>, Receiver<DriverRequest>) {
-    let (shared, _) = shared("me");
-    let (results, done) = bounded(node_driver::RESULTS_MAX);
-    let (driver_requests, reports) = bounded(4);
-    let scrubber = Scrubber { blobs, shared: shared.clone(), driver_requests };
-    let thread = PreprocessThread {
-        reader: ReplicaReader::new(&scrubber),
-        shared,
-        results,
-        infer,
-        models: ModelCache::default(),
-        label_sets: Default::default(),
-        prefetcher: Default::default(),
-        in_place: InPlaceReader::new(Default::default()),
-    };
-    (thread, done, reports)
-}
-
 struct Workers {
     load: Sender<LoadCommand>,
     tasks: Sender<AssignedTask>,
@@ -328,22 +310,27 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
     let (load, commands) = bounded(1);
     let (tasks, assignments) = bounded(1);
     let (infer, decoded) = bounded(1);
-    let (preprocessor, done, reports) = preprocess_thread(blobs, infer);
-    let shared = preprocessor.shared.clone();
-    let results = preprocessor.results.clone();
+    let (shared, _) = shared("me");
+    let (results, done) = bounded(node_driver::RESULTS_MAX);
+    let (driver_requests, reports) = bounded(4);
+    let scrubber = Scrubber { blobs, shared: shared.clone(), driver_requests };
+    let models = ModelCache::default();
+    let reader = ReplicaReader::new(&scrubber);
+    let in_place = InPlaceReader::new(Default::default());
+    let preprocessor =
+        PreprocessThread::new(reader, in_place, models.clone(), infer, results.clone());
     let loader = BrightnessLoader::default();
     let loads = loader.0.clone();
     let load_thread = LoadThread {
         downloads: None,
         clock: shared.clock,
-        reader: ReplicaReader::new(&preprocessor.reader.scrubber),
+        reader: ReplicaReader::new(&scrubber),
         loader: Box::new(loader),
-        models: preprocessor.models.clone(),
+        models: models.clone(),
         results: results.clone(),
     };
     let supervisor = &shared.supervisor;
     let infer_shared = shared.clone();
-    let models = preprocessor.models.clone();
     let started = [
         supervisor.spawn("load", move || load_thread.run(commands)),
         supervisor.spawn("preprocess", move || preprocessor.run(assignments)),
@@ -472,41 +459,40 @@ fn hinted_inputs_are_prefetched() {
         store(&blobs, counter, &png(brightness));
     }
     let blobs = Arc::new(blobs);
-    let (infer, tasks) = bounded(2);
-    let (mut preprocessor, _results, _reports) = preprocess_thread(blobs.clone(), infer);
-    let key = model_key();
+    let (infer, tasks) = bounded::<InferenceTask>(2);
+    let scrubber =
+        Scrubber { blobs: blobs.clone(), shared: shared("me").0, driver_requests: bounded(0).0 };
+    let models = ModelCache::default();
     let loaded = LoadedModel { backend: Arc::new(BrightnessBackend(4)), manifest: manifest() };
-    preprocessor.models.insert(key.clone(), Time(0), loaded);
-    let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    first.hints = vec![PrefetchHint {
-        model: key,
-        inputs: vec![
-            assigned(1, 11, &png(80), vec![]),
-            assigned(2, 12, &png(255), vec![]),
-            assigned(3, 99, b"nowhere", vec![]),
-        ],
-    }];
-    assert!(preprocessor.preprocess(first, Time(0)));
-    let (waiting, next) = bounded(1);
-    let task = AssignedTask { assignment: assignment(vec![], vec![]), assigned_at: Time(0) };
-    waiting.send(task).expect("the channel is empty");
-    preprocessor.prefetch(&next);
-    assert!(!preprocessor.prefetcher.is_idle(), "prefetching must yield to a waiting task");
-    next.recv().expect("the task is queued");
-    preprocessor.prefetch(&next);
-    assert!(preprocessor.prefetcher.is_idle());
-    // Remove the replicas to prove that they are not read again.
-    blobs.remove(&[blob(11), blob(12)]).expect("removed");
+    models.insert(model_key(), Time(0), loaded);
+    let reader = ReplicaReader::new(&scrubber);
+    let in_place = InPlaceReader::new(Default::default());
+    let mut preprocessor = PreprocessThread::new(reader, in_place, models, infer, bounded(0).0);
+    let task = |assignment| AssignedTask { assignment, assigned_at: Time(0) };
     let inputs = vec![
         assigned(2, 12, &png(255), vec![]),
         assigned(3, 99, b"nowhere", vec![]),
         assigned(1, 11, &png(80), vec![]),
     ];
-    assert!(preprocessor.preprocess(assignment(inputs, vec![]), Time(0)));
-    let DecodedTask { indices, images, result, .. } = tasks.try_iter().last().expect("a task");
-    assert_eq!((&indices[..], images.len()), (&[2, 1][..], 2));
-    assert!(images[0].values[0] > images[1].values[0], "{images:?}");
-    assert!(matches!(&result.rows[..], [(3, Outcome::Unavailable(_))]));
+    let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
+    first.hints = vec![PrefetchHint { model: model_key(), inputs: inputs.clone() }];
+    preprocessor.begin(task(first));
+    let (waiting, next) = bounded(1);
+    assert!(preprocessor.advance(&next));
+    waiting.send(task(assignment(vec![], vec![]))).expect("the channel is empty");
+    assert!(preprocessor.advance(&next));
+    next.recv().expect("the task is queued");
+    assert!(preprocessor.advance(&next), "prefetching must yield to a waiting task");
+    assert!(!preprocessor.advance(&next));
+    // Remove the replicas to prove that they are not read again.
+    blobs.remove(&[blob(11), blob(12)]).expect("removed");
+    preprocessor.begin(task(assignment(inputs, vec![])));
+    while preprocessor.advance(&next) {}
+    let feed = tasks.try_iter().last().expect("a task").feed;
+    let batch = feed.take().expect("two images").into_iter();
+    assert!(batch.map(|(index, it)| (index, it.image.bytes[0])).eq([(2, 255), (1, 80)]));
+    assert!(feed.take().is_none());
+    assert!(matches!(&feed.take_remainder().failures[..], [(3, Outcome::Unavailable(_))]));
 }
 
 #[test]

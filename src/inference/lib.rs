@@ -12,6 +12,7 @@ mod error;
 mod loader;
 mod onnx;
 pub mod runner;
+mod runner_pool;
 mod text_encoder;
 mod warm_up;
 mod workloads;

@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use dlc_model::backend::{Backend, BackendError, BackendLoader, WeightsError};
-use dlc_model::manifest::{Architecture, Fit, Manifest};
+use dlc_model::input_image::Normalization;
+use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
 use dlc_util::memory::{available_memory, oom_kill_count};
 use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::runner::{GPU_COUNT_WORKLOAD, Runner, RunnerOptions};
+use crate::runner_pool::RunnerPool;
 use crate::warm_up::warm_up;
 
 /// The program that links libtorch.
@@ -36,15 +38,15 @@ pub enum DeviceError {
     Libtorch(#[from] BackendError),
 }
 
-/// What two models must have in common to share a runner. The last parts describe the input.
-type RunnerKey = (Digest, Architecture, [u32; 3], Fit);
+/// What two models must have in common to share a runner: the weights, and its options.
+type RunnerKey = (Digest, String);
 
 /// Loads each model into a runner. Models that differ only in their heads or labels share one.
 pub struct ModelLoader {
     torch_runner: PathBuf,
     /// The index of the GPU for LeNet and ResNet-50.
     gpu: Option<u8>,
-    runners: HashMap<RunnerKey, Weak<Runner>>,
+    runners: HashMap<RunnerKey, Weak<RunnerPool>>,
 }
 
 impl ModelLoader {
@@ -74,33 +76,41 @@ impl ModelLoader {
         manifest: &mut Manifest,
         weights: &[u8],
         digest: Digest,
-    ) -> Result<Arc<Runner>, BackendError> {
-        let input = manifest.input;
-        let shape = [input.channels, input.height, input.width];
-        let key = (digest, manifest.architecture, shape, input.fit);
+    ) -> Result<Arc<RunnerPool>, BackendError> {
+        let options = RunnerOptions {
+            architecture: manifest.architecture,
+            input: manifest.input,
+            normalization: Normalization::of(manifest),
+            threads: rayon::current_num_threads(),
+            gpu: self.gpu.filter(|_| manifest.architecture != Architecture::Onnx),
+        };
+        let key = (digest, format!("{options:?}"));
         self.runners.retain(|_, runner| runner.strong_count() > 0);
         let runner = match self.runners.get(&key).and_then(Weak::upgrade) {
             Some(runner) if !runner.has_exited() => runner,
-            _ => Arc::new(self.start_runner(manifest, weights)?),
+            _ => Arc::new(RunnerPool::new(
+                vec![self.start_runner(&options, weights)?],
+                options.gpu.is_some(),
+            )),
         };
         self.runners.insert(key, Arc::downgrade(&runner));
-        warm_up(&runner, manifest)?;
+        warm_up(runner.first(), manifest)?;
         Ok(runner)
     }
 
-    fn start_runner(&self, manifest: &Manifest, weights: &[u8]) -> Result<Runner, BackendError> {
+    fn start_runner(
+        &self,
+        options: &RunnerOptions,
+        weights: &[u8],
+    ) -> Result<Runner, BackendError> {
         // A runner holds the file and at least one copy of its tensors.
         if available_memory().is_some_and(|free| free < 2 * weights.len() as u64) {
             return Err(BackendError::ModelOutOfMemory);
         }
-        let Manifest { architecture, input, .. } = *manifest;
-        let threads = rayon::current_num_threads();
-        let options = RunnerOptions { architecture, input, threads, gpu: None };
-        if architecture == Architecture::Onnx {
-            return Runner::start(OWN_PROGRAM.as_ref(), &options, weights);
+        if options.architecture == Architecture::Onnx {
+            return Runner::start(OWN_PROGRAM.as_ref(), options, weights);
         }
-        let options = RunnerOptions { gpu: self.gpu, ..options };
-        Runner::start(&self.torch_runner, &options, weights).map_err(blame_libtorch)
+        Runner::start(&self.torch_runner, options, weights).map_err(blame_libtorch)
     }
 }
 
@@ -135,10 +145,9 @@ impl BackendLoader for ModelLoader {
         Err(BackendError::KilledInWarmUp)
     }
 
-    /// The estimate is three times the file size, plus the file size per compute thread, plus
-    /// 256 MiB for the process and its images. Returns `true` if the available memory is unknown.
+    /// The estimate is five times the file size, plus 256 MiB for the process and its images. Returns `true` if the available memory is unknown.
     fn has_room_for(&self, weights_bytes: u64) -> bool {
-        let required = (256 << 20) + (3 + rayon::current_num_threads() as u64) * weights_bytes;
+        let required = (256 << 20) + 5 * weights_bytes;
         available_memory().is_none_or(|free| free >= required)
     }
 
@@ -163,7 +172,7 @@ fn first_gpu(torch_runner: &Path) -> Option<u8> {
 
 fn count_gpus(torch_runner: &Path) -> Result<u8, BackendError> {
     let sandbox = Sandbox::start(torch_runner, &[GPU_COUNT_WORKLOAD], 0);
-    let mut sandbox = sandbox.map_err(|error| blame_libtorch(error.into()))?;
+    let sandbox = sandbox.map_err(|error| blame_libtorch(error.into()))?;
     let response = sandbox.request::<BackendError>(&[])??;
     Ok(*response.first().ok_or(SandboxError::MalformedMessage)?)
 }

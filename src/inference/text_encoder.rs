@@ -21,7 +21,7 @@ use ort::value::TensorRef;
 use parking_lot::Mutex;
 
 use crate::error::ort_error;
-use crate::onnx::{InputShapes, start_session};
+use crate::onnx::{InputShapes, SessionOptions, start_session};
 
 /// The name of the sandbox workload. Its argument is the number of threads.
 pub(crate) const WORKLOAD: &str = "text";
@@ -77,7 +77,7 @@ impl TextSandbox {
         let weights = read(models.join(WEIGHTS_FILE))?;
         let digest = blake3::Hasher::new().update(&vocabulary).update(&weights).finalize();
         let threads = rayon::current_num_threads().to_string();
-        let mut sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD, &threads], 0)?;
+        let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD, &threads], 0)?;
         let length = vocabulary.len().to_le_bytes();
         sandbox.request::<BackendError>(&[&length, &vocabulary, &weights])??;
         Ok(TextSandbox {
@@ -128,7 +128,8 @@ impl TextModel {
         let (vocabulary, weights) = files.split_at(usize::from_le_bytes(*length));
         let tokenizer = str::from_utf8(vocabulary).ok().and_then(Tokenizer::parse);
         let tokenizer = tokenizer.ok_or(BackendError::CorruptVocabulary(VOCABULARY_FILE.into()))?;
-        Ok(TextModel { tokenizer, session: start_session(weights, threads, InputShapes::Varying)? })
+        let options = SessionOptions { threads, shapes: InputShapes::Varying };
+        Ok(TextModel { tokenizer, session: start_session(weights, options)? })
     }
 
     /// Serves a later request.

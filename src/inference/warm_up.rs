@@ -1,6 +1,7 @@
 //! Checks a loaded model against its manifest, before it gets real images.
 
 use dlc_model::backend::{BackendError, SignatureError};
+use dlc_model::input_image::InputImage;
 use dlc_model::manifest::{Activation, InputSpec, Manifest};
 use dlc_model::postprocess::{OutputRequest, postprocessor, resolve};
 use dlc_model::preprocess::Geometry;
@@ -15,7 +16,7 @@ use crate::runner::Runner;
 pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), BackendError> {
     let names = Vec::from_iter(manifest.outputs.iter().map(|output| output.name.as_str()));
     let blank = image(&manifest.input, || 0.0);
-    let geometry = Geometry::new(blank.width, blank.height);
+    let geometry = Geometry::new(blank.layout.width, blank.layout.height);
     let tensors = runner.request(&[blank], &names)??;
     decide_activations(runner, manifest, &tensors[0])?;
     // Raw outputs have no meaning to check, and a job may select only some of them.
@@ -58,8 +59,9 @@ fn is_distribution(tensors: &NamedTensors, name: &str) -> bool {
     scores.iter().all(|score| *score >= 0.0) && (scores.iter().sum::<f32>() - 1.0).abs() < 0.02
 }
 
-fn image(input: &InputSpec, value: impl FnMut() -> f32) -> InputTensor {
+fn image(input: &InputSpec, value: impl FnMut() -> f32) -> InputImage<'static> {
     let (width, height) = input.tensor_size((1, 1));
     let length = (input.channels * height * width) as usize;
-    InputTensor { height, width, values: std::iter::repeat_with(value).take(length).collect() }
+    let values = std::iter::repeat_with(value).take(length).collect();
+    InputTensor { height, width, values }.into()
 }

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use dlc_model::{heif, isolated, preprocess};
 use dlc_util::sandbox::{
-    CpuTimeLimit, Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after, limit_memory,
+    Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
 use serde::Serialize;
 
-use crate::onnx::{self, OnnxModel};
+use crate::onnx::{self, CpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
 use crate::text_encoder::{self, TextModel};
 
@@ -44,7 +44,7 @@ fn serve_onnx(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
     onnx::preload();
     let server = Server::enter(Hardware::Cpu)?;
-    serve_model(server, &options, |file| OnnxModel::load_with_limits(file, options.input))
+    serve_model(server, &options, |file| CpuModel::load_with_limits(file, options.input))
 }
 
 fn serve_text(threads: &str) -> io::Result<()> {
@@ -77,7 +77,7 @@ fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(
     let cores = std::thread::available_parallelism()?.get() as u64;
     limit_memory(Some(FIXED_BYTES + cores * STACK_BYTES_PER_CORE));
     Server::enter(Hardware::Cpu)?.serve(|request| {
-        let _limit = CpuTimeLimit::for_process(FIXED_TIME)?;
+        let _limit = TimeLimit::of_process(FIXED_TIME)?;
         work(&request.message)
     })
 }

@@ -6,12 +6,14 @@
 mod error;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dlc_protocol::client::TextEmbeddings;
 
 pub use self::error::{BackendError, SignatureError, WeightsError};
+use crate::input_image::InputImage;
 use crate::manifest::Manifest;
-use crate::tensor::{InputTensor, NamedTensors};
+use crate::tensor::NamedTensors;
 
 /// Creates a [`Backend`] for each model that a node loads.
 pub trait BackendLoader: Send {
@@ -35,7 +37,18 @@ pub trait BackendLoader: Send {
     fn parallelism(&self) -> u16;
 }
 
-/// A loaded model, ready for inference.
+/// Where a loaded model runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// The number of its runners: one on the CPU, or one per GPU.
+    pub runners: usize,
+    /// The number of images with which a call of [`Backend::run`] is efficient. At least 1.
+    pub batch_size: usize,
+    /// Whether the runners use GPUs.
+    pub is_on_gpu: bool,
+}
+
+/// A loaded model, ready for inference. Concurrent calls are spread over its runners.
 pub trait Backend: Send + Sync {
     /// Runs the model on a batch, and returns the tensors named in `outputs` for each image.
     ///
@@ -48,11 +61,19 @@ pub trait Backend: Send + Sync {
     /// failed for a reason that may have nothing to do with the images.
     fn run(
         &self,
-        images: &[InputTensor],
+        images: &[InputImage],
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError>;
 
-    /// Returns whether the model's runner process has exited, in which case it must be reloaded.
+    /// Returns where it runs.
+    fn placement(&self) -> &Placement;
+
+    /// Returns for how long a runner has worked so far, on average.
+    fn busy_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Returns whether a runner process of the model has exited, in which case it must be reloaded.
     fn has_exited(&self) -> bool {
         false
     }

@@ -1,7 +1,7 @@
 //! Decodes images in sandbox processes, so that one which crashes its decoder, exhausts the memory
 //! or never finishes costs only an error row.
 //!
-//! The tensors are the same as in the node's own process. This path is slower by one round trip per
+//! The pixels are the same as in the node's own process. This path is slower by one round trip per
 //! image, so nodes take it only when the coordinator has a reason to ask for it.
 
 use std::borrow::Cow;
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::convert::{ConvertError, HeifDecoder, convert};
 use crate::heif::HeifError;
-use crate::manifest::{InputSpec, Manifest};
-use crate::preprocess::{Format, Geometry, ImageError, crop_pixels, normalize_pixels};
-use crate::tensor::InputTensor;
+use crate::input_image::InputImage;
+use crate::manifest::InputSpec;
+use crate::preprocess::{Format, Geometry, ImageError, crop_pixels};
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "decode";
@@ -73,24 +73,23 @@ impl From<ConvertError> for DecodeError {
     }
 }
 
-/// Converts and preprocesses an image file in a sandbox. Returns the input tensor that `manifest`
-/// describes, and the image's geometry. The program must serve the
-/// [`WORKLOAD`], as `node` does.
+/// Converts an image file, and [prepares](crate::preprocess::prepare) it in a sandbox. The program
+/// must serve the [`WORKLOAD`], as `node` does.
 ///
 /// # Errors
 /// The file cannot be decoded, it has killed two sandboxes, or no sandbox can start.
-pub fn preprocess(
+pub fn prepare(
     file: &[u8],
-    manifest: &Manifest,
-) -> Result<(InputTensor, Geometry), DecodeError> {
+    input: &InputSpec,
+) -> Result<(InputImage<'static>, Geometry), DecodeError> {
     // libheif has its own sandboxes, and one sandbox cannot start another.
     let file = match Format::detect(file).map_err(ConvertError::from)? {
         Format::Heif => convert(file, HeifDecoder::Sandboxed)?,
         _ => Cow::Borrowed(file),
     };
-    let response = request(&[&header(&manifest.input), &file])?;
+    let response = request(&[&header(input), &file])?;
     let decoded = split_header(&response).and_then(|(geometry, pixels)| {
-        Some((normalize_pixels(pixels, geometry, manifest)?, geometry))
+        Some((InputImage::of_crop(pixels.into(), geometry, input)?, geometry))
     });
     decoded.ok_or_else(|| SandboxError::MalformedMessage.into())
 }

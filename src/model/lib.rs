@@ -6,6 +6,7 @@
 pub mod backend;
 pub mod convert;
 pub mod heif;
+pub mod input_image;
 pub mod isolated;
 pub mod jpeg_encoder;
 pub mod linear;

@@ -19,6 +19,7 @@ use image::metadata::Orientation;
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use serde::{Deserialize, Serialize};
 
+use crate::input_image::{InputImage, Layout, Normalization, Samples};
 use crate::manifest::{Filter, Fit, InputSpec, Manifest, Resize};
 use crate::tensor::InputTensor;
 
@@ -194,9 +195,23 @@ pub fn preprocess(
     bytes: &[u8],
     manifest: &Manifest,
 ) -> Result<(InputTensor, Geometry), ImageError> {
-    let (image, geometry) = crop(bytes, &manifest.input)?;
-    let size = (image.width(), image.height());
-    Ok((to_tensor(image.as_bytes(), image.color().channel_count(), size, manifest), geometry))
+    let (image, geometry) = prepare(bytes, &manifest.input)?;
+    Ok((Normalization::of(manifest).tensor(&image), geometry))
+}
+
+/// Like [`preprocess`], without the conversion to floats.
+///
+/// # Errors
+///
+/// As for [`preprocess_image`].
+pub fn prepare(
+    bytes: &[u8],
+    input: &InputSpec,
+) -> Result<(InputImage<'static>, Geometry), ImageError> {
+    let (image, geometry) = crop(bytes, input)?;
+    let samples = Samples::Pixels(image.color().channel_count());
+    let layout = Layout { height: image.height(), width: image.width(), samples };
+    Ok((InputImage { layout, bytes: image.into_bytes().into() }, geometry))
 }
 
 /// Returns the image as the model sees it: upright, resized, and cropped or padded, but not
@@ -233,7 +248,7 @@ fn pad(image: &DynamicImage, (left, top): (u32, u32), size: (u32, u32)) -> Dynam
 
 /// Returns the bytes of [`crop`] without alpha: `[height, width, channels]`, with 1 or 3 channels.
 ///
-/// [`normalize_pixels`] turns them into exactly the tensor of [`preprocess_image`], so the two
+/// With [`InputImage::of_crop`] they give exactly the tensor of [`preprocess_image`], so the two
 /// steps can run on different machines.
 ///
 /// # Errors
@@ -247,65 +262,6 @@ pub fn crop_pixels(bytes: &[u8], input: &InputSpec) -> Result<(Vec<u8>, Geometry
         image.into_luma8().into_raw()
     };
     Ok((pixels, geometry))
-}
-
-/// Converts the result of [`crop_pixels`] to the input tensor that `manifest` describes. Returns
-/// `None` if `pixels` has another size than the model's input.
-pub fn normalize_pixels(
-    pixels: &[u8],
-    geometry: Geometry,
-    manifest: &Manifest,
-) -> Option<InputTensor> {
-    let (width, height) = manifest.input.tensor_size(geometry.size());
-    let area = height as usize * width as usize;
-    let channels = [1, 3].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
-    Some(to_tensor(pixels, channels, (width, height), manifest))
-}
-
-/// Converts interleaved pixels to one normalized plane per channel of the model.
-///
-/// Alpha, the last of 2 or 4 channels, is dropped. A grayscale image is replicated to all planes.
-/// Color is converted to grayscale here, after resizing, because there are fewer pixels by then.
-fn to_tensor(
-    pixels: &[u8],
-    channels: u8,
-    (width, height): (u32, u32),
-    Manifest { input, mean, std, .. }: &Manifest,
-) -> InputTensor {
-    let mut tensor = Vec::with_capacity(mean.len() * height as usize * width as usize);
-    for (plane, (plane_mean, std)) in mean.iter().zip(std).enumerate() {
-        // (value / 255 - mean) / std, rearranged to avoid slow divisions. The result differs by one
-        // or two ulps.
-        let scale = 1.0 / (255.0 * std);
-        let shift = -plane_mean / std;
-        let normalize = |value: u8| f32::from(value) * scale + shift;
-        let plane = if input.is_bgr { 2 - plane.min(2) } else { plane.min(2) };
-        let bits = 8 * plane as u32;
-        let rgb = pixels.as_chunks::<3>().0.iter();
-        let rgba = pixels.as_chunks::<4>().0.iter();
-        match (channels, mean.len()) {
-            (1, _) => tensor.extend(pixels.iter().map(|pixel| normalize(*pixel))),
-            (2, _) => tensor.extend(pixels.iter().step_by(2).map(|pixel| normalize(*pixel))),
-            (3, 1) => tensor.extend(rgb.map(|pixel| normalize(to_luma(pixel)))),
-            (3, _) => tensor.extend(rgb.map(|pixel| normalize(pixel[plane]))),
-            (_, 1) => tensor.extend(rgba.map(|pixel| normalize(to_luma(pixel)))),
-            // Extracting the channel from a 32-bit word with an unchecked shift lets the compiler
-            // vectorize the loop.
-            (_, _) => tensor.extend(rgba.map(|pixel| {
-                let value = u32::from_le_bytes(*pixel).wrapping_shr(bits) & 0xff;
-                value as i32 as f32 * scale + shift
-            })),
-        }
-    }
-    InputTensor { height, width, values: tensor }
-}
-
-/// Converts RGB to luma with the ITU-R BT.601 weights, as Pillow and JPEG do. The `image` crate
-/// uses BT.709 instead.
-fn to_luma<const N: usize>(pixel: &[u8; N]) -> u8 {
-    let [red, green, blue] = [pixel[0], pixel[1], pixel[2]].map(u32::from);
-    // The result is below 256, because the weights sum to 65,536.
-    ((red * 19_595 + green * 38_470 + blue * 7_471 + 0x8000) >> 16) as u8
 }
 
 /// A fractional range of pixels along one axis of an image.

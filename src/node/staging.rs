@@ -152,6 +152,7 @@ mod tests {
             job: JOB,
             node: server(0).node,
             elapsed: 0,
+            stages: Default::default(),
             rows,
             twelve_bit_images: Default::default(),
             controls: Vec::new(),

@@ -498,7 +498,6 @@ mod tests {
             source: ModelSource::ModelDirectory,
             task: Default::default(),
             labels: 0,
-            input_bytes: 4,
             manifest,
             weights,
         }

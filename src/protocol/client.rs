@@ -23,6 +23,7 @@ use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec};
 use crate::results::Row;
 use crate::scheduler::{Accuracy, TwelveBitImages};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
+use crate::stages::JobStages;
 use crate::staging::{Delivery, Exchange, StagedId, StagedImage};
 use crate::task_times::TaskTimes;
 use crate::types::{
@@ -576,6 +577,8 @@ pub struct JobSummary {
     pub stats: JobStats,
     /// The durations of its finished tasks.
     pub task_times: TaskTimes,
+    /// Where their time has gone.
+    pub stages: JobStages,
     /// What the job has left out. Only the reply to [`ReadRequest::Progress`] has it.
     pub omissions: Omissions,
 }

@@ -55,6 +55,7 @@ pub mod results;
 pub mod scheduler;
 pub mod sdfs;
 pub mod selection;
+pub mod stages;
 pub mod staging;
 pub mod task_times;
 mod text;

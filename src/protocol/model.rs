@@ -90,8 +90,6 @@ pub struct Model {
     pub task: OutputKind,
     /// The number of its labels; 0 for an embedding model.
     pub labels: u32,
-    /// The largest size of the tensor of one image, in bytes.
-    pub input_bytes: u32,
 }
 
 impl Model {

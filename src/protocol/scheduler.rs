@@ -14,6 +14,7 @@ use crate::omissions::Tally;
 use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
 use crate::sdfs::{LocatedBlob, UploadedFile};
+use crate::stages::StageTimes;
 use crate::staging::StagedId;
 use crate::types::{
     Blob, BlobId, Digest, JobId, Member, ModelName, NodeId, ServerId, Term, WallTime,
@@ -61,6 +62,8 @@ pub struct FinishedTask {
     pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
+    /// Where that time has gone, and the time since the node's previous task of this job.
+    pub stages: StageTimes,
     /// Those of its inputs that are nearly black. Only a job's first such tasks name an example.
     pub twelve_bit_images: TwelveBitImages,
     /// The rows by input index. A row for an input that already has one is ignored.
@@ -298,12 +301,14 @@ pub struct TaskResult {
     /// The assignment.
     pub id: AssignmentId,
     /// The outcomes, each with the index of its input in the job. An input without one is returned
-    /// for another attempt, because its runner has died or the result was full.
+    /// for another attempt, because its runner has died, or the task took too long or too many bytes.
     pub rows: Vec<(u32, Outcome)>,
     /// The digests of the referenced files that it has read, by input index.
     pub digests: BTreeMap<u32, Digest>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
+    /// Where its time has gone, apart from waiting, which the coordinator measures.
+    pub stages: StageTimes,
     /// The indexes of the inputs that are [`TwelveBitImages`].
     pub twelve_bit_inputs: BTreeSet<u32>,
 }
@@ -316,6 +321,7 @@ impl TaskResult {
             rows,
             digests: BTreeMap::new(),
             waited,
+            stages: StageTimes::default(),
             twelve_bit_inputs: BTreeSet::new(),
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_protocol::scheduler::{FinishedTask, LoggedRow, TwelveBitImages};
+use dlc_protocol::stages::StageTimes;
 use dlc_protocol::staging::{Delivery, RowCursor};
 use dlc_protocol::types::{Digest, JobId, NodeId, Term, Time};
 
@@ -23,6 +24,7 @@ pub(crate) struct TaskRows {
     pub(crate) node: NodeId,
     /// The time from dispatch to result.
     pub(crate) elapsed: Duration,
+    pub(crate) stages: StageTimes,
     /// When the result arrived.
     pub(crate) arrived: Time,
     pub(crate) rows: Vec<(u32, Outcome)>,
@@ -44,6 +46,7 @@ impl TaskRows {
             job,
             node: self.node.clone(),
             elapsed,
+            stages: self.stages,
             rows: rows.collect(),
             twelve_bit_images: self.twelve_bit_images.clone(),
             controls: Vec::new(),

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchHint};
+use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::Share;
@@ -30,11 +31,12 @@ use crate::{
 const PREFETCH_JOBS_MAX: usize = 4;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
-/// The input tensors of a task take at most this many bytes, unless it has only one.
-const TASK_INPUT_BYTES_MAX: usize = 512 << 20;
-/// Without a batch size, a task has at most this many images per compute thread. The threads wait
-/// for each other at the end of a task, which then costs 3 % on two cores. More would need memory.
+/// Without a batch size, a task has at most this many images per compute thread while other jobs run.
+/// Fairness is only as fine as the tasks.
 const AUTOMATIC_ROUNDS_MAX: usize = 8;
+/// The tasks of a job that runs alone grow to this duration, which makes the gaps between them matter
+/// little.
+const SOLE_TASK_DURATION: Duration = Duration::from_millis(500);
 /// The task size of a job whose reads have all failed. Failures take long too, but a task has them
 /// concurrently.
 const FAILING_TASK_INPUTS: usize = 16;
@@ -73,7 +75,8 @@ impl Scheduler {
     /// Prepares the backlog of `job` for a selection on behalf of `node`, and returns its task size.
     fn prepare_selection(&mut self, job: &Job, node: &NodeId, holders: Holders) -> Option<usize> {
         let active = self.jobs.get_mut(&job.id)?;
-        let size = active.task_size(node, &self.nodes[node], self.nodes.len());
+        let is_alone = self.runnable_count <= 1;
+        let size = active.task_size(node, &self.nodes[node], self.nodes.len(), is_alone);
         let holders_of = |input: u32| match job.inputs.stored() {
             Some(list) => holders(list.files[input as usize].id),
             None => job.holder().map(|holder| holder.node.clone()).into_iter().collect(),
@@ -82,10 +85,11 @@ impl Scheduler {
         Some(size)
     }
 
-    /// Returns the largest task that a job without a batch size currently gets.
-    pub(super) fn automatic_batch(&self) -> u32 {
+    /// Returns the largest task that a job without a batch size has had, or gets beside other jobs.
+    pub(super) fn automatic_batch(&self, job: &Job) -> u32 {
         let parallelism = self.statuses().map(|(_, status)| status.parallelism).max();
-        (AUTOMATIC_ROUNDS_MAX as u32 * u32::from(parallelism.unwrap_or(1))).min(BATCH_MAX)
+        let size = AUTOMATIC_ROUNDS_MAX as u32 * u32::from(parallelism.unwrap_or(1));
+        size.max(job.largest_task).min(BATCH_MAX)
     }
 
     pub(super) fn free_nodes(&self) -> impl Iterator<Item = (&NodeId, &WorkerRecord)> {
@@ -170,6 +174,7 @@ impl Scheduler {
                 active.competing = competing;
             }
         }
+        self.runnable_count = self.jobs.values().filter(|active| active.runnable).count();
     }
 
     /// Returns the share with the smallest pass among the competing jobs, or among the runnable
@@ -220,11 +225,12 @@ impl Scheduler {
         // The first node of a speculative task may be slow because it has just died.
         let is_speculative = self.jobs[&job].backlog.may_speculate(*inputs.first()?);
         let isolates_decoder = is_speculative || self.suspects.need_isolation(now, jobs);
+        let idle = self.idle_time(now, &node, job_record);
         // Start the task first, so that the hints exclude its inputs.
         self.begin_task(
             jobs,
             &node,
-            Task { control, ..Task::new(id, token, job, inputs.clone(), now) },
+            Task { control, idle, ..Task::new(id, token, job, inputs.clone(), now) },
         );
         let assignment = Assignment {
             id,
@@ -241,6 +247,18 @@ impl Scheduler {
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
         task.resend = Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone()));
         Some(SchedulerOutput::Assign(node, assignment))
+    }
+
+    /// Returns for how long `node` has waited for its next task of `job`. A free node gets a task as
+    /// soon as there are inputs, so it has waited for the listing, if that is still going on.
+    fn idle_time(&self, now: Time, node: &NodeId, job: &Job) -> StageTimes {
+        let mut times = StageTimes::default();
+        if let Some((_, since)) = self.nodes[node].idle_since.filter(|(last, _)| *last == job.id) {
+            let stage =
+                if self.jobs[&job.id].awaits_listing { Stage::Reading } else { Stage::Waiting };
+            times.add(stage, now.since(since));
+        }
+        times
     }
 
     /// Builds the assigned inputs with these indexes. Their sources are left empty.
@@ -301,17 +319,28 @@ impl ActiveJob {
     /// Returns the task size for `node`, one of `nodes`: a batch, or what it processes in
     /// [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been timed, and for a slow
     /// model, this is the number of images that the node processes in parallel.
-    fn task_size(&self, node: &NodeId, record: &WorkerRecord, nodes: usize) -> usize {
+    fn task_size(
+        &self,
+        node: &NodeId,
+        record: &WorkerRecord,
+        nodes: usize,
+        is_alone: bool,
+    ) -> usize {
         let parallelism = usize::from(record.status.as_ref().map_or(1, |it| it.parallelism.max(1)));
         let query = self.query_time(node);
-        let queries_in_time =
-            query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
+        let queries_in = |time: Duration| {
+            query.map_or(0, |one| time.as_nanos() / one.as_nanos().max(1)) as usize
+        };
         let waiting = self.backlog.waiting() + self.backlog.reserved_for(node);
         // Use whole rounds, so that no compute thread is idle during the last one.
-        let mut rounds = queries_in_time.min(waiting) / parallelism;
+        let mut rounds = queries_in(TASK_DURATION_MAX).min(waiting) / parallelism;
         if self.batch.is_none() {
+            // A task at most doubles what the node has done, because it may be slower than the others.
+            let finished = self.node_stats.get(node).map_or(0, |stats| stats.queries as usize);
+            let sole = if is_alone { queries_in(SOLE_TASK_DURATION).min(finished) } else { 0 };
+            rounds = rounds.min(AUTOMATIC_ROUNDS_MAX.max(sole / parallelism));
             // Guided self-scheduling: when few inputs are left, every node gets some.
-            rounds = rounds.min(1 + waiting / (2 * parallelism * nodes)).min(AUTOMATIC_ROUNDS_MAX);
+            rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));
         }
         let size_min =
             if query.is_none() && !self.blame.is_empty() { FAILING_TASK_INPUTS } else { 1 };
@@ -319,10 +348,9 @@ impl ActiveJob {
         size.min(self.share.batch as usize).min(self.inputs_within_bytes())
     }
 
-    /// Returns how many inputs a task may have, given the size of their tensors and their rows.
+    /// Returns how many inputs a task may have, given the size of their rows.
     fn inputs_within_bytes(&self) -> usize {
         let row_bytes = self.accepted_bytes.div_ceil(self.accepted_rows.max(1));
-        let by_rows = RESULT_BYTES_MAX / row_bytes.max(1);
-        by_rows.min(TASK_INPUT_BYTES_MAX / self.input_bytes.max(1)).max(1)
+        (RESULT_BYTES_MAX / row_bytes.max(1)).max(1)
     }
 }

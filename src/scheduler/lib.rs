@@ -77,6 +77,7 @@ use dlc_protocol::parts::LookupRequest;
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
 };
+use dlc_protocol::stages::StageTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 
 use self::backlog::Backlog;
@@ -147,6 +148,8 @@ struct Task {
     /// The one of `inputs` that shows whether the source works. See [`retries`].
     control: Option<u32>,
     dispatched: Time,
+    /// The time between the node's previous task, if it was of the same job, and this one.
+    idle: StageTimes,
     /// Whether the deadline has passed, so that the inputs were released for reassignment.
     late: bool,
     /// When to resend which assignment. `None` once a status has confirmed the task.
@@ -155,7 +158,8 @@ struct Task {
 
 impl Task {
     fn new(id: AssignmentId, token: u64, job: JobId, inputs: Vec<u32>, dispatched: Time) -> Task {
-        Task { id, token, job, inputs, control: None, dispatched, late: false, resend: None }
+        let idle = StageTimes::default();
+        Task { id, token, job, inputs, control: None, dispatched, idle, late: false, resend: None }
     }
 }
 
@@ -164,6 +168,8 @@ struct WorkerRecord {
     /// The node's last status in this term.
     status: Option<WorkerStatus>,
     task: Option<Task>,
+    /// The job of its last task, and when the result arrived.
+    idle_since: Option<(JobId, Time)>,
     misses: BTreeMap<JobId, Misses>,
     /// The jobs of which it has read an input.
     has_read: BTreeSet<JobId>,
@@ -210,8 +216,6 @@ struct ActiveJob {
     share: Share,
     /// See [`JobSpec::batch_size`](dlc_protocol::job::JobSpec::batch_size).
     batch: Option<u32>,
-    /// See [`Model::input_bytes`].
-    input_bytes: usize,
     /// The number of rows that were accepted in this term, and their size.
     accepted_rows: usize,
     accepted_bytes: usize,
@@ -227,6 +231,8 @@ struct ActiveJob {
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
     node_stats: BTreeMap<NodeId, NodeStats>,
+    /// Whether its listing was going on when a node last became free, and nothing else held it up.
+    awaits_listing: bool,
     /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
     /// See [`Job::is_ahead_of_writer`].
@@ -249,7 +255,6 @@ impl ActiveJob {
                 job.row_count,
             ),
             batch: job.spec.batch_size,
-            input_bytes: job.model.input_bytes as usize,
             accepted_rows: 0,
             accepted_bytes: 0,
             backlog: Backlog::new(),
@@ -261,6 +266,7 @@ impl ActiveJob {
             row_count: job.row_count,
             slowest_query: None,
             node_stats: BTreeMap::new(),
+            awaits_listing: false,
             paused: job.paused,
             is_ahead_of_writer: false,
             runnable: false,
@@ -333,6 +339,8 @@ pub struct Scheduler {
     propose_at: Time,
     /// Whether the jobs' `runnable` and `competing` flags must be recomputed.
     competition_stale: bool,
+    /// The number of runnable jobs.
+    runnable_count: usize,
     /// When a job was last admitted, because it started, resumed or changed its weight. Ephemeral
     /// jobs do not count, because a web client may submit several per second.
     last_admission: Time,
@@ -363,7 +371,7 @@ impl Scheduler {
             model: job.model.name.clone(),
             digest: job.model.digest,
             status: job.status(self.has_started(job.id)),
-            batch: job.spec.batch_size.unwrap_or_else(|| self.automatic_batch()),
+            batch: job.spec.batch_size.unwrap_or_else(|| self.automatic_batch(job)),
             weight: job.spec.weight,
             dataset: job.spec.dataset.clone(),
             output: job.spec.output.clone(),

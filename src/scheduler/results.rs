@@ -10,6 +10,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
     FinishedTask, LoggedRow, RunningTask, TaskResult, WorkerReport, WorkerStatus,
 };
+use dlc_protocol::stages::Stage;
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::{Attempt, Readers};
@@ -87,14 +88,20 @@ impl Scheduler {
             return;
         };
         self.wake();
+        self.nodes.entry(node.clone()).or_default().idle_since = Some((task.job, now));
         let Some(job) = jobs.job(task.job).filter(|job| self.jobs.contains_key(&job.id)) else {
             return;
         };
+        let outcome_count = result.rows.len().min(task.inputs.len());
         let rows = self.accept_outcomes(now, job, node, &task, result.rows);
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let elapsed = now.since(task.dispatched);
-        let queries = task.inputs.len().max(1) as u32;
+        let queries = outcome_count.max(1) as u32;
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
+        active.awaits_listing = job.is_listing() && !active.is_held();
+        let mut stages = result.stages;
+        stages.add(Stage::Waiting, elapsed.saturating_sub(stages.total()));
+        stages.merge(&task.idle);
         // A task without any accepted row says nothing about the node's speed.
         if !rows.is_empty() {
             let stats = active.node_stats.entry(node.clone()).or_default();
@@ -111,6 +118,7 @@ impl Scheduler {
             TaskRows {
                 node: node.clone(),
                 elapsed,
+                stages,
                 arrived: now,
                 rows,
                 digests,

@@ -37,6 +37,7 @@ pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -
     TaskRows {
         node: node("n0"),
         elapsed,
+        stages: Default::default(),
         arrived: Time(0),
         rows,
         digests: Default::default(),

@@ -1,6 +1,6 @@
 //! Runs LeNet or ResNet-50, on the CPU's compute threads or on a GPU.
 
-use dlc_inference::runner::{Images, Model};
+use dlc_inference::runner::{Images, Model, Readiness};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::{self, EMBEDDING, NamedTensors, PROBABILITIES};
@@ -13,6 +13,9 @@ use crate::resnet50::ResNet50;
 use crate::torch_error;
 use crate::weights::Weights;
 
+/// The threads wait for each other at the end of a round.
+const ROUND_IMAGES_PER_THREAD_MIN: usize = 8;
+const GPU_BATCH_SIZE: usize = 32;
 const OUTPUTS: [&str; 2] = [PROBABILITIES, EMBEDDING];
 
 /// A model architecture: a backbone followed by a linear head.
@@ -94,22 +97,22 @@ impl TorchModel {
     /// back to the latter if there are fewer images than threads.
     fn compute_parallel(
         &self,
-        pixels: &[f32],
+        images: Images,
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, TchError> {
-        let count = pixels.len() / self.input.len();
+        let count = images.list.len();
         let threads = rayon::current_num_threads();
         let (_, device) = self.target;
         if count < threads || device.is_cuda() {
-            return self.compute(pixels, threads, outputs);
+            return self.compute(&images.values(0..count), threads, outputs);
         }
         // Give each thread the same number of near-equal chunks, so that all finish together.
         let chunks = count.div_ceil(self.module.batch_size_max()).next_multiple_of(threads);
-        let start = |chunk: usize| chunk * count / chunks * self.input.len();
+        let start = |chunk: usize| chunk * count / chunks;
         // One Rayon job per chunk, so that idle threads can steal work from a slow core.
         let chunks = (0..chunks).into_par_iter().with_max_len(1);
-        let chunks =
-            chunks.map(|chunk| self.compute(&pixels[start(chunk)..start(chunk + 1)], 1, outputs));
+        let chunks = chunks
+            .map(|chunk| self.compute(&images.values(start(chunk)..start(chunk + 1)), 1, outputs));
         Ok(chunks.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
 
@@ -149,7 +152,13 @@ impl Model for TorchModel {
             let known = OUTPUTS.map(String::from).into();
             return Err(BackendError::UnknownOutput { name: name.to_string(), known });
         }
-        self.compute_parallel(images.pixels, outputs).map_err(torch_error)
+        self.compute_parallel(images, outputs).map_err(torch_error)
+    }
+
+    fn readiness(&self) -> Readiness {
+        let per_thread = self.module.batch_size_max().max(ROUND_IMAGES_PER_THREAD_MIN);
+        let on_cpu = per_thread * rayon::current_num_threads();
+        Readiness { round_images: if self.target.1.is_cuda() { GPU_BATCH_SIZE } else { on_cpu } }
     }
 }
 

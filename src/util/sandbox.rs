@@ -34,7 +34,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::files::has_landlock;
-pub use self::limits::{CpuTimeLimit, limit_memory};
+pub use self::limits::{TimeLimit, limit_memory};
 pub use self::on_demand::OnDemandSandbox;
 pub use self::process::{OWN_PROGRAM, Sandbox};
 pub use self::server::{Request, Server, exit_after};
@@ -64,7 +64,7 @@ pub enum SandboxError {
     /// The process could not be spawned or confined, for this reason.
     #[error("cannot start a sandbox process: {0}")]
     Spawn(String),
-    /// The timer of a [`CpuTimeLimit`] could not be created, for the operating system's reason.
+    /// The timer of a [`TimeLimit`] could not be created, for the operating system's reason.
     #[error("cannot limit the CPU time of the sandbox process: {0}")]
     Timer(String),
     /// The process exceeded its CPU time limit.

@@ -56,7 +56,7 @@ fn ours(backend: Arc<dyn Backend>, manifest: &Manifest) -> Runner {
     Box::new(move |count, seconds| {
         let batch = batch(count, &manifest);
         let InputSpec { height, width, .. } = manifest.input;
-        let image = |values: &[f32]| InputTensor { height, width, values: values.into() };
+        let image = |values: &[f32]| InputTensor { height, width, values: values.into() }.into();
         let images = Vec::from_iter(batch.chunks(manifest.input.len()).map(image));
         let classify = || backend.run(&images, &[&manifest.outputs[0].name]).map(drop);
         time(count, seconds, || Ok(classify()?))

@@ -234,15 +234,14 @@ fn models_with_the_same_weights_share_a_runner_but_not_its_checks() {
 }
 
 #[test]
-fn a_batch_that_exceeds_the_shared_memory_keeps_its_order() {
+fn a_batch_that_exceeds_a_round_keeps_its_order() {
     let (mut manifest, weights) = lenet();
     let backend = loader("cpu").unwrap().load(&mut manifest, &weights).unwrap();
     let image = |index: usize| {
         let values = vec![(index % 7) as f32; manifest.input.len()];
-        InputTensor { height: 28, width: 28, values }
+        InputTensor { height: 28, width: 28, values }.into()
     };
-    // They have 36 MiB.
-    let images = Vec::from_iter((0..12_000).map(image));
+    let images = Vec::from_iter((0..2_500).map(image));
     let outputs = backend.run(&images, &[EMBEDDING, PROBABILITIES]).unwrap();
     assert_eq!(outputs.len(), images.len());
     assert_eq!(outputs[0][PROBABILITIES].shape, [10]);

@@ -202,7 +202,6 @@ impl Sim {
                     source: ModelSource::ModelDirectory,
                     task: Default::default(),
                     labels: 0,
-                    input_bytes: 4,
                 };
                 let publish = JobCommand::Publish { model, is_new: false };
                 let request = Request::Change(sim.next_request_id(), publish.into());

@@ -97,6 +97,8 @@ impl Cluster {
             .arg("--cluster-key")
             .arg(key_file(&self.dir))
             .args(arguments);
+        // The nodes of several tests share the cores, and must still answer each other's pings.
+        command.env("DLC_LOW_PRIORITY", "1");
         redirect_xdg_dirs(&mut command, &self.dir);
         command
     }

@@ -90,6 +90,7 @@ pub(super) fn wait_for_parts(
         }
         (ended, _) => ended?,
     };
+    wait::announce_limit(&ended);
     let json = wait::describe(&ended);
     if let Err(error) = wait::check_completed(&ended) {
         if caller.node == NodeKind::Temporary {

@@ -322,7 +322,6 @@ fn publish(
             source,
             task: manifest.task,
             labels: manifest.labels.len() as u32,
-            input_bytes: (manifest.input.len() * size_of::<f32>()) as u32,
         };
         warm_up(client, &files)?;
         let is_new = if_taken == IfTaken::Refuse;

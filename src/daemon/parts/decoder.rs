@@ -9,7 +9,7 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
 use dlc_protocol::{decode_large, encode};
 use dlc_util::sandbox::{
-    CpuTimeLimit, Hardware, OnDemandSandbox, SANDBOX_FLAG, SandboxError, Server, exit_after,
+    Hardware, OnDemandSandbox, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after,
     limit_memory,
 };
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub fn run_if_sandboxed() {
 fn serve() -> io::Result<()> {
     limit_memory(Some(MEMORY_BYTES_MAX));
     Server::enter(Hardware::Cpu)?.serve::<DecodeFailure>(|request| {
-        let _limit = CpuTimeLimit::for_process(CPU_TIME_MAX)?;
+        let _limit = TimeLimit::of_process(CPU_TIME_MAX)?;
         let (file, output) = split(&request.message).ok_or(SandboxError::MalformedMessage)?;
         let rows = dlc_table::decode_parquet(&postprocess::schema(&output), file.into());
         Ok(encode(&rows.map_err(|error| DecodeFailure::Damaged(error.to_string()))?))

@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dlc_model::convert::{ConvertError, HeifDecoder, convert};
+use dlc_model::input_image::InputImage;
 use dlc_model::isolated::{self, DecodeError};
-use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{Geometry, preprocess};
-use dlc_model::tensor::InputTensor;
+use dlc_model::manifest::InputSpec;
+use dlc_model::preprocess::{Geometry, prepare};
 
 /// A state of the process, not of a task: it must also apply to the prefetches that are queued.
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
@@ -16,13 +16,13 @@ pub(crate) fn set_isolated(is_isolated: bool) {
     IS_ISOLATED.store(is_isolated, Ordering::SeqCst);
 }
 
-/// Converts an image file if necessary, and preprocesses it.
+/// Converts an image file if necessary, and decodes it to the size of `input`.
 pub(crate) fn decode(
     file: &[u8],
-    manifest: &Manifest,
-) -> Result<(InputTensor, Geometry), DecodeError> {
+    input: &InputSpec,
+) -> Result<(InputImage<'static>, Geometry), DecodeError> {
     if IS_ISOLATED.load(Ordering::SeqCst) {
-        return isolated::preprocess(file, manifest);
+        return isolated::prepare(file, input);
     }
-    Ok(preprocess(&convert(file, HeifDecoder::Sandboxed)?, manifest).map_err(ConvertError::from)?)
+    Ok(prepare(&convert(file, HeifDecoder::Sandboxed)?, input).map_err(ConvertError::from)?)
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
+use dlc_model::input_image::InputImage;
 use dlc_model::manifest::Manifest;
 use dlc_protocol::listing::{FilePart, Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
@@ -28,9 +29,9 @@ use super::inputs::{
 use super::load::LoadedModel;
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
-/// Memory for the files and tensors of the running chunks: at least this much, and this much per
+/// Memory for the files and pixels of the running chunks: at least this much, and this much per
 /// compute thread. A chunk that runs alone may exceed it.
-const RUNNING_BYTES_MIN: u64 = 64 << 20;
+const RUNNING_BYTES_MIN: u64 = 48 << 20;
 const RUNNING_BYTES_PER_THREAD: u64 = 16 << 20;
 /// Enough to keep the I/O threads busy while others decode. A task waits behind that many.
 const RUNNING_CHUNKS_PER_THREAD: usize = 2;
@@ -176,6 +177,11 @@ impl InPlaceReader {
         !self.queue.is_empty()
     }
 
+    /// Returns the read that starts next.
+    pub(crate) fn next_key(&self) -> Option<&InputKey> {
+        self.queue.front().map(|read| &read.key)
+    }
+
     /// Queues a read behind all others.
     pub(crate) fn prefetch(&mut self, request: ReadRequest) {
         let read = self.locate(request);
@@ -243,10 +249,8 @@ impl InPlaceReader {
         }
     }
 
-    /// Blocks until [`InPlaceReader::poll`] may have results, or `other` is ready.
-    pub(crate) fn wait<T>(&self, other: &Receiver<T>) {
-        let mut select = Select::new();
-        select.recv(other);
+    /// Blocks until [`InPlaceReader::poll`] may have results, or an operation of `select` is ready.
+    pub(crate) fn wait<'a>(&'a self, mut select: Select<'a>) {
         if self.running.is_empty() {
             select.ready();
         } else {
@@ -339,9 +343,9 @@ impl ExpectedFile {
 }
 
 impl QueuedRead {
-    /// Returns the size of the file and of its tensor.
+    /// Returns the size of the file and of its pixels.
     fn bytes(&self) -> u64 {
-        self.file.bytes() + (size_of::<f32>() * self.model.manifest.input.len()) as u64
+        self.file.bytes() + InputImage::decoded_bytes_max(&self.model.manifest.input) as u64
     }
 }
 

@@ -1,54 +1,175 @@
-//! The `infer` thread: runs a model on the decoded inputs of each task.
+//! The `infer` thread: runs a model on the inputs of each task, batch by batch as they are decoded.
 //!
 //! It runs one task at a time, and the scheduler's worker accepts only one at a time
-//! (guarantee P8).
+//! (guarantee P8). Within a task, each runner has two batches under way, so it computes one while
+//! this node postprocesses the other and sends the next.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::BackendError;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::postprocessor;
-use dlc_model::preprocess::Geometry;
-use dlc_model::tensor::InputTensor;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::Counter;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::TaskResult;
+use dlc_protocol::scheduler::{Assignment, AssignmentId, TaskResult};
+use dlc_protocol::stages::Stage;
 use dlc_protocol::types::{JobId, Time};
+use parking_lot::Mutex;
 
+use super::feed::{Batch, Feed, Remainder};
 use super::load::{LoadedModel, ModelCache};
 use super::runner_deaths::RunnerDeaths;
 use crate::priority::Priority;
 use crate::shared::Shared;
 
-/// The outputs of a task can be far larger than its rows: YOLOv5 returns 2 million values per image.
-/// So they are postprocessed in parts of at most this many values, which is 256 MiB.
-const OUTPUT_VALUES_MAX: u64 = 64 << 20;
+/// The outputs of a batch can be far larger than its rows: YOLOv5 returns 2 million values per image.
+/// So a batch has at most this many, which is 128 MiB.
+const OUTPUT_VALUES_MAX: u64 = 32 << 20;
+const BATCHES_PER_RUNNER: usize = 2;
 
-/// A task whose inputs are decoded.
-pub(crate) struct DecodedTask {
-    /// Initially holds only the rows of the inputs that could not be read or decoded.
-    pub(crate) result: TaskResult,
-    pub(crate) job: JobId,
-    pub(crate) model: ModelKey,
-    pub(crate) loaded: Arc<LoadedModel>,
-    pub(crate) output: OutputSpec,
+/// A task whose inputs are on their way.
+pub(crate) struct InferenceTask {
+    id: AssignmentId,
+    job: JobId,
+    model: ModelKey,
+    loaded: Arc<LoadedModel>,
+    output: OutputSpec,
     /// The content of [`OutputSpec::parameters`].
-    pub(crate) labels: Option<Arc<LabelSet>>,
-    /// For each input in `images`, its index in the job.
-    pub(crate) indices: Vec<u32>,
-    pub(crate) images: Vec<InputTensor>,
-    pub(crate) geometries: Vec<Geometry>,
+    labels: Option<Arc<LabelSet>>,
+    input_count: usize,
+    pub(crate) feed: Arc<Feed>,
     /// When this node received the task.
-    pub(crate) assigned_at: Time,
+    assigned_at: Time,
+}
+
+/// What the batches of a task have given so far.
+struct Progress<'a> {
+    result: TaskResult,
+    /// Summed over the compute threads.
+    decoding: Duration,
+    deaths: &'a mut RunnerDeaths,
+}
+
+impl InferenceTask {
+    pub(crate) fn new(
+        assignment: &Assignment,
+        loaded: Arc<LoadedModel>,
+        labels: Option<Arc<LabelSet>>,
+        assigned_at: Time,
+        drained: &Sender<()>,
+    ) -> InferenceTask {
+        let batch_size = batch_size(assignment, &loaded, labels.as_deref());
+        InferenceTask {
+            id: assignment.id,
+            job: assignment.job,
+            model: assignment.model.clone(),
+            loaded,
+            output: assignment.output.clone(),
+            labels,
+            input_count: assignment.inputs.len(),
+            feed: Feed::new(batch_size, drained.clone()).into(),
+            assigned_at,
+        }
+    }
+
+    fn run(&self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
+        let backend = &self.loaded.backend;
+        let busy_before = backend.busy_time();
+        let result = TaskResult::new(self.id, Vec::new(), Duration::ZERO);
+        let progress = Mutex::new(Progress { result, decoding: Duration::ZERO, deaths });
+        let work = || {
+            while let Some(batch) = self.feed.take() {
+                shared.inference.begin_batch();
+                shared.counters.add(Counter::ImagesClassified, batch.len() as u64);
+                self.run_batch(batch, &progress);
+            }
+        };
+        let batches = self.input_count.div_ceil(self.feed.batch_size());
+        std::thread::scope(|scope| {
+            for _ in 1..batches.min(BATCHES_PER_RUNNER * backend.placement().runners) {
+                // Without the thread, the others do its work.
+                let _ = std::thread::Builder::new().name("infer".into()).spawn_scoped(scope, work);
+            }
+            work();
+        });
+        let finished = shared.clock.now();
+        shared.inference.end_batch(finished);
+        let elapsed = finished.since(self.assigned_at);
+        shared.counters.increment(Counter::Tasks);
+        shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
+
+        let Progress { mut result, decoding, .. } = progress.into_inner();
+        let Remainder { failures, waited, open_time } = self.feed.take_remainder();
+        result.rows.extend(failures);
+        result.rows.sort_by_key(|(index, _)| *index);
+        result.waited = waited;
+        result.stages.is_on_gpu = backend.placement().is_on_gpu;
+        result.stages.add(Stage::Decoding, decoding / rayon::current_num_threads() as u32);
+        result.stages.add(Stage::Inference, backend.busy_time().saturating_sub(busy_before));
+        let idle = elapsed.saturating_sub(result.stages.total());
+        result.stages.add(Stage::Reading, idle.min(open_time));
+        result
+    }
+
+    fn run_batch(&self, batch: Batch, progress: &Mutex<Progress>) {
+        let indices = Vec::from_iter(batch.iter().map(|(index, _)| *index));
+        {
+            let Progress { result, decoding, .. } = &mut *progress.lock();
+            for (index, image) in &batch {
+                *decoding += image.decoding;
+                result.digests.extend(image.digest.map(|digest| (*index, digest)));
+                result.twelve_bit_inputs.extend(image.geometry.is_twelve_bit.then_some(index));
+            }
+        }
+        let failed = |reason: String| vec![Outcome::Error(reason); indices.len()];
+        // An input that causes a panic here would otherwise kill every node that it is given to.
+        let outcomes = catch_unwind(AssertUnwindSafe(|| self.compute(batch)));
+        let Progress { result, deaths, .. } = &mut *progress.lock();
+        let outcomes = match outcomes {
+            Ok(Ok(outcomes)) => outcomes,
+            // Inputs without a row return to the coordinator.
+            Ok(Err(error)) if deaths.excuses(&error, self.job, &indices) => Vec::new(),
+            Ok(Err(error)) => failed(format!("model {}: {error}", self.loaded.manifest.name)),
+            Err(_) => failed("this image caused a panic: report it with the node's log".into()),
+        };
+        result.rows.extend(indices.into_iter().zip(outcomes));
+    }
+
+    /// Runs the model and the postprocessor, and returns one outcome per image.
+    fn compute(&self, batch: Batch) -> Result<Vec<Outcome>, BackendError> {
+        let LoadedModel { backend, manifest } = &*self.loaded;
+        let postprocessor = postprocessor(&self.output, manifest, self.labels.as_deref());
+        let (images, geometries): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|(_, it)| (it.image, it.geometry)).unzip();
+        Ok(postprocessor.rows(backend.run(&images, &postprocessor.outputs())?, &geometries))
+    }
+}
+
+/// Divides a task into batches of equal size, so that all runners finish together.
+fn batch_size(assignment: &Assignment, loaded: &LoadedModel, labels: Option<&LabelSet>) -> usize {
+    let LoadedModel { backend, manifest } = loaded;
+    let postprocessor = postprocessor(&assignment.output, manifest, labels);
+    let names = postprocessor.outputs();
+    let used = manifest.outputs.iter().filter(|output| names.contains(&output.name.as_str()));
+    // An output of unknown size is taken to be as large as the image.
+    let values = used.map(|output| output.length().unwrap_or(manifest.input.len() as u64));
+    let by_outputs = (OUTPUT_VALUES_MAX / values.fold(1, u64::saturating_add)).max(1) as usize;
+    let placement = backend.placement();
+    let size_max = placement.batch_size.min(by_outputs);
+    let inputs = assignment.inputs.len().max(1);
+    let size = inputs.div_ceil(inputs.div_ceil(size_max).next_multiple_of(placement.runners));
+    let threads = if placement.is_on_gpu { 1 } else { rayon::current_num_threads() };
+    size.next_multiple_of(threads).min(size_max)
 }
 
 pub(crate) fn run(
-    tasks: Receiver<DecodedTask>,
+    tasks: Receiver<InferenceTask>,
     results: Sender<NodeEvent>,
     models: &ModelCache,
     shared: &Shared,
@@ -56,36 +177,10 @@ pub(crate) fn run(
     Priority::Compute.apply();
     let mut deaths = RunnerDeaths::default();
     for task in tasks {
-        shared.inference.begin_batch();
-        // An input that causes a panic here would otherwise kill every node that it is given to.
-        let outcomes = catch_unwind(AssertUnwindSafe(|| compute(&task))).unwrap_or_else(|_| {
-            let reason = "this image caused a panic: report it with the node's log";
-            Ok(vec![Outcome::Error(reason.into()); task.indices.len()])
-        });
-        let finished = shared.clock.now();
-        shared.inference.end_batch(finished);
-        let counters = &shared.counters;
-        counters.add(Counter::ImagesClassified, task.indices.len() as u64);
-        counters.increment(Counter::Tasks);
-        let latency_us = finished.since(task.assigned_at).as_micros() as u64;
-        counters.add(Counter::TaskUs, latency_us);
-        let name = &task.loaded.manifest.name;
-        let failed =
-            |reason| vec![Outcome::Error(format!("model {name}: {reason}")); task.indices.len()];
-        let outcomes = match outcomes {
-            // Inputs without a row return to the coordinator.
-            Err(error) if deaths.excuses(&error, task.job, &task.indices) => Vec::new(),
-            outcomes => outcomes.unwrap_or_else(failed),
-        };
-        let mut result = task.result;
-        let inputs = task.indices.iter().zip(&task.geometries);
-        result.twelve_bit_inputs =
-            inputs.filter_map(|(index, image)| image.is_twelve_bit.then_some(*index)).collect();
-        result.rows.extend(task.indices.into_iter().zip(outcomes));
-        result.rows.sort_by_key(|(index, _)| *index);
+        let result = task.run(&mut deaths, shared);
         if task.loaded.backend.has_exited() {
             // Other jobs continue while the model is reloaded. The send fails only during shutdown.
-            log::warn!("the runner of model `{name}` has ended: starting another");
+            log::warn!("the runner of model `{}` has ended: starting another", task.model.name);
             models.remove(&task.model);
             let _ = results.send(NodeEvent::ModelsEvicted(vec![task.model]));
         }
@@ -93,20 +188,4 @@ pub(crate) fn run(
             break;
         }
     }
-}
-
-/// Runs the model and the postprocessor, and returns one outcome per image.
-fn compute(task: &DecodedTask) -> Result<Vec<Outcome>, BackendError> {
-    let LoadedModel { backend, manifest } = &*task.loaded;
-    let postprocessor = postprocessor(&task.output, manifest, task.labels.as_deref());
-    let names = postprocessor.outputs();
-    let used = manifest.outputs.iter().filter(|output| names.contains(&output.name.as_str()));
-    // An output of unknown size is taken to be as large as the image.
-    let values = used.map(|output| output.length().unwrap_or(manifest.input.len() as u64));
-    let chunk = (OUTPUT_VALUES_MAX / values.fold(1, u64::saturating_add)).max(1) as usize;
-    let mut outcomes = Vec::new();
-    for (images, geometries) in task.images.chunks(chunk).zip(task.geometries.chunks(chunk)) {
-        outcomes.extend(postprocessor.rows(backend.run(images, &names)?, geometries));
-    }
-    Ok(outcomes)
 }

@@ -1,13 +1,14 @@
-//! Turns the inputs of a task into tensors: reads each one from wherever it is, and decodes it on
+//! Turns the inputs of a task into pixels: reads each one from wherever it is, and decodes it on
 //! the compute threads. Files on a share are passed on to [`in_place`](super::in_place).
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
+use dlc_model::input_image::InputImage;
 use dlc_model::isolated::DecodeError;
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry, normalize_pixels};
-use dlc_model::tensor::InputTensor;
+use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry};
 use dlc_protocol::listing::SharedFile;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
@@ -19,15 +20,28 @@ use rayon::prelude::*;
 use super::decoder;
 use crate::storage::reader::{ReadError, ReplicaReader, StagedError, read_local};
 
+/// Limits on the inputs that are read together, in number and in bytes, to bound memory use. There may
+/// always be one per compute thread.
+pub(super) const BATCH_INPUTS_MAX: usize = 64;
+const BATCH_BYTES_MAX: u64 = 64 << 20;
+
 /// An input that is ready for the model.
 pub(crate) struct Prepared {
-    pub(crate) tensor: InputTensor,
+    pub(crate) image: InputImage<'static>,
     pub(crate) geometry: Geometry,
     /// The digest of the file, if its client has sent only a reference to it.
     pub(crate) digest: Option<Digest>,
+    /// How long one thread took to decode it.
+    pub(crate) decoding: Duration,
 }
 
-/// An input's tensor, or what its task reports instead.
+impl Prepared {
+    pub(crate) fn bytes(&self) -> usize {
+        self.image.bytes.len()
+    }
+}
+
+/// An input's pixels, or what its task reports instead.
 pub(crate) type Decoded = Result<Prepared, Outcome>;
 
 /// The outcome of an input whose content is at fault.
@@ -65,7 +79,7 @@ pub(crate) enum InputId {
     Shared(SharedFile),
 }
 
-/// Identifies the tensor of an input.
+/// Identifies the pixels of an input.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InputKey {
     pub(crate) id: InputId,
@@ -94,6 +108,10 @@ impl LocatedInput {
         }
     }
 
+    pub(crate) fn key(&self, model: Digest) -> InputKey {
+        InputKey { id: self.id(), model }
+    }
+
     pub(crate) fn id(&self) -> InputId {
         match self {
             LocatedInput::Stored(file) => InputId::Stored(file.blob.id),
@@ -111,6 +129,20 @@ impl From<&InputRef> for InputId {
             InputRef::Shared(file) => InputId::Shared(file.clone()),
         }
     }
+}
+
+/// Returns how many of the first `inputs` to pass to [`read_and_decode`] together.
+pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -> usize {
+    let mut bytes = 0;
+    let fits = |(index, input): &(usize, &LocatedInput)| {
+        // A staged image is no larger than its crop, and reads in place have their own limit.
+        if let LocatedInput::Stored(file) = input {
+            bytes += file.blob.bytes;
+        }
+        *index < rayon::current_num_threads()
+            || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX)
+    };
+    inputs.enumerate().take_while(fits).count()
 }
 
 /// Reads and decodes `inputs`, and returns the results by position. Once `should_continue` returns
@@ -213,11 +245,11 @@ fn decode_staged(
             ImageEncoding::File => decode_file(&image.bytes, manifest).map_err(error_row),
             ImageEncoding::Pixels { width, height } => {
                 let geometry = Geometry::new(width, height);
-                let tensor =
-                    normalize_pixels(&image.bytes, geometry, manifest).ok_or_else(|| {
-                        error_row("the client cropped this image for another model: update it")
-                    })?;
-                Ok(Prepared { tensor, geometry, digest: None })
+                let image = InputImage::of_crop(image.bytes.to_vec(), geometry, &manifest.input);
+                let image = image.ok_or_else(|| {
+                    error_row("the client cropped this image for another model: update it")
+                })?;
+                Ok(Prepared { image, geometry, digest: None, decoding: Duration::ZERO })
             }
             ImageEncoding::Reference => {
                 let reference = dlc_protocol::decode(&image.bytes).map_err(error_row)?;
@@ -234,8 +266,9 @@ fn decode_staged(
     images.par_iter().map(decode).collect()
 }
 
-/// Converts an image file if necessary, and preprocesses it.
+/// Converts an image file if necessary, and decodes it for the model.
 pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<Prepared, DecodeError> {
-    let (tensor, geometry) = decoder::decode(file, manifest)?;
-    Ok(Prepared { tensor, geometry, digest: None })
+    let started = Instant::now();
+    let (image, geometry) = decoder::decode(file, &manifest.input)?;
+    Ok(Prepared { image, geometry, digest: None, decoding: started.elapsed() })
 }

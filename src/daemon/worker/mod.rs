@@ -2,6 +2,7 @@
 
 pub(crate) mod decoder;
 pub(crate) mod download_cache;
+pub(crate) mod feed;
 mod held_images;
 pub(crate) mod in_place;
 pub(crate) mod infer;

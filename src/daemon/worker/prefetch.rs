@@ -10,21 +10,13 @@ use dlc_protocol::model::ModelKey;
 use dlc_protocol::scheduler::{AssignedInput, Assignment};
 use dlc_protocol::types::Time;
 
-use super::inputs::{InputId, InputKey, LocatedInput, Prepared};
+use super::inputs::{InputId, InputKey, LocatedInput, Prepared, batch_length};
 
-/// Cache capacity in bytes: at least this much, and this much per compute thread. The inputs that
-/// are being read and decoded may exceed it.
-const DECODED_BYTES_MIN: usize = 64 << 20;
-const DECODED_BYTES_PER_THREAD: usize = 10 << 20;
 /// Maximum number of queued inputs. Further hints are ignored.
 const PENDING_MAX: usize = 8_192;
-/// Limits on one prefetch batch, in inputs and in bytes, to bound memory use. A batch may always
-/// hold one input per compute thread.
-const BATCH_INPUTS_MAX: usize = 64;
-const BATCH_BYTES_MAX: u64 = 64 << 20;
-/// When the cache is full, entries older than this are evicted: their job has ended, or other
-/// nodes have processed them.
-const STALE_AFTER: Duration = Duration::from_secs(30);
+/// When the cache is full, inputs and hints older than this are dropped: their job has ended, or
+/// other nodes have processed them.
+const STALE_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct Prefetcher {
@@ -33,7 +25,19 @@ pub(crate) struct Prefetcher {
     decoded: BTreeMap<(InputKey, u64), (Time, Prepared)>,
     next_sequence: u64,
     decoded_bytes: usize,
-    pending: VecDeque<(ModelKey, LocatedInput)>,
+    pending: VecDeque<Hint>,
+}
+
+struct Hint {
+    model: ModelKey,
+    input: LocatedInput,
+    received: Time,
+}
+
+impl Hint {
+    fn is_shared(&self) -> bool {
+        matches!(self.input, LocatedInput::Shared(_))
+    }
 }
 
 impl Prefetcher {
@@ -44,18 +48,18 @@ impl Prefetcher {
 
     /// Returns whether the next batch is on a share, so that starting it does not block.
     pub(crate) fn is_next_shared(&self) -> bool {
-        matches!(self.pending.front(), Some((_, LocatedInput::Shared(_))))
+        self.pending.front().is_some_and(Hint::is_shared)
     }
 
     /// Moves the hints out of a task.
-    pub(crate) fn add_hints(&mut self, assignment: &mut Assignment) {
+    pub(crate) fn add_hints(&mut self, assignment: &mut Assignment, now: Time) {
         for hint in std::mem::take(&mut assignment.hints) {
             for input in &hint.inputs {
                 if self.pending.len() >= PENDING_MAX {
                     return;
                 }
                 let input = LocatedInput::new(input, &assignment.holders);
-                self.pending.push_back((hint.model.clone(), input));
+                self.pending.push_back(Hint { model: hint.model.clone(), input, received: now });
             }
         }
     }
@@ -75,62 +79,50 @@ impl Prefetcher {
             let decoded = first_key.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);
             match &decoded {
-                Some(decoded) => self.decoded_bytes -= size_of_val(&decoded.tensor.values[..]),
+                Some(decoded) => self.decoded_bytes -= decoded.bytes(),
                 None => drop(missing.insert(key.id)),
             }
             decoded
         };
         let taken = inputs.iter().map(take).collect();
-        let is_missing = |key: &ModelKey, id| missing.contains(&id) && key == model;
-        self.pending.retain(|(model, input)| !is_missing(model, input.id()));
+        if !missing.is_empty() {
+            self.pending.retain(|hint| hint.model != *model || !missing.contains(&hint.input.id()));
+        }
         taken
     }
 
-    /// Returns the next batch to prefetch, and its model. If the cache is full, evicts stale
-    /// entries, and clears the queue if that does not free enough space.
+    /// Returns the next batch to prefetch and its model, unless the cache has `capacity` bytes. The
+    /// inputs that are being read and decoded may exceed that.
     pub(crate) fn next_batch(
         &mut self,
         now: Time,
-        compute_threads: usize,
+        capacity: usize,
     ) -> Option<(ModelKey, Vec<LocatedInput>)> {
-        let capacity = DECODED_BYTES_MIN.max(DECODED_BYTES_PER_THREAD * compute_threads);
-        if self.decoded_bytes >= capacity {
-            let is_stale =
-                |_: &_, (decoded_at, _): &mut (Time, Prepared)| *decoded_at + STALE_AFTER <= now;
-            let stale = self.decoded.extract_if(.., is_stale);
-            let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded.tensor.values[..]));
-            self.decoded_bytes -= bytes.sum::<usize>();
+        if self.decoded_bytes >= capacity && !self.is_idle() {
+            self.drop_stale(now);
         }
-        if self.decoded_bytes >= capacity {
-            self.pending.clear();
-        }
-        let model = self.pending.front()?.0.clone();
-        let is_shared = self.is_next_shared();
-        let mut bytes = 0;
-        let fits_batch = |(index, (key, input)): &(usize, &(ModelKey, LocatedInput))| {
-            // A staged image is smaller than its tensor, and reads in place have their own limit.
-            if let LocatedInput::Stored(file) = input {
-                bytes += file.blob.bytes;
-            }
-            let fits =
-                *index < compute_threads || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX);
-            fits && *key == model && matches!(input, LocatedInput::Shared(_)) == is_shared
-        };
-        let pending = self.pending.iter().enumerate();
-        let count = pending.take_while(fits_batch).count();
-        let inputs = self.pending.drain(..count).map(|(_, input)| input);
-        Some((model, inputs.collect()))
+        let first = self.pending.front().filter(|_| self.decoded_bytes < capacity)?;
+        let model = first.model.clone();
+        let is_alike = |hint: &&Hint| hint.model == model && hint.is_shared() == first.is_shared();
+        let count = batch_length(self.pending.iter().take_while(is_alike).map(|hint| &hint.input));
+        Some((model, self.pending.drain(..count).map(|hint| hint.input).collect()))
+    }
+
+    fn drop_stale(&mut self, now: Time) {
+        let stale = self.decoded.extract_if(.., |_, (since, _)| *since + STALE_AFTER <= now);
+        self.decoded_bytes -= stale.map(|(_, (_, decoded))| decoded.bytes()).sum::<usize>();
+        while self.pending.pop_front_if(|hint| hint.received + STALE_AFTER <= now).is_some() {}
     }
 
     /// Returns the unprocessed inputs of a batch to the front of the queue.
-    pub(crate) fn requeue(&mut self, model: &ModelKey, inputs: Vec<LocatedInput>) {
+    pub(crate) fn requeue(&mut self, model: &ModelKey, inputs: Vec<LocatedInput>, now: Time) {
         for input in inputs.into_iter().rev() {
-            self.pending.push_front((model.clone(), input));
+            self.pending.push_front(Hint { model: model.clone(), input, received: now });
         }
     }
 
     pub(crate) fn add_decoded(&mut self, key: InputKey, decoded_at: Time, decoded: Prepared) {
-        self.decoded_bytes += size_of_val(&decoded.tensor.values[..]);
+        self.decoded_bytes += decoded.bytes();
         self.decoded.insert((key, self.next_sequence), (decoded_at, decoded));
         self.next_sequence += 1;
     }
@@ -138,11 +130,15 @@ impl Prefetcher {
 
 #[cfg(test)]
 mod tests {
+    use dlc_model::input_image::{InputImage, Layout, Samples};
     use dlc_protocol::scheduler::{AssignmentId, InputRef, PrefetchHint};
     use dlc_protocol::staging::StagedId;
     use dlc_protocol::types::{Digest, JobId, Term};
 
     use super::*;
+    use crate::worker::inputs::BATCH_INPUTS_MAX;
+
+    const CAPACITY: usize = 1 << 20;
 
     fn input(counter: u64) -> AssignedInput {
         AssignedInput {
@@ -174,14 +170,15 @@ mod tests {
 
     /// Decodes each input of the next batch to `count` copies of its index.
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
-        let (model, inputs) = prefetcher.next_batch(now, 1).expect("pending");
+        let (model, inputs) = prefetcher.next_batch(now, CAPACITY).expect("pending");
         for input in inputs {
             let InputId::Staged(StagedId { index, .. }) = input.id() else { panic!("not staged") };
             let key = InputKey { id: input.id(), model: model.digest };
-            let values = vec![index as f32; count];
-            let tensor = dlc_model::tensor::InputTensor { height: 1, width: count as u32, values };
+            let layout = Layout { height: 1, width: count as u32, samples: Samples::Pixels(1) };
+            let image = InputImage { layout, bytes: vec![index as u8; count].into() };
             let geometry = dlc_model::preprocess::Geometry::new(1, 1);
-            prefetcher.add_decoded(key, now, Prepared { tensor, geometry, digest: None });
+            let prepared = Prepared { image, geometry, digest: None, decoding: Duration::ZERO };
+            prefetcher.add_decoded(key, now, prepared);
         }
     }
 
@@ -193,13 +190,13 @@ mod tests {
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
         let inputs: Vec<AssignedInput> = counters.iter().map(|counter| input(*counter)).collect();
         let taken = prefetcher.take(model, &inputs).into_iter();
-        taken.map(|it| it.map(|it| it.tensor.values[0])).collect()
+        taken.map(|it| it.map(|it| it.image.bytes[0].into())).collect()
     }
 
     #[test]
     fn cache_hits_require_the_same_model() {
         let mut prefetcher = Prefetcher::default();
-        prefetcher.add_hints(&mut assignment(0..4));
+        prefetcher.add_hints(&mut assignment(0..4), second(0));
         decode(&mut prefetcher, second(0), 2);
         assert_eq!(take(&mut prefetcher, &model(2), &[0, 1]), [None, None]);
         let taken = take(&mut prefetcher, &model(1), &[3, 9, 0, 2]);
@@ -211,8 +208,8 @@ mod tests {
     #[test]
     fn two_jobs_with_the_same_model_and_inputs_both_get_them() {
         let mut prefetcher = Prefetcher::default();
-        prefetcher.add_hints(&mut assignment(0..2));
-        prefetcher.add_hints(&mut assignment(0..2));
+        prefetcher.add_hints(&mut assignment(0..2), second(0));
+        prefetcher.add_hints(&mut assignment(0..2), second(0));
         decode(&mut prefetcher, second(0), 2);
         for _ in 0..2 {
             let taken = take(&mut prefetcher, &model(1), &[0, 1]);
@@ -225,7 +222,7 @@ mod tests {
     fn cache_miss_cancels_the_pending_prefetch() {
         let mut prefetcher = Prefetcher::default();
         let last = BATCH_INPUTS_MAX as u64;
-        prefetcher.add_hints(&mut assignment(0..last + 1));
+        prefetcher.add_hints(&mut assignment(0..last + 1), second(0));
         decode(&mut prefetcher, second(0), 2);
         let taken = take(&mut prefetcher, &model(1), &[0, last]);
         assert_eq!(taken, [Some(0.0), None]);
@@ -235,12 +232,12 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_stale_inputs_are_dropped() {
         let mut prefetcher = Prefetcher::default();
-        prefetcher.add_hints(&mut assignment(0..PENDING_MAX as u64 + 9));
+        prefetcher.add_hints(&mut assignment(0..PENDING_MAX as u64 + 9), second(0));
         assert_eq!(prefetcher.pending.len(), PENDING_MAX);
-        decode(&mut prefetcher, second(0), DECODED_BYTES_MIN / 4 / BATCH_INPUTS_MAX);
-        assert!(prefetcher.next_batch(second(29), 1).is_none() && prefetcher.is_idle());
-        prefetcher.add_hints(&mut assignment(9_000..9_003));
-        assert_eq!(prefetcher.next_batch(second(30), 1).expect("room").1.len(), 3);
+        decode(&mut prefetcher, second(0), CAPACITY / BATCH_INPUTS_MAX);
+        assert!(prefetcher.next_batch(second(2), CAPACITY).is_none() && !prefetcher.is_idle());
+        prefetcher.add_hints(&mut assignment(9_000..9_003), second(2));
+        assert_eq!(prefetcher.next_batch(second(3), CAPACITY).expect("room").1.len(), 3);
         assert!(prefetcher.decoded_bytes == 0 && prefetcher.decoded.is_empty());
     }
 }

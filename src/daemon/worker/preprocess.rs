@@ -1,28 +1,39 @@
-//! The `preprocess` thread: reads and decodes the images of each task for the `infer` thread.
+//! The `preprocess` thread: has the inputs of each task read and decoded, and passes them to the
+//! `infer` thread as they arrive.
 //!
-//! An image that cannot be read or decoded is reported with the reason, and the rest of its task
-//! still runs. Between tasks the thread prefetches the inputs that are likely to come next.
+//! ```text
+//! the task's inputs ──┐                    ┌──► Feed ──► infer
+//!                     ├──► read ─► decode ─┤      ▲
+//! hinted inputs ──────┘                    └──► Prefetcher
+//! ```
+//!
+//! The task's inputs go first, and each stage stops while the next one is full. An image that cannot
+//! be read or decoded is reported with the reason, and the rest of its task still runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TryRecvError, never};
+use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, TaskResult};
-use dlc_protocol::types::Time;
+use dlc_protocol::types::{Digest, Time};
 
 use super::decoder;
+use super::feed::{self, Feed};
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
-use super::infer::DecodedTask;
-use super::inputs::{Decoded, Fetched, InputId, InputKey, LocatedInput, Prepared, read_and_decode};
+use super::infer::InferenceTask;
+use super::inputs::{Fetched, InputId, InputKey, LocatedInput, batch_length, read_and_decode};
 use super::label_sets::LabelSets;
 use super::load::{LoadedModel, ModelCache};
 use super::prefetch::Prefetcher;
 use crate::shared::Shared;
 use crate::storage::reader::ReplicaReader;
+
+/// After this long, a task returns the inputs that it has not begun to read. It was meant to take
+/// less than a second, so its source hangs, or its images are far larger than the previous ones.
+const READ_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A task that this node has accepted.
 pub(crate) struct AssignedTask {
@@ -31,41 +42,108 @@ pub(crate) struct AssignedTask {
     pub(crate) assigned_at: Time,
 }
 
+/// A task with inputs that have not arrived. Dropping it closes its feed.
+struct OpenTask {
+    model: Digest,
+    loaded: Arc<LoadedModel>,
+    /// The index of each such input. If two have the same content, one returns to the coordinator.
+    awaited: BTreeMap<InputKey, u32>,
+    /// Those whose reads have not begun.
+    unread: VecDeque<LocatedInput>,
+    /// When the first of them began.
+    first_read: Option<Time>,
+    /// See [`TaskResult::waited`].
+    waited: Duration,
+    feed: Arc<Feed>,
+}
+
+impl Drop for OpenTask {
+    fn drop(&mut self) {
+        self.feed.close(self.waited);
+    }
+}
+
 pub(crate) struct PreprocessThread {
-    pub(crate) reader: ReplicaReader,
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) results: Sender<NodeEvent>,
-    pub(crate) infer: Sender<DecodedTask>,
-    pub(crate) models: ModelCache,
-    pub(crate) label_sets: LabelSets,
-    pub(crate) prefetcher: Prefetcher,
-    pub(crate) in_place: InPlaceReader,
+    reader: ReplicaReader,
+    shared: Arc<Shared>,
+    results: Sender<NodeEvent>,
+    infer: Sender<InferenceTask>,
+    models: ModelCache,
+    label_sets: LabelSets,
+    prefetcher: Prefetcher,
+    in_place: InPlaceReader,
+    task: Option<OpenTask>,
+    /// That of the last task, which may still hold images.
+    feed: Arc<Feed>,
+    /// See [`Feed::new`].
+    drained: (Sender<()>, Receiver<()>),
 }
 
 impl PreprocessThread {
+    pub(crate) fn new(
+        reader: ReplicaReader,
+        in_place: InPlaceReader,
+        models: ModelCache,
+        infer: Sender<InferenceTask>,
+        results: Sender<NodeEvent>,
+    ) -> PreprocessThread {
+        let drained = bounded(1);
+        PreprocessThread {
+            shared: reader.scrubber.shared.clone(),
+            reader,
+            results,
+            infer,
+            models,
+            label_sets: LabelSets::default(),
+            prefetcher: Prefetcher::default(),
+            in_place,
+            task: None,
+            feed: Feed::new(1, drained.0.clone()).into(),
+            drained,
+        }
+    }
+
     /// Runs until `tasks` is closed.
     pub(crate) fn run(mut self, tasks: Receiver<AssignedTask>) {
         loop {
-            self.cache_finished_reads();
             match tasks.try_recv() {
-                Ok(AssignedTask { assignment, assigned_at }) => {
-                    if !self.preprocess(assignment, assigned_at) {
-                        return;
-                    }
-                }
+                Ok(task) => self.begin(task),
                 Err(TryRecvError::Disconnected) => return,
-                Err(_) if self.prefetcher.is_idle() || self.in_place.has_backlog() => {
-                    self.in_place.wait(&tasks);
-                }
-                Err(_) => self.prefetch(&tasks),
+                Err(TryRecvError::Empty) => {}
+            }
+            if !self.advance(&tasks) {
+                self.wait(&tasks);
             }
         }
     }
 
-    /// Decodes the inputs of a task and sends them to `infer`. Returns `false` on shutdown.
-    pub(crate) fn preprocess(&mut self, mut assignment: Assignment, assigned_at: Time) -> bool {
+    /// Collects finished reads, and begins one batch of new ones. Returns whether there was one.
+    pub(crate) fn advance(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
+        let _ = self.drained.1.try_recv();
+        self.in_place.poll().into_iter().for_each(|read| self.deliver(read));
+        self.task.take_if(|task| task.awaited.is_empty());
+        match &self.task {
+            Some(task) if !task.unread.is_empty() => self.read_for_task(),
+            // Any other read would block this thread, and with it the inputs of the task.
+            Some(_) if !self.prefetcher.is_next_shared() => false,
+            _ => !self.in_place.has_backlog() && self.prefetch(tasks),
+        }
+    }
+
+    fn wait(&self, tasks: &Receiver<AssignedTask>) {
+        let mut select = Select::new();
+        select.recv(tasks);
+        let has_unread = self.task.as_ref().is_some_and(|task| !task.unread.is_empty());
+        if has_unread || !self.prefetcher.is_idle() {
+            select.recv(&self.drained.1);
+        }
+        self.in_place.wait(select);
+    }
+
+    /// Hands a task to `infer`, with those of its inputs that are prefetched. Sends fail only during
+    /// shutdown, which closes the channel of tasks too.
+    pub(crate) fn begin(&mut self, AssignedTask { mut assignment, assigned_at }: AssignedTask) {
         decoder::set_isolated(assignment.isolates_decoder);
-        let mut result = TaskResult::new(assignment.id, Vec::new(), Duration::ZERO);
         let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
             // The model's runner has just exited, or the model was evicted.
             let reason = format!("model {} is not loaded on this node", assignment.model.name);
@@ -75,164 +153,126 @@ impl PreprocessThread {
             Ok(labels) => labels,
             Err(error) => return self.postpone(&assignment, &error.to_string()),
         };
-        let Some(decoded) = self.decode_inputs(&mut assignment, &loaded) else {
-            return false;
+        let inference =
+            InferenceTask::new(&assignment, loaded.clone(), labels, assigned_at, &self.drained.0);
+        self.feed = inference.feed.clone();
+        let mut task = OpenTask {
+            model: assignment.model.digest,
+            loaded,
+            awaited: BTreeMap::new(),
+            unread: VecDeque::new(),
+            first_read: None,
+            waited: self.reader.waited_since(assigned_at),
+            feed: self.feed.clone(),
         };
-        result.waited = self.reader.waited_since(assigned_at);
-        let mut indices = Vec::new();
-        let mut images = Vec::new();
-        let mut geometries = Vec::new();
-        for (position, decoded) in decoded {
-            let index = assignment.inputs[position].index;
-            match decoded {
-                Ok(Prepared { tensor, geometry, digest }) => {
-                    indices.push(index);
-                    images.push(tensor);
-                    geometries.push(geometry);
-                    result.digests.extend(digest.map(|digest| (index, digest)));
-                }
-                Err(outcome) => result.rows.push((index, outcome)),
+        let prefetched = self.prefetcher.take(&assignment.model, &assignment.inputs);
+        for (input, prefetched) in assignment.inputs.iter().zip(prefetched) {
+            if let Some(prepared) = prefetched {
+                task.feed.push(input.index, Ok(prepared));
+            } else {
+                let located = LocatedInput::new(input, &assignment.holders);
+                task.awaited.insert(located.key(task.model), input.index);
+                task.unread.push_back(located);
             }
         }
-        if indices.is_empty() {
-            return self.results.send(NodeEvent::TaskDone(result)).is_ok();
-        }
-        let Assignment { job, model, output, .. } = assignment;
-        let task = DecodedTask {
-            result,
-            job,
-            model,
-            loaded,
-            output,
-            labels,
-            indices,
-            images,
-            geometries,
-            assigned_at,
-        };
-        self.infer.send(task).is_ok()
+        self.task = Some(task).filter(|task| !task.awaited.is_empty());
+        let _ = self.infer.send(inference);
+        self.prefetcher.add_hints(&mut assignment, assigned_at);
     }
 
-    /// Returns all inputs of a task to the coordinator. Returns `false` on shutdown.
-    fn postpone(&self, assignment: &Assignment, reason: &str) -> bool {
+    /// Returns all inputs of a task to the coordinator.
+    fn postpone(&self, assignment: &Assignment, reason: &str) {
         let row = |input: &AssignedInput| (input.index, Outcome::Postponed(reason.into()));
         let rows = assignment.inputs.iter().map(row).collect();
         let result = TaskResult::new(assignment.id, rows, Duration::ZERO);
-        self.results.send(NodeEvent::TaskDone(result)).is_ok()
+        let _ = self.results.send(NodeEvent::TaskDone(result));
     }
 
-    /// Returns all inputs of a task by position, or `None` on shutdown.
-    fn decode_inputs(
-        &mut self,
-        assignment: &mut Assignment,
-        loaded: &Arc<LoadedModel>,
-    ) -> Option<BTreeMap<usize, Decoded>> {
-        let mut decoded = BTreeMap::new();
-        let mut positions = Vec::new();
-        let mut missing = Vec::new();
-        let prefetched = self.prefetcher.take(&assignment.model, &assignment.inputs);
-        for (position, prefetched) in prefetched.into_iter().enumerate() {
-            if let Some(prepared) = prefetched {
-                decoded.insert(position, Ok(prepared));
-            } else {
-                positions.push(position);
-                missing.push(LocatedInput::new(&assignment.inputs[position], &assignment.holders));
-            }
+    /// Begins the next reads of the task, unless the stages after them are full.
+    fn read_for_task(&mut self) -> bool {
+        let now = self.shared.clock.now();
+        let Some(task) = &mut self.task else { return false };
+        let is_queued = self.in_place.next_key().is_some_and(|key| task.awaited.contains_key(key));
+        if task.first_read.is_some() && is_queued || task.feed.bytes() >= feed::capacity() {
+            return false;
         }
-        self.prefetcher.add_hints(assignment);
-        let mut awaited = BTreeMap::new();
-        let mut requests = Vec::new();
-        let fetched = read_and_decode(&mut self.reader, &missing, &loaded.manifest, || true);
-        for (offset, fetched) in fetched {
-            match fetched {
-                Fetched::Decoded(input) => drop(decoded.insert(positions[offset], input)),
-                Fetched::InPlace(input) => {
-                    let key = key_of(&missing[offset], &assignment.model);
-                    awaited.insert(key.clone(), positions[offset]);
-                    requests.push(ReadRequest { key, input, model: loaded.clone() });
-                }
-            }
+        let is_overdue = now.since(*task.first_read.get_or_insert(now)) >= READ_TIME_MAX;
+        let count = if is_overdue { task.unread.len() } else { batch_length(task.unread.iter()) };
+        let mut inputs = Vec::from_iter(task.unread.drain(..count));
+        if is_overdue {
+            inputs.drain(..).for_each(|input| _ = task.awaited.remove(&input.key(task.model)));
         }
-        if !requests.is_empty() {
-            self.in_place.prioritize(requests);
-            decoded.extend(self.await_reads(awaited)?);
-        }
-        Some(decoded)
-    }
-
-    /// Waits for the reads with these keys, and returns them by position, or `None` on shutdown.
-    /// The reads for the next task start meanwhile.
-    fn await_reads(
-        &mut self,
-        mut awaited: BTreeMap<InputKey, usize>,
-    ) -> Option<BTreeMap<usize, Decoded>> {
-        let mut decoded = BTreeMap::new();
-        while !self.shared.supervisor.is_stopping() {
-            for read in self.in_place.poll() {
-                match awaited.remove(&read.key) {
-                    Some(position) => drop(decoded.insert(position, self.decline_if_failed(read))),
-                    None => self.cache(read),
-                }
-            }
-            if awaited.is_empty() {
-                return Some(decoded);
-            } else if self.prefetcher.is_next_shared() && !self.in_place.has_backlog() {
-                self.prefetch(&never());
-            } else {
-                self.in_place.wait(&never::<()>());
-            }
-        }
-        None
-    }
-
-    /// Whatever is wrong with a reference, its client can stage the image instead.
-    fn decline_if_failed(&self, FinishedRead { key, decoded }: FinishedRead) -> Decoded {
-        let node = &self.shared.me.node;
-        decoded.map_err(|outcome| match (key.id, outcome.row()) {
-            (InputId::Staged(_), Err(reason)) => Outcome::Declined(format!("on {node}, {reason}")),
-            _ => outcome,
-        })
-    }
-
-    fn cache_finished_reads(&mut self) {
-        self.in_place.poll().into_iter().for_each(|read| self.cache(read));
-    }
-
-    /// A failure is dropped: the input's task tries again, and reports it.
-    fn cache(&mut self, FinishedRead { key, decoded }: FinishedRead) {
-        if let Ok(prepared) = decoded {
-            self.prefetcher.add_decoded(key, self.shared.clock.now(), prepared);
-        }
+        // A prefetch may have finished since.
+        inputs.retain(|input| task.awaited.contains_key(&input.key(task.model)));
+        let fetched = read_and_decode(&mut self.reader, &inputs, &task.loaded.manifest, || true);
+        task.waited += self.reader.waited_since(now);
+        let loaded = task.loaded.clone();
+        let model = task.model;
+        let requests = self.sort_out(&inputs, fetched, model, &loaded);
+        self.in_place.prioritize(requests);
+        true
     }
 
     /// Reads and decodes the next batch of hinted inputs, or only queues those that are on a share.
     /// Stops early when a task arrives.
-    pub(crate) fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) {
+    fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let now = self.shared.clock.now();
-        let compute_threads = rayon::current_num_threads();
-        let Some((model, inputs)) = self.prefetcher.next_batch(now, compute_threads) else {
-            return;
+        let room = feed::capacity().saturating_sub(self.feed.bytes());
+        let Some((model, inputs)) = self.prefetcher.next_batch(now, room) else {
+            return false;
         };
         let Some(loaded) = self.models.get(&model, now) else {
-            return;
+            return true;
         };
-        let mut fetched =
+        let fetched =
             read_and_decode(&mut self.reader, &inputs, &loaded.manifest, || tasks.is_empty());
-        let mut skipped = Vec::new();
-        for (position, located) in inputs.into_iter().enumerate() {
-            let key = key_of(&located, &model);
-            match fetched.remove(&position) {
-                Some(Fetched::Decoded(decoded)) => self.cache(FinishedRead { key, decoded }),
-                Some(Fetched::InPlace(input)) => {
-                    self.in_place.prefetch(ReadRequest { key, input, model: loaded.clone() });
+        let is_skipped = Vec::from_iter((0..inputs.len()).map(|at| !fetched.contains_key(&at)));
+        for request in self.sort_out(&inputs, fetched, model.digest, &loaded) {
+            self.in_place.prefetch(request);
+        }
+        let skipped = inputs.into_iter().zip(is_skipped).filter(|(_, is_skipped)| *is_skipped);
+        self.prefetcher.requeue(&model, skipped.map(|(input, _)| input).collect(), now);
+        true
+    }
+
+    /// Delivers those of `inputs` that are decoded, and returns the reads of those on a share.
+    fn sort_out(
+        &mut self,
+        inputs: &[LocatedInput],
+        fetched: BTreeMap<usize, Fetched>,
+        model: Digest,
+        loaded: &Arc<LoadedModel>,
+    ) -> Vec<ReadRequest> {
+        let mut requests = Vec::new();
+        for (position, fetched) in fetched {
+            let key = inputs[position].key(model);
+            match fetched {
+                Fetched::Decoded(decoded) => self.pass_on(FinishedRead { key, decoded }),
+                Fetched::InPlace(input) => {
+                    requests.push(ReadRequest { key, input, model: loaded.clone() })
                 }
-                None => skipped.push(located),
             }
         }
-        self.prefetcher.requeue(&model, skipped);
+        requests
     }
-}
 
-fn key_of(input: &LocatedInput, model: &ModelKey) -> InputKey {
-    InputKey { id: input.id(), model: model.digest }
+    /// Passes on a read in place. Whatever is wrong with a reference, its client can stage the image
+    /// instead.
+    fn deliver(&mut self, FinishedRead { key, decoded }: FinishedRead) {
+        let node = &self.shared.me.node;
+        let decoded = decoded.map_err(|outcome| match (&key.id, outcome.row()) {
+            (InputId::Staged(_), Err(reason)) => Outcome::Declined(format!("on {node}, {reason}")),
+            _ => outcome,
+        });
+        self.pass_on(FinishedRead { key, decoded });
+    }
+
+    /// The failure of a prefetch is dropped: the input's task tries again, and reports it.
+    fn pass_on(&mut self, FinishedRead { key, decoded }: FinishedRead) {
+        match (self.task.as_mut().and_then(|task| task.awaited.remove(&key)), decoded) {
+            (Some(index), decoded) => self.feed.push(index, decoded),
+            (None, Ok(image)) => self.prefetcher.add_decoded(key, self.shared.clock.now(), image),
+            (None, Err(_)) => {}
+        }
+    }
 }

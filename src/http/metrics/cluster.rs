@@ -1,11 +1,13 @@
 //! The metrics of the whole cluster: its files and its jobs.
 
 use dlc_protocol::client::{JobStatus, JobSummary, UnderReplicated};
+use dlc_protocol::stages::Stage;
 
 use super::declare;
 
 /// Maximum number of ended jobs that keep their series.
 const ENDED_JOBS_MAX: usize = 20;
+const STAGE_TIME: &str = "dlc_job_stage_seconds_total";
 const TASK_DURATION: &str = "dlc_job_task_duration_seconds";
 
 /// The coordinator's state at the time of a scrape.
@@ -67,6 +69,8 @@ pub(super) fn render(ClusterSnapshot { files, jobs }: &ClusterSnapshot) -> Strin
         text += &declare(name, kind, help);
         text.extend(jobs.iter().map(|job| format!("{name}{{{}}} {}\n", labels(job), value(job))));
     }
+    text += &declare(STAGE_TIME, "counter", "Time in reading, decoding, inference and waiting");
+    text.extend(jobs.iter().copied().map(render_stages));
     text += &declare(TASK_DURATION, "histogram", "Task latency, from assignment to result");
     text.extend(jobs.into_iter().map(render_task_times));
     text
@@ -75,6 +79,20 @@ pub(super) fn render(ClusterSnapshot { files, jobs }: &ClusterSnapshot) -> Strin
 /// Prometheus itself sets the label `job`. The name of a model needs no escaping.
 fn labels(job: &JobSummary) -> String {
     format!(r#"job_id="{}",model="{}""#, job.info.job, job.info.model)
+}
+
+fn render_stages(job: &JobSummary) -> String {
+    let labels = labels(job);
+    let mut text = String::new();
+    for (node, times) in &job.stages.nodes {
+        for stage in Stage::ALL {
+            let name = stage.name();
+            let seconds = times.get(stage).as_secs_f64();
+            text +=
+                &format!("{STAGE_TIME}{{{labels},node=\"{node}\",stage=\"{name}\"}} {seconds}\n");
+        }
+    }
+    text
 }
 
 fn render_task_times(job: &JobSummary) -> String {

@@ -1,11 +1,14 @@
 //! One ONNX Runtime session: loading the library, checking the input, and running a batch.
 
+use std::ffi::CString;
+use std::ptr::{NonNull, null, null_mut};
 use std::sync::OnceLock;
 
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::{Fit, InputSpec};
 use dlc_model::tensor::{Elements, Tensor};
 use half::f16;
+use ort::AsPointer as _;
 use ort::environment::Environment;
 use ort::session::Session;
 use ort::value::{
@@ -35,11 +38,24 @@ pub(crate) enum InputShapes {
     Varying,
 }
 
-pub(crate) fn start_session(
-    file: &[u8],
-    threads: usize,
-    shapes: InputShapes,
-) -> Result<Session, BackendError> {
+/// How a session computes.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionOptions {
+    /// The number of threads for one operator.
+    pub(crate) threads: usize,
+    pub(crate) shapes: InputShapes,
+}
+
+impl SessionOptions {
+    pub(super) fn new(threads: usize, input: &InputSpec) -> SessionOptions {
+        let shapes =
+            if input.fit == Fit::Variable { InputShapes::Varying } else { InputShapes::Repeated };
+        SessionOptions { threads, shapes }
+    }
+}
+
+pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Session, BackendError> {
+    let SessionOptions { threads, shapes } = options;
     static ENVIRONMENT: OnceLock<Result<Environment, BackendError>> = OnceLock::new();
     let environment = ENVIRONMENT.get_or_init(|| {
         load_library()?;
@@ -77,20 +93,41 @@ pub(super) fn check_input(
 }
 
 /// Runs one batch of the `shape` `[images, channels, height, width]`, and returns the whole outputs
-/// with these `names`.
-///
-/// # Panics
-///
-/// Panics if the model has no output of such a name.
+/// with these `names`. On the CPU, several threads may do so at once.
 pub(super) fn evaluate(
-    session: &mut Session,
+    session: &Session,
     pixels: &[f32],
     shape: [usize; 4],
     names: &[&str],
 ) -> Result<Vec<Tensor>, BackendError> {
-    let tensor = TensorRef::from_array_view((shape, pixels)).map_err(ort_error)?;
-    let outputs = session.run(ort::inputs![tensor]).map_err(ort_error)?;
-    names.iter().map(|name| to_tensor(&outputs[*name]).map_err(ort_error)).collect()
+    let input = TensorRef::from_array_view((shape, pixels)).map_err(ort_error)?;
+    let outputs = run(session, &input, names).map_err(ort_error)?;
+    outputs.iter().map(|output| to_tensor(output).map_err(ort_error)).collect()
+}
+
+/// `Session::run` needs exclusive access, because some providers do. That of the CPU does not.
+fn run(session: &Session, input: &TensorRef<f32>, names: &[&str]) -> ort::Result<Vec<DynValue>> {
+    let input_name = CString::new(session.inputs()[0].name())?;
+    let names = names.iter().map(|name| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
+    let name_pointers = Vec::from_iter(names.iter().map(|name| name.as_ptr()));
+    let mut outputs = vec![null_mut(); names.len()];
+    // SAFETY: each array has the length that is passed with it, and outlives the call. The caller
+    // owns the values that it stores in `outputs`, which the session's allocator has made.
+    unsafe {
+        ort::Error::result_from_status((ort::api().Run)(
+            session.ptr().cast_mut(),
+            null(),
+            [input_name.as_ptr()].as_ptr(),
+            [input.ptr()].as_ptr(),
+            1,
+            name_pointers.as_ptr(),
+            names.len(),
+            outputs.as_mut_ptr(),
+        ))?;
+        let wrap = |output| DynValue::from_ptr(output, Some(session.allocator()));
+        let outputs = outputs.into_iter().map(|output| NonNull::new(output).map(wrap));
+        outputs.collect::<Option<_>>().ok_or_else(|| ort::Error::new("an output is missing"))
+    }
 }
 
 fn to_tensor(output: &DynValue) -> ort::Result<Tensor> {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use dlc_model::backend::{BackendError, SignatureError};
+use dlc_model::input_image::Layout;
 use dlc_model::manifest::{Fit, InputSpec};
 use dlc_model::onnx::GraphInfo;
 use dlc_model::tensor::{NamedTensors, Tensor};
@@ -21,7 +22,7 @@ pub(super) struct Signature {
     /// The only batch size that the graph accepts, if there is one.
     pub(super) fixed_batch: Option<usize>,
     /// Whether different images may share a run.
-    pub(super) takes_batches: bool,
+    takes_batches: bool,
     /// The number of images in the warm-up.
     pub(super) warm_up_images: usize,
     /// For each output, whether its first dimension is the batch. If not, each image must run alone.
@@ -31,7 +32,7 @@ pub(super) struct Signature {
 impl Signature {
     /// Warms `session` up with noise images of the largest size: two together if it can.
     pub(super) fn probe(
-        session: &mut Session,
+        session: &Session,
         input: &InputSpec,
         graph: &GraphInfo,
     ) -> Result<Signature, BackendError> {
@@ -64,6 +65,11 @@ impl Signature {
         })
     }
 
+    /// Returns the number of images that each run must have, unless any will do.
+    pub(super) fn required_batch_size(&self) -> Option<usize> {
+        if self.takes_batches { self.fixed_batch } else { Some(1) }
+    }
+
     /// Returns whether all these outputs can be computed for several images at once.
     ///
     /// # Errors
@@ -77,15 +83,16 @@ impl Signature {
         })
     }
 
-    /// Runs images of one `size`, and returns the outputs `names` for each. A fixed batch is filled
+    /// Runs images of one size, and returns the outputs `names` for each. A fixed batch is filled
     /// with copies of them.
     pub(super) fn run(
         &self,
-        session: &mut Session,
+        session: &Session,
         pixels: &[f32],
-        [height, width]: [usize; 2],
+        layout: Layout,
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
+        let [height, width] = [layout.height, layout.width].map(|side| side as usize);
         let length = self.channels * height * width;
         let count = pixels.len() / length;
         let batch_size = self.fixed_batch.unwrap_or(count);

@@ -2,11 +2,15 @@
 
 use std::process::Command;
 
-use dlc_model::tensor::{Elements, Tensor};
+use dlc_model::backend::BackendError;
+use dlc_model::manifest::Fit;
+use dlc_model::onnx;
+use dlc_model::tensor::{Elements, InputTensor, Tensor};
 use dlc_model::vector::top_k;
 use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
 
 use super::*;
+use crate::runner::{Images, Model as _};
 
 fn input(channels: u32, side: u32) -> InputSpec {
     let height = side;
@@ -14,17 +18,18 @@ fn input(channels: u32, side: u32) -> InputSpec {
     InputSpec { channels, height, width, ..InputSpec::default() }
 }
 
-fn load(input: InputSpec, file: &[u8]) -> Result<OnnxModel, BackendError> {
-    let mut model = OnnxModel::start(file, input)?;
-    model.add_sessions(file)?;
+fn load(input: InputSpec, file: &[u8]) -> Result<CpuModel, BackendError> {
+    let mut model = CpuModel::start(file, input)?;
+    model.add_session(file)?;
     Ok(model)
 }
 
 /// Returns the output `name` for each of the images in `pixels`, which have the model's input size.
-fn run(model: &OnnxModel, pixels: &[f32], name: &str) -> Result<Vec<Tensor>, BackendError> {
-    let size = [model.input.height, model.input.width].map(|side| side as usize);
-    let sizes = vec![size; pixels.len() / model.input.len()];
-    let images = model.run(Images { pixels, sizes: &sizes }, &[name])?;
+fn run(model: &CpuModel, pixels: &[f32], name: &str) -> Result<Vec<Tensor>, BackendError> {
+    let InputSpec { height, width, .. } = model.input;
+    let image = |values: &[f32]| InputTensor { height, width, values: values.into() }.into();
+    let list = Vec::from_iter(pixels.chunks(model.input.len()).map(image));
+    let images = model.run(Images { list: &list, normalization: &Default::default() }, &[name])?;
     Ok(images.iter().map(|tensors| tensors[name].clone()).collect())
 }
 
@@ -79,8 +84,11 @@ fn a_fixed_batch_size_takes_any_number_of_images() {
 fn images_of_different_sizes_share_a_round() {
     let input = InputSpec { fit: Fit::Variable, ..input(1, 3) };
     let model = load(input, &mean([-1, 1, -1, -1])).expect("valid");
-    let pixels = [vec![1.0; 6], vec![2.0; 1], vec![3.0; 9], vec![4.0; 3]].concat();
-    let images = Images { pixels: &pixels, sizes: &[[2, 3], [1, 1], [3, 3], [3, 1]] };
+    let list =
+        [(2, 3, 1.0), (1, 1, 2.0), (3, 3, 3.0), (3, 1, 4.0)].map(|(height, width, value)| {
+            InputTensor { height, width, values: vec![value; (height * width) as usize] }.into()
+        });
+    let images = Images { list: &list, normalization: &Default::default() };
     let means = model.run(images, &["mean"]).expect("means").into_iter();
     let means = means.flat_map(|tensors| tensors["mean"].clone().into_floats());
     assert_eq!(Vec::from_iter(means), [1.0, 2.0, 3.0, 4.0]);

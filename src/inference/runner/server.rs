@@ -1,33 +1,45 @@
 //! The request loop of a runner process.
 
 use std::io;
+use std::ops::Range;
+use std::sync::OnceLock;
 
-use bytemuck::cast_slice;
 use dlc_model::backend::BackendError;
+use dlc_model::input_image::{InputImage, Normalization};
 use dlc_model::tensor::NamedTensors;
 use dlc_util::sandbox::{Request, SandboxError, Server};
 
-use super::{Round, RunnerOptions, tensors};
+use super::{Readiness, Round, RunnerOptions, tensors};
 
-/// The input tensors of a round.
+/// The images of a round.
 #[derive(Clone, Copy)]
 pub struct Images<'a> {
-    /// One `[channels, height, width]` after the other.
-    pub pixels: &'a [f32],
-    /// The height and width of each. They differ only for
-    /// [`Fit::Variable`](dlc_model::manifest::Fit::Variable).
-    pub sizes: &'a [[usize; 2]],
+    /// Their sizes differ only for [`Fit::Variable`](dlc_model::manifest::Fit::Variable).
+    pub list: &'a [InputImage<'a>],
+    /// How their pixels become the model's input.
+    pub normalization: &'a Normalization,
+}
+
+impl Images<'_> {
+    /// Returns the input tensors of the images in `range`: one `[channels, height, width]` after the
+    /// other.
+    pub fn values(&self, range: Range<usize>) -> Vec<f32> {
+        self.normalization.batch(&self.list[range])
+    }
 }
 
 /// A model in the current process.
-pub trait Model {
-    /// Like [`Backend::run`](dlc_model::backend::Backend::run). It computes on the current Rayon
-    /// pool.
+pub trait Model: Send + Sync {
+    /// Like [`Backend::run`](dlc_model::backend::Backend::run). On the CPU, it computes on the
+    /// current Rayon pool.
     ///
     /// # Errors
     ///
     /// Fails if the model has no such output, or if the runtime reports an error.
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError>;
+
+    /// Returns what the node needs to know about it.
+    fn readiness(&self) -> Readiness;
 }
 
 /// Serves the model that `load` makes of the weights file in the first request.
@@ -38,25 +50,36 @@ pub trait Model {
 pub fn serve_model<M: Model>(
     server: Server,
     options: &RunnerOptions,
-    load: impl Fn(&[u8]) -> Result<M, BackendError>,
+    load: impl Fn(&[u8]) -> Result<M, BackendError> + Sync,
 ) -> io::Result<()> {
     // The thread that receives a request also computes, which saves two wake-ups per round.
     let pool = rayon::ThreadPoolBuilder::new().num_threads(options.threads).use_current_thread();
     pool.thread_name(|index| format!("compute-{index}"))
         .build_global()
         .map_err(io::Error::other)?;
-    let mut loaded = None;
-    server.serve::<BackendError>(|Request { message, shared }| {
-        let Some(model) = &loaded else {
-            loaded = Some(load(&message)?);
-            return Ok(Vec::new());
-        };
-        let round: Round =
-            dlc_protocol::decode(&message).map_err(|_| SandboxError::MalformedMessage)?;
-        let area: usize = round.sizes.iter().map(|[height, width]| height * width).sum();
-        let pixels = &cast_slice(shared)[..area * options.input.channels as usize];
-        let images = Images { pixels, sizes: &round.sizes };
-        let outputs: Vec<&str> = round.outputs.iter().map(String::as_str).collect();
-        Ok(tensors::encode(&M::run(model, images, &outputs)?, &outputs))
-    })
+    let loaded = OnceLock::new();
+    let work = |request: Request| match loaded.get() {
+        Some(model) => run_round(model, &options.normalization, request),
+        None => {
+            let model = load(&request.message)?;
+            Ok(dlc_protocol::encode(&loaded.get_or_init(|| model).readiness()))
+        }
+    };
+    // While a GPU computes one round, the next one is converted to floats.
+    if options.gpu.is_some() { server.serve_overlapping(work) } else { server.serve(work) }
+}
+
+fn run_round(
+    model: &impl Model,
+    normalization: &Normalization,
+    Request { message, mut shared }: Request,
+) -> Result<Vec<u8>, BackendError> {
+    let round: Round =
+        dlc_protocol::decode(&message).map_err(|_| SandboxError::MalformedMessage)?;
+    let image =
+        |&(layout, bytes)| Some(InputImage { layout, bytes: shared.split_off(..bytes)?.into() });
+    let list: Option<Vec<_>> = round.images.iter().map(image).collect();
+    let images = Images { list: &list.ok_or(SandboxError::MalformedMessage)?, normalization };
+    let outputs: Vec<&str> = round.outputs.iter().map(String::as_str).collect();
+    Ok(tensors::encode(&model.run(images, &outputs)?, &outputs))
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{FieldError, is_default};
 
 const SIDE_MAX: u32 = 4096;
-/// Bounds memory use: a node holds the preprocessed images of several tasks, at 12 bytes per pixel.
+/// Bounds memory use: a runner holds the tensors of several images, at 12 bytes per pixel.
 const PIXELS_MAX: u32 = 2 << 20;
 
 /// The shape of one input tensor, and how an image is resized to it.

@@ -49,7 +49,9 @@ fn value(byte: u8) -> f32 {
 fn normalize(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
     let channels = mean.len() as u32;
     let manifest = Manifest { mean: mean.into(), std: std.into(), ..manifest(channels, 1, 1, 1) };
-    to_tensor(pixels, channels as u8, (pixels.len() as u32 / channels, 1), &manifest).values
+    let samples = Samples::Pixels(channels as u8);
+    let layout = Layout { height: 1, width: pixels.len() as u32 / channels, samples };
+    Normalization::of(&manifest).batch(&[InputImage { layout, bytes: pixels.into() }])
 }
 
 /// Regression test for a file found by the fuzzer.
@@ -581,12 +583,11 @@ fn cropping_elsewhere_yields_exactly_the_same_tensor() {
         {
             let (pixels, geometry) = crop_pixels(file, &manifest.input).expect("cropped");
             let (direct, _) = preprocess(file, &manifest).expect("decoded");
-            assert_eq!(
-                normalize_pixels(&pixels, geometry, &manifest),
-                Some(direct),
-                "file {index}"
-            );
-            assert_eq!(normalize_pixels(&pixels[1..], geometry, &manifest), None);
+            let wrap =
+                |pixels: &[u8]| InputImage::of_crop(pixels.into(), geometry, &manifest.input);
+            let image = wrap(&pixels).expect("the right size");
+            assert_eq!(Normalization::of(&manifest).tensor(&image), direct, "file {index}");
+            assert_eq!(wrap(&pixels[1..]), None);
         }
     }
 }

@@ -207,6 +207,7 @@ impl Coordinator {
             info: self.scheduler.info(job, ctx.now, ctx.uptime()),
             stats: self.scheduler.stats(job, ctx.now, ctx.uptime()),
             task_times: job.task_times.clone(),
+            stages: job.stages.clone(),
             omissions: Omissions::default(),
         }
     }

@@ -17,6 +17,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
     Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, TwelveBitImages,
 };
+use dlc_protocol::stages::JobStages;
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;
@@ -87,6 +88,10 @@ pub struct Job {
     latency: LatencyHistogram,
     /// The durations of the tasks that have added rows.
     pub task_times: TaskTimes,
+    /// Where the time of those tasks has gone.
+    pub stages: JobStages,
+    /// The most rows that one of them has added.
+    pub(crate) largest_task: u32,
     throughput: SlidingWindowRate,
 }
 
@@ -269,6 +274,8 @@ impl Job {
             last_row_uptime: uptime,
             latency: LatencyHistogram::default(),
             task_times: TaskTimes::default(),
+            stages: JobStages::default(),
+            largest_task: 0,
             throughput: SlidingWindowRate::default(),
         }
     }
@@ -339,6 +346,8 @@ impl Job {
             self.twelve_bit_images.merge(&task.twelve_bit_images);
             self.latency.add(task.elapsed, added + buffered);
             self.task_times.add(Duration::from_nanos(task.elapsed));
+            self.stages.add(&task.node, &task.stages);
+            self.largest_task = self.largest_task.max((added + buffered) as u32);
             self.throughput.add(uptime.as_millis() as u64, added + buffered);
         }
         added

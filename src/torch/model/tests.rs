@@ -31,9 +31,12 @@ fn load(manifest: &Manifest, weights: &[u8]) -> Result<TorchModel, BackendError>
 
 /// Returns one output of each image.
 fn run(model: &TorchModel, pixels: &[f32], output: &str) -> Vec<Vec<f32>> {
-    let size = [model.input.height, model.input.width].map(|side| side as usize);
-    let sizes = vec![size; pixels.len() / model.input.len()];
-    let images = model.run(Images { pixels, sizes: &sizes }, &[output]).expect("outputs");
+    let InputSpec { height, width, .. } = model.input;
+    let image =
+        |values: &[f32]| tensor::InputTensor { height, width, values: values.into() }.into();
+    let list = Vec::from_iter(pixels.chunks(model.input.len()).map(image));
+    let images = Images { list: &list, normalization: &Default::default() };
+    let images = model.run(images, &[output]).expect("outputs");
     images.iter().map(|tensors| tensors[output].clone().into_floats()).collect()
 }
 

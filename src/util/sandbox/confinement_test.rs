@@ -142,7 +142,7 @@ fn serve(hardware: Hardware, dir: &Path) -> io::Result<()> {
     })
 }
 
-fn succeeds_in(sandbox: &mut Sandbox, name: &str) -> bool {
+fn succeeds_in(sandbox: &Sandbox, name: &str) -> bool {
     sandbox.request::<SandboxError>(&[name.as_bytes()]).unwrap().unwrap() == [1]
 }
 
@@ -165,12 +165,12 @@ fn forbidden_actions_fail_only_in_the_sandbox(dir: &Path) {
     // Without Landlock, a process that may open a GPU may open any file for writing.
     for hardware in &["cpu", "gpu"][..=usize::from(has_landlock())] {
         let arguments = [hardware, dir.to_str().unwrap()];
-        let mut sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 4096).unwrap();
+        let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 4096).unwrap();
         let names = forbidden.iter().chain(&OPTIONAL_ACTIONS).map(|action| action.0);
-        let succeeded = Vec::from_iter(names.filter(|name| succeeds_in(&mut sandbox, name)));
+        let succeeded = Vec::from_iter(names.filter(|name| succeeds_in(&sandbox, name)));
         assert!(succeeded.is_empty(), "a {hardware} sandbox can {succeeded:#?}");
         for (name, _) in ALLOWED {
-            assert!(succeeds_in(&mut sandbox, name), "a {hardware} sandbox cannot {name}");
+            assert!(succeeds_in(&sandbox, name), "a {hardware} sandbox cannot {name}");
         }
     }
     for (name, _) in forbidden {
@@ -180,10 +180,10 @@ fn forbidden_actions_fail_only_in_the_sandbox(dir: &Path) {
 
 fn a_sandbox_outlives_the_thread_that_started_it(dir: &Path) {
     let start = || Sandbox::start(OWN_PROGRAM.as_ref(), &["cpu", dir.to_str().unwrap()], 0);
-    let mut sandbox = std::thread::scope(|scope| scope.spawn(start).join()).unwrap().unwrap();
+    let sandbox = std::thread::scope(|scope| scope.spawn(start).join()).unwrap().unwrap();
     // The kernel would send the parent death signal just after the join.
     std::thread::sleep(Duration::from_millis(100));
-    assert!(succeeds_in(&mut sandbox, ALLOWED[0].0));
+    assert!(succeeds_in(&sandbox, ALLOWED[0].0));
 }
 
 fn main() {

@@ -22,16 +22,16 @@ pub fn limit_memory(headroom: Option<u64>) {
 /// A guard that terminates this process with `SIGXCPU` unless it is dropped in time.
 ///
 /// It measures CPU time rather than wall-clock time, so load on the machine cannot trigger it.
-pub struct CpuTimeLimit(libc::timer_t);
+pub struct TimeLimit(libc::timer_t);
 
-impl CpuTimeLimit {
+impl TimeLimit {
     /// Limits the CPU time of the calling thread.
     ///
     /// # Errors
     ///
     /// Fails if the kernel cannot create the timer.
-    pub fn for_thread(time: Duration) -> Result<CpuTimeLimit, SandboxError> {
-        CpuTimeLimit::start(libc::CLOCK_THREAD_CPUTIME_ID, time)
+    pub fn of_thread(time: Duration) -> Result<TimeLimit, SandboxError> {
+        TimeLimit::start(libc::CLOCK_THREAD_CPUTIME_ID, time)
     }
 
     /// Limits the combined CPU time of all threads.
@@ -39,11 +39,11 @@ impl CpuTimeLimit {
     /// # Errors
     ///
     /// Fails if the kernel cannot create the timer.
-    pub fn for_process(time: Duration) -> Result<CpuTimeLimit, SandboxError> {
-        CpuTimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
+    pub fn of_process(time: Duration) -> Result<TimeLimit, SandboxError> {
+        TimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
     }
 
-    fn start(clock: libc::clockid_t, time: Duration) -> Result<CpuTimeLimit, SandboxError> {
+    fn start(clock: libc::clockid_t, time: Duration) -> Result<TimeLimit, SandboxError> {
         let last_error = || SandboxError::Timer(io::Error::last_os_error().to_string());
         // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
         unsafe {
@@ -54,7 +54,7 @@ impl CpuTimeLimit {
             if libc::timer_create(clock, &mut event, &mut timer) != 0 {
                 return Err(last_error());
             }
-            let limit = CpuTimeLimit(timer);
+            let limit = TimeLimit(timer);
             let mut due: libc::itimerspec = std::mem::zeroed();
             due.it_value.tv_sec = time.as_secs() as _;
             due.it_value.tv_nsec = time.subsec_nanos().into();
@@ -66,7 +66,7 @@ impl CpuTimeLimit {
     }
 }
 
-impl Drop for CpuTimeLimit {
+impl Drop for TimeLimit {
     fn drop(&mut self) {
         // SAFETY: `start` created the timer, and nothing else deletes it.
         unsafe { libc::timer_delete(self.0) };

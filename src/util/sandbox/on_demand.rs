@@ -17,8 +17,8 @@ impl OnDemandSandbox {
     }
 
     /// Returns whether there is a live process.
-    pub fn is_running(&mut self) -> bool {
-        self.process.as_mut().is_some_and(Sandbox::is_running)
+    pub fn is_running(&self) -> bool {
+        self.process.as_ref().is_some_and(Sandbox::is_running)
     }
 
     /// Like [`Sandbox::request`].

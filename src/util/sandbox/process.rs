@@ -1,15 +1,17 @@
 //! The parent's side of a sandbox: starts the process, exchanges messages with it, and kills it if
 //! it stops making progress. Nothing that the process sends is trusted.
 
-use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::shared_memory::SharedMemory;
@@ -45,17 +47,26 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 const DIAGNOSTIC_BYTES_MAX: u64 = 1024;
 
 /// A confined subprocess. It is killed when this is dropped, and when its parent dies.
+///
+/// Two threads can have a request under way at once: the second is sent while the first is served.
+/// Each uses its own *slot* of the shared memory.
 pub struct Sandbox {
-    child: Child,
+    child: Mutex<Child>,
+    process_id: u32,
     socket: UnixStream,
-    memory: SharedMemory,
+    /// Held while a request is sent, and until its response is the next one.
+    sending: Mutex<SharedMemory>,
+    /// Held while a response is awaited. It has the total of these times.
+    receiving: Mutex<Duration>,
+    /// Whether a request has found the process dead.
+    has_failed: AtomicBool,
     /// Dropping it ends the thread that spawned the process.
     _parent_thread: Sender<()>,
 }
 
 impl Sandbox {
     /// Starts `program` with `arguments` after [`SANDBOX_FLAG`], and waits until it is confined. It
-    /// gets the nice value of the calling thread, and `shared_bytes` of shared memory.
+    /// gets the nice value of the calling thread, and `shared_bytes` of shared memory per request.
     ///
     /// # Errors
     ///
@@ -66,9 +77,9 @@ impl Sandbox {
         arguments: &[&str],
         shared_bytes: usize,
     ) -> Result<Sandbox, SandboxError> {
-        let mut sandbox = Sandbox::spawn(program, arguments, shared_bytes)
+        let sandbox = Sandbox::spawn(program, arguments, shared_bytes)
             .map_err(|error| SandboxError::Spawn(format!("{}: {error}", program.display())))?;
-        let stderr = sandbox.child.stderr.take().expect("it is piped");
+        let stderr = sandbox.child.lock().stderr.take().expect("it is piped");
         let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
             return Ok(sandbox);
         };
@@ -98,21 +109,26 @@ impl Sandbox {
         // Any other descriptor would need `pre_exec`, and so a `fork` of this large process.
         command.stdin(OwnedFd::from(child_end)).stdout(memory_file).stderr(Stdio::piped());
         let (child, _parent_thread) = spawn_on_own_thread(command)?;
-        Ok(Sandbox { child, socket, memory, _parent_thread })
+        Ok(Sandbox {
+            process_id: child.id(),
+            child: child.into(),
+            socket,
+            sending: memory.into(),
+            receiving: Mutex::default(),
+            has_failed: false.into(),
+            _parent_thread,
+        })
     }
 
     /// Returns whether the process is alive. After it has ended, every request fails.
-    pub fn is_running(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
+    pub fn is_running(&self) -> bool {
+        matches!(self.child.lock().try_wait(), Ok(None))
     }
 
-    /// Copies `bytes` into the shared memory at `offset`, for the next request.
-    ///
-    /// # Panics
-    ///
-    /// Panics if they do not fit.
-    pub fn write_shared(&mut self, offset: usize, bytes: &[u8]) {
-        self.memory.write(offset, bytes);
+    /// Returns for how long the process has owed a response, over all finished requests. Blocks
+    /// while one is awaited.
+    pub fn busy_time(&self) -> Duration {
+        *self.receiving.lock()
     }
 
     /// Sends the concatenation of `parts` as one request, and returns the workload's result. `E`
@@ -122,16 +138,44 @@ impl Sandbox {
     ///
     /// Fails if the process has died, hangs or responds with garbage. It has then ended.
     pub fn request<E: DeserializeOwned>(
-        &mut self,
+        &self,
         parts: &[&[u8]],
     ) -> Result<Result<Vec<u8>, E>, SandboxError> {
+        self.request_with_shared(parts, &[])
+    }
+
+    /// Like [`Sandbox::request`]. The request's shared memory begins with the concatenation of
+    /// `shared`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Sandbox::request`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if `shared` does not fit.
+    pub fn request_with_shared<E: DeserializeOwned>(
+        &self,
+        parts: &[&[u8]],
+        shared: &[&[u8]],
+    ) -> Result<Result<Vec<u8>, E>, SandboxError> {
+        let mut memory = self.sending.lock();
         if !self.is_running() {
             return Err(SandboxError::Gone);
         }
-        let mut socket = self.watched_socket();
-        let response =
-            send(&mut socket, parts).and_then(|()| receive_response(&mut BufReader::new(socket)));
-        response.map_err(|error| self.kill_and_diagnose(&error))
+        memory.write_next_slot(shared);
+        let sent = send(&mut self.watched_socket(), parts);
+        let mut busy_time = self.receiving.lock();
+        drop(memory);
+        let started = Instant::now();
+        // No buffer, which could take bytes of the next response.
+        let response = sent.and_then(|()| receive_response(&mut self.watched_socket()));
+        *busy_time += started.elapsed();
+        response.map_err(|error| match self.has_failed.swap(true, Ordering::SeqCst) {
+            // It has died during the request before this one.
+            true => SandboxError::Gone,
+            false => self.kill_and_diagnose(&error),
+        })
     }
 
     fn watched_socket(&self) -> WatchedSocket<'_> {
@@ -144,17 +188,18 @@ impl Sandbox {
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
         // SAFETY: both calls only write to the variable that they are given.
         let is_read = unsafe {
-            libc::clock_getcpuclockid(self.child.id() as libc::pid_t, &mut clock) == 0
+            libc::clock_getcpuclockid(self.process_id as libc::pid_t, &mut clock) == 0
                 && libc::clock_gettime(clock, &mut time) == 0
         };
         is_read.then_some((time.tv_sec, time.tv_nsec))
     }
 
     /// Kills and reaps the process, and describes why it did not respond.
-    fn kill_and_diagnose(&mut self, error: &io::Error) -> SandboxError {
+    fn kill_and_diagnose(&self, error: &io::Error) -> SandboxError {
+        let mut child = self.child.lock();
         // This does not change the exit status of a process that is already exiting.
-        let _ = self.child.kill();
-        let status = self.child.wait().unwrap_or_default();
+        let _ = child.kill();
+        let status = child.wait().unwrap_or_default();
         match error.kind() {
             _ if status.signal() == Some(libc::SIGXCPU) => SandboxError::TimedOut,
             ErrorKind::TimedOut => SandboxError::Unresponsive,
@@ -166,7 +211,8 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        let child = self.child.get_mut();
+        let _ = child.kill().and_then(|()| child.wait());
     }
 }
 

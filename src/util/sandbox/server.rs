@@ -10,19 +10,21 @@ use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::fd::{AsFd as _, RawFd};
 use std::os::unix::net::UnixStream;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use parking_lot::{Condvar, Mutex};
 use rustix::process::{Resource, Rlimit, Signal, set_parent_process_death_signal, setrlimit};
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout, stdin, stdout};
 use serde::Serialize;
 
-use super::shared_memory::SharedMemory;
+use super::shared_memory::{SLOTS, SharedMemory};
 use super::{Hardware, files, receive, send, send_response, syscalls};
 
 /// One call of [`Sandbox::request`](super::Sandbox::request).
 pub struct Request<'a> {
     /// The concatenation of its parts.
     pub message: Vec<u8>,
-    /// The whole shared memory, which is aligned to a page.
+    /// Its slot of the shared memory.
     pub shared: &'a [u8],
 }
 
@@ -70,17 +72,68 @@ impl Server {
         self,
         mut work: impl FnMut(Request) -> Result<Vec<u8>, E>,
     ) -> io::Result<()> {
+        let mut requests = self.confine()?;
+        loop {
+            let (_, request) = requests.next()?;
+            send_response(&self.socket, work(request))?;
+        }
+    }
+
+    /// Like [`Server::serve`], but works on a request while the one before it is still served.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be confined. Afterwards, an error ends the process.
+    pub fn serve_overlapping<E: Serialize>(
+        self,
+        work: impl Fn(Request) -> Result<Vec<u8>, E> + Sync,
+    ) -> io::Result<()> {
+        let requests = Mutex::new(self.confine()?);
+        let responses = Mutex::new(0);
+        let has_responded = Condvar::new();
+        let serve = || -> io::Result<()> {
+            loop {
+                let (number, request) = requests.lock().next()?;
+                let response = work(request);
+                let mut count = responses.lock();
+                has_responded.wait_while(&mut count, |count| *count < number);
+                send_response(&self.socket, response)?;
+                *count += 1;
+                has_responded.notify_all();
+            }
+        };
+        // One thread must not wait for the response of another that has panicked.
+        let serve = || exit_after(catch_unwind(AssertUnwindSafe(serve)).unwrap_or(Ok(())));
+        std::thread::scope(|scope| {
+            (1..SLOTS).for_each(|_| drop(scope.spawn(serve)));
+            serve()
+        })
+    }
+
+    fn confine(&self) -> io::Result<Requests<'_>> {
         syscalls::restrict(self.hardware)?;
         // The parent reads the error output only of a process that fails to start.
         dup2_stderr(stdout())?;
         send(&self.socket, &[])?;
-        let mut requests = BufReader::new(&self.socket);
-        loop {
-            let message = receive(&mut requests, usize::MAX)?;
-            // SAFETY: the parent writes only between a response and its next request.
-            let shared = unsafe { self.memory.contents() };
-            send_response(&self.socket, work(Request { message, shared }))?;
-        }
+        Ok(Requests { socket: BufReader::new(&self.socket), memory: &self.memory, count: 0 })
+    }
+}
+
+struct Requests<'a> {
+    socket: BufReader<&'a UnixStream>,
+    memory: &'a SharedMemory,
+    count: usize,
+}
+
+impl<'a> Requests<'a> {
+    /// Blocks until the next request, and returns it with its number.
+    fn next(&mut self) -> io::Result<(usize, Request<'a>)> {
+        let message = receive(&mut self.socket, usize::MAX)?;
+        let number = self.count;
+        self.count += 1;
+        // SAFETY: the parent writes to a slot again only after the response to its request.
+        let shared = unsafe { self.memory.slot(number) };
+        Ok((number, Request { message, shared }))
     }
 }
 

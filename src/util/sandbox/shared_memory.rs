@@ -9,21 +9,28 @@ use std::ptr::null_mut;
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};
 
+/// Consecutive requests use the slots in turn.
+pub(super) const SLOTS: usize = 2;
+
 /// A mapping of the whole file. Pages use memory only once they are written.
 pub(super) struct SharedMemory {
     start: *mut u8,
     length: usize,
+    /// The number of requests that the parent has written.
+    written: usize,
 }
 
 // SAFETY: a mapping belongs to no thread.
 unsafe impl Send for SharedMemory {}
+// SAFETY: only `write_next_slot` changes it, which needs a mutable reference.
+unsafe impl Sync for SharedMemory {}
 
 impl SharedMemory {
-    /// Creates a file of at least `bytes`, and maps it for the parent.
+    /// Creates a file with slots of `bytes`, and maps it for the parent.
     pub(super) fn create(bytes: usize) -> io::Result<(SharedMemory, OwnedFd)> {
         let file = memfd_create("sandbox", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         // A mapping cannot be empty.
-        ftruncate(&file, bytes.max(1) as u64)?;
+        ftruncate(&file, (SLOTS * bytes.max(1)) as u64)?;
         fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
         Ok((SharedMemory::map(file.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?, file))
     }
@@ -42,28 +49,40 @@ impl SharedMemory {
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        Ok(SharedMemory { start: start.cast(), length })
+        Ok(SharedMemory { start: start.cast(), length, written: 0 })
     }
 
-    /// Copies `bytes` to `offset`. Only for the parent.
+    /// Returns where the slot of the request with this `number` begins, and its size.
+    fn locate_slot(&self, number: usize) -> (usize, usize) {
+        let size = self.length / SLOTS;
+        (number % SLOTS * size, size)
+    }
+
+    /// Copies `parts` to the start of the next request's slot. Only for the parent.
     ///
     /// # Panics
     ///
     /// Panics if they do not fit.
-    pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
-        assert!(offset + bytes.len() <= self.length, "the bytes fit in the shared memory");
-        // SAFETY: the range is mapped, the size is sealed, and the parent has no reference into it.
-        unsafe { self.start.add(offset).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
+    pub(super) fn write_next_slot(&mut self, parts: &[&[u8]]) {
+        let (mut offset, size) = self.locate_slot(self.written);
+        assert!(parts.iter().map(|part| part.len()).sum::<usize>() <= size, "they fit in a slot");
+        self.written += 1;
+        for part in parts {
+            // SAFETY: the range is mapped, the size is sealed, and the parent has no reference into it.
+            unsafe { self.start.add(offset).copy_from_nonoverlapping(part.as_ptr(), part.len()) };
+            offset += part.len();
+        }
     }
 
-    /// Returns the contents, which are aligned to a page.
+    /// Returns the slot of the request with this `number`, counted from 0.
     ///
     /// # Safety
     ///
-    /// The parent must not write while the result is in use.
-    pub(super) unsafe fn contents(&self) -> &[u8] {
+    /// The parent must not write to it while the result is in use.
+    pub(super) unsafe fn slot(&self, number: usize) -> &[u8] {
+        let (offset, size) = self.locate_slot(number);
         // SAFETY: the range is mapped, and the caller guarantees that it does not change.
-        unsafe { std::slice::from_raw_parts(self.start, self.length) }
+        unsafe { std::slice::from_raw_parts(self.start.add(offset), size) }
     }
 }
 
@@ -81,7 +100,7 @@ mod tests {
     #[test]
     fn the_size_is_sealed() {
         let (_memory, file) = SharedMemory::create(8192).unwrap();
-        for bytes in [0, 16_384] {
+        for bytes in [0, 32_768] {
             assert_eq!(ftruncate(&file, bytes), Err(rustix::io::Errno::PERM));
         }
     }

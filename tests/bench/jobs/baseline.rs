@@ -6,8 +6,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use dlc_inference::runner::{Images, Model as _};
+use dlc_model::input_image::Normalization;
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::preprocess_image;
+use dlc_model::preprocess::prepare;
 use dlc_model::tensor::PROBABILITIES;
 use dlc_model::vector::top_k;
 use dlc_torch::TorchModel;
@@ -65,12 +66,10 @@ impl Baseline {
     fn classify(&self, backend: &TorchModel, dir: &Path, names: &[String]) -> String {
         let preprocess = |name| {
             let bytes = std::fs::read(dir.join(name)).expect("read the file");
-            preprocess_image(&bytes, &self.manifest).expect("an image")
+            prepare(&bytes, &self.manifest.input).expect("an image").0
         };
-        let pixels = Vec::from_iter(names.iter().map(preprocess)).concat();
-        let input = self.manifest.input;
-        let sizes = vec![[input.height as usize, input.width as usize]; names.len()];
-        let images = Images { pixels: &pixels, sizes: &sizes };
+        let list = Vec::from_iter(names.iter().map(preprocess));
+        let images = Images { list: &list, normalization: &Normalization::of(&self.manifest) };
         let outputs = backend.run(images, &[PROBABILITIES]).expect("run inference");
         let mut rows = String::new();
         for (name, output) in names.iter().zip(outputs) {

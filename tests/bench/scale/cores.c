@@ -241,7 +241,7 @@ static void *run(void *session, void *options, void *input_names, void **inputs,
     real_api->get_dimensions(shape, &images, 1);
     real_api->release_shape(shape);
     /* A runner warms up the session that has all cores, for batches that are too small to split,
-     * before it creates a single-threaded one for each compute thread. */
+     * before it creates the single-threaded one that its compute threads share. */
     static void *shared_session;
     if (!shared_session) shared_session = session;
     int threads = session == shared_session ? cores() : 1;

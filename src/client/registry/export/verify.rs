@@ -163,7 +163,7 @@ impl Verifier<'_> {
         self.agreement.images += 1;
 
         let names: Vec<&str> = sample.outputs.keys().map(String::as_str).collect();
-        let outputs = self.backend.run(&[ours, theirs], &names).map_err(no_result)?;
+        let outputs = self.backend.run(&[ours.into(), theirs.into()], &names).map_err(no_result)?;
         let [from_file, from_tensor] = outputs.try_into().expect("one result per image");
         if self.manifest.task == OutputKind::Detection {
             return self.check_boxes(sample, from_file, from_tensor, geometry);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dlc_protocol::{decode, encode};
 use dlc_util::sandbox::{
-    CpuTimeLimit, Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after, limit_memory,
+    Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
 
 use super::{Query, Response, WORKLOAD};
@@ -28,7 +28,7 @@ fn serve() -> io::Result<()> {
     limit_memory(Some(MEMORY_BYTES_MAX));
     let mut decoder: Option<Decoder> = None;
     Server::enter(Hardware::Cpu)?.serve::<SandboxError>(|request| {
-        let _limit = CpuTimeLimit::for_process(CPU_TIME_MAX)?;
+        let _limit = TimeLimit::of_process(CPU_TIME_MAX)?;
         let decoder = match &mut decoder {
             Some(decoder) => {
                 // It has ended if nobody receives, which the next line reports.

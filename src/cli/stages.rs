@@ -1,0 +1,32 @@
+//! Says where the time of a job has gone.
+
+use dlc_protocol::stages::{JobStages, Stage, StageTimes};
+use serde_json::{Map, Value, json};
+
+/// Returns a phrase such as "limited by decoding: the GPU was 40 % busy", once a task has finished.
+pub(crate) fn describe_limit(times: &StageTimes) -> Option<String> {
+    let stage = match times.bottleneck()? {
+        Stage::Waiting => "waiting for tasks",
+        stage => stage.name(),
+    };
+    let device = if times.is_on_gpu { "GPU" } else { "model" };
+    let percent = 100.0 * times.share(Stage::Inference);
+    Some(format!("limited by {stage}: the {device} was {percent:.0} % busy"))
+}
+
+/// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job.
+pub(crate) fn add_to_json(job: &mut Value, stages: &JobStages) {
+    add_times(job, &stages.total);
+    let nodes = stages.nodes.iter().map(|(name, times)| {
+        let mut node = json!({ "name": name });
+        add_times(&mut node, times);
+        node
+    });
+    job["nodes"] = nodes.collect();
+}
+
+fn add_times(object: &mut Value, times: &StageTimes) {
+    let seconds = |stage: Stage| (stage.name().into(), times.get(stage).as_secs_f64().into());
+    object["stages"] = Map::from_iter(Stage::ALL.map(seconds)).into();
+    object["limited_by"] = json!(times.bottleneck().map(Stage::name));
+}

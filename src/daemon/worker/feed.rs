@@ -1,0 +1,113 @@
+//! The bounded queue through which the inputs of one task pass from `preprocess` to `infer`.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Sender;
+use dlc_protocol::outcome::Outcome;
+use parking_lot::{Condvar, Mutex};
+
+use super::inputs::{Decoded, Prepared};
+
+/// The capacity in bytes is at least this much, and this much per compute thread.
+const BYTES_MIN: usize = 48 << 20;
+const BYTES_PER_THREAD: usize = 10 << 20;
+
+/// Returns how many bytes of decoded images may wait for a model.
+pub(crate) fn capacity() -> usize {
+    BYTES_MIN.max(BYTES_PER_THREAD * rayon::current_num_threads())
+}
+
+/// Decoded images, each with the index of its input in the job.
+pub(crate) type Batch = Vec<(u32, Prepared)>;
+
+/// What is left of a task's inputs when all batches are taken.
+#[derive(Default)]
+pub(crate) struct Remainder {
+    /// The outcomes of the inputs that could not be read or decoded.
+    pub(crate) failures: Vec<(u32, Outcome)>,
+    /// See [`TaskResult::waited`](dlc_protocol::scheduler::TaskResult::waited).
+    pub(crate) waited: Duration,
+    /// The time until the last input arrived.
+    pub(crate) open_time: Duration,
+}
+
+#[derive(Default)]
+struct State {
+    images: VecDeque<(u32, Prepared)>,
+    bytes: usize,
+    is_closed: bool,
+    remainder: Remainder,
+}
+
+pub(crate) struct Feed {
+    batch_size: usize,
+    opened: Instant,
+    state: Mutex<State>,
+    has_batch: Condvar,
+    /// Tells the producer that there may be room again.
+    drained: Sender<()>,
+}
+
+impl Feed {
+    pub(crate) fn new(batch_size: usize, drained: Sender<()>) -> Feed {
+        let opened = Instant::now();
+        Feed { batch_size, opened, state: Mutex::default(), has_batch: Condvar::new(), drained }
+    }
+
+    pub(crate) fn batch_size(&self) -> usize {
+        self.batch_size
+    }
+
+    /// Returns the size of the waiting images. The producer stops reading at [`capacity`].
+    pub(crate) fn bytes(&self) -> usize {
+        self.state.lock().bytes
+    }
+
+    /// Does not block.
+    pub(crate) fn push(&self, index: u32, decoded: Decoded) {
+        let mut state = self.state.lock();
+        match decoded {
+            Ok(prepared) => {
+                state.bytes += prepared.bytes();
+                state.images.push_back((index, prepared));
+            }
+            Err(outcome) => state.remainder.failures.push((index, outcome)),
+        }
+        if self.is_ready(&state) {
+            self.has_batch.notify_one();
+        }
+    }
+
+    /// Declares that nothing more is pushed.
+    pub(crate) fn close(&self, waited: Duration) {
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        state.remainder.waited = waited;
+        state.remainder.open_time = self.opened.elapsed();
+        self.has_batch.notify_all();
+    }
+
+    fn is_ready(&self, state: &State) -> bool {
+        state.is_closed || state.images.len() >= self.batch_size || state.bytes >= capacity()
+    }
+
+    /// Blocks until there is a batch. Returns `None` after the last one.
+    pub(crate) fn take(&self) -> Option<Batch> {
+        let mut state = self.state.lock();
+        self.has_batch.wait_while(&mut state, |state| !self.is_ready(state));
+        let count = self.batch_size.min(state.images.len());
+        let batch = Batch::from_iter(state.images.drain(..count));
+        state.bytes -= batch.iter().map(|(_, prepared)| prepared.bytes()).sum::<usize>();
+        if !batch.is_empty() {
+            // If the channel is full, the producer wakes up anyway.
+            let _ = self.drained.try_send(());
+        }
+        Some(batch).filter(|batch| !batch.is_empty())
+    }
+
+    /// Call it once [`Feed::take`] has returned `None`.
+    pub(crate) fn take_remainder(&self) -> Remainder {
+        std::mem::take(&mut self.state.lock().remainder)
+    }
+}

@@ -1,0 +1,201 @@
+//! Runs an ONNX model on the compute threads.
+//!
+//! Each thread runs its share of a round alone. This data parallelism is faster than intra-op
+//! parallelism, especially for small operators. The threads share one session, and so its weights.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use dlc_model::backend::BackendError;
+use dlc_model::input_image::InputImage;
+use dlc_model::manifest::InputSpec;
+use dlc_model::onnx;
+use dlc_model::tensor::NamedTensors;
+use dlc_util::memory::{available_memory, process_memory};
+use dlc_util::sandbox::{TimeLimit, limit_memory};
+use ort::session::Session;
+use parking_lot::Mutex;
+use rayon::prelude::*;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::session::{SessionOptions, start_session};
+use super::signature::Signature;
+use super::{first_session_bytes, memory_budget, release_freed_memory, warm_up_time};
+use crate::runner::{Images, Model, Readiness};
+
+/// Added to the memory limit, for the outputs and the allocator's overhead.
+const MEMORY_SLACK: u64 = 256 << 20;
+/// Maximum number of images in one session run, unless they have fewer input values than this.
+const BATCH_SIZE_MAX: usize = 8;
+const SMALL_BATCH_VALUES: usize = 32 << 10;
+/// Batches are reduced until they are expected to need at most this time and memory.
+const BATCH_TIME_TARGET: Duration = Duration::from_millis(250);
+const BATCH_BYTES_TARGET: u64 = 256 << 20;
+/// A batch may use these multiples of the time and memory measured during warm-up.
+const TIME_FACTOR: u32 = 8;
+const MEMORY_FACTOR: u64 = 4;
+/// Lower bound on the memory estimate per image. The measurement can be zero if the allocator
+/// reuses freed memory.
+const IMAGE_BYTES_MIN: u64 = 4 << 20;
+/// Added to the time limit of every batch.
+const TIME_SLACK: Duration = Duration::from_millis(300);
+/// The threads wait for each other at the end of a round, so it has at least this many images for
+/// each. That of a fast model has more: up to this time and this many bytes per thread.
+const ROUND_IMAGES_PER_THREAD: usize = 8;
+const ROUND_TIME: Duration = Duration::from_millis(40);
+const ROUND_BYTES_PER_THREAD: usize = 4 << 20;
+
+/// The sessions for one ONNX file, and the resource use measured during warm-up.
+pub(crate) struct CpuModel {
+    pub(super) input: InputSpec,
+    signature: Signature,
+    /// Uses all compute threads, for rounds that are too small to split.
+    intra_op: Session,
+    /// Computes on the calling threads. `None` if there is one compute thread, or too little memory.
+    per_thread: Option<Session>,
+    /// Maximum number of images in one session run.
+    batch_size: usize,
+    /// Memory per session, excluding activations.
+    session_bytes: u64,
+    /// Memory per image during warm-up, including its input tensor.
+    image_bytes: u64,
+    /// CPU time per image during warm-up, summed over all threads.
+    image_time: Duration,
+}
+
+impl CpuModel {
+    /// Loads and warms up a model under generous limits on this whole process, then tightens them
+    /// based on the measurements.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is invalid, or if the model's input is unsupported.
+    pub(crate) fn load_with_limits(
+        file: &[u8],
+        input: InputSpec,
+    ) -> Result<CpuModel, BackendError> {
+        limit_memory(first_session_bytes(file));
+        let limit = TimeLimit::of_thread(warm_up_time(file, &input))?;
+        let mut model = CpuModel::start(file, input)?;
+        drop(limit);
+        // The second session only repeats what the first has done, so it needs no limit.
+        limit_memory(None);
+        model.add_session(file)?;
+        let required = MEMORY_FACTOR * model.activation_bytes() + MEMORY_SLACK;
+        limit_memory(Some(memory_budget().map_or(required, |budget| budget.min(required))));
+        Ok(model)
+    }
+
+    /// Creates the first session, and measures the time and memory of its warm-up.
+    pub(super) fn start(file: &[u8], input: InputSpec) -> Result<CpuModel, BackendError> {
+        onnx::check_self_contained(file)?;
+        let graph = onnx::describe(file)?;
+        let before = process_memory("VmRSS:");
+        let intra_op =
+            start_session(file, SessionOptions::new(rayon::current_num_threads(), &input))?;
+        // A session holds two copies of the weights while it is being created.
+        let session_bytes =
+            process_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
+        release_freed_memory();
+        let bytes = process_memory("VmData:");
+        let time = process_cpu_time();
+        let signature = Signature::probe(&intra_op, &input, &graph)?;
+        let activation_bytes = process_memory("VmData:").saturating_sub(bytes);
+        let image_bytes =
+            activation_bytes.max(IMAGE_BYTES_MIN) + (input.len() * size_of::<f32>()) as u64;
+        let image_time = (process_cpu_time() - time) / signature.warm_up_images as u32;
+        let batch_size = signature.required_batch_size().unwrap_or_else(|| {
+            (BATCH_TIME_TARGET.div_duration_f32(image_time) as usize)
+                .min((BATCH_BYTES_TARGET / image_bytes) as usize)
+                .clamp(1, BATCH_SIZE_MAX.max(SMALL_BATCH_VALUES / input.len()))
+        });
+        Ok(CpuModel {
+            input,
+            signature,
+            intra_op,
+            per_thread: None,
+            batch_size,
+            session_bytes,
+            image_bytes,
+            image_time,
+        })
+    }
+
+    /// Creates the session that the threads share, if there is memory for it and for their images.
+    pub(super) fn add_session(&mut self, file: &[u8]) -> Result<(), BackendError> {
+        let threads = rayon::current_num_threads() as u64;
+        let needed = self.session_bytes + threads * self.image_bytes;
+        if threads > 1 && available_memory().is_none_or(|free| free / 2 >= needed) {
+            self.per_thread = Some(start_session(file, SessionOptions::new(1, &self.input))?);
+            release_freed_memory();
+        }
+        Ok(())
+    }
+
+    /// Estimates the memory for the batches that run at once.
+    fn activation_bytes(&self) -> u64 {
+        let threads = self.per_thread.as_ref().map_or(0, |_| rayon::current_num_threads());
+        self.image_bytes * (self.batch_size * (threads + 1)) as u64
+    }
+
+    /// Runs the images in `range` as one batch. Exceeding its time limit kills this process.
+    fn run_batch(
+        &self,
+        session: &Session,
+        images: Images,
+        range: Range<usize>,
+        names: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        let count = self.signature.fixed_batch.unwrap_or(range.len());
+        let time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
+        let _limit = TimeLimit::of_thread(time)?;
+        let layout = images.list[range.start].layout;
+        self.signature.run(session, &images.values(range), layout, names)
+    }
+}
+
+impl Model for CpuModel {
+    /// Splits a round across the threads.
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+        let batch_size = if self.signature.can_split(outputs)? { self.batch_size } else { 1 };
+        // A smaller batch than a fixed one would take as long.
+        let batch_min = self.signature.fixed_batch.unwrap_or(1).min(batch_size);
+        let count = images.list.len();
+        let threads = rayon::current_num_threads();
+        // Guided self-scheduling: batches shrink, so that all threads finish at about the same time.
+        let (session, threads, shares) = match &self.per_thread {
+            Some(session) if count >= threads => (session, threads, 2 * threads),
+            _ => (&self.intra_op, 1, 1),
+        };
+        let taken = Mutex::new(0);
+        let next_batch = || -> Option<Range<usize>> {
+            let mut taken = taken.lock();
+            let first = Some(*taken).filter(|first| *first < count)?;
+            *taken = count.min(first + ((count - first) / shares).clamp(batch_min, batch_size));
+            Some(first..*taken)
+        };
+        let run = |range: Range<usize>| {
+            Ok((range.start, self.run_batch(session, images, range, outputs)?))
+        };
+        let compute = |_| std::iter::from_fn(next_batch).map(run).collect();
+        let batches: Result<Vec<Vec<_>>, BackendError> =
+            (0..threads).into_par_iter().with_max_len(1).map(compute).collect();
+        let mut batches = Vec::from_iter(batches?.into_iter().flatten());
+        batches.sort_by_key(|(start, _)| *start);
+        Ok(batches.into_iter().flat_map(|(_, images)| images).collect())
+    }
+
+    fn readiness(&self) -> Readiness {
+        let by_time = ROUND_TIME.div_duration_f32(self.image_time) as usize;
+        let by_bytes = ROUND_BYTES_PER_THREAD / InputImage::decoded_bytes_max(&self.input);
+        let fixed_batch = self.signature.fixed_batch.unwrap_or(1);
+        let per_thread = by_time.min(by_bytes);
+        let per_thread = per_thread.max(ROUND_IMAGES_PER_THREAD).next_multiple_of(fixed_batch);
+        Readiness { round_images: per_thread * rayon::current_num_threads() }
+    }
+}
+
+/// Returns the CPU time that this process has used.
+fn process_cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}

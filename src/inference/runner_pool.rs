@@ -1,0 +1,77 @@
+//! The runners of one model: one on the CPU, or one for each GPU.
+
+use std::time::Duration;
+
+use dlc_model::backend::{Backend, BackendError, Placement};
+use dlc_model::input_image::InputImage;
+use dlc_model::tensor::NamedTensors;
+use dlc_util::sandbox::SandboxError;
+use parking_lot::Mutex;
+
+use crate::runner::Runner;
+
+pub(crate) struct RunnerPool {
+    /// Not empty.
+    runners: Vec<Runner>,
+    placement: Placement,
+    /// For each runner, the number of batches that are under way, and the number of all so far.
+    loads: Mutex<Vec<(usize, u64)>>,
+}
+
+impl RunnerPool {
+    pub(crate) fn new(runners: Vec<Runner>, is_on_gpu: bool) -> RunnerPool {
+        let batch_size = runners.iter().map(|runner| runner.readiness.round_images).min();
+        let batch_size = batch_size.expect("there is a runner");
+        RunnerPool {
+            placement: Placement { runners: runners.len(), batch_size, is_on_gpu },
+            loads: vec![(0, 0); runners.len()].into(),
+            runners,
+        }
+    }
+
+    pub(crate) fn first(&self) -> &Runner {
+        &self.runners[0]
+    }
+
+    /// Counts a batch for the runner with the least work, and returns its index.
+    fn acquire(&self) -> usize {
+        let mut loads = self.loads.lock();
+        let index = (0..loads.len()).min_by_key(|index| loads[*index]).unwrap_or_default();
+        let (running, total) = &mut loads[index];
+        *running += 1;
+        *total += 1;
+        index
+    }
+}
+
+impl Backend for RunnerPool {
+    fn run(
+        &self,
+        images: &[InputImage],
+        outputs: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        let index = self.acquire();
+        let response = self.runners[index].request(images, outputs);
+        self.loads.lock()[index].0 -= 1;
+        let error = match response {
+            Ok(Ok(tensors)) => return Ok(tensors),
+            Ok(Err(error @ BackendError::UnknownOutput { .. })) => return Err(error),
+            Ok(Err(error)) => error,
+            Err(SandboxError::TimedOut) => SandboxError::TimedOut.into(),
+            Err(error) => return Err(error.into()),
+        };
+        Err(BackendError::FailedAfterWarmUp(Box::new(error)))
+    }
+
+    fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
+    fn busy_time(&self) -> Duration {
+        self.runners.iter().map(Runner::busy_time).sum::<Duration>() / self.runners.len() as u32
+    }
+
+    fn has_exited(&self) -> bool {
+        self.runners.iter().any(Runner::has_exited)
+    }
+}

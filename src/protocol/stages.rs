@@ -1,0 +1,129 @@
+//! Where the time of a job goes.
+//!
+//! Decoding and inference overlap, so each has its own time, of which the longer one counts toward
+//! the total. Reading and waiting are the times in which neither could go on.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::NodeId;
+
+/// A job is limited by decoding or inference if one of them runs for this share of its time.
+const BUSY_SHARE_MIN: f64 = 0.75;
+/// A job has the times of at most this many nodes.
+const NODES_MAX: usize = 128;
+
+/// A part of a node's work on a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Inputs were needed, but not yet listed or read.
+    Reading,
+    /// Decoding and resizing, averaged over the compute threads.
+    Decoding,
+    /// The model ran, averaged over its runners.
+    Inference,
+    /// The node waited for its next task: for the coordinator, the client, or the job's output.
+    Waiting,
+}
+
+impl Stage {
+    /// All stages, in the order of an input's way.
+    pub const ALL: [Stage; 4] = [Stage::Reading, Stage::Decoding, Stage::Inference, Stage::Waiting];
+
+    /// Returns its name in JSON, in metrics and in sentences.
+    pub fn name(self) -> &'static str {
+        ["reading", "decoding", "inference", "waiting"][self as usize]
+    }
+}
+
+/// The time in each [`Stage`], of one task or of several.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StageTimes {
+    /// Microseconds, which take few bytes in the log.
+    micros: [u64; Stage::ALL.len()],
+    /// Whether a model ran on a GPU.
+    pub is_on_gpu: bool,
+}
+
+impl StageTimes {
+    /// Returns the time in `stage`.
+    pub fn get(&self, stage: Stage) -> Duration {
+        Duration::from_micros(self.micros[stage as usize])
+    }
+
+    /// Adds to the time in `stage`.
+    pub fn add(&mut self, stage: Stage, time: Duration) {
+        let micros = &mut self.micros[stage as usize];
+        *micros = micros.saturating_add(time.as_micros() as u64);
+    }
+
+    /// Adds all times of `other`.
+    pub fn merge(&mut self, other: &StageTimes) {
+        Stage::ALL.into_iter().for_each(|stage| self.add(stage, other.get(stage)));
+        self.is_on_gpu |= other.is_on_gpu;
+    }
+
+    fn longer(&self, first: Stage, second: Stage) -> Stage {
+        if self.get(first) > self.get(second) { first } else { second }
+    }
+
+    /// Returns the time that has passed.
+    pub fn total(&self) -> Duration {
+        let busy = self.get(self.longer(Stage::Decoding, Stage::Inference));
+        busy + self.get(Stage::Reading) + self.get(Stage::Waiting)
+    }
+
+    /// Returns the share of the total in which `stage` was busy, from 0 to 1.
+    pub fn share(&self, stage: Stage) -> f64 {
+        self.get(stage).div_duration_f64(self.total().max(Duration::from_micros(1)))
+    }
+
+    /// Returns the stage that limits the rate. `None` if nothing was measured.
+    pub fn bottleneck(&self) -> Option<Stage> {
+        let busiest = self.longer(Stage::Decoding, Stage::Inference);
+        let idle = self.longer(Stage::Reading, Stage::Waiting);
+        let stage = if self.share(busiest) >= BUSY_SHARE_MIN { busiest } else { idle };
+        (!self.total().is_zero()).then_some(stage)
+    }
+}
+
+/// The times of a job's tasks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobStages {
+    /// Summed over all nodes.
+    pub total: StageTimes,
+    /// Those of the first 128 nodes that have worked on it.
+    pub nodes: BTreeMap<NodeId, StageTimes>,
+}
+
+impl JobStages {
+    /// Records a task of `node`.
+    pub fn add(&mut self, node: &NodeId, times: &StageTimes) {
+        self.total.merge(times);
+        if let Some(known) = self.nodes.get_mut(node) {
+            known.merge(times);
+        } else if self.nodes.len() < NODES_MAX {
+            self.nodes.insert(node.clone(), *times);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bottleneck(millis: [u64; 4]) -> Option<Stage> {
+        StageTimes { micros: millis.map(|it| it * 1_000), is_on_gpu: false }.bottleneck()
+    }
+
+    #[test]
+    fn a_stage_that_is_often_idle_is_no_bottleneck() {
+        assert_eq!(bottleneck([5, 90, 40, 5]), Some(Stage::Decoding));
+        assert_eq!(bottleneck([5, 70, 95, 0]), Some(Stage::Inference));
+        assert_eq!(bottleneck([35, 60, 50, 5]), Some(Stage::Reading));
+        assert_eq!(bottleneck([5, 10, 60, 35]), Some(Stage::Waiting));
+        assert_eq!(bottleneck([0; 4]), None);
+    }
+}

@@ -83,15 +83,11 @@ impl Admission {
     }
 }
 
-/// Fails if the destination is inside another one. An ancestor that cannot be listed is none.
+/// Fails if the destination is inside another one.
 fn check_ancestors(environment: &dyn Environment) -> Result<(), WriteError> {
-    for (path, storage) in environment.ancestors() {
-        let contents = Contents::list(&*storage, "_lease-", IfForeign::Continue);
-        if contents.is_ok_and(|contents| !contents.leases.is_empty()) {
-            return Err(WriteError::Nested(path));
-        }
-    }
-    Ok(())
+    let mut outer = environment.read_outer_manifests().into_iter();
+    let table = outer.find(|(_, manifest)| Manifest::parse(manifest).is_some());
+    table.map_or(Ok(()), |(path, _)| Err(WriteError::Nested(path)))
 }
 
 fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {

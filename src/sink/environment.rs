@@ -77,8 +77,9 @@ pub trait Environment {
     /// Returns the job's destination.
     fn storage(&self) -> &dyn Storage;
 
-    /// Returns the writable directories that contain the destination, each with its path.
-    fn ancestors(&self) -> Vec<(String, Box<dyn Storage + Send>)>;
+    /// Reads the manifests of the directories that contain the destination, as far as it can. Each
+    /// comes with the path of its directory.
+    fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)>;
 
     /// Reads a segment from SDFS. Returns `None` if no replica can be read.
     fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>>;

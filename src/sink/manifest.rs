@@ -28,6 +28,11 @@ impl Manifest {
         let manifest: Option<Manifest> = read_json(storage, DestinationFile::Manifest)?;
         Ok(manifest.filter(|manifest| manifest.format == FORMAT))
     }
+
+    /// Returns `None` if `content` is not ours.
+    pub(crate) fn parse(content: &[u8]) -> Option<Manifest> {
+        serde_json::from_slice(content).ok().filter(|it: &Manifest| it.format == FORMAT)
+    }
 }
 
 /// Encodes the manifest of a completed run.

@@ -3,13 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::listing::{is_below, is_in_bucket, normalize_root};
+use dlc_protocol::listing::{ByteRange, is_below, is_in_bucket, normalize_root};
+use dlc_protocol::parts::DestinationFile;
 use dlc_sink::{Storage, StorageError};
 
 use crate::directory::{DirectoryDestination, SharedDirectories};
 use crate::error::{ShareError, WriteFault};
 use crate::s3::{BucketDestination, Client};
 use crate::shares::{Resolved, resolve_directories};
+
+const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 
 /// The directories and buckets given with `--writable`. The default is none. Clones are cheap.
 #[derive(Clone, Default)]
@@ -44,6 +47,20 @@ impl Writable {
         directories.chain(self.addresses.iter().cloned()).collect()
     }
 
+    /// See [`Environment::read_outer_manifests`](dlc_sink::Environment::read_outer_manifests). They
+    /// need not be writable: a private node may write only to its destination.
+    pub fn read_outer_manifests(&self, root: &str) -> Vec<(String, Vec<u8>)> {
+        let range = ByteRange { offset: 0, length: MANIFEST_BYTES_MAX };
+        let read = |path: &str| match self.s3.clone().filter(|_| is_in_bucket(root)) {
+            Some(client) => {
+                BucketDestination::new(client, path).read(DestinationFile::Manifest, range).ok()
+            }
+            None => read_regular_file(&Path::new(path).join(DestinationFile::Manifest.to_string())),
+        };
+        let paths = root.match_indices('/').filter_map(|(slash, _)| normalize_root(&root[..slash]));
+        paths.filter_map(|path| read(&path).map(|manifest| (path, manifest))).collect()
+    }
+
     /// Returns the destination `root`. Nothing outside it can be changed through it. Does not block.
     ///
     /// # Errors
@@ -58,4 +75,10 @@ impl Writable {
             None => Box::new(DirectoryDestination::new(self.directories.clone(), Path::new(root))),
         })
     }
+}
+
+fn read_regular_file(path: &Path) -> Option<Vec<u8>> {
+    let metadata = path.symlink_metadata().ok()?;
+    (metadata.is_file() && metadata.len() <= MANIFEST_BYTES_MAX)
+        .then(|| std::fs::read(path).ok())?
 }

@@ -27,11 +27,8 @@ impl Environment for NodeEnvironment {
         &*self.storage
     }
 
-    fn ancestors(&self) -> Vec<(String, Box<dyn Storage + Send>)> {
-        let paths = self.root.match_indices('/').map(|(slash, _)| &self.root[..slash]);
-        paths
-            .filter_map(|path| Some((path.into(), self.writable.destination(path).ok()?)))
-            .collect()
+    fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)> {
+        self.writable.read_outer_manifests(&self.root)
     }
 
     fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>> {

@@ -50,7 +50,8 @@ impl ShardPage {
         }
         if source.selection.run.is_some() {
             identify(&mut files, file, start, piece.next.is_none());
-            if start.records == 0 && files.is_empty() && piece.next.is_none() {
+            let is_empty = start.records == 0 && files.is_empty() && piece.next.is_none();
+            if is_empty && source.selection.is_repeated() {
                 files.push(emptied(file));
             }
         }

@@ -129,7 +129,7 @@ impl Environment for MemoryEnvironment<'_> {
         self.storage
     }
 
-    fn ancestors(&self) -> Vec<(String, Box<dyn Storage + Send>)> {
+    fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)> {
         Vec::new()
     }
 

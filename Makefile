@@ -19,8 +19,8 @@ BENCHMARKS := bench-peers bench-exports bench-scale bench-membership bench-sdfs 
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
-.PHONY: help demo run-introducer run-node build dist image libtorch data data-flowers samples resnet50-weights models default-labels \
-	test cluster-test model-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
+.PHONY: help demo run-introducer run-node build dist image libtorch gpu-libraries data data-flowers samples resnet50-weights models default-labels \
+	test cluster-test model-test gpu-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -50,6 +50,9 @@ image: dist ## builds the container image with Podman or Docker; IMAGE=localhost
 libtorch: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
 	@bin/scripts/libtorch.sh
 
+gpu-libraries: ## downloads what ONNX models need to run on GPUs (1.5 GB) into the user's cache; PROVIDERS= (cuda webgpu)
+	@bin/scripts/gpu-libraries.sh $(PROVIDERS)
+
 data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and writes data/samples; FLOWERS=DIR uses your own photographs
 	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh mnist flowers-optional photographs axe samples
 
@@ -78,14 +81,21 @@ data/scenes data/held-out: data/%: data/%.tsv
 test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((2 * $$(nproc))))
 test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=1 a skipped test fails
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
+	@test -z "$(LAVAPIPE)" || bin/scripts/gpu-libraries.sh webgpu
 	$(CARGO) test $(FLAGS) --no-fail-fast
 	$(FAILPOINT_TESTS) --no-fail-fast
 
 cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart
+	@test -z "$(LAVAPIPE)" || bin/scripts/gpu-libraries.sh webgpu
 	$(CARGO) test $(FLAGS) --test cluster
 
 model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop coco), ONLY=REGEX, COCO=DIR
 	@tests/models/python.sh tests/models/main.py $(PARTS)
+
+gpu-test: build data-flowers ## compares the results and the speed of your GPU with the CPU's; DEVICE=cuda, MODEL=, IMAGES=DIR
+	@bin/scripts/gpu-libraries.sh $(if $(filter webgpu,$(DEVICE)),webgpu,cuda)
+	@test -n "$(MODEL)" || tests/bench/resnet18.sh
+	@$(or $(PYTHON),python3) -B tests/gpu.py $(or $(DEVICE),cuda) $(or $(MODEL),target/resnet18/resnet18.onnx) $(or $(IMAGES),data/flowers)
 
 chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
 	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos
@@ -128,13 +138,13 @@ bench-models: build models ## inference speed, for ONNX files compared with ONNX
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models
 
-bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable shards rerun lost-cluster), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 feed limits fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable shards rerun lost-cluster), NODES=, BATCHES=, ROUNDS=
 	-@tests/bench/resnet18.sh
 	-@$(MAKE) --silent data/scenes data/held-out
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
-bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
-	@tests/bench/peers/run.sh $(PARTS)
+bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
+	@PATH="$$PATH:$$(tests/bench/minio.sh)" tests/bench/peers/run.sh $(PARTS)
 
 bench-exports: build data-flowers ## hub models with a cached export, compared with a script of transformers; PARTS= (vit detr), ROUNDS=
 	@tests/models/python.sh tests/bench/peers/exports.py $(PARTS)

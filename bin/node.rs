@@ -55,7 +55,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
         );
     }
     let programs = std::env::current_exe()?.with_file_name("");
-    let loader = Box::new(ModelLoader::new(&arguments.device, &programs)?);
+    let loader = Box::new(ModelLoader::new(arguments.device, &programs)?);
     let listen = arguments.listen_address();
     let sockets = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
     let introducer_sockets = arguments.host_introducer.map(dlc_transport::bind).transpose()?;

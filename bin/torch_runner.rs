@@ -20,6 +20,7 @@ fn serve(options: &str) -> io::Result<()> {
     let server =
         if options.gpu.is_some() { enter_with_gpus()?.0 } else { Server::enter(Hardware::Cpu)? };
     let RunnerOptions { architecture, input, gpu, .. } = options;
+    let gpu = gpu.map(|gpu| gpu.index);
     serve_model(server, &options, |file| TorchModel::new(architecture, input, file, gpu))
 }
 

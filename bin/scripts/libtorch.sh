@@ -8,6 +8,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
+. bin/scripts/wheels.sh
 
 VERSION=2.13.0
 # Each wheel is described by its SHA-256 digest, a pip requirement, and pip's platform tags.
@@ -22,7 +23,6 @@ LIBTORCH_WHEELS=(
 # The digest of libtorch's SHA256SUMS, which lists every installed header and library.
 CHECKSUMS_DIGEST=90f7feb4c49f79904f6fbd1647bb77b92cb8093ce7f49fb5145578a4ac48449a
 
-CACHE=$(cache_dir)
 PREFIX=$CACHE/libtorch-$VERSION-${CHECKSUMS_DIGEST:0:12}
 CARGO_CONFIG=.cargo/config.toml
 CONFIG_HEADER="# Written by \`make libtorch\`; not in git."
@@ -39,45 +39,6 @@ is_libtorch_intact() {
     [ "$(digest_of "$PREFIX/SHA256SUMS")" = "$CHECKSUMS_DIGEST" ] &&
         (cd "$PREFIX" && sha256sum --quiet --strict --check SHA256SUMS >/dev/null 2>&1) &&
         echo "$state" >"$PREFIX.verified"
-}
-
-need_pip() {
-    need_python
-    "$PYTHON" -m pip --version >/dev/null 2>&1 ||
-        fail "pip is not installed" \
-            "Install the package python3-pip, or run: $PYTHON -m ensurepip --user"
-    mkdir -p "$CACHE/wheels"
-}
-
-# fetch_wheel DIGEST REQUIREMENT PLATFORM...: downloads the wheel to $CACHE/wheels/DIGEST.whl.
-fetch_wheel() {
-    local digest=$1
-    local requirement=$2
-    local wheel=$CACHE/wheels/$digest.whl
-    local platforms=()
-    shift 2
-    for platform; do
-        platforms+=(--platform "$platform")
-    done
-    if [ -f "$wheel" ] && [ "$(digest_of "$wheel")" = "$digest" ]; then
-        say "$requirement: already downloaded"
-        return
-    fi
-    say "$requirement: downloading"
-    make_work_dir "$CACHE/wheel"
-    # /tmp may be too small for pip's temporary files. Older versions of pip cannot resume a
-    # download: they ignore PIP_RESUME_RETRIES, but would reject the equivalent option.
-    TMPDIR=$WORK PIP_RESUME_RETRIES=${PIP_RESUME_RETRIES:-5} "$PYTHON" -m pip download \
-        --no-deps --no-cache-dir --only-binary=:all: \
-        --python-version 3.11 --implementation cp --abi cp311 --abi none \
-        "${platforms[@]}" --dest "$WORK/wheel" "$requirement" >&2 ||
-        fail "pip could not download $requirement (see above)" \
-            "If this machine is offline or uses a proxy or mirror, configure pip and try again" \
-            "(PIP_INDEX_URL, PIP_PROXY, or PIP_FIND_LINKS for a directory of wheels)." \
-            "Or set LIBTORCH, ONNXRUNTIME and LIBJPEG to your own installations."
-    check_digest "$digest" "$WORK"/wheel/*.whl
-    mv "$WORK"/wheel/*.whl "$wheel"
-    rm -rf "$WORK"
 }
 
 # extract_libtorch DIRECTORY WHEEL...

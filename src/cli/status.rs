@@ -1,5 +1,6 @@
 //! `status`: an overview of members, files and jobs. The dashboard shows the same data.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use dlc_client::failover::Failover;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
     ConnectionRequest, EventFilter, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo,
-    NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
+    ModelDevice, NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
 use dlc_protocol::scheduler::Accuracy;
 use dlc_util::signals::Interruptible;
@@ -26,6 +27,8 @@ const EVENTS_MAX: usize = 100;
 const EVENTS_PRINTED: usize = 5;
 /// Number of ended jobs in the text output.
 const ENDED_PRINTED: usize = 3;
+/// More nodes than this with the same model and device are only counted.
+const NODES_NAMED: usize = 8;
 
 const MEMBER_COLUMNS: [(&str, &str); 4] =
     [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
@@ -73,6 +76,7 @@ struct CoordinatorView {
     files: UnderReplicated,
     jobs: Vec<JobSummary>,
     late: Vec<Straggler>,
+    devices: Vec<ModelDevice>,
 }
 
 impl Snapshot {
@@ -113,7 +117,9 @@ impl Snapshot {
             })
         });
         let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
+        let devices = Vec::from_iter(self.cluster.iter().flat_map(|cluster| &cluster.devices));
         let json = json!({
+            "devices": devices,
             "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members,
             "coordinator": coordinator.map(|member| &member.name),
             "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
@@ -130,6 +136,7 @@ impl Snapshot {
                 cluster.describe_late_nodes(),
                 cluster.describe_files(),
                 cluster.describe_jobs(),
+                cluster.describe_devices(),
                 cluster.describe_problems(),
             ]),
             None => parts.push(
@@ -151,6 +158,7 @@ impl CoordinatorView {
             files: ask!(client.request(under), Reply::UnderReplicated)?,
             jobs: ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?,
             late: ask!(client.request(ReadRequest::Stragglers), Reply::Stragglers)?,
+            devices: ask!(client.request(ReadRequest::Devices), Reply::Devices)?,
         })
     }
 
@@ -158,6 +166,18 @@ impl CoordinatorView {
         let describe = |node: &Straggler| format!("{} {}", node.name, node.reason);
         let lines: Vec<String> = self.late.iter().map(describe).collect();
         lines.join("\n")
+    }
+
+    fn describe_devices(&self) -> String {
+        let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+        for ModelDevice { node, model, device } in &self.devices {
+            groups.entry((model, device)).or_default().push(node.as_str());
+        }
+        let describe = |((model, device), nodes): (_, Vec<&str>)| match nodes.len() {
+            ..=NODES_NAMED => format!("{model} runs on {device}: {}", nodes.join(", ")),
+            count => format!("{model} runs on {device}: {count} nodes"),
+        };
+        Vec::from_iter(groups.into_iter().map(describe)).join("\n")
     }
 
     /// Says why jobs wait, and why recent ones have failed.

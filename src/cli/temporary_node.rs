@@ -23,6 +23,7 @@ use std::process::{Child, Command, Stdio};
 
 use dlc_client::error::TransferError;
 use dlc_client::{Client, ClientError};
+use dlc_inference::GPU_UNUSED;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::types::NodeId;
@@ -60,6 +61,7 @@ const IGNORED_VARIABLES: [&str; 7] = [
 const DIRECTORY_PREFIX: &str = "dlc-node-";
 /// The file in the data directory that the command keeps locked. It contains the boot id.
 const OWNER_FILE: &str = "owner";
+const STDERR_FILE: &str = "stderr";
 /// Identifies the running kernel. Containers on one machine have the same one.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -184,7 +186,9 @@ pub(crate) enum Cluster<'a> {
 pub struct TemporaryNode {
     /// Holds the pipe to the node's standard input.
     process: Child,
-    _directory: NodeDirectory,
+    directory: NodeDirectory,
+    /// The number of its warnings about GPUs that the user has seen.
+    relayed: usize,
 }
 
 impl TemporaryNode {
@@ -221,15 +225,16 @@ impl TemporaryNode {
         }
         let keyring = Keyring::load_or_create(&key_file)?;
         // Read through this handle, because a node that fails removes its directory.
-        let log = File::create_new(path.join("stderr")).map_err(failed)?;
+        let log = File::create_new(path.join(STDERR_FILE)).map_err(failed)?;
         let mut command = node_command(cluster, served);
         command.args(["--name", name.as_str()]).arg("--cluster-key").arg(key_file);
         command.arg("--data-dir").arg(path).stderr(log.try_clone().map_err(failed)?);
         let program = command.get_program().into();
         let process =
             command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })?;
-        let mut node = TemporaryNode { process, _directory: directory };
+        let mut node = TemporaryNode { process, directory, relayed: 0 };
         let addr = node.read_address().ok_or_else(|| TemporaryNodeError::Exited(last_line(log)))?;
+        node.relay_gpu_warnings();
         let mut client = Client::new(addr, keyring);
         if let Cluster::New(_) = cluster {
             members::join(&mut client, JoinMode::New)?;
@@ -242,6 +247,17 @@ impl TemporaryNode {
         matches!(self.process.try_wait(), Ok(Some(_)))
     }
 
+    /// Nobody reads the log of this node, or can ask it for its `status`.
+    fn relay_gpu_warnings(&mut self) {
+        let log = fs::read_to_string(self.directory.path.path().join(STDERR_FILE));
+        let log = log.unwrap_or_default();
+        let warnings = log.lines().filter_map(|line| line.get(line.find(GPU_UNUSED)?..));
+        for warning in warnings.skip(self.relayed) {
+            terminal::notice(warning);
+            self.relayed += 1;
+        }
+    }
+
     /// Waits for the node's first line. `None` if the node exits instead.
     fn read_address(&mut self) -> Option<SocketAddr> {
         let line = BufReader::new(self.process.stdout.take()?).lines().next()?.ok()?;
@@ -251,6 +267,7 @@ impl TemporaryNode {
 
 impl Drop for TemporaryNode {
     fn drop(&mut self) {
+        self.relay_gpu_warnings();
         // Its data is about to be removed, so an orderly shutdown would gain nothing.
         let _ = self.process.kill();
         let _ = self.process.wait();

@@ -15,6 +15,7 @@ use std::{fmt, io};
 use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
+use dlc_model::backend::Device;
 use dlc_protocol::types::NodeId;
 use dlc_source::{ShareError, Shares, Writable};
 use dlc_transport::host_name;
@@ -38,9 +39,6 @@ pub enum ArgumentError {
     /// The DNS lookup returned no address.
     #[error("the host resolves to no address: check HOST:PORT")]
     NoAddress,
-    /// The value names no device.
-    #[error("expected auto, cpu or cuda:N, where N is a GPU index")]
-    Device,
     /// The value is not a number of threads.
     #[error("expected a positive integer")]
     ThreadCount,
@@ -104,9 +102,9 @@ pub struct NodeArguments {
     /// Compute at nice 19, so that other programs on this machine come first
     #[arg(long, env = "DLC_LOW_PRIORITY", value_parser = BoolishValueParser::new())]
     pub(crate) low_priority: bool,
-    /// Device for inference: auto, cpu or cuda:N
-    #[arg(long, default_value = "auto", value_parser = device, env = "DLC_DEVICE")]
-    pub device: String,
+    /// Device for inference: cpu, cuda (all visible GPUs), cuda:N, webgpu, or auto (cuda if it works)
+    #[arg(long, default_value = "auto", env = "DLC_DEVICE")]
+    pub device: Device,
     /// Directory of the models that `train` publishes, each a NAME.toml and its weights. If there
     /// is no `models` here, that of the archive or the clone is used
     #[arg(long, value_name = "DIR", default_value = "models", env = "DLC_MODELS")]
@@ -423,15 +421,6 @@ pub fn parse_arguments<T: Parser>(version: &'static str) -> T {
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// Checks only the syntax. The model loader checks later whether the GPU exists.
-fn device(text: &str) -> Result<String, ArgumentError> {
-    let index = text.strip_prefix("cuda:").map(str::parse::<u16>);
-    match (text, index) {
-        ("auto" | "cpu", _) | (_, Some(Ok(_))) => Ok(text.into()),
-        _ => Err(ArgumentError::Device),
-    }
-}
-
 /// The value of `--http`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HttpOption {
@@ -490,7 +479,7 @@ mod tests {
         assert_eq!(listen.to_string(), "127.0.0.1:0");
         assert_eq!(arguments.introducer.len(), 1);
         assert_eq!(arguments.data_directory(), Path::new("run/n1"));
-        assert_eq!(arguments.device, "auto");
+        assert_eq!(arguments.device, Device::Auto);
         assert!(!arguments.join);
         let introducer = IntroducerArguments::try_parse_from(["introducer"]).expect("valid");
         assert_eq!(introducer.listen.to_string(), "127.0.0.1:6000");
@@ -559,7 +548,7 @@ mod tests {
         .expect("valid");
         let introducers = arguments.introducer.iter().map(HostPort::literal);
         assert_eq!(introducers.flatten().count(), 2);
-        assert_eq!(arguments.device, "cuda:3");
+        assert_eq!(arguments.device, Device::Cuda(Some(3)));
         assert_eq!(arguments.data_directory(), Path::new("x/y"));
         assert_eq!(arguments.threads, Some(2));
         assert!(arguments.join);

@@ -196,7 +196,9 @@ impl Backend for BrightnessBackend {
     }
 
     fn placement(&self) -> &Placement {
-        &Placement { runners: 1, batch_size: 2, is_on_gpu: false }
+        static PLACEMENT: Placement =
+            Placement { runners: 1, batch_size: 2, is_on_gpu: false, description: String::new() };
+        &PLACEMENT
     }
 }
 

@@ -2,6 +2,18 @@
 
 use dlc_model::backend::BackendError;
 
+/// ONNX Runtime has no status code for a failed allocation. These are the messages of its allocators,
+/// of CUDA's libraries and of WebGPU.
+const OUT_OF_MEMORY: [&str; 7] = [
+    "Failed to allocate",
+    "bad_alloc",
+    "is smaller than requested bytes",
+    "out of memory",
+    "ALLOC_FAILED",
+    "OUT_OF_DEVICE_MEMORY",
+    "exceeds the max buffer size",
+];
+
 /// Returns the first non-empty line of a message, without libtorch's C++ backtrace.
 pub fn first_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
@@ -12,8 +24,7 @@ pub fn first_line(text: &str) -> String {
 
 pub(super) fn ort_error(error: ort::Error) -> BackendError {
     match error.message() {
-        // ONNX Runtime has no status code for a failed allocation.
-        reason if reason.contains("Failed to allocate") || reason.contains("bad_alloc") => {
+        reason if OUT_OF_MEMORY.iter().any(|words| reason.contains(words)) => {
             BackendError::BatchOutOfMemory
         }
         reason => BackendError::OnnxRuntime(first_line(reason)),

@@ -5,10 +5,15 @@
 //! | ONNX | the calling program, which is `node` | ONNX Runtime, which only the runner loads |
 //! | LeNet, ResNet-50 | `torch-runner` | libtorch, through `dlc_torch` |
 //!
+//! A model has one runner on the CPU, or one for each GPU (`device`, `gpu`).
+//!
 //! The text encoder and the HEIF decoder run in sandboxes too. Manifests and image preprocessing
 //! are in `dlc_model`.
 
+mod agreement;
+mod device;
 mod error;
+mod gpu;
 mod loader;
 mod onnx;
 pub mod runner;
@@ -17,7 +22,9 @@ mod text_encoder;
 mod warm_up;
 mod workloads;
 
+pub use self::device::{DeviceError, GPU_UNUSED};
 pub use self::error::first_line;
-pub use self::loader::{DeviceError, ModelLoader};
+pub use self::gpu::{Gpu, Provider};
+pub use self::loader::ModelLoader;
 pub use self::text_encoder::text_encoder;
 pub use self::workloads::run_if_sandboxed;

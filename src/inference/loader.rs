@@ -1,117 +1,143 @@
 //! Starts the runners of a node, on the device that it was given.
 
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use dlc_model::backend::{Backend, BackendError, BackendLoader, WeightsError};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, Device, WeightsError};
 use dlc_model::input_image::Normalization;
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
 use dlc_util::memory::{available_memory, oom_kill_count};
 use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
+use crate::agreement;
+use crate::device::{DeviceError, GPU_UNUSED, Gpus};
+use crate::gpu::{Gpu, Provider};
 use crate::runner::{GPU_COUNT_WORKLOAD, Runner, RunnerOptions};
 use crate::runner_pool::RunnerPool;
 use crate::warm_up::warm_up;
 
 /// The program that links libtorch.
 const TORCH_RUNNER: &str = "torch-runner";
-/// Without one of these files there is no GPU, and `auto` need not load libtorch to find out.
-const GPU_DRIVER_FILES: [&str; 2] = ["/dev/nvidiactl", "/dev/dxg"];
-/// The batch size that saturates a GPU.
-const GPU_BATCH_SIZE: u16 = 32;
+/// A smaller task leaves a GPU partly idle.
+const IMAGES_PER_GPU: usize = 32;
 /// How many runners may be killed while they load a model, before the load fails.
 const START_ATTEMPTS: usize = 3;
 
-/// Why the value of `--device` cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum DeviceError {
-    /// The value names neither the CPU nor a usable GPU.
-    #[error(
-        "device {0:?} does not exist: use auto, cpu, or cuda:N, where N is the index of a GPU that \
-         libtorch can use"
-    )]
-    Unknown(String),
-    /// libtorch cannot be asked for its GPUs.
-    #[error("cannot use a GPU: {0}")]
-    Libtorch(#[from] BackendError),
-}
-
-/// What two models must have in common to share a runner: the weights, and its options.
+/// What two models must have in common to share their runners: the weights, and the options.
 type RunnerKey = (Digest, String);
 
-/// Loads each model into a runner. Models that differ only in their heads or labels share one.
+/// Loads each model into runners. Models that differ only in their heads or labels share them.
 pub struct ModelLoader {
     torch_runner: PathBuf,
-    /// The index of the GPU for LeNet and ResNet-50.
-    gpu: Option<u8>,
-    runners: HashMap<RunnerKey, Weak<RunnerPool>>,
+    gpus: Option<Gpus>,
+    /// Whether libtorch can use CUDA, once a model has needed to know.
+    has_torch_gpus: OnceCell<bool>,
+    pools: HashMap<RunnerKey, Weak<RunnerPool>>,
 }
 
 impl ModelLoader {
-    /// Creates a loader. `device` is the value of `--device`: `auto`, `cpu` or `cuda:N`. `programs`
-    /// is the directory of `torch-runner`. The calling program must start with
-    /// [`run_if_sandboxed`](crate::run_if_sandboxed).
+    /// Creates a loader. `programs` is the directory of `torch-runner`. The calling program must
+    /// start with [`run_if_sandboxed`](crate::run_if_sandboxed).
     ///
     /// # Errors
     ///
-    /// Fails if the device name is invalid or the GPU is not available.
-    pub fn new(device: &str, programs: &Path) -> Result<ModelLoader, DeviceError> {
-        let torch_runner = programs.join(TORCH_RUNNER);
-        let gpu = match device {
-            "cpu" => None,
-            "auto" => first_gpu(&torch_runner),
-            _ => match device.strip_prefix("cuda:").and_then(|index| index.parse().ok()) {
-                Some(index) if index < count_gpus(&torch_runner)? => Some(index),
-                _ => return Err(DeviceError::Unknown(device.into())),
-            },
-        };
-        Ok(ModelLoader { torch_runner, gpu, runners: HashMap::new() })
+    /// Fails if `device` names GPUs that cannot be used.
+    pub fn new(device: Device, programs: &Path) -> Result<ModelLoader, DeviceError> {
+        Ok(ModelLoader {
+            torch_runner: programs.join(TORCH_RUNNER),
+            gpus: Gpus::select(device)?,
+            has_torch_gpus: OnceCell::new(),
+            pools: HashMap::new(),
+        })
     }
 
-    /// Returns a runner that has passed the model's warm-up: a running one, or else a new one.
-    fn warm_runner(
+    /// Returns runners that have passed the model's warm-up: running ones, or else new ones.
+    fn warm_pool(
         &mut self,
         manifest: &mut Manifest,
         weights: &[u8],
         digest: Digest,
     ) -> Result<Arc<RunnerPool>, BackendError> {
-        let options = RunnerOptions {
-            architecture: manifest.architecture,
-            input: manifest.input,
-            normalization: Normalization::of(manifest),
-            threads: rayon::current_num_threads(),
-            gpu: self.gpu.filter(|_| manifest.architecture != Architecture::Onnx),
+        let key = (digest, format!("{:?}", options(manifest, None)));
+        self.pools.retain(|_, pool| pool.strong_count() > 0);
+        let pool = match self.pools.get(&key).and_then(Weak::upgrade) {
+            Some(pool) if !pool.has_exited() => pool,
+            _ => Arc::new(self.start_pool(manifest, weights)?),
         };
-        let key = (digest, format!("{options:?}"));
-        self.runners.retain(|_, runner| runner.strong_count() > 0);
-        let runner = match self.runners.get(&key).and_then(Weak::upgrade) {
-            Some(runner) if !runner.has_exited() => runner,
-            _ => Arc::new(RunnerPool::new(
-                vec![self.start_runner(&options, weights)?],
-                options.gpu.is_some(),
-            )),
-        };
-        self.runners.insert(key, Arc::downgrade(&runner));
-        warm_up(runner.first(), manifest)?;
-        Ok(runner)
+        self.pools.insert(key, Arc::downgrade(&pool));
+        warm_up(pool.first(), manifest)?;
+        Ok(pool)
     }
 
-    fn start_runner(
-        &self,
-        options: &RunnerOptions,
-        weights: &[u8],
-    ) -> Result<Runner, BackendError> {
-        // A runner holds the file and at least one copy of its tensors.
-        if available_memory().is_some_and(|free| free < 2 * weights.len() as u64) {
-            return Err(BackendError::ModelOutOfMemory);
+    /// A model is always loaded on the CPU first, whose result the GPUs must reproduce.
+    fn start_pool(&self, manifest: &Manifest, weights: &[u8]) -> Result<RunnerPool, BackendError> {
+        let on_cpu = start_runner(&self.torch_runner, &options(manifest, None), weights)?;
+        let Some(gpus) = &self.gpus else { return Ok(RunnerPool::on_cpu(on_cpu, None)) };
+        if manifest.architecture != Architecture::Onnx && !self.can_torch_use(gpus) {
+            let reason = "LeNet and ResNet-50 need a libtorch with CUDA";
+            log::warn!("{GPU_UNUSED} for model `{}`: {reason}", manifest.name);
+            return Ok(RunnerPool::on_cpu(on_cpu, Some(reason)));
         }
-        if options.architecture == Architecture::Onnx {
-            return Runner::start(OWN_PROGRAM.as_ref(), options, weights);
+        let expected = agreement::compute(&on_cpu, manifest)?;
+        let torch_runner = &self.torch_runner;
+        let start = |gpu: Gpu| {
+            let runner = start_runner(torch_runner, &options(manifest, Some(gpu)), weights)?;
+            agreement::check(&runner, manifest, &expected).map(|()| runner)
+        };
+        let runners: Result<Vec<Runner>, BackendError> = std::thread::scope(|scope| {
+            let threads = Vec::from_iter(gpus.list.iter().map(|gpu| scope.spawn(|| start(*gpu))));
+            threads.into_iter().map(|thread| thread.join().expect("it does not panic")).collect()
+        });
+        match runners {
+            Ok(runners) => Ok(RunnerPool::on_gpus(runners, &gpus.description)),
+            Err(error) if gpus.is_optional => {
+                log::warn!("{GPU_UNUSED} for model `{}`: {error}", manifest.name);
+                Ok(RunnerPool::on_cpu(on_cpu, Some(&error.to_string())))
+            }
+            Err(error) => Err(BackendError::OnGpu(error.into())),
         }
-        Runner::start(&self.torch_runner, options, weights).map_err(blame_libtorch)
     }
+
+    fn can_torch_use(&self, gpus: &Gpus) -> bool {
+        let has_gpus = || {
+            let sandbox = Sandbox::start(&self.torch_runner, &[GPU_COUNT_WORKLOAD], 0);
+            let count = sandbox.and_then(|sandbox| sandbox.request::<SandboxError>(&[])?);
+            count.is_ok_and(|count| count != [0])
+        };
+        gpus.list[0].provider == Provider::Cuda && *self.has_torch_gpus.get_or_init(has_gpus)
+    }
+}
+
+fn options(manifest: &Manifest, gpu: Option<Gpu>) -> RunnerOptions {
+    RunnerOptions {
+        architecture: manifest.architecture,
+        input: manifest.input,
+        normalization: Normalization::of(manifest),
+        threads: if gpu.is_some() { 1 } else { rayon::current_num_threads() },
+        gpu,
+    }
+}
+
+fn start_runner(
+    torch_runner: &Path,
+    options: &RunnerOptions,
+    weights: &[u8],
+) -> Result<Runner, BackendError> {
+    // A runner holds the file and at least one copy of its tensors.
+    if available_memory().is_some_and(|free| free < 2 * weights.len() as u64) {
+        return Err(BackendError::ModelOutOfMemory);
+    }
+    if options.architecture == Architecture::Onnx {
+        let libraries = options.gpu.and_then(|gpu| gpu.provider.libraries());
+        return Runner::start(OWN_PROGRAM.as_ref(), libraries.as_deref(), options, weights);
+    }
+    Runner::start(torch_runner, None, options, weights).map_err(|error| match error {
+        BackendError::Sandbox(SandboxError::Spawn(reason)) => BackendError::LibtorchMissing(reason),
+        error => error,
+    })
 }
 
 impl BackendLoader for ModelLoader {
@@ -126,7 +152,7 @@ impl BackendLoader for ModelLoader {
         }
         let earlier_oom_kills = oom_kill_count();
         for _ in 0..START_ATTEMPTS {
-            match self.warm_runner(manifest, weights, digest) {
+            match self.warm_pool(manifest, weights, digest) {
                 Err(BackendError::Sandbox(error)) if error.is_kill() => {
                     log::warn!(
                         "the runner of model `{}` was killed while it loaded",
@@ -145,42 +171,15 @@ impl BackendLoader for ModelLoader {
         Err(BackendError::KilledInWarmUp)
     }
 
-    /// The estimate is five times the file size, plus 256 MiB for the process and its images. Returns `true` if the available memory is unknown.
+    /// The estimate is five times the file size, plus 256 MiB for the process and its images. Returns
+    /// `true` if the available memory is unknown.
     fn has_room_for(&self, weights_bytes: u64) -> bool {
         let required = (256 << 20) + 5 * weights_bytes;
         available_memory().is_none_or(|free| free >= required)
     }
 
     fn parallelism(&self) -> u16 {
-        let threads = rayon::current_num_threads().try_into().unwrap_or(u16::MAX);
-        if self.gpu.is_some() { GPU_BATCH_SIZE } else { threads }
-    }
-}
-
-/// Returns the device that `auto` selects.
-fn first_gpu(torch_runner: &Path) -> Option<u8> {
-    if !GPU_DRIVER_FILES.iter().any(|file| Path::new(file).exists()) {
-        return None;
-    }
-    match count_gpus(torch_runner) {
-        Ok(1..) => return Some(0),
-        Ok(0) => log::info!("libtorch found no usable GPU: models will run on the CPU"),
-        Err(error) => log::info!("models will run on the CPU: {error}"),
-    }
-    None
-}
-
-fn count_gpus(torch_runner: &Path) -> Result<u8, BackendError> {
-    let sandbox = Sandbox::start(torch_runner, &[GPU_COUNT_WORKLOAD], 0);
-    let sandbox = sandbox.map_err(|error| blame_libtorch(error.into()))?;
-    let response = sandbox.request::<BackendError>(&[])??;
-    Ok(*response.first().ok_or(SandboxError::MalformedMessage)?)
-}
-
-/// Explains a failure to start `torch-runner`.
-fn blame_libtorch(error: BackendError) -> BackendError {
-    match error {
-        BackendError::Sandbox(SandboxError::Spawn(reason)) => BackendError::LibtorchMissing(reason),
-        error => error,
+        let images = self.gpus.as_ref().map(|gpus| IMAGES_PER_GPU * gpus.list.len());
+        images.unwrap_or_else(rayon::current_num_threads).try_into().unwrap_or(u16::MAX)
     }
 }

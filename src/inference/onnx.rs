@@ -1,6 +1,7 @@
 //! Runs a model on ONNX Runtime, in its runner process.
 
 mod cpu;
+mod gpu;
 mod session;
 mod signature;
 
@@ -10,7 +11,10 @@ use dlc_model::manifest::InputSpec;
 use dlc_util::memory::available_memory;
 
 pub(crate) use self::cpu::CpuModel;
-pub(crate) use self::session::{InputShapes, SessionOptions, preload, start_session};
+pub(crate) use self::gpu::GpuModel;
+pub(crate) use self::session::{
+    InputShapes, SessionOptions, count_operators, environment, evaluate, preload, start_session,
+};
 
 /// Time limit for loading and warming up a model. It grows by one second for every
 /// [`FILE_BYTES_PER_SECOND`] of the file, and for every [`INPUT_VALUES_PER_SECOND`] of an image.

@@ -18,6 +18,7 @@ use dlc_util::sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
 use serde::{Deserialize, Serialize};
 
 pub use self::server::{Images, Model, serve_model};
+use crate::gpu::Gpu;
 
 /// The workload of a runner. Its argument is the [`RunnerOptions`] as JSON.
 pub const MODEL_WORKLOAD: &str = "model";
@@ -40,8 +41,8 @@ pub struct RunnerOptions {
     pub normalization: Normalization,
     /// The number of compute threads.
     pub threads: usize,
-    /// The index of the GPU, or `None` for the CPU.
-    pub gpu: Option<u8>,
+    /// `None` for the CPU.
+    pub gpu: Option<Gpu>,
 }
 
 /// What a runner has found out about its model.
@@ -49,6 +50,15 @@ pub struct RunnerOptions {
 pub struct Readiness {
     /// The number of images with which a round is efficient.
     pub round_images: usize,
+    /// Known for an ONNX model on a GPU.
+    pub operators: Option<Operators>,
+}
+
+/// How ONNX Runtime has divided a graph between a GPU and the CPU.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Operators {
+    pub(crate) on_gpu: usize,
+    pub(crate) total: usize,
 }
 
 /// A request to run the model on the images in the shared memory, which follow each other.
@@ -66,18 +76,21 @@ pub(crate) struct Runner {
 }
 
 impl Runner {
-    /// Starts `program` as a runner, and has it load `weights`.
+    /// Starts `program` as a runner, and has it load `weights`. For `libraries`, see
+    /// [`Sandbox::start_with`].
     ///
     /// # Errors
     ///
     /// Fails if the model is invalid, or if the process cannot start or dies.
     pub(crate) fn start(
         program: &Path,
+        libraries: Option<&Path>,
         options: &RunnerOptions,
         weights: &[u8],
     ) -> Result<Runner, BackendError> {
         let json = serde_json::to_string(options).expect("plain values serialize to JSON");
-        let sandbox = Sandbox::start(program, &[MODEL_WORKLOAD, &json], ROUND_BYTES_MAX)?;
+        let sandbox =
+            Sandbox::start_with(program, &[MODEL_WORKLOAD, &json], ROUND_BYTES_MAX, libraries)?;
         let response = sandbox.request::<BackendError>(&[weights])??;
         let mut readiness: Readiness =
             dlc_protocol::decode(&response).map_err(|_| SandboxError::MalformedMessage)?;

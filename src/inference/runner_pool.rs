@@ -8,7 +8,7 @@ use dlc_model::tensor::NamedTensors;
 use dlc_util::sandbox::SandboxError;
 use parking_lot::Mutex;
 
-use crate::runner::Runner;
+use crate::runner::{Operators, Runner};
 
 pub(crate) struct RunnerPool {
     /// Not empty.
@@ -19,11 +19,25 @@ pub(crate) struct RunnerPool {
 }
 
 impl RunnerPool {
-    pub(crate) fn new(runners: Vec<Runner>, is_on_gpu: bool) -> RunnerPool {
+    /// `reason` says why the model does not use the GPUs of its node.
+    pub(crate) fn on_cpu(runner: Runner, reason: Option<&str>) -> RunnerPool {
+        let description = reason.map_or("the CPU".into(), |reason| format!("the CPU ({reason})"));
+        RunnerPool::new(vec![runner], false, description)
+    }
+
+    pub(crate) fn on_gpus(runners: Vec<Runner>, gpus: &str) -> RunnerPool {
+        let description = match runners[0].readiness.operators {
+            Some(Operators { on_gpu, total }) => format!("{gpus} ({on_gpu} of {total} operators)"),
+            None => gpus.into(),
+        };
+        RunnerPool::new(runners, true, description)
+    }
+
+    fn new(runners: Vec<Runner>, is_on_gpu: bool, description: String) -> RunnerPool {
         let batch_size = runners.iter().map(|runner| runner.readiness.round_images).min();
         let batch_size = batch_size.expect("there is a runner");
         RunnerPool {
-            placement: Placement { runners: runners.len(), batch_size, is_on_gpu },
+            placement: Placement { runners: runners.len(), batch_size, is_on_gpu, description },
             loads: vec![(0, 0); runners.len()].into(),
             runners,
         }

@@ -128,7 +128,7 @@ impl TextModel {
         let (vocabulary, weights) = files.split_at(usize::from_le_bytes(*length));
         let tokenizer = str::from_utf8(vocabulary).ok().and_then(Tokenizer::parse);
         let tokenizer = tokenizer.ok_or(BackendError::CorruptVocabulary(VOCABULARY_FILE.into()))?;
-        let options = SessionOptions { threads, shapes: InputShapes::Varying };
+        let options = SessionOptions { threads, shapes: InputShapes::Varying, gpu: None };
         Ok(TextModel { tokenizer, session: start_session(weights, options)? })
     }
 

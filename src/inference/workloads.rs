@@ -3,6 +3,7 @@
 //! | workload | first request | later requests | limits |
 //! |---|---|---|---|
 //! | `model` | an ONNX file | a round of images | derived from the warm-up |
+//! | `gpu-probe` | a request for the names of the GPUs | | none |
 //! | `text` | the text encoder's files | a text to embed | fixed |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
 //! | `decode` | an image file to decode and crop | the same | fixed |
@@ -10,13 +11,15 @@
 use std::io;
 use std::time::Duration;
 
+use dlc_model::backend::BackendError;
 use dlc_model::{heif, isolated, preprocess};
 use dlc_util::sandbox::{
     Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
 use serde::Serialize;
 
-use crate::onnx::{self, CpuModel};
+use crate::gpu;
+use crate::onnx::{self, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
 use crate::text_encoder::{self, TextModel};
 
@@ -33,6 +36,7 @@ pub fn run_if_sandboxed() {
     let arguments = Vec::from_iter(arguments.iter().map(|text| text.to_str().unwrap_or_default()));
     exit_after(match arguments[..] {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
+        [SANDBOX_FLAG, gpu::PROBE_WORKLOAD, gpu] => gpu::serve_probe(gpu),
         [SANDBOX_FLAG, text_encoder::WORKLOAD, threads] => serve_text(threads),
         [SANDBOX_FLAG, heif::WORKLOAD] => serve_heif(),
         [SANDBOX_FLAG, isolated::WORKLOAD] => serve_decoder(),
@@ -42,6 +46,13 @@ pub fn run_if_sandboxed() {
 
 fn serve_onnx(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
+    if let Some(gpu) = options.gpu {
+        let (server, opened) = gpu::enter(gpu)?;
+        return serve_model(server, &options, |file| {
+            opened.as_ref().map_err(BackendError::clone)?;
+            GpuModel::load(file, &options)
+        });
+    }
     onnx::preload();
     let server = Server::enter(Hardware::Cpu)?;
     serve_model(server, &options, |file| CpuModel::load_with_limits(file, options.input))

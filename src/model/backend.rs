@@ -3,6 +3,7 @@
 //! `dlc_inference` implements these traits, and `bin/node.rs` passes the implementation to the
 //! daemon. The daemon's tests use a stub, so they start no runner processes.
 
+mod device;
 mod error;
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::TextEmbeddings;
 
+pub use self::device::{Device, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
 use crate::input_image::InputImage;
 use crate::manifest::Manifest;
@@ -46,6 +48,8 @@ pub struct Placement {
     pub batch_size: usize,
     /// Whether the runners use GPUs.
     pub is_on_gpu: bool,
+    /// For people, such as `CUDA, 2 x NVIDIA L4`. It follows the words "runs on".
+    pub description: String,
 }
 
 /// A loaded model, ready for inference. Concurrent calls are spread over its runners.

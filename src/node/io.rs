@@ -13,7 +13,7 @@ use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source}
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Accuracy, Assignment, LoadFailure, TaskResult};
+use dlc_protocol::scheduler::{Accuracy, Assignment, DeviceName, LoadFailure, TaskResult};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, ServerId, View, WallTime,
@@ -162,8 +162,8 @@ pub enum NodeEvent {
     ModelLoaded {
         /// The model.
         model: ModelKey,
-        /// Whether it is loaded now.
-        result: Result<(), LoadFailure>,
+        /// What it runs on, if it is loaded now.
+        result: Result<DeviceName, LoadFailure>,
     },
     /// These models were evicted to make room for another one, or their runner has exited.
     ModelsEvicted(Vec<ModelKey>),

@@ -217,6 +217,8 @@ pub enum ReadRequest {
     Jobs,
     /// Lists the nodes that make no progress on a job.
     Stragglers,
+    /// Lists the loaded models of all nodes.
+    Devices,
     /// Returns the logged rows of a job that are not in a segment yet, one page at a time.
     UnsealedRows {
         /// The job.
@@ -595,6 +597,17 @@ pub struct Straggler {
     pub reason: String,
 }
 
+/// What a model runs on in one node. The JSON field names are part of `status --json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelDevice {
+    /// The node's name.
+    pub node: NodeId,
+    /// The model's name.
+    pub model: ModelName,
+    /// Its CPU or its GPUs.
+    pub device: crate::scheduler::DeviceName,
+}
+
 /// Selects events from a node's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventFilter {
@@ -691,6 +704,8 @@ pub enum Reply {
     Jobs(Vec<JobSummary>),
     /// To `Stragglers`.
     Stragglers(Vec<Straggler>),
+    /// To `Devices`.
+    Devices(Vec<ModelDevice>),
     /// To `UnsealedRows`: in input order, and empty after the last one.
     Rows(Vec<Row>),
     /// To `Segments`: empty after the last one.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -385,8 +386,8 @@ pub struct WorkerStatus {
     pub token: u64,
     /// The task that the worker runs, if any.
     pub running: Option<RunningTask>,
-    /// The loaded models.
-    pub models: BTreeSet<ModelKey>,
+    /// The loaded models, and what they run on.
+    pub models: BTreeMap<ModelKey, DeviceName>,
     /// The models that failed to load.
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// The number of images that the node processes concurrently. A smaller task underutilizes it.
@@ -400,6 +401,9 @@ pub struct WorkerStatus {
     /// The state of its writers.
     pub writers: BTreeMap<JobId, WriterStatus>,
 }
+
+/// Describes what a model runs on, after the words "runs on".
+pub type DeviceName = Arc<str>;
 
 /// Why a node failed to load a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

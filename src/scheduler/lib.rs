@@ -70,7 +70,7 @@ mod writers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::client::{JobInfo, JobStats, Straggler};
+use dlc_protocol::client::{JobInfo, JobStats, ModelDevice, Straggler};
 use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::model::{Model, ModelKey};
 use dlc_protocol::parts::LookupRequest;
@@ -178,7 +178,7 @@ struct WorkerRecord {
 impl WorkerRecord {
     fn has_loaded(&self, model: &ModelKey) -> bool {
         let status = self.status.as_ref();
-        status.is_some_and(|status| status.models.contains(model))
+        status.is_some_and(|status| status.models.contains_key(model))
     }
 
     /// Returns whether the node has loaded the job's model, and has its directory.
@@ -424,6 +424,19 @@ impl Scheduler {
             Some(Straggler { name: name.clone(), seconds, reason })
         };
         self.nodes.iter().filter_map(late).collect()
+    }
+
+    /// Returns what each node has loaded.
+    pub fn devices(&self) -> Vec<ModelDevice> {
+        let mut devices = Vec::new();
+        for (node, status) in self.statuses() {
+            devices.extend(status.models.iter().map(|(model, device)| ModelDevice {
+                node: node.clone(),
+                model: model.name.clone(),
+                device: device.clone(),
+            }));
+        }
+        devices
     }
 
     fn tasks(&self) -> impl Iterator<Item = (&NodeId, &Task)> {

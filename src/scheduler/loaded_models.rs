@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::model::{Model, ModelFiles, ModelKey};
-use dlc_protocol::scheduler::LoadFailure;
+use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;
@@ -43,7 +43,7 @@ struct Failure {
 /// The load state of each model on one node.
 #[derive(Clone, Debug, Default)]
 pub struct LoadedModels {
-    loaded: BTreeSet<ModelKey>,
+    loaded: BTreeMap<ModelKey, DeviceName>,
     failed: BTreeMap<ModelKey, Failure>,
     /// The model being loaded. Only one loads at a time.
     loading: Option<ModelKey>,
@@ -56,7 +56,7 @@ pub struct LoadedModels {
 
 impl LoadedModels {
     /// Returns the models that are ready for inference.
-    pub(crate) fn loaded(&self) -> &BTreeSet<ModelKey> {
+    pub(crate) fn loaded(&self) -> &BTreeMap<ModelKey, DeviceName> {
         &self.loaded
     }
 
@@ -71,7 +71,7 @@ impl LoadedModels {
     /// Returns whether this model is neither loaded nor in backoff.
     fn is_due(&self, now: Time, key: &ModelKey) -> bool {
         let is_in_backoff = self.failed.get(key).is_some_and(|failure| now < failure.retry_at);
-        !self.loaded.contains(key) && !is_in_backoff
+        !self.loaded.contains_key(key) && !is_in_backoff
     }
 
     /// Polls the trial load of an unpublished model, and queues it if necessary.
@@ -83,7 +83,7 @@ impl LoadedModels {
         self.mark_needed(&key);
         let is_other = |other: &ModelFiles| other.key() != key;
         self.trials.retain(|(other, last_poll)| now < *last_poll + TRIAL_TTL && is_other(other));
-        if self.loaded.contains(&key) {
+        if self.loaded.contains_key(&key) {
             return Reply::Done;
         }
         if let Some((_, failure)) = self.failed(now).find(|(failed, _)| **failed == key) {
@@ -153,10 +153,10 @@ impl LoadedModels {
         self.next_idle_check = now + IDLE_CHECK_INTERVAL;
         self.trials.retain(|(_, last_poll)| now < *last_poll + TRIAL_TTL);
         let needed = self.needed(jobs);
-        let idle = self.loaded.iter().chain(self.failed.keys()).filter(|key| !needed.contains(key));
+        let idle = self.loaded.keys().chain(self.failed.keys()).filter(|key| !needed.contains(key));
         self.idle = idle.map(|key| (key.clone(), *self.idle.get(key).unwrap_or(&now))).collect();
         let mut idle =
-            Vec::from_iter(self.idle.iter().filter(|(key, _)| self.loaded.contains(key)));
+            Vec::from_iter(self.idle.iter().filter(|(key, _)| self.loaded.contains_key(key)));
         idle.sort_by_key(|(_, since)| **since);
         let expired = idle.partition_point(|(_, since)| **since + IDLE_TIMEOUT <= now);
         idle.truncate(expired.max(idle.len().saturating_sub(IDLE_MODELS_MAX)));
@@ -167,11 +167,16 @@ impl LoadedModels {
 
     /// Records that these models were evicted, or that their runners have exited.
     pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
-        self.loaded.retain(|key| !models.contains(key));
+        self.loaded.retain(|key, _| !models.contains(key));
     }
 
     /// Records the result of a load. A failure starts or extends the backoff.
-    pub fn handle_loaded(&mut self, now: Time, key: ModelKey, result: Result<(), LoadFailure>) {
+    pub fn handle_loaded(
+        &mut self,
+        now: Time,
+        key: ModelKey,
+        result: Result<DeviceName, LoadFailure>,
+    ) {
         self.loading.take_if(|loading| *loading == key);
         self.mark_needed(&key);
         let is_recent =
@@ -179,8 +184,8 @@ impl LoadedModels {
         self.failed.retain(is_recent);
         let previous = self.failed.remove(&key);
         let cause = match result {
-            Ok(()) => {
-                self.loaded.insert(key);
+            Ok(device) => {
+                self.loaded.insert(key, device);
                 return;
             }
             Err(cause) => cause,
@@ -245,12 +250,12 @@ mod tests {
         let first = next(&mut models, now, &jobs);
         assert_eq!(first, Some(("b".into(), needed.clone())));
         assert_eq!(next(&mut models, now, &jobs), None, "one is being loaded");
-        models.handle_loaded(now, model("b").key(), Ok(()));
+        models.handle_loaded(now, model("b").key(), Ok("the CPU".into()));
         let second = next(&mut models, now, &jobs);
         assert_eq!(second, Some(("a".into(), needed)));
         models.handle_unloaded(&[model("b").key()]);
-        models.handle_loaded(now, model("a").key(), Ok(()));
-        let loaded: Vec<_> = models.loaded().iter().cloned().collect();
+        models.handle_loaded(now, model("a").key(), Ok("the CPU".into()));
+        let loaded: Vec<_> = models.loaded().keys().cloned().collect();
         assert_eq!(loaded, [model("a").key()]);
         for job in [0, 2].map(JobId) {
             jobs.control(job, JobControl::Cancel).unwrap();
@@ -265,7 +270,7 @@ mod tests {
         let jobs = jobs(&["waiting"]);
         let [waiting, idle, used] = ["waiting", "idle", "used"].map(|name| model(name).key());
         for key in [&waiting, &idle, &used] {
-            models.handle_loaded(Time(0), key.clone(), Ok(()));
+            models.handle_loaded(Time(0), key.clone(), Ok("the CPU".into()));
         }
         let mut unloaded = Vec::new();
         for second in 0..200 {
@@ -276,7 +281,7 @@ mod tests {
             unloaded.extend(keys.into_iter().map(|key| (second, key)));
         }
         assert_eq!(unloaded, [(60, idle), (90, used)]);
-        assert_eq!(*models.loaded(), [waiting].into());
+        assert!(models.loaded().keys().eq([&waiting]));
     }
 
     #[test]
@@ -286,14 +291,18 @@ mod tests {
         worker.handle_leader(Term(1), Some(test_fixtures::node("leader")));
         let failure = Err(LoadFailure::Refused("it never answers".into()));
         for number in 0..1_030 {
-            worker.models.handle_loaded(now, model(&format!("a{number}")).key(), Ok(()));
+            worker.models.handle_loaded(
+                now,
+                model(&format!("a{number}")).key(),
+                Ok("the CPU".into()),
+            );
             worker.models.handle_loaded(now, model(&format!("b{number}")).key(), failure.clone());
         }
-        worker.models.handle_loaded(now, model("good").key(), Ok(()));
+        worker.models.handle_loaded(now, model("good").key(), Ok("the CPU".into()));
         worker.models.handle_loaded(now, model("poor").key(), failure);
         worker.models.take_idle(now, &jobs(&["good", "poor"]));
         let status = worker.poll_output(now).unwrap().1.status;
-        assert!(status.models.contains(&model("good").key()));
+        assert!(status.models.contains_key(&model("good").key()));
         assert_eq!(status.models.len(), 1 + IDLE_MODELS_MAX);
         assert_eq!(Vec::from_iter(status.failed_models.into_keys()), [model("poor").key()]);
     }
@@ -315,10 +324,10 @@ mod tests {
         assert_eq!(attempt(now, refused), (Reply::Pending, true));
         let reply =
             Reply::Refused(Refusal::TrialFailed(LoadFailure::Refused("it never answers".into())));
-        assert_eq!(attempt(now, Ok(())), (reply, false));
+        assert_eq!(attempt(now, Ok("the CPU".into())), (reply, false));
         let later = now + RETRY_DELAY;
-        assert_eq!(attempt(later, Ok(())), (Reply::Pending, true));
-        assert_eq!(attempt(later, Ok(())), (Reply::Done, false));
+        assert_eq!(attempt(later, Ok("the CPU".into())), (Reply::Pending, true));
+        assert_eq!(attempt(later, Ok("the CPU".into())), (Reply::Done, false));
     }
 
     #[test]

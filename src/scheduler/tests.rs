@@ -170,7 +170,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
         |worker: &mut Worker, term, token| worker.accept(now, &leader, &assignment(term, token));
     assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
     let key = model("lenet").key();
-    let result = Ok(());
+    let result = Ok("the CPU".into());
     worker.models.handle_loaded(now, key, result);
     assert!(!accepts(&mut worker, 5, 3), "wrong token");
     assert!(!accepts(&mut worker, 4, 0), "deposed");
@@ -245,7 +245,7 @@ impl Leader {
     }
 
     fn status(&self, token: u64) -> WorkerStatus {
-        let models = [model("lenet").key()].into();
+        let models = [(model("lenet").key(), "the CPU".into())].into();
         WorkerStatus {
             term: Term(1),
             token,

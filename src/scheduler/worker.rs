@@ -95,7 +95,7 @@ impl Worker {
         let busy = self.running.is_some() || assignment.token != self.token;
         if busy && !failpoints::is_active(Failpoint::TwoTasksAtOnce)
             || assignment.inputs.is_empty()
-            || !self.models.loaded().contains(&assignment.model)
+            || !self.models.loaded().contains_key(&assignment.model)
         {
             // Correct the leader's view of this worker.
             self.report_now();

@@ -158,7 +158,8 @@ impl Model for TorchModel {
     fn readiness(&self) -> Readiness {
         let per_thread = self.module.batch_size_max().max(ROUND_IMAGES_PER_THREAD_MIN);
         let on_cpu = per_thread * rayon::current_num_threads();
-        Readiness { round_images: if self.target.1.is_cuda() { GPU_BATCH_SIZE } else { on_cpu } }
+        let round_images = if self.target.1.is_cuda() { GPU_BATCH_SIZE } else { on_cpu };
+        Readiness { round_images, operators: None }
     }
 }
 

@@ -33,8 +33,8 @@ use std::process::ExitStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::files::has_landlock;
-pub use self::limits::{TimeLimit, limit_memory};
+pub use self::files::{has_landlock, vulkan_manifests};
+pub use self::limits::{TimeLimit, limit_memory, limit_resident_memory};
 pub use self::on_demand::OnDemandSandbox;
 pub use self::process::{OWN_PROGRAM, Sandbox};
 pub use self::server::{Request, Server, exit_after};
@@ -54,7 +54,7 @@ const FAILURE: u8 = 0;
 pub enum Hardware {
     /// No device.
     Cpu,
-    /// NVIDIA's device files, and what its driver reads in `/proc` and `/sys`.
+    /// The device files of GPUs, and what their drivers read in `/proc`, `/sys` and elsewhere.
     Gpu,
 }
 
@@ -64,10 +64,10 @@ pub enum SandboxError {
     /// The process could not be spawned or confined, for this reason.
     #[error("cannot start a sandbox process: {0}")]
     Spawn(String),
-    /// The timer of a [`TimeLimit`] could not be created, for the operating system's reason.
-    #[error("cannot limit the CPU time of the sandbox process: {0}")]
-    Timer(String),
-    /// The process exceeded its CPU time limit.
+    /// A timer or a thread for a limit could not be created, for the operating system's reason.
+    #[error("cannot limit the sandbox process: {0}")]
+    Limit(String),
+    /// The process exceeded its time limit.
     #[error("the sandbox process took too long and was killed")]
     TimedOut,
     /// The process made no progress, for example because it was stopped.
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn results_and_typed_errors_survive_the_socket() {
-        for result in [Ok(vec![]), Ok(vec![FAILURE]), Err(SandboxError::Timer("busy".into()))] {
+        for result in [Ok(vec![]), Ok(vec![FAILURE]), Err(SandboxError::Limit("busy".into()))] {
             let mut bytes = Vec::new();
             send_response(&mut bytes, result.clone()).unwrap();
             assert_eq!(receive_response(&mut &bytes[..]).unwrap(), result);

@@ -101,7 +101,8 @@ fn runners(
 ) -> Result<Vec<(&'static str, Runner)>> {
     let bytes = std::fs::read(weights).with_context(|| weights.display().to_string())?;
     let programs = executable("torch-runner").with_file_name("");
-    let backend = ModelLoader::new("cpu", &programs)?.load(&mut manifest.clone(), &bytes)?;
+    let backend = ModelLoader::new(dlc_model::backend::Device::Cpu, &programs)?
+        .load(&mut manifest.clone(), &bytes)?;
     let mut runners = vec![("ours", ours(backend, manifest))];
     if manifest.architecture == Architecture::Onnx {
         for name in ["onnxruntime", "openvino"] {

@@ -14,6 +14,7 @@ mod custom_models;
 mod dashboard;
 mod datasets;
 mod detection;
+mod devices;
 mod disks;
 mod evaluation;
 mod exporters;

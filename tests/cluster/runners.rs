@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use dlc_inference::ModelLoader;
-use dlc_model::backend::BackendLoader as _;
+use dlc_model::backend::{BackendLoader as _, Device};
 use dlc_model::manifest::Manifest;
 use dlc_model::tensor::{EMBEDDING, InputTensor, PROBABILITIES};
 use rustix::process::{Pid, Signal, kill_process};
@@ -198,9 +198,9 @@ fn a_node_without_libtorch_runs_onnx_models_and_says_what_lenet_needs() {
     assert!(error.contains("and libtorch") && error.contains("libtorch_not.so"), "{error}");
 }
 
-fn loader(device: &str) -> Result<ModelLoader, String> {
+fn loader() -> ModelLoader {
     let programs = executable("torch-runner").with_file_name("");
-    ModelLoader::new(device, &programs).map_err(|error| error.to_string())
+    ModelLoader::new(Device::Cpu, &programs).unwrap()
 }
 
 fn lenet() -> (Manifest, Vec<u8>) {
@@ -210,17 +210,8 @@ fn lenet() -> (Manifest, Vec<u8>) {
 }
 
 #[test]
-fn a_device_that_does_not_exist_is_refused() {
-    assert!(loader("auto").is_ok());
-    for device in ["gpu", "cuda:", "cuda:99", "cuda:-1", ""] {
-        let error = loader(device).err().expect(device);
-        assert!(error.contains("does not exist: use auto, cpu"), "{error}");
-    }
-}
-
-#[test]
 fn models_with_the_same_weights_share_a_runner_but_not_its_checks() {
-    let mut loader = loader("cpu").unwrap();
+    let mut loader = loader();
     let (mut manifest, mut weights) = lenet();
     let first = loader.load(&mut manifest, &weights).unwrap();
     manifest.labels.reverse();
@@ -236,7 +227,7 @@ fn models_with_the_same_weights_share_a_runner_but_not_its_checks() {
 #[test]
 fn a_batch_that_exceeds_a_round_keeps_its_order() {
     let (mut manifest, weights) = lenet();
-    let backend = loader("cpu").unwrap().load(&mut manifest, &weights).unwrap();
+    let backend = loader().load(&mut manifest, &weights).unwrap();
     let image = |index: usize| {
         let values = vec![(index % 7) as f32; manifest.input.len()];
         InputTensor { height: 28, width: 28, values }.into()

@@ -352,7 +352,7 @@ impl Sim {
         let (read_time, found) = self.read_blobs(id, &requested);
         let is_read = found.iter().all(Option::is_some);
         let result = if is_read {
-            Ok(())
+            Ok("the CPU".into())
         } else {
             Err(LoadFailure::Unavailable("no replica could be read".to_string()))
         };

@@ -17,6 +17,7 @@ pub mod onnx;
 pub mod parts;
 mod photographs;
 mod process;
+pub mod simulated_gpu;
 pub mod synthetic_flowers;
 mod terminal;
 

@@ -122,8 +122,9 @@ impl LoadThread {
             let _ = self.results.send(NodeEvent::ModelsEvicted(unloaded));
         }
         let result = self.read_and_load(files).map(|loaded| {
-            let now = self.clock.now();
-            self.models.insert(model.clone(), now, loaded);
+            let device = loaded.backend.placement().description.as_str().into();
+            self.models.insert(model.clone(), self.clock.now(), loaded);
+            device
         });
         NodeEvent::ModelLoaded { model, result }
     }

@@ -191,7 +191,7 @@ impl Model for CpuModel {
         let fixed_batch = self.signature.fixed_batch.unwrap_or(1);
         let per_thread = by_time.min(by_bytes);
         let per_thread = per_thread.max(ROUND_IMAGES_PER_THREAD).next_multiple_of(fixed_batch);
-        Readiness { round_images: per_thread * rayon::current_num_threads() }
+        Readiness { round_images: per_thread * rayon::current_num_threads(), operators: None }
     }
 }
 

@@ -1,10 +1,10 @@
 //! One ONNX Runtime session: loading the library, checking the input, and running a batch.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::ptr::{NonNull, null, null_mut};
 use std::sync::OnceLock;
 
-use dlc_model::backend::{BackendError, SignatureError};
+use dlc_model::backend::{BackendError, GpuError, SignatureError};
 use dlc_model::manifest::{Fit, InputSpec};
 use dlc_model::tensor::{Elements, Tensor};
 use half::f16;
@@ -16,6 +16,8 @@ use ort::value::{
 };
 
 use crate::error::{first_line, ort_error};
+use crate::gpu::Gpu;
+use crate::runner::Operators;
 
 const LIBRARY: &str = "libonnxruntime.so";
 
@@ -44,32 +46,71 @@ pub(crate) struct SessionOptions {
     /// The number of threads for one operator.
     pub(crate) threads: usize,
     pub(crate) shapes: InputShapes,
+    /// It must be open. The operators that it lacks run on the CPU.
+    pub(crate) gpu: Option<Gpu>,
 }
 
 impl SessionOptions {
     pub(super) fn new(threads: usize, input: &InputSpec) -> SessionOptions {
         let shapes =
             if input.fit == Fit::Variable { InputShapes::Varying } else { InputShapes::Repeated };
-        SessionOptions { threads, shapes }
+        SessionOptions { threads, shapes, gpu: None }
     }
 }
 
-pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Session, BackendError> {
-    let SessionOptions { threads, shapes } = options;
+pub(crate) fn environment() -> Result<&'static Environment, BackendError> {
     static ENVIRONMENT: OnceLock<Result<Environment, BackendError>> = OnceLock::new();
     let environment = ENVIRONMENT.get_or_init(|| {
         load_library()?;
         ort::init().with_telemetry(false).build().map_err(ort_error)
     });
-    let environment = environment.as_ref().map_err(BackendError::clone)?;
+    environment.as_ref().map_err(BackendError::clone)
+}
+
+pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Session, BackendError> {
+    let SessionOptions { threads, shapes, gpu } = options;
+    let environment = environment()?;
     let start = || {
-        // Spin-waiting threads would take CPU time from other processes.
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
+        // Spin-waiting threads would take CPU time from other processes.
+        let builder = builder.with_intra_op_spinning(false)?;
         // A memory pattern is a block of its own for each shape, so the memory would keep growing.
-        let builder = builder.with_memory_pattern(shapes == InputShapes::Repeated)?;
-        builder.with_intra_op_spinning(false)?.commit_from_memory(file)
+        let mut builder = builder.with_memory_pattern(shapes == InputShapes::Repeated)?;
+        if let Some(gpu) = gpu {
+            builder = builder.with_config_entry("session.record_ep_graph_assignment_info", "1")?;
+            builder = gpu.attach(environment, builder)?;
+        }
+        builder.commit_from_memory(file)
     };
     start().map_err(|error: ort::Error| BackendError::Rejected(first_line(error.message())))
+}
+
+/// Asks a session with a GPU which provider has taken each operator.
+///
+/// # Errors
+///
+/// Fails if the GPU has none.
+pub(crate) fn count_operators(session: &Session) -> Result<Operators, BackendError> {
+    let api = ort::api();
+    let mut operators = Operators { on_gpu: 0, total: 0 };
+    let mut parts = null();
+    let mut part_count = 0;
+    // SAFETY: the calls write only to their last arguments. What they return belongs to the session.
+    unsafe {
+        let check = |status| ort::Error::result_from_status(status).map_err(ort_error);
+        check((api.Session_GetEpGraphAssignmentInfo)(session.ptr(), &mut parts, &mut part_count))?;
+        for part in (0..part_count).map(|index| *parts.add(index)) {
+            let mut provider = null();
+            let mut count = 0;
+            check((api.EpAssignedSubgraph_GetEpName)(part, &mut provider))?;
+            check((api.EpAssignedSubgraph_GetNodes)(part, &mut null(), &mut count))?;
+            operators.total += count;
+            if CStr::from_ptr(provider) != c"CPUExecutionProvider" {
+                operators.on_gpu += count;
+            }
+        }
+    }
+    if operators.on_gpu == 0 { Err(GpuError::NoOperators.into()) } else { Ok(operators) }
 }
 
 /// Checks the model's input against the manifest, and returns its batch size if that is fixed.
@@ -94,7 +135,7 @@ pub(super) fn check_input(
 
 /// Runs one batch of the `shape` `[images, channels, height, width]`, and returns the whole outputs
 /// with these `names`. On the CPU, several threads may do so at once.
-pub(super) fn evaluate(
+pub(crate) fn evaluate(
     session: &Session,
     pixels: &[f32],
     shape: [usize; 4],

@@ -67,7 +67,14 @@ impl Signature {
 
     /// Returns the number of images that each run must have, unless any will do.
     pub(super) fn required_batch_size(&self) -> Option<usize> {
-        if self.takes_batches { self.fixed_batch } else { Some(1) }
+        let takes_batches = self.takes_batches && self.is_batched.values().any(|it| *it);
+        if takes_batches { self.fixed_batch } else { Some(1) }
+    }
+
+    /// Returns the names of the outputs that a run of this many `images` can have.
+    pub(super) fn batched_outputs(&self, images: usize) -> Vec<&str> {
+        let outputs = self.is_batched.iter().filter(|(_, is_batched)| **is_batched || images == 1);
+        outputs.map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns whether all these outputs can be computed for several images at once.

@@ -7,6 +7,7 @@ use dlc_protocol::types::Digest;
 use dlc_util::sandbox::SandboxError;
 use serde::{Deserialize, Serialize};
 
+use super::GpuError;
 use crate::onnx::OnnxError;
 
 const ARCHITECTURE_MISMATCH: &str = "the weights belong to another architecture; correct \
@@ -79,6 +80,12 @@ pub enum BackendError {
     /// The model passed its warm-up, but failed on real images.
     #[error("{0}. The model passed its warm-up, so report this image to its authors")]
     FailedAfterWarmUp(Box<BackendError>),
+    /// A GPU cannot be used.
+    #[error(transparent)]
+    Gpu(#[from] GpuError),
+    /// The model works on the CPU, but not on a GPU that the node was told to use.
+    #[error("{0}. It works on the CPU: start the node with `--device auto` or `--device cpu`")]
+    OnGpu(Box<BackendError>),
     /// The sandbox failed.
     #[error(transparent)]
     Sandbox(#[from] SandboxError),

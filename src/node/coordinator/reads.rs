@@ -56,6 +56,7 @@ impl Coordinator {
                 Reply::Jobs(jobs.jobs().map(|job| self.describe_job(ctx, job)).collect())
             }
             ReadRequest::Stragglers => Reply::Stragglers(self.scheduler.late_nodes(ctx.now)),
+            ReadRequest::Devices => Reply::Devices(self.scheduler.devices()),
             ReadRequest::UnsealedRows { job: id, from } => {
                 self.check_model_loadable(ctx, job(id)?)?;
                 self.scheduler.unsealed_rows(job(id)?, *from).map_or(Reply::Pending, Reply::Rows)

@@ -249,7 +249,7 @@ impl Simulation {
             Event::Loaded(name, incarnation, model_name) => {
                 if let Some(Machine { worker, .. }) = self.machine(&name, incarnation) {
                     let key = model(model_name).key();
-                    let result = Ok(());
+                    let result = Ok("the CPU".into());
                     worker.models.handle_loaded(now, key, result);
                     worker.report_now();
                 }

@@ -30,16 +30,32 @@ const SYSTEM_PATHS: [&str; 9] = [
     "/sys/fs/cgroup",
     "/sys/kernel/mm/transparent_hugepage",
 ];
-/// What NVIDIA's driver reads in addition.
-const GPU_PATHS: [&str; 7] = [
+/// What the drivers of GPUs read in addition.
+const GPU_PATHS: [&str; 11] = [
     "/proc/devices",
     "/proc/driver/nvidia",
     "/proc/self/maps",
     "/proc/sys/vm/mmap_min_addr",
     "/sys/bus/pci",
+    "/sys/class/drm",
+    "/sys/dev/char",
     "/sys/devices",
     "/sys/module",
+    "/usr/share/drirc.d",
+    "/usr/share/libdrm",
 ];
+/// Where the Vulkan loader finds the manifests of drivers, unless a variable names them.
+const VULKAN_DIRECTORIES: [&str; 3] =
+    ["/etc/vulkan/icd.d", "/usr/local/share/vulkan/icd.d", "/usr/share/vulkan/icd.d"];
+
+/// Returns the files that describe this machine's Vulkan drivers.
+pub fn vulkan_manifests() -> Vec<PathBuf> {
+    if let Some(files) = ["VK_DRIVER_FILES", "VK_ICD_FILENAMES"].iter().find_map(std::env::var_os) {
+        return std::env::split_paths(&files).filter(|path| path.is_file()).collect();
+    }
+    let manifests = |directory: &str| list(directory.as_ref(), |name, _| name.ends_with(".json"));
+    VULKAN_DIRECTORIES.into_iter().flat_map(manifests).collect()
+}
 
 /// Returns whether this kernel has Landlock. Without it, a sandbox process can read every file that
 /// its parent can.
@@ -53,7 +69,9 @@ pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
     let mut readable = Vec::from(SYSTEM_PATHS.map(PathBuf::from));
     let mut devices = Vec::new();
     if hardware == Hardware::Gpu {
-        readable.extend(GPU_PATHS.map(PathBuf::from));
+        readable.extend(GPU_PATHS.iter().chain(&VULKAN_DIRECTORIES).map(PathBuf::from));
+        readable.extend(vulkan_manifests());
+        devices.extend(list("/dev/dri".as_ref(), |name, _| name.starts_with("renderD")));
         // `dxg` is the GPU under WSL.
         devices
             .extend(list("/dev".as_ref(), |name, _| name.starts_with("nvidia") || name == "dxg"));
@@ -67,12 +85,15 @@ pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
 
 fn allow_only(readable: &[PathBuf], devices: &[PathBuf]) -> Result<(), RulesetError> {
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
+    // Mesa lists the devices. The others there control the screen.
+    let gpu_directory = (!devices.is_empty()).then_some("/dev/dri");
     Ruleset::default()
         .handle_access(AccessFs::from_all(LANDLOCK_ABI))?
         .handle_access(AccessNet::from_all(LANDLOCK_ABI))?
         .scope(Scope::from_all(LANDLOCK_ABI))?
         .create()?
         .add_rules(path_beneath_rules(readable, read))?
+        .add_rules(path_beneath_rules(gpu_directory, AccessFs::ReadDir))?
         .add_rules(path_beneath_rules(devices, read | AccessFs::WriteFile | AccessFs::IoctlDev))?
         .restrict_self()
         .map(drop)

@@ -1,4 +1,4 @@
-//! The limits on CPU time and memory that a sandbox process sets for itself.
+//! The limits on time and memory that a sandbox process sets for itself.
 
 use std::io;
 use std::ptr::null_mut;
@@ -8,6 +8,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::SandboxError;
 use crate::memory::process_memory;
+
+const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// Limits this process's data segment (`RLIMIT_DATA`) to its current size plus `headroom` bytes.
 /// `None` resets it to the hard limit.
@@ -19,9 +21,28 @@ pub fn limit_memory(headroom: Option<u64>) {
         .expect("the soft limit does not exceed the hard limit");
 }
 
+/// Aborts this process once its resident memory has grown by `headroom` bytes, if that is given. Unlike
+/// [`limit_memory`], this ignores memory that is only reserved, but notices late.
+///
+/// # Errors
+///
+/// Fails if its thread cannot start.
+pub fn limit_resident_memory(headroom: Option<u64>) -> Result<(), SandboxError> {
+    let Some(headroom) = headroom else { return Ok(()) };
+    let limit = headroom.saturating_add(process_memory("RssAnon:"));
+    let watch = move || {
+        while process_memory("RssAnon:") <= limit {
+            std::thread::sleep(MEMORY_POLL_PERIOD);
+        }
+        std::process::abort()
+    };
+    let thread = std::thread::Builder::new().name("memory-limit".into()).spawn(watch);
+    thread.map(drop).map_err(|error| SandboxError::Limit(error.to_string()))
+}
+
 /// A guard that terminates this process with `SIGXCPU` unless it is dropped in time.
 ///
-/// It measures CPU time rather than wall-clock time, so load on the machine cannot trigger it.
+/// Prefer CPU time to the wall clock, so that load on the machine cannot trigger it.
 pub struct TimeLimit(libc::timer_t);
 
 impl TimeLimit {
@@ -43,8 +64,17 @@ impl TimeLimit {
         TimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
     }
 
+    /// Limits the time that passes, for work that another device does.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot create the timer.
+    pub fn of_wall_clock(time: Duration) -> Result<TimeLimit, SandboxError> {
+        TimeLimit::start(libc::CLOCK_MONOTONIC, time)
+    }
+
     fn start(clock: libc::clockid_t, time: Duration) -> Result<TimeLimit, SandboxError> {
-        let last_error = || SandboxError::Timer(io::Error::last_os_error().to_string());
+        let last_error = || SandboxError::Limit(io::Error::last_os_error().to_string());
         // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
         unsafe {
             let mut event: libc::sigevent = std::mem::zeroed();

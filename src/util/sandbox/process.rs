@@ -20,13 +20,17 @@ use super::{SANDBOX_FLAG, SandboxError, receive, receive_response, send};
 /// This link resolves to the running executable even if the file has since been replaced.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
+const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 /// The only environment variables of a sandbox process. Each has the parent's value, or else this
 /// default.
-const ENVIRONMENT: [(&str, Option<&str>); 8] = [
-    ("LD_LIBRARY_PATH", None),
+const ENVIRONMENT: [(&str, Option<&str>); 11] = [
+    (LIBRARY_PATH, None),
     ("LIBHEIF_PLUGIN_PATH", None),
     ("CUDA_VISIBLE_DEVICES", None),
     ("CUDA_DEVICE_ORDER", None),
+    ("VK_DRIVER_FILES", None),
+    ("VK_ICD_FILENAMES", None),
+    ("ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER", None),
     ("ORT_DISABLE_TELEMETRY", Some("1")),
     // By default libtorch's idle OpenMP threads spin, which halves throughput if several processes
     // share the cores. Now they spin only for the gap between two operators of a small batch.
@@ -77,7 +81,21 @@ impl Sandbox {
         arguments: &[&str],
         shared_bytes: usize,
     ) -> Result<Sandbox, SandboxError> {
-        let sandbox = Sandbox::spawn(program, arguments, shared_bytes)
+        Sandbox::start_with(program, arguments, shared_bytes, None)
+    }
+
+    /// Like [`Sandbox::start`], for a process that searches the directory `libraries` first.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Sandbox::start`].
+    pub fn start_with(
+        program: &Path,
+        arguments: &[&str],
+        shared_bytes: usize,
+        libraries: Option<&Path>,
+    ) -> Result<Sandbox, SandboxError> {
+        let sandbox = Sandbox::spawn(program, arguments, shared_bytes, libraries)
             .map_err(|error| SandboxError::Spawn(format!("{}: {error}", program.display())))?;
         let stderr = sandbox.child.lock().stderr.take().expect("it is piped");
         let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
@@ -89,7 +107,12 @@ impl Sandbox {
         Err(diagnostic.lines().last().map_or(death, |line| SandboxError::Spawn(line.into())))
     }
 
-    fn spawn(program: &Path, arguments: &[&str], shared_bytes: usize) -> io::Result<Sandbox> {
+    fn spawn(
+        program: &Path,
+        arguments: &[&str],
+        shared_bytes: usize,
+        libraries: Option<&Path>,
+    ) -> io::Result<Sandbox> {
         let (socket, child_end) = UnixStream::pair()?;
         socket.set_read_timeout(Some(POLL_PERIOD))?;
         socket.set_write_timeout(Some(POLL_PERIOD))?;
@@ -103,6 +126,12 @@ impl Sandbox {
             command.envs(
                 std::env::var_os(name).or(default.map(Into::into)).map(|value| (name, value)),
             );
+        }
+        if let Some(first) = libraries {
+            let others = std::env::var_os(LIBRARY_PATH).filter(|paths| !paths.is_empty());
+            let others = others.iter().flat_map(std::env::split_paths);
+            let paths = std::env::join_paths(std::iter::once(first.into()).chain(others));
+            command.env(LIBRARY_PATH, paths.map_err(io::Error::other)?);
         }
         // A separate process group keeps Ctrl-C at the node's prompt from reaching the sandbox.
         command.process_group(0);

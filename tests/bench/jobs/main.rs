@@ -5,6 +5,8 @@
 //!
 //! - `accuracy`: LeNet and ResNet-50 on their test sets;
 //! - `lenet`, `resnet50`: jobs, compared with our own backend on one thread per core;
+//! - `feed`: how busy simulated GPUs are kept;
+//! - `limits`: whether jobs name the stage that limits them;
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `siege`: the rate of a job during an attack by unauthenticated clients;
 //! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
@@ -23,6 +25,7 @@ mod accuracy;
 mod baseline;
 mod cache;
 mod fairness;
+mod feed;
 mod held_out;
 mod large;
 mod many;
@@ -43,6 +46,8 @@ fn main() -> ExitCode {
         ("accuracy", accuracy::measure),
         ("lenet", throughput::measure_lenet),
         ("resnet50", throughput::measure_resnet),
+        ("feed", feed::measure),
+        ("limits", feed::measure_limits),
         ("fairness", fairness::measure),
         ("siege", siege::measure),
         ("photographs", photographs::measure),

@@ -13,9 +13,10 @@ use crate::zero_shot::seconds;
 /// With the large job this makes 1,000, the cluster's limit of unfinished jobs.
 const SMALL_JOBS: usize = 999;
 const SMALL_INPUTS: usize = 1_000;
+const SINGLE_INPUTS: usize = 200_000;
 const REPETITIONS: usize = 20;
 const COMMANDS: [&[&str]; 4] =
-    [&["job_stats"], &["job_info"], &["tail", "0", "10"], &["ls", "digit7.png"]];
+    [&["job_stats"], &["job_info"], &["tail", "1", "10"], &["ls", "digit7.png"]];
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 pub fn measure(dir: &Path) {
@@ -27,7 +28,9 @@ pub fn measure(dir: &Path) {
     for number in 0..SMALL_INPUTS {
         let file = |stem: &str| files.join(format!("{stem}{number}.png"));
         std::fs::copy(file("digit"), file("small")).expect("copy the file");
+        std::fs::copy(file("digit"), file("single")).expect("copy the file");
     }
+    test_support::repeat_files(&files.join("single.png"), SMALL_INPUTS, SINGLE_INPUTS);
     test_support::repeat_files(&files.join("digit.png"), SMALL_INPUTS, inputs);
     let cluster = Cluster::with_nodes(&dir.join("many-cluster"), 1);
     cluster.ok("n1", &["train", "lenet"]);
@@ -41,6 +44,8 @@ pub fn measure(dir: &Path) {
     };
     upload("digit", inputs);
     upload("small", SMALL_INPUTS);
+    upload("single", SINGLE_INPUTS);
+    record("jobs.many.single-rate", single_rate(&cluster), "images/s");
     let before = memory(&cluster);
     let start = Instant::now();
     record("jobs.many.submit-large", submit(&cluster, "digit.png"), "s");
@@ -61,6 +66,13 @@ fn submit(cluster: &Cluster, dataset: &str) -> f64 {
     start.elapsed().as_secs_f64()
 }
 
+/// Returns the rate of one job with the same batch size.
+fn single_rate(cluster: &Cluster) -> f64 {
+    submit(cluster, "single.png");
+    cluster.ok("n1", &["wait", "0"]);
+    cluster.json("n1", &["job_stats"])["jobs"][0]["rate_total"].as_f64().expect("a rate")
+}
+
 /// Returns the longest latency of any command, in seconds.
 fn slowest_command(cluster: &Cluster) -> f64 {
     let time = |args: &[&str]| seconds(|| drop(cluster.ok("n1", args)));
@@ -71,10 +83,10 @@ fn wait_for_jobs(cluster: &Cluster, inputs: usize) {
     let finished_queries = || cluster.finished_queries("n1").iter().sum::<u64>();
     let start = Instant::now();
     let before = finished_queries();
-    assert_eq!(cluster.wait_for_jobs("n1", TIMEOUT), SMALL_JOBS + 1);
+    assert_eq!(cluster.wait_for_jobs("n1", TIMEOUT), SMALL_JOBS + 2);
     let after = finished_queries();
     let elapsed = start.elapsed().as_secs_f64();
-    let expected = (inputs + SMALL_JOBS * SMALL_INPUTS) as u64;
+    let expected = (SINGLE_INPUTS + inputs + SMALL_JOBS * SMALL_INPUTS) as u64;
     assert_eq!(after, expected, "each input has its row");
     let rate = (after - before) as f64 / elapsed;
     record("jobs.many.rate", rate, "images/s");

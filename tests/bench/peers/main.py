@@ -3,19 +3,21 @@
 Usage: main.py [PART...], with the variables DLC_BIN, and optionally ROUNDS, SIZE and FIGURES.
 """
 
+import dataclasses
 import functools
 import os
 import statistics
 import sys
 from pathlib import Path
 
+import buckets
 import figures
 import hosts
 import one_machine
 import scenarios
 import workloads
 
-WORKLOAD_ROUNDS = int(os.environ.get("ROUNDS") or 3)
+WORKLOAD_ROUNDS = int(os.environ.get("ROUNDS") or 5)
 SCENARIO_ROUNDS = int(os.environ.get("ROUNDS") or 1)
 SIZE = float(os.environ.get("SIZE") or 1)
 
@@ -37,12 +39,24 @@ def take_turns(prefix, systems, rounds, measure):
     return {name: median(values) for name, values in samples.items()}
 
 
-def compare_workload(name):
-    workload = workloads.prepare(name, SIZE)
+def compare_workload(name, workload=None):
+    workload = workload or workloads.prepare(name, SIZE)
     one_machine.warm_up(workload)
     measure = functools.partial(one_machine.measure, workload=workload)
     values = take_turns(f"peers.{name}", one_machine.SYSTEMS, WORKLOAD_ROUNDS, measure)
     return {f"peers.{name}.images": len(workload.labels), **values}
+
+
+def compare_shards(name):
+    workload = workloads.prepare("free", SIZE)
+    with buckets.serve(workload) as access:
+        return compare_workload(name, dataclasses.replace(workload, bucket=access))
+
+
+def compare_first_row(name):
+    workload = workloads.prepare("small", SIZE)
+    measure = functools.partial(one_machine.measure_first_row, workload=workload)
+    return take_turns(f"peers.{name}", one_machine.SYSTEMS, WORKLOAD_ROUNDS, measure)
 
 
 def compare_scenario(name):
@@ -61,6 +75,8 @@ def data_file():
 def main():
     parts = {
         **dict.fromkeys(workloads.IMAGE_COUNTS, compare_workload),
+        "free-shards": compare_shards,
+        "first-row": compare_first_row,
         **dict.fromkeys(scenarios.SCENARIOS, compare_scenario),
     }
     selected = sys.argv[1:] or list(parts)

@@ -2,19 +2,25 @@
 
 import contextlib
 import os
+import shutil
+import tempfile
 import threading
 import time
 from dataclasses import dataclass
+from pathlib import Path
 
 import psutil
 
+import buckets
 import tables
 from hosts import Host, executable, python
+from workloads import is_free
 
 SYSTEMS = ["dlc", "ray", "daft", "script"]
 # The last arguments of each peer's program. README.md says what else was tried.
 DIGIT_SETTINGS = {"ray": [256, 1], "daft": [256, "processes"], "script": [256]}
 PHOTOGRAPH_SETTINGS = {"ray": [1, 1], "daft": [4, "threads"], "script": [1]}
+FREE_SETTINGS = {"ray": [16, 1], "daft": [16, "processes"], "script": [16]}
 PERCENT_RIGHT_MIN = 95
 SAMPLE_SECONDS = 0.25
 # The growth of the resident set after which the proportional one is measured again.
@@ -30,11 +36,16 @@ class Run:
 
 
 def command(system, workload, images, output):
+    """`workload.bucket` decides whether the program gets `images` itself, or their shards."""
+    dataset = f"{buckets.ADDRESS}/{images.name}" if workload.bucket else images
     if system == "dlc":
-        options = ["--model", workload.model, "--out", output / "rows.parquet"]
-        return [executable("dlc"), "classify", *options, images]
+        dataset = f"{dataset}/*.tar" if workload.bucket else dataset
+        program = [executable("dlc"), "infer", workload.model, dataset]
+        return [*workload.bucket, *program, "--out", output / "rows.parquet"]
     settings = DIGIT_SETTINGS if workload.name == "digits" else PHOTOGRAPH_SETTINGS
-    return [*python(f"with_{system}.py"), workload.model, images, output, *settings[system]]
+    settings = FREE_SETTINGS if is_free(workload.name) else settings
+    program = [*python(f"with_{system}.py"), workload.model, dataset, output]
+    return [*workload.bucket, *program, *settings[system]]
 
 
 def total(processes, measure):
@@ -107,3 +118,12 @@ def measure(system, workload):
         f" {rate:7.1f} images/s {full.megabytes:5.0f} MB {full.percent_right:6.2f} % right"
     )
     return {"seconds": full.seconds, "rate": rate, "memory": full.megabytes}
+
+
+def measure_first_row(system, workload):
+    """Returns the time for a directory with one image."""
+    with tempfile.TemporaryDirectory() as directory:
+        shutil.copy(min(workload.images.iterdir()), directory)
+        seconds = run(system, workload, Path(directory)).seconds
+    print(f"  {system:6} {seconds:5.2f} s")
+    return {"seconds": seconds}

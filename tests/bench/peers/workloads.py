@@ -11,14 +11,16 @@ from pathlib import Path
 import numpy
 from PIL import Image
 
-from lenet import LeNet
+from graphs import FreeModel, LeNet
 from programs import classifier
 
 ROOT = Path(__file__).resolve().parents[3]
 GENERATED = ROOT / "target" / "peers"
-IMAGE_COUNTS = {"digits": 60_000, "small": 600, "camera": 240}
+IMAGE_COUNTS = {"digits": 60_000, "small": 600, "camera": 240, "free": 8_000, "free-500": 8_000}
 # Number of distinct photographs in `camera`. The others are copies.
 CAMERA_ORIGINALS = 24
+# The same for the other workloads with photographs.
+FLOWER_ORIGINALS = 2_000
 # The short run has one in this many images.
 SHORT_RUN_DIVISOR = 10
 # A label is right if its logit is this close to the best one. Decoders and resizers round
@@ -35,12 +37,18 @@ class Workload:
     first_images: Path
     # The right labels for each file name.
     labels: dict
+    # If the images are read as shards, the start of each command line: see buckets.py.
+    bucket: tuple = ()
 
 
 def require(path):
     if not path.exists():
         sys.exit(f"error: {path} is missing: run `make data bench-peers` with internet access")
     return path
+
+
+def is_free(name):
+    return name.startswith("free")
 
 
 def write_model(name, directory):
@@ -56,9 +64,10 @@ def write_model(name, directory):
         (directory / "preprocessor_config.json").write_text(json.dumps(settings))
     else:
         resnet = require(ROOT / "target" / "resnet18")
-        shutil.copy(resnet / "resnet18.onnx", directory / "model.onnx")
+        model = FreeModel().build() if is_free(name) else (resnet / "resnet18.onnx").read_bytes()
+        (directory / "model.onnx").write_bytes(model)
         shutil.copy(resnet / "config.json", directory)
-    classes = 10 if name == "digits" else 1000
+    classes = 10 if name == "digits" else FreeModel.OUTPUTS if is_free(name) else 1000
     (directory / "labels.txt").write_text("".join(f"{index}\n" for index in range(classes)))
 
 
@@ -86,6 +95,12 @@ def upscale(file):
     return encode((pixels + noise).clip(0, 255).astype(numpy.uint8), format="JPEG", quality=92)
 
 
+def resize_to_500(file):
+    """Makes a JPEG of 500 x 375 pixels, the usual size in ImageNet."""
+    pixels = numpy.asarray(Image.open(io.BytesIO(file)).convert("RGB").resize((500, 375)))
+    return encode(pixels, format="JPEG", quality=95)
+
+
 def right_labels(model, file):
     # As a bitmap, so that the reference comes from all pixels, without JPEG's DCT scaling.
     bitmap = encode(numpy.asarray(Image.open(io.BytesIO(file))), format="BMP")
@@ -99,15 +114,17 @@ def generate(name, count, directory):
     with ThreadPool(classifier.cores()) as pool:
         if name == "camera":
             originals = pool.map(upscale, flowers(min(count, CAMERA_ORIGINALS)))
+        elif name == "free-500":
+            originals = pool.map(resize_to_500, flowers(min(count, FLOWER_ORIGINALS)))
         else:
-            originals = digits(count) if name == "digits" else flowers(count)
+            originals = digits(count) if name == "digits" else flowers(min(count, FLOWER_ORIGINALS))
         original_labels = pool.map(lambda file: right_labels(model, file), originals)
     (directory / "all").mkdir()
     (directory / "first").mkdir()
     labels = {}
     for index in range(count):
         path = directory / "all" / f"{index:05}.{'png' if name == 'digits' else 'jpg'}"
-        # Decoders ignore the trailing bytes. Without them dlc would compute equal files only once.
+        # Decoders ignore the trailing bytes, which defeat any cache.
         path.write_bytes(originals[index % len(originals)] + str(index).encode())
         labels[path.name] = original_labels[index % len(originals)]
         if index < count / SHORT_RUN_DIVISOR:

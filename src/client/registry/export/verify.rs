@@ -15,7 +15,7 @@ use std::fmt;
 use std::path::Path;
 
 use dlc_inference::ModelLoader;
-use dlc_model::backend::{Backend, BackendLoader as _};
+use dlc_model::backend::{Backend, BackendLoader as _, Device};
 use dlc_model::manifest::{Activation, Manifest};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::{self, OutputRequest, detection, embedding};
@@ -120,7 +120,7 @@ pub(super) fn verify(
     reference: &Reference,
     directory: &Path,
 ) -> Result<Agreement, ExportError> {
-    let mut loader = ModelLoader::new("cpu", Path::new("")).expect("there is always a CPU");
+    let mut loader = ModelLoader::new(Device::Cpu, Path::new("")).expect("there is always a CPU");
     let backend = loader.load(manifest, file)?;
     let mut verifier = Verifier { manifest, backend: &*backend, agreement: Agreement::default() };
     for sample in &reference.samples {

@@ -1,7 +1,9 @@
 """The preprocessing and the inference that Ray Data, Daft and the plain script share."""
 
 import functools
+import io
 import os
+import tarfile
 
 import numpy
 import onnxruntime
@@ -10,6 +12,8 @@ from PIL import Image
 # From ResNet-18's config.json, in pixels.
 CROP = 224
 SHORTER_SIDE = 235
+# A JPEG is decoded at no less than this, as in dlc.
+DECODED_SIDE = 2 * SHORTER_SIDE
 IMAGENET_MEAN = numpy.float32([0.485, 0.456, 0.406]).reshape(3, 1, 1)
 IMAGENET_STD = numpy.float32([0.229, 0.224, 0.225]).reshape(3, 1, 1)
 # From models/lenet.toml.
@@ -25,6 +29,24 @@ def list_files(directory):
     return [os.path.join(directory, name) for name in sorted(os.listdir(directory))]
 
 
+def is_bucket(directory):
+    return directory.startswith("s3://")
+
+
+# The other workloads do not pay for the imports in the next two functions.
+def list_shards(address):
+    from pyarrow.fs import FileSelector
+
+    store, prefix = open_bucket(address)
+    return sorted(f"s3://{file.path}" for file in store.get_file_info(FileSelector(prefix)))
+
+
+def open_bucket(address):
+    from pyarrow.fs import S3FileSystem
+
+    return S3FileSystem(region="us-east-1"), address.removeprefix("s3://")
+
+
 def load_digits(files):
     pixels = numpy.stack([numpy.asarray(Image.open(file)) for file in files])
     return (pixels[:, None].astype(numpy.float32) / 255 - MNIST_MEAN) / MNIST_STD
@@ -33,7 +55,7 @@ def load_digits(files):
 def crop_photograph(file):
     """Resizes the shorter side and crops the center, in a single step."""
     image = Image.open(file)
-    image.draft("RGB", (SHORTER_SIDE, SHORTER_SIDE))
+    image.draft("RGB", (DECODED_SIDE, DECODED_SIDE))
     width, height = (side * SHORTER_SIDE // min(image.size) for side in image.size)
     left = round((width - CROP) / 2)
     top = round((height - CROP) / 2)
@@ -68,3 +90,15 @@ def classify(model, files):
     logits = compute_logits(model, files)
     exponentials = numpy.exp(logits - logits.max(axis=1, keepdims=True))
     return {"label": logits.argmax(axis=1), "confidence": 1 / exponentials.sum(axis=1)}
+
+
+def classify_shard(model, address, batch_size):
+    """Downloads a tar file, and returns the columns `file`, `label` and `confidence` for it."""
+    store, path = open_bucket(address)
+    with tarfile.open(fileobj=io.BytesIO(store.open_input_file(path).read())) as shard:
+        files = [io.BytesIO(shard.extractfile(member).read()) for member in shard]
+        names = shard.getnames()
+    starts = range(0, len(files), batch_size)
+    batches = [classify(model, files[start : start + batch_size]) for start in starts]
+    columns = {name: numpy.concatenate([it[name] for it in batches]) for name in batches[0]}
+    return {"file": numpy.array(names), **columns}

@@ -8,13 +8,15 @@ import sys
 
 import ray
 
-from classifier import classify, cores, list_files
+from classifier import classify, classify_shard, cores, is_bucket, list_files, list_shards
 
 # A job runs one task per CPU, but reserves only half of it, so that a second job fits beside it.
 RESERVATION = {"num_cpus": 0.5}
 
 
-def classify_batch(batch, model):
+def classify_batch(batch, model, batch_size):
+    if is_bucket(batch["item"][0]):
+        return classify_shard(model, batch["item"][0], batch_size)
     return {"file": batch["item"], **classify(model, batch["item"])}
 
 
@@ -26,11 +28,12 @@ if __name__ == "__main__":
     else:
         ray.init(num_cpus=cores(), include_dashboard=False)
     cpus = int(ray.cluster_resources()["CPU"])
-    files = ray.data.from_items(list_files(directory), override_num_blocks=tasks_per_cpu * cpus)
+    items = list_shards(directory) if is_bucket(directory) else list_files(directory)
+    files = ray.data.from_items(items, override_num_blocks=tasks_per_cpu * cpus)
     rows = files.map_batches(
         classify_batch,
-        fn_args=[model],
-        batch_size=batch_size,
+        fn_args=[model, batch_size],
+        batch_size=1 if is_bucket(directory) else batch_size,
         compute=ray.data.TaskPoolStrategy(size=cpus),
         **RESERVATION,
     )

@@ -1,4 +1,4 @@
-"""Exports models/lenet.safetensors as ONNX. The architecture is that of src/inference/lenet.rs."""
+"""Two ONNX models: models/lenet.safetensors as in src/torch/lenet.rs, and one that costs nothing."""
 
 import sys
 from pathlib import Path
@@ -32,3 +32,14 @@ class LeNet(Graph):
         self.layer("Gemm", x, "fc3", "logits", transB=1)
         image = value_info("image", "images", 1, 28, 28)
         return self.model("digits", {"": 17}, image, value_info("logits", "images", 10))
+
+
+class FreeModel(Graph):
+    """Returns a grid of 4 x 4 of its 224 x 224 pixels."""
+
+    OUTPUTS = 48
+
+    def build(self):
+        grid = self.node("MaxPool", ["image"], kernel_shape=[1, 1], strides=[56, 56])
+        self.node("Flatten", [grid], "logits")
+        return self.image_classifier("free", 17, 224, {"logits": self.OUTPUTS})

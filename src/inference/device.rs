@@ -1,0 +1,88 @@
+//! Finds the GPUs that `--device` selects.
+
+use std::path::Path;
+
+use dlc_model::backend::{BackendError, Device};
+use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+
+use crate::gpu::{Gpu, PROBE_WORKLOAD, Provider};
+
+/// Each warning about a GPU that is present but idle has these words.
+pub const GPU_UNUSED: &str = "the GPU is not used";
+/// One of these exists on a machine with an NVIDIA GPU. The last is that of WSL.
+const NVIDIA_FILES: [&str; 3] = ["/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg"];
+/// The first GPU of any vendor that can compute.
+const RENDER_FILE: &str = "/dev/dri/renderD128";
+
+/// The GPUs that `--device` names cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot use {provider}: {cause}")]
+pub struct DeviceError {
+    provider: Provider,
+    cause: BackendError,
+}
+
+/// The GPUs of a node. There is at least one.
+pub(crate) struct Gpus {
+    pub(crate) list: Vec<Gpu>,
+    /// Such as `CUDA, 2 x NVIDIA L4`.
+    pub(crate) description: String,
+    /// Whether a model that cannot run on them may run on the CPU.
+    pub(crate) is_optional: bool,
+}
+
+impl Gpus {
+    /// Returns `None` for the CPU.
+    pub(crate) fn select(device: Device) -> Result<Option<Gpus>, DeviceError> {
+        match device {
+            Device::Auto => Ok(Gpus::find_any()),
+            Device::Cpu => Ok(None),
+            Device::Cuda(index) => Gpus::probe(Provider::Cuda, index).map(Some),
+            Device::WebGpu => Gpus::probe(Provider::WebGpu, None).map(Some),
+        }
+    }
+
+    fn find_any() -> Option<Gpus> {
+        if NVIDIA_FILES.iter().any(|file| Path::new(file).exists()) {
+            let gpus = Gpus::probe(Provider::Cuda, None);
+            let gpus = gpus.inspect_err(|error| log::warn!("{GPU_UNUSED}: {error}")).ok()?;
+            return Some(Gpus { is_optional: true, ..gpus });
+        }
+        if Path::new(RENDER_FILE).exists() {
+            log::warn!(
+                "{GPU_UNUSED}, because it is not NVIDIA's and may be slower than the CPU: try \
+                 DLC_DEVICE=webgpu, or set DLC_DEVICE=cpu"
+            );
+        }
+        None
+    }
+
+    /// Selects the GPU with this `index`, or all, if the first of them computes.
+    fn probe(provider: Provider, index: Option<u8>) -> Result<Gpus, DeviceError> {
+        let names = list_names(Gpu { provider, index: index.unwrap_or(0) });
+        let names = names.map_err(|cause| DeviceError { provider, cause })?;
+        let is_selected = |(at, _): &(u8, String)| index.is_none_or(|index| index == *at);
+        let selected = Vec::from_iter((0..=u8::MAX).zip(names).filter(is_selected));
+        let mut description = provider.to_string();
+        for equal in selected.chunk_by(|(_, first), (_, second)| first == second) {
+            description += &match equal {
+                [(_, name)] if name.is_empty() => String::new(),
+                [(_, name)] => format!(", {name}"),
+                _ => format!(", {} x {}", equal.len(), equal[0].1),
+            };
+        }
+        let list = selected.iter().map(|(index, _)| Gpu { provider, index: *index }).collect();
+        Ok(Gpus { list, description, is_optional: false })
+    }
+}
+
+fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
+    let json = serde_json::to_string(&gpu).expect("plain values serialize to JSON");
+    let libraries = gpu.provider.libraries();
+    let arguments = [PROBE_WORKLOAD, &json];
+    let sandbox = Sandbox::start_with(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
+    let names: Option<Vec<String>> =
+        dlc_protocol::decode(&sandbox.request::<BackendError>(&[])??).ok();
+    let has_gpu = |names: &Vec<String>| names.len() > gpu.index.into();
+    Ok(names.filter(has_gpu).ok_or(SandboxError::MalformedMessage)?)
+}

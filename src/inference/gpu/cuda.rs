@@ -1,0 +1,61 @@
+//! The CUDA provider. It has not run on a real GPU: see `make gpu-test`.
+
+use std::ffi::{CStr, c_char, c_int};
+
+use dlc_model::backend::GpuError;
+use libloading::Library;
+use ort::ep::cuda::ConvAlgorithmSearch;
+use ort::ep::{ArenaExtendStrategy, CUDA};
+use ort::session::builder::SessionBuilder;
+
+use super::{find_library, load_library};
+
+const DRIVER: &str = "libcuda.so.1";
+const PROVIDER: &str = "libonnxruntime_providers_cuda.so";
+/// What the provider needs. It would miss cuDNN only at the first convolution.
+const DEPENDENCIES: [&str; 4] =
+    ["libcudart.so.13", "libcublas.so.13", "libcurand.so.10", "libcudnn.so.9"];
+
+/// Loads the libraries, while this process may still search for them.
+pub(super) fn preload() -> Result<(), GpuError> {
+    let mut missing = Vec::from_iter(find_library(PROVIDER).is_none().then_some(PROVIDER));
+    missing.extend(DEPENDENCIES.into_iter().filter(|name| !load_library(name)));
+    let libraries = Vec::from_iter(missing.into_iter().map(String::from));
+    let driver = (!load_library(DRIVER)).then(|| format!("NVIDIA's driver ({DRIVER})"));
+    GpuError::check_installed(driver, libraries)
+}
+
+/// Returns the names of the visible GPUs.
+pub(super) fn list() -> Result<Vec<String>, GpuError> {
+    let failed = |error: libloading::Error| GpuError::Provider(error.to_string());
+    let check = |code: c_int| if code == 0 { Ok(()) } else { Err(GpuError::CudaDriver(code)) };
+    // SAFETY: the signatures are those of `cuda.h`, and each call writes only within its arguments.
+    unsafe {
+        let driver = Library::new(DRIVER).map_err(failed)?;
+        let init = driver.get::<extern "C" fn(u32) -> c_int>("cuInit").map_err(failed)?;
+        let get_count = driver.get::<extern "C" fn(&mut c_int) -> c_int>("cuDeviceGetCount");
+        let get_name =
+            driver.get::<extern "C" fn(*mut c_char, c_int, c_int) -> c_int>("cuDeviceGetName");
+        let get_name = get_name.map_err(failed)?;
+        let mut count = 0;
+        check(init(0))?;
+        check(get_count.map_err(failed)?(&mut count))?;
+        let name = |device| {
+            let mut name = [0; 128];
+            check(get_name(name.as_mut_ptr(), name.len() as c_int - 1, device))?;
+            Ok(CStr::from_ptr(name.as_ptr()).to_string_lossy().into())
+        };
+        (0..count).map(name).collect()
+    }
+}
+
+pub(super) fn attach(builder: SessionBuilder, index: u8) -> ort::Result<SessionBuilder> {
+    let provider = CUDA::default()
+        .with_device_id(index.into())
+        // TF32 has a mantissa of 10 bits, so results would depend on the kind of node.
+        .with_tf32(false)
+        // By default each new batch size is benchmarked, and doubles the reserved memory.
+        .with_conv_algorithm_search(ConvAlgorithmSearch::Heuristic)
+        .with_arena_extend_strategy(ArenaExtendStrategy::SameAsRequested);
+    Ok(builder.with_execution_providers([provider.build().error_on_failure()])?)
+}

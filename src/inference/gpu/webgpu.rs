@@ -1,0 +1,59 @@
+//! The WebGPU provider, a plugin of ONNX Runtime that uses Vulkan.
+
+use std::path::{Path, PathBuf};
+
+use dlc_model::backend::GpuError;
+use dlc_util::sandbox::vulkan_manifests;
+use ort::device::Device;
+use ort::environment::Environment;
+use ort::session::builder::SessionBuilder;
+
+use super::{find_library, load_library};
+use crate::error::first_line;
+
+const LOADER: &str = "libvulkan.so.1";
+const PLUGIN: &str = "libonnxruntime_providers_webgpu.so";
+const NAME: &str = "WebGpuExecutionProvider";
+
+/// Loads the libraries, while this process may still search for them.
+pub(super) fn preload() -> Result<(), GpuError> {
+    let drivers = vulkan_manifests().into_iter().filter_map(|manifest| driver_of(&manifest));
+    let driver = match (load_library(LOADER), drivers.filter(|it| load_library(it)).count()) {
+        (false, _) => Some(format!("Vulkan ({LOADER})")),
+        (true, 0) => Some("a Vulkan driver".into()),
+        (true, _) => None,
+    };
+    let has_plugin = find_library(PLUGIN).is_some_and(load_library);
+    GpuError::check_installed(driver, Vec::from_iter((!has_plugin).then(|| PLUGIN.into())))
+}
+
+/// Returns the library that the manifest of a driver names.
+fn driver_of(manifest: &Path) -> Option<PathBuf> {
+    let content: serde_json::Value = serde_json::from_slice(&std::fs::read(manifest).ok()?).ok()?;
+    let library = content["ICD"]["library_path"].as_str()?;
+    Some(if library.contains('/') {
+        manifest.with_file_name("").join(library)
+    } else {
+        library.into()
+    })
+}
+
+/// Makes the plugin known, and returns the vendor of its GPU.
+pub(super) fn register(environment: &Environment) -> Result<String, GpuError> {
+    let failed = |error: ort::Error| GpuError::Provider(first_line(error.message()));
+    let plugin = find_library(PLUGIN).unwrap_or_default();
+    environment.register_ep_library("webgpu", plugin).map_err(failed)?;
+    let device = first_device(environment).ok_or(GpuError::NoSuchGpu { index: 0, count: 0 })?;
+    Ok(device.hardware_device().vendor().map_err(failed)?.into())
+}
+
+fn first_device(environment: &Environment) -> Option<Device<'_>> {
+    environment.devices().find(|device| device.ep().is_ok_and(|name| name == NAME))
+}
+
+pub(super) fn attach(
+    environment: &Environment,
+    builder: SessionBuilder,
+) -> ort::Result<SessionBuilder> {
+    Ok(builder.with_devices(first_device(environment), None)?)
+}

@@ -1,0 +1,121 @@
+//! Runs an ONNX model on a GPU.
+//!
+//! A driver reserves address space and tunes its kernels long after the warm-up, and spends little
+//! CPU time. So the limits here are on resident memory and on the wall clock.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use dlc_model::backend::BackendError;
+use dlc_model::input_image::{Layout, Samples};
+use dlc_model::manifest::InputSpec;
+use dlc_model::onnx;
+use dlc_model::tensor::NamedTensors;
+use dlc_util::sandbox::{TimeLimit, limit_resident_memory};
+use ort::session::Session;
+use parking_lot::Mutex;
+
+use super::session::{SessionOptions, count_operators, start_session};
+use super::signature::Signature;
+use super::{first_session_bytes, release_freed_memory, warm_up_time};
+use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, RunnerOptions};
+
+/// A batch grows until it takes this long, which dwarfs the cost of launching its kernels, or until
+/// it has this many input values.
+const BATCH_TIME: Duration = Duration::from_millis(25);
+const BATCH_VALUES_MAX: usize = 64 << 20;
+/// A batch may take this multiple of its time in the warm-up.
+const TIME_FACTOR: u32 = 8;
+/// Added to every time limit, for compiling kernels and for other users of the GPU.
+const TIME_SLACK: Duration = Duration::from_secs(120);
+
+pub(crate) struct GpuModel {
+    signature: Signature,
+    /// Providers do not support concurrent runs.
+    session: Mutex<Session>,
+    operators: Operators,
+    /// Maximum number of images in one run. It is halved whenever the GPU's memory runs out.
+    batch_size: AtomicUsize,
+    /// The time of the largest batch in the warm-up.
+    batch_time: Duration,
+}
+
+impl GpuModel {
+    /// Loads a model onto the GPU of `options`, which must be open, and finds its batch size.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is invalid, or if the GPU cannot run any part of it.
+    pub(crate) fn load(file: &[u8], options: &RunnerOptions) -> Result<GpuModel, BackendError> {
+        let RunnerOptions { input, threads, gpu, .. } = *options;
+        limit_resident_memory(first_session_bytes(file))?;
+        let _limit = TimeLimit::of_wall_clock(TIME_SLACK + warm_up_time(file, &input))?;
+        onnx::check_self_contained(file)?;
+        let graph = onnx::describe(file)?;
+        let session =
+            start_session(file, SessionOptions { gpu, ..SessionOptions::new(threads, &input) })?;
+        release_freed_memory();
+        let mut model = GpuModel {
+            operators: count_operators(&session)?,
+            signature: Signature::probe(&session, &input, &graph)?,
+            session: session.into(),
+            batch_size: AtomicUsize::new(1),
+            batch_time: Duration::ZERO,
+        };
+        model.grow_batches(&input)?;
+        Ok(model)
+    }
+
+    /// Doubles the batch size for as long as that is useful, and the GPU has room.
+    fn grow_batches(&mut self, input: &InputSpec) -> Result<(), BackendError> {
+        let required = self.signature.required_batch_size();
+        let largest = required.unwrap_or(ROUND_IMAGES_MAX.min(BATCH_VALUES_MAX / input.len()));
+        let mut size = required.unwrap_or(1);
+        while size <= largest && self.batch_time < BATCH_TIME {
+            // The first run of each size may compile kernels.
+            match self.time_batch(input, size).and_then(|_| self.time_batch(input, size)) {
+                Ok(time) => self.batch_time = time,
+                Err(BackendError::BatchOutOfMemory) if !self.batch_time.is_zero() => break,
+                Err(error) => return Err(error),
+            }
+            self.batch_size = size.into();
+            size *= 2;
+        }
+        Ok(())
+    }
+
+    fn time_batch(&self, input: &InputSpec, size: usize) -> Result<Duration, BackendError> {
+        let layout = Layout { height: input.height, width: input.width, samples: Samples::Floats };
+        let values = vec![0.5; size * input.len()];
+        let names = self.signature.batched_outputs(size);
+        let started = Instant::now();
+        self.signature.run(&self.session.lock(), &values, layout, &names)?;
+        Ok(started.elapsed())
+    }
+}
+
+impl Model for GpuModel {
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+        let can_split = self.signature.can_split(outputs)?;
+        let mut tensors = Vec::with_capacity(images.list.len());
+        while let Some(first) = images.list.get(tensors.len()) {
+            let size = if can_split { self.batch_size.load(Ordering::Relaxed) } else { 1 };
+            let size = size.min(images.list.len() - tensors.len());
+            let values = images.values(tensors.len()..tensors.len() + size);
+            let session = self.session.lock();
+            let _limit = TimeLimit::of_wall_clock(TIME_SLACK + TIME_FACTOR * self.batch_time)?;
+            match self.signature.run(&session, &values, first.layout, outputs) {
+                Err(BackendError::BatchOutOfMemory) if size > 1 => {
+                    self.batch_size.fetch_min(size / 2, Ordering::Relaxed);
+                }
+                batch => tensors.extend(batch?),
+            }
+        }
+        Ok(tensors)
+    }
+
+    fn readiness(&self) -> Readiness {
+        let round_images = self.batch_size.load(Ordering::Relaxed);
+        Readiness { round_images, operators: Some(self.operators) }
+    }
+}

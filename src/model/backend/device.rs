@@ -1,0 +1,101 @@
+//! The value of `--device`, and why a GPU cannot be used.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// Where a node runs its models.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Device {
+    /// NVIDIA's GPUs if they work, and else the CPU.
+    Auto,
+    /// The CPU.
+    Cpu,
+    /// The NVIDIA GPU with this index, or all visible ones.
+    Cuda(Option<u8>),
+    /// Any GPU with a Vulkan driver.
+    WebGpu,
+}
+
+/// A text that names no [`Device`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected auto, cpu, cuda, webgpu or cuda:N, where N is a GPU index")]
+pub struct UnknownDevice;
+
+impl FromStr for Device {
+    type Err = UnknownDevice;
+
+    fn from_str(text: &str) -> Result<Device, UnknownDevice> {
+        Ok(match text {
+            "auto" => Device::Auto,
+            "cpu" => Device::Cpu,
+            "cuda" => Device::Cuda(None),
+            "webgpu" => Device::WebGpu,
+            _ => {
+                let index = text.strip_prefix("cuda:").and_then(|index| index.parse().ok());
+                Device::Cuda(Some(index.ok_or(UnknownDevice)?))
+            }
+        })
+    }
+}
+
+/// Why a GPU cannot be used, at all or for one model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum GpuError {
+    /// This driver is not installed.
+    #[error("{0} is missing: install it")]
+    NoDriver(String),
+    /// These libraries are not installed.
+    #[error(
+        "{} cannot be found: run `make gpu-libraries`, or set DLC_GPU_LIBRARIES to its result",
+        .0.join(", ")
+    )]
+    NoLibraries(Vec<String>),
+    /// Two things are missing.
+    #[error("{0}. Also, {1}")]
+    Both(Box<GpuError>, Box<GpuError>),
+    /// NVIDIA's driver has returned this `CUresult`.
+    #[error(
+        "NVIDIA's driver reports error {0}: check `nvidia-smi`, CUDA_VISIBLE_DEVICES, and that this \
+         process may open /dev/nvidia*"
+    )]
+    CudaDriver(i32),
+    /// There are too few GPUs.
+    #[error("GPU {index} does not exist, because {count} are visible")]
+    NoSuchGpu {
+        /// The requested one, from 0.
+        index: u8,
+        /// The number of all.
+        count: usize,
+    },
+    /// The execution provider has failed, with this diagnostic.
+    #[error("its provider does not work: {0}")]
+    Provider(String),
+    /// ONNX Runtime has left the whole graph to the CPU.
+    #[error("the GPU supports none of the model's operators")]
+    NoOperators,
+    /// The result for the test image is not the CPU's.
+    #[error("the GPU's output `{output}` differs from the CPU's by {percent} %")]
+    Disagrees {
+        /// The name of the output.
+        output: String,
+        /// The relative error.
+        percent: u32,
+    },
+}
+
+impl GpuError {
+    /// Reports the `driver` and the `libraries` that are missing, if any.
+    ///
+    /// # Errors
+    ///
+    /// Something is missing.
+    pub fn check_installed(driver: Option<String>, libraries: Vec<String>) -> Result<(), GpuError> {
+        let libraries = Some(libraries).filter(|names| !names.is_empty());
+        match (driver.map(GpuError::NoDriver), libraries.map(GpuError::NoLibraries)) {
+            (None, None) => Ok(()),
+            (Some(error), None) | (None, Some(error)) => Err(error),
+            (Some(driver), Some(libraries)) => Err(GpuError::Both(driver.into(), libraries.into())),
+        }
+    }
+}

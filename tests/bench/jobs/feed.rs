@@ -1,0 +1,172 @@
+//! How well a node feeds a fast model, and whether a job names the stage that limits it.
+//!
+//! The model takes 224 x 224 pixels and costs nothing. `ROUNDS` defaults to 3.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use dlc_model::manifest::{Filter, InputSpec, Resize};
+use dlc_model::preprocess::prepare;
+use rayon::prelude::*;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use test_support::measurements::{env_number, median, record};
+use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
+use test_support::onnx::{file, graph, integers, node, value};
+use test_support::simulated_gpu::SimulatedGpus;
+use test_support::{Cluster, Process, TIMEOUT, sample_images, upscale_to_camera_size, wait_until};
+
+const IMAGES: usize = 16_000;
+/// The rate of the GPUs together, relative to that of the node without them.
+const GPU_RATE: f64 = 0.7;
+const SLOW_NODE_FACTOR: f64 = 30.0;
+
+/// A directory with `free.onnx` and its preprocessing, and the nodes that share it.
+struct Rig {
+    dir: PathBuf,
+    cluster: Cluster,
+    /// Holds their data.
+    _temporary: TempDir,
+}
+
+type Setup<'a> = &'a dyn Fn(&mut Command, &Path);
+
+impl Rig {
+    /// Starts a new cluster with one node for each of `setups`, and loads the model on all.
+    fn start(dir: &Path, setups: &[Setup]) -> Rig {
+        let temporary = tempfile::tempdir().expect("create a directory");
+        let home = temporary.path();
+        let mut cluster = Cluster::without_models(home);
+        for (number, setup) in (1..).zip(setups) {
+            let name = format!("n{number}");
+            let mut command = cluster.node_command(&name, &["--join"]);
+            command.arg("--share").arg(dir).env_remove("DLC_LOW_PRIORITY");
+            setup(&mut command, &home.join(format!("{name}-libraries")));
+            let node = Process::start(command, &home.join(format!("{name}.log")));
+            cluster.nodes.insert(name, node.expect("it starts"));
+        }
+        cluster.wait_for_members(setups.len());
+        let rig = Rig { dir: dir.into(), cluster, _temporary: temporary };
+        wait_until("all nodes have the model", TIMEOUT, || {
+            rig.run("first");
+            rig.cluster.json("n1", &["status"])["devices"][setups.len() - 1].is_object()
+        });
+        rig
+    }
+
+    /// Runs a job over a subdirectory or a bucket, and returns its statistics.
+    fn run(&self, dataset: &str) -> Value {
+        let model = self.dir.join("model/free.onnx").display().to_string();
+        let path = self.dir.join(dataset).display().to_string();
+        let dataset = if dataset.contains("://") { dataset } else { &path };
+        let job = self.cluster.json("n1", &["infer", &model, dataset])["job"].to_string();
+        let summary = self.cluster.ok("n1", &["wait", &job]);
+        let mut stats = self.cluster.json("n1", &["job_stats"]);
+        let stats = stats["jobs"].as_array_mut().and_then(Vec::pop).expect("a job");
+        let sentence = summary.lines().last().unwrap_or_default();
+        println!("  {dataset}: {:.0} images/s. {sentence}", rate(&stats));
+        stats
+    }
+
+    /// Returns the median rate of whole jobs over all images.
+    fn rate(&self) -> f64 {
+        median((0..env_number("ROUNDS", 3)).map(|_| rate(&self.run("all"))).collect())
+    }
+}
+
+fn rate(stats: &Value) -> f64 {
+    stats["rate_total"].as_f64().expect("a rate")
+}
+
+fn write_images(dir: &Path, images: &[Vec<u8>], count: usize) {
+    fs::create_dir_all(dir).expect("create a directory");
+    for (number, image) in (0..count).zip(images.iter().cycle()) {
+        fs::write(dir.join(format!("{number}.jpg")), image).expect("write an image");
+    }
+}
+
+/// Writes the model and the directory `first`, and returns some flowers.
+fn prepare_directory(dir: &Path) -> Option<Vec<Vec<u8>>> {
+    let paths = Some(sample_images(1_000)).filter(|paths| !paths.is_empty())?;
+    let flowers = Vec::from_iter(paths.iter().map(|it| fs::read(it).expect("readable")));
+    write_images(&dir.join("first"), &flowers, 2);
+    let grid = [integers("kernel_shape", &[1, 1]), integers("strides", &[56, 56])];
+    let nodes = [
+        node("MaxPool", &["image"], &["grid"], &grid),
+        node("Flatten", &["grid"], &["logits"], &[]),
+    ];
+    let input = value("image", 1, &[-1, 3, 224, 224]);
+    let model = file(graph(&nodes, &[], &[input], &[value("logits", 1, &[-1, 48])]));
+    let settings = json!({ "size": { "shortest_edge": 235 }, "crop_size": 224, "resample": 3 });
+    fs::create_dir_all(dir.join("model")).expect("create a directory");
+    fs::write(dir.join("model/free.onnx"), model).expect("write the model");
+    fs::write(dir.join("model/preprocessor_config.json"), settings.to_string()).expect("written");
+    Some(flowers)
+}
+
+/// Returns the images per second that all cores decode and resize from memory.
+fn decoding_rate(images: &[Vec<u8>]) -> f64 {
+    let input = InputSpec {
+        channels: 3,
+        height: 224,
+        width: 224,
+        resize: Some(Resize::Shorter(235)),
+        filter: Filter::Bicubic,
+        ..InputSpec::default()
+    };
+    let started = Instant::now();
+    let decode =
+        |number: usize| drop(prepare(&images[number % images.len()], &input).expect("an image"));
+    (0..IMAGES).into_par_iter().for_each(decode);
+    IMAGES as f64 / started.elapsed().as_secs_f64()
+}
+
+fn gpus(count: usize, rate: f64) -> impl Fn(&mut Command, &Path) {
+    let gpus = SimulatedGpus { count, image_seconds: count as f64 / rate, ..SimulatedGpus::ONE };
+    move |command, dir| gpus.attach(command, dir)
+}
+
+pub fn measure(dir: &Path) {
+    let Some(flowers) = prepare_directory(dir) else { return };
+    write_images(&dir.join("all"), &flowers, IMAGES);
+    rustix::fs::sync();
+    record("jobs.feed.decoding", decoding_rate(&flowers), "images/s");
+    let node_rate = Rig::start(dir, &[&|_, _| ()]).rate();
+    record("jobs.feed.rate", node_rate, "images/s");
+    let gpu_rate = GPU_RATE * node_rate;
+    let mut alone = 0.0;
+    for count in [4, 1] {
+        alone = Rig::start(dir, &[&gpus(count, gpu_rate)]).rate();
+        record(&format!("jobs.feed.gpus-{count}.busy"), 100.0 * alone / gpu_rate, "%");
+    }
+    let slow = gpus(1, gpu_rate / SLOW_NODE_FACTOR);
+    let together = Rig::start(dir, &[&gpus(1, gpu_rate), &slow]).rate();
+    record("jobs.feed.slow-node", alone / together, "");
+}
+
+pub fn measure_limits(dir: &Path) {
+    let Some(flowers) = prepare_directory(dir) else { return };
+    let Some(store) = Minio::start(&dir.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
+    (0..1_000).for_each(|number| store.put(&format!("{number}.jpg"), &flowers[number % 100]));
+    write_images(&dir.join("large"), &[upscale_to_camera_size(&sample_images(5)[0])], 100);
+    write_images(&dir.join("small"), &flowers, 500);
+    let endpoint = minio::add_latency(store.addr, Duration::from_millis(300));
+    let bucket = format!("s3://{BUCKET}");
+    let fast = |command: &mut Command, dir: &Path| {
+        gpus(1, 2_000.0)(command, dir);
+        minio::configure(command.args(["--share", &bucket]), endpoint, SECRET_KEY);
+    };
+    let fast = Rig::start(dir, &[&fast]);
+    let slow = Rig::start(dir, &[&gpus(1, 100.0)]);
+    let cases = [
+        (&fast, &bucket[..], "reading"),
+        (&fast, "large", "decoding"),
+        (&slow, "small", "inference"),
+    ];
+    let right =
+        cases.into_iter().filter(|(rig, dataset, stage)| rig.run(dataset)["limited_by"] == *stage);
+    record("jobs.limits.right", right.count() as f64, "");
+}

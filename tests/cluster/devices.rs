@@ -1,0 +1,171 @@
+//! Models on GPUs: on WebGPU with a software driver, and on simulated NVIDIA GPUs.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+use test_support::onnx::{columns, file, floats, graph, node, value};
+use test_support::simulated_gpu::SimulatedGpus;
+use test_support::{Cluster, Process};
+
+use crate::shards::png;
+
+const IMAGES: usize = 300;
+
+/// Writes the images, and `net.onnx`: a convolution, an activation and a pooling.
+fn write_inputs(dir: &Path) {
+    fs::create_dir(dir.join("photos")).unwrap();
+    for number in 0..IMAGES {
+        let pixel = |x: u32, y: u32| image::Rgb([x * 30, y * 30, number as u32].map(|it| it as u8));
+        image::RgbImage::from_fn(8, 8, pixel)
+            .save(dir.join(format!("photos/{number}.png")))
+            .unwrap();
+    }
+    let weights = Vec::from_iter((0..4 * 27).map(|index| (index as f32).sin()));
+    let nodes = [
+        node("Conv", &["image", "kernel"], &["maps"], &[]),
+        node("Sigmoid", &["maps"], &["active"], &[]),
+        node("GlobalAveragePool", &["active"], &["means"], &[]),
+        node("Flatten", &["means"], &["features"], &[]),
+    ];
+    let kernel = floats("kernel", &[4, 3, 3, 3], &weights);
+    let input = value("image", 1, &[-1, 3, 8, 8]);
+    let model = file(graph(&nodes, &[kernel], &[input], &[value("features", 1, &[-1, 4])]));
+    fs::write(dir.join("net.onnx"), model).unwrap();
+}
+
+fn start(cluster: &mut Cluster, dir: &Path, name: &str, configure: impl FnOnce(&mut Command)) {
+    let mut command = cluster.node_command(name, &["--join", "--share"]);
+    command.arg(dir.join("photos"));
+    configure(&mut command);
+    let node = Process::start(command, &dir.join(format!("{name}.log"))).unwrap();
+    cluster.nodes.insert(name.into(), node);
+}
+
+/// What a job on one node has given.
+struct Run {
+    embeddings: Vec<f64>,
+    stderr: String,
+    status: String,
+}
+
+/// Embeds the images of `inputs` on a new cluster with one node.
+fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> Run {
+    let dir = inputs.join(name);
+    fs::create_dir(&dir).unwrap();
+    let mut cluster = Cluster::without_models(&dir);
+    start(&mut cluster, inputs, name, configure);
+    cluster.wait_for_members(1);
+    let infer =
+        ["--json", "infer", "../net.onnx", "../photos", "--task", "embedding", "--out", "-"];
+    let output = cluster.dlc(name, &infer);
+    let embedding = |line| serde_json::from_str::<Value>(line).unwrap()["embedding"].take();
+    let values = |line| serde_json::from_value::<Vec<f64>>(embedding(line)).expect(&output.stderr);
+    let embeddings = output.stdout.lines().flat_map(values).collect();
+    Run { embeddings, stderr: output.stderr, status: cluster.ok(name, &["status"]) }
+}
+
+fn assert_same_rows(actual: &Run, expected: &Run) {
+    assert_eq!(actual.embeddings.len(), 4 * IMAGES, "{}", actual.stderr);
+    let mut pairs = actual.embeddings.iter().zip(&expected.embeddings);
+    assert!(pairs.all(|(actual, expected)| (actual - expected).abs() < 1e-3));
+}
+
+#[test]
+fn a_job_on_webgpu_gives_the_rows_of_the_cpu() {
+    let Some(lavapipe) = std::env::var_os("LAVAPIPE").map(PathBuf::from) else {
+        return test_support::skipped(
+            "set LAVAPIPE to an environment with conda-forge's mesa-lavapipe and libvulkan-loader",
+        );
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    let on_cpu = run(dir, "cpu", |_| ());
+    assert!(on_cpu.status.contains("net runs on the CPU: cpu"), "{}", on_cpu.status);
+    let on_gpu = run(dir, "gpu", |node| {
+        node.args(["--device", "webgpu"])
+            .env("DLC_GPU_LIBRARIES", dlc_util::dirs::cache_dir("gpu").unwrap())
+            .env("LD_LIBRARY_PATH", lavapipe.join("lib"))
+            .env("VK_ICD_FILENAMES", lavapipe.join("share/vulkan/icd.d/lvp_icd.x86_64.json"))
+            .env("ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER", "1");
+    });
+    assert_same_rows(&on_gpu, &on_cpu);
+    // ONNX Runtime's own record of which provider has each operator.
+    let words =
+        Vec::from_iter(on_gpu.status.rsplit_once("runs on WebGPU").unwrap().1.split(['(', ' ']));
+    let of = words.iter().position(|word| *word == "of").unwrap();
+    assert_eq!(words[of - 1], words[of + 1], "{}", on_gpu.status);
+    assert!(on_gpu.stderr.contains("the GPU was"), "{}", on_gpu.stderr);
+}
+
+#[test]
+fn batches_shrink_when_memory_runs_out_and_a_wrong_gpu_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    let simulate = |name, gpus: SimulatedGpus| {
+        run(dir, name, |node| gpus.attach(node, &dir.join(format!("{name}-libraries"))))
+    };
+    let on_cpu = run(dir, "cpu", |_| ());
+    let small = SimulatedGpus { count: 3, batch_max: 8, roomy_runs: 20, ..SimulatedGpus::ONE };
+    let small = simulate("small", small);
+    assert_same_rows(&small, &on_cpu);
+    assert!(small.status.contains("runs on CUDA, 3 x Simulated GPU ("), "{}", small.status);
+    let wrong = simulate("wrong", SimulatedGpus { factor: 0.5, ..SimulatedGpus::ONE });
+    assert!(wrong.embeddings.is_empty());
+    assert!(wrong.stderr.contains("`features` differs from the CPU's"), "{}", wrong.stderr);
+}
+
+#[test]
+fn gpu_and_cpu_nodes_share_a_job() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::create_dir(dir.join("photos")).unwrap();
+    (0..IMAGES)
+        .for_each(|it| fs::write(dir.join(format!("photos/{it}.png")), png(it % 4)).unwrap());
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    let mut cluster = Cluster::without_models(dir);
+    let slow = SimulatedGpus { image_seconds: 0.02, ..SimulatedGpus::ONE };
+    start(&mut cluster, dir, "gpu", |node| slow.attach(node, &dir.join("libraries")));
+    cluster.wait_for_members(1);
+    let job = cluster.json("gpu", &["infer", "net.onnx", "./photos", "4"])["job"].to_string();
+    let count = |cluster: &Cluster| cluster.finished_queries("gpu")[0];
+    test_support::wait_until("the GPU has rows", test_support::TIMEOUT, || count(&cluster) >= 20);
+    cluster.ok("gpu", &["pause", &job]);
+    let alone = cluster.json("gpu", &["job_stats"])["jobs"][0].take();
+    assert!(alone["stages"]["inference"].as_f64().unwrap() >= 20.0 * 0.02, "{alone}");
+
+    start(&mut cluster, dir, "cpu", |_| ());
+    cluster.wait_for_members(2);
+    let is_loaded = || cluster.ok("gpu", &["status"]).contains("net runs on the CPU: cpu");
+    test_support::wait_until("both have the model", test_support::TIMEOUT, is_loaded);
+    cluster.ok("gpu", &["resume", &job]);
+    let ended = cluster.json("gpu", &["wait", &job]);
+    assert_eq!(ended["count"], IMAGES);
+    assert_eq!(ended["nodes"].as_array().unwrap().len(), 2, "{ended}");
+}
+
+#[test]
+fn a_node_does_not_start_without_the_device_that_it_was_given() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let cluster = Cluster::without_models(dir);
+    let refusal = |device, gpus: Option<SimulatedGpus>| {
+        let mut node = cluster.node_command("n1", &["--device", device]);
+        gpus.inspect(|gpus| gpus.attach(&mut node, &dir.join("libraries")));
+        let output = node.output().unwrap();
+        assert!(!output.status.success());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    for (device, gpus, reason) in [
+        ("gpu", None, "expected auto, cpu, cuda, webgpu or cuda:N"),
+        ("cuda", None, "libonnxruntime_providers_cuda.so"),
+        ("webgpu", None, "libonnxruntime_providers_webgpu.so cannot be found: run `make gpu"),
+        ("cuda:1", Some(SimulatedGpus::ONE), "GPU 1 does not exist, because 1 are visible"),
+    ] {
+        let error = refusal(device, gpus);
+        assert!(error.contains(reason), "{error}");
+    }
+}

@@ -1,0 +1,107 @@
+/* Stands in for NVIDIA's driver, CUDA's libraries and ONNX Runtime's CUDA provider.
+ *
+ * A runner finds it under all their names. Models run on the real ONNX Runtime at REAL_LIBRARY, on the
+ * CPU, and each run then sleeps until IMAGE_SECONDS per image have passed. `simulated_gpu.rs`
+ * defines these constants, and GPUS, BATCH_MAX, ROOMY_RUNS and FACTOR. */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <string.h>
+#include <time.h>
+
+int cuInit(unsigned flags) {
+    (void)flags;
+    return 0;
+}
+
+int cuDeviceGetCount(int *count) {
+    *count = GPUS;
+    return 0;
+}
+
+int cuDeviceGetName(char *name, int length, int device) {
+    (void)device;
+    snprintf(name, length, "Simulated GPU");
+    return 0;
+}
+
+/* Positions in `OrtApi`, a table of functions that is only ever appended to. */
+enum {
+    CREATE_STATUS = 0,
+    RUN = 9,
+    GET_DATA = 51,
+    GET_DIMENSIONS = 62,
+    GET_ELEMENT_COUNT = 64,
+    GET_SHAPE = 65,
+    RELEASE_SHAPE = 99,
+    APPEND_CUDA = 204,
+    CREATE_CUDA_OPTIONS = 205,
+    UPDATE_CUDA_OPTIONS = 206,
+    RELEASE_CUDA_OPTIONS = 208,
+    GET_PROVIDER_NAME = 408,
+    FUNCTIONS = 415,
+};
+enum { ORT_FAIL = 1 };
+
+typedef void *(*Function)();
+static Function *real_base, *real_api;
+
+static void *run(void *session, void *options, void *input_names, void **inputs, size_t input_count,
+                 void *output_names, size_t output_count, void *outputs) {
+    static long runs;
+    void *shape;
+    int64_t images;
+    size_t count;
+    float *values;
+    struct timespec end;
+    clock_gettime(CLOCK_MONOTONIC, &end);
+    real_api[GET_SHAPE](inputs[0], &shape);
+    real_api[GET_DIMENSIONS](shape, &images, (size_t)1);
+    real_api[GET_ELEMENT_COUNT](shape, &count);
+    real_api[RELEASE_SHAPE](shape);
+    if (images > (++runs > ROOMY_RUNS ? 1 : BATCH_MAX))
+        return real_api[CREATE_STATUS](ORT_FAIL, "Failed to allocate memory for requested buffer");
+    real_api[GET_DATA](inputs[0], &values);
+    /* The first run only opens the GPU, with a constant input. */
+    for (size_t index = 0; FACTOR != 1 && runs > 1 && index < count; index++) values[index] *= FACTOR;
+    void *status = real_api[RUN](session, options, input_names, inputs, input_count, output_names,
+                                 output_count, outputs);
+    long nanoseconds = end.tv_nsec + images * IMAGE_SECONDS * 1e9;
+    end = (struct timespec){end.tv_sec + nanoseconds / 1000000000, nanoseconds % 1000000000};
+    clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &end, NULL);
+    return status;
+}
+
+static void *succeed(void) { return NULL; }
+
+static void *create_options(void **options) {
+    *options = &real_api;
+    return NULL;
+}
+
+static void *get_provider_name(void *part, const char **name) {
+    (void)part;
+    *name = "CUDAExecutionProvider";
+    return NULL;
+}
+
+static void *get_api(uint32_t version) {
+    static Function api[FUNCTIONS];
+    if (!(real_api = real_base[0](version))) return NULL;
+    memcpy(api, real_api, sizeof api);
+    api[RUN] = (Function)run;
+    api[APPEND_CUDA] = api[UPDATE_CUDA_OPTIONS] = api[RELEASE_CUDA_OPTIONS] = (Function)succeed;
+    api[CREATE_CUDA_OPTIONS] = (Function)create_options;
+    api[GET_PROVIDER_NAME] = (Function)get_provider_name;
+    return api;
+}
+
+void *OrtGetApiBase(void) {
+    static Function base[2];
+    void *library = dlopen(REAL_LIBRARY, RTLD_NOW | RTLD_DEEPBIND);
+    real_base = ((Function)dlsym(library, "OrtGetApiBase"))();
+    base[0] = (Function)get_api;
+    base[1] = real_base[1];
+    return base;
+}

@@ -1,0 +1,69 @@
+//! Simulated NVIDIA GPUs: builds `simulated_gpu.c` in place of the libraries of `make gpu-libraries`.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::root;
+
+const ONNX_RUNTIME: &str = "libonnxruntime.so";
+const OTHER_LIBRARIES: [&str; 6] = [
+    "libcuda.so.1",
+    "libcudart.so.13",
+    "libcublas.so.13",
+    "libcurand.so.10",
+    "libcudnn.so.9",
+    "libonnxruntime_providers_cuda.so",
+];
+
+/// The GPUs of one machine.
+#[derive(Clone, Copy)]
+pub struct SimulatedGpus {
+    /// Their number.
+    pub count: usize,
+    /// What each takes per image.
+    pub image_seconds: f64,
+    /// A larger batch runs out of memory.
+    pub batch_max: usize,
+    /// After this many runs of a process, only a single image fits.
+    pub roomy_runs: u32,
+    /// The input is multiplied by this, so any other value than 1 gives wrong results.
+    pub factor: f32,
+}
+
+impl SimulatedGpus {
+    /// One that works, and costs no time.
+    pub const ONE: SimulatedGpus = SimulatedGpus {
+        count: 1,
+        image_seconds: 0.0,
+        batch_max: 1_024,
+        roomy_runs: u32::MAX,
+        factor: 1.0,
+    };
+
+    /// Builds the libraries in the new directory `dir`, and makes the node of `command` use them.
+    pub fn attach(self, command: &mut Command, dir: &Path) {
+        let libraries = dir.join("cuda");
+        std::fs::create_dir_all(&libraries).expect("create the directory");
+        let real = std::env::var_os("ONNXRUNTIME").expect("`make libtorch` has set ONNXRUNTIME");
+        let real = PathBuf::from(real).join("lib").join(ONNX_RUNTIME);
+        let mut compiler = Command::new("cc");
+        compiler.args(["-std=gnu17", "-Wall", "-shared", "-fPIC", "-o"]);
+        compiler
+            .arg(libraries.join(ONNX_RUNTIME))
+            .arg(root().join("tests/support/simulated_gpu.c"));
+        compiler.args([
+            format!("-DREAL_LIBRARY={real:?}"),
+            format!("-DGPUS={}", self.count),
+            format!("-DIMAGE_SECONDS={}", self.image_seconds),
+            format!("-DBATCH_MAX={}", self.batch_max),
+            format!("-DROOMY_RUNS={}", self.roomy_runs),
+            format!("-DFACTOR={}", self.factor),
+        ]);
+        assert!(compiler.status().expect("`cc` is installed").success(), "{compiler:?}");
+        for name in OTHER_LIBRARIES {
+            symlink(ONNX_RUNTIME, libraries.join(name)).expect("create the link");
+        }
+        command.env("DLC_GPU_LIBRARIES", dir).env("DLC_DEVICE", "cuda");
+    }
+}

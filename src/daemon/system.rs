@@ -16,6 +16,9 @@ pub enum SystemError {
     /// The process is out of file descriptors.
     #[error("cannot create an eventfd: {0}: raise the open file limit")]
     EventFd(io::Error),
+    /// The same, for the listener.
+    #[error("cannot create an epoll instance: {0}: raise the open file limit")]
+    Epoll(io::Error),
     /// The random number generator is unavailable.
     #[error("cannot get random bytes from the system: {0}")]
     Random(getrandom::Error),

@@ -3,9 +3,9 @@
 //! This module authenticates connections, and enforces the connection limits and I/O timeouts. A
 //! [`Service`] implements the application protocol.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
@@ -14,12 +14,11 @@ use dlc_protocol::{Counter, PROTOCOL_VERSION, WireError, read_message, send_mess
 use dlc_transport::secure::Channel;
 use dlc_transport::{canonical, set_tcp_options};
 
+use super::waiting_room::{Arrival, WaitingRoom};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::{ConnectionId, Pool, PoolFull, Shared};
 use crate::system::SystemError;
 
-/// Deadline for the whole handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of each read within a frame, and of each write.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed `accept`, for example when file descriptors are exhausted.
@@ -96,25 +95,25 @@ pub(crate) fn start<S: Service>(
     service: Arc<S>,
 ) -> Result<(), SystemError> {
     let thread_shared = shared.clone();
-    shared.supervisor.spawn("connections", move || run(listener, thread_shared, service))
+    let room = WaitingRoom::new(listener).map_err(SystemError::Epoll)?;
+    shared.supervisor.spawn("connections", move || run(room, thread_shared, service))
 }
 
-/// Accepts connections until shutdown, when the process connects to itself to unblock `accept`.
-fn run<S: Service>(listener: TcpListener, shared: Arc<Shared>, service: Arc<S>) {
+/// Accepts connections until shutdown, when the process connects to itself to end the wait.
+fn run<S: Service>(mut room: WaitingRoom, shared: Arc<Shared>, service: Arc<S>) {
     loop {
-        let accepted = listener.accept();
+        let accepted = room.next(&shared.connections.handshakes);
         if shared.supervisor.is_stopping() {
             shared.connections.handshakes.close_all();
             return;
         }
         // After an error, the client has disconnected or a resource is temporarily exhausted.
         match accepted {
-            Ok((stream, from)) => {
-                match spawn_connection(stream, canonical(from), &shared, &service) {
-                    Ok(()) => continue,
-                    Err(error) => log::warn!("cannot serve a connection: {error}"),
-                }
-            }
+            Ok(None) => continue,
+            Ok(Some(arrival)) => match spawn_connection(arrival, &shared, &service) {
+                Ok(()) => continue,
+                Err(error) => log::warn!("cannot serve a connection: {error}"),
+            },
             Err(error) => log::warn!("cannot accept a connection: {error}"),
         }
         std::thread::sleep(ACCEPT_BACKOFF);
@@ -122,14 +121,11 @@ fn run<S: Service>(listener: TcpListener, shared: Arc<Shared>, service: Arc<S>) 
 }
 
 fn spawn_connection<S: Service>(
-    stream: TcpStream,
-    from: SocketAddr,
+    Arrival { stream, from, deadline }: Arrival,
     shared: &Arc<Shared>,
     service: &Arc<S>,
 ) -> Result<(), SystemError> {
-    let stream = Arc::new(stream);
     let handshakes = &shared.connections.handshakes;
-    handshakes.add(from.ip(), &stream);
     let thread_stream = stream.clone();
     let shared = shared.clone();
     let service = service.clone();
@@ -137,7 +133,8 @@ fn spawn_connection<S: Service>(
     // Linux limits thread names to 15 bytes.
     let name = format!("connection-{}", from.port() % 10_000);
     let started = supervisor.spawn_temporary(&name, move || {
-        let authenticated = Channel::accept(&thread_stream, &shared.keyring, HANDSHAKE_TIMEOUT);
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let authenticated = Channel::accept(&thread_stream, &shared.keyring, timeout);
         shared.connections.handshakes.remove(&thread_stream);
         if let Err(error) =
             authenticated.and_then(|channel| serve(channel, from, &shared, &*service))

@@ -6,3 +6,4 @@ pub(crate) mod connections;
 pub(crate) mod dial;
 pub(crate) mod dns;
 pub(crate) mod peers;
+mod waiting_room;

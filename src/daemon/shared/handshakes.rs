@@ -1,6 +1,6 @@
 //! Tracks the connections that have not finished authenticating.
 //!
-//! Each occupies a thread until the peer proves that it has the cluster key. Their number and
+//! Each occupies a descriptor, and later a thread, until the peer proves that it has the cluster key. Their number and
 //! duration are bounded, so that idle or trickling clients (Slowloris) cannot lock others out.
 
 use std::collections::{BTreeMap, VecDeque};

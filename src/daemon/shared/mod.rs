@@ -16,6 +16,7 @@ use parking_lot::RwLock;
 
 use self::connections::Connections;
 pub(crate) use self::connections::{ConnectionId, Pool, PoolFull};
+pub(crate) use self::handshakes::PendingHandshakes;
 use self::inference_activity::InferenceActivity;
 use crate::clock::Clock;
 use crate::counters::Counters;

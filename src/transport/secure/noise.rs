@@ -2,6 +2,6 @@
 
 pub(super) const PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 /// Length of each of the two handshake messages: an ephemeral key and a tag.
-pub(super) const HANDSHAKE_BYTES: usize = 32 + TAG_BYTES;
+pub const HANDSHAKE_BYTES: usize = 32 + TAG_BYTES;
 /// Length of an AEAD tag.
 pub(super) const TAG_BYTES: usize = 16;

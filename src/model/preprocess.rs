@@ -12,6 +12,8 @@
 //! Image files are untrusted, so the decoders bound their memory use. The message of an
 //! [`ImageError`] ends up in a row of `JOB.csv`, so it is one short line that says what to do.
 
+use std::ops::Range;
+
 use dlc_resize::{FilterType, Rect, ResizeAlg, Size};
 use dlc_util::memory::available_memory;
 use image::DynamicImage;
@@ -381,19 +383,21 @@ fn swap_if<T>((horizontal, vertical): (T, T), transposed: bool) -> (T, T) {
     if transposed { (vertical, horizontal) } else { (horizontal, vertical) }
 }
 
-/// Returns how many rows must be decoded to cover the crop. The arguments are the same as for
-/// [`crop_region`].
-fn rows_needed(
+/// Returns the columns and the rows that must be decoded to cover the crop. The arguments are the same
+/// as for [`crop_region`].
+fn region_needed(
     decoded_size: (u32, u32),
     original_size: (u32, u32),
     orientation: Orientation,
     input: &InputSpec,
-) -> u32 {
-    let [_, rows] = crop_region(decoded_size, original_size, orientation, input);
-    // The widest filter (Lanczos) has a radius of 3 pixels in the coarser of the two images.
-    let scale = rows.length / f64::from(input.height.min(input.width));
-    let end = rows.start + rows.length + 3.0 * scale.max(1.0);
-    decoded_size.1.min(end.ceil() as u32 + 1)
+) -> [Range<u32>; 2] {
+    let [columns, rows] = crop_region(decoded_size, original_size, orientation, input);
+    [(columns, decoded_size.0), (rows, decoded_size.1)].map(|(span, extent)| {
+        // The widest filter (Lanczos) has a radius of 3 pixels in the coarser of the two images.
+        let scale = span.length / f64::from(input.height.min(input.width));
+        let radius = 3.0 * scale.max(1.0) + 1.0;
+        (span.start - radius) as u32..extent.min((span.start + span.length + radius).ceil() as u32)
+    })
 }
 
 /// Resizes, center-crops and orients an image. Only the cropped region is resized and rotated.

@@ -6,6 +6,7 @@
 
 use std::ffi::{CStr, c_int, c_ulong};
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::panic::resume_unwind;
 use std::ptr::NonNull;
 use std::slice;
@@ -22,7 +23,7 @@ use self::bindings::{
 use super::orientation::orientation_from_tiff;
 use super::pixels::{DecodedImage, from_pixels};
 use super::{
-    DecodePermit, ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, rows_needed,
+    DecodePermit, ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, region_needed,
 };
 use crate::manifest::{Filter, Fit, InputSpec};
 
@@ -35,6 +36,8 @@ const LIBRARY_FILE: &str = "libjpeg.so.62";
 const SCANS_MAX: c_int = 32;
 /// Maximum number of pixels before DCT scaling. Larger images take seconds to read at any scale.
 const SOURCE_PIXELS_MAX: u64 = 4 * PIXELS_MAX;
+/// At the edge of a cropped scanline, this many pixels may get their color from fewer neighbours.
+const UPSAMPLING_MARGIN: u32 = 4;
 const EXIF_MARKER: c_int = JPEG_APP0 as c_int + 1;
 const EXIF_HEADER: &[u8] = b"Exif\0\0";
 /// Warnings after which pixels are missing or wrong.
@@ -52,7 +55,7 @@ pub fn preload() {
 }
 
 /// Decodes a JPEG in its stored orientation. Given an `input`, it downscales by a power of two (to
-/// 1/8 at most) and skips the rows below the crop.
+/// 1/8 at most) and skips what is beside and below the crop.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
@@ -64,8 +67,9 @@ pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
     let size = (state.output_width, state.output_height);
     let original_size = (state.image_width, state.image_height);
     let orientation = decoder.orientation();
-    let rows = input.map_or(size.1, |input| rows_needed(size, original_size, orientation, input));
-    let pixels = decoder.read_rows(rows)?;
+    let region = input.map(|input| region_needed(size, original_size, orientation, input));
+    let [columns, rows] = region.unwrap_or([0..size.0, 0..size.1]);
+    let pixels = decoder.read_region(columns, rows.end)?;
     let image = match decoder.state().out_color_space {
         JCS_CMYK => from_pixels(3, size, cmyk_to_rgb(&pixels)),
         _ => from_pixels(decoder.state().output_components as u8, size, pixels),
@@ -197,8 +201,9 @@ impl<'a> Decoder<'a> {
         Orientation::NoTransforms
     }
 
-    /// Decodes the first `rows` rows, and leaves the others black. Must follow [`Self::configure`].
-    fn read_rows(&mut self, rows: u32) -> Result<Vec<u8>, ImageError> {
+    /// Decodes these `columns` of the first `rows` rows, and leaves most of the rest black. Must follow
+    /// [`Self::configure`].
+    fn read_region(&mut self, columns: Range<u32>, rows: u32) -> Result<Vec<u8>, ImageError> {
         // SAFETY: the header has been read.
         unsafe { self.library.jpeg_start_decompress(self.as_ptr()) };
         // That call reads all scans of a multi-scan file, so an end of file means that some may be
@@ -210,8 +215,14 @@ impl<'a> Decoder<'a> {
         let state = self.state();
         let row_length = state.output_width as usize * state.output_components as usize;
         let mut pixels = vec![0; row_length * state.output_height as usize];
+        let mut first = columns.start.saturating_sub(UPSAMPLING_MARGIN);
+        let mut width = state.output_width.min(columns.end + UPSAMPLING_MARGIN) - first;
+        // SAFETY: no row has been read. It moves `first` to the left, and increases `width` to match.
+        unsafe { self.library.jpeg_crop_scanline(self.as_ptr(), &mut first, &mut width) };
+        let pixel_bytes = self.state().output_components as usize;
         for row in pixels.chunks_exact_mut(row_length).take(rows as usize) {
-            // SAFETY: `row` has room for one output scanline.
+            let row = &mut row[first as usize * pixel_bytes..][..width as usize * pixel_bytes];
+            // SAFETY: `row` has room for one cropped scanline.
             unsafe { self.library.jpeg_read_scanlines(self.as_ptr(), &mut row.as_mut_ptr(), 1) };
         }
         Ok(pixels)

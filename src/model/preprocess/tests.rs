@@ -350,7 +350,7 @@ fn corrupt_jpeg_is_rejected_instead_of_padded() {
 
 #[test]
 fn jpeg_and_its_decoded_pixels_yield_the_same_tensor() {
-    for (width, height) in [(45, 37), (64, 48), (15, 90)] {
+    for (width, height) in [(45, 37), (64, 48), (15, 90), (301, 40)] {
         let file = jpeg(&textured(width, height).into());
         let pixels = png(decode(&file).expect("accepted"));
         for (channels, tolerance) in [(3, 1.01), (1, 3.01)] {

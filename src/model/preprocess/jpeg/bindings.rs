@@ -601,6 +601,11 @@ pub struct Libjpeg {
         scanlines: JSAMPARRAY,
         max_lines: JDIMENSION,
     ) -> JDIMENSION,
+    pub jpeg_crop_scanline: unsafe extern "C-unwind" fn(
+        cinfo: j_decompress_ptr,
+        xoffset: *mut JDIMENSION,
+        width: *mut JDIMENSION,
+    ),
     pub jpeg_has_multiple_scans: unsafe extern "C-unwind" fn(cinfo: j_decompress_ptr) -> boolean,
     pub jpeg_calc_output_dimensions: unsafe extern "C-unwind" fn(cinfo: j_decompress_ptr),
     pub jpeg_save_markers: unsafe extern "C-unwind" fn(
@@ -630,6 +635,7 @@ impl Libjpeg {
         let jpeg_read_header = __library.get(b"jpeg_read_header\0").map(|sym| *sym)?;
         let jpeg_start_decompress = __library.get(b"jpeg_start_decompress\0").map(|sym| *sym)?;
         let jpeg_read_scanlines = __library.get(b"jpeg_read_scanlines\0").map(|sym| *sym)?;
+        let jpeg_crop_scanline = __library.get(b"jpeg_crop_scanline\0").map(|sym| *sym)?;
         let jpeg_has_multiple_scans =
             __library.get(b"jpeg_has_multiple_scans\0").map(|sym| *sym)?;
         let jpeg_calc_output_dimensions =
@@ -644,6 +650,7 @@ impl Libjpeg {
             jpeg_read_header,
             jpeg_start_decompress,
             jpeg_read_scanlines,
+            jpeg_crop_scanline,
             jpeg_has_multiple_scans,
             jpeg_calc_output_dimensions,
             jpeg_save_markers,
@@ -688,6 +695,14 @@ impl Libjpeg {
         max_lines: JDIMENSION,
     ) -> JDIMENSION {
         (self.jpeg_read_scanlines)(cinfo, scanlines, max_lines)
+    }
+    pub unsafe fn jpeg_crop_scanline(
+        &self,
+        cinfo: j_decompress_ptr,
+        xoffset: *mut JDIMENSION,
+        width: *mut JDIMENSION,
+    ) -> () {
+        (self.jpeg_crop_scanline)(cinfo, xoffset, width)
     }
     pub unsafe fn jpeg_has_multiple_scans(&self, cinfo: j_decompress_ptr) -> boolean {
         (self.jpeg_has_multiple_scans)(cinfo)

@@ -2,7 +2,7 @@
 //!
 //! Each batch norm is folded into the preceding convolution, which gives the same logits with half
 //! the memory traffic (Jacob et al., "Quantization and Training of Neural Networks for Efficient
-//! Integer-Arithmetic-Only Inference", 2017, section 3.2). Tensors use the channels-last memory
+//! Integer-Arithmetic-Only Inference", 2017, section 3.2). ResNet's tensors use the channels-last memory
 //! format, in which libtorch's convolution and pooling are fastest.
 //!
 //! The forward pass uses only the fallible (`f_`) operators, so that running out of memory is an

@@ -7,7 +7,7 @@
 
 use tch::{TchError, Tensor};
 
-use crate::layers::{Layer, channels_last};
+use crate::layers::Layer;
 use crate::model::Module;
 
 pub(super) struct LeNet {
@@ -37,8 +37,8 @@ impl LeNet {
 impl Module for LeNet {
     fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
         // Max pooling and ReLU commute, and pooling first leaves ReLU a quarter of the work.
-        let pool = |activations: Tensor| activations.f_max_pool2d(2, 2, 0, 1, false)?.f_relu();
-        let activations = pool(self.conv1.convolve(&channels_last(images)?, 1, 2)?)?;
+        let pool = |activations: Tensor| pool_pairs(&pool_pairs(&activations, 2)?, 3)?.f_relu();
+        let activations = pool(self.conv1.convolve(images, 1, 2)?)?;
         let activations = pool(self.conv2.convolve(&activations, 1, 0)?)?;
         let hidden = self.fc1.linear(&activations.f_flatten(1, -1)?)?.f_relu()?;
         self.fc2.linear(&hidden)?.f_relu()
@@ -51,4 +51,15 @@ impl Module for LeNet {
     fn batch_size_max(&self) -> usize {
         16
     }
+
+    fn useful_threads(&self, images: usize) -> usize {
+        (images / 4).max(1)
+    }
+}
+
+/// Returns the maximum of each two neighbours along `dimension`. For so few channels, two such steps
+/// are faster than `max_pool2d`.
+fn pool_pairs(activations: &Tensor, dimension: i64) -> Result<Tensor, TchError> {
+    let every_other = |first| activations.f_slice(dimension, first, None, 2);
+    every_other(0)?.f_maximum(&every_other(1)?)
 }

@@ -1,5 +1,7 @@
 //! Runs LeNet or ResNet-50, on the CPU's compute threads or on a GPU.
 
+use std::ffi::c_void;
+
 use dlc_inference::runner::{Images, Model, Readiness};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::{Architecture, InputSpec};
@@ -41,6 +43,11 @@ pub(super) trait Module: Send {
     /// Returns the maximum batch size per compute thread. Larger batches amortize the overhead of
     /// each operator, but their activations should fit in the CPU cache.
     fn batch_size_max(&self) -> usize;
+
+    /// Returns how many threads are worth waking for this many images.
+    fn useful_threads(&self, _images: usize) -> usize {
+        usize::MAX
+    }
 }
 
 /// A model that runs on libtorch in this process.
@@ -69,6 +76,7 @@ impl TorchModel {
         gpu: Option<u8>,
     ) -> Result<TorchModel, BackendError> {
         retain_freed_memory();
+        set_onednn_enabled(architecture != Architecture::Lenet);
         let target = match gpu {
             Some(index) => (Kind::Half, Device::Cuda(index.into())),
             None => (Kind::Float, Device::Cpu),
@@ -101,7 +109,7 @@ impl TorchModel {
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, TchError> {
         let count = images.list.len();
-        let threads = rayon::current_num_threads();
+        let threads = self.module.useful_threads(count).min(rayon::current_num_threads());
         let (_, device) = self.target;
         if count < threads || device.is_cuda() {
             return self.compute(&images.values(0..count), threads, outputs);
@@ -174,6 +182,19 @@ pub(super) fn set_intra_op_threads(threads: usize) {
     if tch::get_num_threads() != threads {
         tch::set_num_threads(threads);
     }
+}
+
+/// Does what `torch.backends.mkldnn.enabled` does, which `tch` lacks. oneDNN takes longer to plan one
+/// of LeNet's convolutions than libtorch's own code takes to compute it.
+fn set_onednn_enabled(is_enabled: bool) {
+    unsafe extern "C" {
+        #[link_name = "_ZN2at13globalContextEv"]
+        fn global_context() -> *mut c_void;
+        #[link_name = "_ZN2at7Context20setUserEnabledMkldnnEb"]
+        fn set_user_enabled_mkldnn(context: *mut c_void, is_enabled: bool);
+    }
+    // SAFETY: these are `at::globalContext()` and a method of its result that only stores the flag.
+    unsafe { set_user_enabled_mkldnn(global_context(), is_enabled) }
 }
 
 /// Makes glibc's allocator retain up to 256 MiB of freed memory for the next batch. Returning it to

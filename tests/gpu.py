@@ -37,7 +37,7 @@ def run(device, model, images, directory):
     programs = Path(os.environ["DLC_BIN"])
     key = ["--cluster-key", directory / "key"]
     listen = ["--listen", "127.0.0.1:0", *key]
-    options = ["--join", "--http", "off", "--data-dir", directory / "node", "--share", images]
+    options = ["--http", "off", "--data-dir", directory / "node", "--share", images]
     servers = []
 
     def dlc(*arguments):
@@ -51,6 +51,7 @@ def run(device, model, images, directory):
         servers.append(start([programs / "introducer", *listen], directory))
         node = [programs / "node", "--introducer", servers[0][1], "--device", device]
         servers.append(start([*node, *listen, *options], directory))
+        dlc("join")
         rows = dlc("infer", model, images, "--task", "raw", "--out", "-")
         (status,) = dlc("status")
     finally:

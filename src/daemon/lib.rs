@@ -15,7 +15,7 @@
 //! | `node` | owns the node state machine: Raft, SDFS, jobs, coordinator | `node_driver` |
 //! | `log` | appends to the write-ahead log and syncs it | `storage::writers` |
 //! | `disk` | saves identity and history, removes blobs, monitors space | `storage::writers` |
-//! | `connections` | accepts TCP connections, enforces their limits | `net::connections` |
+//! | `connections` | accepts TCP connections, holds them until they speak, enforces their limits | `net::connections` |
 //! | `connection-N` | authenticates and serves one connection | `node_service` |
 //! | `forward`, `sync` | forward an upload to other nodes, and sync it locally | `node_service` |
 //! | `peer-N` | sends this node's messages to one member | `net::peers` |
@@ -30,7 +30,7 @@
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | up to 16 per directory, 64 per bucket: make all accesses to it, and may hang | `dlc_source::IoThreads` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
-//! | `infer` | drives the runners of the models, one task at a time | `worker::infer` |
+//! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
 //! | `compute-N` | Rayon pool for `preprocess`, one thread per core. Each runner has its own | `start` |
 //! | `sandbox` | one per subprocess, which the kernel kills when this thread ends | [`dlc_util::sandbox`] |
 //! | `text-encoder` | ends the subprocess of the text encoder when it is idle | `dlc_inference` |
@@ -81,7 +81,8 @@
 //! | `node` | `writer` | orders | 1 | the newer ones replace them |
 //! | `node` | `sources` | checks, pages to list | 64 | `node` queues locally |
 //! | `share`, `compute-N` | `preprocess` | files read in place | 2 per `share` thread | `preprocess` starts no further read |
-//! | `preprocess` | `infer` | decoded tasks | 1 | `preprocess` blocks |
+//! | `preprocess` | `infer` | tasks | 1 | never full |
+//! | `preprocess` | `infer` | the decoded images of a task (`worker::feed`) | 48 MiB or more | `preprocess` starts no further read |
 //! | `log`, `disk`, `fetch-N`, `job-files`, `writer`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
 //! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!
@@ -113,7 +114,6 @@ mod node_driver;
 mod node_service;
 mod parts;
 mod ping_handle;
-mod priority;
 mod process;
 mod shared;
 mod start;

@@ -30,7 +30,6 @@ use crate::node_driver::{InputChannels, InputSenders, NodeDriver, OutputChannels
 use crate::node_service::NodeService;
 use crate::parts::WriterThreads;
 use crate::ping_handle::{PingCommand, PingHandle};
-use crate::priority::Priority;
 use crate::process::{Daemon, StartError};
 use crate::shared::Shared;
 use crate::storage::incoming::ActiveUploads;
@@ -47,6 +46,7 @@ use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
 use crate::worker::local_models::LocalModels;
 use crate::worker::preprocess::{AssignedTask, PreprocessThread};
 use crate::worker::sources::{self, JobSources, SourceCommand, SourcesThread};
+use dlc_util::priority::Priority;
 
 /// Log size, in bytes, that triggers compaction into a snapshot. Every node keeps the log in memory,
 /// where its small entries take several times as much.

@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use crate::clock::Clock;
 use crate::disk::DiskError;
-use crate::priority::Priority;
 use crate::system::SystemError;
+use dlc_util::priority::Priority;
 
 /// Why the process exits.
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use dlc_model::backend::BackendError;
 use dlc_model::{heif, isolated, preprocess};
+use dlc_util::priority::Priority;
 use dlc_util::sandbox::{
     Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
@@ -47,6 +48,7 @@ pub fn run_if_sandboxed() {
 fn serve_onnx(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
     if let Some(gpu) = options.gpu {
+        Priority::Feeder.apply();
         let (server, opened) = gpu::enter(gpu)?;
         return serve_model(server, &options, |file| {
             opened.as_ref().map_err(BackendError::clone)?;

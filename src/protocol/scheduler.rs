@@ -308,7 +308,9 @@ pub struct TaskResult {
     pub digests: BTreeMap<u32, Digest>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
-    /// Where its time has gone, apart from waiting, which the coordinator measures.
+    /// The time from its arrival to its end.
+    pub duration: Duration,
+    /// Where that has gone.
     pub stages: StageTimes,
     /// The indexes of the inputs that are [`TwelveBitImages`].
     pub twelve_bit_inputs: BTreeSet<u32>,
@@ -322,6 +324,7 @@ impl TaskResult {
             rows,
             digests: BTreeMap::new(),
             waited,
+            duration: Duration::ZERO,
             stages: StageTimes::default(),
             twelve_bit_inputs: BTreeSet::new(),
         }

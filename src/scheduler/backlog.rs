@@ -29,7 +29,7 @@ use crate::jobs::Job;
 /// of the running task still has work.
 const PREFETCH_TASKS: usize = 2;
 /// The greatest depth in inputs. A node cannot hold more, and larger tasks hide their own reads.
-const PREFETCH_INPUTS_MAX: usize = 1_024;
+const PREFETCH_INPUTS_MAX: usize = 256;
 /// The least prefetch depth for objects in a bucket and entries of a list, in inputs. It hides the store's latency: 160 ms
 /// on a node that classifies 300 images/s.
 const PREFETCH_OBJECTS_MIN: usize = 48;

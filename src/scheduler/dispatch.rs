@@ -32,11 +32,9 @@ const PREFETCH_JOBS_MAX: usize = 4;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
 /// Without a batch size, a task has at most this many images per compute thread while other jobs run.
-/// Fairness is only as fine as the tasks.
+/// Fairness is only as fine as the tasks. Those of a job that runs alone grow further, so that the gaps
+/// between them matter little.
 const AUTOMATIC_ROUNDS_MAX: usize = 8;
-/// The tasks of a job that runs alone grow to this duration, which makes the gaps between them matter
-/// little.
-const SOLE_TASK_DURATION: Duration = Duration::from_millis(500);
 /// The task size of a job whose reads have all failed. Failures take long too, but a task has them
 /// concurrently.
 const FAILING_TASK_INPUTS: usize = 16;
@@ -328,16 +326,15 @@ impl ActiveJob {
     ) -> usize {
         let parallelism = usize::from(record.status.as_ref().map_or(1, |it| it.parallelism.max(1)));
         let query = self.query_time(node);
-        let queries_in = |time: Duration| {
-            query.map_or(0, |one| time.as_nanos() / one.as_nanos().max(1)) as usize
-        };
+        let queries_in_time =
+            query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
         let waiting = self.backlog.waiting() + self.backlog.reserved_for(node);
         // Use whole rounds, so that no compute thread is idle during the last one.
-        let mut rounds = queries_in(TASK_DURATION_MAX).min(waiting) / parallelism;
+        let mut rounds = queries_in_time.min(waiting) / parallelism;
         if self.batch.is_none() {
             // A task at most doubles what the node has done, because it may be slower than the others.
             let finished = self.node_stats.get(node).map_or(0, |stats| stats.queries as usize);
-            let sole = if is_alone { queries_in(SOLE_TASK_DURATION).min(finished) } else { 0 };
+            let sole = if is_alone { finished } else { 0 };
             rounds = rounds.min(AUTOMATIC_ROUNDS_MAX.max(sole / parallelism));
             // Guided self-scheduling: when few inputs are left, every node gets some.
             rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));

@@ -98,8 +98,12 @@ const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
 const PROPOSAL_DELAY_MIN: Duration = Duration::from_millis(10);
 /// Every node receives every entry, so the delay grows with the cluster.
 const PROPOSAL_DELAY_PER_NODE: Duration = Duration::from_millis(1);
+/// Each entry makes the leader visit all jobs, so the delay grows with their number too.
+const PROPOSAL_DELAY_PER_JOB: Duration = Duration::from_micros(100);
 /// The longest delay. It also applies to tasks whose rows the client already has.
 const PROPOSAL_DELAY_MAX: Duration = Duration::from_millis(200);
+/// The leader visits the files of all jobs at most once per millisecond for each this many jobs.
+const JOBS_PER_MILLISECOND: usize = 20;
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
 const REPORT_GRACE: Duration = Duration::from_millis(200);
@@ -332,6 +336,8 @@ pub struct Scheduler {
     /// Whether the files of some job may need attention before `files_timer` fires.
     files_stale: bool,
     files_timer: Timer,
+    /// The earliest time for the next visit.
+    files_allowed_at: Time,
     /// The outputs for those files that have not been polled yet.
     outputs: VecDeque<SchedulerOutput>,
     finished: VecDeque<FinishedTask>,
@@ -541,7 +547,10 @@ impl Scheduler {
             }
             self.nothing_to_assign = true;
         }
-        if std::mem::take(&mut self.files_stale) {
+        if self.files_stale && self.files_timer.has_passed(now, self.files_allowed_at) {
+            self.files_stale = false;
+            let pause = Duration::from_millis((self.files.len() / JOBS_PER_MILLISECOND) as u64);
+            self.files_allowed_at = now + pause;
             let was_idle = self.nothing_to_assign;
             self.plan_files(now, jobs, holders);
             if was_idle && !self.nothing_to_assign {

@@ -52,6 +52,8 @@ pub struct LoadedModels {
     /// The loaded and failed models that no job or trial needs, and since when.
     idle: BTreeMap<ModelKey, Time>,
     next_idle_check: Time,
+    /// A revision of the jobs at which all their models were loaded, unless one was unloaded since.
+    complete_at: Option<u64>,
 }
 
 impl LoadedModels {
@@ -114,7 +116,12 @@ impl LoadedModels {
         let files = if let Some(files) = trial {
             files.clone()
         } else {
-            let mut needed = jobs.unfinished().map(|job| &job.model);
+            if self.complete_at == Some(jobs.revision()) {
+                return None;
+            }
+            let needed = jobs.unfinished().map(|job| &job.model);
+            let mut needed = needed.filter(|it| !self.loaded.contains_key(&it.key())).peekable();
+            self.complete_at = needed.peek().is_none().then(|| jobs.revision());
             let model = needed.find(|model| self.is_due(now, &model.key()))?;
             let Some(files) = locate(model) else {
                 let reason = "its files are no longer in SDFS: publish the model again".to_string();
@@ -167,6 +174,7 @@ impl LoadedModels {
 
     /// Records that these models were evicted, or that their runners have exited.
     pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
+        self.complete_at.take_if(|_| !models.is_empty());
         self.loaded.retain(|key, _| !models.contains(key));
     }
 

@@ -19,8 +19,8 @@ use crate::jobs::{Job, Jobs};
 use crate::retries::RETRY_INTERVAL;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{
-    ActiveJob, PROPOSAL_BYTES_MAX, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_PER_NODE,
-    PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
+    ActiveJob, PROPOSAL_BYTES_MAX, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_PER_JOB,
+    PROPOSAL_DELAY_PER_NODE, PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
 };
 
 impl Scheduler {
@@ -100,7 +100,7 @@ impl Scheduler {
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
         active.awaits_listing = job.is_listing() && !active.is_held();
         let mut stages = result.stages;
-        stages.add(Stage::Waiting, elapsed.saturating_sub(stages.total()));
+        stages.add(Stage::Waiting, elapsed.saturating_sub(result.duration));
         stages.merge(&task.idle);
         // A task without any accepted row says nothing about the node's speed.
         if !rows.is_empty() {
@@ -166,11 +166,13 @@ impl Scheduler {
             return;
         }
         let controls = self.new_controls(now, job, &rows.rows);
+        let job_count = self.jobs.len() as u32;
         let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
         active.accepted_rows += rows.rows.len();
         active.accepted_bytes += rows.bytes();
         let is_complete = active.backlog.uncomputed(job.row_count) == 0;
-        let delay = PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32;
+        let delay =
+            PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32 + PROPOSAL_DELAY_PER_JOB * job_count;
         let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
         let due = if is_complete { now } else { now + delay };
         let record = match job.spec.sink {

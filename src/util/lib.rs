@@ -5,6 +5,7 @@ pub mod atomic_file;
 pub mod dirs;
 pub mod file_lock;
 pub mod memory;
+pub mod priority;
 pub mod process;
 pub mod progress;
 pub mod sandbox;

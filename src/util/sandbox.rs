@@ -41,6 +41,8 @@ pub use self::server::{Request, Server, exit_after};
 
 /// The first argument of a sandbox process. The name of the workload follows.
 pub const SANDBOX_FLAG: &str = "--sandbox";
+/// Names the scratch directory of a process with a GPU. Mesa looks for this name.
+const SCRATCH_VARIABLE: &str = "XDG_RUNTIME_DIR";
 /// Size limit of a response, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// Size limit of a workload's error as JSON, in bytes.

@@ -23,9 +23,8 @@ use dlc_protocol::types::{Digest, JobId};
 use dlc_source::{FileError, IoThreads, Operation, RootError, Shares, Source, SourceError};
 use rayon::prelude::*;
 
-use super::inputs::{
-    Decoded, InPlaceInput, InputKey, Prepared, decode_file, error_row, unavailable, undecoded,
-};
+use super::decoder;
+use super::inputs::{Decoded, InPlaceInput, InputKey, Prepared, error_row, unavailable, undecoded};
 use super::load::LoadedModel;
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
@@ -410,6 +409,6 @@ fn check_content(
 }
 
 fn decode(file: &ExpectedFile, content: &[u8], manifest: &Manifest) -> Decoded {
-    let image = decode_file(content, manifest).map_err(undecoded)?;
+    let image = decoder::decode(content, &manifest.input).map_err(undecoded)?;
     Ok(Prepared { digest: file.header.map(|_| Digest::of(content)), ..image })
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::BackendError;
+use dlc_model::backend::{Backend, BackendError};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::postprocessor;
 use dlc_node::io::NodeEvent;
@@ -22,11 +22,12 @@ use dlc_protocol::stages::Stage;
 use dlc_protocol::types::{JobId, Time};
 use parking_lot::Mutex;
 
+use super::decoder;
 use super::feed::{Batch, Feed, Remainder};
 use super::load::{LoadedModel, ModelCache};
 use super::runner_deaths::RunnerDeaths;
-use crate::priority::Priority;
 use crate::shared::Shared;
+use dlc_util::priority::Priority;
 
 /// The outputs of a batch can be far larger than its rows: YOLOv5 returns 2 million values per image.
 /// So a batch has at most this many, which is 128 MiB.
@@ -56,6 +57,29 @@ struct Progress<'a> {
     deaths: &'a mut RunnerDeaths,
 }
 
+/// For how long the compute threads and the runners have worked, on average.
+struct BusyTimes {
+    decoding: Duration,
+    inference: Duration,
+}
+
+impl BusyTimes {
+    fn of(backend: &dyn Backend) -> BusyTimes {
+        BusyTimes { decoding: per_thread(decoder::total_time()), inference: backend.busy_time() }
+    }
+
+    fn since(&self, earlier: &BusyTimes) -> BusyTimes {
+        BusyTimes {
+            decoding: self.decoding.saturating_sub(earlier.decoding),
+            inference: self.inference.saturating_sub(earlier.inference),
+        }
+    }
+}
+
+fn per_thread(total: Duration) -> Duration {
+    total / rayon::current_num_threads() as u32
+}
+
 impl InferenceTask {
     pub(crate) fn new(
         assignment: &Assignment,
@@ -80,7 +104,31 @@ impl InferenceTask {
 
     fn run(&self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
         let backend = &self.loaded.backend;
-        let busy_before = backend.busy_time();
+        let started = BusyTimes::of(&**backend);
+        let Progress { mut result, decoding, .. } = self.run_batches(deaths, shared);
+        let finished = shared.clock.now();
+        shared.inference.end_batch(finished);
+        let elapsed = finished.since(self.assigned_at);
+        shared.counters.increment(Counter::Tasks);
+        shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
+
+        let Remainder { failures, waited, open_time } = self.feed.take_remainder();
+        result.rows.extend(failures);
+        result.rows.sort_by_key(|(index, _)| *index);
+        result.waited = waited;
+        result.duration = elapsed;
+        // The cores have also decoded for later tasks, and some of these images for earlier ones.
+        let busy = BusyTimes::of(&**backend).since(&started);
+        let idle = elapsed.saturating_sub(busy.decoding.max(busy.inference));
+        result.stages.is_on_gpu = backend.placement().is_on_gpu;
+        result.stages.add(Stage::Reading, idle.min(open_time));
+        result.stages.add(Stage::Decoding, per_thread(decoding));
+        result.stages.add(Stage::Inference, busy.inference);
+        result.stages.add(Stage::Waiting, idle.saturating_sub(open_time));
+        result
+    }
+
+    fn run_batches<'a>(&self, deaths: &'a mut RunnerDeaths, shared: &Shared) -> Progress<'a> {
         let result = TaskResult::new(self.id, Vec::new(), Duration::ZERO);
         let progress = Mutex::new(Progress { result, decoding: Duration::ZERO, deaths });
         let work = || {
@@ -92,29 +140,13 @@ impl InferenceTask {
         };
         let batches = self.input_count.div_ceil(self.feed.batch_size());
         std::thread::scope(|scope| {
-            for _ in 1..batches.min(BATCHES_PER_RUNNER * backend.placement().runners) {
+            for _ in 1..batches.min(BATCHES_PER_RUNNER * self.loaded.backend.placement().runners) {
                 // Without the thread, the others do its work.
                 let _ = std::thread::Builder::new().name("infer".into()).spawn_scoped(scope, work);
             }
             work();
         });
-        let finished = shared.clock.now();
-        shared.inference.end_batch(finished);
-        let elapsed = finished.since(self.assigned_at);
-        shared.counters.increment(Counter::Tasks);
-        shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
-
-        let Progress { mut result, decoding, .. } = progress.into_inner();
-        let Remainder { failures, waited, open_time } = self.feed.take_remainder();
-        result.rows.extend(failures);
-        result.rows.sort_by_key(|(index, _)| *index);
-        result.waited = waited;
-        result.stages.is_on_gpu = backend.placement().is_on_gpu;
-        result.stages.add(Stage::Decoding, decoding / rayon::current_num_threads() as u32);
-        result.stages.add(Stage::Inference, backend.busy_time().saturating_sub(busy_before));
-        let idle = elapsed.saturating_sub(result.stages.total());
-        result.stages.add(Stage::Reading, idle.min(open_time));
-        result
+        progress.into_inner()
     }
 
     fn run_batch(&self, batch: Batch, progress: &Mutex<Progress>) {
@@ -174,7 +206,7 @@ pub(crate) fn run(
     models: &ModelCache,
     shared: &Shared,
 ) {
-    Priority::Compute.apply();
+    Priority::Feeder.apply();
     let mut deaths = RunnerDeaths::default();
     for task in tasks {
         let result = task.run(&mut deaths, shared);

@@ -2,7 +2,7 @@
 //! the compute threads. Files on a share are passed on to [`in_place`](super::in_place).
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_model::input_image::InputImage;
@@ -227,7 +227,7 @@ fn decode_stored(
 }
 
 fn decode_replica(content: Result<Vec<u8>, ReadError>, manifest: &Manifest) -> Decoded {
-    match content.map(|content| decode_file(&content, manifest)) {
+    match content.map(|content| decoder::decode(&content, &manifest.input)) {
         Ok(decoded) => decoded.map_err(undecoded),
         // This is permanent. Other reads may succeed once a holder is back.
         Err(ReadError::TooLarge { bytes, .. }) => Err(error_row(ConvertError::TooLarge(bytes))),
@@ -242,7 +242,9 @@ fn decode_staged(
     let decode = |image: &Result<StagedImage, StagedError>| {
         let image = image.as_ref().map_err(unavailable)?;
         let decoded = match image.encoding {
-            ImageEncoding::File => decode_file(&image.bytes, manifest).map_err(error_row),
+            ImageEncoding::File => {
+                decoder::decode(&image.bytes, &manifest.input).map_err(error_row)
+            }
             ImageEncoding::Pixels { width, height } => {
                 let geometry = Geometry::new(width, height);
                 let image = InputImage::of_crop(image.bytes.to_vec(), geometry, &manifest.input);
@@ -264,11 +266,4 @@ fn decode_staged(
         return images.iter().map(decode).collect();
     }
     images.par_iter().map(decode).collect()
-}
-
-/// Converts an image file if necessary, and decodes it for the model.
-pub(crate) fn decode_file(file: &[u8], manifest: &Manifest) -> Result<Prepared, DecodeError> {
-    let started = Instant::now();
-    let (image, geometry) = decoder::decode(file, &manifest.input)?;
-    Ok(Prepared { image, geometry, digest: None, decoding: started.elapsed() })
 }

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 
 use super::download_cache::DownloadCache;
 use crate::clock::Clock;
-use crate::priority::Priority;
 use crate::storage::reader::{ReadError, ReplicaReader};
+use dlc_util::priority::Priority;
 
 /// Size limit of a model file, in bytes.
 const MODEL_BYTES_MAX: u64 = 2 << 30;

@@ -3,14 +3,14 @@
 //! It is driven by the scheduler's hints, which list the inputs that this node is likely to be
 //! assigned next.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::{AssignedInput, Assignment};
+use dlc_protocol::scheduler::Assignment;
 use dlc_protocol::types::Time;
 
-use super::inputs::{InputId, InputKey, LocatedInput, Prepared, batch_length};
+use super::inputs::{InputKey, LocatedInput, Prepared, batch_length};
 
 /// Maximum number of queued inputs. Further hints are ignored.
 const PENDING_MAX: usize = 8_192;
@@ -64,31 +64,17 @@ impl Prefetcher {
         }
     }
 
-    /// Removes and returns the cached inputs of a task. Cache misses are dropped from the prefetch
-    /// queue, because the task reads and decodes them itself.
-    pub(crate) fn take(
-        &mut self,
-        model: &ModelKey,
-        inputs: &[AssignedInput],
-    ) -> Vec<Option<Prepared>> {
-        let mut missing = BTreeSet::new();
-        let take = |input: &AssignedInput| {
-            let key = InputKey { id: InputId::from(&input.content), model: model.digest };
-            let key_range = (key.clone(), 0)..=(key.clone(), u64::MAX);
-            let first_key = self.decoded.range(key_range).next().map(|(key, _)| key.clone());
-            let decoded = first_key.and_then(|key| self.decoded.remove(&key));
-            let decoded = decoded.map(|(_, decoded)| decoded);
-            match &decoded {
-                Some(decoded) => self.decoded_bytes -= decoded.bytes(),
-                None => drop(missing.insert(key.id)),
-            }
-            decoded
-        };
-        let taken = inputs.iter().map(take).collect();
-        if !missing.is_empty() {
-            self.pending.retain(|hint| hint.model != *model || !missing.contains(&hint.input.id()));
-        }
-        taken
+    /// Removes and returns a cached input.
+    pub(crate) fn take(&mut self, key: &InputKey) -> Option<Prepared> {
+        let copies = (key.clone(), 0)..=(key.clone(), u64::MAX);
+        let (_, (_, decoded)) = self.decoded.extract_if(copies, |_, _| true).next()?;
+        self.decoded_bytes -= decoded.bytes();
+        Some(decoded)
+    }
+
+    /// Drops the hints for the inputs that a task reads itself.
+    pub(crate) fn cancel(&mut self, is_read: impl Fn(&InputKey) -> bool) {
+        self.pending.retain(|hint| !is_read(&hint.input.key(hint.model.digest)));
     }
 
     /// Returns the next batch to prefetch and its model, unless the cache has `capacity` bytes. The
@@ -131,12 +117,12 @@ impl Prefetcher {
 #[cfg(test)]
 mod tests {
     use dlc_model::input_image::{InputImage, Layout, Samples};
-    use dlc_protocol::scheduler::{AssignmentId, InputRef, PrefetchHint};
+    use dlc_protocol::scheduler::{AssignedInput, AssignmentId, InputRef, PrefetchHint};
     use dlc_protocol::staging::StagedId;
     use dlc_protocol::types::{Digest, JobId, Term};
 
     use super::*;
-    use crate::worker::inputs::BATCH_INPUTS_MAX;
+    use crate::worker::inputs::{BATCH_INPUTS_MAX, InputId};
 
     const CAPACITY: usize = 1 << 20;
 
@@ -188,8 +174,9 @@ mod tests {
 
     /// Takes these inputs, and returns the first element of each cache hit.
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
-        let inputs: Vec<AssignedInput> = counters.iter().map(|counter| input(*counter)).collect();
-        let taken = prefetcher.take(model, &inputs).into_iter();
+        let key =
+            |counter: &u64| InputKey { id: (&input(*counter).content).into(), model: model.digest };
+        let taken = counters.iter().map(|counter| prefetcher.take(&key(counter)));
         taken.map(|it| it.map(|it| it.image.bytes[0].into())).collect()
     }
 
@@ -226,6 +213,7 @@ mod tests {
         decode(&mut prefetcher, second(0), 2);
         let taken = take(&mut prefetcher, &model(1), &[0, last]);
         assert_eq!(taken, [Some(0.0), None]);
+        prefetcher.cancel(|key| key.id == InputId::from(&input(last).content));
         assert!(prefetcher.is_idle());
     }
 

@@ -18,7 +18,7 @@ use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, TaskResult};
-use dlc_protocol::types::{Digest, Time};
+use dlc_protocol::types::{Digest, Member, Time};
 
 use super::decoder;
 use super::feed::{self, Feed};
@@ -55,6 +55,21 @@ struct OpenTask {
     /// See [`TaskResult::waited`].
     waited: Duration,
     feed: Arc<Feed>,
+}
+
+impl OpenTask {
+    /// Passes on those of `inputs` that are prefetched, and awaits the others.
+    fn add(&mut self, inputs: &[AssignedInput], holders: &[Member], prefetcher: &mut Prefetcher) {
+        for input in inputs {
+            let key = InputKey { id: InputId::from(&input.content), model: self.model };
+            if let Some(prepared) = prefetcher.take(&key) {
+                self.feed.push(input.index, Ok(prepared));
+            } else {
+                self.awaited.insert(key, input.index);
+                self.unread.push_back(LocatedInput::new(input, holders));
+            }
+        }
+    }
 }
 
 impl Drop for OpenTask {
@@ -165,18 +180,16 @@ impl PreprocessThread {
             waited: self.reader.waited_since(assigned_at),
             feed: self.feed.clone(),
         };
-        let prefetched = self.prefetcher.take(&assignment.model, &assignment.inputs);
-        for (input, prefetched) in assignment.inputs.iter().zip(prefetched) {
-            if let Some(prepared) = prefetched {
-                task.feed.push(input.index, Ok(prepared));
-            } else {
-                let located = LocatedInput::new(input, &assignment.holders);
-                task.awaited.insert(located.key(task.model), input.index);
-                task.unread.push_back(located);
-            }
-        }
-        self.task = Some(task).filter(|task| !task.awaited.is_empty());
+        // The model starts on the first batch while the other inputs are looked up.
+        let first_count = self.feed.batch_size().min(assignment.inputs.len());
+        let (first, others) = assignment.inputs.split_at(first_count);
+        task.add(first, &assignment.holders, &mut self.prefetcher);
         let _ = self.infer.send(inference);
+        task.add(others, &assignment.holders, &mut self.prefetcher);
+        if !task.awaited.is_empty() {
+            self.prefetcher.cancel(|key| task.awaited.contains_key(key));
+            self.task = Some(task);
+        }
         self.prefetcher.add_hints(&mut assignment, assigned_at);
     }
 

@@ -6,6 +6,7 @@ use dlc_model::backend::GpuError;
 use dlc_util::sandbox::vulkan_manifests;
 use ort::device::Device;
 use ort::environment::Environment;
+use ort::memory::DeviceType;
 use ort::session::builder::SessionBuilder;
 
 use super::{find_library, load_library};
@@ -44,7 +45,9 @@ pub(super) fn register(environment: &Environment) -> Result<String, GpuError> {
     let plugin = find_library(PLUGIN).unwrap_or_default();
     environment.register_ep_library("webgpu", plugin).map_err(failed)?;
     let device = first_device(environment).ok_or(GpuError::NoSuchGpu { index: 0, count: 0 })?;
-    Ok(device.hardware_device().vendor().map_err(failed)?.into())
+    let hardware = device.hardware_device();
+    let vendor = hardware.vendor().map_err(failed)?;
+    Ok(if hardware.ty() == DeviceType::CPU { "a software driver" } else { vendor }.into())
 }
 
 fn first_device(environment: &Environment) -> Option<Device<'_>> {

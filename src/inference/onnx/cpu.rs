@@ -39,10 +39,10 @@ const MEMORY_FACTOR: u64 = 4;
 const IMAGE_BYTES_MIN: u64 = 4 << 20;
 /// Added to the time limit of every batch.
 const TIME_SLACK: Duration = Duration::from_millis(300);
-/// The threads wait for each other at the end of a round, so it has at least this many images for
-/// each. That of a fast model has more: up to this time and this many bytes per thread.
-const ROUND_IMAGES_PER_THREAD: usize = 8;
-const ROUND_TIME: Duration = Duration::from_millis(40);
+/// The threads wait for each other at the end of a round, so it has this many bytes of images for
+/// each, within these numbers of images.
+const ROUND_IMAGES_PER_THREAD_MIN: usize = 8;
+const ROUND_IMAGES_PER_THREAD_MAX: usize = 128;
 const ROUND_BYTES_PER_THREAD: usize = 4 << 20;
 
 /// The sessions for one ONNX file, and the resource use measured during warm-up.
@@ -101,12 +101,11 @@ impl CpuModel {
         let time = process_cpu_time();
         let signature = Signature::probe(&intra_op, &input, &graph)?;
         let activation_bytes = process_memory("VmData:").saturating_sub(bytes);
-        let image_bytes =
-            activation_bytes.max(IMAGE_BYTES_MIN) + (input.len() * size_of::<f32>()) as u64;
+        let image_bytes = activation_bytes + (input.len() * size_of::<f32>()) as u64;
         let image_time = (process_cpu_time() - time) / signature.warm_up_images as u32;
         let batch_size = signature.required_batch_size().unwrap_or_else(|| {
             (BATCH_TIME_TARGET.div_duration_f32(image_time) as usize)
-                .min((BATCH_BYTES_TARGET / image_bytes) as usize)
+                .min((BATCH_BYTES_TARGET / image_bytes.max(IMAGE_BYTES_MIN)) as usize)
                 .clamp(1, BATCH_SIZE_MAX.max(SMALL_BATCH_VALUES / input.len()))
         });
         Ok(CpuModel {
@@ -135,7 +134,8 @@ impl CpuModel {
     /// Estimates the memory for the batches that run at once.
     fn activation_bytes(&self) -> u64 {
         let threads = self.per_thread.as_ref().map_or(0, |_| rayon::current_num_threads());
-        self.image_bytes * (self.batch_size * (threads + 1)) as u64
+        let least = IMAGE_BYTES_MIN * self.batch_size.min(BATCH_SIZE_MAX) as u64;
+        least.max(self.image_bytes * self.batch_size as u64) * (threads + 1) as u64
     }
 
     /// Runs the images in `range` as one batch. Exceeding its time limit kills this process.
@@ -186,11 +186,10 @@ impl Model for CpuModel {
     }
 
     fn readiness(&self) -> Readiness {
-        let by_time = ROUND_TIME.div_duration_f32(self.image_time) as usize;
         let by_bytes = ROUND_BYTES_PER_THREAD / InputImage::decoded_bytes_max(&self.input);
         let fixed_batch = self.signature.fixed_batch.unwrap_or(1);
-        let per_thread = by_time.min(by_bytes);
-        let per_thread = per_thread.max(ROUND_IMAGES_PER_THREAD).next_multiple_of(fixed_batch);
+        let per_thread = by_bytes.clamp(ROUND_IMAGES_PER_THREAD_MIN, ROUND_IMAGES_PER_THREAD_MAX);
+        let per_thread = per_thread.next_multiple_of(fixed_batch);
         Readiness { round_images: per_thread * rayon::current_num_threads(), operators: None }
     }
 }

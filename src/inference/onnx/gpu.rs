@@ -22,7 +22,7 @@ use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, Runne
 
 /// A batch grows until it takes this long, which dwarfs the cost of launching its kernels, or until
 /// it has this many input values.
-const BATCH_TIME: Duration = Duration::from_millis(25);
+const BATCH_TIME: Duration = Duration::from_millis(15);
 const BATCH_VALUES_MAX: usize = 64 << 20;
 /// A batch may take this multiple of its time in the warm-up.
 const TIME_FACTOR: u32 = 8;
@@ -89,8 +89,22 @@ impl GpuModel {
         let values = vec![0.5; size * input.len()];
         let names = self.signature.batched_outputs(size);
         let started = Instant::now();
-        self.signature.run(&self.session.lock(), &values, layout, &names)?;
+        self.run_batch(&values, layout, &names)?;
         Ok(started.elapsed())
+    }
+
+    /// Queues a batch for the runner's only compute thread, which starts it as soon as the previous one
+    /// has ended. A thread that had to wake up for that would leave the GPU idle.
+    fn run_batch(
+        &self,
+        values: &[f32],
+        layout: Layout,
+        names: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        rayon::scope(|_| {
+            let _limit = TimeLimit::of_wall_clock(TIME_SLACK + TIME_FACTOR * self.batch_time)?;
+            self.signature.run(&self.session.lock(), values, layout, names)
+        })
     }
 }
 
@@ -102,9 +116,7 @@ impl Model for GpuModel {
             let size = if can_split { self.batch_size.load(Ordering::Relaxed) } else { 1 };
             let size = size.min(images.list.len() - tensors.len());
             let values = images.values(tensors.len()..tensors.len() + size);
-            let session = self.session.lock();
-            let _limit = TimeLimit::of_wall_clock(TIME_SLACK + TIME_FACTOR * self.batch_time)?;
-            match self.signature.run(&session, &values, first.layout, outputs) {
+            match self.run_batch(&values, first.layout, outputs) {
                 Err(BackendError::BatchOutOfMemory) if size > 1 => {
                     self.batch_size.fetch_min(size / 2, Ordering::Relaxed);
                 }

@@ -30,7 +30,7 @@ impl Images<'_> {
 
 /// A model in the current process.
 pub trait Model: Send + Sync {
-    /// Like [`Backend::run`](dlc_model::backend::Backend::run). On the CPU, it computes on the
+    /// Like [`Backend::run`](dlc_model::backend::Backend::run). It computes on the
     /// current Rayon pool.
     ///
     /// # Errors
@@ -52,8 +52,9 @@ pub fn serve_model<M: Model>(
     options: &RunnerOptions,
     load: impl Fn(&[u8]) -> Result<M, BackendError> + Sync,
 ) -> io::Result<()> {
-    // The thread that receives a request also computes, which saves two wake-ups per round.
-    let pool = rayon::ThreadPoolBuilder::new().num_threads(options.threads).use_current_thread();
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(options.threads);
+    // On the CPU, the thread that receives a request also computes, which saves two wake-ups per round.
+    let pool = if options.gpu.is_some() { pool } else { pool.use_current_thread() };
     pool.thread_name(|index| format!("compute-{index}"))
         .build_global()
         .map_err(io::Error::other)?;

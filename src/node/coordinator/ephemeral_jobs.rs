@@ -73,9 +73,16 @@ impl Coordinator {
         Ok(Reply::Delivery(delivery))
     }
 
-    /// Removes the ephemeral jobs that were released or cancelled.
-    pub(super) fn end_ephemeral_jobs(&mut self, ctx: &mut Context) {
-        let over = ctx.state.jobs.unfinished().filter(|job| job.is_ephemeral() && job.cancelled);
+    /// Grants leases to new ephemeral jobs, and removes those that were released or cancelled.
+    pub(super) fn follow_ephemeral_jobs(&mut self, ctx: &mut Context) {
+        let jobs = &ctx.state.jobs;
+        if self.followed_revision.replace(jobs.revision()) == Some(jobs.revision()) {
+            return;
+        }
+        for job in jobs.unfinished().filter(|job| job.is_ephemeral() && !job.cancelled) {
+            self.leases.get(ctx.now, job.id);
+        }
+        let over = jobs.unfinished().filter(|job| job.is_ephemeral() && job.cancelled);
         let over: BTreeSet<JobId> = over.map(|job| job.id).collect();
         for &job in over.difference(&self.ending) {
             let at = ctx.wall_now();
@@ -84,14 +91,10 @@ impl Coordinator {
         self.ending = over;
     }
 
-    /// Grants leases to new ephemeral jobs, and cancels those whose leases have expired.
+    /// Cancels the ephemeral jobs whose leases have expired.
     pub(super) fn expire_leases(&mut self, ctx: &mut Context) {
         let now = ctx.now;
-        let jobs = &ctx.state.jobs;
-        self.leases.0.retain(|job, _| !jobs.is_over(*job));
-        for job in jobs.unfinished().filter(|job| job.is_ephemeral() && !job.cancelled) {
-            self.leases.get(now, job.id);
-        }
+        self.leases.0.retain(|job, _| !ctx.state.jobs.is_over(*job));
         for (job, lease) in self.leases.0.iter_mut().filter(|(_, lease)| lease.expires <= now) {
             lease.expires = now + LEASE_TTL;
             if !failpoints::is_active(Failpoint::LeaseNeverExpires) {

@@ -88,6 +88,8 @@ pub(crate) struct Coordinator {
     leases: Leases,
     /// The ephemeral jobs whose removal is proposed.
     ending: BTreeSet<JobId>,
+    /// The revision of the jobs that `ending` and the leases reflect.
+    followed_revision: Option<u64>,
     publications: PublicationDeadlines,
 }
 
@@ -110,6 +112,7 @@ impl Coordinator {
             pending: PendingRequests::default(),
             leases: Leases::default(),
             ending: BTreeSet::new(),
+            followed_revision: None,
             publications: PublicationDeadlines::default(),
         };
         coordinator.handle_view(ctx);
@@ -139,8 +142,8 @@ impl Coordinator {
         self.uploads.handle_timeout(ctx.now);
         self.planner.handle_timeout(ctx.now);
         self.commit_new_files(ctx);
+        self.follow_ephemeral_jobs(ctx);
         self.expire_leases(ctx);
-        self.end_ephemeral_jobs(ctx);
         self.publications.advance(ctx);
         self.schedule(ctx);
         self.repair(ctx);

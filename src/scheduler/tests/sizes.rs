@@ -6,8 +6,8 @@ use dlc_protocol::scheduler::{AssignmentId, TaskResult};
 use dlc_protocol::types::Term;
 use test_fixtures::{inputs, row};
 
-use super::NO_INPUTS;
 use super::sealing::leader;
+use super::{Leader, NO_INPUTS, spec};
 use crate::buffer::BUFFER_BYTES_MAX;
 
 const MIB: usize = 1 << 20;
@@ -54,4 +54,22 @@ fn a_job_waits_while_its_buffer_is_full() {
     assert_eq!(leader.commit_segment(), Vec::from_iter(0..8), "a quarter of the buffer");
     assert_eq!(leader.inputs('a'), [32]);
     assert_eq!(leader.commit_segment(), Vec::from_iter(8..16));
+}
+
+#[test]
+fn tasks_without_a_batch_size_grow_only_while_their_job_runs_alone() {
+    let mut leader = Leader::elected(super::Jobs::default(), "a");
+    leader.parallelism = 2;
+    let submit =
+        |leader: &mut Leader| super::start(&mut leader.jobs, spec("lenet"), inputs(10_000).into());
+    submit(&mut leader);
+    leader.report('a', leader.status(0), None);
+    let finish = |leader: &mut Leader| {
+        leader.wait(1);
+        leader.succeed('a').len()
+    };
+    let sizes = Vec::from_iter((0..9).map(|_| finish(&mut leader)));
+    assert_eq!(sizes, [16, 18, 36, 72, 144, 288, 576, 1_024, 1_024]);
+    submit(&mut leader);
+    assert!((0..5).all(|_| finish(&mut leader) <= 16));
 }

@@ -13,7 +13,7 @@ use landlock::{
     RulesetAttr as _, RulesetCreatedAttr as _, RulesetError, Scope, path_beneath_rules,
 };
 
-use super::Hardware;
+use super::{Hardware, SCRATCH_VARIABLE};
 
 /// The newest version whose restrictions are requested. An older kernel applies those that it has.
 const LANDLOCK_ABI: ABI = ABI::V6;
@@ -87,6 +87,8 @@ fn allow_only(readable: &[PathBuf], devices: &[PathBuf]) -> Result<(), RulesetEr
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
     // Mesa lists the devices. The others there control the screen.
     let gpu_directory = (!devices.is_empty()).then_some("/dev/dri");
+    let scratch = std::env::var_os(SCRATCH_VARIABLE);
+    let write = AccessFs::MakeReg | AccessFs::WriteFile | AccessFs::Truncate | AccessFs::RemoveFile;
     Ruleset::default()
         .handle_access(AccessFs::from_all(LANDLOCK_ABI))?
         .handle_access(AccessNet::from_all(LANDLOCK_ABI))?
@@ -95,6 +97,7 @@ fn allow_only(readable: &[PathBuf], devices: &[PathBuf]) -> Result<(), RulesetEr
         .add_rules(path_beneath_rules(readable, read))?
         .add_rules(path_beneath_rules(gpu_directory, AccessFs::ReadDir))?
         .add_rules(path_beneath_rules(devices, read | AccessFs::WriteFile | AccessFs::IoctlDev))?
+        .add_rules(path_beneath_rules(scratch, read | write))?
         .restrict_self()
         .map(drop)
 }

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Sender, bounded};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tempfile::TempDir;
 
 use super::shared_memory::SharedMemory;
-use super::{SANDBOX_FLAG, SandboxError, receive, receive_response, send};
+use super::{SANDBOX_FLAG, SCRATCH_VARIABLE, SandboxError, receive, receive_response, send};
 
 /// This link resolves to the running executable even if the file has since been replaced.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -84,7 +85,8 @@ impl Sandbox {
         Sandbox::start_with(program, arguments, shared_bytes, None)
     }
 
-    /// Like [`Sandbox::start`], for a process that searches the directory `libraries` first.
+    /// Like [`Sandbox::start`]. A process with `libraries` opens a GPU: it searches that directory
+    /// first, and has a scratch directory until it serves, in which a driver may create anonymous files.
     ///
     /// # Errors
     ///
@@ -95,8 +97,11 @@ impl Sandbox {
         shared_bytes: usize,
         libraries: Option<&Path>,
     ) -> Result<Sandbox, SandboxError> {
-        let sandbox = Sandbox::spawn(program, arguments, shared_bytes, libraries)
-            .map_err(|error| SandboxError::Spawn(format!("{}: {error}", program.display())))?;
+        let failed = |error| SandboxError::Spawn(format!("{}: {error}", program.display()));
+        let mut command = sandbox_command(program, arguments);
+        let configure = |libraries| configure_gpu(&mut command, libraries);
+        let _scratch = libraries.map(configure).transpose().map_err(failed)?;
+        let sandbox = Sandbox::spawn(command, shared_bytes).map_err(failed)?;
         let stderr = sandbox.child.lock().stderr.take().expect("it is piped");
         let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
             return Ok(sandbox);
@@ -107,32 +112,11 @@ impl Sandbox {
         Err(diagnostic.lines().last().map_or(death, |line| SandboxError::Spawn(line.into())))
     }
 
-    fn spawn(
-        program: &Path,
-        arguments: &[&str],
-        shared_bytes: usize,
-        libraries: Option<&Path>,
-    ) -> io::Result<Sandbox> {
+    fn spawn(mut command: Command, shared_bytes: usize) -> io::Result<Sandbox> {
         let (socket, child_end) = UnixStream::pair()?;
         socket.set_read_timeout(Some(POLL_PERIOD))?;
         socket.set_write_timeout(Some(POLL_PERIOD))?;
         let (memory, memory_file) = SharedMemory::create(shared_bytes)?;
-        let mut command = Command::new(program);
-        if program == OWN_PROGRAM {
-            command.arg0(std::env::args_os().next().unwrap_or_default());
-        }
-        command.arg(SANDBOX_FLAG).args(arguments).env_clear();
-        for (name, default) in ENVIRONMENT {
-            command.envs(
-                std::env::var_os(name).or(default.map(Into::into)).map(|value| (name, value)),
-            );
-        }
-        if let Some(first) = libraries {
-            let others = std::env::var_os(LIBRARY_PATH).filter(|paths| !paths.is_empty());
-            let others = others.iter().flat_map(std::env::split_paths);
-            let paths = std::env::join_paths(std::iter::once(first.into()).chain(others));
-            command.env(LIBRARY_PATH, paths.map_err(io::Error::other)?);
-        }
         // A separate process group keeps Ctrl-C at the node's prompt from reaching the sandbox.
         command.process_group(0);
         // Any other descriptor would need `pre_exec`, and so a `fork` of this large process.
@@ -243,6 +227,29 @@ impl Drop for Sandbox {
         let child = self.child.get_mut();
         let _ = child.kill().and_then(|()| child.wait());
     }
+}
+
+fn sandbox_command(program: &Path, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
+    if program == OWN_PROGRAM {
+        command.arg0(std::env::args_os().next().unwrap_or_default());
+    }
+    command.arg(SANDBOX_FLAG).args(arguments).env_clear();
+    for (name, default) in ENVIRONMENT {
+        command.envs(std::env::var_os(name).or(default.map(Into::into)).map(|value| (name, value)));
+    }
+    command
+}
+
+/// Returns the scratch directory.
+fn configure_gpu(command: &mut Command, libraries: &Path) -> io::Result<TempDir> {
+    let others = std::env::var_os(LIBRARY_PATH).filter(|paths| !paths.is_empty());
+    let others = others.iter().flat_map(std::env::split_paths);
+    let paths = std::env::join_paths(std::iter::once(libraries.into()).chain(others));
+    command.env(LIBRARY_PATH, paths.map_err(io::Error::other)?);
+    let scratch = tempfile::tempdir()?;
+    command.env(SCRATCH_VARIABLE, scratch.path());
+    Ok(scratch)
 }
 
 /// Spawns `command` on a thread that lives until the returned sender is dropped. The kernel sends

@@ -101,7 +101,9 @@ fn compile(hardware: Hardware) -> Result<BpfProgram, BackendError> {
     if hardware == Hardware::Gpu {
         let conditions = SET_OWNER_REQUESTS.map(|request| argument(1, Ne, request));
         let rule = SeccompRule::new(conditions.into_iter().collect::<Result<_, _>>()?)?;
-        rules.extend([(libc::SYS_ioctl, vec![rule]), (libc::SYS_eventfd2, Vec::new())]);
+        rules.insert(libc::SYS_ioctl, vec![rule]);
+        // A software driver keeps its buffers in an anonymous file, which grows.
+        rules.extend([libc::SYS_eventfd2, libc::SYS_ftruncate].map(|call| (call, Vec::new())));
     } else {
         forbidden_flags |= libc::O_ACCMODE;
     }

@@ -20,6 +20,7 @@ use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process, TIMEOUT, sample_images, upscale_to_camera_size, wait_until};
 
 const IMAGES: usize = 16_000;
+const SHORT_IMAGES: usize = 1_600;
 /// The rate of the GPUs together, relative to that of the node without them.
 const GPU_RATE: f64 = 0.7;
 const SLOW_NODE_FACTOR: f64 = 30.0;
@@ -71,9 +72,17 @@ impl Rig {
         stats
     }
 
-    /// Returns the median rate of whole jobs over all images.
-    fn rate(&self) -> f64 {
-        median((0..env_number("ROUNDS", 3)).map(|_| rate(&self.run("all"))).collect())
+    /// Returns the median seconds of a job over the subdirectory `dataset`.
+    fn seconds(&self, dataset: &str) -> f64 {
+        let seconds = |stats: Value| stats["count"].as_f64().expect("a count") / rate(&stats);
+        median((0..env_number("ROUNDS", 3)).map(|_| seconds(self.run(dataset))).collect())
+    }
+
+    /// Returns the slope between a short and a long job, which excludes the start, and the seconds of
+    /// the long one.
+    fn steady_rate(&self) -> (f64, f64) {
+        let long = self.seconds("all");
+        ((IMAGES - SHORT_IMAGES) as f64 / (long - self.seconds("short")), long)
     }
 }
 
@@ -132,19 +141,22 @@ fn gpus(count: usize, rate: f64) -> impl Fn(&mut Command, &Path) {
 pub fn measure(dir: &Path) {
     let Some(flowers) = prepare_directory(dir) else { return };
     write_images(&dir.join("all"), &flowers, IMAGES);
+    write_images(&dir.join("short"), &flowers, SHORT_IMAGES);
     rustix::fs::sync();
     record("jobs.feed.decoding", decoding_rate(&flowers), "images/s");
-    let node_rate = Rig::start(dir, &[&|_, _| ()]).rate();
+    let (node_rate, _) = Rig::start(dir, &[&|_, _| ()]).steady_rate();
     record("jobs.feed.rate", node_rate, "images/s");
     let gpu_rate = GPU_RATE * node_rate;
-    let mut alone = 0.0;
-    for count in [4, 1] {
-        alone = Rig::start(dir, &[&gpus(count, gpu_rate)]).rate();
-        record(&format!("jobs.feed.gpus-{count}.busy"), 100.0 * alone / gpu_rate, "%");
-    }
+    let keep_busy = |count| {
+        let (rate, seconds) = Rig::start(dir, &[&gpus(count, gpu_rate)]).steady_rate();
+        record(&format!("jobs.feed.gpus-{count}.busy"), 100.0 * rate / gpu_rate, "%");
+        seconds
+    };
+    keep_busy(4);
+    let alone = keep_busy(1);
     let slow = gpus(1, gpu_rate / SLOW_NODE_FACTOR);
-    let together = Rig::start(dir, &[&gpus(1, gpu_rate), &slow]).rate();
-    record("jobs.feed.slow-node", alone / together, "");
+    let together = Rig::start(dir, &[&gpus(1, gpu_rate), &slow]).seconds("all");
+    record("jobs.feed.slow-node", together / alone, "");
 }
 
 pub fn measure_limits(dir: &Path) {

@@ -26,7 +26,7 @@ text { fill: var(--ink) }
 .note { fill: var(--muted); font-size: 13px }
 """
 
-WORKLOADS = {"digits": "Digits", "small": "Small photographs", "camera": "12 megapixels"}
+WORKLOADS = {"free": "Feeding a fast model", "digits": "Digits", "small": "ResNet-18"}
 SYSTEMS = {"dlc": "dlc", "ray": "Ray Data", "daft": "Daft", "script": "script"}
 METRICS = {
     "seconds": "Seconds from the command to the Parquet file (lower is better)",

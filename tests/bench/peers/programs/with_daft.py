@@ -11,7 +11,13 @@ import pyarrow
 from classifier import classify, classify_shard, cores, is_bucket, list_files, list_shards
 
 ROW = daft.DataType.struct({"label": daft.DataType.int64(), "confidence": daft.DataType.float32()})
-SHARD_ROW = daft.DataType.struct({"file": daft.DataType.string(), "label": daft.DataType.int64(), "confidence": daft.DataType.float32()})
+SHARD_ROW = daft.DataType.struct(
+    {
+        "file": daft.DataType.string(),
+        "label": daft.DataType.int64(),
+        "confidence": daft.DataType.float32(),
+    }
+)
 WORKERS = {
     "threads": {"use_process": False},
     "processes": {"use_process": True, "max_concurrency": cores()},
@@ -34,7 +40,9 @@ if __name__ == "__main__":
 
     if is_bucket(directory):
         shards = daft.from_pydict({"shard": list_shards(directory)}).into_batches(1)
-        rows = shards.select(Classifier().classify_shard(shards["shard"]).alias("row")).explode("row")
+        rows = shards.select(Classifier().classify_shard(shards["shard"]).alias("row")).explode(
+            "row"
+        )
         rows.select(rows["row"].unnest()).write_parquet(output)
     else:
         files = daft.from_pydict({"file": list_files(directory)}).into_batches(batch_size)

@@ -7,13 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The kind of a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Priority {
+pub enum Priority {
     /// Latency-sensitive threads. Every thread starts at this priority.
     Responsive,
-    /// The scrubber. Repairs use `storage::throttle` instead.
+    /// The scrubber. Repairs are throttled instead.
     Background,
     /// CPU-bound threads.
     Compute,
+    /// Threads that pass work to a model. They have the nice value of compute threads, but preempt them.
+    Feeder,
 }
 
 /// A state of the process, because its threads are started in many places.
@@ -26,21 +28,21 @@ const SLICE_MIN_NANOS: u64 = 100_000;
 impl Priority {
     /// Makes the compute threads that start from now on run only when other programs do not need
     /// the CPU. Beside one busy process, they then get 1.5 % of a core.
-    pub(crate) fn yield_to_other_programs() {
+    pub fn yield_to_other_programs() {
         YIELDS.store(true, Ordering::Relaxed);
     }
 
     fn niceness(self) -> i32 {
         match self {
             Priority::Background => 18,
-            Priority::Compute if YIELDS.load(Ordering::Relaxed) => 19,
-            Priority::Compute | Priority::Responsive => 0,
+            Priority::Compute | Priority::Feeder if YIELDS.load(Ordering::Relaxed) => 19,
+            Priority::Compute | Priority::Feeder | Priority::Responsive => 0,
         }
     }
 
     /// Sets the priority of the calling thread, which threads that it spawns inherit. A failure is
     /// only logged, because the node works without priorities.
-    pub(crate) fn apply(self) {
+    pub fn apply(self) {
         let attributes = libc::sched_attr {
             size: size_of::<libc::sched_attr>() as u32,
             sched_policy: libc::SCHED_OTHER as u32,
@@ -49,7 +51,8 @@ impl Priority {
             sched_nice: current_niceness().max(self.niceness()),
             sched_priority: 0,
             // 0 selects the default slice.
-            sched_runtime: SLICE_MIN_NANOS * u64::from(self == Priority::Responsive),
+            sched_runtime: SLICE_MIN_NANOS
+                * u64::from(matches!(self, Priority::Responsive | Priority::Feeder)),
             sched_deadline: 0,
             sched_period: 0,
         };

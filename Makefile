@@ -152,7 +152,7 @@ bench-exports: build data-flowers ## hub models with a cached export, compared w
 bench-sdfs: build data ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs
 
-bench-network: build models data ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen partition slow-link), ROUNDS= (needs root and tc)
+bench-network: build models data ## SDFS between hosts with links of 1 Gbit; PARTS= (put first-put many classify killed frozen partition slow-link), ROUNDS= (needs root and tc)
 	-@tests/bench/resnet18.sh
 	@$(CARGO) run --quiet $(FLAGS) --example bench-network
 

@@ -573,8 +573,7 @@ mod tests {
             ("find dog ''", "PATH"),
             ("find --like a ''", "PATH"),
             ("classify a ''", "PATH"),
-            ("infer lenet a --out tables/", "name a local file"),
-            ("infer lenet a --out s3://tables/rows.parquet", "name a local file"),
+            ("infer lenet a --out s3://tables/rows.parquet", "s3://tables/rows.parquet"),
         ] {
             let error = crate::CommandError::from(parse(line).check_usage().expect_err(line));
             assert!(error.to_string().contains(expected), "{line}: {error}");

@@ -1,4 +1,4 @@
-//! The rate of LeNet jobs with batch size 1 on two nodes, while 1,000 unauthenticated connections
+//! The rate of LeNet jobs with batch size 1 on five nodes, while 1,000 unauthenticated connections
 //! besiege the coordinator, relative to their rate just before (guarantee P12).
 //!
 //! The attacker shares the cores, so its own work counts against us. `ROUNDS` defaults to 7.
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::{env_number, median, record};
+use test_support::measurements::{env_number, max, median, memory_kib, record};
 use test_support::{Attackers, Cluster};
 
 const CONNECTIONS: usize = 1_000;
@@ -22,19 +22,22 @@ pub fn measure(dir: &Path) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
         return;
     }
-    let cluster = Cluster::with_nodes(dir, 2);
+    let cluster = Cluster::with_nodes(dir, 5);
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", &INPUTS.to_string()]);
-    let coordinator = cluster.nodes[&cluster.wait_for_coordinator("n1")].addr;
+    let coordinator = &cluster.nodes[&cluster.wait_for_coordinator("n1")];
+    let memory = || memory_kib(&coordinator.child.id().to_string(), "VmRSS") as f64 / 1_024.0;
     let round = |_| {
         let quiet = job_rate(&cluster);
-        let _attackers = Attackers::besiege(&[coordinator], CONNECTIONS);
+        let memory_before = memory();
+        let _attackers = Attackers::besiege(&[coordinator.addr], CONNECTIONS);
         let besieged = job_rate(&cluster);
         println!("  {quiet:.0} queries/s, then {besieged:.0}");
-        besieged / quiet
+        (besieged / quiet, memory() - memory_before)
     };
-    let ratios = (0..env_number("ROUNDS", 7)).map(round);
-    record("jobs.siege.ratio", median(ratios.collect()), "");
+    let (ratios, growths): (Vec<f64>, Vec<f64>) = (0..env_number("ROUNDS", 7)).map(round).unzip();
+    record("jobs.siege.ratio", median(ratios), "");
+    record("jobs.siege.memory", max(&growths), "MiB");
 }
 
 /// Submits jobs until there is enough work, and returns their queries per second.

@@ -1,7 +1,7 @@
 //! `make bench-network`: SDFS between hosts with full-duplex 1 Gbit/s links. The baseline is the
 //! time that plain TCP takes to send the same bytes once, measured in the same run.
 //!
-//! `PARTS` selects from `put`, `many` (5,000 images), `classify`, `killed` (a replica holder dies
+//! `PARTS` selects from `put`, `first-put` (on a new cluster), `many` (5,000 images), `classify`, `killed` (a replica holder dies
 //! during a put), `frozen` (its disk hangs), `partition` and `slow-link`. `ROUNDS` is the number of
 //! repetitions.
 
@@ -31,6 +31,8 @@ const NODES: usize = 6;
 const CLIENT_HOST: usize = NODES + 1;
 const MEGABYTE: usize = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// After this long, a virtual machine has returned its free memory.
+const MEMORY_RETURN_TIME: Duration = Duration::from_secs(5);
 /// The port of the TCP baseline's receiver.
 const PORT: u16 = 9000;
 
@@ -43,6 +45,7 @@ fn main() -> ExitCode {
         _ => {
             return run_parts(&[
                 ("put", |_| on_fresh_hosts(put)),
+                ("first-put", |_| on_fresh_hosts(first_put)),
                 ("many", |_| on_fresh_hosts(many)),
                 ("classify", |_| on_fresh_hosts(classify)),
                 ("killed", |_| on_fresh_hosts(killed)),
@@ -132,6 +135,31 @@ fn random_file(path: &Path, bytes: usize) {
     let source = std::fs::File::open("/dev/urandom").expect("random bytes");
     let mut file = std::fs::File::create(path).expect("create the file");
     std::io::copy(&mut source.take(bytes as u64), &mut file).expect("write the file");
+}
+
+/// A virtual machine gives idle memory back to its host, and gets each page again at its first use. So
+/// the first put of a new cluster is timed as it is, and just after this process has used the memory.
+fn first_put(dir: &Path) {
+    let bytes = 200 * MEGABYTE;
+    let source = dir.join("large");
+    random_file(&source, bytes);
+    let put = |is_memory_warm: bool| {
+        let home = tempfile::tempdir_in(dir).expect("create a directory");
+        let _cluster = cluster(home.path(), NODES);
+        std::thread::sleep(MEMORY_RETURN_TIME);
+        if is_memory_warm {
+            let filler = tempfile::tempfile_in(dir).expect("create a file");
+            (0..6 * bytes / MEGABYTE)
+                .try_for_each(|_| (&filler).write_all(&[1; MEGABYTE]))
+                .expect("write the file");
+        }
+        time(1, home.path(), &["put", source.to_str().expect("UTF-8"), "large"])
+    };
+    let baseline = tcp_baseline(bytes);
+    let rounds = (0..env_number("ROUNDS", 3)).map(|_| (put(false), put(true)));
+    let (cold, warm): (Vec<f64>, Vec<f64>) = rounds.unzip();
+    record("network.first-put.cold", median(cold) / baseline, "");
+    record("network.first-put.warm", median(warm) / baseline, "");
 }
 
 fn put(dir: &Path) {

@@ -23,7 +23,7 @@ use std::process::{Child, Command, Stdio};
 
 use dlc_client::error::TransferError;
 use dlc_client::{Client, ClientError};
-use dlc_inference::GPU_UNUSED;
+use dlc_model::backend::GPU_UNUSED;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::types::NodeId;

@@ -2,13 +2,11 @@
 
 use std::path::Path;
 
-use dlc_model::backend::{BackendError, Device};
+use dlc_model::backend::{BackendError, Device, GPU_UNUSED};
 use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::gpu::{Gpu, PROBE_WORKLOAD, Provider};
 
-/// Each warning about a GPU that is present but idle has these words.
-pub const GPU_UNUSED: &str = "the GPU is not used";
 /// One of these exists on a machine with an NVIDIA GPU. The last is that of WSL.
 const NVIDIA_FILES: [&str; 3] = ["/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg"];
 /// The first GPU of any vendor that can compute.

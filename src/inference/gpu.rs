@@ -2,8 +2,8 @@
 //!
 //! | provider | needs | GPUs |
 //! |---|---|---|
-//! | CUDA | NVIDIA's driver, and `cuda/` of the [libraries] | all that are visible |
-//! | WebGPU | a Vulkan driver, and `webgpu/` of the libraries | the one that Vulkan prefers |
+//! | CUDA | NVIDIA's driver, and `cuda/` of the GPU libraries | all that are visible |
+//! | WebGPU | a Vulkan driver, and `webgpu/` of the GPU libraries | the one that Vulkan prefers |
 
 mod cuda;
 mod webgpu;

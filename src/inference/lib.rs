@@ -22,7 +22,7 @@ mod text_encoder;
 mod warm_up;
 mod workloads;
 
-pub use self::device::{DeviceError, GPU_UNUSED};
+pub use self::device::DeviceError;
 pub use self::error::first_line;
 pub use self::gpu::{Gpu, Provider};
 pub use self::loader::ModelLoader;

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use dlc_model::backend::{Backend, BackendError, BackendLoader, Device, WeightsError};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, Device, GPU_UNUSED, WeightsError};
 use dlc_model::input_image::Normalization;
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
@@ -13,7 +13,7 @@ use dlc_util::memory::{available_memory, oom_kill_count};
 use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::agreement;
-use crate::device::{DeviceError, GPU_UNUSED, Gpus};
+use crate::device::{DeviceError, Gpus};
 use crate::gpu::{Gpu, Provider};
 use crate::runner::{GPU_COUNT_WORKLOAD, Runner, RunnerOptions};
 use crate::runner_pool::RunnerPool;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::TextEmbeddings;
 
-pub use self::device::{Device, GpuError, UnknownDevice};
+pub use self::device::{Device, GPU_UNUSED, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
 use crate::input_image::InputImage;
 use crate::manifest::Manifest;

@@ -4,6 +4,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// Each warning about a GPU that is present but idle has these words.
+pub const GPU_UNUSED: &str = "the GPU is not used";
+
 /// Where a node runs its models.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Device {

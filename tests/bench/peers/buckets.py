@@ -12,8 +12,9 @@ ADDRESS = "s3://images"
 SHARD_IMAGES = 400
 KEY = "benchmark"
 UPLOAD = """
-import sys, pyarrow.fs
-store = pyarrow.fs.S3FileSystem(allow_bucket_creation=True, region="us-east-1")
+import os, sys, pyarrow.fs
+endpoint = os.environ["AWS_ENDPOINT_URL"]
+store = pyarrow.fs.S3FileSystem(allow_bucket_creation=True, endpoint_override=endpoint)
 store.create_dir("images")
 pyarrow.fs.copy_files(sys.argv[1], "images", destination_filesystem=store)
 """

@@ -44,7 +44,8 @@ def list_shards(address):
 def open_bucket(address):
     from pyarrow.fs import S3FileSystem
 
-    return S3FileSystem(region="us-east-1"), address.removeprefix("s3://")
+    store = S3FileSystem(endpoint_override=os.environ["AWS_ENDPOINT_URL"])
+    return store, address.removeprefix("s3://")
 
 
 def load_digits(files):

@@ -45,7 +45,6 @@ pub fn measure(dir: &Path) {
     upload("digit", inputs);
     upload("small", SMALL_INPUTS);
     upload("single", SINGLE_INPUTS);
-    record("jobs.many.single-rate", single_rate(&cluster), "images/s");
     let before = memory(&cluster);
     let start = Instant::now();
     record("jobs.many.submit-large", submit(&cluster, "digit.png"), "s");
@@ -57,6 +56,8 @@ pub fn measure(dir: &Path) {
     report(&cluster, "the small jobs submitted", start, before, SMALL_JOBS);
     record("jobs.many.slowest-command", slowest_command(&cluster), "s");
     wait_for_jobs(&cluster, inputs);
+    // Last, because the history has room for no further job.
+    record("jobs.many.single-rate", single_rate(&cluster), "images/s");
 }
 
 /// Submits a job and returns the latency in seconds, including the startup of `dlc`.
@@ -69,8 +70,9 @@ fn submit(cluster: &Cluster, dataset: &str) -> f64 {
 /// Returns the rate of one job with the same batch size.
 fn single_rate(cluster: &Cluster) -> f64 {
     submit(cluster, "single.png");
-    cluster.ok("n1", &["wait", "0"]);
-    cluster.json("n1", &["job_stats"])["jobs"][0]["rate_total"].as_f64().expect("a rate")
+    cluster.ok("n1", &["wait", &(SMALL_JOBS + 1).to_string()]);
+    let jobs = cluster.json("n1", &["job_stats"])["jobs"].take();
+    jobs.as_array().and_then(|jobs| jobs.last()?["rate_total"].as_f64()).expect("a rate")
 }
 
 /// Returns the longest latency of any command, in seconds.
@@ -83,10 +85,10 @@ fn wait_for_jobs(cluster: &Cluster, inputs: usize) {
     let finished_queries = || cluster.finished_queries("n1").iter().sum::<u64>();
     let start = Instant::now();
     let before = finished_queries();
-    assert_eq!(cluster.wait_for_jobs("n1", TIMEOUT), SMALL_JOBS + 2);
+    assert_eq!(cluster.wait_for_jobs("n1", TIMEOUT), SMALL_JOBS + 1);
     let after = finished_queries();
     let elapsed = start.elapsed().as_secs_f64();
-    let expected = (SINGLE_INPUTS + inputs + SMALL_JOBS * SMALL_INPUTS) as u64;
+    let expected = (inputs + SMALL_JOBS * SMALL_INPUTS) as u64;
     assert_eq!(after, expected, "each input has its row");
     let rate = (after - before) as f64 / elapsed;
     record("jobs.many.rate", rate, "images/s");

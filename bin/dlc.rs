@@ -230,6 +230,12 @@ fn connect(
                 );
                 return start_standalone();
             }
+            if command.can_run_standalone() && std::env::var_os("DLC_DEVICE").is_some() {
+                notice(&format!(
+                    "warning: DLC_DEVICE has no effect, because the node at {addr} runs this \
+                     command: `status` shows the devices of its cluster"
+                ));
+            }
             Ok((client, None))
         }
         (None, keyring)

@@ -118,7 +118,7 @@ pub enum TemporaryNodeError {
         /// The underlying error.
         cause: io::Error,
     },
-    /// The node exited during startup. Holds the last line of its log.
+    /// The node exited during startup. Holds the reason from its log.
     #[error("the node for this command did not start: {0}")]
     Exited(String),
     /// The cluster key could not be created.
@@ -233,7 +233,7 @@ impl TemporaryNode {
         let process =
             command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })?;
         let mut node = TemporaryNode { process, directory, relayed: 0 };
-        let addr = node.read_address().ok_or_else(|| TemporaryNodeError::Exited(last_line(log)))?;
+        let addr = node.read_address().ok_or_else(|| TemporaryNodeError::Exited(read_reason(log)))?;
         node.relay_gpu_warnings();
         let mut client = Client::new(addr, keyring);
         if let Cluster::New(_) = cluster {
@@ -318,9 +318,11 @@ fn node_command(cluster: &Cluster, served: &command::Command) -> Command {
     command
 }
 
-fn last_line(mut log: File) -> String {
+fn read_reason(mut log: File) -> String {
     let text = log.rewind().and_then(|()| io::read_to_string(log)).unwrap_or_default();
-    text.lines().last().unwrap_or("it exited without a message").into()
+    // A usage error ends with a hint about `--help`.
+    let usage_error = text.lines().find_map(|line| line.strip_prefix("error: "));
+    usage_error.or(text.lines().last()).unwrap_or("it exited without a message").into()
 }
 
 /// A private, uniquely named data directory, which is removed on drop.

@@ -158,6 +158,7 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     let JobSummary { info, stats, .. } = ended;
     let JobStats { job, count: rows, errors, .. } = *stats;
     if errors > 0 {
+        announce_limit(ended);
         return Err(CommandError::JobErrorRows { job, errors, rows });
     }
     let noun = if rows == 1 { "row" } else { "rows" };

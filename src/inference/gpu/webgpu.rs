@@ -44,7 +44,8 @@ pub(super) fn register(environment: &Environment) -> Result<String, GpuError> {
     let failed = |error: ort::Error| GpuError::Provider(first_line(error.message()));
     let plugin = find_library(PLUGIN).unwrap_or_default();
     environment.register_ep_library("webgpu", plugin).map_err(failed)?;
-    let device = first_device(environment).ok_or(GpuError::NoSuchGpu { index: 0, count: 0 })?;
+    let none = "Vulkan has no GPU. A software driver needs ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER=1";
+    let device = first_device(environment).ok_or(GpuError::Provider(none.into()))?;
     let hardware = device.hardware_device();
     let vendor = hardware.vendor().map_err(failed)?;
     Ok(if hardware.ty() == DeviceType::CPU { "a software driver" } else { vendor }.into())

@@ -48,11 +48,23 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
         events,
         node: NodeKind::Lasting,
     };
+    let has_rows = matches!(command, Command::Tail { .. });
     match run::run(client, &command, &mut caller) {
         Ok(output) if has_token => (200, output.json),
+        Ok(output) if has_rows => (200, redact_rows(output.json)),
         Ok(output) => (200, redact_names(output.json, "")),
+        Err(reason) if has_rows && !has_token => {
+            error_response(reason.kind().http_status(), "`dlc tail` says why".into())
+        }
         Err(reason) => error_response(reason.kind().http_status(), reason.to_string()),
     }
+}
+
+/// Redacts all values of the rows, because a kept column may have any name and any type.
+fn redact_rows(mut tail: Value) -> Value {
+    let rows = tail["rows"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut);
+    rows.flat_map(|row| row.values_mut()).for_each(|value| *value = Value::Null);
+    tail
 }
 
 /// Redacts the names of files, directories, datasets and labels. `key` is the key of the value, or
@@ -93,6 +105,12 @@ fn redact_names(value: Value, key: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn kept_columns_are_redacted_whatever_their_names() {
+        let public = redact_rows(json!({ "rows": [{ "name": "Alice", "salary": 91_000 }] }));
+        assert_eq!(public, json!({ "rows": [{ "name": null, "salary": null }] }));
+    }
 
     #[test]
     fn unquoted_names_in_free_text_are_redacted() {

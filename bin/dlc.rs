@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use dlc_cli::command::{Command, list_commands};
 use dlc_cli::slurm::{self, Leader};
 use dlc_cli::temporary_node::{TemporaryNode, TemporaryNodeError};
 use dlc_cli::{Caller, CommandError, CommandOutput, NodeKind, console, run, temporary_node};
+use dlc_client::ErrorKind::{Internal, InvalidInput, Unavailable};
 use dlc_client::registry::saved_probes;
 use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
@@ -27,7 +29,8 @@ use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::terminal::{notice, print, sanitize};
-use dlc_util::{atomic_file, progress, signals};
+use dlc_util::{atomic_file, parent, progress, signals};
+use serde_json::json;
 
 /// Timeout for connecting to a node on this machine.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,6 +38,10 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Exists if a node is installed on this machine.
 const INSTALLED_CONFIG: &str = "/etc/dlc/node.conf";
+
+/// The programs beside this one that it can start. The wheel does not put them on the `PATH`, where
+/// `node` would hide Node.js.
+const SERVERS: [&str; 2] = ["node", "introducer"];
 
 /// Run one command against a node of the cluster
 #[derive(Parser)]
@@ -62,14 +69,26 @@ enum Action {
 }
 
 fn help_template() -> String {
-    let commands = list_commands();
+    let commands = list_commands()
+        + "\n\nServers\n  node           Run a member of the cluster\
+           \n  introducer     Run the service through which nodes find each other";
     format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{commands}\n\nOptions\n{{options}}\n")
 }
 
 fn main() -> ExitCode {
     // An exported model is verified in a runner of this program.
     dlc_inference::run_if_sandboxed();
-    let arguments = Arguments::parse();
+    if let Some(program) =
+        std::env::args_os().nth(1).filter(|it| SERVERS.iter().any(|name| it == name))
+    {
+        return become_server(program.as_ref());
+    }
+    let arguments = match Arguments::try_parse() {
+        Err(error) if parent::is_program() => {
+            return fail(2, InvalidInput, error.to_string().lines().next().unwrap_or_default());
+        }
+        arguments => arguments.unwrap_or_else(|error| error.exit()),
+    };
     let command = match &arguments.action {
         Action::Run(command) => &**command,
         Action::Completions { shell } => {
@@ -85,10 +104,14 @@ fn main() -> ExitCode {
     if let Err(error) = command.check_usage() {
         return finish(Err(error.into()), arguments.json);
     }
-    if let Err(error) = signals::on_signals(|_| handle_signal()) {
-        return fail(1, &format!("cannot handle signals: {error}"));
+    if let Err(error) =
+        signals::on_signals(|_| handle_signal()).and_then(|()| parent::end_with_it())
+    {
+        return fail(1, Internal, &format!("cannot handle signals: {error}"));
     }
+    // The other tasks of a step would run their own Python, with other temporary files.
     if arguments.node.is_none()
+        && !parent::is_program()
         && !command.input_paths().is_empty()
         && let Some(task) = slurm::Task::current()
     {
@@ -99,13 +122,20 @@ fn main() -> ExitCode {
                 status
             }
             Ok(None) => ExitCode::SUCCESS,
-            Err(error) => fail(error.exit_status(), &error.to_string()),
+            Err(error) => fail(error.exit_status(), Unavailable, &error.to_string()),
         };
     }
     match connect(&arguments, command) {
         Ok((client, node)) => execute(client, node.as_ref(), command, arguments.json),
-        Err(error) => fail(2, &error.to_string()),
+        Err(error) => fail(2, Unavailable, &error.to_string()),
     }
+}
+
+/// Replaces this process with `program`, which gets the remaining arguments.
+fn become_server(program: &Path) -> ExitCode {
+    let path = std::env::current_exe().unwrap_or_default().with_file_name(program);
+    let error = std::process::Command::new(&path).args(std::env::args_os().skip(2)).exec();
+    fail(1, Internal, &format!("cannot start {}: {error}", path.display()))
 }
 
 /// Runs `command`, and prints its output. `node` is the client's node if it is a temporary one.
@@ -140,7 +170,7 @@ fn execute(
     if let (Some(_), Err(error)) = (node, &result)
         && let Some(cause) = TemporaryNodeError::behind(error)
     {
-        return fail(1, &cause.to_string());
+        return fail(1, Internal, &cause.to_string());
     }
     finish(result, wants_json)
 }
@@ -169,7 +199,7 @@ fn finish(result: Result<CommandOutput, CommandError>, wants_json: bool) -> Exit
         Ok(output) if wants_json => write_status(writeln!(std::io::stdout(), "{}", output.json)),
         Ok(output) => write_status(print(&output.text)),
         Err(CommandError::OutputClosed) => ExitCode::FAILURE,
-        Err(error) => fail(error.exit_status(), &error.to_string()),
+        Err(error) => fail(error.exit_status(), error.kind(), &error.to_string()),
     }
 }
 
@@ -177,9 +207,11 @@ fn finish(result: Result<CommandOutput, CommandError>, wants_json: bool) -> Exit
 /// an error.
 fn write_status(result: std::io::Result<()>) -> ExitCode {
     match result {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            fail(1, &format!("the command finished, but its output cannot be written: {error}"))
-        }
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => fail(
+            1,
+            Internal,
+            &format!("the command finished, but its output cannot be written: {error}"),
+        ),
         _ => ExitCode::SUCCESS,
     }
 }
@@ -192,8 +224,12 @@ fn prompt(text: &str) -> String {
     answer
 }
 
-fn fail(status: u8, reason: &str) -> ExitCode {
-    notice(&format!("dlc: {reason}"));
+fn fail(status: u8, kind: dlc_client::ErrorKind, reason: &str) -> ExitCode {
+    if parent::is_program() {
+        parent::report(&json!({ "error": reason, "kind": kind.code() }));
+    } else {
+        notice(&format!("dlc: {reason}"));
+    }
     ExitCode::from(status)
 }
 
@@ -252,8 +288,8 @@ fn connect(
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(
-            "no node answers on this machine: start one (`make run-node`, `dlc/start`, or `sudo \
-             systemctl start dlc-node`), or specify one with --node HOST:PORT or $DLC_NODE"
+            "no node answers on this machine: start one (`dlc node`, `make run-node`, `dlc/start`, or \
+             `sudo systemctl start dlc-node`), or specify one with --node HOST:PORT or $DLC_NODE"
         ),
     }
 }

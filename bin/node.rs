@@ -72,7 +72,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     }
     dlc_daemon::stop_on_signals(running.stop_handle())?;
     let addr = running.addr();
-    running.set_encoder(dlc_inference::text_encoder(&arguments.models)?);
+    running.set_encoder(dlc_inference::text_encoder()?);
     start_http(arguments, keyring.clone(), &running);
     let is_temporary = arguments.temporary;
     let stopper = running.stop_handle();
@@ -125,7 +125,7 @@ fn load_key(arguments: &NodeArguments) -> Result<Keyring, KeyError> {
     if may_wait && let Err(KeyError::Missing(path)) = &loaded {
         terminal::notice(&format!(
             "Waiting for the cluster key {}. The introducer creates it: run `make run-introducer` \
-             in another terminal, or copy the file from the introducer's machine.",
+             or `dlc introducer` in another terminal, or copy the file from the introducer's machine.",
             path.display()
         ));
         while matches!(loaded, Err(KeyError::Missing(_))) {
@@ -147,7 +147,10 @@ fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
     };
     let client = Client::in_process(running.addr(), keyring, running.handle.clone());
     match dlc_http::start(address, running.external_ip(), client, api::handle_request) {
-        Ok(server) => eprintln!("dashboard {}", server.dashboard_banner(&arguments.token_file())),
+        Ok(address) => {
+            eprintln!("dashboard {}", dlc_http::banner(&address));
+            running.set_dashboard(address);
+        }
         // The node can run without the HTTP server.
         Err(reason) => log::warn!("{reason}"),
     }

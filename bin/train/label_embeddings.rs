@@ -61,9 +61,9 @@ pub fn write(models: &Path, scenes: &Path) -> Result<usize> {
 
 /// Returns one unit vector per label.
 fn embed_labels(models: &Path, entries: &[LabelPrompts]) -> Result<Array2<f32>> {
-    let encode = dlc_inference::text_encoder(models)?;
+    let encode = dlc_inference::text_encoder()?;
     let prompts = entries.iter().flat_map(|entry| &entry.prompts);
-    let rows = encode(&Vec::from_iter(prompts.map(|text| format_prompt(text))))?.embeddings;
+    let rows = encode(models, &Vec::from_iter(prompts.map(|text| format_prompt(text))))?.embeddings;
     let embeddings = stack_rows(&Vec::from_iter(rows.into_iter().map(|row| row.vector)))?;
     let counts: Vec<usize> = entries.iter().map(|entry| entry.prompts.len()).collect();
     Ok(average_prompts(&embeddings, &counts))

@@ -232,6 +232,11 @@ pub enum Command {
         #[arg(long)]
         watch: bool,
     },
+    /// Print the address of the dashboard, with a token for 12 hours
+    Dashboard {
+        /// Open the page of this job
+        job: Option<JobId>,
+    },
     /// Show the counters of this node
     Stats,
     /// List all commands, or show the arguments of one

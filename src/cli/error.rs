@@ -313,7 +313,7 @@ impl CommandError {
     }
 
     /// Returns the error's category.
-    pub(crate) fn kind(&self) -> ErrorKind {
+    pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Client(error) => error.kind(),
             Self::Usage(_)

@@ -32,7 +32,8 @@ pub struct InferArguments {
     /// NAME.onnx
     model: String,
     /// A path or s3:// address below a share: a directory, a glob, .tar or .parquet shards, or a
-    /// .txt or .csv list. Or an uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg
+    /// .txt or .csv list. Or an uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg.
+    /// Or - for a list on standard input
     #[arg(value_parser = command::dataset)]
     dataset: String,
     /// The maximum number of images per task [default: chosen for each node]
@@ -62,7 +63,7 @@ pub struct InferArguments {
 impl InferArguments {
     /// Returns the directory or the S3 address below which the dataset is, if it is a path.
     pub(crate) fn root(&self) -> String {
-        dataset::split(&self.dataset).0
+        if self.dataset == dataset::STDIN { ".".into() } else { dataset::split(&self.dataset).0 }
     }
 
     /// Returns the absolute path or the address to which the cluster writes parts, if it does.

@@ -1,5 +1,6 @@
 //! The commands that control and inspect inference jobs.
 
+use dlc_client::jobs::stages;
 use dlc_client::{Client, ask};
 use dlc_protocol::client::{JobStatus, JobSummary, ReadRequest, Reply};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
@@ -88,7 +89,7 @@ pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandErr
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |JobSummary { stats, stages, .. }| {
         let mut job = json!(stats);
-        crate::stages::add_to_json(&mut job, &stages);
+        stages::add_to_json(&mut job, &stages);
         job
     };
     let jobs = Vec::from_iter(jobs.into_iter().map(describe));

@@ -7,6 +7,7 @@
 pub mod api;
 pub mod command;
 pub mod console;
+mod dashboard;
 mod datasets;
 pub(crate) mod error;
 mod evaluate;
@@ -22,7 +23,6 @@ mod rebuild;
 mod results;
 pub mod run;
 pub mod slurm;
-mod stages;
 mod status;
 mod table_output;
 mod tables;

@@ -8,6 +8,7 @@ use dlc_protocol::types::FileName;
 use serde_json::json;
 
 use crate::command::{CancelTarget, Command, ModelsCommand};
+use crate::dashboard::dashboard;
 use crate::evaluate::evaluate;
 use crate::images::classify::classify;
 use crate::images::find::find;
@@ -39,6 +40,7 @@ pub fn run(
         Command::Why { name } => members::why(client, name, caller.events),
         Command::Status { watch: false } => status::show(client, caller.events),
         Command::Status { watch: true } => status::watch(client, caller),
+        Command::Dashboard { job } => dashboard(client, *job),
         Command::Stats => members::stats(client),
 
         Command::Put { local, sdfs } => files::put(client, local, sdfs),

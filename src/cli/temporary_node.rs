@@ -48,7 +48,8 @@ const SHARES_MAX: usize = 64;
 /// An unused port. A node that starts its own cluster needs no introducer.
 const NO_INTRODUCER_PORT: u16 = 1;
 /// Settings of a deployed node that a temporary one must not inherit.
-const IGNORED_VARIABLES: [&str; 7] = [
+const IGNORED_VARIABLES: [&str; 8] = [
+    "DLC_PARENT",
     "DLC_NAME",
     "DLC_ADVERTISE",
     "DLC_HOST_INTRODUCER",
@@ -233,7 +234,8 @@ impl TemporaryNode {
         let process =
             command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })?;
         let mut node = TemporaryNode { process, directory, relayed: 0 };
-        let addr = node.read_address().ok_or_else(|| TemporaryNodeError::Exited(read_reason(log)))?;
+        let addr =
+            node.read_address().ok_or_else(|| TemporaryNodeError::Exited(read_reason(log)))?;
         node.relay_gpu_warnings();
         let mut client = Client::new(addr, keyring);
         if let Cluster::New(_) = cluster {

@@ -1,5 +1,6 @@
 //! `wait`: shows a job's progress until it ends.
 
+use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::job::OutputKind;
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::infer::destination;
 use crate::temporary_node::is_disk_full;
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, stages};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
 /// Blocks until `job` has ended.
 ///

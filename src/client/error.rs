@@ -414,6 +414,17 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
+    /// Returns its name in JSON.
+    pub fn code(self) -> &'static str {
+        match self {
+            ErrorKind::InvalidInput => "invalid_input",
+            ErrorKind::NotFound => "not_found",
+            ErrorKind::Conflict => "conflict",
+            ErrorKind::Unavailable => "unavailable",
+            ErrorKind::Internal => "internal",
+        }
+    }
+
     /// Returns the HTTP status code for errors of this kind.
     pub fn http_status(self) -> u16 {
         match self {

@@ -2,6 +2,8 @@
 
 mod parts;
 mod results;
+pub mod stages;
+mod thumbnails;
 
 use std::time::{Duration, Instant};
 
@@ -14,6 +16,7 @@ use dlc_protocol::types::{Digest, JobId};
 
 pub use self::parts::find_writers;
 pub use self::results::{IfIncomplete, JobResults, Rows, await_summary, results, rows_so_far};
+pub use self::thumbnails::thumbnail;
 use crate::failover::Failover;
 use crate::images::classifier::{Classifier, ZeroShot};
 use crate::images::labels::LabelPrompts;

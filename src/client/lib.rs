@@ -57,7 +57,9 @@ use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::client::{NodeRequest, Refusal, Reply, Request, RequestHandler, Role};
+use dlc_protocol::client::{
+    ConnectionRequest, NodeRequest, Refusal, Reply, Request, RequestHandler, Role,
+};
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::Purpose;
 use dlc_protocol::types::RequestId;
@@ -183,6 +185,25 @@ impl Client {
             self.fallback = None;
         }
         result
+    }
+
+    /// Like [`Client::request`]. While the node downloads what the request needs, this waits and shows
+    /// the progress.
+    pub(crate) fn request_fetched(
+        &mut self,
+        request: ConnectionRequest,
+    ) -> Result<Reply, ClientError> {
+        let mut shown = String::new();
+        loop {
+            match self.request(request.clone())? {
+                Reply::Fetching(line) if line.is_empty() || line == shown => {}
+                Reply::Fetching(line) => {
+                    progress::notice(&line);
+                    shown = line;
+                }
+                reply => return Ok(reply),
+            }
+        }
     }
 
     /// Returns a client of a reachable member that knows a coordinator.

@@ -181,7 +181,7 @@ impl NodeArguments {
     }
 
     /// The file that holds the HTTP API token for scripts.
-    pub fn token_file(&self) -> PathBuf {
+    fn token_file(&self) -> PathBuf {
         self.data_directory().join("token")
     }
 

@@ -26,6 +26,7 @@
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
 //! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
 //! | `load` | loads and unloads models | `worker::load` |
+//! | `fetch` | in the wheel, one for each library or model that is being downloaded | `dlc_util::fetch` |
 //! | `writer` | one for each job whose Parquet parts this node writes | `parts` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | up to 16 per directory, 64 per bucket: make all accesses to it, and may hang | `dlc_source::IoThreads` |
@@ -51,7 +52,8 @@
 //!
 //! 1. `start` wires the threads together.
 //! 2. `node_driver`, `node_service` and `membership` drive the state machines.
-//! 3. `net` and `worker` execute their outputs. `process` and `keys` manage the process.
+//! 3. `net` and `worker` execute their outputs, and `thumbnails` serves galleries. `process` and `keys`
+//!    manage the process.
 //! 4. `storage` holds the threads that access the data directory.
 //! 5. `shared` is the state that all threads share. `ping_handle` and `driver_request` are the
 //!    messages to the `ping` and `node` threads.
@@ -120,6 +122,7 @@ mod start;
 mod storage;
 mod supervisor;
 mod system;
+mod thumbnails;
 mod wake;
 mod worker;
 

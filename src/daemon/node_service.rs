@@ -13,6 +13,7 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dlc_model::backend::TEXT_ENCODER_FILE;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
@@ -40,6 +41,7 @@ use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
 use crate::storage::incoming::{ActiveUploads, IncomingUpload, StoreError};
 use crate::storage::scrub::Scrubber;
+use crate::thumbnails::Thumbnails;
 use crate::worker::local_models::LocalModels;
 
 /// A blob connection is closed after this long without a request, because readers cache theirs
@@ -68,6 +70,7 @@ pub(crate) struct NodeService {
     pub(crate) scrubber: Scrubber,
     pub(crate) models: LocalModels,
     pub(crate) writable: Writable,
+    pub(crate) thumbnails: Thumbnails,
 }
 
 impl Service for NodeService {
@@ -218,6 +221,10 @@ impl NodeService {
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
             ConnectionRequest::EmbedTexts(texts) => self.encode(&texts),
+            ConnectionRequest::Thumbnail { location, file, side } => {
+                self.thumbnails.make(location, file, side)
+            }
+            ConnectionRequest::Dashboard => self.dashboard(),
             ConnectionRequest::ListParts(root) => parts::reading::list(&self.writable, &root),
             ConnectionRequest::ReadPart { root, name, offset } => {
                 parts::reading::read(&self.writable, &root, name, offset)
@@ -233,7 +240,18 @@ impl NodeService {
         if texts.len() > TEXTS_MAX || texts.iter().any(|text| text.len() > TEXT_MAX) {
             return failed("the prompts are too long or too many: shorten them");
         }
-        encode(texts).map_or_else(|error| failed(&error.to_string()), Reply::Embeddings)
+        let embeddings = match self.models.directory_of(TEXT_ENCODER_FILE.as_ref()) {
+            Ok(directory) => encode(&directory, texts),
+            Err(reply) => return *reply,
+        };
+        embeddings.map_or_else(|error| failed(&error.to_string()), Reply::Embeddings)
+    }
+
+    fn dashboard(&self) -> Reply {
+        let reason = "this node has no web server: restart it without `--http off`, or use another \
+                      node";
+        let address = self.shared.dashboard.get().cloned();
+        address.map_or(Reply::Refused(Refusal::Failed(reason.into())), Reply::Dashboard)
     }
 
     fn stats(&self) -> Reply {

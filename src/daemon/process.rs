@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::TextEncoderFn;
-use dlc_protocol::client::{NodeRequest, RequestHandler};
+use dlc_protocol::client::{DashboardAddress, NodeRequest, RequestHandler};
 use dlc_util::process::exit;
 use dlc_util::signals;
 
@@ -94,6 +94,11 @@ impl Daemon {
     /// Registers the text encoder. Later calls are ignored.
     pub fn set_encoder(&self, encoder: TextEncoderFn) {
         let _ = self.shared.encoder.set(encoder);
+    }
+
+    /// Records where the web server listens. Later calls are ignored.
+    pub fn set_dashboard(&self, address: DashboardAddress) {
+        let _ = self.shared.dashboard.set(address);
     }
 
     /// Returns a handle that stops the process from another thread.

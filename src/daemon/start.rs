@@ -14,7 +14,7 @@ use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, NodeId, Rng, ServerId, StorageId, Time};
 use dlc_raft::LogWrite;
-use dlc_source::Writable;
+use dlc_source::{Shares, Writable};
 use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
 
@@ -39,6 +39,7 @@ use crate::storage::scrub::Scrubber;
 use crate::storage::writers::DiskCommand;
 use crate::storage::{fetch, writers};
 use crate::system::{SystemError, random_bytes};
+use crate::thumbnails::Thumbnails;
 use crate::worker::download_cache::DownloadCache;
 use crate::worker::in_place::InPlaceReader;
 use crate::worker::infer;
@@ -108,6 +109,7 @@ pub fn start(
     let wiring = Wiring {
         arguments,
         writable,
+        shares: shares.clone(),
         shared,
         blobs: Arc::new(blobs),
         ping,
@@ -213,6 +215,7 @@ fn start_compute_pool(count: usize) {
 struct Wiring<'a> {
     arguments: &'a NodeArguments,
     writable: Writable,
+    shares: Shares,
     shared: Arc<Shared>,
     blobs: Arc<BlobStore>,
     ping: PingHandle,
@@ -453,6 +456,7 @@ impl Wiring<'_> {
             scrubber: self.scrubber(),
             models: LocalModels(self.arguments.models.clone()),
             writable: self.writable.clone(),
+            thumbnails: Thumbnails::new(self.shares.clone()),
         });
         connections::start(listener, &self.shared, service.clone())?;
         Ok(service)

@@ -7,10 +7,13 @@
 //! |---|---|---|
 //! | API token | anyone who can read `token` in a data directory | as long as the cluster key |
 //! | metrics token | anyone who can read `metrics-token` there | the same, for `/metrics` only |
+//! | expiring token | anyone who was given the address of `dlc dashboard` | until the time in it, but not to submit work |
 //!
 //! Without a token, local clients have read-only access to metrics and statistics, and others only
-//! to the probes. Jobs and inference always need the API token. The dashboard withholds it until
+//! to the probes. Jobs and inference always need a token. The dashboard withholds it until
 //! the server has proved that it knows it, by an HMAC challenge-response; see `web/api.js`.
+
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use dlc_transport::secure::{Keyring, TokenScope};
 use ring::hmac;
@@ -33,6 +36,8 @@ pub(crate) enum Clearance {
     Metrics,
     /// No valid token, on a loopback port.
     Local,
+    /// An expiring token.
+    Viewer,
     /// The API token.
     Api,
 }
@@ -67,14 +72,19 @@ impl Authenticator {
     }
 
     /// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
-    /// the port stops an impostor from relaying the challenge to a real node on another port.
-    pub(crate) fn answer_challenge(&self, port: u16, nonce: &str) -> Response {
+    /// the port stops an impostor from relaying the challenge to a real node on another port. A page
+    /// with an expiring token names its `expiry`.
+    pub(crate) fn answer_challenge(&self, port: u16, request: &Request) -> Response {
+        let nonce = request.parameter("nonce").unwrap_or_default();
         let sign = |token: String| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
             hex(hmac::sign(&key, format!("{port} {nonce}").as_bytes()).as_ref())
         };
-        let tokens = self.keyring.tokens(TokenScope::Api).into_iter();
-        Response::json(200, &json!({ "proofs": tokens.map(sign).collect::<Vec<_>>() }))
+        let tokens = match request.parameter("expiry").and_then(|text| text.parse().ok()) {
+            Some(expiry) => self.keyring.expiring_tokens(expiry),
+            None => self.keyring.tokens(TokenScope::Api),
+        };
+        Response::json(200, &json!({ "proofs": Vec::from_iter(tokens.into_iter().map(sign)) }))
     }
 
     /// Authorizes a request.
@@ -98,23 +108,29 @@ impl Authenticator {
         check_origin(request, connection)?;
         let needed = match path[..] {
             _ if is_probe => Clearance::Unauthenticated,
-            ["api", "jobs", ..] => Clearance::Api,
+            ["api", "jobs"] if !is_read => Clearance::Api,
+            ["api", "jobs", ..] => Clearance::Viewer,
             _ if !is_read => Clearance::Api,
-            // A browser sends no token for assets, and a page withholds it until it has the proof.
-            ["static", ..] | ["api", "proof"] => Clearance::Unauthenticated,
+            // A browser sends no token for assets and no fragment, and a page withholds it until it has the proof.
+            ["static", ..] | ["dashboard"] | ["api", "proof"] => Clearance::Unauthenticated,
             ["metrics"] => Clearance::Metrics,
             _ => Clearance::Local,
         };
         let clearance = self.clearance(request, connection);
-        if clearance >= needed { Ok(clearance) } else { Err(refusal(needed)) }
+        if clearance >= needed { Ok(clearance) } else { Err(refusal(clearance, needed)) }
     }
 
     fn clearance(&self, request: &Request, connection: ConnectionInfo) -> Clearance {
-        let presented = blake3::hash(request.token.as_deref().unwrap_or_default().as_bytes());
+        let token = request.token.as_deref().unwrap_or_default();
+        let presented = blake3::hash(token.as_bytes());
         // `blake3::Hash` compares in constant time.
         let is_presented = |token: &String| blake3::hash(token.as_bytes()) == presented;
         if self.keyring.tokens(TokenScope::Api).iter().any(is_presented) {
             Clearance::Api
+        } else if future_expiry(token)
+            .is_some_and(|expiry| self.keyring.expiring_tokens(expiry).iter().any(is_presented))
+        {
+            Clearance::Viewer
         } else if connection.is_loopback_only {
             Clearance::Local
         } else if self.keyring.tokens(TokenScope::Metrics).iter().any(is_presented) {
@@ -123,6 +139,12 @@ impl Authenticator {
             Clearance::Unauthenticated
         }
     }
+}
+
+/// Returns the time that an expiring token claims, unless that has passed.
+fn future_expiry(token: &str) -> Option<u64> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs();
+    token.split_once('_')?.0.parse().ok().filter(|expiry| *expiry > now)
 }
 
 /// Refuses the requests that another site can make a browser send.
@@ -143,14 +165,15 @@ fn check_origin(request: &Request, connection: ConnectionInfo) -> Result<(), Res
     Ok(())
 }
 
-fn refusal(needed: Clearance) -> Response {
+fn refusal(clearance: Clearance, needed: Clearance) -> Response {
     let api = "this needs the API token: send `Authorization: Bearer` with the content of the file \
                `token` in the node's data directory";
     let metrics = "send `Authorization: Bearer` with the content of the file `metrics-token` in the \
                    node's data directory\n";
-    let page = "append ?token= and the content of the file `token` in the node's data directory\n";
+    let page = "this needs a token: `dlc dashboard` prints an address that has one\n";
     match needed {
-        Clearance::Api => HttpError::new(401, "unauthorized", api).into(),
+        _ if clearance == Clearance::Viewer => HttpError::new(403, "forbidden", api).into(),
+        Clearance::Api | Clearance::Viewer => HttpError::new(401, "unauthorized", api).into(),
         Clearance::Metrics => Response::text(401, metrics),
         _ => Response::text(401, page),
     }

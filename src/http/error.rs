@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use dlc_client::{ClientError, ErrorKind};
+use dlc_client::ClientError;
 use serde_json::{Value, json};
 
 use crate::message::Response;
@@ -27,14 +27,7 @@ impl HttpError {
 
 impl From<ClientError> for HttpError {
     fn from(error: ClientError) -> HttpError {
-        let code = match error.kind() {
-            ErrorKind::InvalidInput => "invalid_input",
-            ErrorKind::NotFound => "not_found",
-            ErrorKind::Conflict => "conflict",
-            ErrorKind::Unavailable => "unavailable",
-            ErrorKind::Internal => "internal",
-        };
-        HttpError::new(error.kind().http_status(), code, error)
+        HttpError::new(error.kind().http_status(), error.kind().code(), error)
     }
 }
 

@@ -1,4 +1,4 @@
-//! `/api/jobs`: submits, inspects and cancels batch jobs, and streams their tables.
+//! `/api/jobs`: submits, inspects and controls batch jobs, and streams their tables.
 //!
 //! `openapi.json` describes the requests and responses.
 
@@ -7,10 +7,10 @@ use std::io::{self, Write};
 use std::num::NonZero;
 
 use dlc_client::images::labels::{LABELS_MAX, LabelPrompts, parse_label_list};
-use dlc_client::jobs::{self, IfIncomplete, JobResults, PreparedJob};
+use dlc_client::jobs::{self, IfIncomplete, JobResults, PreparedJob, stages};
 use dlc_client::{Client, ClientError, ask};
 use dlc_model::manifest::{InvalidLabel, check_label};
-use dlc_model::postprocess::OutputRequest;
+use dlc_model::postprocess::{OutputRequest, parse_threshold};
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
 use dlc_protocol::listing::normalize_root;
@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::HttpError;
+use crate::gallery::Filter;
 use crate::inference::Inference;
 use crate::message::{Method, Request};
 
@@ -59,6 +60,8 @@ enum JobsError {
     InvalidTop,
     #[error("threshold must be a number from 0 to 1")]
     InvalidThreshold,
+    #[error("below must be a number from 0 to 1")]
+    InvalidBelow,
     #[error("labels must list 1 to {LABELS_MAX} labels")]
     LabelCount,
     #[error(
@@ -94,7 +97,10 @@ pub(crate) enum JobRoute {
     List,
     Submit,
     Status(JobId),
-    Cancel(JobId),
+    Control(JobId, JobControl),
+    Gallery(JobId, Filter),
+    /// With the id of a row in the gallery.
+    Image(JobId, String),
     Results(TableRequest),
 }
 
@@ -110,7 +116,15 @@ impl JobRoute {
             (Method::Get | Method::Head, []) => JobRoute::List,
             (Method::Post, []) => JobRoute::Submit,
             (Method::Get | Method::Head, [job]) => JobRoute::Status(id(job)?),
-            (Method::Delete, [job]) => JobRoute::Cancel(id(job)?),
+            (Method::Delete, [job]) => JobRoute::Control(id(job)?, JobControl::Cancel),
+            (Method::Post, [job, "pause"]) => JobRoute::Control(id(job)?, JobControl::Pause),
+            (Method::Post, [job, "resume"]) => JobRoute::Control(id(job)?, JobControl::Resume),
+            (Method::Get | Method::Head, [job, "gallery"]) => {
+                JobRoute::Gallery(id(job)?, gallery_filter(request)?)
+            }
+            (Method::Get | Method::Head, [job, "images", row]) => {
+                JobRoute::Image(id(job)?, row.to_string())
+            }
             (Method::Get | Method::Head, [job, file]) if file.starts_with("results.") => {
                 let format = TableFormat::of_path(file.as_ref());
                 let format = format.map_err(|_| JobsError::UnknownPath)?;
@@ -124,6 +138,12 @@ impl JobRoute {
             (Method::Post | Method::Delete, _) => return Err(JobsError::WrongMethod.into()),
         }))
     }
+}
+
+fn gallery_filter(request: &Request) -> Result<Filter, JobsError> {
+    let below = request.parameter("below").map(parse_threshold).transpose();
+    let below = below.map_err(|_| JobsError::InvalidBelow)?;
+    Ok(Filter { label: request.parameter("label").map(Into::into), below })
 }
 
 fn if_incomplete(request: &Request) -> Result<IfIncomplete, JobsError> {
@@ -290,6 +310,7 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
             let summary = summary?;
             let mut status = describe(&summary);
             status["omissions"] = json!(summary.omissions);
+            stages::add_to_json(&mut status, &summary.stages);
             Ok(status)
         }
     }
@@ -302,6 +323,7 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "model": info.model,
         "digest": info.digest.to_string(),
         "dataset": info.dataset,
+        "task": info.output.kind.to_string(),
         "status": info.status,
         "batch_size": info.batch,
         "weight": info.weight,
@@ -318,9 +340,13 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
     })
 }
 
-/// `DELETE /api/jobs/ID`.
-pub(crate) fn cancel(client: &mut Client, job: JobId) -> Result<Value, HttpError> {
-    let change = JobCommand::Control { job, control: JobControl::Cancel };
+/// `DELETE /api/jobs/ID`, and `POST /api/jobs/ID/pause` or `resume`.
+pub(crate) fn control(
+    client: &mut Client,
+    job: JobId,
+    control: JobControl,
+) -> Result<Value, HttpError> {
+    let change = JobCommand::Control { job, control };
     let status = ask!(client.change(change), Reply::Status)?;
     Ok(json!({ "job": job, "status": status }))
 }

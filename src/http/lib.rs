@@ -10,6 +10,7 @@
 //! | `auth`, `web/api.js` | client authentication, and server authentication for the dashboard |
 //! | `routes`, `metrics` | the read-only `GET` endpoints |
 //! | `jobs`, `openapi.json` | `/api/jobs`, and the description of the API |
+//! | `gallery` | the latest rows of a job, and their images |
 //! | `classify`, `upload`, `inference`, `batcher` | `POST /api/classify`, with dynamic batching |
 //! | `page`, `web/` | the dashboard and its static assets |
 
@@ -18,6 +19,7 @@ mod auth;
 mod batcher;
 mod classify;
 mod error;
+mod gallery;
 mod inference;
 mod jobs;
 mod message;
@@ -29,10 +31,10 @@ mod upload;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
 use std::sync::Arc;
 
 use dlc_client::Client;
+use dlc_protocol::client::DashboardAddress;
 use dlc_transport::secure::tls_provider;
 use dlc_transport::{host_name, listen_on_wildcard};
 use rcgen::CertifiedKey;
@@ -76,15 +78,7 @@ pub enum ServerError {
     Start(#[source] io::Error),
 }
 
-/// A web server, which runs until the process exits.
-pub struct WebServer {
-    /// The address to put in URLs.
-    addr: SocketAddr,
-    /// The SHA-256 fingerprint of the TLS certificate. `None` on loopback.
-    fingerprint: Option<String>,
-}
-
-/// Starts the web server for the node that `client` is connected to.
+/// Starts the web server for the node that `client` is connected to. It runs until the process exits.
 ///
 /// It listens on `listen_addr`, or by default on the first free loopback port from 6080. It uses
 /// TLS unless that is a loopback address. On the wildcard address, URLs and the certificate have
@@ -98,7 +92,7 @@ pub fn start(
     external_ip: Option<IpAddr>,
     client: Client,
     commands: CommandRunner,
-) -> Result<WebServer, ServerError> {
+) -> Result<DashboardAddress, ServerError> {
     let bound = match listen_addr {
         Some(addr) if addr.ip().is_unspecified() => listen_on_wildcard(addr.port()),
         Some(addr) => TcpListener::bind(addr),
@@ -114,7 +108,7 @@ pub fn start(
     let (tls, fingerprint) =
         (!is_loopback).then(|| self_signed_tls(addr.ip())).transpose()?.unzip();
     server::start(listener, tls, client, commands).map_err(ServerError::Start)?;
-    Ok(WebServer { addr, fingerprint })
+    Ok(DashboardAddress { addr, fingerprint })
 }
 
 /// Binds the first free default port. If none is free, returns the error for [`HTTP_PORT`].
@@ -124,26 +118,18 @@ fn bind_first_free() -> io::Result<TcpListener> {
     listeners.find(Result::is_ok).unwrap_or_else(|| bind(HTTP_PORT))
 }
 
-impl WebServer {
-    /// Returns the dashboard's URL, followed by instructions for remote access if it is not on
-    /// loopback. `token_file` is the file that holds the API token.
-    pub fn dashboard_banner(&self, token_file: &Path) -> String {
-        let scheme = if self.fingerprint.is_some() { "https" } else { "http" };
-        let url = format!("{scheme}://{}/", self.addr);
-        let token_file = token_file.display();
-        match &self.fingerprint {
-            None => url,
-            Some(_) if self.addr.ip().is_loopback() => {
-                format!(
-                    "{url}\nThis machine has no route to other machines, so they cannot open the \
-                     dashboard"
-                )
-            }
-            Some(fingerprint) => format!(
-                "{url}\nAppend ?token= and the contents of {token_file}. Certificate fingerprint: \
-                 {fingerprint}"
-            ),
-        }
+/// Returns the dashboard's URL, followed by instructions for remote access if it is not on loopback.
+pub fn banner(address: &DashboardAddress) -> String {
+    let url = address.url();
+    match &address.fingerprint {
+        None => url,
+        Some(_) if address.addr.ip().is_loopback() => format!(
+            "{url}\nThis machine has no route to other machines, so they cannot open the dashboard"
+        ),
+        Some(fingerprint) => format!(
+            "{url}\n`dlc dashboard` prints its address with a token. Certificate fingerprint: \
+             {fingerprint}"
+        ),
     }
 }
 

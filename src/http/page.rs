@@ -15,8 +15,11 @@ use crate::message::Response;
 
 /// The line of a page's HTML that is replaced by the elements that load its assets.
 pub const ASSETS_PLACEHOLDER: &str = "<!-- assets -->";
-/// The style sheet that the dashboard shares with the report of `classify`.
-pub const BASE_STYLE: &str = include_str!("web/base.css");
+/// The style sheets that the dashboard shares with the report of `classify`.
+pub const GALLERY_STYLE: &str =
+    concat!(include_str!("web/base.css"), include_str!("web/gallery.css"));
+/// The modules that it shares.
+pub const GALLERY_MODULES: [&str; 2] = [include_str!("web/dom.js"), include_str!("web/gallery.js")];
 
 const HTML: &str = include_str!("web/dashboard/index.html");
 
@@ -30,9 +33,12 @@ macro_rules! assets {
 /// Style sheets apply in this order, and `main.js` is the entry point.
 const ASSETS: &[Asset] = assets![
     "base.css",
+    "gallery.css",
     "api.js",
     "bytes.js",
     "dom.js",
+    "gallery.js",
+    "location.js",
     "dashboard/events.js",
     "dashboard/files.js",
     "dashboard/format.js",
@@ -41,6 +47,11 @@ const ASSETS: &[Asset] = assets![
     "dashboard/rates.js",
     "dashboard/ring.js",
     "dashboard/style.css",
+    "job/actions.js",
+    "job/details.js",
+    "job/page.js",
+    "job/results.js",
+    "job/style.css",
 ];
 
 /// A style sheet or an ES module. Assets hold no secrets, and are served without a token.
@@ -88,7 +99,7 @@ impl Asset {
 pub(crate) fn respond(path: &str) -> Option<Response> {
     match path.strip_prefix("static/") {
         Some(path) => ASSETS.iter().find(|asset| asset.path == path).map(Asset::response),
-        None => path.is_empty().then(dashboard),
+        None => matches!(path, "" | "dashboard").then(dashboard),
     }
 }
 

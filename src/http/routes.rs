@@ -45,7 +45,7 @@ impl Routes {
 
     /// Returns the response for `path`, given as decoded segments.
     pub(crate) fn respond(&self, path: &[String], clearance: Clearance) -> Response {
-        let has_token = clearance == Clearance::Api;
+        let has_token = clearance >= Clearance::Viewer;
         let key = (path.to_vec(), has_token);
         let segments: Vec<&str> = path.iter().map(String::as_str).collect();
         match segments[..] {

@@ -15,6 +15,7 @@ use crate::HttpError;
 use crate::admission::{INITIAL_TIMEOUT, STALL_MAX, Slot, Slots};
 use crate::auth::{Authenticator, Clearance, ConnectionInfo};
 use crate::classify::classify;
+use crate::gallery::Gallery;
 use crate::inference::Inference;
 use crate::jobs::{self, JobRoute, TableRequest};
 use crate::message::{ChunkedBody, HeadError, Method, Request, Response, read_head};
@@ -48,6 +49,7 @@ struct Server {
     routes: Routes,
     /// Runs the jobs of `POST` requests.
     inference: Inference,
+    gallery: Gallery,
     slots: Slots,
 }
 
@@ -64,6 +66,7 @@ pub(crate) fn start(
         auth: Authenticator::new(client.keyring().clone()),
         routes: Routes::new(client.clone(), commands),
         inference: Inference::new(client),
+        gallery: Gallery::new(),
         slots: Slots::default(),
     });
     Builder::new().name("http".into()).spawn(move || server.accept(&listener)).map(drop)
@@ -133,7 +136,9 @@ impl Server {
         let is_head = request.as_ref().is_ok_and(|it| it.method == Method::Head);
         let answer = request.and_then(|request| {
             let clearance = self.auth.authorize(&request, info)?;
-            if request.method == Method::Post {
+            // Pausing and resuming take no body.
+            let is_control = request.path.len() == 4 && request.path[1] == "jobs";
+            if request.method == Method::Post && !is_control {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
             slot.set_timeout(None);
@@ -178,7 +183,16 @@ impl Server {
             (Some(JobRoute::Submit), _) => json(jobs::submit(inference, request, &body)?),
             (Some(JobRoute::List), _) => json(jobs::list(&mut inference.client())?),
             (Some(JobRoute::Status(job)), _) => json(jobs::status(&mut inference.client(), job)?),
-            (Some(JobRoute::Cancel(job)), _) => json(jobs::cancel(&mut inference.client(), job)?),
+            (Some(JobRoute::Control(job, control)), _) => {
+                json(jobs::control(&mut inference.client(), job, control)?)
+            }
+            (Some(JobRoute::Gallery(job, filter)), _) => {
+                json(self.gallery.describe(&mut inference.client(), job, &filter)?)
+            }
+            (Some(JobRoute::Image(job, row)), _) => {
+                let jpeg = self.gallery.image(&mut inference.client(), job, &row)?;
+                Response::new(200, "image/jpeg", jpeg)
+            }
             (None, Method::Post) if request.path == ["api", "classify"] => {
                 json(classify(inference, request, body)?)
             }
@@ -197,9 +211,7 @@ impl Server {
             return Response::new(200, "application/json", OPENAPI);
         }
         if request.path == ["api", "proof"] {
-            return self
-                .auth
-                .answer_challenge(port, request.parameter("nonce").unwrap_or_default());
+            return self.auth.answer_challenge(port, request);
         }
         page::respond(&request.path.join("/"))
             .unwrap_or_else(|| self.routes.respond(&request.path, clearance))

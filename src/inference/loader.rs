@@ -9,6 +9,7 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, Device, GPU_UNUSE
 use dlc_model::input_image::Normalization;
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
+use dlc_util::fetch::{self, Component};
 use dlc_util::memory::{available_memory, oom_kill_count};
 use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
@@ -103,7 +104,10 @@ impl ModelLoader {
 
     fn can_torch_use(&self, gpus: &Gpus) -> bool {
         let has_gpus = || {
-            let sandbox = Sandbox::start(&self.torch_runner, &[GPU_COUNT_WORKLOAD], 0);
+            let libraries = fetched_libtorch().unwrap_or_default();
+            let arguments = [GPU_COUNT_WORKLOAD];
+            let sandbox =
+                Sandbox::start_with(&self.torch_runner, &arguments, 0, libraries.as_deref());
             let count = sandbox.and_then(|sandbox| sandbox.request::<SandboxError>(&[])?);
             count.is_ok_and(|count| count != [0])
         };
@@ -134,10 +138,19 @@ fn start_runner(
         let libraries = options.gpu.and_then(|gpu| gpu.provider.libraries());
         return Runner::start(OWN_PROGRAM.as_ref(), libraries.as_deref(), options, weights);
     }
-    Runner::start(torch_runner, None, options, weights).map_err(|error| match error {
+    let started = Runner::start(torch_runner, fetched_libtorch()?.as_deref(), options, weights);
+    started.map_err(|error| match error {
         BackendError::Sandbox(SandboxError::Spawn(reason)) => BackendError::LibtorchMissing(reason),
         error => error,
     })
+}
+
+/// Returns the directory of libtorch's libraries, unless `torch-runner` finds them by itself.
+fn fetched_libtorch() -> Result<Option<PathBuf>, BackendError> {
+    let fetched = fetch::wheel_python().map(|python| fetch::wait(&python, Component::Libtorch));
+    let prefix =
+        fetched.transpose().map_err(|error| BackendError::NotFetched(error.to_string()))?;
+    Ok(prefix.map(|prefix| prefix.join("lib")))
 }
 
 impl BackendLoader for ModelLoader {

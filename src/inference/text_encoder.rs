@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytemuck::{cast_slice, pod_collect_to_vec};
-use dlc_model::backend::{BackendError, TextEncoderFn};
+use dlc_model::backend::{BackendError, TEXT_ENCODER_FILE, TextEncoderFn};
 use dlc_model::tokenizer::{SEQUENCE_LENGTH, Tokenizer};
 use dlc_protocol::client::{TextEmbedding, TextEmbeddings};
 use dlc_protocol::types::Digest;
@@ -26,7 +26,6 @@ use crate::onnx::{InputShapes, SessionOptions, start_session};
 /// The name of the sandbox workload. Its argument is the number of threads.
 pub(crate) const WORKLOAD: &str = "text";
 const VOCABULARY_FILE: &str = "siglip-text.tokens";
-const WEIGHTS_FILE: &str = "siglip-text.onnx";
 /// The sandbox ends when it has been idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size limit of an embedding that the sandbox returns, in bytes.
@@ -40,8 +39,8 @@ struct TextSandbox {
     last_used: Instant,
 }
 
-/// Returns a function that embeds texts, using the text encoder in the directory `models`. The
-/// calling program must start with [`run_if_sandboxed`](crate::run_if_sandboxed).
+/// Returns a function that embeds texts. The calling program must start
+/// with [`run_if_sandboxed`](crate::run_if_sandboxed).
 ///
 /// The sandbox starts on the first call and ends when it is idle. It is replaced when the files
 /// change, so that the digest is that of the encoder which runs.
@@ -49,8 +48,7 @@ struct TextSandbox {
 /// # Errors
 ///
 /// Fails if the thread that ends an idle sandbox cannot be spawned.
-pub fn text_encoder(models: &Path) -> io::Result<TextEncoderFn> {
-    let models = models.to_path_buf();
+pub fn text_encoder() -> io::Result<TextEncoderFn> {
     let current: Arc<Mutex<Option<TextSandbox>>> = Arc::default();
     let watched = Arc::downgrade(&current);
     std::thread::Builder::new().name("text-encoder".into()).spawn(move || {
@@ -59,13 +57,13 @@ pub fn text_encoder(models: &Path) -> io::Result<TextEncoderFn> {
             std::thread::sleep(IDLE_TIMEOUT / 4);
         }
     })?;
-    Ok(Box::new(move |texts| {
-        let stamps = file_stamps(&models)?;
+    Ok(Box::new(move |models, texts| {
+        let stamps = file_stamps(models)?;
         let mut current = current.lock();
         current.take_if(|text| text.stamps != stamps || !text.sandbox.is_running());
         match &mut *current {
             Some(text) => text.embed(texts),
-            None => current.insert(TextSandbox::start(&models, stamps)?).embed(texts),
+            None => current.insert(TextSandbox::start(models, stamps)?).embed(texts),
         }
     }))
 }
@@ -74,7 +72,7 @@ impl TextSandbox {
     fn start(models: &Path, stamps: Vec<i64>) -> Result<TextSandbox, BackendError> {
         let read = |path: PathBuf| std::fs::read(&path).map_err(|error| unreadable(&path, error));
         let vocabulary = read(models.join(VOCABULARY_FILE))?;
-        let weights = read(models.join(WEIGHTS_FILE))?;
+        let weights = read(models.join(TEXT_ENCODER_FILE))?;
         let digest = blake3::Hasher::new().update(&vocabulary).update(&weights).finalize();
         let threads = rayon::current_num_threads().to_string();
         let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD, &threads], 0)?;
@@ -104,7 +102,7 @@ impl TextSandbox {
 /// Returns numbers that change whenever the encoder's files in `models` do.
 fn file_stamps(models: &Path) -> Result<Vec<i64>, BackendError> {
     let mut stamps = Vec::new();
-    for path in [VOCABULARY_FILE, WEIGHTS_FILE].map(|name| models.join(name)) {
+    for path in [VOCABULARY_FILE, TEXT_ENCODER_FILE].map(|name| models.join(name)) {
         let file = path.metadata().map_err(|error| unreadable(&path, error))?;
         stamps.extend([file.ino() as i64, file.len() as i64, file.ctime(), file.ctime_nsec()]);
     }

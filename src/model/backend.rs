@@ -6,6 +6,7 @@
 mod device;
 mod error;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,6 +84,9 @@ pub trait Backend: Send + Sync {
     }
 }
 
-/// Embeds texts in the image embedding space, one vector per text.
+/// The weights of the text encoder. Its vocabulary is in the same directory.
+pub const TEXT_ENCODER_FILE: &str = "siglip-text.onnx";
+
+/// Embeds texts in the image embedding space, one vector per text, with the encoder in a directory.
 pub type TextEncoderFn =
-    Box<dyn Fn(&[String]) -> Result<TextEmbeddings, BackendError> + Send + Sync>;
+    Box<dyn Fn(&Path, &[String]) -> Result<TextEmbeddings, BackendError> + Send + Sync>;

@@ -7,18 +7,22 @@
 use std::borrow::Cow;
 
 use dlc_util::sandbox::{OnDemandSandbox, SandboxError};
+use image::{GrayImage, RgbImage};
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::convert::{ConvertError, HeifDecoder, convert};
 use crate::heif::HeifError;
-use crate::input_image::InputImage;
-use crate::manifest::InputSpec;
+use crate::input_image::{InputImage, Layout, Samples};
+use crate::jpeg_encoder::to_jpeg;
+use crate::manifest::{Fit, InputSpec};
 use crate::preprocess::{Format, Geometry, ImageError, crop_pixels};
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "decode";
+const THUMBNAIL_SIDE_MAX: u32 = 1_024;
+const THUMBNAIL_QUALITY: u8 = 80;
 
 /// The sandboxes that no thread is using.
 static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
@@ -92,6 +96,23 @@ pub fn prepare(
         Some((InputImage::of_crop(pixels.into(), geometry, input)?, geometry))
     });
     decoded.ok_or_else(|| SandboxError::MalformedMessage.into())
+}
+
+/// Returns an upright, uncropped JPEG of an image file, whose longer side has about `side` pixels. Only
+/// pixels pass from the file to it. As for [`prepare`], the program must serve the [`WORKLOAD`].
+///
+/// # Errors
+/// As for [`prepare`].
+pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
+    let side = side.clamp(1, THUMBNAIL_SIDE_MAX);
+    let fit = Fit::Variable;
+    let input = InputSpec { channels: 3, height: side, width: side, fit, ..InputSpec::default() };
+    let InputImage { layout: Layout { width, height, samples }, bytes } = prepare(file, &input)?.0;
+    let image = match samples {
+        Samples::Pixels(1) => GrayImage::from_raw(width, height, bytes.into()).map(Into::into),
+        _ => RgbImage::from_raw(width, height, bytes.into()).map(Into::into),
+    };
+    Ok(to_jpeg(image.ok_or(SandboxError::MalformedMessage)?, THUMBNAIL_QUALITY))
 }
 
 /// A sandbox may also die of a signal, or because the others need the memory. So only a second

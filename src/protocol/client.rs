@@ -20,7 +20,7 @@ use crate::log::Change;
 use crate::model::{Model, ModelFiles};
 use crate::omissions::Omissions;
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec};
-use crate::results::Row;
+use crate::results::{FileLocation, Row, SharedLocation};
 use crate::scheduler::{Accuracy, TwelveBitImages};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::stages::JobStages;
@@ -102,6 +102,18 @@ pub enum ConnectionRequest {
     /// Reads and verifies all replicas on this node's disk. The replies are `Verifying` about once
     /// a second, and then `Verified`.
     Verify,
+    /// Returns the image of a row as a new JPEG. Refused with [`Refusal::NotShared`] if another node
+    /// may be able to read it.
+    Thumbnail {
+        /// The dataset of its job.
+        location: SharedLocation,
+        /// See [`Row::file`].
+        file: String,
+        /// The length of its longer side, in pixels.
+        side: u32,
+    },
+    /// Returns the address of this node's web server.
+    Dashboard,
     /// Lists the parts in this destination, which must be writable for the node.
     ListParts(String),
     /// Reads up to [`PART_CHUNK_MAX`] bytes of a part.
@@ -583,6 +595,25 @@ pub struct JobSummary {
     pub stages: JobStages,
     /// What the job has left out. Only the reply to [`ReadRequest::Progress`] has it.
     pub omissions: Omissions,
+    /// Where its files are. Only that reply has it, and not for an ephemeral job.
+    pub location: Option<FileLocation>,
+}
+
+/// Where the web server of a node listens.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DashboardAddress {
+    /// The address to put in URLs.
+    pub addr: SocketAddr,
+    /// The SHA-256 fingerprint of its TLS certificate. `None` on loopback, where it has none.
+    pub fingerprint: Option<String>,
+}
+
+impl DashboardAddress {
+    /// Returns the URL of the root, with a final slash.
+    pub fn url(&self) -> String {
+        let scheme = if self.fingerprint.is_some() { "https" } else { "http" };
+        format!("{scheme}://{}/", self.addr)
+    }
 }
 
 /// A node that makes no progress on a job. The JSON field names are part of `status --json`.
@@ -669,7 +700,13 @@ pub enum Reply {
     /// To `Writers`.
     Writers(Vec<SocketAddr>),
     /// To `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of the file.
+    /// To `Thumbnail`: the JPEG.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// To `ReadLocalModel` and `EmbedTexts`: the node is downloading what that needs. Send the request
+    /// again. It has the latest line of progress, which may be empty.
+    Fetching(String),
+    /// To `Dashboard`.
+    Dashboard(DashboardAddress),
     /// To `EmbedTexts`.
     Embeddings(TextEmbeddings),
     /// To `Locate` and `LocateStale`: newest first. To `LocateMatching`: empty after the last file.

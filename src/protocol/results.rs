@@ -4,11 +4,14 @@
 //! after that page and its first input. The file `JOB.csv` holds the [`ResultSummary`], and is
 //! written last. A client streams the table from the segments, one page at a time.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use crate::job::JobSpec;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, PartsSummary};
+use crate::selection::Selection;
 use crate::types::{FileName, JobId};
 
 /// Returns the name of the page of inputs that begins with input `first`.
@@ -81,8 +84,17 @@ impl Row {
 pub enum FileLocation {
     /// In SDFS, under this prefix followed by [`Row::file`]. The prefix may be empty.
     Stored(String),
-    /// Below this shared directory.
-    Shared(String),
+    /// In a share.
+    Shared(SharedLocation),
+}
+
+/// A dataset that nodes read in place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedLocation {
+    /// The directory, or the prefix in a bucket.
+    pub root: String,
+    /// What is read below it.
+    pub selection: Arc<Selection>,
 }
 
 /// Describes the rows of an ended job. It outlives the job's model, dataset and history entry.

@@ -95,17 +95,27 @@ pub struct JobStages {
     /// Summed over all nodes.
     pub total: StageTimes,
     /// Those of the first 128 nodes that have worked on it.
-    pub nodes: BTreeMap<NodeId, StageTimes>,
+    pub nodes: BTreeMap<NodeId, NodeWork>,
+}
+
+/// What one node has done for a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeWork {
+    /// The number of its rows.
+    pub images: u64,
+    /// The times of its tasks.
+    pub times: StageTimes,
 }
 
 impl JobStages {
-    /// Records a task of `node`.
-    pub fn add(&mut self, node: &NodeId, times: &StageTimes) {
+    /// Records a task of `node` that has given rows for this many `images`.
+    pub fn add(&mut self, node: &NodeId, images: u64, times: &StageTimes) {
         self.total.merge(times);
         if let Some(known) = self.nodes.get_mut(node) {
-            known.merge(times);
+            known.images += images;
+            known.times.merge(times);
         } else if self.nodes.len() < NODES_MAX {
-            self.nodes.insert(node.clone(), *times);
+            self.nodes.insert(node.clone(), NodeWork { images, times: *times });
         }
     }
 }

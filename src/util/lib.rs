@@ -3,8 +3,10 @@
 
 pub mod atomic_file;
 pub mod dirs;
+pub mod fetch;
 pub mod file_lock;
 pub mod memory;
+pub mod parent;
 pub mod priority;
 pub mod process;
 pub mod progress;

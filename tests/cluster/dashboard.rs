@@ -130,6 +130,7 @@ fn the_read_only_api_matches_the_commands() {
         let path = format!("/api/{command}");
         wait_until(&path, TIMEOUT, || api(&path).1.to_string().contains("digit"));
         let (status, body) = get(addr, &path);
+        assert!(!body.contains("\"confidence\":0"), "{path}: {body}");
         assert!(
             status == 200 && !body.contains("digit") && !body.contains("\"label\":\""),
             "{path}: {body}"

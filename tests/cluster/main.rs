@@ -23,6 +23,7 @@ mod failures;
 mod files;
 mod http_jobs;
 mod infer;
+mod job_page;
 mod jobs;
 mod long_runs;
 mod malicious_models;

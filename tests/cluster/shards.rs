@@ -46,7 +46,7 @@ pub fn tar_shard(shard: usize) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-fn parquet_shard(shard: usize) -> Vec<u8> {
+pub fn parquet_shard(shard: usize) -> Vec<u8> {
     let schema = parse_message_type("message m { required binary jpg; required int64 id; }");
     let mut writer =
         SerializedFileWriter::new(Vec::new(), schema.unwrap().into(), Default::default()).unwrap();

@@ -1,6 +1,7 @@
 //! Drives a page in headless Chromium, using the Chrome DevTools Protocol over a pipe.
 
 use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use base64::Engine as _;
@@ -152,7 +153,24 @@ impl Browser {
         }
     }
 
-    /// Checks the current page against WCAG 2.2 AA with axe-core, in both colour schemes.
+    /// Clicks `selector`, and returns the content of the file `target` that the browser then saves.
+    pub fn download(&mut self, selector: &str, target: &Path) -> Vec<u8> {
+        let behavior = json!({ "behavior": "allow", "downloadPath": target.parent() });
+        self.call("Page.setDownloadBehavior", behavior);
+        self.click(selector);
+        wait_until("the file is saved", TIMEOUT, || target.exists());
+        std::fs::read(target).expect("the file is readable")
+    }
+
+    fn save_screenshot(&mut self, file: &Path) {
+        let screenshot =
+            self.call("Page.captureScreenshot", json!({ "captureBeyondViewport": true }));
+        let png = BASE64_STANDARD.decode(screenshot["data"].as_str().expect("a text"));
+        std::fs::write(file, png.expect("Base64")).expect("the directory is writable");
+    }
+
+    /// Checks the current page against WCAG 2.2 AA with axe-core, in both colour schemes. If
+    /// `SCREENSHOTS` names a directory, it also saves a picture of each there.
     pub fn check_accessibility(&mut self, state: &str) {
         let Ok(axe) = std::fs::read_to_string(crate::root().join("data/axe/axe.min.js")) else {
             return crate::skipped("axe-core is missing; `make data` fetches it");
@@ -163,6 +181,9 @@ impl Browser {
         for scheme in ["dark", "light"] {
             let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
             self.call("Emulation.setEmulatedMedia", json!({ "features": features }));
+            if let Some(directory) = std::env::var_os("SCREENSHOTS") {
+                self.save_screenshot(&Path::new(&directory).join(format!("{state}, {scheme}.png")));
+            }
             let findings = self.evaluate(
                 "axe.run({ runOnly: ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa'] })
                     .then(found => found.violations.map(it => `${it.id}: ${it.nodes[0].html} \

@@ -35,7 +35,7 @@ use dlc_transport::secure::{Channel, Key, Keyring};
 pub const KEY: [u8; 32] = *b"a key that is not secret at all!";
 
 /// Returns the path of the key file in `dir`, creating the file if necessary.
-pub(crate) fn key_file(dir: &Path) -> PathBuf {
+pub fn key_file(dir: &Path) -> PathBuf {
     let path = dir.join("cluster.key");
     create_dir_all(dir).expect("failed to create the directory");
     let mut options = OpenOptions::new();

@@ -12,36 +12,12 @@ Standard output has lines for the user: `step: TEXT`, and at the end possibly `r
 
 import json
 import os
-import re
 import sys
-from importlib import import_module, metadata
+from importlib import import_module
 from pathlib import Path
 
 from . import Refusal
-
-OLDEST_VERSIONS = {
-    "torch": (2, 9),
-    "torchvision": (0, 24),
-    "onnxscript": (0, 5),
-    "transformers": (5, 0),
-    "timm": (1, 0, 20),
-}
-
-
-def check_packages(libraries):
-    """Reads only the packages' metadata, because importing them takes many seconds."""
-    missing = []
-    for name in ["torch", "torchvision", "onnxscript", *libraries]:
-        try:
-            version = tuple(map(int, re.findall(r"\d+", metadata.version(name))))
-        except metadata.PackageNotFoundError:
-            version = ()
-        if version < OLDEST_VERSIONS[name]:
-            missing.append(f"{name}>={'.'.join(map(str, OLDEST_VERSIONS[name]))}")
-    if missing:
-        raise Refusal(
-            f"{sys.executable} lacks {', '.join(missing)}: install that, or unset DLC_PYTHON"
-        )
+from .packages import check_packages
 
 
 def refuse_pickle(*_, **__):
@@ -53,7 +29,8 @@ def run(command, directory, out, report):
     library = "timm" if "architecture" in config else "transformers"
     # The backbones of detectors often come from timm.
     has_backbone = "backbone" in config or "backbone_config" in config
-    check_packages([library, "timm"] if has_backbone else [library])
+    libraries = [library, "timm"] if has_backbone else [library]
+    check_packages(libraries, "install that, or unset DLC_PYTHON")
     if command == "check":
         return
     import_module("torch").load = refuse_pickle

@@ -6,9 +6,7 @@ use std::io::Write as _;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use dlc_client::Client;
-use dlc_client::evaluation::job::read_image;
-use dlc_client::images::files;
+use dlc_client::{Client, jobs};
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::atomic_file::{AtomicFile, WriteError};
@@ -21,7 +19,6 @@ pub(super) const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluat
 const STYLE: &str = include_str!("../web/evaluation.css");
 /// A second line of defence: the browser runs no script, and makes no request.
 const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:";
-const JPEG_QUALITY: u8 = 80;
 
 /// Writes the report with this `body` atomically, and tells the user.
 ///
@@ -76,7 +73,7 @@ pub(super) fn paragraphs(class: &str, texts: &[String]) -> String {
     texts.iter().map(|text| format!("<p class=\"{class}\">{}</p>\n", escape(text))).collect()
 }
 
-/// Returns an element that shows the image of a row with a longer side of at most `side` pixels, or
+/// Returns an element that shows the image of a row with a longer side of `side` pixels, or
 /// says that it cannot be read.
 pub(super) fn thumbnail(
     client: &mut Client,
@@ -84,8 +81,7 @@ pub(super) fn thumbnail(
     file: &str,
     side: u32,
 ) -> String {
-    let image = read_image(client, &summary.location, file);
-    let jpeg = image.and_then(|image| files::thumbnail(&image.bytes, side, JPEG_QUALITY).ok());
+    let jpeg = jobs::thumbnail(client, &summary.location, file, side).ok();
     match jpeg.map(|jpeg| BASE64_STANDARD.encode(jpeg)) {
         Some(data) => {
             format!("<img alt=\"{}\" src=\"data:image/jpeg;base64,{data}\">", escape(file))

@@ -7,7 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use dlc_client::ClientError;
 use dlc_client::images::files;
 use dlc_client::images::files::{FileContent, InputError, InputFile};
-use dlc_http::page::{ASSETS_PLACEHOLDER, BASE_STYLE};
+use dlc_http::page::{ASSETS_PLACEHOLDER, GALLERY_MODULES, GALLERY_STYLE};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
@@ -18,8 +18,7 @@ use super::classified::ClassifiedImage;
 use crate::CommandError;
 
 const TEMPLATE: &str = include_str!("../web/report/index.html");
-const STYLE: &str =
-    concat!(include_str!("../web/gallery.css"), include_str!("../web/report/style.css"));
+const STYLE: &str = include_str!("../web/report/style.css");
 const SCRIPT: &str = include_str!("../web/report/main.js");
 /// The first bytes of every report. They identify a file as a report that may be overwritten.
 pub(super) const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc classify` -->";
@@ -46,8 +45,9 @@ pub(super) fn write(
     let bar = progress::files(images.len() as u64, "report");
     let mut file = BufWriter::new(target.create()?);
     let (start, end) = TEMPLATE.split_once(PLACEHOLDER).expect("the template has the placeholder");
+    let script = bundle_script();
     let assets =
-        format!(r#"<style>{BASE_STYLE}{STYLE}</style><script type="module">{SCRIPT}</script>"#);
+        format!(r#"<style>{GALLERY_STYLE}{STYLE}</style><script type="module">{script}</script>"#);
     let start = start.replace(ASSETS_PLACEHOLDER, &assets);
     // The page resolves relative image paths against this URL.
     let base_url = std::env::current_dir().unwrap_or_default();
@@ -77,6 +77,12 @@ pub(super) fn write(
     // A network file system may report a full disk only now.
     file.flush().and_then(|()| file.get_ref().sync_all()).map_err(write_error)?;
     Ok(target.commit()?)
+}
+
+/// Joins the modules into one, because the report is a single file. Each import takes one line.
+fn bundle_script() -> String {
+    let lines = GALLERY_MODULES.into_iter().chain([SCRIPT]).flat_map(|it| it.split_inclusive('\n'));
+    lines.filter(|line| !line.starts_with("import ")).collect()
 }
 
 /// Serializes JSON so that it is safe to embed in a `script` element.

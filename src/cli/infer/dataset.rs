@@ -1,12 +1,12 @@
 //! Resolves the DATASET of `infer`, and checks it before the model is prepared. It is, in order:
 //!
-//! 1. an `s3://` address, or a path that begins with `/`, `./` or `../`;
+//! 1. `-` for a list on standard input, an `s3://` address, or a path that begins with `/`, `./` or `../`;
 //! 2. an uploaded dataset;
 //! 3. a pattern that matches SDFS files;
 //! 4. an existing local path, or a glob below an existing directory.
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, IsTerminal as _, Read};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,6 +19,9 @@ use dlc_source::{Entry, EntryKind, Glob, Root, RootError, Store};
 use dlc_util::progress;
 
 use crate::{CommandError, NodeKind};
+
+/// The dataset that is a list on standard input.
+pub(super) const STDIN: &str = "-";
 
 /// Why a local path cannot be the dataset of a job. Paths are as the user typed them.
 #[derive(Debug, thiserror::Error)]
@@ -60,10 +63,15 @@ pub enum LocalDatasetError {
     ReadList(String, io::Error),
     /// It is a list that no node shares, and is too large.
     #[error(
-        "{0} exceeds {limit} MiB, so the nodes must read it in place: move it below a share",
+        "the list {0} exceeds {limit} MiB, so the nodes must read it in place: put it below a share",
         limit = UPLOADED_BYTES_MAX >> 20
     )]
     TooLargeToUpload(String),
+    /// It is standard input, which is a terminal.
+    #[error(
+        "the dataset - is a list on standard input: pipe one path or address per line into `dlc`"
+    )]
+    TerminalList,
     /// Its absolute path cannot be sent to the nodes.
     #[error("the path {0:?} is not valid UTF-8: rename the directory, or move the images")]
     NotUtf8(PathBuf),
@@ -102,6 +110,9 @@ pub(super) fn resolve(
     dataset: &str,
     node: NodeKind,
 ) -> Result<Dataset, CommandError> {
+    if dataset == STDIN {
+        return Ok(read_stdin()?);
+    }
     let is_list = matches!(Format::of(dataset), Format::Lines | Format::Csv | Format::Parquet);
     match find_name(client, dataset, node) {
         Err(CommandError::LocalDataset(LocalDatasetError::NotShared { .. }))
@@ -115,17 +126,38 @@ pub(super) fn resolve(
 
 fn read_list(path: &str) -> Result<Dataset, LocalDatasetError> {
     let _watch = progress::watch(path.as_ref());
-    let mut list = Vec::new();
-    let read =
-        File::open(path).and_then(|it| it.take(UPLOADED_BYTES_MAX + 1).read_to_end(&mut list));
-    read.map_err(|cause| LocalDatasetError::ReadList(path.into(), cause))?;
-    if list.len() as u64 > UPLOADED_BYTES_MAX {
-        return Err(LocalDatasetError::TooLargeToUpload(path.into()));
-    }
+    let list = read_limited(path, File::open(path))?;
     let (directory, name) = split(path);
-    let directory =
-        absolute_with_links(&directory).map_or_else(|| real_directory(&directory), Ok)?;
-    Ok(Dataset { name: join_glob(&directory, name.as_deref()), list: Some(list) })
+    uploaded(&directory, name.as_deref(), list)
+}
+
+/// Reads lines or a Parquet file, as if that were in the working directory.
+fn read_stdin() -> Result<Dataset, LocalDatasetError> {
+    if io::stdin().is_terminal() {
+        return Err(LocalDatasetError::TerminalList);
+    }
+    let list = read_limited("on standard input", Ok(io::stdin()))?;
+    let name = if list.starts_with(b"PAR1") { "stdin.parquet" } else { "stdin.txt" };
+    uploaded(".", Some(name), list)
+}
+
+fn read_limited(name: &str, file: io::Result<impl Read>) -> Result<Vec<u8>, LocalDatasetError> {
+    let mut list = Vec::new();
+    let read = file.and_then(|file| file.take(UPLOADED_BYTES_MAX + 1).read_to_end(&mut list));
+    read.map_err(|cause| LocalDatasetError::ReadList(name.into(), cause))?;
+    if list.len() as u64 > UPLOADED_BYTES_MAX {
+        return Err(LocalDatasetError::TooLargeToUpload(name.into()));
+    }
+    Ok(list)
+}
+
+fn uploaded(
+    directory: &str,
+    name: Option<&str>,
+    list: Vec<u8>,
+) -> Result<Dataset, LocalDatasetError> {
+    let directory = absolute_with_links(directory).map_or_else(|| real_directory(directory), Ok)?;
+    Ok(Dataset { name: join_glob(&directory, name), list: Some(list) })
 }
 
 /// Returns the name or the absolute path under which the nodes find `dataset`.

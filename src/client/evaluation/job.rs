@@ -1,21 +1,19 @@
 //! Evaluates the stored rows of a job, which hold the true labels of its dataset.
 
-use std::path::{Component, Path};
+use std::path::Path;
 use std::sync::Arc;
 
-use dlc_model::convert::{HeifDecoder, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::postprocess::classification;
 use dlc_protocol::job::OutputKind;
-use dlc_protocol::results::{FileLocation, ResultSummary, Row};
-use dlc_protocol::types::{FileName, JobId, ModelName};
+use dlc_protocol::results::{FileLocation, ResultSummary, Row, SharedLocation};
+use dlc_protocol::types::{JobId, ModelName};
 use dlc_source::{Labels, LabelsError, Root};
 use dlc_util::progress;
 use unicode_normalization::UnicodeNormalization as _;
 
 use super::{Evaluation, Evaluator, Prediction};
-use crate::images::files::{self, FileContent, Image};
-use crate::{Client, ClientError, transfer};
+use crate::ClientError;
 
 /// The number of mistakes that the evaluation of a job keeps.
 const MISTAKES_MAX: usize = 48;
@@ -130,7 +128,7 @@ pub fn evaluate(
 
 fn explain_missing_truth(summary: &ResultSummary) -> EvaluationError {
     let job = summary.job;
-    if let FileLocation::Shared(root) = &summary.location {
+    if let FileLocation::Shared(SharedLocation { root, .. }) = &summary.location {
         let path = Path::new(root);
         let _watch = progress::watch(path);
         if let Ok(Err(cause)) = Root::local(path).map(|root| Labels::load(Arc::new(root))) {
@@ -176,30 +174,5 @@ fn fold(label: &str) -> String {
     match word.strip_suffix("ies") {
         Some(stem) => format!("{stem}y"),
         None => word.trim_end_matches('s').into(),
-    }
-}
-
-/// Reads the image that now has the name of a row, from SDFS or from the shared directory.
-///
-/// Returns `None` if it is gone, is not visible from this machine, or is not a usable image.
-pub fn read_image(client: &mut Client, location: &FileLocation, file: &str) -> Option<Image> {
-    match location {
-        FileLocation::Stored(prefix) => {
-            let name = FileName::new(&format!("{prefix}{file}")).ok()?;
-            let located = transfer::locate(client, &name, 1).ok()?.pop()?.file;
-            let located = Some(located).filter(|it| it.blob.bytes <= UNCONVERTED_BYTES_MAX)?;
-            let bytes = transfer::read(client, &located).ok()?;
-            files::image(bytes, HeifDecoder::InProcess).ok()
-        }
-        FileLocation::Shared(root) => {
-            // The name comes from another machine, and must not lead to this user's other files.
-            let is_below =
-                Path::new(file).components().all(|it| matches!(it, Component::Normal(_)));
-            let path = is_below.then(|| Path::new(root).join(file))?;
-            match files::read_file(&path, |_| {}) {
-                Ok(FileContent::Image(image)) => Some(image),
-                _ => None,
-            }
-        }
     }
 }

@@ -13,9 +13,7 @@ use std::sync::Arc;
 use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
 use dlc_model::jpeg_encoder::to_jpeg;
 use dlc_model::manifest::InputSpec;
-use dlc_model::preprocess::{
-    FILE_BYTES_MAX, Format, Geometry, ImageError, crop, crop_pixels, decode,
-};
+use dlc_model::preprocess::{FILE_BYTES_MAX, Format, Geometry, ImageError, crop, crop_pixels};
 use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
 use dlc_protocol::types::Digest;
 pub(crate) use dlc_source::names::{has_image_extension, is_ignored_name};
@@ -178,18 +176,6 @@ pub fn image(file: Vec<u8>, heif: HeifDecoder) -> Result<Image, ConvertError> {
 pub fn square_thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
     let input = InputSpec { channels: 3, height: side, width: side, ..InputSpec::default() };
     Ok(to_jpeg(crop(image, &input)?.0, quality))
-}
-
-/// Returns the uncropped image as JPEG, with a longer side of at most `side` pixels.
-///
-/// # Errors
-/// The image cannot be decoded.
-pub fn thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
-    let mut image = decode(image)?;
-    if image.width().max(image.height()) > side {
-        image = image.thumbnail(side, side);
-    }
-    Ok(to_jpeg(image, quality))
 }
 
 #[cfg(test)]

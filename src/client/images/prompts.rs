@@ -170,7 +170,8 @@ fn request_embeddings(
     prompts: Vec<String>,
 ) -> Result<TextEmbeddings, ClientError> {
     let count = prompts.len();
-    let reply = ask!(client.request(ConnectionRequest::EmbedTexts(prompts)), Reply::Embeddings)?;
+    let request = ConnectionRequest::EmbedTexts(prompts);
+    let reply = ask!(client.request_fetched(request), Reply::Embeddings)?;
     if reply.embeddings.len() == count { Ok(reply) } else { Err(client.unexpected()) }
 }
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use dlc_model::postprocess;
-use dlc_protocol::client::{ReadRequest, Refusal, Reply};
+use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::results::{ResultSummary, Row, SegmentStart};
+use dlc_protocol::results::{FileLocation, ResultSummary, Row, SegmentStart};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 use serde::de::DeserializeOwned;
@@ -30,6 +30,10 @@ pub struct Rows<'a> {
     pub model: ModelKey,
     /// Their columns.
     pub schema: Schema,
+    /// What the job has asked for.
+    pub output: OutputSpec,
+    /// Where their files are, if that is known.
+    pub location: Option<FileLocation>,
     client: &'a mut Client,
     failover: Failover,
     /// The unread segments.
@@ -73,6 +77,8 @@ impl<'a> Rows<'a> {
                 return Ok(Rows {
                     model,
                     schema,
+                    output: output.clone(),
+                    location: None,
                     failover,
                     client,
                     segments,
@@ -85,6 +91,11 @@ impl<'a> Rows<'a> {
                 });
             }
         }
+    }
+
+    /// Returns whether their job had ended, and stored all of them.
+    pub fn is_final(&self) -> bool {
+        self.expected.is_some()
     }
 
     /// Returns the last `count` rows. It reads only the segments that hold them.
@@ -219,7 +230,8 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
     let written = spec.parts().filter(|_| summary.table.is_some());
     let parts = written.map(|it| Parts::list(client, job, &it.root, summary.table)).transpose()?;
     let rows = Rows::new(client, job, spec.model.clone(), &spec.output, Vec::new())?;
-    Ok(JobResults { rows: Rows { expected: Some(summary.rows), parts, ..rows }, summary })
+    let location = Some(summary.location.clone());
+    Ok(JobResults { rows: Rows { expected: Some(summary.rows), parts, location, ..rows }, summary })
 }
 
 /// Waits until an ended job has stored its last rows. A cancelled one has ended for its user a moment
@@ -243,7 +255,7 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
     if is_stored(client, job)? {
         return Ok(results(client, job)?.rows);
     }
-    let info = super::progress(client, job)?.info;
+    let JobSummary { info, location, .. } = super::progress(client, job)?;
     // Listing them first means that a row may be missed, but is rarely shown twice.
     let opened = info.parts.as_ref().filter(|(_, progress)| progress.is_open);
     let parts = opened.map(|(spec, _)| Parts::list(client, job, &spec.root, None)).transpose()?;
@@ -258,7 +270,8 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
             })?;
         if rows.is_empty() {
             let model = ModelKey { name: info.model, digest: info.digest };
-            return Ok(Rows { parts, ..Rows::new(client, job, model, &info.output, unsealed)? });
+            let rows = Rows::new(client, job, model, &info.output, unsealed)?;
+            return Ok(Rows { parts, location, ..rows });
         }
         unsealed.extend(rows);
     }

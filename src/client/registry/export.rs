@@ -40,6 +40,8 @@ use crate::{Client, ClientError};
 
 /// How long the hub may take to resolve a revision, if an earlier export can stand in.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The subdirectory in which `dlc.Model.from_torch` leaves the exporter's files.
+const UNVERIFIED: &str = "unverified";
 
 /// Why a step of an export has ended early.
 enum Failure {
@@ -143,7 +145,7 @@ fn export_repository(
     })?;
     // Without this file, the next use only needs the hub again.
     let _ = atomic_file::write(last_commit_file?, commit.as_bytes());
-    Ok(Some(export.file("onnx")))
+    Ok(Some(export.file()))
 }
 
 fn export_directory(
@@ -151,15 +153,24 @@ fn export_directory(
     directory: &Path,
     display_name: &str,
 ) -> Result<DirectoryModel, Failure> {
+    let name = directory.file_name().unwrap_or_default().to_string_lossy();
+    let unverified = directory.join(UNVERIFIED);
+    if Reference::exists(&unverified) {
+        let file = directory.join(format!("{name}.onnx"));
+        // The manifest is written last.
+        if !file.with_extension("toml").exists() {
+            verify_and_save(client, &name, "", &unverified, &file)?;
+        }
+        return Ok(DirectoryModel::Exported(file));
+    }
     if let Err(refusal) = checkpoint::check_directory(directory) {
         let mut files =
             ["model.onnx", hub::MODEL_FILE].map(|name| directory.join(name)).into_iter();
         return Ok(DirectoryModel::Onnx(files.find(|file| file.exists()).ok_or(refusal)?));
     }
-    let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let export = Export::new(display_name, &name, &checkpoint::digest(directory)?)?;
     export.entry.ensure(|out| export.create(client, directory, out).map(drop))?;
-    Ok(DirectoryModel::Exported(export.file("onnx")))
+    Ok(DirectoryModel::Exported(export.file()))
 }
 
 /// One revision of a model, as this version of the exporter converts it.
@@ -182,8 +193,8 @@ impl Export {
         })
     }
 
-    fn file(&self, extension: &str) -> PathBuf {
-        self.entry.path().join(format!("{}.{extension}", self.name))
+    fn file(&self) -> PathBuf {
+        self.entry.path().join(format!("{}.onnx", self.name))
     }
 
     /// Exports and verifies the checkpoint in `source`. Returns the model's text encoder, if any.
@@ -197,24 +208,38 @@ impl Export {
         let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
         let work = work.path();
         python::run(python::Task::Export, display_name, source, work)?;
-        let reference = Reference::read(work)?;
-        let request = OutputRequest::default();
-        let prepared = prepare(client, &work.join("model.onnx"), &request, Strictness::Verified);
-        let PreparedModel { file, mut manifest, .. } = prepared.map_err(ExportError::from)?;
-        manifest.digest = Some(Digest::of(&file).to_string());
-        if let Some(detector) = &mut manifest.detector {
-            detector.boxes_max = reference.boxes_max;
-        }
-        let revision = self.revision.clone();
-        manifest.text_encoder =
-            reference.text_activation.map(|activation| TextEncoder { activation, revision });
-        progress::notice(&format!("{display_name}: verifying the export"));
-        let agreement = verify::verify(&mut manifest, &file, &reference, work)?;
-        progress::notice(&format!("{display_name} {agreement}"));
-        for (extension, bytes) in [("onnx", file), ("toml", manifest.to_bytes())] {
-            let path = self.file(extension);
-            fs::write(&path, bytes).map_err(ExportError::io(path))?;
-        }
-        Ok(manifest.text_encoder)
+        verify_and_save(client, display_name, &self.revision, work, &self.file())
     }
+}
+
+/// Verifies the exporter's files in `work`, and writes the model to `target`, with its manifest beside
+/// it. Returns the model's text encoder, if any.
+fn verify_and_save(
+    client: &mut Client,
+    display_name: &str,
+    revision: &str,
+    work: &Path,
+    target: &Path,
+) -> Result<Option<TextEncoder>, Failure> {
+    let reference = Reference::read(work)?;
+    let request = OutputRequest::default();
+    let prepared = prepare(client, &work.join("model.onnx"), &request, Strictness::Verified);
+    let PreparedModel { file, mut manifest, .. } = prepared.map_err(ExportError::from)?;
+    manifest.digest = Some(Digest::of(&file).to_string());
+    if let Some(detector) = &mut manifest.detector {
+        detector.boxes_max = reference.boxes_max;
+    }
+    let revision = revision.into();
+    manifest.text_encoder =
+        reference.text_activation.map(|activation| TextEncoder { activation, revision });
+    progress::notice(&format!("{display_name}: verifying the export"));
+    let agreement = verify::verify(&mut manifest, &file, &reference, work)?;
+    progress::notice(&format!("{display_name} {agreement}"));
+    for (extension, bytes) in [("onnx", file), ("toml", manifest.to_bytes())] {
+        let path = target.with_extension(extension);
+        atomic_file::write(&path, &bytes)
+            .map_err(std::io::Error::other)
+            .map_err(ExportError::io(path))?;
+    }
+    Ok(manifest.text_encoder)
 }

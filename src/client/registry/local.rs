@@ -61,7 +61,7 @@ fn read_local(client: &mut Client, file: &ModelFile) -> Result<Vec<u8>, ClientEr
     loop {
         let request =
             ConnectionRequest::ReadLocalModel { file: file.clone(), offset: content.len() as u64 };
-        let chunk = ask!(client.request(request), Reply::Bytes)?;
+        let chunk = ask!(client.request_fetched(request), Reply::Bytes)?;
         if chunk.is_empty() {
             return Ok(content);
         }

@@ -21,7 +21,7 @@ use crate::config::NameSource;
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
 /// Content of the `format` file, which versions the layout.
-const FORMAT: &str = "dlc data directory, format 16\n";
+const FORMAT: &str = "dlc data directory, format 17\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use crossbeam_channel::Receiver;
 use dlc_model::backend::TextEncoderFn;
 use dlc_protocol::WireError;
+use dlc_protocol::client::DashboardAddress;
 use dlc_protocol::types::{ClusterId, ServerId};
 use dlc_transport::secure::Keyring;
 use parking_lot::RwLock;
@@ -39,6 +40,7 @@ pub(crate) struct Shared {
     pub(crate) cluster: RwLock<Option<ClusterId>>,
     pub(crate) keyring: Keyring,
     pub(crate) encoder: OnceLock<TextEncoderFn>,
+    pub(crate) dashboard: OnceLock<DashboardAddress>,
 }
 
 impl Shared {
@@ -63,6 +65,7 @@ impl Shared {
             cluster: RwLock::new(cluster),
             keyring,
             encoder: OnceLock::new(),
+            dashboard: OnceLock::new(),
         };
         (Arc::new(shared), exit_reasons)
     }

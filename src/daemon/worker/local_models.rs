@@ -2,15 +2,19 @@
 //! to SDFS, which restores lost files from it.
 //!
 //! Requests carry a plain file name, never a path, so a client cannot read outside the directory.
+//! The directory of the wheel lacks the pretrained weights, which are [fetched](fetch) when a client
+//! first asks for them.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use dlc_model::backend::TEXT_ENCODER_FILE;
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
 use dlc_protocol::types::{Blob, Digest, ModelFile, ModelName};
+use dlc_util::fetch::{self, Component, Fetch};
 
 /// Why a model in the directory cannot be published.
 #[derive(Debug, thiserror::Error)]
@@ -54,9 +58,27 @@ impl LocalModels {
         })
     }
 
+    /// Returns the directory that has `file`, or else the reply that says how far fetching it is.
+    pub(crate) fn directory_of(&self, file: &Path) -> Result<PathBuf, Box<Reply>> {
+        match fetch::wheel_python().zip(component_of(file)) {
+            Some((python, component)) if !self.0.join(file).exists() => poll(&python, component),
+            _ => Ok(self.0.clone()),
+        }
+    }
+
     /// Reads one chunk of `file`, starting at `offset`. The reply is empty at the end of the file.
     pub(crate) fn read(&self, file: &ModelFile, offset: u64) -> Reply {
-        let path = self.0.join(file);
+        // The client can show the progress now, but not while the model warms up.
+        if file.extension() == "safetensors"
+            && let Some(python) = fetch::wheel_python()
+            && let Err(reply) = poll(&python, Component::Libtorch)
+        {
+            return *reply;
+        }
+        let path = match self.directory_of(file.as_ref()) {
+            Ok(directory) => directory.join(file),
+            Err(reply) => return *reply,
+        };
         let read = || -> io::Result<Vec<u8>> {
             let mut file = File::open(&path)?;
             file.seek(SeekFrom::Start(offset))?;
@@ -72,6 +94,22 @@ impl LocalModels {
             },
             Reply::Bytes,
         )
+    }
+}
+
+fn component_of(file: &Path) -> Option<Component> {
+    match file.file_name()?.to_str()? {
+        "imagenet.safetensors" => Some(Component::Resnet50),
+        "siglip.onnx" | TEXT_ENCODER_FILE => Some(Component::Siglip),
+        _ => None,
+    }
+}
+
+fn poll(python: &Path, component: Component) -> Result<PathBuf, Box<Reply>> {
+    match fetch::poll(python, component) {
+        Ok(Fetch::Done(directory)) => Ok(directory),
+        Ok(Fetch::Running(progress)) => Err(Reply::Fetching(progress).into()),
+        Err(error) => Err(Reply::Refused(Refusal::Failed(error.to_string())).into()),
     }
 }
 
@@ -97,6 +135,7 @@ fn check_files(path: &Path) -> Result<(), LocalModelError> {
     match std::fs::metadata(&weights) {
         Ok(metadata) if metadata.is_file() && metadata.len() > 0 => Ok(()),
         Ok(_) => Err(LocalModelError::EmptyWeights(weights)),
+        Err(_) if fetch::wheel_python().and(component_of(&weights)).is_some() => Ok(()),
         Err(cause) => Err(LocalModelError::UnreadableWeights { path: weights, cause }),
     }
 }

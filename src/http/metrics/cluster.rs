@@ -84,10 +84,10 @@ fn labels(job: &JobSummary) -> String {
 fn render_stages(job: &JobSummary) -> String {
     let labels = labels(job);
     let mut text = String::new();
-    for (node, times) in &job.stages.nodes {
+    for (node, work) in &job.stages.nodes {
         for stage in Stage::ALL {
             let name = stage.name();
-            let seconds = times.get(stage).as_secs_f64();
+            let seconds = work.times.get(stage).as_secs_f64();
             text +=
                 &format!("{STAGE_TIME}{{{labels},node=\"{node}\",stage=\"{name}\"}} {seconds}\n");
         }

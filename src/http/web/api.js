@@ -4,43 +4,60 @@
 // authenticates the server before every request, and never loads code after startup.
 
 import { randomBytes, toHex, utf8 } from "./bytes.js";
+import { element } from "./dom.js";
+import { expiry, token } from "./location.js";
 
-/** The access token from the page's URL, if it has one. */
-const token = /[?#]token=(\w+)/.exec(location.href)?.[1];
-
-// A reload does not send the fragment. With HTTPS, the certificate protects the token instead.
-if (token && location.protocol === "http:") {
-  history.replaceState(null, "", `${location.pathname}#token=${token}`);
-}
-// The user has pasted a URL with a new token.
-addEventListener("hashchange", () => location.reload());
+const TIMEOUT_MS = 30_000;
 
 /**
  * Rejects unless the server knows the token (HMAC challenge-response). The signed text includes the
  * port, so an impostor cannot relay the challenge to a real node.
  */
 async function authenticateServer(signal) {
+  if (1000 * expiry < Date.now()) {
+    throw new Error("this address has expired: `dlc dashboard` prints a new one");
+  }
   const nonce = toHex(randomBytes(16));
   const port = location.port || (location.protocol === "http:" ? 80 : 443);
   const algorithm = { name: "HMAC", hash: "SHA-256" };
   const key = await crypto.subtle.importKey("raw", utf8(token), algorithm, false, ["sign"]);
   const expected = toHex(await crypto.subtle.sign("HMAC", key, utf8(`${port} ${nonce}`)));
-  const response = await fetch(`/api/proof?nonce=${nonce}`, { signal });
+  const response = await fetch(`/api/proof?nonce=${nonce}&expiry=${expiry ?? ""}`, { signal });
   const body = await response.json().catch(() => null);
   if (!body?.proofs?.includes?.(expected)) {
-    throw new Error("the server does not know this token: see `token` in its data directory");
+    throw new Error("the server does not know this token: `dlc dashboard` prints a new one");
   }
 }
 
-/**
- * Gets `/api/PATH`, and resolves with the parsed JSON. Every request uses a new connection, so the
- * server is authenticated each time.
- */
-export async function request(path, signal) {
+/** Every request uses a new connection, so the server is authenticated each time. */
+async function send(path, method) {
+  const signal = AbortSignal.timeout(TIMEOUT_MS);
   if (token) await authenticateServer(signal);
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
-  const response = await fetch(`/api/${path}`, { signal, headers });
-  if (response.ok) return response.json();
+  const response = await fetch(`/api/${path}`, { method, signal, headers });
+  if (response.ok) return response;
+  // Only the response to GET has the reason.
+  if (method === "HEAD") return send(path, "GET");
   const text = await response.text();
   throw new Error(text.startsWith("{") ? JSON.parse(text).error : text);
+}
+
+/** Requests `/api/PATH`, and resolves with the parsed JSON. */
+export async function request(path, { method = "GET" } = {}) {
+  return (await send(path, method)).json();
+}
+
+/** Resolves with a `data:` URL of the JPEG at `/api/PATH`. An `img` element sends no token. */
+export async function requestImage(path) {
+  const bytes = new Uint8Array(await (await send(path, "GET")).arrayBuffer());
+  const binary = Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");
+  return `data:image/jpeg;base64,${btoa(binary)}`;
+}
+
+/** Saves `/api/PATH` as the file `name`. The browser streams it, because it may be huge. */
+export async function download(path, name) {
+  await send(path, "HEAD");
+  const href = new URL(`/api/${path}`, location.href);
+  href.searchParams.set("token", token);
+  element("a", { href, download: name }).click();
 }

@@ -50,7 +50,8 @@ pub enum GpuError {
     NoDriver(String),
     /// These libraries are not installed.
     #[error(
-        "{} cannot be found: run `make gpu-libraries`, or set DLC_GPU_LIBRARIES to its result",
+        "{} cannot be found: run `make gpu-libraries` (with the wheel: `python -m dlc.fetch cuda \
+         webgpu`), or set DLC_GPU_LIBRARIES to its result",
         .0.join(", ")
     )]
     NoLibraries(Vec<String>),

@@ -45,6 +45,9 @@ pub enum BackendError {
          reinstall this node"
     )]
     LibtorchMissing(String),
+    /// libtorch cannot be downloaded, for this reason.
+    #[error("{0}")]
+    NotFetched(String),
     /// A caller has asked for an output that the model does not have.
     #[error("the model has no output {name:?}: use one of {}", known.join(", "))]
     UnknownOutput {

@@ -80,6 +80,7 @@ impl Coordinator {
                 self.check_model_loadable(ctx, job)?;
                 Reply::Jobs(vec![JobSummary {
                     omissions: job.omissions(),
+                    location: job.inputs.location(),
                     ..self.describe_job(ctx, job)
                 }])
             }
@@ -210,6 +211,7 @@ impl Coordinator {
             task_times: job.task_times.clone(),
             stages: job.stages.clone(),
             omissions: Omissions::default(),
+            location: None,
         }
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use dlc_protocol::listing::{Cursor, CursorId, Findings, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::results::FileLocation;
+use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{Blob, BlobId, Digest, ServerId};
 use rangemap::RangeSet;
@@ -184,10 +184,14 @@ impl Inputs {
         }
     }
 
-    pub(crate) fn location(&self) -> Option<FileLocation> {
+    /// Returns where the files are. `None` for an ephemeral job.
+    pub fn location(&self) -> Option<FileLocation> {
         match self {
             Inputs::Stored(list) => Some(FileLocation::Stored(list.prefix.clone())),
-            Inputs::Listed(listing) => Some(FileLocation::Shared(listing.source.root.to_string())),
+            Inputs::Listed(listing) => Some(FileLocation::Shared(SharedLocation {
+                root: listing.source.root.to_string(),
+                selection: listing.source.selection.clone(),
+            })),
             Inputs::Staged { .. } => None,
         }
     }

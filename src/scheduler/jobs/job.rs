@@ -346,7 +346,7 @@ impl Job {
             self.twelve_bit_images.merge(&task.twelve_bit_images);
             self.latency.add(task.elapsed, added + buffered);
             self.task_times.add(Duration::from_nanos(task.elapsed));
-            self.stages.add(&task.node, &task.stages);
+            self.stages.add(&task.node, added + buffered, &task.stages);
             self.largest_task = self.largest_task.max((added + buffered) as u32);
             self.throughput.add(uptime.as_millis() as u64, added + buffered);
         }

@@ -187,6 +187,17 @@ impl Keyring {
         self.keys().iter().map(|key| derive(key).to_hex()[..32].into()).collect()
     }
 
+    /// Returns the tokens of `dlc dashboard`, one per key, that are valid until `expiry`, in seconds
+    /// since 1970. Each is `EXPIRY_MAC`, and reveals nothing about another one.
+    pub fn expiring_tokens(&self, expiry: u64) -> Vec<String> {
+        let sign = |key: &Key| {
+            let key = blake3::derive_key("dlc 2026-12 expiring token of the dashboard", &key.0);
+            let mac = blake3::keyed_hash(&key, &expiry.to_le_bytes());
+            format!("{expiry}_{}", &mac.to_hex()[..32])
+        };
+        self.keys().iter().map(sign).collect()
+    }
+
     /// Writes the first token for `scope` to a file that only this user and group can read.
     ///
     /// # Errors

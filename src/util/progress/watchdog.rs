@@ -9,11 +9,14 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, WeakProgressBar};
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 
 use super::{Reading, Unit};
-use crate::terminal;
+use crate::{parent, terminal};
 
 const TICK: Duration = Duration::from_secs(1);
+/// Interval between the reports to a [`parent`] program.
+const REPORT_PERIOD: Duration = Duration::from_millis(200);
 /// Interval between progress lines.
 const LINE_PERIOD: Duration = Duration::from_secs(30);
 /// A file is first named after this time.
@@ -29,6 +32,8 @@ static ACCESSES: Mutex<BTreeMap<u64, Access>> = Mutex::new(BTreeMap::new());
 
 /// A bar without a terminal.
 struct LoggedBar {
+    /// Tells it from the other bars.
+    id: u64,
     bar: WeakProgressBar,
     unit: Unit,
     next_line: Instant,
@@ -38,7 +43,24 @@ struct LoggedBar {
 
 impl LoggedBar {
     fn new(bar: &ProgressBar, unit: Unit, now: Instant) -> LoggedBar {
-        LoggedBar { bar: bar.downgrade(), unit, next_line: now + LINE_PERIOD, done: 0 }
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        LoggedBar { id, bar: bar.downgrade(), unit, next_line: now + LINE_PERIOD, done: 0 }
+    }
+
+    /// Describes the bar to a [`parent`] program, unless it has finished.
+    fn report(&self) -> Option<Value> {
+        let bar = self.bar.upgrade().filter(|bar| !bar.is_finished())?;
+        let skipped = self.unit.skipped();
+        let unit = match self.unit {
+            Unit::Files { .. } => " files",
+            Unit::Steps => " steps",
+            Unit::Bytes => "B",
+        };
+        Some(json!({ "progress": {
+            "id": self.id, "action": bar.message(), "unit": unit,
+            "done": bar.position() + skipped, "total": bar.length().map(|it| it + skipped),
+        }}))
     }
 
     fn due_line(&mut self, now: Instant) -> Option<String> {
@@ -135,7 +157,11 @@ fn start() {
     static STARTED: Once = Once::new();
     let run = || {
         loop {
-            std::thread::sleep(TICK);
+            std::thread::sleep(if parent::is_program() { REPORT_PERIOD } else { TICK });
+            if parent::is_program() {
+                let newest = LOGGED.lock().iter().rev().find_map(LoggedBar::report);
+                newest.iter().for_each(parent::report);
+            }
             due_lines(Instant::now()).iter().for_each(|line| notice(line));
         }
     };
@@ -148,7 +174,9 @@ fn due_lines(now: Instant) -> Vec<String> {
         ACCESSES.lock().values_mut().filter_map(|access| access.due_line(now)).collect();
     let mut logged = LOGGED.lock();
     logged.retain(|it| it.bar.upgrade().is_some());
-    lines.extend(logged.iter_mut().filter_map(|bar| bar.due_line(now)));
+    if !parent::is_program() {
+        lines.extend(logged.iter_mut().filter_map(|bar| bar.due_line(now)));
+    }
     lines
 }
 

@@ -85,8 +85,8 @@ impl Sandbox {
         Sandbox::start_with(program, arguments, shared_bytes, None)
     }
 
-    /// Like [`Sandbox::start`]. A process with `libraries` opens a GPU: it searches that directory
-    /// first, and has a scratch directory until it serves, in which a driver may create anonymous files.
+    /// Like [`Sandbox::start`]. A process with `libraries` searches that directory first. It has a
+    /// scratch directory until it serves, in which a GPU driver may create anonymous files.
     ///
     /// # Errors
     ///
@@ -99,7 +99,7 @@ impl Sandbox {
     ) -> Result<Sandbox, SandboxError> {
         let failed = |error| SandboxError::Spawn(format!("{}: {error}", program.display()));
         let mut command = sandbox_command(program, arguments);
-        let configure = |libraries| configure_gpu(&mut command, libraries);
+        let configure = |libraries| configure_libraries(&mut command, libraries);
         let _scratch = libraries.map(configure).transpose().map_err(failed)?;
         let sandbox = Sandbox::spawn(command, shared_bytes).map_err(failed)?;
         let stderr = sandbox.child.lock().stderr.take().expect("it is piped");
@@ -242,7 +242,7 @@ fn sandbox_command(program: &Path, arguments: &[&str]) -> Command {
 }
 
 /// Returns the scratch directory.
-fn configure_gpu(command: &mut Command, libraries: &Path) -> io::Result<TempDir> {
+fn configure_libraries(command: &mut Command, libraries: &Path) -> io::Result<TempDir> {
     let others = std::env::var_os(LIBRARY_PATH).filter(|paths| !paths.is_empty());
     let others = others.iter().flat_map(std::env::split_paths);
     let paths = std::env::join_paths(std::iter::once(libraries.into()).chain(others));

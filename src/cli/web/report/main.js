@@ -1,31 +1,15 @@
-// The script of `classify --report`. It is inlined into the report, so it cannot import modules.
+// The script of `classify --report`. The report inlines it, after the modules that it imports.
+
+import { $, element } from "../../../http/web/dom.js";
+import { createTile } from "../../../http/web/gallery.js";
 
 /** How many tiles a section shows until it is expanded. */
 const COLLAPSED_TILES = 20;
 const NOT_SURE = "not sure";
 const WEAK_MATCH = "weak match";
 
-const $ = (id) => document.getElementById(id);
 const formatNumber = (value) => value.toLocaleString("en");
 const { folder, model, images } = JSON.parse($("data").textContent);
-
-/** Creates an element. Labels and file names are untrusted, so strings become text nodes. */
-function element(tag, properties, ...children) {
-  const node = Object.assign(document.createElement(tag), properties);
-  node.append(...children);
-  return node;
-}
-
-/** Decodes a thumbnail only when it comes near the viewport. */
-const lazyLoader = new IntersectionObserver(
-  (entries) => {
-    for (const { target } of entries.filter((entry) => entry.isIntersecting)) {
-      target.src = `data:image/jpeg;base64,${target.thumbnail}`;
-      lazyLoader.unobserve(target);
-    }
-  },
-  { rootMargin: "600px" },
-);
 
 /** Returns the text on the picture. It expresses doubt about the label in the heading. */
 function badgeText(label, confidence) {
@@ -33,17 +17,10 @@ function badgeText(label, confidence) {
   return confidence >= 0.5 ? "likely" : "perhaps";
 }
 
-function createTile({ file, label, confidence, error, thumbnail }) {
-  const preview = thumbnail
-    ? element("img", { alt: "", thumbnail })
-    : element("i", {}, error ?? "no preview");
-  if (thumbnail) lazyLoader.observe(preview);
-  const badge = element("b", {}, badgeText(label, confidence));
-  const caption = element("div", {}, file.split("/").pop());
+function tileOf({ file, label, confidence, error, thumbnail }) {
+  const loadImage = thumbnail && (() => `data:image/jpeg;base64,${thumbnail}`);
   const href = new URL(file.split("/").map(encodeURIComponent).join("/"), folder);
-  const title = error ? `${file}: ${error}` : file;
-  const properties = { className: "tile", href, target: "_blank", title };
-  return element("a", properties, preview, badge, caption);
+  return createTile({ file, error, loadImage, badge: badgeText(label, confidence), href });
 }
 
 /** A part of the report: a heading with a count, its content, and a button that leads to it. */
@@ -78,7 +55,7 @@ function createLabel(members) {
   const entries = members.map((image) => ({
     confidence: image.confidence ?? 0,
     searchText: `${group ?? ""}\n${label}\n${image.file}`.toLowerCase(),
-    tile: createTile(image),
+    tile: tileOf(image),
   }));
   const moreButton = element("button", { type: "button", className: "more" });
   const tiles = element("div", { className: "tiles" }, ...entries.map((entry) => entry.tile));

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use dlc_protocol::types::Digest;
 use dlc_util::process::TiedChild;
-use dlc_util::progress;
 use dlc_util::signals::Interruptible;
+use dlc_util::{fetch, progress};
 
 use super::{Failure, cache, environment};
 use crate::error::ExportError;
@@ -25,13 +25,14 @@ macro_rules! embed {
     };
 }
 
-/// The name and the text of each file of the package.
-const SOURCES: [(&str, &str); 8] = embed!(
+/// The name and the text of each file of the package that its command line needs.
+const SOURCES: [(&str, &str); 9] = embed!(
     "__init__.py",
     "__main__.py",
     "export.py",
     "from_timm.py",
     "from_transformers.py",
+    "packages.py",
     "pipeline.py",
     "test_images.py",
     "zero_shot.py"
@@ -123,8 +124,8 @@ fn unpack(directory: &Path) -> io::Result<()> {
     SOURCES.iter().try_for_each(|(name, text)| fs::write(directory.join(name), text))
 }
 
-/// Returns `DLC_PYTHON`, or else a Python on the `PATH` that has the packages, or else that of the
-/// pinned environment.
+/// Returns `DLC_PYTHON`, or else the wheel's Python or one on the `PATH` that has the packages, or
+/// else that of the pinned environment.
 fn interpreter(source: &Path, work: &Path) -> Result<Command, Failure> {
     if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty()) {
         // The exporter runs in another directory.
@@ -132,8 +133,8 @@ fn interpreter(source: &Path, work: &Path) -> Result<Command, Failure> {
         let absolute = std::path::absolute(&program).ok().filter(|_| is_path);
         return Ok(Command::new(absolute.unwrap_or(program.into())));
     }
-    for program in PROGRAMS {
-        if succeeds(&mut exporter(Command::new(program), Task::Check, source, work))? {
+    for program in fetch::wheel_python().into_iter().chain(PROGRAMS.map(PathBuf::from)) {
+        if succeeds(&mut exporter(Command::new(&program), Task::Check, source, work))? {
             return Ok(Command::new(program));
         }
     }

@@ -57,6 +57,10 @@ struct Sample {
 }
 
 impl Reference {
+    pub(super) fn exists(directory: &Path) -> bool {
+        directory.join(REFERENCE_FILE).exists()
+    }
+
     pub(super) fn read(directory: &Path) -> Result<Reference, ExportError> {
         let reference: Reference = serde_json::from_slice(&read(directory, REFERENCE_FILE)?)
             .map_err(|error| invalid(REFERENCE_FILE, error))?;

@@ -1,4 +1,4 @@
-// Formatting of numbers, sizes, durations and job colors.
+// Formatting of numbers, sizes, durations and jobs.
 
 const BYTE_UNITS = ["bytes", "kB", "MB", "GB", "TB"];
 const JOB_COLORS = ["#3b82c4", "#d9822b", "#2c9a6a", "#a05fb4", "#c94f4f", "#7a8b2f"];
@@ -17,9 +17,17 @@ export function formatBytes(bytes) {
 }
 
 export function formatDuration(seconds) {
-  if (seconds < 100) return `${seconds} s`;
+  if (seconds < 100) return `${formatNumber(seconds)} s`;
   if (seconds < 6000) return `${Math.round(seconds / 60)} min`;
   return `${formatNumber(seconds / 3600)} h`;
 }
 
 export const jobColor = (id) => JOB_COLORS[id % JOB_COLORS.length];
+
+export const hasEnded = (job) => ["COMPLETED", "CANCELLED", "FAILED"].includes(job.status);
+
+/** Joins the first few `items`, and counts the others. */
+export function formatList(items, separator, limit) {
+  const rest = items.length > limit ? ` and ${items.length - limit} more` : "";
+  return items.slice(0, limit).join(separator) + rest;
+}

@@ -1,11 +1,15 @@
 // The lists of active and ended jobs.
 
-import { $, element } from "../dom.js";
-import { formatDuration, formatNumber, jobColor } from "./format.js";
+import { $, element, update } from "../dom.js";
+import { linkTo } from "../location.js";
+import { formatDuration, formatList, formatNumber, hasEnded, jobColor } from "./format.js";
 
+/** Further ended jobs are folded away. */
 const ENDED_JOBS_MAX = 5;
+/** With more active jobs than this, each gets a single line. */
+const DETAILED_JOBS_MAX = 6;
+const NODES_NAMED = 8;
 
-const hasEnded = (job) => ["COMPLETED", "CANCELLED", "FAILED"].includes(job.status);
 const errorSuffix = (job) => (job.errors ? `, ${formatNumber(job.errors)} errors` : "");
 const accuracySuffix = (job) =>
   job.accuracy == null ? "" : `, accuracy ${(100 * job.accuracy).toFixed(1)} %`;
@@ -18,7 +22,8 @@ function problem(job, verb) {
 
 function title(job) {
   // Without a token, the dataset's name is redacted.
-  return [job.job, job.type, job.dataset].filter((part) => part != null).join(" · ");
+  const text = [job.job, job.type, job.dataset].filter((part) => part != null).join(" · ");
+  return element("a", { href: linkTo(job.job), title: text }, text);
 }
 
 function jobRow(job, className, ...children) {
@@ -27,25 +32,37 @@ function jobRow(job, className, ...children) {
   return row;
 }
 
-function activeRow(job) {
+function progressBar(job) {
   const bar = element("progress", {
     max: job.total || 1,
     value: job.count,
     ariaLabel: `job ${job.job}`,
   });
   bar.style.setProperty("--color", jobColor(job.job));
+  return bar;
+}
+
+function state(job) {
   const isRunning = job.status === "IN_PROGRESS";
-  const state = isRunning ? `${formatNumber(job.rate_10s)} images/s` : job.status.toLowerCase();
+  return isRunning ? `${formatNumber(job.rate_10s)} images/s` : job.status.toLowerCase();
+}
+
+function compactRow(job) {
+  const children = [title(job), progressBar(job), ...spans(state(job))];
+  return jobRow(job, "job compact", ...children, ...problem(job, "waits"));
+}
+
+function detailedRow(job) {
   const progress = `${formatNumber(job.count)} of ${formatNumber(job.total)}${details(job)}`;
   const remaining = job.eta_s == null ? "" : `${formatDuration(job.eta_s)} left`;
-  const nodes = job.assigned_nodes.length ? `on ${job.assigned_nodes.join(", ")}` : "";
+  const nodes = formatList(job.assigned_nodes, ", ", NODES_NAMED);
   return jobRow(
     job,
     "job",
-    element("div", {}, element("b", {}, title(job)), ...spans(state)),
-    bar,
+    element("div", {}, element("b", {}, title(job)), ...spans(state(job))),
+    progressBar(job),
     element("div", { className: "dim" }, ...spans(progress, remaining)),
-    element("div", { className: "dim" }, nodes),
+    element("div", { className: "dim" }, nodes && `on ${nodes}`),
     ...problem(job, "waits"),
   );
 }
@@ -67,11 +84,21 @@ function activeRows({ jobs, coordinator }) {
   if (!jobs.length) {
     return [element("span", { className: "dim" }, "No job yet. `dlc classify FOLDER` starts one.")];
   }
-  return jobs.filter((job) => !hasEnded(job)).map(activeRow);
+  const active = jobs.filter((job) => !hasEnded(job));
+  if (active.length <= DETAILED_JOBS_MAX) return active.map(detailedRow);
+  const rate = active.reduce((sum, job) => sum + job.rate_10s, 0);
+  const waiting = active.filter((job) => job.problem);
+  const summary = `${active.length} active, ${waiting.length} waiting, ${formatNumber(rate)} images/s`;
+  const rows = [...waiting, ...active.filter((job) => !job.problem)].map(compactRow);
+  return [element("b", {}, summary), element("div", { className: "scrolling" }, ...rows)];
 }
 
 export function renderJobs(status) {
-  $("jobs").replaceChildren(...activeRows(status));
-  const ended = status.jobs.filter(hasEnded).reverse().slice(0, ENDED_JOBS_MAX);
-  $("ended").replaceChildren(...ended.map(endedRow));
+  update($("jobs"), ...activeRows(status));
+  const ended = status.jobs.filter(hasEnded).reverse();
+  const older = ended.slice(ENDED_JOBS_MAX);
+  update($("ended"), ...ended.slice(0, ENDED_JOBS_MAX).map(endedRow));
+  $("older").hidden = !older.length;
+  update($("older-title"), `${formatNumber(older.length)} older`);
+  update($("older-jobs"), ...($("older").open ? older.map(endedRow) : []));
 }

@@ -1,15 +1,22 @@
-// The dashboard: polls `/api/status` and renders it.
+// The dashboard: polls `/api/status` and renders the overview or the page of a job.
 
 import { request } from "../api.js";
 import { $ } from "../dom.js";
+import { renderJob, resetJob } from "../job/page.js";
+import { currentJob, linkTo } from "../location.js";
 import { departedMembers, renderEvents } from "./events.js";
 import { renderFiles } from "./files.js";
+import { formatList } from "./format.js";
 import { renderJobs } from "./jobs.js";
 import { renderRates } from "./rates.js";
 import { renderRing } from "./ring.js";
 
 const POLL_PERIOD_MS = 1000;
-const REQUEST_TIMEOUT_MS = 20_000;
+/** The headline names at most this many nodes. */
+const NODES_NAMED = 3;
+
+/** The latest status. */
+let latest;
 
 function setHealth(className, textContent) {
   Object.assign($("health"), { className, textContent });
@@ -20,19 +27,25 @@ function renderHealth(status, departed) {
   if (status.coordinator == null) {
     setHealth("bad", "no coordinator: files and jobs wait for a quorum");
   } else if (status.late.length) {
-    setHealth("warn", status.late.map((node) => `${node.name} ${node.why}`).join("; "));
+    const reasons = status.late.map((node) => `${node.name} ${node.why}`);
+    setHealth("warn", formatList(reasons, "; ", NODES_NAMED));
   } else if (status.files?.under) {
     setHealth("warn", "repairing replicas");
   } else if (failed.length) {
-    setHealth("warn", `running without ${failed.join(", ")}`);
+    setHealth("warn", `running without ${formatList(failed, ", ", NODES_NAMED)}`);
   } else {
     setHealth("good", "healthy");
   }
 }
 
 function render(status) {
-  document.title = `Cluster, seen by ${status.node}`;
+  const job = currentJob();
+  document.title = job == null ? `Cluster, seen by ${status.node}` : `Job ${job}`;
   $("title").textContent = document.title;
+  $("overview").hidden = job != null;
+  $("job").hidden = job == null;
+  Object.assign($("back"), { hidden: job == null, href: linkTo(null) });
+  if (job != null) renderJob(job, status);
   const departed = departedMembers(status);
   renderRing(status.members, departed);
   renderJobs(status);
@@ -43,15 +56,20 @@ function render(status) {
 }
 
 async function poll() {
-  const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
-  const status = await request("status", signal).catch((error) => {
+  const status = await request("status").catch((error) => {
     // `fetch` reports a network failure as a `TypeError`.
     const unreachable = "this node does not respond: open the dashboard of another node";
     setHealth("bad", error instanceof TypeError ? unreachable : error.message);
   });
   setTimeout(poll, POLL_PERIOD_MS);
   document.body.classList.toggle("stale", !status);
-  if (status) render(status);
+  if (!status) return;
+  latest = status;
+  render(status);
 }
 
+addEventListener("hashchange", () => {
+  resetJob();
+  if (latest) render(latest);
+});
 poll();

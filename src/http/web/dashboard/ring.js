@@ -1,12 +1,14 @@
 // The membership ring. Lengths are in the units of the SVG's `viewBox`.
 
-import { $, svgElement } from "../dom.js";
+import { $, element, svgElement, update } from "../dom.js";
+import { formatList } from "./format.js";
 
 const CENTER = 200;
 const RADIUS = 115;
 const LINE_HEIGHT = 14;
 /** Larger rings have no captions. */
 const CAPTIONS_MAX = 24;
+const NODES_NAMED = 10;
 const NAME_LENGTH_MAX = 14;
 const STATE_COLORS = { alive: "var(--good)", suspect: "var(--warn)", failed: "var(--bad)" };
 
@@ -51,16 +53,32 @@ function marker(member, angle, layout) {
   return group;
 }
 
+/** Says what the captions would, about the nodes that matter. */
+function notableMembers(nodes) {
+  const line = (className, title, isListed) => {
+    const names = nodes.filter(isListed).map((node) => node.name);
+    const text = `${title}: ${formatList(names, ", ", NODES_NAMED)}`;
+    return names.length ? [element("div", { className }, text)] : [];
+  };
+  return [
+    ...line("", "coordinator", (node) => node.role === "coordinator"),
+    ...line("dim", "standbys", (node) => node.role === "standby"),
+    ...line("warn", "suspect", (node) => node.state === "suspect"),
+    ...line("bad", "failed", (node) => node.state === "failed"),
+  ];
+}
+
 export function renderRing(members, departed) {
   const nodes = [...members, ...departed];
   nodes.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
   const layout = {
-    dotRadius: Math.max(4, Math.min(16, 300 / nodes.length)),
+    dotRadius: Math.max(2, Math.min(16, 300 / nodes.length)),
     showsCaptions: nodes.length <= CAPTIONS_MAX,
     showsHosts: new Set(members.map(hostOf)).size > 1,
   };
   const angleOf = (index) => (2 * Math.PI * index) / nodes.length - Math.PI / 2;
   const noun = members.length === 1 ? "member" : "members";
+  update($("notable-members"), ...(layout.showsCaptions ? [] : notableMembers(nodes)));
   $("ring").replaceChildren(
     outline(CENTER, CENTER, RADIUS, "none", "var(--border)"),
     ...nodes.map((node, index) => marker(node, angleOf(index), layout)),

@@ -1,10 +1,10 @@
 //! Says where the time of a job has gone.
 
-use dlc_protocol::stages::{JobStages, Stage, StageTimes};
+use dlc_protocol::stages::{JobStages, NodeWork, Stage, StageTimes};
 use serde_json::{Map, Value, json};
 
 /// Returns a phrase such as "limited by decoding: the GPU was 40 % busy", once a task has finished.
-pub(crate) fn describe_limit(times: &StageTimes) -> Option<String> {
+pub fn describe_limit(times: &StageTimes) -> Option<String> {
     let stage = match times.bottleneck()? {
         Stage::Waiting => "waiting for tasks",
         stage => stage.name(),
@@ -15,10 +15,12 @@ pub(crate) fn describe_limit(times: &StageTimes) -> Option<String> {
 }
 
 /// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job.
-pub(crate) fn add_to_json(job: &mut Value, stages: &JobStages) {
+pub fn add_to_json(job: &mut Value, stages: &JobStages) {
     add_times(job, &stages.total);
-    let nodes = stages.nodes.iter().map(|(name, times)| {
-        let mut node = json!({ "name": name });
+    let nodes = stages.nodes.iter().map(|(name, NodeWork { images, times })| {
+        let rate = *images as f64 / times.total().as_secs_f64();
+        let mut node =
+            json!({ "name": name, "images": images, "rate": rate, "gpu": times.is_on_gpu });
         add_times(&mut node, times);
         node
     });

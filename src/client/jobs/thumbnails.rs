@@ -1,0 +1,61 @@
+//! Shows the image of a row.
+
+use dlc_model::convert::UNCONVERTED_BYTES_MAX;
+use dlc_model::isolated;
+use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
+use dlc_protocol::results::{FileLocation, SharedLocation};
+use dlc_protocol::types::FileName;
+
+use crate::{Client, ClientError, ask, transfer};
+
+/// Returns the image that now has the name `file` at `location`, as a new JPEG whose longer side has
+/// `side` pixels. It is decoded in a sandbox, so the calling program must start with
+/// [`dlc_inference::run_if_sandboxed`].
+///
+/// # Errors
+/// It is gone or cannot be decoded, or no node can read it.
+pub fn thumbnail(
+    client: &mut Client,
+    location: &FileLocation,
+    file: &str,
+    side: u32,
+) -> Result<Vec<u8>, ClientError> {
+    match location {
+        FileLocation::Stored(prefix) => of_stored_file(client, &format!("{prefix}{file}"), side),
+        FileLocation::Shared(location) => of_shared_file(client, location, file, side),
+    }
+}
+
+fn of_stored_file(client: &mut Client, name: &str, side: u32) -> Result<Vec<u8>, ClientError> {
+    let failed = |reason: String| ClientError::from(Refusal::Failed(reason));
+    let name = FileName::new(name).map_err(|error| failed(error.to_string()))?;
+    let newest = transfer::locate(client, &name, 1)?.pop().ok_or_else(|| client.unexpected())?;
+    if newest.file.blob.bytes > UNCONVERTED_BYTES_MAX {
+        return Err(failed(format!("{name} is too large for an image")));
+    }
+    let image = transfer::read(client, &newest.file)?;
+    isolated::thumbnail(&image, side).map_err(|error| failed(error.to_string()))
+}
+
+/// Asks the client's node, and then the other members until one has the share.
+fn of_shared_file(
+    client: &mut Client,
+    location: &SharedLocation,
+    file: &str,
+    side: u32,
+) -> Result<Vec<u8>, ClientError> {
+    let request =
+        ConnectionRequest::Thumbnail { location: location.clone(), file: file.into(), side };
+    let ask = |node: &mut Client| ask!(node.request(request.clone()), Reply::Bytes);
+    let is_final = |result: &Result<Vec<u8>, ClientError>| {
+        matches!(result, Ok(_) | Err(ClientError::Refused(Refusal::Failed(_))))
+    };
+    let own = ask(client);
+    if is_final(&own) {
+        return own;
+    }
+    let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    let others = members.iter().filter(|member| member.reachable);
+    let mut results = others.map(|it| ask(&mut Client::new(it.addr, client.keyring().clone())));
+    results.find(is_final).unwrap_or(own)
+}

@@ -1,0 +1,110 @@
+//! `/api/jobs/ID/gallery` and `/api/jobs/ID/images/ROW`: the latest rows of a job, and their images.
+//!
+//! A request never names a file. `ROW` identifies a row that the gallery has read from the job's
+//! results, so no other image can be reached.
+
+mod sample;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, bounded};
+use dlc_client::{Client, jobs};
+use dlc_protocol::types::JobId;
+use parking_lot::Mutex;
+use serde_json::Value;
+
+pub(crate) use self::sample::Filter;
+use self::sample::Sample;
+use crate::HttpError;
+
+/// The number of jobs whose samples are kept.
+const JOBS_MAX: usize = 8;
+/// A sample is read again after this time, or after [`IDLE_FACTOR`] times as long as reading it took.
+const FRESH_TIME_MIN: Duration = Duration::from_secs(1);
+const IDLE_FACTOR: u32 = 10;
+/// The longer side of an image, in pixels.
+const IMAGE_SIDE: u32 = 400;
+/// The number of images that are read and decoded at once.
+const DECODERS: usize = 3;
+
+/// The samples of the jobs that somebody is viewing.
+pub(crate) struct Gallery {
+    /// The most recently used first. The request that reads a sample holds its job's lock.
+    jobs: Mutex<VecDeque<(JobId, Arc<Mutex<Samples>>)>>,
+    /// A semaphore: it has one message per busy decoder.
+    decoders: (Sender<()>, Receiver<()>),
+}
+
+#[derive(Default)]
+struct Samples {
+    latest: Option<Arc<Sample>>,
+    /// A page may still be loading its images.
+    previous: Option<Arc<Sample>>,
+    fresh_until: Option<Instant>,
+}
+
+impl Samples {
+    fn refresh(&mut self, client: &mut Client, job: JobId) -> Result<Arc<Sample>, HttpError> {
+        let started = Instant::now();
+        if let Some(latest) = self.latest.clone().filter(|_| Some(started) < self.fresh_until) {
+            return Ok(latest);
+        }
+        let sample = Arc::new(Sample::read(client, job)?);
+        self.previous = self.latest.replace(sample.clone());
+        self.fresh_until =
+            Some(Instant::now() + FRESH_TIME_MIN.max(IDLE_FACTOR * started.elapsed()));
+        Ok(sample)
+    }
+
+    fn containing(&self, row: &str) -> Option<Arc<Sample>> {
+        self.latest.iter().chain(&self.previous).find(|it| it.file_of(row).is_some()).cloned()
+    }
+}
+
+impl Gallery {
+    pub(crate) fn new() -> Gallery {
+        Gallery { jobs: Mutex::default(), decoders: bounded(DECODERS) }
+    }
+
+    /// Returns the distribution of the labels in the job's latest rows, and those that pass `filter`.
+    pub(crate) fn describe(
+        &self,
+        client: &mut Client,
+        job: JobId,
+        filter: &Filter,
+    ) -> Result<Value, HttpError> {
+        let sample = self.samples_of(job).lock().refresh(client, job)?;
+        Ok(sample.describe(filter))
+    }
+
+    /// Returns the image of a row as a new JPEG.
+    pub(crate) fn image(
+        &self,
+        client: &mut Client,
+        job: JobId,
+        row: &str,
+    ) -> Result<Vec<u8>, HttpError> {
+        let unknown = || {
+            HttpError::new(404, "not_found", format!("the gallery of job {job} has no such row"))
+        };
+        let sample = self.samples_of(job).lock().containing(row).ok_or_else(unknown)?;
+        let file = sample.file_of(row).ok_or_else(unknown)?;
+        let location = sample.location.as_ref().ok_or_else(unknown)?;
+        let (busy, done) = &self.decoders;
+        busy.send(()).expect("the gallery has the receiver");
+        let jpeg = jobs::thumbnail(client, location, file, IMAGE_SIDE);
+        done.recv().expect("the gallery has the sender");
+        jpeg.map_err(|error| HttpError::new(404, "image_unavailable", error))
+    }
+
+    fn samples_of(&self, job: JobId) -> Arc<Mutex<Samples>> {
+        let mut jobs = self.jobs.lock();
+        let position = jobs.iter().position(|(known, _)| *known == job);
+        let entry = position.and_then(|position| jobs.remove(position));
+        jobs.push_front(entry.unwrap_or((job, Arc::default())));
+        jobs.truncate(JOBS_MAX);
+        jobs[0].1.clone()
+    }
+}

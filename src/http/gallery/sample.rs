@@ -1,0 +1,149 @@
+//! The latest rows of a job, reduced to what a gallery shows.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use dlc_client::{Client, ClientError, jobs};
+use dlc_model::postprocess::{classification, detection};
+use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::results::{FileLocation, Row};
+use dlc_protocol::types::{Digest, JobId};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// The number of rows in a response.
+const TILES: usize = 24;
+/// The number of labels in a response.
+const LABELS_MAX: usize = 1_000;
+/// A row keeps this many of its most confident boxes.
+const BOXES_MAX: usize = 30;
+const ROW_ID_DIGITS: usize = 16;
+
+/// Selects rows. A row of a detector passes if one of its boxes does.
+#[derive(Default)]
+pub(crate) struct Filter {
+    pub(crate) label: Option<String>,
+    /// Only confidences below this one pass.
+    pub(crate) below: Option<f32>,
+}
+
+/// The label of an image, or of one of its boxes.
+#[derive(Serialize)]
+struct Prediction {
+    label: String,
+    confidence: f32,
+    #[serde(rename = "box", skip_serializing_if = "Option::is_none")]
+    corners: Option<[f32; 4]>,
+}
+
+#[derive(Default, Serialize)]
+struct Tile {
+    /// Derived from `file`, because the position of a row changes while parts are written.
+    row: String,
+    file: String,
+    error: Option<String>,
+    /// The width and the height that boxes refer to.
+    size: Option<[u32; 2]>,
+    predictions: Vec<Prediction>,
+}
+
+pub(super) struct Sample {
+    pub(super) location: Option<FileLocation>,
+    /// Whether the job had ended, so that no later sample differs.
+    is_final: bool,
+    /// The newest first.
+    tiles: Vec<Tile>,
+}
+
+impl Sample {
+    pub(super) fn read(client: &mut Client, job: JobId) -> Result<Sample, ClientError> {
+        let rows = jobs::rows_so_far(client, job)?;
+        let location = rows.location.clone();
+        let is_final = rows.is_final();
+        let kind = rows.output.kind;
+        let count = sample_size(&rows.output);
+        let tiles = rows.last_rows(count)?.into_iter().rev().map(|row| Tile::new(row, kind));
+        Ok(Sample { location, is_final, tiles: tiles.collect() })
+    }
+
+    pub(super) fn file_of(&self, row: &str) -> Option<&str> {
+        let tile = self.tiles.iter().find(|tile| tile.row == row && tile.error.is_none())?;
+        Some(&tile.file)
+    }
+
+    pub(super) fn describe(&self, filter: &Filter) -> Value {
+        let matches = Vec::from_iter(self.tiles.iter().filter(|tile| filter.accepts(tile)));
+        json!({
+            "sampled": self.tiles.len(),
+            "final": self.is_final,
+            "labels": self.count_labels(),
+            "matches": matches.len(),
+            "rows": matches[..matches.len().min(TILES)],
+        })
+    }
+
+    /// Returns the most frequent labels first.
+    fn count_labels(&self) -> Vec<Value> {
+        let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+        for prediction in self.tiles.iter().flat_map(|tile| &tile.predictions) {
+            *counts.entry(&prediction.label).or_default() += 1;
+        }
+        let mut counts = Vec::from_iter(counts);
+        counts.sort_by_key(|(_, count)| Reverse(*count));
+        counts.truncate(LABELS_MAX);
+        counts.into_iter().map(|(label, count)| json!({ "label": label, "count": count })).collect()
+    }
+}
+
+/// Large rows get a smaller sample, and rows without labels need no more than are shown.
+fn sample_size(output: &OutputSpec) -> usize {
+    match output.kind {
+        OutputKind::Embedding | OutputKind::Raw => TILES,
+        OutputKind::Classification if !output.has_embedding => 10_000,
+        OutputKind::Classification | OutputKind::Detection => 2_000,
+    }
+}
+
+impl Filter {
+    fn accepts(&self, tile: &Tile) -> bool {
+        let passes = |prediction: &Prediction| {
+            self.label.as_ref().is_none_or(|label| *label == prediction.label)
+                && self.below.is_none_or(|limit| prediction.confidence < limit)
+        };
+        self.label.is_none() && self.below.is_none() || tile.predictions.iter().any(passes)
+    }
+}
+
+impl Tile {
+    fn new(Row { file, outcome, .. }: Row, kind: OutputKind) -> Tile {
+        let row = Digest::of(file.as_bytes()).to_string()[..ROW_ID_DIGITS].into();
+        let tile = Tile { row, file, ..Tile::default() };
+        let completed = match kind {
+            _ if let Outcome::Error(error) = &outcome => Err(error.to_string()),
+            OutputKind::Classification => label_of(&outcome).map(|it| (None, it)),
+            OutputKind::Detection => boxes_of(&outcome),
+            OutputKind::Embedding | OutputKind::Raw => Ok((None, Vec::new())),
+        };
+        match completed {
+            Ok((size, predictions)) => Tile { size, predictions, ..tile },
+            Err(error) => Tile { error: Some(error), ..tile },
+        }
+    }
+}
+
+fn label_of(outcome: &Outcome) -> Result<Vec<Prediction>, String> {
+    let best = classification::prediction(outcome).map_err(|error| error.to_string())?;
+    let describe = |(label, confidence)| Prediction { label, confidence, corners: None };
+    Ok(best.into_iter().map(describe).collect())
+}
+
+fn boxes_of(outcome: &Outcome) -> Result<(Option<[u32; 2]>, Vec<Prediction>), String> {
+    let found = detection::of_row(outcome).map_err(|error| error.to_string())?;
+    let boxes = found.boxes.into_iter().take(BOXES_MAX).map(|found| Prediction {
+        label: found.label,
+        confidence: found.confidence,
+        corners: Some(found.corners),
+    });
+    Ok((Some([found.width, found.height]), boxes.collect()))
+}

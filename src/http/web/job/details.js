@@ -1,0 +1,69 @@
+// Where the time of a job goes, what each node does for it, and what it has left out.
+
+import { formatDuration, formatNumber } from "../dashboard/format.js";
+import { $, element, update } from "../dom.js";
+
+const STAGES = ["reading", "decoding", "inference", "waiting"];
+
+const note = (text) => element("p", { className: "dim" }, text);
+const row = (tag, cells) => element("tr", {}, ...cells.map((cell) => element(tag, {}, cell)));
+
+function table(headings, rows) {
+  const body = element("tbody", {}, ...rows.map((cells) => row("td", cells)));
+  return element("table", {}, element("thead", {}, row("th", headings)), body);
+}
+
+/** Returns a list of named bars. Each entry is `{ name, value, text }`. */
+export function barChart(entries) {
+  const max = Math.max(...entries.map((entry) => entry.value)) || 1;
+  const bar = ({ name, value, text }) => [
+    element("span", { title: name }, name),
+    element("progress", { max, value, ariaHidden: true }),
+    element("span", { className: "dim" }, text),
+  ];
+  return element("div", { className: "bars" }, ...entries.flatMap(bar));
+}
+
+function stageChart({ stages, limited_by }) {
+  if (!limited_by) return [note("No task has finished yet.")];
+  const entry = (name) => ({ name, value: stages[name], text: formatDuration(stages[name]) });
+  const limit = `Limited by ${limited_by}. Decoding and inference run at the same time.`;
+  return [barChart(STAGES.map(entry)), note(limit)];
+}
+
+function nodeTable({ nodes, model }, devices) {
+  if (!nodes.length) return note("No task has finished yet.");
+  const cells = (node) => {
+    const loaded = devices.find((entry) => entry.node === node.name && entry.model === model);
+    const device = loaded?.device.replace(/^the /, "") ?? (node.gpu ? "GPU" : "CPU");
+    return [node.name, device, formatNumber(node.images), formatNumber(node.rate ?? 0)];
+  };
+  const sorted = nodes.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  return table(["Node", "Device", "Images", "Images/s"], sorted.map(cells));
+}
+
+function omissionList({ errors, skipped }) {
+  const item = (kind, { count, cause, example }) =>
+    element(
+      "li",
+      {},
+      element("b", {}, `${formatNumber(count)} ${kind}: `),
+      cause,
+      element("div", { className: "dim" }, `such as ${example}`),
+    );
+  const items = (kind, groups) =>
+    groups.toSorted((a, b) => b.count - a.count).map((group) => item(kind, group));
+  const files = skipped.files.map((group) => ({
+    ...group,
+    cause: `not an image (${group.cause})`,
+  }));
+  const all = [...items("failed", errors), ...items("skipped", [...files, ...skipped.others])];
+  return all.length ? element("ul", {}, ...all) : note("None so far.");
+}
+
+/** Shows the response of `/api/jobs/ID`. `devices` are those of the cluster's status. */
+export function renderDetails(job, devices) {
+  update($("stages"), ...stageChart(job));
+  update($("nodes"), nodeTable(job, devices));
+  update($("omissions"), omissionList(job.omissions));
+}

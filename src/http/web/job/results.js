@@ -1,0 +1,92 @@
+// The latest rows of a job: the distribution of their labels, and a gallery.
+
+import { request, requestImage } from "../api.js";
+import { formatNumber } from "../dashboard/format.js";
+import { $, element, update } from "../dom.js";
+import { createTile, formatPercent } from "../gallery.js";
+import { currentJob } from "../location.js";
+import { barChart } from "./details.js";
+
+/** Long enough to look at the images. */
+const REFRESH_PERIOD_MS = 5000;
+const BARS_MAX = 10;
+
+/** The tiles that are shown, by row. One that stays needs no second request for its image. */
+let tiles = new Map();
+let nextRefresh = 0;
+/** Counts the requests, so that a late response does not replace a newer one. */
+let generation = 0;
+
+function tileOf(job, { row, file, error, size, predictions }) {
+  const best = predictions[0];
+  const badge = best && !size ? `${formatPercent(best.confidence)} ${best.label}` : "";
+  const loadImage = () => requestImage(`jobs/${job}/images/${row}`);
+  return createTile({ file, error, loadImage, badge, size, boxes: predictions });
+}
+
+function renderTiles(job, rows) {
+  const kept = tiles;
+  // A list may name a file several times.
+  tiles = new Map(rows.map((row) => [row.row, kept.get(row.row) ?? tileOf(job, row)]));
+  $("tiles").replaceChildren(...tiles.values());
+}
+
+function renderLabels({ labels, sampled }) {
+  $("labels-card").hidden = !labels.length;
+  $("filters").hidden = !labels.length && !$("label").value;
+  const entry = ({ label, count }) => ({ name: label, value: count, text: formatNumber(count) });
+  const others =
+    labels.length > BARS_MAX ? `, beside ${labels.length - BARS_MAX} other labels` : "";
+  const scope = `In the latest ${formatNumber(sampled)} rows${others}.`;
+  update(
+    $("labels"),
+    barChart(labels.slice(0, BARS_MAX).map(entry)),
+    element("p", { className: "dim" }, scope),
+  );
+  // Changing the options would close the open list.
+  if (document.activeElement === $("label")) return;
+  const selected = $("label").value;
+  const names = new Set([selected, ...labels.map(({ label }) => label)].filter(Boolean));
+  const options = [...names].sort().map((name) => new Option(name, name, false, name === selected));
+  $("label").replaceChildren(new Option("All labels", ""), ...options);
+}
+
+function describeMatches({ matches, sampled }, isFiltered) {
+  if (!sampled) return "No rows yet.";
+  if (!isFiltered) return "The latest rows.";
+  return `${formatNumber(matches)} of the latest ${formatNumber(sampled)} rows match.`;
+}
+
+async function load() {
+  const job = currentJob();
+  const filter = Object.entries({ label: $("label").value, below: $("below").value });
+  const query = new URLSearchParams(filter.filter(([, value]) => value));
+  generation += 1;
+  const own = generation;
+  nextRefresh = Infinity;
+  const result = await request(`jobs/${job}/gallery?${query}`).catch((error) => error);
+  if (own !== generation) return;
+  if (!result.final) nextRefresh = Date.now() + (result.sampled === 0 ? 0 : REFRESH_PERIOD_MS);
+  if (result instanceof Error) return update($("matches"), result.message);
+  update($("matches"), describeMatches(result, query.size > 0));
+  renderLabels(result);
+  renderTiles(job, result.rows);
+}
+
+/** Loads the rows again if that is due, unless the user is holding the gallery. */
+export function refreshResults() {
+  if (Date.now() >= nextRefresh && ($("live").checked || !tiles.size)) load();
+}
+
+export function resetResults() {
+  generation += 1;
+  nextRefresh = 0;
+  renderTiles(null, []);
+  update($("matches"));
+  $("labels-card").hidden = true;
+  $("label").replaceChildren();
+  $("below").value = "";
+}
+
+$("label").onchange = load;
+$("below").onchange = load;

@@ -1,0 +1,117 @@
+//! Finds the image of a row again, from the row's `file` alone.
+
+use std::collections::{HashMap, VecDeque};
+use std::path::{Component, Path};
+use std::sync::Arc;
+
+use dlc_model::convert::UNCONVERTED_BYTES_MAX;
+use dlc_protocol::listing::{Cursor, FilePart, Locator, RelativePath};
+use dlc_protocol::selection::{Format, Selection};
+use parking_lot::Mutex;
+
+use crate::error::{FileError, SourceError};
+use crate::{Shares, Source, address, shards};
+
+/// The number of archives whose members are remembered.
+const INDEXES_MAX: usize = 16;
+
+/// Reads inputs by their keys. A tar file has no index, so it is read up to the member, once.
+#[derive(Default)]
+pub struct Lookup {
+    /// The most recently used first.
+    indexes: Mutex<VecDeque<(ArchiveId, Arc<Mutex<ArchiveIndex>>)>>,
+}
+
+/// The root, and the file with its stamp.
+type ArchiveId = (String, FilePart);
+
+struct ArchiveIndex {
+    members: HashMap<String, Locator>,
+    /// The part that is not read yet.
+    rest: Option<Cursor>,
+}
+
+impl Lookup {
+    /// Returns the encoded image that now has the key `file` in this dataset. May block.
+    ///
+    /// # Errors
+    /// It is not below one of the `shares`, is gone, or cannot be read.
+    pub fn read(
+        &self,
+        shares: &Shares,
+        root: &str,
+        selection: Arc<Selection>,
+        file: &str,
+    ) -> Result<Vec<u8>, SourceError> {
+        let open = || Source::open(shares, root, selection.clone());
+        match (selection.format(), split_row(file)) {
+            (Format::Images, _) => open()?.store().read_whole(&below(file)?, UNCONVERTED_BYTES_MAX),
+            (Format::Tar, _) => self.read_member(&open()?, root, file),
+            (Format::Parquet, Some((shard, row))) if selection.uploaded.is_none() => {
+                let source = open()?;
+                let file = whole_file(&source, shard)?;
+                source.read(&[Locator::Row { file, row, bytes: 0 }]).remove(0)
+            }
+            _ => shares.read_address(&resolve_entry(root, &selection, file)?),
+        }
+    }
+
+    fn read_member(&self, source: &Source, root: &str, key: &str) -> Result<Vec<u8>, SourceError> {
+        let end = key.to_ascii_lowercase().find(".tar/").ok_or(FileError::Changed)? + ".tar".len();
+        let index = self.index_of((root.into(), whole_file(source, &key[..end])?));
+        let mut index = index.lock();
+        while !index.members.contains_key(key)
+            && let Some(cursor) = &index.rest
+        {
+            let page = shards::list_shard(source, cursor, &[])?.page;
+            if page.failure.is_some() {
+                break;
+            }
+            index.rest = page.findings.next;
+            let located = page.files.into_iter().filter_map(|it| Some((it.key, it.locator.ok()?)));
+            index.members.extend(located);
+        }
+        let locator = index.members.get(key).cloned().ok_or(FileError::Changed)?;
+        drop(index);
+        source.read(&[locator]).remove(0)
+    }
+
+    fn index_of(&self, archive: ArchiveId) -> Arc<Mutex<ArchiveIndex>> {
+        let mut indexes = self.indexes.lock();
+        let position = indexes.iter().position(|(known, _)| *known == archive);
+        let entry = position.and_then(|position| indexes.remove(position)).unwrap_or_else(|| {
+            let rest = Some(shards::first_cursor(&archive.1));
+            (archive, Arc::new(ArchiveIndex { members: HashMap::new(), rest }.into()))
+        });
+        indexes.push_front(entry);
+        indexes.truncate(INDEXES_MAX);
+        indexes[0].1.clone()
+    }
+}
+
+/// Splits `SHARD#ROW`.
+fn split_row(key: &str) -> Option<(&str, u64)> {
+    let (shard, row) = key.rsplit_once('#').filter(|it| Format::of(it.0) == Format::Parquet)?;
+    Some((shard, row.parse().ok()?))
+}
+
+fn below(path: &str) -> Result<RelativePath, FileError> {
+    let is_below = Path::new(path).components().all(|it| matches!(it, Component::Normal(_)));
+    if is_below { Ok(RelativePath(path.as_bytes().into())) } else { Err(FileError::NotShared) }
+}
+
+fn whole_file(source: &Source, path: &str) -> Result<FilePart, SourceError> {
+    let path = below(path)?;
+    let stamp = source.store().stamp(&path)?;
+    Ok(FilePart::whole(path, stamp))
+}
+
+/// Returns the address that an entry of a list names.
+fn resolve_entry(root: &str, selection: &Selection, entry: &str) -> Result<String, FileError> {
+    let root = root.trim_end_matches('/');
+    let address = address::resolve(&format!("{root}/list"), entry)?;
+    // A row does not say which of the lists in several directories has had its relative path.
+    let has_subdirectories = selection.glob.as_ref().is_some_and(|glob| glob.contains('/'));
+    let is_relative = !entry.starts_with('/') && !entry.contains("://");
+    if has_subdirectories && is_relative { Err(FileError::Changed) } else { Ok(address) }
+}

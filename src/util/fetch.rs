@@ -1,0 +1,126 @@
+//! Fetches what the wheel leaves out, libtorch and the pretrained weights, on their first use.
+//!
+//! The work is done by the Python package `dlc.fetch`, which `make` runs too. The wheel's launcher
+//! names its Python in `DLC_WHEEL_PYTHON`. Other installations have all files, and fetch nothing.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::process::TiedChild;
+
+/// The longest time for which [`poll`] blocks.
+const POLL_TIME: Duration = Duration::from_secs(1);
+
+static FETCHES: Mutex<BTreeMap<Component, Result<Fetch, FetchError>>> = Mutex::new(BTreeMap::new());
+static HAS_CHANGED: Condvar = Condvar::new();
+
+/// A directory in the user's cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Component {
+    /// Has the libraries of `torch-runner` in `lib`.
+    Libtorch,
+    /// Has `imagenet.safetensors`.
+    Resnet50,
+    /// Has the image encoder, the text encoder and the vocabulary.
+    Siglip,
+}
+
+impl Component {
+    fn name(self) -> &'static str {
+        match self {
+            Component::Libtorch => "libtorch",
+            Component::Resnet50 => "resnet50",
+            Component::Siglip => "siglip",
+        }
+    }
+}
+
+/// How far a component is.
+#[derive(Clone, Debug)]
+pub enum Fetch {
+    /// With the latest line of progress, which may be empty.
+    Running(String),
+    /// It is verified, in this directory.
+    Done(PathBuf),
+}
+
+/// Why a component is unavailable, and what to do.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct FetchError(String);
+
+/// Returns the Python in which the wheel is installed, if this program is part of it.
+pub fn wheel_python() -> Option<PathBuf> {
+    std::env::var_os("DLC_WHEEL_PYTHON").filter(|path| !path.is_empty()).map(PathBuf::from)
+}
+
+/// Starts to fetch `component` with `python` unless that has begun, and waits briefly for progress.
+///
+/// # Errors
+///
+/// The fetch has failed. The next call tries again.
+pub fn poll(python: &Path, component: Component) -> Result<Fetch, FetchError> {
+    let mut fetches = FETCHES.lock();
+    // The user may have emptied the cache.
+    fetches.retain(|_, fetch| !matches!(fetch, Ok(Fetch::Done(path)) if !path.exists()));
+    let fetch = fetches.entry(component).or_insert_with(|| start(python.into(), component));
+    if let Ok(Fetch::Running(_)) = fetch {
+        HAS_CHANGED.wait_for(&mut fetches, POLL_TIME);
+    }
+    let fetch = fetches.get(&component).cloned().unwrap_or(Ok(Fetch::Running(String::new())));
+    fetch.inspect_err(|_| drop(fetches.remove(&component)))
+}
+
+/// Blocks until `component` is installed, and returns its directory.
+///
+/// # Errors
+///
+/// As for [`poll`].
+pub fn wait(python: &Path, component: Component) -> Result<PathBuf, FetchError> {
+    loop {
+        if let Fetch::Done(directory) = poll(python, component)? {
+            return Ok(directory);
+        }
+    }
+}
+
+fn start(python: PathBuf, component: Component) -> Result<Fetch, FetchError> {
+    let failed = move |error| FetchError(format!("cannot fetch {}: {error}", component.name()));
+    let work =
+        move || record(component, run(&python, component).unwrap_or_else(|it| Err(failed(it))));
+    std::thread::Builder::new().name("fetch".into()).spawn(work).map_err(failed)?;
+    Ok(Fetch::Running(String::new()))
+}
+
+fn record(component: Component, fetch: Result<Fetch, FetchError>) {
+    FETCHES.lock().insert(component, fetch);
+    HAS_CHANGED.notify_all();
+}
+
+/// The program writes its progress and then its error to stderr, or else the directory to stdout.
+fn run(python: &Path, component: Component) -> io::Result<Result<Fetch, FetchError>> {
+    let (messages, stderr) = io::pipe()?;
+    let (output, stdout) = io::pipe()?;
+    let mut command = Command::new(python);
+    // Python would prefer a package `dlc` in the working directory.
+    command.args(["-m", "dlc.fetch", component.name()]).current_dir("/");
+    let _child = TiedChild::spawn(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))?;
+    drop(command);
+    let mut last_line = format!("fetching {} was interrupted", component.name());
+    for line in BufReader::new(messages).lines() {
+        last_line = line?;
+        if !last_line.starts_with("cannot ") {
+            log::info!("{last_line}");
+            record(component, Ok(Fetch::Running(last_line.clone())));
+        }
+    }
+    Ok(match io::read_to_string(output)?.trim_end_matches('\n') {
+        "" => Err(FetchError(last_line)),
+        directory => Ok(Fetch::Done(directory.into())),
+    })
+}

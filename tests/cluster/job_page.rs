@@ -1,0 +1,215 @@
+//! The page of a job in a real browser, and the tokens and the images behind it.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use test_support::detectors::{red_rectangle, yolov8};
+use test_support::onnx::columns;
+use test_support::{Browser, Cluster, TIMEOUT, skipped, wait_until};
+
+use crate::dashboard::{get, send};
+use crate::long_runs::Stall;
+use crate::shards::{parquet_shard, png, tar_shard};
+
+/// Would add an element to the page if it were taken for HTML.
+const MARKUP: &str = "\"><hr id='injected'>";
+const IMAGES: usize = 30;
+
+/// Starts nodes with web servers. `n1` has no share, so its pages need the others for the images.
+fn start_cluster(dir: &Path, nodes: usize) -> Cluster {
+    let mut cluster = Cluster::without_models(dir);
+    let photos = dir.join("photos");
+    for number in 1..=nodes {
+        let share = ["--share", photos.to_str().unwrap()];
+        let share = if number == 1 { &[][..] } else { &share };
+        let options = [&["--join", "--http", "127.0.0.1:0"], share].concat();
+        cluster.start_with(&format!("n{number}"), &options).unwrap();
+    }
+    cluster.wait_for_voters();
+    cluster
+}
+
+fn dashboard_url(cluster: &Cluster, node: &str) -> String {
+    cluster.json(node, &["dashboard"])["url"].as_str().unwrap().into()
+}
+
+fn split_url(url: &str) -> (SocketAddr, String) {
+    let (addr, token) = url["http://".len()..].split_once("/dashboard#token=").unwrap();
+    (addr.parse().unwrap(), token.into())
+}
+
+fn says(text: &str) -> String {
+    format!("document.body.innerText.includes({})", json!(text))
+}
+
+fn choose(page: &mut Browser, id: &str, value: &str) {
+    page.evaluate(&format!(
+        "{id}.value = {}; {id}.dispatchEvent(new Event('change'))",
+        json!(value)
+    ));
+}
+
+/// Writes a detector whose label is hostile, images with hostile names, and a corrupt one.
+fn write_hostile_job(dir: &Path) {
+    fs::write(dir.join("yolo.onnx"), yolov8()).unwrap();
+    fs::write(dir.join("labels.txt"), format!("ball\n{MARKUP}")).unwrap();
+    fs::create_dir(dir.join("photos")).unwrap();
+    for index in 0..IMAGES as u32 {
+        let image = red_rectangle(180, 120, [3 * index, 20, 3 * index + 60, 60]);
+        image.save(dir.join(format!("photos/{index:02} {MARKUP}#?%.png"))).unwrap();
+    }
+    fs::write(dir.join(format!("photos/corrupt {MARKUP}.png")), b"\x89PNG\r\n\x1a\n").unwrap();
+    red_rectangle(180, 120, [0; 4]).save(dir.join("photos/last.png")).unwrap();
+}
+
+/// Returns whether each image shows red in the middle of its box, and gray right beside it.
+const BOXES_FIT: &str = "[...document.querySelectorAll('.picture:has(rect)')].every((picture) => {
+    const context = new OffscreenCanvas(180, 120).getContext('2d');
+    context.drawImage(picture.querySelector('img'), 0, 0, 180, 120);
+    const { x, y, width, height } = picture.querySelector('rect').getBBox();
+    const isRed = (left) => context.getImageData(left, y + height / 2, 1, 1).data[1] < 60;
+    return isRed(x + width - 5) && !isRed(x + width + 5);
+})";
+
+#[test]
+fn the_page_follows_a_detection_job_through_a_failover() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_hostile_job(dir);
+    let mut cluster = start_cluster(dir, 4);
+    let coordinator = cluster.wait_for_coordinator("n1");
+    let viewed = if coordinator == "n1" { "n2" } else { "n1" };
+    let url = dashboard_url(&cluster, viewed);
+    let Some(mut page) = Browser::open(&url, 1280) else {
+        return skipped("chromium is not installed");
+    };
+    // The job cannot end before it is paused.
+    let stall = Stall::new([dir.join("photos/last.png")].into_iter());
+    cluster.ok(viewed, &["infer", "yolo.onnx", "./photos", "1"]);
+    page.wait_for("!!document.querySelector('.job a')");
+    page.click(".job a");
+    page.wait_for("document.querySelectorAll('.tile rect').length >= 8");
+    page.click("[name=pause]");
+    page.wait_for(&says("paused"));
+    assert_eq!(page.evaluate(BOXES_FIT), true);
+
+    cluster.kill(&coordinator);
+    page.wait_for(&says(&format!("running without {coordinator}")));
+    drop(stall);
+    page.click("[name=resume]");
+    page.wait_for(&says("completed"));
+    for text in ["32 of 32 images", "1 failed", "Limited by", "CPU", "In the latest 32 rows"] {
+        page.wait_for(&says(text));
+    }
+    choose(&mut page, "label", MARKUP);
+    page.wait_for(&says("30 of the latest 32 rows match"));
+    choose(&mut page, "below", "0.5");
+    page.wait_for("matches.textContent.startsWith('0 of the latest 32 rows')");
+    assert_eq!(page.evaluate("tiles.children.length"), 0);
+    let table = page.download("[name=download]", &dir.join("job-0.parquet"));
+    assert!(table.starts_with(b"PAR1") && table.ends_with(b"PAR1"));
+
+    let phone = Browser::open(&format!("{url}&job=0"), 390).unwrap();
+    choose(&mut page, "below", "");
+    for (name, mut page) in [("desktop", page), ("phone", phone)] {
+        page.wait_for("document.querySelectorAll('.tile rect').length >= 4");
+        assert_eq!(page.evaluate("document.getElementById('injected')"), Value::Null);
+        assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
+        page.check_accessibility(&format!("job page, {name}"));
+    }
+
+    let (addr, _) = split_url(&url);
+    let mut anonymous = Browser::open(&format!("http://{addr}/#job=0"), 1280).unwrap();
+    anonymous.wait_for(&format!("{} && {}", says("need a token"), says("32 of 32 images")));
+    let is_private = "!/photos|injected/.test(document.body.innerHTML) && !document.images.length";
+    assert_eq!(anonymous.evaluate(is_private), true);
+    anonymous.check_accessibility("job page without a token");
+}
+
+#[test]
+fn a_token_of_the_dashboard_shows_images_of_rows_but_submits_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    fs::create_dir(dir.join("photos")).unwrap();
+    fs::write(dir.join("photos/29.png"), png(29)).unwrap();
+    fs::write(dir.join("photos/list.txt"), "29.png\n").unwrap();
+    fs::write(dir.join("photos/0.tar"), tar_shard(0)).unwrap();
+    fs::write(dir.join("photos/0.parquet"), parquet_shard(0)).unwrap();
+    let cluster = start_cluster(dir, 2);
+    cluster.ok("n1", &["upload_data", "photos", "--name", "stored"]);
+    let (addr, token) = split_url(&dashboard_url(&cluster, "n1"));
+    let get_json = |path: &str| -> Value {
+        serde_json::from_str(&get(addr, &format!("{path}?token={token}")).1).unwrap()
+    };
+
+    let datasets =
+        ["./photos", "./photos/list.txt", "./photos/0.tar", "./photos/0.parquet", "stored"];
+    for (job, dataset) in datasets.into_iter().enumerate() {
+        cluster.ok("n1", &["--json", "infer", "net.onnx", dataset, "--task", "raw", "--out", "-"]);
+        let row = get_json(&format!("/api/jobs/{job}/gallery"))["rows"][0]["row"].take();
+        let path = format!("/api/jobs/{job}/images/{}", row.as_str().unwrap());
+        let image = get_image(addr, &format!("{path}?token={token}"));
+        assert_eq!(image.get_pixel(200, 200).0, [29; 3], "{dataset}");
+        assert_eq!(get(addr, &path).0, 401);
+    }
+    assert_eq!(get_json("/api/jobs/0/images/29.png")["code"], "not_found");
+
+    let status = |method: &str, path: &str, token: &str| {
+        let head = format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nContent-Length: 0");
+        send(addr, &format!("{method} {path} HTTP/1.1\r\n{head}\r\n\r\n")).0
+    };
+    assert_eq!(status("POST", "/api/jobs", &token), 403);
+    assert_eq!(status("POST", "/api/classify", &token), 403);
+    assert_eq!(status("GET", "/api/dashboard", &token), 404);
+    let (expiry, mac) = token.split_once('_').unwrap();
+    let prolonged = format!("{}_{mac}", expiry.parse::<u64>().unwrap() + 1);
+    let keyring = dlc_client::Keyring::load(&test_support::key_file(dir)).unwrap();
+    for token in [prolonged, keyring.expiring_tokens(1_000).remove(0)] {
+        assert_eq!(status("GET", "/api/jobs", &token), 401);
+    }
+}
+
+fn get_image(addr: SocketAddr, path: &str) -> image::RgbImage {
+    let url = format!("http://{addr}{path}");
+    let curl = std::process::Command::new("curl").args(["-s", "--noproxy", "*", &url]).output();
+    let jpeg = curl.unwrap().stdout;
+    let image = image::load_from_memory_with_format(&jpeg, image::ImageFormat::Jpeg);
+    image.unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&jpeg))).into_rgb8()
+}
+
+/// Makes the page see its real status with 100 nodes and 100 jobs.
+const ENLARGE: &str = "const real = fetch; window.fetch = async (...request) => {
+    const status = await (await real(...request)).json();
+    const hundred = (make) => Array.from({ length: 100 }, (_, index) => make(index));
+    status.members = hundred((index) => ({
+        name: `gpu-${index}`, addr: `10.0.0.${index}:7000`, state: index == 40 ? 'suspect' : 'alive',
+        role: index == 0 ? 'coordinator' : index < 7 ? 'standby' : 'worker' }));
+    status.jobs = hundred((job) => ({
+        job, type: 'dinov2-small', dataset: `s3://photos/2026/day-${job}`, status: 'IN_PROGRESS',
+        count: 97 * job, total: 10000, rate_10s: 400 + job % 7, weight: 1, errors: 0,
+        assigned_nodes: status.members.map((member) => member.name),
+        problem: job == 77 ? 'no live node shares its directory' : null }));
+    return Response.json(status);
+}";
+
+#[test]
+fn the_overview_stays_short_with_a_hundred_nodes_and_jobs() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start_cluster(dir.path(), 1);
+    let (addr, _) = split_url(&dashboard_url(&cluster, "n1"));
+    wait_until("the node is healthy", TIMEOUT, || get(addr, "/healthz").0 == 200);
+    for width in [1280, 390] {
+        let Some(mut page) = Browser::open(&format!("http://{addr}/"), width) else {
+            return skipped("chromium is not installed");
+        };
+        page.evaluate(ENLARGE);
+        page.wait_for(&format!("{} && {}", says("100 active, 1 waiting"), says("suspect: gpu-40")));
+        assert_eq!(page.evaluate("document.querySelector('.job').dataset.job"), "77");
+        assert_eq!(page.evaluate("document.documentElement.scrollHeight < 2 * innerHeight"), true);
+        assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
+        page.check_accessibility(&format!("large overview, {width}"));
+    }
+}

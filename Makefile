@@ -13,14 +13,15 @@ BIN := $(or $(CARGO_TARGET_DIR),target)/release
 # Everything uses one profile and one lock file, so that nothing is compiled twice.
 FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
+FETCH := . bin/scripts/common.sh && fetch >/dev/null
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
 BENCHMARKS := bench-peers bench-exports bench-scale bench-membership bench-sdfs bench-network bench-takeover bench-models bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
-.PHONY: help demo run-introducer run-node build dist image libtorch gpu-libraries data data-flowers samples resnet50-weights models default-labels \
-	test cluster-test model-test gpu-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
+.PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples resnet50-weights models default-labels \
+	test cluster-test python-test model-test gpu-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -44,6 +45,13 @@ build: libtorch ## builds the executables introducer, node, torch-runner, dlc an
 dist: build models ## packs the programs, libraries and models into target/dist, for machines without a compiler
 	@bin/scripts/dist.sh $(BIN)
 
+wheel: ## builds the Python wheel for glibc 2.28 in target/dist (needs micromamba)
+	@bin/scripts/wheel.sh
+
+# The build backend of the wheel runs this.
+bundle: build
+	@bin/scripts/bundle.sh $(BIN) $(BUNDLE)
+
 image: dist ## builds the container image with Podman or Docker; IMAGE=localhost/dlc:latest, BASE=debian:12-slim
 	@bin/scripts/image.sh
 
@@ -51,7 +59,7 @@ libtorch: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into th
 	@bin/scripts/libtorch.sh
 
 gpu-libraries: ## downloads what ONNX models need to run on GPUs (1.5 GB) into the user's cache; PROVIDERS= (cuda webgpu)
-	@bin/scripts/gpu-libraries.sh $(PROVIDERS)
+	@$(FETCH) $(or $(PROVIDERS),webgpu cuda)
 
 data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and writes data/samples; FLOWERS=DIR uses your own photographs
 	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh mnist flowers-optional photographs axe samples
@@ -81,19 +89,23 @@ data/scenes data/held-out: data/%: data/%.tsv
 test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((2 * $$(nproc))))
 test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=1 a skipped test fails
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
-	@test -z "$(LAVAPIPE)" || bin/scripts/gpu-libraries.sh webgpu
+	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 	$(CARGO) test $(FLAGS) --no-fail-fast
 	$(FAILPOINT_TESTS) --no-fail-fast
+	@tests/python/run.sh
 
 cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart
-	@test -z "$(LAVAPIPE)" || bin/scripts/gpu-libraries.sh webgpu
+	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 	$(CARGO) test $(FLAGS) --test cluster
 
-model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop coco), ONLY=REGEX, COCO=DIR
+python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=
+	@tests/python/run.sh $(ARGS)
+
+model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop from-torch coco), ONLY=REGEX, COCO=DIR
 	@tests/models/python.sh tests/models/main.py $(PARTS)
 
 gpu-test: build data-flowers ## compares the results and the speed of your GPU with the CPU's; DEVICE=cuda, MODEL=, IMAGES=DIR
-	@bin/scripts/gpu-libraries.sh $(if $(filter webgpu,$(DEVICE)),webgpu,cuda)
+	@$(FETCH) $(if $(filter webgpu,$(DEVICE)),webgpu,cuda)
 	@test -n "$(MODEL)" || tests/bench/resnet18.sh
 	@$(or $(PYTHON),python3) -B tests/gpu.py $(or $(DEVICE),cuda) $(or $(MODEL),target/resnet18/resnet18.onnx) $(or $(IMAGES),data/flowers)
 

@@ -29,7 +29,7 @@ jobs:
         uses: actions/cache@v4
         with:
           path: ~/.cache/dlc
-          key: ${{ matrix.target }}-${{ hashFiles('bin/scripts/libtorch.sh', '*/fetch.sh') }}
+          key: ${{ matrix.target }}-${{ hashFiles('src/python/dlc/fetch/*.py', 'data/fetch.sh') }}
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.target }}

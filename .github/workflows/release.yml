@@ -1,4 +1,4 @@
-# Builds the archive of each tag and publishes it.
+# Builds the archive and the wheel of each tag, and attaches them to its release.
 name: release
 on:
   push:
@@ -11,7 +11,8 @@ jobs:
     runs-on: ubuntu-22.04
     steps:
       - uses: actions/checkout@v4
-      - run: make dist
-      - run: gh release create "$GITHUB_REF_NAME" target/dist/*.tar.gz --verify-tag --generate-notes
+      - uses: mamba-org/setup-micromamba@v2
+      - run: make dist wheel
+      - run: gh release create "$GITHUB_REF_NAME" target/dist/*.{tar.gz,whl} --verify-tag --generate-notes
         env:
           GH_TOKEN: ${{ github.token }}

@@ -2,6 +2,7 @@
 # Helpers sourced by the scripts that `make` runs.
 
 PYTHON=${PYTHON:-python3}
+CLONE=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 
 say() {
     echo "$*" >&2
@@ -63,18 +64,29 @@ digest_of() {
     sha256sum <"$1" | cut -d' ' -f1
 }
 
-# check_digest EXPECTED FILE
-check_digest() {
-    local actual
-    actual=$(digest_of "$2")
-    [ "$actual" = "$1" ] ||
-        fail "$2 is corrupt or a different version (SHA-256 $actual, expected $1)" \
-            "Try again. If the error persists, the server has a different file under this name."
-}
-
 need_python() {
     "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 8))' 2>/dev/null ||
         fail "Python 3.8 or newer is required" "Install it, or set PYTHON=/path/to/python3."
+}
+
+# fetch COMPONENT...: installs libraries or models in the user's cache, and prints their directories.
+fetch() {
+    need_python
+    PYTHONPATH=$CLONE/src/python${PYTHONPATH:+:$PYTHONPATH} "$PYTHON" -B -m dlc.fetch "$@"
+}
+
+# python_environment NAME REQUIREMENTS: prints the directory of a virtual environment that has them.
+python_environment() {
+    local directory
+    directory=$(cache_dir)/$1
+    if ! cmp -s "$2" "$directory/installed" || [ ! -x "$directory/bin/python" ]; then
+        { "$PYTHON" -m venv --clear "$directory" &&
+            "$directory/bin/python" -m pip install --quiet --requirement "$2"; } >&2 ||
+            fail "the packages in $2 could not be installed (the reason is above)" \
+                "They need Python 3.11 or newer, with its module venv."
+        cp "$2" "$directory/installed"
+    fi
+    echo "$directory"
 }
 
 # conda_install PREFIX PACKAGE...: installs programs from conda-forge in PREFIX/bin, once.

@@ -2,7 +2,7 @@
 
 Usage: copy_licences.py DIRECTORY
 
-Run by dist.sh, in the root of the workspace.
+Run by stage.sh, in the root of the workspace.
 """
 
 import json

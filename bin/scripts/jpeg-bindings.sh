@@ -21,7 +21,7 @@ CONSTANTS+='|JWRN_(JPEG_EOF|HIT_MARKER|HUFF_BAD_CODE|ARITH_BAD_CODE|MUST_RESYNC)
 
 command -v bindgen >/dev/null ||
     fail "bindgen is missing" "Install the packages bindgen and libclang-dev."
-library=${LIBJPEG:-$(sed -n 's/^LIBJPEG = "\(.*\)"$/\1/p' .cargo/config.toml)}/lib/libjpeg.so.62
+library=$(fetch libjpeg)/lib/libjpeg.so.62
 version=$(awk '$2 == "LIBJPEG_TURBO_VERSION" { print $3 }' "$include/jconfig.h")
 installed=$(grep -aoP 'libjpeg-turbo version \K[0-9.]+' "$library")
 [ "$version" = "$installed" ] ||

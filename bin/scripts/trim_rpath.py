@@ -3,7 +3,7 @@
 Usage: trim_rpath.py EXECUTABLE DIRECTORY[:DIRECTORY...]
 
 build.rs sets the rpath to `$ORIGIN/../lib` followed by these directories. The string is truncated
-in place and padded with NUL bytes, so no offset in the file changes. Run by dist.sh.
+in place and padded with NUL bytes, so no offset in the file changes. Run by stage.sh.
 """
 
 import sys

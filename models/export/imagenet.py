@@ -3,7 +3,7 @@
 Usage: imagenet.py CONFIG.json
 
 CONFIG.json comes from microsoft/resnet-50, and provides the ImageNet class names. Run by
-models/fetch.sh, which pins a digest of the output.
+`dlc.fetch`, which pins a digest of the output.
 """
 
 import json

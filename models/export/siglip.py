@@ -9,7 +9,7 @@ The script writes:
     siglip-text.onnx    the text encoder
     siglip-text.tokens  the tokenizer's vocabulary: one line of SCORE, a tab and TEXT per token
 
-Run by models/fetch.sh, which pins a digest of the output. That digest also depends on the names of
+Run by `dlc.fetch`, which pins a digest of the output. That digest also depends on the names of
 the tensors, and on the order in which nodes and constants are created.
 """
 

@@ -2,7 +2,7 @@
 
 Usage: siglip_manifest.py default-labels.safetensors
 
-`make default-labels` computes that file. Run by models/fetch.sh.
+`make default-labels` computes that file. Run by models/fetch.sh, and for the wheel.
 """
 
 import json

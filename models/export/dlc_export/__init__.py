@@ -4,6 +4,8 @@
 |---|---|
 | `pipeline` | what the exporter needs to know about a model |
 | `from_transformers`, `from_timm` | load a directory as a `Pipeline` |
+| `from_torch`, `transforms` | do the same for a module in memory, for `dlc.Model.from_torch` |
+| `packages` | checks that the libraries are installed |
 | `export` | writes the graph, its configuration, and the reference data for the verification |
 | `test_images` | draws the images of the verification |
 | `zero_shot` | embeds labels with the text tower of a CLIP-like model |

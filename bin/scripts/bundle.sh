@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# Usage: bundle.sh BIN ROOT
+#
+# Writes the files of the wheel that are not Python into ROOT. Run by wheel_hook.py, through make.
+# libtorch and the pretrained weights are left out: nodes fetch them on first use.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. bin/scripts/common.sh
+. bin/scripts/stage.sh
+
+root=$2
+stage_programs "$1" "$root" "${WHEEL_GLIBC:-}"
+mkdir -p "$root/models/export"
+cp models/{lenet.toml,lenet.safetensors,resnet50.toml,lenet.md,resnet50.md,siglip.md} "$root/models"
+cp models/export/{graph,imagenet,siglip}.py "$root/models/export"
+"$PYTHON" -B models/export/siglip_manifest.py models/default-labels.safetensors \
+    >"$root/models/siglip.toml"
+if manifest=$(fetch imagenet-manifest); then
+    cp "$manifest/imagenet.toml" "$root/models"
+elif [ -n "${WHEEL_GLIBC:-}" ]; then
+    fail "a wheel for other machines needs the labels of ImageNet (see above)"
+else
+    say "warning: this wheel lacks the model imagenet, and the labels of ImageNet"
+fi

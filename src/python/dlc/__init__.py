@@ -1,0 +1,52 @@
+"""Batch inference on images, on this machine or on a cluster.
+
+    import dlc
+
+    table = dlc.infer("facebook/dinov2-small", "photos/")  # a pyarrow.Table
+
+    cluster = dlc.connect("node1:7000")
+    job = cluster.submit("facebook/dinov2-small", "s3://photos/2026", out="s3://tables/2026/")
+    cluster.job(job.id).wait().to_arrow()
+
+Each call runs the bundled command line, which has all of the logic. pyarrow and tqdm are imported
+only when they are needed, because the command `dlc` starts through this package.
+"""
+
+from ._cluster import Cluster, Job, connect
+from ._errors import (
+    DlcError,
+    DlcWarning,
+    ErrorRowsWarning,
+    InvalidInputError,
+    JobCancelledError,
+    JobFailedError,
+    NotFoundError,
+    SkippedFilesWarning,
+    UnavailableError,
+    UnsupportedModelError,
+)
+from ._infer import infer, infer_batches
+from ._model import Model
+from ._options import Options
+from ._summary import Summary
+
+__all__ = [
+    "Cluster",
+    "DlcError",
+    "DlcWarning",
+    "ErrorRowsWarning",
+    "InvalidInputError",
+    "Job",
+    "JobCancelledError",
+    "JobFailedError",
+    "Model",
+    "NotFoundError",
+    "Options",
+    "SkippedFilesWarning",
+    "Summary",
+    "UnavailableError",
+    "UnsupportedModelError",
+    "connect",
+    "infer",
+    "infer_batches",
+]

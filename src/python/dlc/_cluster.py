@@ -1,0 +1,182 @@
+"""A cluster and its jobs."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import uuid
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Iterator
+
+from . import _command, _inputs
+from ._errors import DlcError, InvalidInputError
+from ._options import Options, to_arguments
+from ._summary import Summary, summarize
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+    from typing_extensions import Unpack
+
+    PathLike = str | os.PathLike[str]
+
+BATCH_ROWS = 4096
+
+
+def connect(node: str | None = None, *, cluster_key: PathLike | None = None) -> Cluster:
+    """Connects to a cluster through one of its nodes.
+
+    Args:
+        node: `HOST:PORT`. The default is `$DLC_NODE`, or else a node on this machine.
+        cluster_key: The file with the cluster's key, if it is not where `dlc` looks for it.
+
+    Raises:
+        UnavailableError: The node does not answer, or refuses the key.
+    """
+    cluster = Cluster(node, cluster_key)
+    cluster._run("list_self")
+    return cluster
+
+
+class Cluster:
+    """A running cluster. `connect` returns it. It holds no connection, and needs no closing."""
+
+    def __init__(self, node: str | None = None, cluster_key: PathLike | None = None) -> None:
+        self._arguments = [f"--node={node}"] if node else []
+        if cluster_key:
+            self._arguments.append(f"--cluster-key={os.path.abspath(cluster_key)}")
+
+    def submit(
+        self,
+        model: PathLike,
+        inputs: Any,
+        *,
+        out: PathLike | None = None,
+        progress: bool | None = None,
+        **options: Unpack[Options],
+    ) -> Job:
+        """Starts a job, which goes on whatever happens to this interpreter.
+
+        The arguments are those of `dlc.infer`. `out` is a directory or an `s3://` prefix, to which
+        the cluster writes Parquet parts. Without it, the rows stay in the cluster.
+        """
+        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+            dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
+            extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
+            submitted = self._infer(model, dataset, extra, Path(scratch), progress)
+        return Job(self, submitted["job"])
+
+    def job(self, id: int) -> Job:
+        """Returns the job with this id, whichever process has submitted it."""
+        return Job(self, id)
+
+    def _run(self, *arguments: str, **settings: Any) -> dict[str, Any]:
+        return _command.run([*self._arguments, *arguments], **settings)
+
+    def _is_running(self) -> bool:
+        with suppress(DlcError):
+            return bool(self._run("list_self", progress=False))
+        return False
+
+    def _infer(
+        self,
+        model: PathLike,
+        dataset: _inputs.Dataset,
+        extra: list[str],
+        scratch: Path,
+        progress: bool | None,
+    ) -> dict[str, Any]:
+        arguments = [*to_arguments(dataset.options, scratch), *extra]
+        source = dataset.argument
+        with ExitStack() as stack:
+            # Only a private node can read the temporary directory.
+            if dataset.is_temporary and self._is_running():
+                source = f"table-{uuid.uuid4().hex[:12]}"
+                self._run("upload_data", dataset.argument, f"--name={source}", progress=progress)
+                # A job holds on to its inputs until it ends.
+                stack.callback(self._run, "delete", "--dataset", source, progress=False)
+            stdin = dataset.list_file and stack.enter_context(dataset.list_file.open("rb"))
+            arguments = ["infer", os.fspath(model), source, *arguments]
+            return self._run(*arguments, progress=progress, stdin=stdin)
+
+
+class Job:
+    """A job in a cluster. Its methods raise `NotFoundError` if the cluster has no such job."""
+
+    def __init__(self, cluster: Cluster, id: int) -> None:
+        self.id = id
+        self._cluster = cluster
+        self._summary: Summary | None = None
+
+    def __repr__(self) -> str:
+        return f"<dlc.Job {self.id}>"
+
+    def wait(self, *, progress: bool | None = None) -> Job:
+        """Blocks until the job has ended, and returns it. An interrupt does not cancel it.
+
+        It warns of error rows and of skipped files.
+
+        Raises:
+            JobFailedError: The job has failed or was cancelled.
+        """
+        if self._summary is None:
+            self._summary = summarize(self._cluster._run("wait", str(self.id), progress=progress))
+        return self
+
+    def summary(self) -> Summary:
+        """Waits for the job, and returns its counts."""
+        summary = self.wait()._summary
+        assert summary
+        return summary
+
+    def cancel(self) -> None:
+        """Ends the job. `dlc results --partial` writes the rows that it has."""
+        self._cluster._run("cancel", str(self.id))
+
+    def write_parquet(self, path: PathLike) -> None:
+        """Waits for the job, and writes its rows to `NAME.parquet` on this machine."""
+        if not os.fspath(path).endswith(".parquet"):
+            raise InvalidInputError(f"the name of {path} must end with .parquet")
+        self.wait()._cluster._run("results", str(self.id), os.fspath(path))
+
+    def to_arrow(self) -> pa.Table:
+        """Waits for the job, and returns all of its rows."""
+        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+            self.write_parquet(Path(scratch, "rows.parquet"))
+            return read_table(Path(scratch, "rows.parquet"))
+
+    def to_batches(self, rows: int = BATCH_ROWS) -> Iterator[pa.RecordBatch]:
+        """Waits for the job, and yields its rows in batches of at most `rows`.
+
+        Memory does not grow with the table, which passes through a file in `$TMPDIR`.
+        """
+        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+            self.write_parquet(Path(scratch, "rows.parquet"))
+            yield from read_batches(Path(scratch, "rows.parquet"), rows)
+
+
+def as_destination(out: PathLike) -> str:
+    """Adds the final slash that marks a directory, and that `pathlib` drops."""
+    text = os.fspath(out)
+    if text.endswith((".parquet", ".csv", ".jsonl")):
+        raise InvalidInputError(
+            f"`out` is a directory for Parquet parts, and {text} names a file: omit it, and use "
+            "`Job.write_parquet` or write the table that `infer` returns"
+        )
+    return text.rstrip("/") + "/"
+
+
+def read_table(file: Path) -> pa.Table:
+    import pyarrow.parquet as pq
+
+    with pq.ParquetFile(file) as reader:
+        return reader.read()
+
+
+def read_batches(file: Path, rows: int) -> Iterator[pa.RecordBatch]:
+    import pyarrow.parquet as pq
+
+    with pq.ParquetFile(file, pre_buffer=False) as reader:
+        # A reader of all row groups keeps each of them in memory.
+        for group in range(reader.num_row_groups):
+            yield from reader.iter_batches(rows, row_groups=[group], use_threads=False)

@@ -1,0 +1,149 @@
+"""Runs the command line.
+
+With `DLC_PARENT`, it ends when this process does, and writes JSON lines to standard error:
+`{"progress": …}` several times a second, and `{"error": MESSAGE, "kind": KIND}` at the end. Other
+lines are notices for the user.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import warnings
+from contextlib import suppress
+from typing import IO, Any, Sequence
+
+from ._errors import (
+    DlcError,
+    InvalidInputError,
+    JobCancelledError,
+    JobFailedError,
+    NotFoundError,
+    UnavailableError,
+)
+from ._programs import DLC, environment
+
+# The exit status of a command that has finished, with error rows.
+_ERROR_ROWS = 3
+_ERRORS = {
+    "invalid_input": InvalidInputError,
+    "not_found": NotFoundError,
+    "unavailable": UnavailableError,
+}
+_JOB_ERRORS = {"FAILED": JobFailedError, "CANCELLED": JobCancelledError}
+# After an interrupt, a private node may still write the rows so far.
+_STOP_SECONDS = 60
+
+
+def run(
+    arguments: Sequence[str], *, progress: bool | None = None, stdin: IO[bytes] | None = None
+) -> dict[str, Any]:
+    """Runs `dlc --json ARGUMENTS`, and returns its object. Raises a `DlcError` if it fails."""
+    with tempfile.TemporaryFile() as output:
+        process = subprocess.Popen(
+            [DLC, "--json", *arguments],
+            env={**environment(), "DLC_PARENT": str(os.getpid())},
+            stdin=stdin or subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.PIPE,
+            # Otherwise Ctrl-C would reach it twice, which means "discard the rows".
+            start_new_session=True,
+        )
+        try:
+            failure = _relay_messages(process, progress)
+            process.wait()
+        finally:
+            _stop(process)
+        output.seek(0)
+        result: dict[str, Any] = json.loads(output.read() or "{}")
+    if process.returncode in (0, _ERROR_ROWS):
+        return result
+    message = failure.get("error", f"dlc has ended with status {process.returncode}")
+    if result.get("status") in _JOB_ERRORS:
+        raise _JOB_ERRORS[result["status"]](message, result["job"])
+    raise _ERRORS.get(failure.get("kind", ""), DlcError)(message)
+
+
+def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> dict[str, str]:
+    """Shows the progress and the notices until the command ends. Returns its error, if any."""
+    assert process.stderr
+    failure = {}
+    display = _Display(progress)
+    try:
+        for line in process.stderr:
+            text = line.decode(errors="replace").rstrip("\n")
+            if text.startswith('{"progress":'):
+                display.show_progress(json.loads(text)["progress"])
+            elif text.startswith('{"error":'):
+                failure = json.loads(text)
+            else:
+                display.show_notice(text)
+    finally:
+        display.close_bar()
+    return failure
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    """Interrupts a command that still runs, and waits for it to remove its private node."""
+    try:
+        process.send_signal(signal.SIGINT)
+        with suppress(subprocess.TimeoutExpired):
+            process.communicate(timeout=_STOP_SECONDS)
+    finally:
+        process.kill()
+        process.wait()
+
+
+class _Display:
+    """One tqdm bar at a time. By default it is drawn only on a terminal or in a notebook."""
+
+    def __init__(self, progress: bool | None) -> None:
+        self._is_quiet = progress is False
+        is_interactive = "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
+        self._has_bars = is_interactive if progress is None else progress
+        self._bar: Any = None
+        self._bar_id = None
+
+    def show_progress(self, reading: dict[str, Any]) -> None:
+        if not self._has_bars:
+            return
+        if reading["id"] != self._bar_id:
+            self.close_bar()
+            self._bar_id = reading["id"]
+            unit = reading["unit"]
+            self._bar = _tqdm()(
+                desc=reading["action"],
+                initial=reading["done"],
+                total=reading["total"],
+                unit=unit,
+                unit_scale=unit == "B",
+                leave=False,
+            )
+        self._bar.set_description(reading["action"], refresh=False)
+        self._bar.total = reading["total"]
+        self._bar.update(reading["done"] - self._bar.n)
+
+    def show_notice(self, text: str) -> None:
+        if self._is_quiet:
+            return
+        if self._bar is None:
+            print(text, file=sys.stderr)
+        else:
+            self._bar.write(text, file=sys.stderr)
+
+    def close_bar(self) -> None:
+        if self._bar is not None:
+            self._bar.close()
+            self._bar = None
+
+
+def _tqdm() -> Any:
+    # A notebook without ipywidgets gets the text bar, which is no reason to warn.
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        from tqdm.auto import tqdm
+    return tqdm

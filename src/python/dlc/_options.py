@@ -1,0 +1,69 @@
+"""The options of a job, and their translation into those of `dlc infer`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Literal, Sequence, TypedDict
+
+from ._errors import InvalidInputError
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of `infer` and `Cluster.submit`. `dlc help infer` describes them."""
+
+    task: Literal["classification", "embedding", "detection", "raw"]
+    # Zero-shot labels in place of the model's own: a list, or whatever `--labels` takes.
+    labels: str | Path | Sequence[str]
+    output: str | Sequence[str]
+    top: int
+    threshold: float
+    embeddings: bool
+    normalize: bool
+    # The column of a table that has the images or their addresses, if several could.
+    column: str
+    # Columns of a table, or members of tar shards, to copy into the rows.
+    keep: str | Sequence[str]
+    batch_size: int
+    weight: int
+
+
+def to_arguments(options: Options, scratch: Path) -> list[str]:
+    """Returns the arguments that follow MODEL and DATASET. It may write a file into `scratch`."""
+    arguments = []
+    for name, value in options.items():
+        if name not in Options.__annotations__:
+            known = ", ".join(Options.__annotations__)
+            raise TypeError(f"unknown option {name!r}: the options are {known}")
+        if value is None or value is False:
+            continue
+        if value is True:
+            arguments.append(f"--{name}")
+        elif name == "batch_size":
+            arguments.append(str(value))
+        elif name == "labels":
+            arguments.append(f"--labels={_labels_argument(value, scratch)}")
+        elif name in ("output", "keep"):
+            arguments += [f"--{name}={item}" for item in as_list(value)]
+        else:
+            arguments.append(f"--{name}={value}")
+    return arguments
+
+
+def as_list(names: Any) -> list[str]:
+    """Accepts one name, or several."""
+    return [names] if isinstance(names, str) else list(names or [])
+
+
+def _labels_argument(labels: Any, scratch: Path) -> str:
+    """A list goes through a file, because its labels may contain commas."""
+    if isinstance(labels, (str, Path)):
+        return str(labels)
+    for label in labels:
+        # These have a meaning in a file of labels.
+        if "\n" in label or "=" in label or label.lstrip().startswith("["):
+            raise InvalidInputError(
+                f"the label {label!r} has a line break or an =, or begins with [: rename it"
+            )
+    file = scratch / "labels.txt"
+    file.write_text("".join(f"{label}\n" for label in labels), encoding="utf-8")
+    return str(file)

@@ -1,0 +1,55 @@
+"""What an ended job has done."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from typing import Any, NamedTuple
+
+from ._errors import DlcWarning, ErrorRowsWarning, SkippedFilesWarning
+
+# A warning names at most this many causes.
+_CAUSES_MAX = 3
+
+
+class Summary(NamedTuple):
+    """The counts of a completed job."""
+
+    job: int
+    # The rows of its table. With `out`, that includes the rows of earlier runs.
+    rows: int
+    # The rows that this job has computed, including error rows.
+    computed: int
+    errors: int
+    # The files that are no inputs.
+    skipped: int
+
+
+def summarize(ended: dict[str, Any]) -> Summary:
+    """Reads the JSON object of `wait` or `infer --out`, and warns of what has no result."""
+    computed = ended["count"]
+    rows = ended.get("rows", computed)
+    summary = Summary(ended["job"], rows, computed, ended["errors"], ended["skipped"])
+    omissions = ended["omissions"]
+    if summary.errors:
+        text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"
+        _warn(ErrorRowsWarning, text, omissions["errors"])
+    if summary.skipped:
+        groups = omissions["skipped"]["files"] + omissions["skipped"]["others"]
+        _warn(SkippedFilesWarning, f"paths that were skipped: {summary.skipped:,}", groups)
+    return summary
+
+
+def _warn(category: type[DlcWarning], text: str, groups: list[dict[str, Any]]) -> None:
+    causes = [f"{it['count']:,} × {it['cause']} (such as {it['example']})" for it in groups]
+    warnings.warn("; ".join([text, *causes[:_CAUSES_MAX]]), category, _caller_level())
+
+
+def _caller_level() -> int:
+    """Returns the `stacklevel` at which the warning names the user's line."""
+    level = 0
+    frame = inspect.currentframe()
+    while frame and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+        level += 1
+    return level

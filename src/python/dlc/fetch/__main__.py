@@ -1,0 +1,28 @@
+"""`python -m dlc.fetch NAME...` installs components if necessary, and prints their directories."""
+
+import argparse
+import sys
+
+from . import FetchError, cache, libraries, models
+
+COMPONENTS = {component.name: component for component in libraries.ALL + models.ALL}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m dlc.fetch", description=__doc__)
+    parser.add_argument("names", nargs="+", choices=list(COMPONENTS), metavar="NAME", help=_help())
+    for name in parser.parse_args().names:
+        try:
+            print(cache.provide(COMPONENTS[name]))
+        except (FetchError, OSError) as error:
+            sys.exit(f"cannot fetch {name}: {error}")
+        except KeyboardInterrupt:
+            sys.exit(130)
+
+
+def _help() -> str:
+    return "one of " + ", ".join(COMPONENTS)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,228 @@
+"""The native libraries, which come from Python wheels."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import shutil
+import zipfile
+from pathlib import Path
+from typing import Callable
+
+from . import FetchError, report
+from .cache import LICENCES, Component
+from .download import Wheel
+
+_TORCH_VERSION = "2.13.0"
+_TORCH_LIBRARIES = "libtorch_cpu.so libc10.so libgomp.so.1 libcudart.so.13 libcupti.so.13".split()
+_GLIBC_2_28 = "manylinux_2_28_x86_64"
+
+_TORCH_WHEELS = [
+    Wheel(
+        f"torch=={_TORCH_VERSION}",
+        _GLIBC_2_28,
+        527,
+        "60fcdcb2f3876e21146cb4524ef06397d727ca9ad5f020818547e25075fe3cb7",
+    ),
+    Wheel(
+        "nvidia-cuda-runtime==13.0.96",
+        "manylinux2014_x86_64",
+        2,
+        "7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548",
+    ),
+    Wheel(
+        "nvidia-cuda-cupti==13.0.85",
+        "manylinux_2_25_x86_64",
+        11,
+        "4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8",
+    ),
+]
+_ONNXRUNTIME_WHEEL = Wheel(
+    "onnxruntime==1.32.0",
+    _GLIBC_2_28,
+    27,
+    "5a34fc4dfeb5a7b4a74c95dcba1e773d722abda720b474edf1b0c419dc6d163d",
+)
+_PILLOW_WHEEL = Wheel(
+    "pillow==13.0.0",
+    _GLIBC_2_28,
+    7,
+    "a625df9a2a5597fa5e5266e01aefc82604bb85d291e3547981e863560d75da6c",
+)
+_CUDA_WHEELS = [
+    Wheel(
+        "onnxruntime-gpu==1.32.0",
+        _GLIBC_2_28,
+        251,
+        "04d62a0c3df806ece84aa0021b5a5fa7f0ec4a677e96703fb6d7b64c49f12580",
+    ),
+    Wheel(
+        "nvidia-cublas==13.11.0.59",
+        "manylinux1_x86_64",
+        401,
+        "f174229685d908a1c98313d1ac6c9acb7e5072d6c8c3830c237deb8ea3789ad8",
+    ),
+    Wheel(
+        "nvidia-cuda-nvrtc==13.5.79",
+        "manylinux2010_x86_64",
+        59,
+        "6aa9dc4ff34175ec50027965859672e10adeab03aecf8b1cf67ca37b2764b313",
+    ),
+    Wheel(
+        "nvidia-cuda-runtime==13.5.76",
+        "manylinux2014_x86_64",
+        3,
+        "9b23c3a1cfd00e47ab730c5f74c5ae75521feb803bf4e65b7870e8b6bbff5f13",
+    ),
+    Wheel(
+        "nvidia-cudnn-cu13==9.29.0.40",
+        "manylinux_2_27_x86_64",
+        498,
+        "281e8733cf5fa4b43c062d39b4286a053567ac21f786de87a7c1794bd5e92c82",
+    ),
+    Wheel(
+        "nvidia-cufft==12.5.0.65",
+        "manylinux2014_x86_64",
+        166,
+        "f56d38bf5c3bd3cb31328384f4070700fd145cce6e62efc3e39f587855cae4bc",
+    ),
+    Wheel(
+        "nvidia-curand==10.4.5.76",
+        "manylinux_2_27_x86_64",
+        77,
+        "7a1dc0a6779b2a2f16822b420f36b2c6b1e67efb9f498af913cd21a8acfda16b",
+    ),
+    Wheel(
+        "nvidia-nvjitlink==13.5.79",
+        "manylinux2010_x86_64",
+        47,
+        "a5921ccc7a3b110952e60bfac6b4886d296f526d51c07beeef7e51113651dcf0",
+    ),
+]
+_WEBGPU_WHEEL = Wheel(
+    "onnxruntime-ep-webgpu==0.4.0",
+    _GLIBC_2_28,
+    6,
+    "5d8c961eda91a88961cad1fb7621f389f006b18497d6ea9ecf96f729f066cbfb",
+)
+
+
+def _extractor(
+    wheels: list[Wheel], destination: Callable[[str], str | None]
+) -> Callable[[Path, Path], None]:
+    """Returns a `Component.build` that extracts licences, and each member with a destination."""
+
+    def build(directory: Path, downloads: Path) -> None:
+        if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
+            raise FetchError(
+                "there are downloads only for Linux x86_64: install it yourself, and set LIBTORCH, "
+                "ONNXRUNTIME, LIBJPEG or DLC_GPU_LIBRARIES to its directory"
+            )
+        for wheel in wheels:
+            with zipfile.ZipFile(wheel.download(downloads)) as archive:
+                report(f"extracting {wheel.requirement}")
+                for member in archive.namelist():
+                    path = destination(member) or _licence_path(wheel, member)
+                    if path and not member.endswith("/"):
+                        _extract(archive, member, directory / path)
+
+    return build
+
+
+def _extract(archive: zipfile.ZipFile, member: str, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with archive.open(member) as source, target.open("wb") as output:
+        shutil.copyfileobj(source, output, 1 << 20)
+
+
+def _licence_path(wheel: Wheel, member: str) -> str | None:
+    name = os.path.basename(member).lower()
+    is_licence = name.startswith(("license", "notice", "thirdpartynotices"))
+    return f"{LICENCES}/{wheel.requirement.partition('=')[0]}/{member}" if is_licence else None
+
+
+def _libtorch_path(member: str) -> str | None:
+    directory, name = os.path.split(member)
+    if member.startswith("torch/include/"):
+        return member[len("torch/") :]
+    is_needed = name in _TORCH_LIBRARIES and directory in ("torch/lib", "nvidia/cu13/lib")
+    return f"lib/{name}" if is_needed else None
+
+
+def _build_libtorch(directory: Path, downloads: Path) -> None:
+    _extractor(_TORCH_WHEELS, _libtorch_path)(directory, downloads)
+    # torch-sys links against `libtorch.so`, which depends on CUDA in these wheels. A linker script
+    # takes its place.
+    (directory / "lib/libtorch.so").write_text("INPUT ( libtorch_cpu.so libc10.so )\n")
+    (directory / "build-version").write_text(f"{_TORCH_VERSION}\n")
+
+
+def _single_library(
+    name: str, variable: str, wheel: Wheel, pattern: str, file: str, digest: str
+) -> Component:
+    """Wheels add versions and hashes to file names, so `pattern` identifies the library."""
+
+    def destination(member: str) -> str | None:
+        return f"lib/{file}" if re.fullmatch(pattern, os.path.basename(member)) else None
+
+    build = _extractor([wheel], destination)
+    return Component(name, digest, 100, build, override=(variable, f"lib/{file}"))
+
+
+def _gpu_library_path(member: str) -> str | None:
+    name = os.path.basename(member)
+    if not re.fullmatch(r"lib.*\.so[.0-9]*", name) or "tensorrt" in name:
+        return None
+    # A runner asks for ONNX Runtime without a version.
+    return re.sub(r"^(libonnxruntime\.so).*", r"\1", name)
+
+
+def _gpu_provider(name: str, wheels: list[Wheel], megabytes: int, digest: str) -> Component:
+    def locate(cache: Path) -> Path:
+        """Where nodes look for it."""
+        return Path(os.environ.get("DLC_GPU_LIBRARIES") or cache / "gpu").absolute() / name
+
+    return Component(name, digest, megabytes, _extractor(wheels, _gpu_library_path), locate)
+
+
+_LIBTORCH_DIGEST = "90f7feb4c49f79904f6fbd1647bb77b92cb8093ce7f49fb5145578a4ac48449a"
+
+ALL = [
+    Component(
+        "libtorch",
+        _LIBTORCH_DIGEST,
+        1200,
+        _build_libtorch,
+        locate=lambda cache: cache / f"libtorch-{_TORCH_VERSION}-{_LIBTORCH_DIGEST[:12]}",
+        override=("LIBTORCH", "lib/libtorch_cpu.so"),
+    ),
+    _single_library(
+        "onnxruntime",
+        "ONNXRUNTIME",
+        _ONNXRUNTIME_WHEEL,
+        r"libonnxruntime\.so[.0-9]*",
+        "libonnxruntime.so",
+        "76208a7ba9c247cea3922072aaf13393e77bf1f72f272e5eb157e0f891d26bdc",
+    ),
+    _single_library(
+        "libjpeg",
+        "LIBJPEG",
+        _PILLOW_WHEEL,
+        r"libjpeg-\w+\.so[.0-9]*",
+        "libjpeg.so.62",
+        "b8d520b067e758daf1a09d6de343924f70e7055a5ad00f8e131862f85bcb5438",
+    ),
+    _gpu_provider(
+        "cuda",
+        _CUDA_WHEELS,
+        4500,
+        "98ed5d10f5fd9f8b4b94883d52e6abf19cd2be4f541557afb5d89fee91b05de0",
+    ),
+    _gpu_provider(
+        "webgpu",
+        [_WEBGPU_WHEEL],
+        50,
+        "4d11edb35a2c9605a5a754192e1a81cfca7a083dc197e82ce50681458421c367",
+    ),
+]

@@ -1,0 +1,117 @@
+"""The pretrained weights of the built-in models. The scripts in `models/export` convert them."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from .._programs import BUNDLE
+from . import FetchError, report
+from .cache import Component
+from .download import HubFile, die_with_parent
+
+_SIGLIP = "google/siglip-base-patch16-224"
+_SIGLIP_FILES = [
+    HubFile(
+        _SIGLIP,
+        "tokenizer.json",
+        2,
+        "c6e405cb7c670d56636a9402c81023a55bc6c3c53d89cf02b92f5c5005bfe920",
+    ),
+    HubFile(
+        _SIGLIP,
+        "model.safetensors",
+        813,
+        "2c63cb7d1f2e95ba501893cbb8faeb4ea9a3af295498d35097126228659c2af8",
+    ),
+]
+_RESNET50_WEIGHTS = HubFile(
+    "timm/resnet50.a1_in1k",
+    "model.safetensors",
+    102,
+    "773525d5821de224f8f30c33377b7a795d7863e08522698200d3217d3f2a41bb",
+)
+_IMAGENET_LABELS = HubFile(
+    "microsoft/resnet-50",
+    "config.json",
+    1,
+    "a1be0f56d516d0b55f9844ce0fbfe5fb359195cba6c6c102d41ae6c202c84d5e",
+)
+_RESNET18 = "timm/resnet18.a1_in1k"
+_RESNET18_FILES = [
+    HubFile(
+        _RESNET18,
+        "config.json",
+        1,
+        "a15887d36094642dbffa237f2c7b66101d7f8ab704c45981b9fafb107cd99d28",
+    ),
+    HubFile(
+        _RESNET18,
+        "model.safetensors",
+        47,
+        "80c49dee3da4822c009c5a7fe591e9223c5a2cfcf95a4067ca4dfb5a7b89c612",
+    ),
+]
+
+
+def _convert(script: str, *arguments: Path) -> bytes:
+    """Runs a script of the wheel, or else of the clone, and returns its output."""
+    root = BUNDLE if BUNDLE.is_dir() else Path(__file__).resolve().parents[4]
+    command = [sys.executable, "-B", str(root / "models/export" / script), *map(str, arguments)]
+    result = subprocess.run(command, capture_output=True, preexec_fn=die_with_parent)
+    if result.returncode != 0:
+        reason = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise FetchError(f"{script} has failed: {reason or 'it may have run out of memory'}")
+    return result.stdout
+
+
+def _build_resnet50(directory: Path, downloads: Path) -> None:
+    shutil.copy(_RESNET50_WEIGHTS.download(downloads), directory / "imagenet.safetensors")
+
+
+def _build_imagenet_manifest(directory: Path, downloads: Path) -> None:
+    manifest = _convert("imagenet.py", _IMAGENET_LABELS.download(downloads))
+    (directory / "imagenet.toml").write_bytes(manifest)
+
+
+def _build_siglip(directory: Path, downloads: Path) -> None:
+    for file in _SIGLIP_FILES:
+        file.download(downloads)
+    report("converting SigLIP to ONNX, which takes a few minutes, once")
+    _convert("siglip.py", downloads, directory)
+
+
+def _build_resnet18(directory: Path, downloads: Path) -> None:
+    for file in _RESNET18_FILES:
+        shutil.copy(file.download(downloads), directory)
+
+
+ALL = [
+    Component(
+        "resnet50",
+        "a38bf3b48de109834e462e1294723fac44073a639af4cf10f1a2d0d33a21192c",
+        250,
+        _build_resnet50,
+    ),
+    Component(
+        "imagenet-manifest",
+        "1ebf02dbe7ab233595e9f513dea1434baa46b3909b01f9ce246eb466754783cc",
+        1,
+        _build_imagenet_manifest,
+    ),
+    Component(
+        "siglip",
+        "91c4f68c36c63ea33270372f9bdaf859e5c7882e303c2ed624e649f042d77461",
+        1100,
+        _build_siglip,
+    ),
+    # For the benchmarks.
+    Component(
+        "resnet18",
+        "ffb20a9a52cdb72ec6226f74cc1a9e0b3be9083d59c8e7226461c54b2f350973",
+        100,
+        _build_resnet18,
+    ),
+]

@@ -1,0 +1,103 @@
+"""Fixtures: tiny models and images, and clusters that run from the installed wheel."""
+
+import os
+import subprocess
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import onnx
+import pytest
+from onnx import helper, numpy_helper
+from PIL import Image
+
+import dlc
+
+ROOT = Path(__file__).resolve().parents[2]
+COLORS = ["red", "green", "blue"]
+TIMEOUT_SECONDS = 120
+
+
+def wait_until(is_done):
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not (result := is_done()):
+        assert time.monotonic() < deadline, "the condition never held"
+        time.sleep(0.05)
+    return result
+
+
+def write_model(path, output, weights):
+    """Writes a model that multiplies the mean color of an image by `weights`, [3, values]."""
+    nodes = [
+        helper.make_node("GlobalAveragePool", ["image"], ["pooled"]),
+        helper.make_node("Flatten", ["pooled"], ["color"]),
+        helper.make_node("MatMul", ["color", "weights"], [output]),
+    ]
+    graph = helper.make_graph(
+        nodes,
+        "model",
+        [helper.make_tensor_value_info("image", onnx.TensorProto.FLOAT, ["batch", 3, 8, 8])],
+        [helper.make_tensor_value_info(output, onnx.TensorProto.FLOAT, ["batch", len(weights[0])])],
+        [numpy_helper.from_array(np.float32(weights), "weights")],
+    )
+    opsets = [helper.make_opsetid("", 17)]
+    onnx.save(helper.make_model(graph, opset_imports=opsets, ir_version=8), path)
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    """A working directory with `colors.onnx` and `photos`, whose image N has color N % 3."""
+    monkeypatch.chdir(tmp_path)
+    # The fetched components stay in the real cache.
+    monkeypatch.setenv(
+        "XDG_CACHE_HOME", os.environ.get("XDG_CACHE_HOME") or f"{Path.home()}/.cache"
+    )
+    for variable in ["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME", "TMPDIR"]:
+        (tmp_path / variable).mkdir()
+        monkeypatch.setenv(variable, str(tmp_path / variable))
+    monkeypatch.delenv("DLC_NODE", raising=False)
+    write_model("colors.onnx", "logits", np.eye(3))
+    Path("labels.txt").write_text("\n".join(COLORS))
+    Path("photos").mkdir()
+    for number in range(12):
+        Image.new("RGB", (16, 16), COLORS[number % 3]).save(f"photos/{number:02}.png")
+
+
+def command(*arguments):
+    """Runs the command `dlc`, and returns its output."""
+    return subprocess.run(["dlc", *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def start_server(stack, *arguments):
+    """Starts `dlc node` or `dlc introducer`, and returns its address."""
+    listen = ["--listen", "127.0.0.1:0"]
+    process = subprocess.Popen(
+        ["dlc", *arguments, *listen], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+    )
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    return process.stdout.readline().split()[1]
+
+
+@pytest.fixture
+def node(tmp_path):
+    """The address of one of three nodes, which share `photos` and may write to `tables`."""
+    Path("tables").mkdir()
+    with ExitStack() as stack:
+        introducer = start_server(stack, "introducer")
+        options = ["--join", "--introducer", introducer, "--http", "off"]
+        options += ["--share", "photos", "--writable", "tables"]
+        for name in ["n1", "n2", "n3"]:
+            data = ["--name", name, "--data-dir", str(tmp_path / name)]
+            address = start_server(stack, "node", *options, *data)
+        members = ["dlc", "--node", address, "--json", "list_mem"]
+        wait_until(
+            lambda: subprocess.run(members, capture_output=True).stdout.count(b"standby") == 2
+        )
+        yield address
+
+
+@pytest.fixture
+def cluster(node):
+    return dlc.connect(node)

@@ -1,0 +1,33 @@
+"""The commands of the wheel, and the package in a notebook."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import nbclient
+import nbformat
+from conftest import command
+
+import dlc
+
+
+def test_the_commands_are_dlc_and_dlc_cluster_but_not_node():
+    assert Path(sys.prefix) in Path(dlc.__file__).parents
+    programs = {path.name for path in Path(sys.prefix, "bin").iterdir()}
+    assert {"dlc", "dlc-cluster"} <= programs and not {"node", "introducer"} & programs
+    assert subprocess.check_output(["dlc-cluster", "--version"], text=True) == command("--version")
+    assert "--share" in command("node", "--help")
+
+
+def test_a_list_on_standard_input_starts_at_the_working_directory():
+    infer = ["dlc", "infer", "colors.onnx", "-", "--out", "-"]
+    rows = subprocess.check_output(infer, input="photos/01.png\n", text=True).splitlines()
+    assert rows[1].startswith("photos/01.png,green,")
+
+
+def test_a_notebook_shows_a_bar_and_gets_the_table():
+    code = 'import dlc; dlc.infer("colors.onnx", ["photos/02.png"] * 4000, batch_size=1).num_rows'
+    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(code)])
+    outputs = nbclient.NotebookClient(notebook, timeout=300).execute().cells[0].outputs
+    assert outputs[-1]["data"]["text/plain"] == "4000"
+    assert "classifying" in "".join(output.get("text", "") for output in outputs)

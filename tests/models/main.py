@@ -5,6 +5,7 @@
 | `hub` | six real models, by name and from an empty cache, on 20 photographs |
 | `architectures` | small models with random weights; rewrites their table in models/README.md |
 | `wrong-crop` | that both the verification and this test notice a wrong crop |
+| `from-torch` | `dlc.Model.from_torch`, with torchvision's ResNet-18 and MobileNetV2 |
 | `coco` | the mAP of DETR, if COCO names a directory with the images and their instances.json |
 
 The arguments select parts. ONLY selects the models whose names match a regular expression.
@@ -179,10 +180,17 @@ def test_coco():
     require(abs(mean_precision - DETR_MAP) <= MAP_DIFFERENCE_MAX, f"the mAP is not {DETR_MAP}")
 
 
+def test_from_torch():
+    import torch_modules
+
+    torch_modules.compare_all(photographs(20))
+
+
 PARTS = {
     "hub": test_hub,
     "architectures": test_architectures,
     "wrong-crop": test_wrong_crop,
+    "from-torch": test_from_torch,
     "coco": test_coco,
 }
 

@@ -9,7 +9,11 @@ cd "$(dirname "$0")/../.."
 . bin/scripts/stage.sh
 
 root=$2
-stage_programs "$1" "$root" "${WHEEL_GLIBC:-}"
+stage_programs "$1" "$root"
+if [ -n "${WHEEL_GLIBC:-}" ]; then
+    check_symbols GLIBC "$WHEEL_GLIBC" "$root"/{bin,lib}/*
+    check_symbols GLIBCXX "$WHEEL_GLIBCXX" "$root"/{bin,lib}/*
+fi
 mkdir -p "$root/models/export"
 cp models/{lenet.toml,lenet.safetensors,resnet50.toml,lenet.md,resnet50.md,siglip.md} "$root/models"
 cp models/export/{graph,imagenet,siglip}.py "$root/models/export"

@@ -21,7 +21,7 @@ trap 'rm -rf "$work"' EXIT
 root=$work/dlc
 
 say "packing $archive"
-stage_programs "$BIN" "$root" $GLIBC
+stage_programs "$BIN" "$root"
 mkdir -p "$root"/{bin/deploy,completions,docs,models}
 cp -r bin/deploy/{install,start,uninstall,common.sh,services} LICENSE "$root"
 # The guides' images move to `docs`, because `data` is reserved: `start` has the node create it as
@@ -38,7 +38,7 @@ echo "$archive" >"$root/archive"
 cp bin/deploy/{Containerfile,*.yaml} "$root/bin/deploy"
 cp "$libtorch"/lib/*.so.* "$libtorch"/lib/lib{torch_cpu,c10}.so "$root/lib"
 strip --strip-unneeded "$root"/lib/*
-check_glibc $GLIBC "$root"/lib/*
+check_symbols GLIBC $GLIBC "$root"/bin/{introducer,node,torch-runner,dlc} "$root"/lib/*
 stage_licences "$libtorch" "$root"
 (shopt -s nullglob && cp models/*.{toml,safetensors,onnx,tokens,md,txt} "$root/models")
 

@@ -1,13 +1,12 @@
 # shellcheck shell=bash
 # What the release archive and the wheel share. Source it after common.sh, in the root of the clone.
 
-# stage_programs BIN ROOT GLIBC: copies the executables in BIN, ONNX Runtime, libjpeg and their
-# licences into ROOT. Fails if they need a newer C library than GLIBC, unless that is empty.
+# stage_programs BIN ROOT: copies the executables in BIN, ONNX Runtime, libjpeg and their
+# licences into ROOT.
 stage_programs() {
     local root=$2
-    local libtorch onnxruntime libjpeg program
+    local onnxruntime libjpeg program
     local programs=("$root"/bin/{introducer,node,torch-runner,dlc})
-    libtorch=$(fetch libtorch)
     onnxruntime=$(fetch onnxruntime)
     libjpeg=$(fetch libjpeg)
     mkdir -p "$root"/{bin,lib,licences}
@@ -15,9 +14,8 @@ stage_programs() {
     cp "$onnxruntime/lib/libonnxruntime.so" "$libjpeg/lib/libjpeg.so.62" "$root/lib"
     strip --strip-unneeded "${programs[@]}" "$root"/lib/*
     for program in "${programs[@]}"; do
-        "$PYTHON" bin/scripts/trim_rpath.py "$program" "$libtorch/lib:$onnxruntime/lib:$libjpeg/lib"
+        "$PYTHON" bin/scripts/trim_rpath.py "$program"
     done
-    [ -z "$3" ] || check_glibc "$3" "${programs[@]}" "$root"/lib/*
     "$PYTHON" bin/scripts/copy_licences.py "$root/licences"
     stage_licences "$onnxruntime" "$root"
     stage_licences "$libjpeg" "$root"
@@ -30,11 +28,11 @@ stage_licences() {
             "To download them, delete that directory and try again."
 }
 
-# check_glibc VERSION FILE...: fails if one of the binaries needs a newer symbol version.
-check_glibc() {
+# check_symbols LIBRARY VERSION FILE...: fails if a binary needs a newer version of GLIBC or GLIBCXX.
+check_symbols() {
     local required
-    required=$(objdump -T "${@:2}" | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -n 1)
-    [ "$(printf '%s\n' "GLIBC_$1" "$required" | sort -V | tail -n 1)" = "GLIBC_$1" ] ||
-        fail "the executables require $required, so they would not run with glibc $1" \
+    required=$(objdump -T "${@:3}" | grep -o "$1_[0-9.]*" | sort -uV | tail -n 1)
+    [ "$(printf '%s\n' "$1_$2" "$required" | sort -V | tail -n 1)" = "$1_$2" ] ||
+        fail "the executables require $required, so they would not run with $1 $2" \
             "Build on an older system, for example Debian 12 or Ubuntu 22.04."
 }

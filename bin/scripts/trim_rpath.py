@@ -1,11 +1,13 @@
 """Removes the build machine's library directories from the rpath of an ELF executable.
 
-Usage: trim_rpath.py EXECUTABLE DIRECTORY[:DIRECTORY...]
+Usage: trim_rpath.py EXECUTABLE
 
-build.rs sets the rpath to `$ORIGIN/../lib` followed by these directories. The string is truncated
-in place and padded with NUL bytes, so no offset in the file changes. Run by stage.sh.
+build.rs sets the rpath to `$ORIGIN/../lib` followed by these directories, and a compiler may add
+its own. The string is truncated in place and padded with NUL bytes, so no offset changes.
+Run by stage.sh.
 """
 
+import re
 import sys
 from pathlib import Path
 
@@ -13,13 +15,14 @@ PORTABLE_RPATH = b"$ORIGIN/../lib"
 
 
 def main():
-    executable, directories = sys.argv[1:]
-    build_rpath = PORTABLE_RPATH + b":" + directories.encode() + b"\0"
-    content = Path(executable).read_bytes()
-    if content.count(build_rpath) != 1:
-        sys.exit(f"error: {executable} was linked against other libraries: run `make build` again")
-    padded_rpath = PORTABLE_RPATH.ljust(len(build_rpath), b"\0")
-    Path(executable).write_bytes(content.replace(build_rpath, padded_rpath))
+    executable = Path(sys.argv[1])
+    pattern = re.escape(PORTABLE_RPATH) + rb"[^\0]*"
+    content, count = re.subn(
+        pattern, lambda rpath: PORTABLE_RPATH.ljust(len(rpath[0]), b"\0"), executable.read_bytes()
+    )
+    if count != 1:
+        sys.exit(f"error: {executable} has {count} rpaths instead of the one that build.rs sets")
+    executable.write_bytes(content)
 
 
 if __name__ == "__main__":

@@ -7,15 +7,16 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-export WHEEL_GLIBC=2.28
+export WHEEL_GLIBC=2.28 WHEEL_GLIBCXX=3.4.24
 toolchain=$(cache_dir)/wheel-toolchain
 conda_install "$toolchain" gxx_linux-64=13 "sysroot_linux-64=$WHEEL_GLIBC"
 prefix=$toolchain/bin/x86_64-conda-linux-gnu
 export CC=$prefix-gcc CXX=$prefix-g++ AR=$prefix-ar
+export CXXFLAGS="-include $PWD/bin/scripts/old_libstdcxx.h"
 export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=$CC
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}/glibc-$WHEEL_GLIBC
 export CARGO_PROFILE_RELEASE_DEBUG=false
-# The programs must not record where this compiler and the sources are.
+# The programs must not record where the sources of their crates were.
 export RUSTFLAGS="--remap-path-prefix=$HOME=~"
 
 mkdir -p target/dist

@@ -27,6 +27,14 @@ def wait_until(is_done):
     return result
 
 
+def require_file(path, remedy):
+    """Returns a file of the clone. Without it the test is skipped, or with ALL_TESTS=1 it fails."""
+    if not (ROOT / path).exists():
+        end = pytest.fail if os.environ.get("ALL_TESTS") == "1" else pytest.skip
+        end(f"{path} is missing: run `{remedy}`")
+    return ROOT / path
+
+
 def write_model(path, output, weights):
     """Writes a model that multiplies the mean color of an image by `weights`, [3, values]."""
     nodes = [

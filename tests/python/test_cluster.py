@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
-from conftest import COLORS, ROOT, command, write_model
+from conftest import COLORS, command, require_file, write_model
 
 import dlc
 
@@ -70,10 +70,8 @@ def test_batches_need_less_memory_than_their_table(node, cluster):
 
 
 def test_the_commissioned_job_runs_with_the_fetched_libtorch(node):
-    if not (ROOT / "data/samples/lenet0.png").exists():
-        pytest.skip("data/samples is missing: `make data` writes it")
     for number in range(20):
-        shutil.copy(ROOT / f"data/samples/lenet{number}.png", ".")
+        shutil.copy(require_file(f"data/samples/lenet{number}.png", "make data"), ".")
     command("--node", node, "upload_data", "lenet.png", "20")
     command("--node", node, "infer", "lenet", "lenet.png", "5")
     labels = dlc.connect(node).job(0).to_arrow().to_pydict()

@@ -8,10 +8,11 @@ import threading
 from pathlib import Path
 
 import pytest
-from conftest import ROOT
+from conftest import require_file
 
 import dlc
 from dlc.fetch import FetchError, cache
+from dlc.fetch.__main__ import COMPONENTS
 from dlc.fetch.download import HubFile
 
 CONTENT = os.urandom(100_000)
@@ -52,8 +53,6 @@ def hub(tmp_path, monkeypatch):
 @pytest.fixture
 def empty_cache(tmp_path, monkeypatch):
     """Only libtorch stays available, which is large."""
-    from dlc.fetch.__main__ import COMPONENTS
-
     monkeypatch.setenv("LIBTORCH", str(cache.provide(COMPONENTS["libtorch"])))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
@@ -73,18 +72,15 @@ def test_a_download_resumes_and_a_damaged_installation_is_replaced(hub, empty_ca
 def test_a_node_fetches_weights_on_first_use_and_refuses_others(hub, empty_cache, capsys):
     with pytest.raises(dlc.DlcError, match="cannot fetch resnet50: .* has the SHA-256 digest"):
         dlc.infer("resnet50", "photos")
-    weights = ROOT / "models/imagenet.safetensors"
-    if not weights.exists():
-        pytest.skip("the pretrained ResNet-50 is missing: `make models` fetches it")
-    hub.content = weights.read_bytes()
+    hub.content = require_file("models/imagenet.safetensors", "make models").read_bytes()
     assert dlc.infer("resnet50", "photos")["error"].null_count == 12
     assert "downloading timm/resnet50.a1_in1k/model.safetensors (102 MB)" in capsys.readouterr().err
     assert list(Path("cache/dlc").glob("resnet50-*/imagenet.safetensors"))
 
 
 def test_labels_with_commas_reach_the_text_encoder():
-    if not (ROOT / "models/siglip.onnx").exists():
-        pytest.skip("SigLIP is missing: `make models` fetches it")
+    require_file("models/siglip.onnx", "make models")
+    directory = require_file("data/photographs", "make data")
     labels = ["a cat, close up", "a cup of coffee"]
-    photographs = [ROOT / "data/photographs" / name for name in ["chelsea.png", "coffee.png"]]
+    photographs = [directory / name for name in ["chelsea.png", "coffee.png"]]
     assert dlc.infer("siglip", photographs, labels=labels)["label"].to_pylist() == labels

@@ -43,10 +43,10 @@ def _plain(value: Any) -> Any:
 def _from_list(values: list[Any]) -> pa.Array:
     import pyarrow as pa
 
-    array_kinds = (str, bytes, dict)
+    kinds = (str, bytes, dict)
     # pandas marks a missing value as NaN, which differs from itself.
     present = [it for it in values if not (it is None or isinstance(it, float) and it != it)]
-    if not any(all(isinstance(it, kind) for it in present) for kind in array_kinds):
+    if not any(all(isinstance(it, kind) for it in present) for kind in kinds):
         found = " and ".join(sorted({type(value).__name__ for value in present}))
         raise InvalidInputError(
             f"the inputs must be {_KINDS}, but are a list of {found}: use only paths, or only the "

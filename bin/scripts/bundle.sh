@@ -12,7 +12,7 @@ root=$2
 stage_programs "$1" "$root"
 if [ -n "${WHEEL_GLIBC:-}" ]; then
     check_symbols GLIBC "$WHEEL_GLIBC" "$root"/{bin,lib}/*
-    check_symbols GLIBCXX "$WHEEL_GLIBCXX" "$root"/{bin,lib}/*
+    check_symbols GLIBCXX "${WHEEL_GLIBCXX:?}" "$root"/{bin,lib}/*
 fi
 mkdir -p "$root/models/export"
 cp models/{lenet.toml,lenet.safetensors,resnet50.toml,lenet.md,resnet50.md,siglip.md} "$root/models"

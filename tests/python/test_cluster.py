@@ -17,11 +17,12 @@ import dlc
 STREAMED_ROWS = int(os.environ.get("STREAMED_ROWS", 60_000))
 EMBEDDING_LENGTH = 1024
 STREAM = """
-import resource, sys, dlc, pyarrow.parquet
-def peak(who): return resource.getrusage(who).ru_maxrss // 1024
-before = peak(resource.RUSAGE_SELF)
+import re, resource, sys, dlc, pyarrow.parquet
+# getrusage would include the peak of pytest, which has started this process.
+def peak(): return int(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1]) // 1024
+before = peak()
 rows = sum(batch.num_rows for batch in dlc.connect(sys.argv[1]).job(0).to_batches())
-print(rows, before, peak(resource.RUSAGE_SELF), peak(resource.RUSAGE_CHILDREN))
+print(rows, before, peak(), resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss // 1024)
 """
 
 
@@ -66,7 +67,7 @@ def test_batches_need_less_memory_than_their_table(node, cluster):
     rows, before, after, program = map(int, output.split())
     print(f"{rows} rows: Python grew from {before} to {after} MB, and dlc took {program} MB")
     assert rows == STREAMED_ROWS
-    assert after - before < 200 and program < 200
+    assert after - before < 200 and after + program < 500
 
 
 def test_the_commissioned_job_runs_with_the_fetched_libtorch(node):

@@ -65,13 +65,16 @@ fn write_hostile_job(dir: &Path) {
 }
 
 /// Returns whether each image shows red in the middle of its box, and gray right beside it.
-const BOXES_FIT: &str = "[...document.querySelectorAll('.picture:has(rect)')].every((picture) => {
+const BOXES_FIT: &str = "
+Promise.all([...document.querySelectorAll('.picture:has(rect)')].map(async (picture) => {
+    const image = picture.querySelector('img');
+    await image.decode();
     const context = new OffscreenCanvas(180, 120).getContext('2d');
-    context.drawImage(picture.querySelector('img'), 0, 0, 180, 120);
+    context.drawImage(image, 0, 0, 180, 120);
     const { x, y, width, height } = picture.querySelector('rect').getBBox();
     const isRed = (left) => context.getImageData(left, y + height / 2, 1, 1).data[1] < 60;
     return isRed(x + width - 5) && !isRed(x + width + 5);
-})";
+})).then((fits) => fits.length > 0 && fits.every(Boolean))";
 
 #[test]
 fn the_page_follows_a_detection_job_through_a_failover() {

@@ -1,4 +1,4 @@
-//! The counters that a node reports to `stats` and `/metrics`.
+//! The counters and gauges that a node reports to `stats` and `/metrics`.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ counters! {
     /// Authenticated connections accepted.
     ConnectionsAccepted = "connections_accepted",
     /// Connections refused because they failed authentication.
-    ConnectionsUnauthenticated = "strangers_refused",
+    ConnectionsUnauthenticated = "connections_unauthenticated",
     /// Connections closed because the connection limit was reached.
     ConnectionsRefused = "connections_refused",
     /// Connections currently open (a gauge).
@@ -88,7 +88,7 @@ counters! {
     /// Total size of the verified replicas, in bytes.
     ReplicaBytesVerified = "copy_bytes_checked",
     /// State machine outputs that were not executed because a channel was full.
-    OutputsDropped = "orders_refused",
+    OutputsDropped = "outputs_dropped",
     /// Datagrams dropped because this node was not a member.
     MembershipNotMember = "membership_not_member",
     /// Membership messages addressed to another member or cluster.

@@ -21,7 +21,7 @@ pub(crate) fn put(
 ) -> Result<CommandOutput, CommandError> {
     let content = transfer::Content::file(local.as_ref())?;
     let LocatedVersion { version, file } = transfer::put_one(client, content, name)?;
-    let replicas: Vec<String> = file.sources.iter().map(Member::process_id).collect();
+    let replicas: Vec<String> = file.holders.iter().map(Member::process_id).collect();
     let bytes = file.blob.bytes;
     let digest = file.blob.digest;
     let holders = replicas.join(", ");
@@ -101,7 +101,7 @@ pub(crate) fn list_replicas(
     let replicas = ReadRequest::Replicas(name.clone());
     let mut newest = ask!(client.request(replicas), Reply::Located)?;
     let LocatedVersion { version, file } = newest.pop().ok_or_else(|| client.unexpected())?;
-    let ids: Vec<String> = file.sources.iter().map(Member::process_id).collect();
+    let ids: Vec<String> = file.holders.iter().map(Member::process_id).collect();
     let json = json!({ "file": name, "version": version, "replicas": ids });
     command_output(tables::process_ids(&ids), json)
 }

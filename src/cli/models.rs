@@ -8,7 +8,7 @@ use dlc_client::{Client, ClientError, registry};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::OutputKind;
-use dlc_protocol::model::ModelSource;
+use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::types::ModelName;
 use serde_json::json;
 
@@ -71,7 +71,7 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
             labels.map_or_else(String::new, |labels| labels.to_string()),
             format!("{:.1}", it.weights.blob.bytes as f64 / 1e6),
             it.model.digest.to_string()[..12].into(),
-            it.model.source.to_string(),
+            it.model.origin.to_string(),
         ]
     });
     let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == *name);
@@ -88,7 +88,7 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let json = models.iter().map(|it| {
         json!({
             "name": it.model.name, "digest": it.model.digest.to_string(),
-            "bytes": it.weights.blob.bytes, "source": it.model.source.to_string(),
+            "bytes": it.weights.blob.bytes, "source": it.model.origin.to_string(),
             "labels": it.model.labels, "task": it.model.task,
         })
     });
@@ -102,7 +102,7 @@ pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, Com
     let model = registry::find_for(client, name, &request)?;
     let manifest = registry::read_manifest(client, &model)?;
     let mut text = String::from_utf8_lossy(&manifest.to_bytes()).trim_end().to_string();
-    if let ModelSource::OnnxFile(path) = &model.model.source {
+    if let ModelOrigin::OnnxFile(path) = &model.model.origin {
         let beside = Path::new(path).with_extension("toml");
         let advice = format!("To change it, save it as {beside:?}, and use the ONNX file again.");
         text = format!("# {advice}\n{text}");

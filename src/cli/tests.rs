@@ -63,8 +63,8 @@ fn located(version: u64, addr: SocketAddr) -> LocatedVersion {
         digest: Digest::of(CONTENT),
     };
     let source = Member { addr, ..member(1, MemberState::Alive) };
-    let sources = vec![source];
-    LocatedVersion { version: Version(version), file: LocatedBlob { blob, sources } }
+    let holders = vec![source];
+    LocatedVersion { version: Version(version), file: LocatedBlob { blob, holders } }
 }
 
 #[test]

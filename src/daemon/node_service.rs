@@ -373,7 +373,7 @@ impl NodeService {
                     self.verify_replicas(&blobs)?
                 }
                 // A reader on a slow link disconnects early, which is not an error.
-                BlobRequest::BandwidthProbe => {
+                BlobRequest::BandwidthTest => {
                     return bandwidth::send_sample(&mut connection.channel).or(Ok(()));
                 }
                 BlobRequest::Read(_) | BlobRequest::ReadStaged(_) | BlobRequest::Check(_) => {

@@ -132,7 +132,7 @@ fn unused_address() -> SocketAddr {
     ([127, 0, 0, 1], 1).into()
 }
 
-fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> LocatedBlob {
+fn located(counter: u64, content: &[u8], holders: Vec<Member>) -> LocatedBlob {
     LocatedBlob {
         blob: Blob {
             id: blob(counter),
@@ -140,7 +140,7 @@ fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> LocatedBlob {
             bytes: content.len() as u64,
             digest: Digest::of(content),
         },
-        sources,
+        holders,
     }
 }
 
@@ -357,11 +357,11 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
     }
 }
 
-fn assigned(index: u32, counter: u64, content: &[u8], sources: Vec<u16>) -> AssignedInput {
+fn assigned(index: u32, counter: u64, content: &[u8], holder_indexes: Vec<u16>) -> AssignedInput {
     AssignedInput {
         index,
         content: InputRef::Stored(located(counter, content, vec![]).blob),
-        sources,
+        holder_indexes,
     }
 }
 

@@ -256,7 +256,7 @@ pub(crate) fn submit(
         return Ok(json!({ "job": job }));
     }
     let model = inference.find_model(&model)?;
-    if labels.is_some() && model.model.source.may_be_exported() {
+    if labels.is_some() && model.model.origin.may_be_exported() {
         return Err(JobsError::LabelsNeedPython.into());
     }
     let spec = JobSpec {

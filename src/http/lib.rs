@@ -12,9 +12,10 @@
 //! | `jobs`, `openapi.json` | `/api/jobs`, and the description of the API |
 //! | `gallery` | the latest rows of a job, and their images |
 //! | `classify`, `upload`, `inference`, `batcher` | `POST /api/classify`, with dynamic batching |
-//! | `page`, `web/` | the dashboard and its static assets |
+//! | `assets`, `web/` | the dashboard and its static assets |
 
 mod admission;
+pub mod assets;
 mod auth;
 mod batcher;
 mod classify;
@@ -24,7 +25,6 @@ mod inference;
 mod jobs;
 mod message;
 mod metrics;
-pub mod page;
 mod routes;
 mod server;
 mod upload;

@@ -13,13 +13,13 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::HttpError;
 use crate::admission::{INITIAL_TIMEOUT, STALL_MAX, Slot, Slots};
+use crate::assets;
 use crate::auth::{Authenticator, Clearance, ConnectionInfo};
 use crate::classify::classify;
 use crate::gallery::Gallery;
 use crate::inference::Inference;
 use crate::jobs::{self, JobRoute, TableRequest};
 use crate::message::{ChunkedBody, HeadError, Method, Request, Response, read_head};
-use crate::page;
 use crate::routes::{CommandRunner, Routes};
 
 /// The size of each read from a request body, in bytes.
@@ -213,7 +213,7 @@ impl Server {
         if request.path == ["api", "proof"] {
             return self.auth.answer_challenge(port, request);
         }
-        page::respond(&request.path.join("/"))
+        assets::respond(&request.path.join("/"))
             .unwrap_or_else(|| self.routes.respond(&request.path, clearance))
     }
 

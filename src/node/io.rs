@@ -211,7 +211,7 @@ pub enum Output {
     /// Pull blobs to this node's disk unless they are already there, then verify and fsync them.
     /// Completes with [`NodeEvent::Fetched`].
     Fetch {
-        /// The blobs and their sources. A blob without sources is a lost file of a model, which the
+        /// The blobs and their holders. A blob without holders is a lost file of a model, which the
         /// driver looks for in its model directory.
         blobs: Vec<LocatedBlob>,
         /// A client or a job waits for them: they belong to an uncommitted upload, or are lost.

@@ -26,7 +26,7 @@ impl Node {
                 let blobs = self.replicas.handle_pull(blobs);
                 let catalog = &self.ctx.state.catalog;
                 let is_repair = |located: &LocatedBlob| {
-                    catalog.record(&located.blob.id).is_some() && !located.sources.is_empty()
+                    catalog.record(&located.blob.id).is_some() && !located.holders.is_empty()
                 };
                 let (repairs, urgent) = blobs.into_iter().partition(is_repair);
                 for (blobs, are_urgent) in [(repairs, false), (urgent, true)] {

@@ -478,7 +478,7 @@ mod tests {
     use std::time::Duration;
 
     use dlc_protocol::job::IdempotencyKey;
-    use dlc_protocol::model::ModelSource;
+    use dlc_protocol::model::ModelOrigin;
     use dlc_protocol::types::Digest;
     use test_fixtures::{blob, model_name, name, put};
 
@@ -495,7 +495,7 @@ mod tests {
             name: model_name("m"),
             digest: Digest::of(&manifest.blob.counter.to_le_bytes()),
             embedding_digest: Digest::of(&[]),
-            source: ModelSource::ModelDirectory,
+            origin: ModelOrigin::ModelDirectory,
             task: Default::default(),
             labels: 0,
             manifest,

@@ -34,7 +34,7 @@ impl From<&Blob> for FileRef {
 
 /// The origin of a published model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ModelSource {
+pub enum ModelOrigin {
     /// The model directory of a node.
     ModelDirectory,
     /// An ONNX file at this absolute path, on the machine of the client that imported it.
@@ -42,7 +42,7 @@ pub enum ModelSource {
     /// This repository on Hugging Face: `OWNER/NAME`, with any revision.
     Hub(String),
     /// A linear probe.
-    Probe {
+    LinearProbe {
         /// Where its examples were, for display. Unknown if it was published from a saved manifest.
         trained_on: Option<String>,
     },
@@ -51,22 +51,24 @@ pub enum ModelSource {
     Checkpoint(String),
 }
 
-impl ModelSource {
+impl ModelOrigin {
     /// Returns whether it can hold a checkpoint, whose text tower only Python can run.
     pub fn may_be_exported(&self) -> bool {
-        matches!(self, ModelSource::Hub(_) | ModelSource::Checkpoint(_))
+        matches!(self, ModelOrigin::Hub(_) | ModelOrigin::Checkpoint(_))
     }
 }
 
-impl fmt::Display for ModelSource {
+impl fmt::Display for ModelOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ModelSource::ModelDirectory => f.write_str("the model directory of a node"),
-            ModelSource::OnnxFile(name)
-            | ModelSource::Hub(name)
-            | ModelSource::Checkpoint(name) => f.write_str(name),
-            ModelSource::Probe { trained_on: Some(examples) } => write!(f, "trained on {examples}"),
-            ModelSource::Probe { trained_on: None } => f.write_str("trained earlier"),
+            ModelOrigin::ModelDirectory => f.write_str("the model directory of a node"),
+            ModelOrigin::OnnxFile(name)
+            | ModelOrigin::Hub(name)
+            | ModelOrigin::Checkpoint(name) => f.write_str(name),
+            ModelOrigin::LinearProbe { trained_on: Some(examples) } => {
+                write!(f, "trained on {examples}")
+            }
+            ModelOrigin::LinearProbe { trained_on: None } => f.write_str("trained earlier"),
         }
     }
 }
@@ -85,7 +87,7 @@ pub struct Model {
     /// Equal for models that compute the same embeddings.
     pub embedding_digest: Digest,
     /// Where it comes from.
-    pub source: ModelSource,
+    pub origin: ModelOrigin,
     /// What a job computes with it, unless the job asks for something else.
     pub task: OutputKind,
     /// The number of its labels; 0 for an embedding model.

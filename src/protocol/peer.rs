@@ -137,7 +137,7 @@ pub enum BlobRequest {
     /// There is no reply.
     Check(Vec<BlobId>),
     /// Asks for one full chunk of filler bytes, with which the sender measures its bandwidth.
-    BandwidthProbe,
+    BandwidthTest,
 }
 
 /// Announces one blob of a [`BlobRequest::Store`].

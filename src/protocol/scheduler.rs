@@ -283,7 +283,7 @@ pub struct AssignedInput {
     pub content: InputRef,
     /// The live members that hold it, as indices into [`Assignment::holders`]. The worker prefers
     /// its own copy.
-    pub sources: Vec<u16>,
+    pub holder_indexes: Vec<u16>,
 }
 
 /// Inputs that the worker will probably get as its next task, so that it can prefetch them. Another

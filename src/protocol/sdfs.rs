@@ -52,7 +52,7 @@ pub struct LocatedBlob {
     /// The blob's metadata.
     pub blob: Blob,
     /// The live members that hold a replica.
-    pub sources: Vec<Member>,
+    pub holders: Vec<Member>,
 }
 
 impl LocatedBlob {
@@ -63,7 +63,7 @@ impl LocatedBlob {
         view: &View,
     ) -> LocatedBlob {
         let live = holders.into_iter().filter_map(|server| view.live_member(server));
-        LocatedBlob { blob: blob.clone(), sources: live.cloned().collect() }
+        LocatedBlob { blob: blob.clone(), holders: live.cloned().collect() }
     }
 }
 
@@ -86,7 +86,7 @@ pub enum SdfsMessage {
     Pull {
         /// The leader's term.
         term: Term,
-        /// The blobs and their sources.
+        /// The blobs and their holders.
         blobs: Vec<LocatedBlob>,
     },
     /// To the leader: these pulled blobs are verified and synced to the sender's disk. Uploads are

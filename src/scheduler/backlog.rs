@@ -318,7 +318,7 @@ impl Backlog {
 
     /// Selects an input that has not failed, or else the deferred one whose `turn` it is, if that
     /// `is_spare`.
-    pub(super) fn select_for_probe(
+    pub(super) fn select_for_recheck(
         &self,
         turn: usize,
         is_spare: impl Fn(u32) -> bool,

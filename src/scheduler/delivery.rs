@@ -1,4 +1,5 @@
-//! Delivers the rows of an ephemeral job to its client, without putting them into the log.
+//! Delivers the rows of an ephemeral job to its client, without putting them into the log. Each
+//! delivery also says how many images the cluster can take, and which shares all nodes have.
 //!
 //! Rows wait in a buffer on the leader. Only when the client has acknowledged them are their inputs
 //! logged as done. A new leader therefore computes again whatever the client may lack (guarantee

@@ -20,7 +20,7 @@ use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchH
 use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
-use crate::fairness::Share;
+use crate::fairness::StrideState;
 use crate::jobs::{BATCH_MAX, Job, Jobs};
 use crate::pages::Pages;
 use crate::{
@@ -53,7 +53,7 @@ impl Scheduler {
         holders: Holders,
     ) -> Option<SchedulerOutput> {
         self.update_competition(now, jobs);
-        if let Some((node, job, inputs)) = self.next_probe(now) {
+        if let Some((node, job, inputs)) = self.next_recheck(now) {
             return self.assign(now, jobs, node, job, inputs, holders);
         }
         let found = self
@@ -66,7 +66,7 @@ impl Scheduler {
         let active = &self.jobs[&id];
         let is_only_node = || self.is_only_capable_node(&node, active);
         let inputs = active.backlog.select(&node, is_only_node, count);
-        self.jobs.get_mut(&id)?.share.record_dispatch(inputs.len() as u64);
+        self.jobs.get_mut(&id)?.fairness.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holders)
     }
 
@@ -165,9 +165,9 @@ impl Scheduler {
             if jobs.job(id).is_some_and(|job| !job.is_ephemeral()) {
                 self.last_admission = now;
             }
-            let smallest = self.smallest_share();
+            let smallest = self.furthest_behind();
             if let Some(active) = self.jobs.get_mut(&id) {
-                active.share.enter(smallest.as_ref());
+                active.fairness.enter(smallest.as_ref());
                 active.runnable = runnable;
                 active.competing = competing;
             }
@@ -175,12 +175,12 @@ impl Scheduler {
         self.runnable_count = self.jobs.values().filter(|active| active.runnable).count();
     }
 
-    /// Returns the share with the smallest pass among the competing jobs, or among the runnable
+    /// Returns the state with the smallest pass among the competing jobs, or among the runnable
     /// ones if no job competes.
-    pub(super) fn smallest_share(&self) -> Option<Share> {
-        let least = |shares: &mut dyn Iterator<Item = &ActiveJob>| {
-            let least = shares.min_by_key(|active| active.share.pass);
-            least.map(|active| active.share.clone())
+    pub(super) fn furthest_behind(&self) -> Option<StrideState> {
+        let least = |jobs: &mut dyn Iterator<Item = &ActiveJob>| {
+            let least = jobs.min_by_key(|active| active.fairness.pass);
+            least.map(|active| active.fairness.clone())
         };
         least(&mut self.jobs.values().filter(|active| active.competing))
             .or_else(|| least(&mut self.jobs.values().filter(|active| active.runnable)))
@@ -190,7 +190,7 @@ impl Scheduler {
     fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
-            let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
+            let better = best.is_none_or(|(_, best)| active.fairness.pass <= best.fairness.pass);
             let is_only_node = || self.is_only_capable_node(name, active);
             if better
                 && !active.is_held()
@@ -259,7 +259,7 @@ impl Scheduler {
         times
     }
 
-    /// Builds the assigned inputs with these indexes. Their sources are left empty.
+    /// Builds the assigned inputs with these indexes. Their holders are left empty.
     fn assigned_inputs(&self, indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
         let none = Pages::default();
         let pages = self.files.get(&job.id).map_or(&none, |files| &files.pages);
@@ -267,8 +267,11 @@ impl Scheduler {
             Some(control) => control.content.clone(),
             None => pages.input(job, index),
         };
-        let input =
-            |&index: &u32| AssignedInput { index, content: content(index), sources: Vec::new() };
+        let input = |&index: &u32| AssignedInput {
+            index,
+            content: content(index),
+            holder_indexes: Vec::new(),
+        };
         indexes.iter().map(input).collect()
     }
 
@@ -293,7 +296,7 @@ impl Scheduler {
         let record = &self.nodes[node];
         let mut next: Vec<(i128, JobId)> = Vec::with_capacity(PREFETCH_JOBS_MAX + 1);
         for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
-            let pass = active.share.pass;
+            let pass = active.fairness.pass;
             let index = next.partition_point(|(before, _)| *before < pass);
             if index < PREFETCH_JOBS_MAX && record.can_run(active) {
                 next.insert(index, (pass, *id));
@@ -342,7 +345,7 @@ impl ActiveJob {
         let size_min =
             if query.is_none() && !self.blame.is_empty() { FAILING_TASK_INPUTS } else { 1 };
         let size = (rounds.max(1) * parallelism).max(size_min);
-        size.min(self.share.batch as usize).min(self.inputs_within_bytes())
+        size.min(self.fairness.batch as usize).min(self.inputs_within_bytes())
     }
 
     /// Returns how many inputs a task may have, given the size of their rows.

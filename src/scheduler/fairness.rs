@@ -18,7 +18,7 @@
 //!
 //! Without failures both are zero, and the passes differ by at most one batch.
 //!
-//! [`Share::is_within_bound`] checks the bound. The proof is by induction:
+//! [`StrideState::is_within_bound`] checks the bound. The proof is by induction:
 //!
 //! - A dispatch goes to the smallest pass and adds at most `batch/weight`.
 //! - A credit lowers `pass(k)` and raises `credit(k)` by the same amount.
@@ -33,10 +33,10 @@ const ROUNDING_MAX: i128 = SCALE / 1_000_000;
 
 /// The stride scheduling state of one job.
 #[derive(Clone, Debug)]
-pub(crate) struct Share {
+pub(crate) struct StrideState {
     /// Maximum number of queries in one dispatch.
     pub(crate) batch: u32,
-    /// The job's weight, at least 1. After a change, the job must [enter](Share::enter) again.
+    /// The job's weight, at least 1. After a change, the job must [enter](StrideState::enter) again.
     pub(crate) weight: u32,
     /// Number of queries that are completed or in flight.
     pub(crate) served: u64,
@@ -46,10 +46,10 @@ pub(crate) struct Share {
     surplus: u64,
 }
 
-impl Share {
-    /// Creates a share with `served` queries and a pass of zero.
-    pub(crate) fn new(batch: u32, weight: u32, served: u64) -> Share {
-        Share { batch, weight, served, pass: 0, credit: 0, surplus: 0 }
+impl StrideState {
+    /// Creates a state with `served` queries and a pass of zero.
+    pub(crate) fn new(batch: u32, weight: u32, served: u64) -> StrideState {
+        StrideState { batch, weight, served, pass: 0, credit: 0, surplus: 0 }
     }
 
     /// Returns how much this many queries add to the pass.
@@ -65,7 +65,7 @@ impl Share {
         self.surplus = 0;
     }
 
-    /// Corrects [`Share::served`] outside a dispatch. It falls when a task fails, and rises when
+    /// Corrects [`StrideState::served`] outside a dispatch. It falls when a task fails, and rises when
     /// the late result of a lost task arrives.
     pub(crate) fn set_served(&mut self, served: u64) {
         if served < self.served {
@@ -90,12 +90,12 @@ impl Share {
     }
 
     /// Keeps a job that has only retries left from catching up on the time between them.
-    pub(crate) fn give_up_lag(&mut self, smallest: &Share) {
+    pub(crate) fn give_up_lag(&mut self, smallest: &StrideState) {
         self.pass = self.pass.max(smallest.pass);
     }
 
     /// Admits the job at the pass of `smallest`. It keeps its own pass if there is no other job.
-    pub(crate) fn enter(&mut self, smallest: Option<&Share>) {
+    pub(crate) fn enter(&mut self, smallest: Option<&StrideState>) {
         self.credit = 0;
         self.surplus = 0;
         if let Some(other) = smallest {
@@ -105,7 +105,7 @@ impl Share {
     }
 
     /// Returns whether this job's lead over `behind` is within the fairness bound.
-    pub(crate) fn is_within_bound(&self, behind: &Share) -> bool {
+    pub(crate) fn is_within_bound(&self, behind: &StrideState) -> bool {
         let allowed = self.stride(u64::from(self.batch) + self.surplus);
         self.pass - allowed <= behind.pass + behind.stride(behind.credit) + ROUNDING_MAX
     }

@@ -83,7 +83,7 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 use self::backlog::Backlog;
 use self::blame::Blame;
 use self::buffer::RowBuffer;
-use self::fairness::Share;
+use self::fairness::StrideState;
 use self::job_file::JobFile;
 use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
 use self::retries::{Controls, Misses};
@@ -217,7 +217,7 @@ struct ActiveJob {
     model: ModelKey,
     /// Whether its inputs are read in place.
     is_listed: bool,
-    share: Share,
+    fairness: StrideState,
     /// See [`JobSpec::batch_size`](dlc_protocol::job::JobSpec::batch_size).
     batch: Option<u32>,
     /// The number of rows that were accepted in this term, and their size.
@@ -253,7 +253,7 @@ impl ActiveJob {
             id: job.id,
             model: job.model.key(),
             is_listed: job.inputs.listing().is_some(),
-            share: Share::new(
+            fairness: StrideState::new(
                 job.spec.batch_size.unwrap_or(BATCH_MAX),
                 job.spec.weight,
                 job.row_count,
@@ -288,10 +288,10 @@ impl ActiveJob {
         !self.is_held() && self.backlog.has_work()
     }
 
-    /// Updates the share after a change of the backlog, and must follow every such change. Returns
+    /// Updates the stride state after a change of the backlog, and must follow every such change. Returns
     /// whether `runnable` or `competing` may be stale.
     fn sync_share(&mut self) -> bool {
-        self.share.set_served(self.row_count + self.backlog.served());
+        self.fairness.set_served(self.row_count + self.backlog.served());
         self.runnable != self.has_work() || self.backlog.has_holders()
     }
 
@@ -398,7 +398,7 @@ impl Scheduler {
     pub fn stats(&self, job: &Job, now: Time, uptime: Duration) -> JobStats {
         let mut stats = job.stats(uptime, self.assigned_recently(job.id, now));
         stats.assigned_nodes.retain(|node| self.nodes.contains_key(node));
-        stats.served = self.jobs.get(&job.id).map_or(stats.count, |active| active.share.served);
+        stats.served = self.jobs.get(&job.id).map_or(stats.count, |active| active.fairness.served);
         if !job.is_final() {
             let since = uptime.saturating_sub(now.since(self.last_admission));
             stats.rate_10s = job.rate_since(since, uptime);
@@ -598,8 +598,8 @@ impl Scheduler {
             }
             let served = active.row_count + active.backlog.served();
             assert_eq!(
-                active.share.served, served,
-                "job {id}: the share disagrees with the backlog: {active:?}"
+                active.fairness.served, served,
+                "job {id}: the stride state disagrees with the backlog: {active:?}"
             );
             if let Some(job) = jobs.job(*id) {
                 active.backlog.check_invariants(job, &on_time);
@@ -618,8 +618,8 @@ impl Scheduler {
         let competing = || self.jobs.iter().filter(|(_, active)| active.competing);
         for (ahead, high) in competing() {
             for (behind, low) in competing() {
-                let high = &high.share;
-                let low = &low.share;
+                let high = &high.fairness;
+                let low = &low.fairness;
                 assert!(
                     self.competition_stale || high.is_within_bound(low),
                     "job {ahead} is too far ahead of job {behind}: {high:?}, {low:?}"
@@ -682,9 +682,9 @@ impl Scheduler {
         let active = self.jobs.entry(job.id).or_insert_with(|| ActiveJob::new(job));
         active.paused = job.paused;
         active.is_ahead_of_writer = job.is_ahead_of_writer();
-        if active.share.weight != job.spec.weight {
+        if active.fairness.weight != job.spec.weight {
             // Re-admit the job, so that it does not carry over its old lead or lag.
-            active.share.weight = job.spec.weight;
+            active.fairness.weight = job.spec.weight;
             active.runnable = false;
             active.competing = false;
         }

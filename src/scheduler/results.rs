@@ -265,7 +265,7 @@ impl ActiveJob {
         if becomes_row {
             self.backlog.finish(input);
         } else if self.blame.is_set_aside(input) {
-            self.share.record_failures(1);
+            self.fairness.record_failures(1);
         }
         becomes_row
     }

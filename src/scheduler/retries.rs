@@ -2,7 +2,7 @@
 //! controls to their tasks, and notices the nodes that can read nothing.
 //!
 //! A task that reads nothing is a *miss*, and the node's next task has a control. If that is a miss
-//! too, the node is *cut off* from the source: it gets only small *probes* of this job, until it reads
+//! too, the node is *cut off* from the source: it gets only small *rechecks* of this job, until it reads
 //! something again. While all nodes are cut off, the job waits and no input is blamed.
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::blame::{Evidence, Readers};
 use crate::jobs::{CONTROLS_MAX, Job, Jobs};
 use crate::{ActiveJob, Scheduler, Task, WorkerRecord};
 
-/// The interval between two rounds of retries, and the shortest one between the probes of a node.
+/// The interval between two rounds of retries, and the shortest one between the rechecks of a node.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a job gets a newer control. Inputs may be deleted soon after they were read.
 const CONTROL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,8 +28,8 @@ const CONTROL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Misses {
     /// Why an input of the last one was not read.
     reason: String,
-    /// When the next probe is due, if the node is cut off.
-    probe_at: Option<Time>,
+    /// When the next recheck is due, if the node is cut off.
+    recheck_at: Option<Time>,
 }
 
 /// The leader's use of the controls of one job.
@@ -45,7 +45,7 @@ impl WorkerRecord {
     /// Returns why the node is cut off from the source of `job`, if it is.
     pub(crate) fn cut_off(&self, job: JobId) -> Option<&str> {
         let misses = self.misses.get(&job)?;
-        misses.probe_at.map(|_| misses.reason.as_str())
+        misses.recheck_at.map(|_| misses.reason.as_str())
     }
 
     /// Returns whether the node has neither refused the job, nor got ready for it.
@@ -73,7 +73,7 @@ impl Scheduler {
 
     /// Reserves each input whose retry is due for one node.
     pub(crate) fn plan_retries(&mut self, now: Time, jobs: &Jobs) {
-        let smallest = self.smallest_share();
+        let smallest = self.furthest_behind();
         let waiting = self.jobs.values().filter(|active| active.backlog.has_deferred());
         for (id, readers) in Vec::from_iter(waiting.map(|active| (active.id, self.readers(active))))
         {
@@ -81,7 +81,7 @@ impl Scheduler {
                 continue;
             };
             if let Some(smallest) = smallest.as_ref().filter(|_| !active.runnable) {
-                active.share.give_up_lag(smallest);
+                active.fairness.give_up_lag(smallest);
             }
             let ActiveJob { backlog, blame, .. } = active;
             blame.forget_finished(job);
@@ -92,21 +92,21 @@ impl Scheduler {
         self.wake();
     }
 
-    /// Returns a free node whose probe is due, with the job and the inputs of the probe. A control
+    /// Returns a free node whose recheck is due, with the job and the inputs of the recheck. A control
     /// alone would not do, because all controls may have been deleted.
-    pub(crate) fn next_probe(&self, now: Time) -> Option<(NodeId, JobId, Vec<u32>)> {
+    pub(crate) fn next_recheck(&self, now: Time) -> Option<(NodeId, JobId, Vec<u32>)> {
         self.free_nodes().find_map(|(name, node)| {
             node.misses.iter().find_map(|(job, misses)| {
                 let active = self.jobs.get(job)?;
-                misses.probe_at.filter(|at| *at <= now)?;
+                misses.recheck_at.filter(|at| *at <= now)?;
                 let is_wanted =
                     !active.is_held() && active.backlog.uncomputed(active.row_count) > 0;
-                // Probes must not keep an input that is due from the nodes that can read.
+                // Rechecks must not keep an input that is due from the nodes that can read.
                 let is_spare = |input| {
                     active.blame.is_waiting(now, input)
                         || !self.nodes.values().any(|node| node.can_run(active))
                 };
-                let input = active.backlog.select_for_probe(self.counter as usize, is_spare);
+                let input = active.backlog.select_for_recheck(self.counter as usize, is_spare);
                 (is_wanted && node.is_ready_for(active))
                     .then(|| (name.clone(), *job, Vec::from_iter(input)))
             })
@@ -154,11 +154,11 @@ impl Scheduler {
         if has_read || failpoints::is_active(Failpoint::OutageBlamedOnInputs) {
             record.misses.remove(&job.id);
         } else if let Some(reason) = reason {
-            // A probe of a source that hangs must leave the node time for other jobs.
+            // A recheck of a source that hangs must leave the node time for other jobs.
             let pause = RETRY_INTERVAL.max(2 * now.since(task.dispatched));
             let is_repeated = task.control.is_some() && record.misses.contains_key(&job.id);
-            let probe_at = is_repeated.then_some(now + pause);
-            record.misses.insert(job.id, Misses { reason, probe_at });
+            let recheck_at = is_repeated.then_some(now + pause);
+            record.misses.insert(job.id, Misses { reason, recheck_at });
         }
         self.competition_stale |= was_cut_off != record.cut_off(job.id).is_some();
         // The client of an ephemeral job takes its images away once they have rows.

@@ -23,7 +23,7 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node, row};
 
 use super::buffer::TaskRows;
-use super::fairness::Share;
+use super::fairness::StrideState;
 use super::jobs::Jobs;
 use super::worker::Worker;
 use super::{Scheduler, SchedulerOutput};
@@ -78,17 +78,17 @@ pub(crate) fn start(jobs: &mut Jobs, spec: JobSpec, inputs: Inputs) -> JobId {
 
 #[test]
 fn passes_are_compared_by_weight_and_exactly() {
-    let mut light = Share::new(3, 1, 0);
-    let mut heavy = Share::new(3, 3, 0);
+    let mut light = StrideState::new(3, 1, 0);
+    let mut heavy = StrideState::new(3, 3, 0);
     light.record_dispatch(1);
     heavy.record_dispatch(2);
     assert!(heavy.pass < light.pass, "2/3 is less than 1");
     heavy.record_dispatch(1);
     assert_eq!(heavy.pass, light.pass);
     // Floats with 53 bits cannot distinguish these two.
-    let mut large = Share::new(1, 7, 0);
+    let mut large = StrideState::new(1, 7, 0);
     large.record_dispatch((1 << 60) + 1);
-    let mut larger = Share::new(1, 7, 0);
+    let mut larger = StrideState::new(1, 7, 0);
     larger.record_dispatch((1 << 60) + 2);
     assert!(large.pass < larger.pass);
 }
@@ -97,34 +97,34 @@ fn passes_are_compared_by_weight_and_exactly() {
 fn fairness_bound_holds_for_random_histories() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
-        let mut shares: Vec<Share> = Vec::new();
+        let mut states: Vec<StrideState> = Vec::new();
         for _ in 0..400 {
-            let smallest = |shares: &[Share]| {
-                let best = shares.iter().enumerate().min_by_key(|(_, s)| s.pass);
+            let smallest = |states: &[StrideState]| {
+                let best = states.iter().enumerate().min_by_key(|(_, state)| state.pass);
                 best.map(|(number, _)| number)
             };
-            match (rng.below(20), smallest(&shares)) {
-                (0, found) if shares.len() < 5 => {
+            match (rng.below(20), smallest(&states)) {
+                (0, found) if states.len() < 5 => {
                     let batch = 1 + rng.below(64) as u32;
                     let weight = 1 + rng.below(7) as u32;
-                    let mut share = Share::new(batch, weight, rng.below(1_000));
-                    share.enter(found.map(|number| &shares[number]));
-                    shares.push(share);
+                    let mut state = StrideState::new(batch, weight, rng.below(1_000));
+                    state.enter(found.map(|number| &states[number]));
+                    states.push(state);
                 }
                 (1 | 2, Some(_)) => {
-                    let number = rng.below(shares.len() as u64) as usize;
-                    let served = shares[number].served + rng.below(50);
-                    shares[number].set_served(served.saturating_sub(25));
+                    let number = rng.below(states.len() as u64) as usize;
+                    let served = states[number].served + rng.below(50);
+                    states[number].set_served(served.saturating_sub(25));
                 }
                 (_, Some(number)) => {
-                    let queries = 1 + rng.below(shares[number].batch.into());
-                    shares[number].record_dispatch(queries);
+                    let queries = 1 + rng.below(states[number].batch.into());
+                    states[number].record_dispatch(queries);
                 }
                 _ => {}
             }
-            for ahead in &shares {
-                for behind in &shares {
-                    assert!(ahead.is_within_bound(behind), "seed {seed}: {shares:?}");
+            for ahead in &states {
+                for behind in &states {
+                    assert!(ahead.is_within_bound(behind), "seed {seed}: {states:?}");
                 }
             }
         }
@@ -133,8 +133,8 @@ fn fairness_bound_holds_for_random_histories() {
 
 #[test]
 fn the_bound_is_one_batch_without_failures() {
-    let mut ahead = Share::new(4, 2, 0);
-    let behind = Share::new(4, 2, 0);
+    let mut ahead = StrideState::new(4, 2, 0);
+    let behind = StrideState::new(4, 2, 0);
     ahead.record_dispatch(4);
     assert!(ahead.is_within_bound(&behind));
     ahead.record_dispatch(1);
@@ -145,7 +145,7 @@ fn the_bound_is_one_batch_without_failures() {
 
 fn assignment(term: u64, token: u64) -> Assignment {
     let content = InputRef::Stored(inputs(1).remove(0));
-    let input = AssignedInput { index: 4, content, sources: Vec::new() };
+    let input = AssignedInput { index: 4, content, holder_indexes: Vec::new() };
     Assignment {
         id: AssignmentId { term: Term(term), counter: 1 },
         token,

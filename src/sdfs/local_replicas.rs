@@ -32,7 +32,7 @@ pub(crate) const MISSING_MAX: usize = 1_000;
 pub struct FetchReport {
     /// Blobs that are fsynced to disk and match their digests.
     pub stored: Vec<BlobId>,
-    /// Blobs that no source could provide, or that are corrupt.
+    /// Blobs that no holder could provide, or that are corrupt.
     pub missing: Vec<BlobId>,
     /// Blobs that the driver must delete, because they are corrupt or were removed during the
     /// fetch.
@@ -156,7 +156,7 @@ impl LocalReplicas {
         blobs
     }
 
-    /// Records finished fetches: `true` if the blob is on disk, `false` if no source provided it.
+    /// Records finished fetches: `true` if the blob is on disk, `false` if no holder provided it.
     #[must_use]
     pub fn handle_fetched(&mut self, results: Vec<(BlobId, bool)>) -> FetchReport {
         let mut report = FetchReport::default();

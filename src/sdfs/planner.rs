@@ -329,7 +329,7 @@ impl Planner {
             .filter(|it| matches!(state(it), None | Some(TransferState::Pulling(_))));
         let (unused, pulling): (Vec<ServerId>, Vec<ServerId>) =
             eligible.partition(|it| state(it).is_none());
-        let replica_count = located.sources.len();
+        let replica_count = located.holders.len();
         let eligible = unused.len() + pulling.len();
         let replication_factor =
             if failpoints::is_active(Failpoint::CommitUnderReplicated) { 1 } else { REPLICAS };

@@ -42,15 +42,15 @@ pub fn group_by_source(
 ) -> BTreeMap<SocketAddr, Vec<usize>> {
     let mut groups: BTreeMap<SocketAddr, Vec<usize>> = BTreeMap::new();
     for index in indexes {
-        let LocatedBlob { blob, sources } = &blobs[index];
-        let others = sources.iter().filter(|it| me != Some(&it.server_id()));
+        let LocatedBlob { blob, holders } = &blobs[index];
+        let others = holders.iter().filter(|it| me != Some(&it.server_id()));
         let (suspects, mut order): (Vec<&Member>, Vec<_>) =
             others.partition(|it| it.state == MemberState::Suspect || it.health.is_slow);
         let first = blob.id.counter % order.len().max(1) as u64;
         order.rotate_left(first as usize);
         order.extend(suspects);
-        if let Some(source) = order.get(attempt) {
-            groups.entry(source.addr).or_default().push(index);
+        if let Some(holder) = order.get(attempt) {
+            groups.entry(holder.addr).or_default().push(index);
         }
     }
     groups
@@ -137,7 +137,7 @@ pub struct Pulled<E> {
 /// Downloads blobs with failover between replicas, and caches connections for reuse.
 pub struct Puller {
     dialer: Dialer,
-    /// This node, which is never used as a source.
+    /// This node, which is never asked.
     me: Option<ServerId>,
     /// Idle connections, least recently used first.
     connections: Vec<(SocketAddr, Channel)>,
@@ -368,7 +368,7 @@ mod tests {
         let digest = Digest::of(&vec![7; pauses.len()]);
         let located = LocatedBlob {
             blob: Blob { bytes, digest, ..content("a", blob(1, 1)) },
-            sources: vec![Member { addr, ..member(1, MemberState::Alive) }],
+            holders: vec![Member { addr, ..member(1, MemberState::Alive) }],
         };
         std::thread::spawn(move || -> Result<(), WireError> {
             let stream = Arc::new(listener.accept()?.0);
@@ -413,7 +413,7 @@ mod tests {
         let holders: Vec<Member> = view.members.values().cloned().collect();
         let located = |counter| LocatedBlob {
             blob: content("a", blob(1, counter)),
-            sources: holders.clone(),
+            holders: holders.clone(),
         };
         let blobs = [located(0), located(1)];
         let me = holders[0].server_id();

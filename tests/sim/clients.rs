@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::model::{Model, ModelKey, ModelSource};
+use dlc_protocol::model::{Model, ModelKey, ModelOrigin};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version};
@@ -199,7 +199,7 @@ impl Sim {
                     weights: (&files[1].blob).into(),
                     digest,
                     embedding_digest: digest,
-                    source: ModelSource::ModelDirectory,
+                    origin: ModelOrigin::ModelDirectory,
                     task: Default::default(),
                     labels: 0,
                 };

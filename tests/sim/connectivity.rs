@@ -29,7 +29,7 @@ fn check_puts_during(fault: fn(HostId, HostId) -> Fault) {
             let started = sim.now;
             let content = sim.generate_content(FileName::new("file").expect("valid name"), 100);
             let done = move |sim: &mut Sim, receipts: crate::transfers::PutResult| {
-                let replicas = receipts.map_or(0, |receipts| receipts[0].sources.len());
+                let replicas = receipts.map_or(0, |receipts| receipts[0].holders.len());
                 if replicas != REPLICAS || sim.now.since(started) > PUT_LATENCY_MAX {
                     let elapsed = sim.now.since(started);
                     sim.report_violation(

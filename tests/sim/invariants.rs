@@ -106,7 +106,7 @@ struct NodeRecord {
     /// Intervals in which placement avoided the node, which advertised a slow link or failing
     /// disk.
     avoided: Vec<(Time, Time)>,
-    /// Blobs that the disk rejected, or that the node could not fetch from any source.
+    /// Blobs that the disk rejected, or that the node could not fetch from any holder.
     rejected_blobs: BTreeSet<BlobId>,
 }
 
@@ -250,7 +250,7 @@ impl InvariantChecker {
         self.nodes[id].full.push((now, end + DISK_RECOVERY_MAX));
     }
 
-    /// Records that the disk of `id` rejected these blobs, or that no source was reachable.
+    /// Records that the disk of `id` rejected these blobs, or that no holder was reachable.
     pub fn on_blobs_rejected(&mut self, id: HostId, blobs: &[BlobId]) {
         for blob in blobs {
             self.nodes[id].rejected_blobs.insert(*blob);

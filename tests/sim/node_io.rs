@@ -28,7 +28,7 @@ use crate::event_loop::Sim;
 use crate::host::Channel;
 use crate::network::HostId;
 
-/// A reader abandons a source that makes no progress for this long.
+/// A reader abandons a holder that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between progress events during a fetch.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
@@ -157,7 +157,7 @@ impl Sim {
             let is_present =
                 self.hosts[id].disk.has_intact_replica(located.blob.id, located.blob.digest);
             let is_refused = bytes.is_some() && !is_present && self.write_fails(id);
-            let holders = located.sources.iter().filter_map(|it| self.host_at(it.addr));
+            let holders = located.holders.iter().filter_map(|it| self.host_at(it.addr));
             let can_connect = holders.map(|holder| self.network.can_connect(id, holder)).max();
             if is_refused || can_connect == Some(false) {
                 self.checker.on_blobs_rejected(id, &[located.blob.id]);
@@ -245,13 +245,13 @@ impl Sim {
     ) -> (Duration, Vec<Option<Arc<[u8]>>>) {
         let mut stored = Vec::new();
         let mut staged = Vec::new();
-        let mut sources = Vec::new();
-        for AssignedInput { content, sources: indexes, .. } in &assignment.inputs {
-            sources =
+        let mut holders = Vec::new();
+        for AssignedInput { content, holder_indexes: indexes, .. } in &assignment.inputs {
+            holders =
                 indexes.iter().map(|it| assignment.holders[usize::from(*it)].clone()).collect();
             match content {
                 InputRef::Stored(blob) => {
-                    stored.push(LocatedBlob { blob: blob.clone(), sources: sources.clone() })
+                    stored.push(LocatedBlob { blob: blob.clone(), holders: holders.clone() })
                 }
                 InputRef::Staged(image) => staged.push(*image),
                 InputRef::Shared(_) => unreachable!("a job has only one kind of input"),
@@ -261,7 +261,7 @@ impl Sim {
         if staged.is_empty() {
             return self.read_blobs(id, &stored);
         }
-        let holder = sources.first().and_then(|holder| self.host_at(holder.addr));
+        let holder = holders.first().and_then(|holder| self.host_at(holder.addr));
         let is_reachable = |holder: &HostId| {
             self.network.can_connect(id, *holder)
                 && self.hosts[*holder].remaining_pause(self.now) < PROGRESS_TIMEOUT

@@ -114,7 +114,7 @@ impl Scenario {
         let started = self.0.now;
         let content = self.0.generate_content(FileName::new(name).expect("valid name"), bytes);
         let files = self.block_on(|sim, done| sim.put(id, vec![content], done));
-        let holders = files[0].sources.iter().filter_map(|it| self.0.host_at(it.addr));
+        let holders = files[0].holders.iter().filter_map(|it| self.0.host_at(it.addr));
         (self.0.now.since(started), holders.collect())
     }
 

@@ -78,7 +78,7 @@ fn fail_all_workers(sim: &mut Sim, fault: fn(HostId, Duration) -> Fault) {
     let started = sim.now;
     let content = sim.generate_content("file".parse().expect("a valid name"), 100);
     let check = move |sim: &mut Sim, files: Option<Vec<LocatedBlob>>| {
-        assert_eq!(files.expect("the put succeeds")[0].sources.len(), STORAGE_NODES);
+        assert_eq!(files.expect("the put succeeds")[0].holders.len(), STORAGE_NODES);
         assert!(sim.now.since(started) < Duration::from_secs(1), "the put has waited");
         sim.count("puts without workers");
     };

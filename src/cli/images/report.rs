@@ -7,7 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use dlc_client::ClientError;
 use dlc_client::images::files;
 use dlc_client::images::files::{FileContent, InputError, InputFile};
-use dlc_http::page::{ASSETS_PLACEHOLDER, GALLERY_MODULES, GALLERY_STYLE};
+use dlc_http::assets::{ASSETS_PLACEHOLDER, GALLERY_MODULES, GALLERY_STYLE};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;

@@ -79,7 +79,7 @@ fn find_stored(client: &mut Client, pattern: &str) -> Result<HashMap<FileName, B
     let mut stored = HashMap::new();
     let listed = Cursor::Matching { after: None }.for_each(client, pattern, |file| {
         let file = file.located.file;
-        if !file.sources.is_empty() {
+        if !file.holders.is_empty() {
             stored.insert(file.blob.name.clone(), file.blob);
         }
     });

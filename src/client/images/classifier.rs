@@ -10,7 +10,7 @@ use dlc_model::probe::Probe;
 use dlc_model::zero_shot::Calibration;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::{OutputKind, OutputSpec};
-use dlc_protocol::model::ModelSource;
+use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::outcome::Outcome;
 use dlc_util::progress;
 use rayon::prelude::*;
@@ -93,12 +93,12 @@ impl Classifier {
     ) -> Result<Classifier, ClientError> {
         let name = &self.0.name;
         let mut models = registry::published(client)?.into_iter().map(|published| published.model);
-        let source = models.find(|model| model.name == *name).map(|model| model.source);
-        let source = source.filter(ModelSource::may_be_exported);
-        let source = source.ok_or_else(|| RegistryError::NoZeroShot(name.clone()))?;
+        let origin = models.find(|model| model.name == *name).map(|model| model.origin);
+        let origin = origin.filter(ModelOrigin::may_be_exported);
+        let origin = origin.ok_or_else(|| RegistryError::NoZeroShot(name.clone()))?;
         Ok(Classifier(Manifest {
             task: OutputKind::Classification,
-            head: Some(registry::export::labels::head(&source, encoder, &entries)?),
+            head: Some(registry::export::labels::head(&origin, encoder, &entries)?),
             groups: labels::groups(&entries),
             labels: entries.into_iter().map(|entry| entry.label).collect(),
             ..self.0.clone()

@@ -7,7 +7,7 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::job::OutputKind;
-use dlc_protocol::model::{Model, ModelSource};
+use dlc_protocol::model::{Model, ModelOrigin};
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 
@@ -25,7 +25,7 @@ const NAME_LENGTH_MAX: usize = 55;
 
 /// Publishes the ONNX file at `path`, or returns the identical model that is already published.
 ///
-/// `display_name` appears in messages to this user; `source` is recorded in the registry.
+/// `display_name` appears in messages to this user; `origin` is recorded in the registry.
 /// `request` decides the task if the files leave a choice.
 ///
 /// # Errors
@@ -34,7 +34,7 @@ pub(crate) fn import(
     client: &mut Client,
     path: &Path,
     display_name: &str,
-    source: &ModelSource,
+    origin: &ModelOrigin,
     request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
     let import_error = |cause| RegistryError::Import { model: display_name.into(), cause };
@@ -57,7 +57,7 @@ pub(crate) fn import(
         }
         // Replace the model if only its companion files changed. The options of one job must not
         // change it for the others. Otherwise try the next name.
-        if existing.weights.blob.digest == weights && existing.model.source == *source && !is_chosen
+        if existing.weights.blob.digest == weights && existing.model.origin == *origin && !is_chosen
         {
             if_taken = IfTaken::Replace;
             break;
@@ -65,19 +65,19 @@ pub(crate) fn import(
     }
     let name = &manifest.name;
     let weights = ModelContent::new(file, "onnx");
-    let published = publish(client, &manifest, weights, source.clone(), if_taken);
+    let published = publish(client, &manifest, weights, origin.clone(), if_taken);
     match &published {
         Ok(_) => terminal::notice(&format!("{display_name} is published as {name}: {note}")),
         // Another client took the name in the meantime.
         Err(ClientError::Refused(Refusal::ModelReplaced(_))) => {
-            return import(client, path, display_name, source, request);
+            return import(client, path, display_name, origin, request);
         }
         Err(_) => {}
     }
     published
 }
 
-/// Imports a model without labels again if a label file has since been added beside its source.
+/// Imports a model without labels again if a label file has since been added beside its file.
 ///
 /// # Errors
 /// As for [`import`].
@@ -85,17 +85,17 @@ pub(crate) fn refresh_labels(
     client: &mut Client,
     existing: PublishedModel,
 ) -> Result<PublishedModel, ClientError> {
-    let Model { source, task, labels, .. } = &existing.model;
+    let Model { origin, task, labels, .. } = &existing.model;
     let request = OutputRequest { task: Some(*task), ..OutputRequest::default() };
     let has_new_labels = |it: PreparedModel| {
         !it.manifest.labels.is_empty() && Digest::of(&it.file) == existing.weights.blob.digest
     };
     if *labels == 0
         && matches!(task, OutputKind::Classification | OutputKind::Detection)
-        && let ModelSource::OnnxFile(path) = source
+        && let ModelOrigin::OnnxFile(path) = origin
         && prepare(client, Path::new(path), &request, Strictness::Strict).is_ok_and(has_new_labels)
     {
-        return import(client, Path::new(path), path, source, &request);
+        return import(client, Path::new(path), path, origin, &request);
     }
     Ok(existing)
 }

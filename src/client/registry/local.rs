@@ -2,7 +2,7 @@
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
-use dlc_protocol::model::ModelSource;
+use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::types::{ModelFile, ModelName};
 
 use super::IfTaken;
@@ -38,8 +38,8 @@ pub(crate) fn publish(
     let manifest = read_manifest(client, name)?;
     let weights = read_local(client, &manifest.weights)?;
     let weights = ModelContent::new(weights, manifest.architecture.extension());
-    let source = ModelSource::ModelDirectory;
-    super::publish(client, &manifest, weights, source, IfTaken::Replace).map(Some)
+    let origin = ModelOrigin::ModelDirectory;
+    super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
 }
 
 /// Reads the manifest of a model in the node's model directory.

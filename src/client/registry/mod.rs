@@ -37,7 +37,7 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::model::{FileRef, Model, ModelFiles, ModelSource};
+use dlc_protocol::model::{FileRef, Model, ModelFiles, ModelOrigin};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
@@ -102,8 +102,8 @@ pub fn find_for(
             model: name.into(),
             cause: ImportError::File(error.into()),
         })?;
-        let source = ModelSource::OnnxFile(absolute.to_string_lossy().into());
-        return import::import(client, path, name, &source, request);
+        let origin = ModelOrigin::OnnxFile(absolute.to_string_lossy().into());
+        return import::import(client, path, name, &origin, request);
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
         return find_repository(client, repository, request);
@@ -111,7 +111,7 @@ pub fn find_for(
     if let Ok(name) = ModelName::resolve(name)
         && let Some(model) = find_named(client, &name)?
         // The directory of that name may have been trained further.
-        && !(export::has_safetensors(path) && matches!(model.model.source, ModelSource::Checkpoint(_)))
+        && !(export::has_safetensors(path) && matches!(model.model.origin, ModelOrigin::Checkpoint(_)))
     {
         return Ok(model);
     }
@@ -144,16 +144,16 @@ fn find_repository(
     repository: Repository,
     request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
-    let source = ModelSource::Hub(repository.to_string());
-    if let Some(model) = published(client)?.into_iter().find(|it| it.model.source == source) {
+    let origin = ModelOrigin::Hub(repository.to_string());
+    if let Some(model) = published(client)?.into_iter().find(|it| it.model.origin == origin) {
         return Ok(model);
     }
     let name = repository.to_string();
     if let Some(path) = export::of_repository(client, repository)? {
-        return import::import(client, &path, &name, &source, request);
+        return import::import(client, &path, &name, &origin, request);
     }
     let (_directory, path) = repository.download_onnx()?;
-    import::import(client, &path, &name, &source, request)
+    import::import(client, &path, &name, &origin, request)
 }
 
 fn find_directory(
@@ -167,12 +167,12 @@ fn find_directory(
     })?;
     match export::of_directory(client, &directory, name)? {
         DirectoryModel::Exported(path) => {
-            let source = ModelSource::Checkpoint(directory.to_string_lossy().into());
-            import::import(client, &path, name, &source, request)
+            let origin = ModelOrigin::Checkpoint(directory.to_string_lossy().into());
+            import::import(client, &path, name, &origin, request)
         }
         DirectoryModel::Onnx(path) => {
-            let source = ModelSource::OnnxFile(path.to_string_lossy().into());
-            import::import(client, &path, name, &source, request)
+            let origin = ModelOrigin::OnnxFile(path.to_string_lossy().into());
+            import::import(client, &path, name, &origin, request)
         }
     }
 }
@@ -299,7 +299,7 @@ fn publish(
     client: &mut Client,
     manifest: &Manifest,
     weights: ModelContent,
-    source: ModelSource,
+    origin: ModelOrigin,
     if_taken: IfTaken,
 ) -> Result<PublishedModel, ClientError> {
     let manifest_file = ModelContent::new(manifest.to_bytes(), "toml");
@@ -319,7 +319,7 @@ fn publish(
             weights: (&files.weights.blob).into(),
             digest: files.digest,
             embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
-            source,
+            origin,
             task: manifest.task,
             labels: manifest.labels.len() as u32,
         };

@@ -4,7 +4,7 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::job::OutputKind;
-use dlc_protocol::model::ModelSource;
+use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::types::ModelName;
 
 use super::stored::ModelContent;
@@ -36,7 +36,7 @@ pub fn find_backbone(
     let found = resolve_probe(client, found)?;
     // Checked last, because publishing the backbone may have taken the name.
     let is_conflict = |it: &PublishedModel| {
-        it.model.name == *name && !matches!(it.model.source, ModelSource::Probe { .. })
+        it.model.name == *name && !matches!(it.model.origin, ModelOrigin::LinearProbe { .. })
     };
     if super::published(client)?.iter().any(is_conflict) {
         return Err(RegistryError::NameTaken(name.clone()).into());
@@ -64,7 +64,7 @@ fn resolve_probe(
     client: &mut Client,
     model: PublishedModel,
 ) -> Result<PublishedModel, ClientError> {
-    if !matches!(model.model.source, ModelSource::Probe { .. }) {
+    if !matches!(model.model.origin, ModelOrigin::LinearProbe { .. }) {
         return Ok(model);
     }
     let Some(backbone) = super::read_manifest(client, &model)?.backbone else {
@@ -106,19 +106,21 @@ pub fn publish(
         backbone: original.backbone.or_else(|| Some(reference(&backbone).into())),
         ..original
     };
-    let source = ModelSource::Probe { trained_on: Some(trained_on.into()) };
+    let origin = ModelOrigin::LinearProbe { trained_on: Some(trained_on.into()) };
     let weights = ModelContent::Stored(backbone.weights);
-    super::publish(client, &manifest, weights, source, IfTaken::Replace)?;
+    super::publish(client, &manifest, weights, origin, IfTaken::Replace)?;
     saved_probes::save(&manifest);
     Ok(())
 }
 
 /// Returns the `--model` argument that resolves to this model on a cluster that lacks it.
 fn reference(published: &PublishedModel) -> &str {
-    match &published.model.source {
-        ModelSource::OnnxFile(name) | ModelSource::Hub(name) | ModelSource::Checkpoint(name) => {
+    match &published.model.origin {
+        ModelOrigin::OnnxFile(name) | ModelOrigin::Hub(name) | ModelOrigin::Checkpoint(name) => {
             name
         }
-        ModelSource::ModelDirectory | ModelSource::Probe { .. } => published.model.name.as_str(),
+        ModelOrigin::ModelDirectory | ModelOrigin::LinearProbe { .. } => {
+            published.model.name.as_str()
+        }
     }
 }

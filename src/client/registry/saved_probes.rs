@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::ModelSource;
+use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::atomic_file;
@@ -91,9 +91,9 @@ pub(crate) fn publish(
     let Some(weights) = find_weights(client, &manifest)? else {
         return Err(RegistryError::BackboneChanged(name.clone()).into());
     };
-    let source = ModelSource::Probe { trained_on: None };
+    let origin = ModelOrigin::LinearProbe { trained_on: None };
     let weights = ModelContent::Stored(weights);
-    super::publish(client, &manifest, weights, source, IfTaken::Replace).map(Some)
+    super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
 }
 
 /// Locates the weights that `probe` was trained on, and publishes its backbone if necessary.

@@ -47,7 +47,7 @@ impl ModelContent {
             Err(error) => return Err(error),
         };
         // A file whose replicas are all on dead nodes is uploaded again.
-        let is_usable = |file: &LocatedBlob| file.blob.digest == digest && !file.sources.is_empty();
+        let is_usable = |file: &LocatedBlob| file.blob.digest == digest && !file.holders.is_empty();
         match newest.filter(is_usable) {
             Some(file) => Ok(file),
             None => Ok(transfer::put_one(client, Content::Bytes(bytes, digest), &name)?.file),

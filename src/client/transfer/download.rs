@@ -17,7 +17,7 @@ use indicatif::ProgressBar;
 use crate::error::TransferError;
 use crate::{Client, ClientError};
 
-/// Attempts to locate and read a file. Replicas move, so a later lookup may return better sources.
+/// Attempts to locate and read a file. Replicas move, so a later lookup may return better holders.
 pub(crate) const LOCATE_ATTEMPTS_MAX: u32 = 3;
 /// Delay between these attempts.
 pub(crate) const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -10,7 +10,7 @@ use dlc_transport::source_ip_for;
 use crate::config::ResolvedHosts;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which select the default route.
-const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
+const DISTANT_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
@@ -39,8 +39,8 @@ pub(crate) fn discover(
 /// cluster. Then it is the source address of the default route.
 pub fn external_ip(advertised: IpAddr) -> Option<IpAddr> {
     if advertised.is_loopback() || advertised.is_unspecified() {
-        let mut probes = DEFAULT_ROUTE_PROBES.map(|ip| SocketAddr::new(ip, 9)).into_iter();
-        probes.find_map(source_ip_for)
+        let mut addresses = DISTANT_ADDRESSES.map(|ip| SocketAddr::new(ip, 9)).into_iter();
+        addresses.find_map(source_ip_for)
     } else {
         Some(advertised)
     }

@@ -1,7 +1,7 @@
 //! The `bandwidth` thread: detects whether this machine is behind a slow link (guarantee P17).
 //!
 //! A slow transfer does not reveal which end is the bottleneck, and a node that receives no files
-//! would never notice that its link has recovered. The node therefore probes actively, downloading
+//! would never notice that its link has recovered. The node therefore measures actively, downloading
 //! samples from several random machines in parallel. It does so only while it keeps receiving
 //! blobs, or while it is marked slow.
 //!
@@ -120,7 +120,7 @@ impl BandwidthMonitor {
 fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<f64, WireError> {
     let keyring = &shared.keyring;
     let mut channel = dial(from, Purpose::MemberBlobs, keyring, CONNECT_TIMEOUT, CONNECT_TIMEOUT)?;
-    send_message(&mut channel, &BlobRequest::BandwidthProbe)?;
+    send_message(&mut channel, &BlobRequest::BandwidthTest)?;
     // Count the ciphertext, because a whole record may take longer than the measurement.
     let stream = &**channel.stream();
     // Wait for the first byte.
@@ -149,7 +149,7 @@ fn measure_rate(mut stream: impl Read, now: impl Fn() -> Time) -> io::Result<f64
     Ok(bytes as f64 / waited.as_secs_f64())
 }
 
-/// Serves a [`BlobRequest::BandwidthProbe`].
+/// Serves a [`BlobRequest::BandwidthTest`].
 pub(crate) fn send_sample(channel: &mut Channel) -> Result<(), WireError> {
     // Linux caps this value, by default at 208 KiB, and then doubles it.
     SockRef::from(&**channel.stream()).set_send_buffer_size(SAMPLE_BYTES)?;

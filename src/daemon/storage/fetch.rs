@@ -2,7 +2,7 @@
 //!
 //! There are two pools. One repairs under-replicated files, and is throttled while this node runs
 //! inference. The other fetches new files, for which clients are waiting. SDFS decides which blobs
-//! to fetch. A blob without sources is a lost model file, which the model directory may have.
+//! to fetch. A blob without holders is a lost model file, which the model directory may have.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(crate) fn run(
     results: Sender<NodeEvent>,
 ) {
     for request in requests {
-        for LocatedBlob { blob, .. } in request.iter().filter(|file| file.sources.is_empty()) {
+        for LocatedBlob { blob, .. } in request.iter().filter(|file| file.holders.is_empty()) {
             if let Err(error) = restore_model_file(blob, models, &blobs) {
                 log::warn!("cannot restore {} from the model directory: {error}", blob.name);
             }

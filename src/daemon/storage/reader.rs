@@ -117,7 +117,7 @@ impl ReplicaReader {
     }
 
     /// Reads files from other nodes. `local_errors` holds the reason why each local read failed,
-    /// which is returned for a file that has no other source.
+    /// which is returned for a file that has no other holder.
     pub(crate) fn read_remote(
         &mut self,
         files: &[LocatedBlob],

@@ -95,15 +95,16 @@ pub(crate) enum LocatedInput {
 }
 
 impl LocatedInput {
-    /// Resolves `input.sources`, which are indices into `holders`.
+    /// Resolves `input.holder_indexes`, which are indices into `holders`.
     pub(crate) fn new(input: &AssignedInput, holders: &[Member]) -> LocatedInput {
-        let source = |index: &u16| holders.get(usize::from(*index)).cloned();
-        let mut sources = input.sources.iter().filter_map(source);
+        let holder = |index: &u16| holders.get(usize::from(*index)).cloned();
+        let mut own_holders = input.holder_indexes.iter().filter_map(holder);
         match &input.content {
-            InputRef::Stored(blob) => {
-                LocatedInput::Stored(LocatedBlob { blob: blob.clone(), sources: sources.collect() })
-            }
-            InputRef::Staged(id) => LocatedInput::Staged(*id, sources.next()),
+            InputRef::Stored(blob) => LocatedInput::Stored(LocatedBlob {
+                blob: blob.clone(),
+                holders: own_holders.collect(),
+            }),
+            InputRef::Staged(id) => LocatedInput::Staged(*id, own_holders.next()),
             InputRef::Shared(file) => LocatedInput::Shared(file.clone()),
         }
     }

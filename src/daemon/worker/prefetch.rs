@@ -130,7 +130,7 @@ mod tests {
         AssignedInput {
             index: counter as u32,
             content: InputRef::Staged(StagedId { job: JobId(0), index: counter as u32 }),
-            sources: Vec::new(),
+            holder_indexes: Vec::new(),
         }
     }
 

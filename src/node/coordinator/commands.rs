@@ -96,7 +96,7 @@ impl Coordinator {
         }
         match request {
             Request::Upload(request) => {
-                self.probe_disks(ctx);
+                self.check_disks(ctx);
                 let reply = self.handle_upload_request(ctx, &to, request);
                 send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             }

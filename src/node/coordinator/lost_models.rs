@@ -1,7 +1,7 @@
 //! Has the model files without a readable replica restored from the nodes' model directories.
 //!
 //! The coordinator does not know which node has which files there, so it sends a pull command
-//! without sources to every storage node. A node that finds bytes with the right digest stores them
+//! without holders to every storage node. A node that finds bytes with the right digest stores them
 //! under the same blob id. The planner lists such a last replica, and repairs the file from it.
 
 use std::time::Duration;
@@ -26,7 +26,7 @@ impl Coordinator {
             .iter()
             .filter_map(|blob| ctx.state.catalog.record(blob))
             .filter(|record| self.planner.readable_holders(record, &ctx.view).next().is_none())
-            .map(|record| LocatedBlob { blob: record.blob.clone(), sources: Vec::new() })
+            .map(|record| LocatedBlob { blob: record.blob.clone(), holders: Vec::new() })
             .collect();
         if lost.is_empty() {
             return;

@@ -50,8 +50,8 @@ use self::publications::PublicationDeadlines;
 use crate::context::Context;
 use crate::state::{AppliedRequest, ApplyOutcome, ReplicatedState};
 
-/// While uploads are pending, every disk is probed with a write at this interval.
-const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// While uploads are pending, every disk is checked with a write at this interval.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// On whose behalf a group of new files is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,10 +77,10 @@ pub(crate) struct Coordinator {
     unreachable: BTreeSet<ServerId>,
     /// The index of the last proposed replica set change.
     replicas_changed: Index,
-    /// When the members' disks were last probed for an upload.
-    disks_probed_at: Time,
+    /// When the members' disks were last checked for an upload.
+    disks_checked_at: Time,
     /// The entry that a prospective voter must persist first, to prove that its disk works.
-    voter_probe: Option<Index>,
+    voter_barrier: Option<Index>,
     /// When to next look for model files without a replica.
     check_models_at: Time,
     job_files: PendingFiles,
@@ -105,8 +105,8 @@ impl Coordinator {
             planner: Planner::default(),
             unreachable: BTreeSet::new(),
             replicas_changed: Index(0),
-            disks_probed_at: Time(0),
-            voter_probe: None,
+            disks_checked_at: Time(0),
+            voter_barrier: None,
             check_models_at: ctx.now,
             job_files: PendingFiles::default(),
             pending: PendingRequests::default(),
@@ -185,9 +185,9 @@ impl Coordinator {
     }
 
     /// Makes every member write to its log, which is the only way to detect hanging disks.
-    fn probe_disks(&mut self, ctx: &mut Context) {
-        if self.disks_probed_at + DISK_PROBE_INTERVAL <= ctx.now {
-            self.disks_probed_at = ctx.now;
+    fn check_disks(&mut self, ctx: &mut Context) {
+        if self.disks_checked_at + DISK_CHECK_INTERVAL <= ctx.now {
+            self.disks_checked_at = ctx.now;
             ctx.raft.propose_noop(ctx.now);
         }
     }
@@ -215,7 +215,7 @@ impl Coordinator {
             }
         }
         if !self.new_files.is_empty() {
-            self.probe_disks(ctx);
+            self.check_disks(ctx);
         }
         self.send_pulls(ctx, pulls);
     }
@@ -268,7 +268,7 @@ impl Coordinator {
         log::warn!("adopting {count} files from {node} that `rebuild` did not find");
         let adopted = files.into_iter().map(|LocatedVersion { file, .. }| UploadedFile {
             blob: file.blob,
-            replicas: file.sources.iter().map(Member::server_id).collect(),
+            replicas: file.holders.iter().map(Member::server_id).collect(),
         });
         ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
@@ -435,16 +435,16 @@ impl Coordinator {
         let added = next.iter().flat_map(|next| next.difference(&voters)).next();
         // A voter with a hanging disk could block every commit, including this change.
         if let Some(added) = added {
-            let send_probe = || ctx.raft.propose_noop(ctx.now);
-            let probe_index = *self.voter_probe.get_or_insert_with(send_probe);
-            if !ctx.raft.has_persisted(added, probe_index) {
+            let propose_barrier = || ctx.raft.propose_noop(ctx.now);
+            let barrier = *self.voter_barrier.get_or_insert_with(propose_barrier);
+            if !ctx.raft.has_persisted(added, barrier) {
                 return;
             }
         }
-        // Raft refuses while another change is pending. The next iteration retries with this probe.
+        // Raft refuses while another change is pending. The next iteration retries with this barrier.
         let is_done = next.is_none_or(|next| ctx.raft.propose_voters(ctx.now, next));
         if is_done {
-            self.voter_probe = None;
+            self.voter_barrier = None;
         }
     }
 
@@ -488,7 +488,7 @@ fn add_sources(assignment: &mut Assignment, state: &ReplicatedState, view: &View
                 holders.push(member.clone());
                 holders.len() - 1
             });
-            input.sources.extend(u16::try_from(position));
+            input.holder_indexes.extend(u16::try_from(position));
         }
     }
 }

@@ -69,7 +69,7 @@ impl Coordinator {
             ReadRequest::LostSegments(job) => {
                 let is_lost = |name: &&FileName| {
                     let mut record = catalog.newest(name).into_iter();
-                    record.all(|record| self.locate_readable(ctx, record).file.sources.is_empty())
+                    record.all(|record| self.locate_readable(ctx, record).file.holders.is_empty())
                 };
                 let prefix = segments_prefix(*job);
                 let lost = catalog.names_with_prefix(&prefix, None).filter(is_lost);

@@ -113,7 +113,7 @@ fn an_outage_costs_no_row_however_long_it_lasts() {
     let can_read = |_, input, second| input != 5 && !(1..600).contains(&second);
     let reads = leader.read_for(599, can_read);
     leader.assert_problem("cannot even read the inputs that job 0 has read before: denied");
-    assert!(reads < 600 * 4 * 2 + INPUTS, "one probe per node and second: {reads} reads");
+    assert!(reads < 600 * 4 * 2 + INPUTS, "one recheck per node and second: {reads} reads");
     leader.read_for(30, can_read);
     assert_eq!(leader.error_rows(), [5]);
 }

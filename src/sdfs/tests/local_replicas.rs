@@ -40,7 +40,7 @@ impl Node {
 }
 
 fn located(blob: BlobId) -> LocatedBlob {
-    LocatedBlob { blob: content("f", blob), sources: Vec::new() }
+    LocatedBlob { blob: content("f", blob), holders: Vec::new() }
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn first_plan_pulls_only_missing_replicas() {
     let cases: [(Members, Members, Members, &str); 6] = [
         (&[0, 1, 2, 9], &[0, 1, 2, 3], &[3], "one holder is dead"),
         (&[0, 9], &[0, 1, 2, 3, 4], &[1, 3, 4], "2 is suspect"),
-        (&[7, 8, 9], &[0, 1, 2, 3], &[], "there is no source"),
+        (&[7, 8, 9], &[0, 1, 2, 3], &[], "there is no holder"),
         (&[0, 1, 2, 3], &[0, 1, 2, 3, 4], &[], "4 has joined"),
         (&[0, 1], &[0, 1, 2], &[2], "only a suspect is left"),
         (&[0, 1, 7, 8, 9], &[0, 1], &[], "the dead may return"),
@@ -315,7 +315,7 @@ fn lost_replica_is_removed_unless_it_is_the_last() {
     leader.apply(changes);
     let last = leader.report_missing(1, &[FIRST]);
     assert_eq!(last.changes, [], "the last live replica stays listed");
-    assert!(last.pulls.is_empty(), "it is not used as a source");
+    assert!(last.pulls.is_empty(), "it is not used as a holder");
     leader.wait();
     assert_eq!(leader.targets(), [0], "the report may have been outdated");
 }

@@ -73,7 +73,7 @@ impl Coordinator {
     fn update_orders(&mut self) {
         let name = FileName::for_job_results(JobId(0));
         let blob = Blob { id: self.segment_id(), name, bytes: 0, digest: Digest::of(b"") };
-        let segment = LocatedBlob { blob, sources: Vec::new() };
+        let segment = LocatedBlob { blob, holders: Vec::new() };
         self.orders.segments = self.unwritten.last().map(|_| segment).into_iter().collect();
         self.orders.goal =
             if self.unwritten.is_empty() { Goal::Complete(self.counts) } else { Goal::Flush };

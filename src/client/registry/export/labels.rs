@@ -6,7 +6,7 @@ use std::path::Path;
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::TextEncoder;
-use dlc_protocol::model::ModelSource;
+use dlc_protocol::model::ModelOrigin;
 use dlc_util::progress;
 use serde::Deserialize;
 
@@ -35,27 +35,27 @@ struct TextEmbeddings {
 /// # Errors
 /// The labels are new, and the checkpoint is unavailable or Python fails.
 pub(crate) fn head(
-    source: &ModelSource,
+    origin: &ModelOrigin,
     encoder: &TextEncoder,
     labels: &[LabelPrompts],
 ) -> Result<LinearHead, ClientError> {
-    build_head(source, &encoder.revision, labels).map_err(|failure| match failure {
+    build_head(origin, &encoder.revision, labels).map_err(|failure| match failure {
         Failure::Export(cause) => {
-            RegistryError::EmbedLabels { model: source.to_string(), cause }.into()
+            RegistryError::EmbedLabels { model: origin.to_string(), cause }.into()
         }
         Failure::Other(error) => error,
     })
 }
 
 fn build_head(
-    source: &ModelSource,
+    origin: &ModelOrigin,
     revision: &str,
     labels: &[LabelPrompts],
 ) -> Result<LinearHead, Failure> {
     let prompts: Vec<&String> = labels.iter().flat_map(|label| &label.prompts).collect();
     let request = serde_json::json!(prompts).to_string();
     let entry = Entry::new("labels", "list", &[revision, &python::exporter_version(), &request])?;
-    entry.ensure(|out| embed(source, revision, &request, out))?;
+    entry.ensure(|out| embed(origin, revision, &request, out))?;
     let path = entry.path().join(OUTPUT_FILE);
     let bytes = fs::read(&path).map_err(ExportError::io(path))?;
     let invalid = |reason: String| checkpoint::invalid(OUTPUT_FILE, reason);
@@ -71,13 +71,13 @@ fn build_head(
 }
 
 /// Writes the embeddings of the prompts in `request` into the directory `out`.
-fn embed(source: &ModelSource, revision: &str, request: &str, out: &Path) -> Result<(), Failure> {
-    let display_name = source.to_string();
-    let checkpoint = match source {
-        ModelSource::Hub(name) if let Some(repository) = Repository::parse(name) => {
+fn embed(origin: &ModelOrigin, revision: &str, request: &str, out: &Path) -> Result<(), Failure> {
+    let display_name = origin.to_string();
+    let checkpoint = match origin {
+        ModelOrigin::Hub(name) if let Some(repository) = Repository::parse(name) => {
             checkpoint::download(repository.at(revision))?.path().to_owned()
         }
-        ModelSource::Checkpoint(path) if checkpoint::digest(path.as_ref())? == revision => {
+        ModelOrigin::Checkpoint(path) if checkpoint::digest(path.as_ref())? == revision => {
             path.into()
         }
         _ => return Err(ExportError::Changed.into()),

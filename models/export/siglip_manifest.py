@@ -28,6 +28,7 @@ def main():
     weights = [b64encode(row.tobytes()).decode() for row in rows(*tensors.read("weights"))]
     lines = [
         "# Written by `make models`.",
+        "version = 1",
         'name = "siglip"',
         'architecture = "onnx"',
         'weights = "siglip.onnx"',

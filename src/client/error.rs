@@ -12,6 +12,7 @@ use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::DatasetRefusal;
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::scheduler::LoadFailure;
+use dlc_protocol::stored::FormatError;
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, Version};
 use dlc_transport::pull::PullError;
 use dlc_util::atomic_file::WriteError;
@@ -355,8 +356,8 @@ pub enum JobError {
     )]
     ResultsUnavailable(JobId),
     /// A file of a job cannot be decoded.
-    #[error("{0} was written by another version of this program: run the job again")]
-    InvalidFile(FileName),
+    #[error("cannot read {0}: {1}")]
+    InvalidFile(FileName, FormatError),
     /// The destination of a job no longer has the parts that it left.
     #[error(
         "a later run has replaced the rows of job {job} in {root}, or someone has changed its parts: \
@@ -572,7 +573,7 @@ impl JobError {
             | JobError::RowsLost { .. } => ErrorKind::Conflict,
             JobError::NoResults(_) => ErrorKind::NotFound,
             JobError::TimedOut(_) | JobError::ResultsUnavailable(_) => ErrorKind::Unavailable,
-            JobError::ThreadFailed | JobError::InvalidFile(_) | JobError::RowsMissing { .. } => {
+            JobError::ThreadFailed | JobError::InvalidFile(..) | JobError::RowsMissing { .. } => {
                 ErrorKind::Internal
             }
         }

@@ -22,6 +22,8 @@ pub use self::outputs::{Activation, Detector, Layout, Output, Role, TextEncoder}
 use crate::linear::LinearHead;
 use crate::zero_shot::Calibration;
 
+/// The version of the manifests that this release writes.
+pub const MANIFEST_VERSION: u32 = 1;
 /// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 /// The abstention label, predicted when no other label matches an image.
@@ -72,6 +74,9 @@ impl Architecture {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
+    /// The version of this format. A handwritten manifest without one has version 1.
+    #[serde(default = "first_version")]
+    pub version: u32,
     /// The model's name, which must match the manifest's file name.
     pub name: ModelName,
     /// Selects the backend and the format of the weights.
@@ -119,6 +124,16 @@ pub struct Manifest {
     pub groups: BTreeMap<String, Vec<String>>,
 }
 
+/// What all versions of the format have in common.
+#[derive(Deserialize)]
+struct Versioned {
+    version: u32,
+}
+
+fn first_version() -> u32 {
+    1
+}
+
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -132,7 +147,16 @@ impl Manifest {
     pub fn parse(bytes: &[u8], path: &str) -> Result<Manifest, ManifestError> {
         let text = std::str::from_utf8(bytes)
             .map_err(|cause| ManifestError::NotUtf8 { path: path.into(), cause })?;
-        let manifest: Manifest = toml::from_str(text).map_err(|error| {
+        let parsed = toml::from_str::<Manifest>(text);
+        // Another version may have fields that this one does not know.
+        let version = match &parsed {
+            Ok(manifest) => manifest.version,
+            Err(_) => toml::from_str(text).map_or(first_version(), |Versioned { version }| version),
+        };
+        if version != MANIFEST_VERSION {
+            return Err(ManifestError::UnknownVersion { path: path.into(), version });
+        }
+        let manifest = parsed.map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
             let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();
             let reason = error.message().replace('\n', " ");

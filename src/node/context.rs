@@ -10,6 +10,7 @@ use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::model::{FileRef, Model, ModelFiles};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, SdfsMessage};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, RequestId, ServerId, Time, View, WallTime};
 use dlc_raft::Raft;
 use dlc_sdfs::catalog::VersionRecord;
@@ -75,7 +76,7 @@ impl Context {
     /// Encodes a change as the payload of a log entry.
     pub(super) fn encode_command(&self, request: Option<RequestId>, change: Change) -> Arc<[u8]> {
         let uptime = self.uptime();
-        LogCommand { request, uptime, change }.encode()
+        LogCommand { request, uptime, change }.to_stored().into()
     }
 
     /// Queues a message for a member, which may be this node itself.

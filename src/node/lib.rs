@@ -43,6 +43,7 @@ mod salvage;
 mod shutdown;
 mod staging;
 pub mod state;
+mod stored_refusal;
 #[cfg(test)]
 mod tests;
 mod writers;
@@ -57,6 +58,7 @@ use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::staging::{StagedId, StagedImage};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };
@@ -117,7 +119,7 @@ fn decode_snapshot(snapshot: &dlc_raft::Snapshot) -> ReplicatedState {
     if snapshot.index.0 == 0 {
         return ReplicatedState::default();
     }
-    match ReplicatedState::decode(&snapshot.state) {
+    match ReplicatedState::from_stored(&snapshot.state) {
         Ok(mut state) => {
             state.catalog.intern_all();
             state
@@ -461,7 +463,7 @@ impl Node {
         let raft = &self.ctx.raft;
         if raft.applied_bytes() >= self.snapshot_bytes.max(2 * raft.snapshot_bytes()) {
             let state = &self.ctx.state;
-            self.ctx.raft.compact(state.applied, state.encode());
+            self.ctx.raft.compact(state.applied, state.to_stored().into());
         }
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::datasets::DatasetCommand;
+use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::is_in_bucket;
@@ -19,10 +20,10 @@ use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::selection::{Selection, has_shards, split_root};
+use dlc_protocol::stored::{FormatError, Stored, StoredFormat};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
-use dlc_protocol::{WireError, failpoints};
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::{
     Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
@@ -54,7 +55,7 @@ pub(crate) enum ApplyOutcome {
     /// The command succeeded and has no result.
     Done,
     /// The command was refused.
-    Refused(Refusal),
+    Refused(#[serde(with = "crate::stored_refusal")] Refusal),
 }
 
 impl ApplyOutcome {
@@ -103,27 +104,18 @@ pub struct ReplicatedState {
     outcomes_weight: usize,
 }
 
+impl Stored for ReplicatedState {
+    const FORMAT: StoredFormat = StoredFormat { name: "snapshot", tag: *b"snp", version: 1 };
+}
+
 impl ReplicatedState {
-    /// Encodes the state for a snapshot.
-    pub fn encode(&self) -> Arc<[u8]> {
-        dlc_protocol::encode(self).into()
-    }
-
-    /// Decodes the state of a snapshot.
-    ///
-    /// # Errors
-    /// The bytes are corrupt or have another format.
-    pub fn decode(bytes: &[u8]) -> Result<ReplicatedState, WireError> {
-        dlc_protocol::decode_large(bytes)
-    }
-
     /// Applies the next entry. If it is a client's request, returns its id and its outcome.
     ///
     /// # Errors
     /// The command cannot be decoded. The state is unchanged, and no later entry may be applied.
-    pub fn apply(&mut self, entry: &Entry) -> Result<Option<AppliedRequest>, WireError> {
+    pub fn apply(&mut self, entry: &Entry) -> Result<Option<AppliedRequest>, FormatError> {
         let command: Option<LogCommand> = match &entry.payload {
-            Payload::Command(bytes) => Some(dlc_protocol::decode_large(bytes)?),
+            Payload::Command(bytes) => Some(LogCommand::from_stored(bytes)?),
             Payload::Empty | Payload::Voters(_) => None,
         };
         self.applied = entry.index;
@@ -542,7 +534,8 @@ mod tests {
         // The jobs end out of order, and a snapshot is restored in between.
         end(&mut state, jobs[1]);
         assert_eq!(known(&state), FILES);
-        let mut state = ReplicatedState::decode(&state.encode()).expect("the state round-trips");
+        let mut state =
+            ReplicatedState::from_stored(&state.to_stored()).expect("the state round-trips");
         end(&mut state, jobs[0]);
         assert_eq!(known(&state), FILES);
         end(&mut state, jobs[2]);
@@ -579,7 +572,7 @@ mod tests {
                 uptime: Duration::from_secs(seconds),
                 change: Change::Catalog(CatalogCommand::EndRebuild),
             };
-            let payload = Payload::Command(command.encode());
+            let payload = Payload::Command(command.to_stored().into());
             state.apply(&Entry { index: Index(index), term: Term(index), payload }).unwrap();
             state.jobs.uptime.as_secs()
         };
@@ -612,7 +605,8 @@ mod tests {
         }
         assert!(is_known(&state, 10), "a job needs it");
         assert!(!is_known(&state, 20));
-        let mut state = ReplicatedState::decode(&state.encode()).expect("the state round-trips");
+        let mut state =
+            ReplicatedState::from_stored(&state.to_stored()).expect("the state round-trips");
         end(&mut state, job);
         assert!(!is_known(&state, 10));
         assert!(is_known(&state, 30));
@@ -647,7 +641,8 @@ mod tests {
         assert_eq!(submit(&mut state, b"monday", b"request"), Ok(JobId(0)));
         assert_eq!(submit(&mut state, b"tuesday", b"request"), Ok(JobId(1)));
         end(&mut state, JobId(0));
-        let mut state = ReplicatedState::decode(&state.encode()).expect("the state round-trips");
+        let mut state =
+            ReplicatedState::from_stored(&state.to_stored()).expect("the state round-trips");
         assert_eq!(submit(&mut state, b"monday", b"request"), Ok(JobId(0)));
         assert_eq!(submit(&mut state, b"monday", b"other"), Err(Refusal::KeyReused(JobId(0))));
         assert_eq!(state.jobs.jobs().count(), 2);

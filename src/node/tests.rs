@@ -11,6 +11,7 @@ use dlc_protocol::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, 
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
 use dlc_raft::{Entry, Message, MessageBody, Payload, PersistentState};
 use test_fixtures::{blob, member, name, server, upload, view};
@@ -270,7 +271,7 @@ fn an_undecodable_entry_stops_the_node_before_later_entries_are_applied() {
     let term = cluster.log.hard_state.term;
     let change = CatalogCommand::SetRetention(Some(1)).into();
     let later = LogCommand { request: None, uptime: Duration::ZERO, change };
-    for command in [[0xff].into(), later.encode()] {
+    for command in [[0xff].into(), later.to_stored().into()] {
         let index = Index(cluster.log.last_index().0 + 1);
         cluster.log.entries.push(Entry { term, index, payload: Payload::Command(command) });
     }

@@ -19,6 +19,7 @@
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
+//! | [`stored`] | the versions of values in the log and in SDFS |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
@@ -57,6 +58,7 @@ pub mod sdfs;
 pub mod selection;
 pub mod stages;
 pub mod staging;
+pub mod stored;
 pub mod task_times;
 mod text;
 pub mod types;

@@ -31,6 +31,7 @@ use crate::outcome::RowBytes;
 use crate::parts::Identity;
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
+use crate::stored::{Stored, StoredFormat};
 use crate::types::{Digest, JobId};
 
 /// Maximum number of inputs in one page.
@@ -186,6 +187,10 @@ pub struct ListedFile {
     pub kept: Option<RowBytes>,
     /// Set if the job writes parts.
     pub identity: Option<Identity>,
+}
+
+impl Stored for Vec<ListedFile> {
+    const FORMAT: StoredFormat = StoredFormat { name: "page of inputs", tag: *b"inp", version: 1 };
 }
 
 /// A file of the first page, by which other nodes recognize that they have the same directory.

@@ -1,6 +1,5 @@
 //! The commands in the replicated log.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +8,7 @@ use crate::datasets::DatasetCommand;
 use crate::publication::PublicationCommand;
 use crate::scheduler::JobCommand;
 use crate::sdfs::{CatalogCommand, UploadedFile};
+use crate::stored::{Stored, StoredFormat};
 use crate::types::RequestId;
 
 /// A command in the replicated log.
@@ -24,8 +24,6 @@ pub struct LogCommand {
 }
 
 /// A change to one of the replicated state machines, as clients request it and the log stores it.
-///
-/// The on-disk log identifies variants by position, so add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// A change to the SDFS catalog.
@@ -72,9 +70,6 @@ impl Change {
     }
 }
 
-impl LogCommand {
-    /// Encodes the command as the payload of a log entry.
-    pub fn encode(&self) -> Arc<[u8]> {
-        crate::encode(self).into()
-    }
+impl Stored for LogCommand {
+    const FORMAT: StoredFormat = StoredFormat { name: "log command", tag: *b"cmd", version: 1 };
 }

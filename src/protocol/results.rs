@@ -12,6 +12,7 @@ use crate::job::JobSpec;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, PartsSummary};
 use crate::selection::Selection;
+use crate::stored::{Stored, StoredFormat};
 use crate::types::{FileName, JobId};
 
 /// Returns the name of the page of inputs that begins with input `first`.
@@ -79,6 +80,10 @@ impl Row {
     }
 }
 
+impl Stored for Vec<Row> {
+    const FORMAT: StoredFormat = StoredFormat { name: "segment of rows", tag: *b"row", version: 1 };
+}
+
 /// Where the files of a job's rows were.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileLocation {
@@ -119,4 +124,8 @@ pub struct ResultSummary {
     pub skipped: u64,
     /// Whether every input has a row, as opposed to a job that was cancelled or has failed.
     pub is_complete: bool,
+}
+
+impl Stored for ResultSummary {
+    const FORMAT: StoredFormat = StoredFormat { name: "job summary", tag: *b"job", version: 1 };
 }

@@ -2,14 +2,15 @@
 
 use std::ops::Range;
 
+use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::results::{ResultSummary, Row, page_name, segment_name};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, LoggedPage, LoggedSegment};
 use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, JobId, WallTime};
-use dlc_protocol::{encode, failpoints};
 use rangemap::RangeSet;
 
 /// A file that belongs to a job.
@@ -55,9 +56,9 @@ impl JobFile {
     /// Returns its bytes.
     pub fn encode(&self) -> Vec<u8> {
         match &self.content {
-            JobFileContent::Page { files, .. } => encode(files),
-            JobFileContent::Segment { rows, .. } => encode(rows),
-            JobFileContent::Summary(summary) => encode(summary),
+            JobFileContent::Page { files, .. } => files.to_stored(),
+            JobFileContent::Segment { rows, .. } => rows.to_stored(),
+            JobFileContent::Summary(summary) => summary.to_stored(),
         }
     }
 

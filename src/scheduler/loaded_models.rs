@@ -224,7 +224,7 @@ mod tests {
     fn files(model: &Model) -> Option<ModelFiles> {
         let located = |file: &FileRef| LocatedBlob {
             blob: Blob { id: file.blob, name: file.name.clone(), bytes: 1, digest: model.digest },
-            holder_indexes: Vec::new(),
+            holders: Vec::new(),
         };
         Some(ModelFiles {
             name: model.name.clone(),

@@ -8,7 +8,7 @@ use crate::contents::{Contents, IfForeign};
 use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::lease::{LEASE_TIME, Lease, LeaseRecord};
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, VERSION};
 use crate::orders::WriterOrders;
 use crate::settings::Settings;
 
@@ -48,6 +48,11 @@ impl Admission {
         }
         let if_foreign = orders.first_epoch.map_or(IfForeign::Stop, |_| IfForeign::Continue);
         let contents = Contents::list(storage, "", if_foreign)?;
+        let manifest =
+            contents.has_manifest.then(|| Manifest::read(storage)).transpose()?.flatten();
+        if let Some(manifest) = manifest.as_ref().filter(|manifest| manifest.version != VERSION) {
+            return Err(WriteError::UnknownVersion(manifest.version));
+        }
         if let Some(name) = contents.foreign.clone().filter(|_| if_foreign == IfForeign::Stop) {
             return Err(WriteError::Foreign(name));
         }
@@ -59,7 +64,7 @@ impl Admission {
             None if orders.first_epoch.is_some() => return Err(WriteError::LeaseMissing),
             latest => {
                 check_settings(&contents.parts, &record.settings, latest.as_ref())?;
-                if contents.has_manifest && Manifest::read(storage)?.is_none() {
+                if contents.has_manifest && manifest.is_none() {
                     return Err(WriteError::Foreign(DestinationFile::Manifest.to_string()));
                 }
                 if let Some(held) = latest.filter(|latest| !latest.is_released)

@@ -4,6 +4,7 @@ use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::parts::{PartName, WriterActivity};
 
 use crate::environment::{Cause, StorageError};
+use crate::manifest::VERSION;
 use crate::part::DamagedPart;
 
 /// Each message can follow "cannot write to DESTINATION: ".
@@ -15,6 +16,11 @@ pub(crate) enum WriteError {
         "it contains {0}, which `dlc` has not written: choose a new or empty directory for --out"
     )]
     Foreign(String),
+    #[error(
+        "its manifest has version {0}, but this program writes version {VERSION}: use the release of \
+         dlc that wrote it, or choose another directory for --out"
+    )]
+    UnknownVersion(u32),
     #[error(
         "it is inside the table {0}, whose readers would get its rows too: choose a directory \
          beside that for --out"
@@ -69,6 +75,7 @@ impl WriteError {
             }
             WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
             WriteError::Foreign(_)
+            | WriteError::UnknownVersion(_)
             | WriteError::Nested(_)
             | WriteError::OtherSettings(_)
             | WriteError::Busy(_)

@@ -1,6 +1,7 @@
 //! `_manifest.json`, which tells people and scripts that a table is complete, and what it is.
 //!
-//! A writer reads only whether it is ours and complete. In particular it never follows its names.
+//! A writer reads only whether it is ours and complete, and its version, which covers the whole
+//! destination: the leases, and the names and indexes of the parts. In particular it never follows its names.
 
 use dlc_protocol::parts::DestinationFile;
 use serde::Deserialize;
@@ -13,12 +14,13 @@ use crate::settings::Settings;
 use crate::table::Table;
 
 const FORMAT: &str = "dlc-parts";
-const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 /// What a writer reads of a manifest.
 #[derive(Deserialize)]
 pub(crate) struct Manifest {
     format: String,
+    pub(crate) version: u32,
     pub(crate) complete: bool,
 }
 

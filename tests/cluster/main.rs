@@ -44,6 +44,7 @@ mod tables;
 mod tasks;
 mod terminal;
 mod transfer_faults;
+mod upgrade;
 mod web;
 mod workers;
 mod zero_shot;

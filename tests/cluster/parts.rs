@@ -83,6 +83,11 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     assert!(parts(contents(&table)).eq(parts(before)));
     let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();
     assert!(text(&inner.stderr).contains("inside the table"), "{inner:?}");
+    let manifest = fs::read_to_string(table.join("_manifest.json")).unwrap();
+    let later = manifest.replace(r#""version": 1"#, r#""version": 2"#);
+    fs::write(table.join("_manifest.json"), later).unwrap();
+    assert!(run(&[], 1).contains("its manifest has version 2"));
+    fs::write(table.join("_manifest.json"), manifest).unwrap();
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));
 }

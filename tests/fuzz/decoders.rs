@@ -20,6 +20,7 @@ use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, PeerMessage, Purpose};
 use dlc_protocol::results::Row;
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
@@ -47,8 +48,8 @@ pub const DECODERS: [Decoder; 13] = [
     Decoder { name: "log", decode: log, seeds: Vec::new, bytes_max: 32 * MIB },
     Decoder {
         name: "snapshot",
-        decode: |bytes| drop(ReplicatedState::decode(bytes)),
-        seeds: || vec![ReplicatedState::default().encode().to_vec()],
+        decode: |bytes| drop(ReplicatedState::from_stored(bytes)),
+        seeds: || vec![ReplicatedState::default().to_stored()],
         bytes_max: 32 * MIB,
     },
     Decoder {
@@ -71,7 +72,7 @@ pub const DECODERS: [Decoder; 13] = [
     },
     Decoder {
         name: "segment",
-        decode: |bytes| drop(dlc_protocol::decode::<Vec<Row>>(bytes)),
+        decode: |bytes| drop(Vec::<Row>::from_stored(bytes)),
         seeds: || {
             let outcome = Outcome::Row(RowBytes(b"rose"[..].into()));
             let row = Row {
@@ -82,7 +83,7 @@ pub const DECODERS: [Decoder; 13] = [
                 outcome,
                 identity: None,
             };
-            vec![dlc_protocol::encode(&vec![row])]
+            vec![vec![row].to_stored()]
         },
         bytes_max: 64 * MIB,
     },

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{BlobId, DiskState, FileName, JobId, MemberState, ServerId, Time};
 use test_checkers::Failure;
 use test_checkers::history::CatalogVersion;
@@ -130,7 +131,7 @@ impl Sim {
                     format!("node-{id} has applied {applied} of {}", last.0),
                 ));
             }
-            if node.state().encode() != state.encode() {
+            if node.state().to_stored() != state.to_stored() {
                 let message = format!(
                     "node-{id} and the coordinator applied the same entries, but their states \
                      differ"

@@ -11,12 +11,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::decode;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::raft::{Entry, MessageBody};
 use dlc_protocol::scheduler::{Assignment, AssignmentId};
 use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{
     BlobId, Health, Incarnation, Index, JobId, Member, REPLICAS, ServerId, Term, Time, View,
     WallTime,
@@ -595,7 +595,7 @@ impl Sim {
     ) -> Option<String> {
         let references_blob = |bytes: &[u8]| {
             matches!(
-                decode::<LogCommand>(bytes),
+                LogCommand::from_stored(bytes),
                 Ok(LogCommand { change: Change::Catalog(CatalogCommand::Put(uploads)), .. })
                     if uploads.iter().any(|upload| upload.blob.id == blob)
             )

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use dlc_protocol::client::JobStatus;
-use dlc_protocol::decode;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::results::{ResultSummary, Row, page_name, segments_prefix};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, JobId, REPLICAS};
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::Job;
@@ -20,7 +20,7 @@ use crate::shares;
 /// Returns the file of a job that `entry` commits, if any.
 fn committed_file(entry: &Entry) -> Option<UploadedFile> {
     let Payload::Command(bytes) = &entry.payload else { return None };
-    match decode::<LogCommand>(bytes).ok()?.change {
+    match LogCommand::from_stored(bytes).ok()?.change {
         Change::Job(JobCommand::AddPage(page)) => page.file,
         Change::Job(JobCommand::Seal(segment)) => Some(segment.file),
         Change::Job(JobCommand::Completed { summary, .. }) => summary,
@@ -55,12 +55,12 @@ impl Sim {
         if record.spec.parts().is_some() {
             return self.find_parts_error(leader, record);
         }
-        let summary: ResultSummary =
-            decode(&self.read_stored(leader, &FileName::for_job_results(job))?)
+        let summary =
+            ResultSummary::from_stored(&self.read_stored(leader, &FileName::for_job_results(job))?)
                 .map_err(|error| format!("{job}.csv: {error}"))?;
         let mut rows = Vec::new();
         for name in state.catalog.names_with_prefix(&segments_prefix(job), None) {
-            let segment = decode::<Vec<Row>>(&self.read_stored(leader, name)?);
+            let segment = Vec::<Row>::from_stored(&self.read_stored(leader, name)?);
             rows.extend(segment.map_err(|error| format!("{name}: {error}"))?);
         }
         let found = rows.len() as u64;

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::client::Placement;
-use dlc_protocol::decode;
+use dlc_protocol::listing::ListedFile;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::scheduler::{
     Accuracy, AssignedInput, Assignment, InputRef, LoadFailure, TaskResult,
 };
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, JobId, NodeId, Time};
 use dlc_raft::LogWrite;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
@@ -195,7 +196,9 @@ impl Sim {
     /// Models the `job-files` thread: reads a page of a job's inputs.
     pub fn read_page(&mut self, id: HostId, job: JobId, first: u32, file: LocatedBlob) {
         let (elapsed, mut found) = self.read_blobs(id, &[file]);
-        let files = found.remove(0).map(|bytes| decode(&bytes).expect("a page"));
+        let files = found
+            .remove(0)
+            .map(|bytes| Vec::<ListedFile>::from_stored(&bytes).expect("a page").into());
         let event = NodeEvent::PageRead { job, first, files };
         self.after_in_process(elapsed, self.boot_id(id), move |sim| sim.handle_node(id, event));
     }

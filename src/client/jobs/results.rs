@@ -8,9 +8,9 @@ use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::{FileLocation, ResultSummary, Row, SegmentStart};
+use dlc_protocol::stored::Stored;
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
-use serde::de::DeserializeOwned;
 
 use super::parts::Parts;
 use crate::error::JobError;
@@ -301,9 +301,9 @@ fn poll<T>(
     Err(JobError::ResultsUnavailable(job).into())
 }
 
-fn read_file<T: DeserializeOwned>(client: &mut Client, name: &FileName) -> Result<T, ClientError> {
+fn read_file<T: Stored>(client: &mut Client, name: &FileName) -> Result<T, ClientError> {
     let newest = transfer::locate(client, name, 1)?.pop();
     let file = newest.ok_or_else(|| client.unexpected())?.file;
     let content = transfer::read(client, &file)?;
-    dlc_protocol::decode_large(&content).map_err(|_| JobError::InvalidFile(name.clone()).into())
+    T::from_stored(&content).map_err(|cause| JobError::InvalidFile(name.clone(), cause).into())
 }

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use dlc_model::manifest::{Activation, Architecture, Layout, Manifest, Role};
+use dlc_model::manifest::{Activation, Architecture, Layout, MANIFEST_VERSION, Manifest, Role};
 use dlc_model::onnx::{self, GraphInfo};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::job::OutputKind;
@@ -82,6 +82,7 @@ fn derive_manifest(
     let note = format!("{description}, {}", describe(&meaning, labels.as_ref()));
     let name = ModelName::new("model").expect("a valid name");
     let manifest = Manifest {
+        version: MANIFEST_VERSION,
         weights: name.file("onnx"),
         name,
         architecture: Architecture::Onnx,

@@ -33,7 +33,7 @@ pub(crate) const FREE_BYTES_MIN: u64 = 64 << 20;
 const FREE_INODES_MIN: u64 = 32;
 /// Writeback is started after every this many bytes, to keep the final fsync short.
 const WRITE_BACK_BYTES: u64 = 1 << 20;
-/// The last bytes of every blob file.
+/// The last bytes of every blob file. They end with the version of the trailer.
 const MAGIC: [u8; 8] = *b"DLCBLOB1";
 const FOOTER_BYTES: u64 = 16;
 /// Maximum trailer size, in bytes. The name in it takes up to 1,024.

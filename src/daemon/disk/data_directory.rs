@@ -20,8 +20,8 @@ use crate::config::NameSource;
 
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
-/// Content of the `format` file, which versions the layout.
-const FORMAT: &str = "dlc data directory, format 17\n";
+/// Content of the `format` file, which versions the layout. Release 0.1 has format 18.
+const FORMAT: &str = "dlc data directory, format 18\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 

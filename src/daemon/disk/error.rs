@@ -55,8 +55,8 @@ pub enum DiskError {
     /// The data directory has an incompatible format version. It was not modified.
     #[error(
         "{path} was written by another version of dlc: it has {found:?}, and this version reads \
-         only {expected:?}. To start with an empty node, delete the directory or use another \
-         --data-dir. To keep its files, first download them with the version that wrote it"
+         only {expected:?}. Run the version that wrote it, or a newer release. To start with an \
+         empty node instead, delete the directory or use another --data-dir"
     )]
     Format {
         /// The data directory.

@@ -29,6 +29,7 @@ use super::blobs::FREE_BYTES_MIN;
 use super::durable::{install_replacement, replace_file, write_replacement};
 use super::error::{DiskError, LogDamage, io_error};
 
+/// Ends with the version of the frames and records. Commands and snapshots have their own.
 const HEADER: [u8; 8] = *b"DLCLOG01";
 const MAGIC: [u8; 4] = *b"\x01fr\x02";
 const FRAME_HEADER_BYTES: usize = 12;
@@ -40,7 +41,7 @@ const PREALLOCATION_STEP: u64 = 4 << 20;
 
 /// One change to the log.
 #[derive(Debug, Serialize, Deserialize)]
-enum Record {
+pub(super) enum Record {
     HardState(HardState),
     /// Deletes this entry and all after it.
     Truncate(Index),

@@ -37,4 +37,6 @@ pub use self::error::{DiskError, IdentityError, LogDamage};
 pub use self::journal::Journal;
 
 #[cfg(test)]
+mod layout_test;
+#[cfg(test)]
 pub(crate) mod tests;

@@ -4,6 +4,7 @@ use dlc_model::postprocess::{self, embedding};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::stored::Stored as _;
 use dlc_sink::{Cause, Environment, Storage, TableLayout};
 use dlc_source::Writable;
 use dlc_table::TableWriter;
@@ -33,7 +34,7 @@ impl Environment for NodeEnvironment {
 
     fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>> {
         let read = |reader: &mut ReplicaReader| -> Result<Vec<Row>, Cause> {
-            Ok(dlc_protocol::decode_large(&reader.read(segment, SEGMENT_BYTES_MAX)?)?)
+            Ok(Vec::from_stored(&reader.read(segment, SEGMENT_BYTES_MAX)?)?)
         };
         let name = &segment.blob.name;
         read(&mut self.reader).inspect_err(|error| log::debug!("cannot read {name}: {error}")).ok()

@@ -15,6 +15,7 @@ use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::results::ResultSummary;
 use dlc_protocol::scheduler::Accuracy;
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, Digest, JobId, ServerId};
 use dlc_scheduler::job_file::JobFileContent;
 use dlc_transport::Dialer;
@@ -85,7 +86,7 @@ impl JobFileThread {
                 // A job that was cancelled because its model is lost must still be able to end.
                 is_ready = !matches!(labels, Some(None)) || !summary.is_complete;
                 let labels = labels.flatten().unwrap_or_default();
-                dlc_protocol::encode(&ResultSummary { labels, ..(**summary).clone() })
+                ResultSummary { labels, ..(**summary).clone() }.to_stored()
             }
         };
         let digest = Digest::of(&content);
@@ -122,7 +123,7 @@ impl JobFileThread {
     }
 
     fn read_page(&mut self, file: &LocatedBlob) -> Option<Arc<[ListedFile]>> {
-        let files = dlc_protocol::decode_large(&self.read(file)?);
+        let files = Vec::<ListedFile>::from_stored(&self.read(file)?).map(Arc::from);
         files.inspect_err(|error| log::warn!("cannot decode {}: {error}", file.blob.name)).ok()
     }
 }

@@ -7,6 +7,8 @@ use std::str::Utf8Error;
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::types::{ModelFile, ModelName};
 
+use super::MANIFEST_VERSION;
+
 /// Why a manifest cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
@@ -38,6 +40,18 @@ pub enum ManifestError {
         path: PathBuf,
         /// The position of the invalid bytes.
         cause: Utf8Error,
+    },
+    /// Another release has written the file.
+    #[error(
+        "{}: the manifest has version {version}, but this program reads version \
+         {MANIFEST_VERSION}: use the release of dlc that wrote it, or a newer one",
+        path.display()
+    )]
+    UnknownVersion {
+        /// The manifest.
+        path: PathBuf,
+        /// Its field `version`.
+        version: u32,
     },
     /// The file is not TOML, or a field is missing, unknown or of the wrong type.
     #[error("{}: line {line}: {reason}: correct the manifest", path.display())]

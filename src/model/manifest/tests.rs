@@ -101,3 +101,13 @@ fn embeddings_depend_on_weights_and_preprocessing_but_not_on_labels() {
     assert_ne!(digest(&VALID.replace("0.485", "0.5"), b"weights"), original);
     assert_ne!(digest(&VALID.replace("resize = 256", "resize = 235"), b"weights"), original);
 }
+
+#[test]
+fn a_manifest_of_a_later_release_is_refused_by_its_version() {
+    let lenet = include_str!("../../../models/lenet.toml");
+    for added in ["version = 2", "version = 2\nadded = true"] {
+        let text = lenet.replace("version = 1", added);
+        let error = Manifest::parse(text.as_bytes(), "lenet.toml").unwrap_err();
+        assert!(matches!(error, ManifestError::UnknownVersion { version: 2, .. }), "{error}");
+    }
+}

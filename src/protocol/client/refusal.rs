@@ -12,8 +12,7 @@ use crate::types::{FileName, JobId, ModelName, NodeId, Version};
 
 /// Why a request was not executed. Nothing has changed, unless the variant says otherwise.
 ///
-/// Snapshots store refusals as request outcomes, and identify variants by position. Any
-/// change other than adding a variant at the end requires a new disk format.
+/// Snapshots store refusals by name, so variants may be added, removed and reordered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The node is not a member.
@@ -293,15 +292,4 @@ fn unknown_model_advice(model: &str) -> &'static str {
 /// Formats ` (TITLE: ITEMS)`, or an empty string if there are no items.
 fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
     if items.is_empty() { String::new() } else { format!(" ({title}: {})", list(items)) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_last_refusal_keeps_its_on_disk_discriminant() {
-        let bytes = crate::encode(&Refusal::Failed(String::new()));
-        assert_eq!(bytes[..4], 39u32.to_le_bytes());
-    }
 }

@@ -391,3 +391,10 @@ fn a_damaged_row_group_costs_only_its_own_rows() {
     let truncated = ask(&file[..file.len() - 9], &Selection::default(), Task::Resolve).0;
     assert!(matches!(truncated, Err(ContentError::DamagedParquet(_))));
 }
+
+#[test]
+fn the_cursors_in_the_log_are_those_of_the_last_release() {
+    let layout =
+        test_fixtures::layout::Layout::default().with::<super::ShardCursor>("shard cursor");
+    layout.assert_unchanged("cursor-layout.txt");
+}

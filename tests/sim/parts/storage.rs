@@ -9,6 +9,7 @@ use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::BlobId;
 use dlc_protocol::{decode, encode};
 use dlc_sink::{Cause, Environment, Listing, Storage, StorageError, StoredFile, TableLayout};
@@ -134,7 +135,7 @@ impl Environment for MemoryEnvironment<'_> {
     }
 
     fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>> {
-        Some(decode(self.segments.get(&segment.blob.id)?).expect("a segment"))
+        Some(Vec::from_stored(self.segments.get(&segment.blob.id)?).expect("a segment"))
     }
 
     fn embedding_length(&self, _: &OutputSpec, row: &Row) -> Option<u32> {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::encode;
 use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::parts::{DestinationFile, SourceColumns, Verdict, WriterActivity};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
 use dlc_sink::{EarlierRows, Goal, RunCounts, Writer, WriterOrders};
 
@@ -63,7 +63,8 @@ impl Coordinator {
             Vec::from_iter((0..).zip(needed).map(|(index, (file, it))| row(index, file, it)));
         self.counts.computed = rows.len() as u64;
         self.counts.unchanged = (identities.len() - rows.len()) as u64;
-        self.unwritten = rows.chunks(SEGMENT_ROWS).map(|rows| encode(&rows).into()).collect();
+        self.unwritten =
+            rows.chunks(SEGMENT_ROWS).map(|rows| rows.to_vec().to_stored().into()).collect();
     }
 
     fn segment_id(&self) -> BlobId {

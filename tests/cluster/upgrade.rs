@@ -1,0 +1,163 @@
+//! Opens the data directory and the table of parts that each release has left in
+//! `data/fixtures/formats`. `src/FORMATS.md` says how to add those of a new release.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use dlc_client::Client;
+use dlc_protocol::job::JobSpec;
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::types::{Digest, ModelName};
+use image::{Rgb, RgbImage};
+use serde_json::{Value, json};
+use test_support::onnx::columns;
+use test_support::{Cluster, TIMEOUT, keyring, root, wait_until};
+
+const NODE: &str = "n1";
+const IMAGES: u32 = 8;
+/// The model's classes, which are the columns of an image.
+const CLASSES: u32 = 4;
+
+/// Returns the `file` of an image of the dataset. Its directory is its true label.
+fn image_name(number: u32) -> String {
+    format!("{}/{number}.png", number % CLASSES)
+}
+
+fn start(dir: &Path) -> Cluster {
+    let mut cluster = Cluster::without_models(dir);
+    let tables = dir.join("tables");
+    fs::create_dir_all(&tables).unwrap();
+    cluster.start_with(NODE, &["--join", "--writable", tables.to_str().unwrap()]).unwrap();
+    cluster.wait_for_voters();
+    cluster
+}
+
+/// Runs a command line whose arguments have no spaces.
+#[track_caller]
+fn run(cluster: &Cluster, line: &str) -> Value {
+    cluster.json(NODE, &Vec::from_iter(line.split(' ')))
+}
+
+fn write_inputs(dir: &Path) {
+    fs::write(dir.join("net.onnx"), columns(3, CLASSES.into())).unwrap();
+    for number in 0..IMAGES {
+        let path = dir.join("stripes").join(image_name(number));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        let shade = |x| if x == number % CLASSES { 255 } else { number as u8 };
+        RgbImage::from_fn(CLASSES, CLASSES, |x, _| Rgb([shade(x); 3])).save(path).unwrap();
+    }
+}
+
+/// Fills the log with large requests that are refused, and so leave little in the snapshot.
+fn force_snapshot(cluster: &Cluster) {
+    let mut client = Client::new(cluster.nodes[NODE].addr, keyring());
+    let model = ModelKey { name: ModelName::new("absent").unwrap(), digest: Digest::of(b"") };
+    let spec = JobSpec { column: Some("x".repeat(200_000)), ..JobSpec::new(model, "stripes") };
+    wait_until("the log is compacted", TIMEOUT, || {
+        client.change(JobCommand::from(spec.clone())).unwrap_err();
+        run(cluster, "stats")["log_snapshots"].as_u64() > Some(0)
+    });
+}
+
+/// Leaves job 2 paused with all rows but one, by hiding the replica of one input meanwhile.
+fn leave_unfinished_job(mut cluster: Cluster) {
+    let image = fs::read(cluster.dir.join("stripes").join(image_name(0))).unwrap();
+    let mut blobs = cluster.blobs(NODE).into_iter();
+    let replica = blobs.find(|blob| fs::read(blob).unwrap().starts_with(&image)).unwrap();
+    let hidden = cluster.dir.join("hidden");
+    fs::rename(&replica, &hidden).unwrap();
+    run(&cluster, "infer net stripes 2");
+    let has_other_rows = || cluster.finished_queries(NODE)[2] == u64::from(IMAGES - 1);
+    wait_until("the other images have rows", TIMEOUT, has_other_rows);
+    run(&cluster, "pause 2");
+    cluster.kill(NODE);
+    fs::rename(hidden, replica).unwrap();
+}
+
+/// Creates what [`check`] expects. Some of it is in the snapshot, and some in later entries.
+fn populate(dir: &Path) {
+    write_inputs(dir);
+    let cluster = start(dir);
+    let put = |content: &str| {
+        fs::write(dir.join("notes.txt"), content).unwrap();
+        run(&cluster, "put notes.txt notes.txt");
+    };
+    put("first");
+    run(&cluster, "upload_data stripes");
+    run(&cluster, "infer net.onnx stripes --top 2 --embeddings --out rows.jsonl");
+    force_snapshot(&cluster);
+    put("second");
+    run(&cluster, "infer net stripes --out tables/stripes/");
+    leave_unfinished_job(cluster);
+}
+
+fn check_files(cluster: &Cluster) {
+    let read = |name| fs::read_to_string(cluster.dir.join(name)).unwrap();
+    run(cluster, "get-versions notes.txt 2 old.txt");
+    assert_eq!([read("old_v0.txt"), read("old_v1.txt")], ["first", "second"]);
+    assert_eq!(run(cluster, "put old_v0.txt notes.txt")["version"], 2);
+    assert_eq!(run(cluster, "download_data stripes downloaded")["downloaded"], IMAGES);
+    assert_eq!(run(cluster, "fsck")["corrupt"], 0);
+}
+
+fn check_jobs(cluster: &Cluster) {
+    run(cluster, "results 0 again.jsonl");
+    let read = |name| fs::read_to_string(cluster.dir.join(name)).unwrap();
+    assert_eq!(read("again.jsonl"), read("rows.jsonl"));
+    assert_eq!(run(cluster, "evaluate 0")["correct"], IMAGES);
+
+    assert_eq!(run(cluster, "job_info")["jobs"][2]["status"], "PAUSED");
+    assert_eq!(cluster.finished_queries(NODE)[2], u64::from(IMAGES - 1));
+    run(cluster, "resume 2");
+    run(cluster, "wait 2");
+    let expected = |number| (image_name(number), Ok((number % CLASSES).to_string()));
+    assert_eq!(cluster.result(NODE, 2), (0..IMAGES).map(expected).collect());
+    assert_eq!(run(cluster, "stats")["images_classified"], 1);
+
+    let rerun = run(cluster, "infer net stripes --out tables/stripes/");
+    assert_eq!(
+        [&rerun["job"], &rerun["rows"], &rerun["computed"]],
+        [&json!(3), &json!(IMAGES), &json!(0)]
+    );
+}
+
+fn check(dir: &Path) {
+    let cluster = start(dir);
+    check_files(&cluster);
+    check_jobs(&cluster);
+}
+
+fn tar(dir: &Path, arguments: &[&str]) {
+    assert!(Command::new("tar").current_dir(dir).args(arguments).status().unwrap().success());
+}
+
+#[test]
+fn the_data_of_each_release_is_usable() {
+    let formats = fs::read_dir(root().join("data/fixtures/formats")).unwrap();
+    let paths = formats.map(|entry| entry.unwrap().path().to_str().unwrap().to_string());
+    let archives = Vec::from_iter(paths.filter(|path| path.ends_with(".tar.gz")));
+    assert!(!archives.is_empty());
+    for archive in archives {
+        let dir = tempfile::tempdir().unwrap();
+        tar(dir.path(), &["--extract", "--no-same-owner", "--file", &archive]);
+        check(dir.path());
+    }
+}
+
+/// With `WRITE_FORMATS`, this also writes the archive of this version, unless that exists.
+#[test]
+fn the_data_of_this_version_is_usable() {
+    let dir = tempfile::tempdir().unwrap();
+    populate(dir.path());
+    let archive = format!("data/fixtures/formats/{}.tar.gz", env!("CARGO_PKG_VERSION"));
+    let archive = root().join(archive);
+    if std::env::var_os("WRITE_FORMATS").is_some() && !archive.exists() {
+        let options =
+            ["--create", "--gzip", "--exclude=token", "--exclude=metrics-token", "--file"];
+        let files = [archive.to_str().unwrap(), NODE, "tables", "rows.jsonl"];
+        tar(dir.path(), &[&options[..], &files].concat());
+    }
+    check(dir.path());
+}

@@ -79,7 +79,7 @@ fn main() -> ExitCode {
     // An exported model is verified in a runner of this program.
     dlc_inference::run_if_sandboxed();
     if let Some(program) =
-        std::env::args_os().nth(1).filter(|it| SERVERS.iter().any(|name| it == name))
+        std::env::args_os().nth(1).filter(|argument| SERVERS.iter().any(|name| argument == name))
     {
         return become_server(program.as_ref());
     }

@@ -67,6 +67,8 @@ def violations(path):
     if str(path).startswith(MODEL_CODE):
         banned.update(BANNED_NEAR_MODELS)
     for line, name in [(1, path.name), *identifiers(path)]:
+        if name == "it":
+            yield f"{path}:{line}: name `it` after what it holds"
         for word in words(name):
             if word in banned and name not in ALLOWED:
                 yield f'{path}:{line}: `{name}` contains "{word}": use {banned[word]}'

@@ -37,7 +37,7 @@ pub fn write(models: &Path, scenes: &Path) -> Result<usize> {
     let calibration = Calibration { image_mean, text_mean: mean_row(&texts)? };
     let head = calibration.label_head(&texts);
 
-    let weights = head.weights.iter().flat_map(|it| f16::from_f32(*it).to_le_bytes());
+    let weights = head.weights.iter().flat_map(|weight| f16::from_f32(*weight).to_le_bytes());
     let weights: Vec<u8> = weights.collect();
     let mut tensors =
         vec![("weights", TensorView::new(Dtype::F16, head.weights.shape().into(), &weights)?)];
@@ -50,7 +50,8 @@ pub fn write(models: &Path, scenes: &Path) -> Result<usize> {
         let shape = vec![bytes.len() / size_of::<f32>()];
         tensors.push((name, TensorView::new(Dtype::F32, shape, bytes)?));
     }
-    let labels: Vec<&str> = entries.iter().map(|it| it.label.as_str()).chain([NOT_SURE]).collect();
+    let labels: Vec<&str> =
+        entries.iter().map(|entry| entry.label.as_str()).chain([NOT_SURE]).collect();
     let names = json!({ "labels": labels, "groups": labels::groups(&entries) });
     // One key, because the order of several would differ from run to run.
     let metadata = HashMap::from([("names".into(), names.to_string())]);
@@ -87,5 +88,5 @@ fn mean_row(matrix: &Array2<f32>) -> Result<Vec<f32>> {
 }
 
 fn to_bytes(values: &[f32]) -> Vec<u8> {
-    values.iter().flat_map(|it| it.to_le_bytes()).collect()
+    values.iter().flat_map(|value| value.to_le_bytes()).collect()
 }

@@ -87,12 +87,14 @@ fn redact_names(value: Value, key: &str) -> Value {
         "events",
     ];
     match value {
-        Value::Array(entries) => entries.into_iter().map(|it| redact_names(it, key)).collect(),
+        Value::Array(entries) => {
+            entries.into_iter().map(|entry| redact_names(entry, key)).collect()
+        }
         Value::Object(entries) => {
             // A digest would identify the file.
             let is_file = entries.contains_key("file");
             let public = entries.into_iter().filter(|(key, _)| !is_file || key != "digest");
-            public.map(|(key, it)| (key.clone(), redact_names(it, &key))).collect()
+            public.map(|(key, field)| (key.clone(), redact_names(field, &key))).collect()
         }
         // A node's diagnostic can contain any path or label.
         Value::String(_) if key == "why" => "is slow or stalled: `dlc status` says why".into(),

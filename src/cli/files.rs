@@ -110,7 +110,8 @@ pub(crate) fn list_replicas(
 pub(crate) fn store(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let holdings = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;
     let rows = holdings.iter();
-    let rows = rows.map(|it| vec![tables::versioned(it.blob.name.as_str(), it.version)]);
+    let rows =
+        rows.map(|stored| vec![tables::versioned(stored.blob.name.as_str(), stored.version)]);
     let json = json!({ "files": describe_versions(&holdings) });
     command_output(tables::table(&["SDFS File Names"], rows), json)
 }

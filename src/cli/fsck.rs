@@ -113,9 +113,12 @@ fn assess_damage(
         damaged.insert((file.file.clone(), file.version), Damage::default());
     }
     // Ask the nodes, because the coordinator may not have learned of the latest losses yet.
-    let blobs = checks.iter().flat_map(|check| &check.damaged).map(|it| it.blob.id).collect();
+    let blobs =
+        checks.iter().flat_map(|check| &check.damaged).map(|replica| replica.blob.id).collect();
     let mut intact = BTreeSet::new();
-    for held in in_parallel(checks.iter_mut().collect(), |it| held_among(&mut it.client, &blobs)) {
+    for held in
+        in_parallel(checks.iter_mut().collect(), |check| held_among(&mut check.client, &blobs))
+    {
         intact.extend(held?);
     }
     for check in checks {
@@ -134,7 +137,9 @@ fn held_among(client: &mut Client, blobs: &BTreeSet<BlobId>) -> Result<Vec<BlobI
     let mut held = Vec::new();
     for shard in BTreeSet::from_iter(shards) {
         let listed = ask!(client.request(NodeRequest::ShardReplicas(shard)), Reply::ShardReplicas)?;
-        held.extend(listed.replicas.iter().map(|(blob, _)| *blob).filter(|it| blobs.contains(it)));
+        held.extend(
+            listed.replicas.iter().map(|(blob, _)| *blob).filter(|blob| blobs.contains(blob)),
+        );
     }
     Ok(held)
 }
@@ -146,10 +151,10 @@ fn report(
     under: u64,
 ) -> CommandOutput {
     let sum = |field: fn(&NodeCheck) -> u64| checks.iter().map(field).sum::<u64>();
-    let checked = sum(|it| it.verified.replicas);
-    let bytes = sum(|it| it.verified.bytes);
-    let corrupt = sum(|it| it.corrupt);
-    let orphaned = sum(|it| it.verified.orphaned);
+    let checked = sum(|check| check.verified.replicas);
+    let bytes = sum(|check| check.verified.bytes);
+    let corrupt = sum(|check| check.corrupt);
+    let orphaned = sum(|check| check.verified.orphaned);
     let size = DecimalBytes(bytes);
     let mut text = format!(
         "{checked} replicas checked, {size}\nunder-replicated versions: {under}\ncorrupt \
@@ -158,7 +163,7 @@ fn report(
     if !damaged.is_empty() {
         text += &format!("\n{}", damage_table(damaged));
     }
-    let unnamed = corrupt.saturating_sub(sum(|it| it.damaged.len() as u64));
+    let unnamed = corrupt.saturating_sub(sum(|check| check.damaged.len() as u64));
     if unnamed > 0 {
         text += &format!("\ncorrupt replicas that are not listed: {unnamed}");
     }
@@ -191,7 +196,7 @@ fn in_parallel<I: Send, T: Send>(items: Vec<I>, check: impl Fn(I) -> T + Sync) -
         // Collect, so that all threads start before the first is joined.
         let threads: Vec<_> = items.into_iter().map(start).collect();
         let results = threads.into_iter().map(|thread| thread.join());
-        results.map(|it| it.expect("a verification thread panicked")).collect()
+        results.map(|result| result.expect("a verification thread panicked")).collect()
     })
 }
 

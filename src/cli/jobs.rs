@@ -61,7 +61,7 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(), "problem": job.problem,
             "skipped": job.skipped,
-            "accuracy": accuracy.map(Accuracy::ratio), "labelled": accuracy.map(|it| it.labelled),
+            "accuracy": accuracy.map(Accuracy::ratio), "labelled": accuracy.map(|accuracy| accuracy.labelled),
         })
     };
     let mut rows: Vec<Value> = jobs.iter().map(describe).collect();

@@ -133,7 +133,7 @@ pub(crate) fn list_members(client: &mut Client) -> Result<CommandOutput, Command
             text += &format!("; {}", udp_blocked_message(member));
         }
     }
-    if !members.iter().any(|it| it.role == Role::Coordinator) {
+    if !members.iter().any(|member| member.role == Role::Coordinator) {
         text += "\nNo coordinator is known: only `classify`, `find` and `get --stale` work";
     }
     command_output(text, json!({ "members": members }))

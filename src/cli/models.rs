@@ -45,8 +45,8 @@ pub(crate) fn train(
     for (name, error) in &skipped {
         text += &format!("\nskipped {name}: {error}");
     }
-    let published = published.iter().map(|it| {
-        json!({ "name": it.model.name, "version": it.version, "digest": it.weights.blob.digest.to_string() })
+    let published = published.iter().map(|entry| {
+        json!({ "name": entry.model.name, "version": entry.version, "digest": entry.weights.blob.digest.to_string() })
     });
     let skipped = skipped.iter().map(|(name, _)| name);
     command_output(
@@ -63,18 +63,18 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
 /// `models`: lists the published models, and this user's saved probes that are not published.
 pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let models = published(client)?;
-    let rows = models.iter().map(|it| {
-        let labels = Some(it.model.labels).filter(|labels| *labels > 0);
+    let rows = models.iter().map(|entry| {
+        let labels = Some(entry.model.labels).filter(|labels| *labels > 0);
         vec![
-            it.model.name.to_string(),
-            it.model.task.to_string(),
+            entry.model.name.to_string(),
+            entry.model.task.to_string(),
             labels.map_or_else(String::new, |labels| labels.to_string()),
-            format!("{:.1}", it.weights.blob.bytes as f64 / 1e6),
-            it.model.digest.to_string()[..12].into(),
-            it.model.origin.to_string(),
+            format!("{:.1}", entry.weights.blob.bytes as f64 / 1e6),
+            entry.model.digest.to_string()[..12].into(),
+            entry.model.origin.to_string(),
         ]
     });
-    let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == *name);
+    let is_published = |name: &ModelName| models.iter().any(|entry| entry.model.name == *name);
     let removed = registry::removed(client)?;
     let saved = saved_probes::names().into_iter().filter(|name| !is_published(name));
     let saved = saved.filter(|name| !removed.contains(name));
@@ -85,11 +85,11 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     });
     let rows = rows.chain(saved);
     let table = tables::table(&["Name", "Task", "Labels", "MB", "Digest", "Source"], rows);
-    let json = models.iter().map(|it| {
+    let json = models.iter().map(|entry| {
         json!({
-            "name": it.model.name, "digest": it.model.digest.to_string(),
-            "bytes": it.weights.blob.bytes, "source": it.model.origin.to_string(),
-            "labels": it.model.labels, "task": it.model.task,
+            "name": entry.model.name, "digest": entry.model.digest.to_string(),
+            "bytes": entry.weights.blob.bytes, "source": entry.model.origin.to_string(),
+            "labels": entry.model.labels, "task": entry.model.task,
         })
     });
     command_output(table, json!({ "models": json.collect::<Vec<_>>() }))

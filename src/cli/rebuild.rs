@@ -96,13 +96,14 @@ fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, CommandError> {
 /// their logs) or an earlier `rebuild` was interrupted.
 fn choose_survivor(survivors: &[Survivor]) -> Result<usize, CommandError> {
     if survivors.iter().any(|survivor| survivor.log.has_quorum) {
-        let may_continue = |it: &Survivor| {
-            it.member.role == Role::Coordinator && (it.log.files == 0 || it.log.is_rebuilding)
+        let may_continue = |survivor: &Survivor| {
+            survivor.member.role == Role::Coordinator
+                && (survivor.log.files == 0 || survivor.log.is_rebuilding)
         };
         let coordinator = survivors.iter().position(may_continue);
         return coordinator.ok_or(ClientError::from(Refusal::HasQuorum).into());
     }
-    let logs = survivors.iter().map(|it| &it.log).enumerate();
+    let logs = survivors.iter().map(|survivor| &survivor.log).enumerate();
     let most_complete = logs.max_by_key(|(_, log)| (log.last_term, log.last_index));
     Ok(most_complete.ok_or(RebuildError::NoMembers)?.0)
 }
@@ -120,7 +121,7 @@ fn find_lost_uploads(
             let Reply::ShardBlobs(server, found) = client.request(survey)? else {
                 return Err(client.unexpected());
             };
-            let is_lost = |it: &Blob| Some(it.id) > newest;
+            let is_lost = |blob: &Blob| Some(blob.id) > newest;
             for blob in found.into_iter().filter(is_lost) {
                 let upload = lost
                     .entry(blob.id)

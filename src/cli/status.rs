@@ -86,7 +86,7 @@ impl Snapshot {
         let why = ConnectionRequest::Why { node: None, filter };
         let mut events = ask!(client.request(why), Reply::Events)?;
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
-        let has_coordinator = members.iter().any(|it| it.role == Role::Coordinator);
+        let has_coordinator = members.iter().any(|member| member.role == Role::Coordinator);
         let cluster = has_coordinator.then(|| CoordinatorView::fetch(client));
         Ok(Snapshot {
             node: id.split(':').next().unwrap_or_default().into(),
@@ -97,7 +97,7 @@ impl Snapshot {
     }
 
     fn to_output(&self) -> Result<CommandOutput, CommandError> {
-        let coordinator = self.members.iter().find(|it| it.role == Role::Coordinator);
+        let coordinator = self.members.iter().find(|member| member.role == Role::Coordinator);
         let files = self.cluster.as_ref().map(|CoordinatorView { files, .. }| {
             json!({
                 "count": files.versions, "bytes": files.stored_bytes, "under": files.total,
@@ -130,7 +130,9 @@ impl Snapshot {
     fn describe(&self) -> String {
         let mut parts = vec![tables::from_objects(&self.members, &MEMBER_COLUMNS)];
         let unreachable = self.members.iter().filter(|member| !member.reachable);
-        parts.extend(unreachable.map(|it| tcp_blocked_message(&self.node, &it.name, it.addr)));
+        parts.extend(
+            unreachable.map(|member| tcp_blocked_message(&self.node, &member.name, member.addr)),
+        );
         match &self.cluster {
             Some(cluster) => parts.extend([
                 cluster.describe_late_nodes(),

@@ -101,7 +101,7 @@ impl<'a> TablePath<'a> {
 /// Recognizes `/dev/stdout` and its aliases, also if they lead to a regular file.
 fn is_stdout(found: &Metadata) -> bool {
     let stdout = rustix::fs::fstat(rustix::stdio::stdout());
-    stdout.is_ok_and(|it| it.st_dev == found.dev() && it.st_ino == found.ino())
+    stdout.is_ok_and(|stat| stat.st_dev == found.dev() && stat.st_ino == found.ino())
 }
 
 enum Destination {

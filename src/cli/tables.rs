@@ -37,7 +37,7 @@ pub(crate) fn cell(value: &impl Serialize) -> String {
             format!("{:.6}", number.as_f64().unwrap_or_default())
         }
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(|it| format!("'{}'", cell(it))).collect();
+            let items: Vec<String> = items.iter().map(|item| format!("'{}'", cell(item))).collect();
             format!("[{}]", items.join(", "))
         }
         other => other.to_string(),

@@ -72,7 +72,8 @@ pub(crate) fn follow(
                 bar
             });
             let listing = if info.is_listing { "listing, " } else { "" };
-            let unchanged = match info.parts.as_ref().map_or(0, |(_, it)| it.unchanged) {
+            let unchanged = match info.parts.as_ref().map_or(0, |(_, progress)| progress.unchanged)
+            {
                 0 => String::new(),
                 count => format!("{} unchanged, ", HumanCount(count)),
             };

@@ -91,7 +91,8 @@ impl PreparedJob {
 }
 
 fn digest_of_labels(labels: &[LabelPrompts]) -> Digest {
-    let texts = Vec::from_iter(labels.iter().map(|it| (&it.label, &it.prompts, &it.group)));
+    let texts =
+        Vec::from_iter(labels.iter().map(|entry| (&entry.label, &entry.prompts, &entry.group)));
     Digest::of(&dlc_protocol::encode(&texts))
 }
 
@@ -173,7 +174,7 @@ pub fn watch<E: From<ClientError>>(
     let poll = |client: &mut Client| progress(client, job);
     let mut latest = Some(failover.run(client, poll)?);
     loop {
-        if let Some(ended) = latest.take_if(|it| it.info.status.has_ended()) {
+        if let Some(ended) = latest.take_if(|progress| progress.info.status.has_ended()) {
             return Ok(ended);
         }
         observe(latest.as_ref())?;

@@ -215,8 +215,9 @@ impl Client {
             };
         let others = list_members(self).into_iter().filter(|member| member.reachable);
         let mut others = others.map(|member| Client::new(member.addr, self.keyring().clone()));
-        let knows_coordinator =
-            |other: &mut Client| list_members(other).iter().any(|it| it.role == Role::Coordinator);
+        let knows_coordinator = |other: &mut Client| {
+            list_members(other).iter().any(|member| member.role == Role::Coordinator)
+        };
         others.find_map(|mut other| knows_coordinator(&mut other).then(|| Box::new(other)))
     }
 

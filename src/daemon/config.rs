@@ -216,7 +216,7 @@ impl NodeArguments {
     ///
     /// Fails if `--listen` is a loopback address although an introducer is remote.
     pub fn listen_address(&self) -> Result<SocketAddr, clap::Error> {
-        let remote = self.introducer.iter().find(|it| !it.is_loopback());
+        let remote = self.introducer.iter().find(|address| !address.is_loopback());
         match (self.listen, remote) {
             (Some(listen), Some(remote)) if listen.ip().is_loopback() => {
                 let message = format!(
@@ -284,7 +284,8 @@ impl HostPort {
     }
 
     fn is_loopback(&self) -> bool {
-        self.0.starts_with("localhost:") || self.literal().is_some_and(|it| it.ip().is_loopback())
+        self.0.starts_with("localhost:")
+            || self.literal().is_some_and(|address| address.ip().is_loopback())
     }
 }
 
@@ -308,7 +309,9 @@ impl ResolvedHosts {
         let introducers = &arguments.introducer;
         ResolvedHosts {
             introducers: introducers.iter().filter_map(&resolver).collect(),
-            has_first_introducer: introducers.first().is_some_and(|it| resolver(it).is_some()),
+            has_first_introducer: introducers
+                .first()
+                .is_some_and(|first| resolver(first).is_some()),
             advertised: arguments.advertise.as_ref().and_then(resolver),
         }
     }
@@ -515,7 +518,9 @@ mod tests {
 
     #[test]
     fn every_documented_option_has_an_environment_variable() {
-        for argument in NodeArguments::command().get_arguments().filter(|it| !it.is_hide_set()) {
+        for argument in
+            NodeArguments::command().get_arguments().filter(|argument| !argument.is_hide_set())
+        {
             let name = format!("DLC_{}", argument.get_id().as_str().to_uppercase());
             let help = argument.get_help().unwrap_or_default().to_string();
             assert!(argument.get_env() == Some(name.as_ref()) || help.contains(&name), "{name}");

@@ -170,7 +170,7 @@ impl NodeService {
             };
             match &reply {
                 Reply::Placements(placements) => {
-                    open_uploads.extend(placements.iter().map(|it| it.blob))
+                    open_uploads.extend(placements.iter().map(|placement| placement.blob))
                 }
                 Reply::Located(_) | Reply::Done => {
                     open_uploads.retain(|blob| !finished_uploads.contains(blob));
@@ -316,7 +316,7 @@ impl NodeService {
                 // disconnect, and the reply may still arrive.
                 Err(RecvTimeoutError::Timeout) => {
                     if !self.shared.supervisor.is_stopping()
-                        && connection.is_some_and(|it| it.channel.is_closed())
+                        && connection.is_some_and(|connection| connection.channel.is_closed())
                     {
                         return None;
                     }
@@ -328,7 +328,7 @@ impl NodeService {
     /// Proxies a client's connection to the member at `addr`.
     fn relay(&self, connection: &mut Connection, addr: SocketAddr) -> Result<(), WireError> {
         let members = self.call_state_machine(Some(connection), NodeRequest::Members.into());
-        let is_member = |members: &[MemberInfo]| members.iter().any(|it| it.addr == addr);
+        let is_member = |members: &[MemberInfo]| members.iter().any(|member| member.addr == addr);
         if !matches!(&members, Some(Reply::Members(members)) if is_member(members)) {
             return Ok(());
         }

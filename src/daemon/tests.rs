@@ -183,7 +183,11 @@ impl Backend for BrightnessBackend {
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
         assert_eq!(outputs, [PROBABILITIES], "the stub model has no embeddings");
-        assert!(images.iter().all(|it| (it.layout.height * it.layout.width) as usize == self.0));
+        assert!(
+            images
+                .iter()
+                .all(|image| (image.layout.height * image.layout.width) as usize == self.0)
+        );
         // A grey image yields NaN.
         let probabilities = |input: &InputImage| match f32::from(input.bytes[0]) / 255.0 {
             0.2..0.4 => vec![f32::NAN, 0.5],
@@ -492,7 +496,7 @@ fn hinted_inputs_are_prefetched() {
     while preprocessor.advance(&next) {}
     let feed = tasks.try_iter().last().expect("a task").feed;
     let batch = feed.take().expect("two images").into_iter();
-    assert!(batch.map(|(index, it)| (index, it.image.bytes[0])).eq([(2, 255), (1, 80)]));
+    assert!(batch.map(|(index, decoded)| (index, decoded.image.bytes[0])).eq([(2, 255), (1, 80)]));
     assert!(feed.take().is_none());
     assert!(matches!(&feed.take_remainder().failures[..], [(3, Outcome::Unavailable(_))]));
 }
@@ -707,7 +711,7 @@ fn log_skips_compaction_on_a_full_disk() {
         std::thread::spawn(move || writers::run_log(journal, written, &blobs, &shared, results));
     for ticket in [2, 3] {
         let done = events.recv_timeout(TIMEOUT);
-        assert!(matches!(done, Ok(NodeEvent::Persisted(it)) if it == ticket));
+        assert!(matches!(done, Ok(NodeEvent::Persisted(persisted)) if persisted == ticket));
     }
     thread.join().expect("no panic").expect("no disk error");
     let (mut journal, recovered) = Journal::open(&disk.path()).expect("opened");

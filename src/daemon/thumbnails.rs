@@ -39,7 +39,8 @@ impl Thumbnails {
         let lookup = self.lookup.clone();
         let (sender, result) = bounded(1);
         let read = move || drop(sender.send(lookup.read(&shares, &root, selection, &file)));
-        let _operation = threads.submit(read).map_err(|it| Refusal::Failed(it.to_string()))?;
+        let _operation =
+            threads.submit(read).map_err(|error| Refusal::Failed(error.to_string()))?;
         match result.recv_timeout(READ_TIMEOUT) {
             Ok(Ok(image)) => Ok(image),
             // Another node may be able to read it.

@@ -103,7 +103,7 @@ impl Slot {
 
     fn time_left(&self) -> io::Result<Option<Duration>> {
         let deadline = self.state.lock().deadline;
-        match deadline.map(|it| it.saturating_duration_since(Instant::now())) {
+        match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
             Some(Duration::ZERO) => Err(io::ErrorKind::TimedOut.into()),
             left => Ok(left),
         }
@@ -140,8 +140,9 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let slots = Slots::default();
         let take = || slots.acquire(stream.try_clone().unwrap());
-        let is_admitted =
-            |slot: &Arc<Slot>| slots.0.lock().iter().any(|it| it.as_ptr() == Arc::as_ptr(slot));
+        let is_admitted = |slot: &Arc<Slot>| {
+            slots.0.lock().iter().any(|other| other.as_ptr() == Arc::as_ptr(slot))
+        };
         let [upload, waiting, silent] = [(); 3].map(|()| take().unwrap());
         assert!(slots.admit_body_bytes(&upload, 100_000));
         assert!(

@@ -61,7 +61,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 /// Returns whether a `Host` header names the loopback interface, with or without a port.
 fn is_loopback_host(host: &str) -> bool {
     let is_port = |text: &str| text.parse::<u16>().is_ok();
-    let name = host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |it| it.0);
+    let name =
+        host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |parts| parts.0);
     ["localhost", "127.0.0.1", "[::1]"].contains(&name)
 }
 
@@ -156,9 +157,10 @@ fn check_origin(request: &Request, connection: ConnectionInfo) -> Result<(), Res
         return Err(Response::text(403, reason));
     }
     let origin = request.origin.as_deref();
-    let is_cross_origin = |origin: &str| origin.split_once("://").is_none_or(|it| it.1 != host);
+    let is_cross_origin =
+        |origin: &str| origin.split_once("://").is_none_or(|parts| parts.1 != host);
     // Other sites may link to the dashboard, but may not call the API.
-    let is_api = request.path.first().is_some_and(|it| it == "api");
+    let is_api = request.path.first().is_some_and(|segment| segment == "api");
     if origin.is_some_and(is_cross_origin) || request.is_cross_site && is_api {
         return Err(Response::text(403, "cross-site requests are not allowed\n"));
     }

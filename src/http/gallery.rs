@@ -59,7 +59,11 @@ impl Samples {
     }
 
     fn containing(&self, row: &str) -> Option<Arc<Sample>> {
-        self.latest.iter().chain(&self.previous).find(|it| it.file_of(row).is_some()).cloned()
+        self.latest
+            .iter()
+            .chain(&self.previous)
+            .find(|sample| sample.file_of(row).is_some())
+            .cloned()
     }
 }
 

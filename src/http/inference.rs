@@ -107,7 +107,8 @@ impl Inference {
     pub(crate) fn default_model(&self) -> Result<Arc<EmbeddingModel>, ClientError> {
         let backbone = self.find_by_name(&ModelName::resolve(DEFAULT_MODEL)?)?;
         let mut cached = self.default_model.lock();
-        if let Some(model) = cached.as_ref().filter(|it| it.backbone.model == backbone.model) {
+        if let Some(model) = cached.as_ref().filter(|entry| entry.backbone.model == backbone.model)
+        {
             return Ok(model.clone());
         }
         let classifier = Classifier::load(&mut self.client(), &backbone)?;

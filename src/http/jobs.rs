@@ -197,13 +197,13 @@ impl LabelList {
         let prompts = match self {
             LabelList::Text(text) => parse_label_list(&text),
             LabelList::Items(items) => {
-                items.iter().map(|it| LabelPrompts::new(it.trim())).collect()
+                items.iter().map(|item| LabelPrompts::new(item.trim())).collect()
             }
         };
         if !(1..=LABELS_MAX).contains(&prompts.len()) {
             return Err(JobsError::LabelCount);
         }
-        prompts.iter().try_for_each(|it| check_label(&it.label))?;
+        prompts.iter().try_for_each(|entry| check_label(&entry.label))?;
         Ok(prompts)
     }
 }

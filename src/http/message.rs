@@ -120,7 +120,8 @@ impl Response {
             // The reason phrase is optional.
             _ => "",
         };
-        let import_map = import_map_hash.as_ref().map_or(String::new(), |it| format!(" '{it}'"));
+        let import_map =
+            import_map_hash.as_ref().map_or(String::new(), |hash| format!(" '{hash}'"));
         // The policy allows only our own assets, and no inline code.
         // `no-referrer` is needed because a page's URL may contain the token.
         format!(
@@ -214,7 +215,9 @@ fn parse_request(request: &httparse::Request) -> Result<Request, Response> {
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     Ok(Request {
         method,
-        path: segments.map(|it| percent_decode_str(it).decode_utf8_lossy().into_owned()).collect(),
+        path: segments
+            .map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned())
+            .collect(),
         host: header("host"),
         origin: header("origin"),
         is_cross_site: header("sec-fetch-site").is_some_and(|site| site == "cross-site"),

@@ -78,7 +78,7 @@ impl Routes {
             // Evict expired entries eagerly, because they may be large.
             let is_fresh = |entry: &CachedResponse| {
                 entry.try_lock().is_none_or(
-                    |it| matches!(&*it, Some((created, _)) if created.elapsed() < CACHE_TTL),
+                    |cached| matches!(&*cached, Some((created, _)) if created.elapsed() < CACHE_TTL),
                 )
             };
             cache.retain(|_, entry| Arc::strong_count(entry) > 1 || is_fresh(entry));
@@ -118,14 +118,16 @@ impl Routes {
         let is_member = !members.is_empty();
         let log = is_member.then(|| ask!(client.request(NodeRequest::LogState), Reply::LogState));
         let log = log.transpose()?;
-        let coordinator = members.iter().find(|it| it.role == Role::Coordinator);
+        let coordinator = members.iter().find(|member| member.role == Role::Coordinator);
         let is_coordinator = match coordinator {
-            Some(it) => client.request(NodeRequest::Identity)? == Reply::Identity(it.id.clone()),
+            Some(known) => {
+                client.request(NodeRequest::Identity)? == Reply::Identity(known.id.clone())
+            }
             None => false,
         };
         // Without a quorum, the reads would outlast the scrape.
         let can_read = is_coordinator && log.as_ref().is_some_and(|log| log.has_quorum);
-        let count = |state| members.iter().filter(|it| it.state == state).count();
+        let count = |state| members.iter().filter(|member| member.state == state).count();
         Ok(NodeSnapshot {
             counters,
             stored_bytes: if is_member { self.stored_bytes(client)? } else { 0 },

@@ -133,7 +133,7 @@ impl Server {
             Err(HeadError::Rejected(response)) => Err(response),
             Err(HeadError::Io(error)) => return Err(error),
         };
-        let is_head = request.as_ref().is_ok_and(|it| it.method == Method::Head);
+        let is_head = request.as_ref().is_ok_and(|request| request.method == Method::Head);
         let answer = request.and_then(|request| {
             let clearance = self.auth.authorize(&request, info)?;
             // Pausing and resuming take no body.

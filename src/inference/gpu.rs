@@ -141,5 +141,7 @@ fn load_library(name: impl AsRef<Path>) -> bool {
 /// Returns the path of a provider's own library, which only ONNX Runtime may load.
 fn find_library(name: &str) -> Option<PathBuf> {
     let directories = std::env::var_os("LD_LIBRARY_PATH")?;
-    std::env::split_paths(&directories).map(|it| it.join(name)).find(|path| path.is_file())
+    std::env::split_paths(&directories)
+        .map(|directory| directory.join(name))
+        .find(|path| path.is_file())
 }

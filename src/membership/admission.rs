@@ -129,7 +129,7 @@ impl Membership {
         let numbered = taken.as_str().rsplit_once('-');
         let base = numbered.filter(|(base, number)| {
             number.parse::<u32>().is_ok()
-                && NodeId::new(base).is_ok_and(|it| self.is_name_taken(&it))
+                && NodeId::new(base).is_ok_and(|id| self.is_name_taken(&id))
         });
         let base = base.map_or(taken.as_str(), |(base, _)| base);
         let names = (2..=u32::MAX).map(|number| {

@@ -44,7 +44,7 @@ impl Membership {
         let has_room = self.divergent_views.len() < DIVERGENT_VIEWS_MAX;
         // A sync with an unknown member is due immediately.
         let since = if unknown { now - config::SYNC_AFTER } else { now };
-        let known = self.divergent_views.get(&sender.node).map(|it| it.since);
+        let known = self.divergent_views.get(&sender.node).map(|divergence| divergence.since);
         if has_room || known.is_some() {
             let since = known.unwrap_or(since);
             let addr = from;
@@ -54,7 +54,7 @@ impl Membership {
     }
 
     pub(super) fn sync_due(&self) -> Option<Time> {
-        let since = self.divergent_views.values().map(|it| it.since).min()?;
+        let since = self.divergent_views.values().map(|divergence| divergence.since).min()?;
         (!self.is_exchanging(ExchangePurpose::Sync)).then(|| since + config::SYNC_AFTER)
     }
 

@@ -277,7 +277,7 @@ impl Detector {
         let Some(target) = target_mut(&mut self.targets, server) else {
             return;
         };
-        let Some(probe) = target.probe.take_if(|it| it.sequence == sequence) else {
+        let Some(probe) = target.probe.take_if(|probe| probe.sequence == sequence) else {
             return;
         };
         target.failed_at = None;
@@ -310,7 +310,7 @@ impl Detector {
         let Some(target) = target_mut(&mut self.targets, server) else {
             return;
         };
-        let Some(probe) = target.probe.as_mut().filter(|it| it.sequence == sequence) else {
+        let Some(probe) = target.probe.as_mut().filter(|probe| probe.sequence == sequence) else {
             return;
         };
         probe.refused += 1;
@@ -325,8 +325,8 @@ impl Detector {
     /// Handles a TCP probe whose connection broke. If the target has just closed another one, it is
     /// probably exiting with its listener still open, and will refuse the next attempt.
     pub(crate) fn handle_broken_connection(&mut self, now: Time, server: &ServerId, sequence: u64) {
-        let probe = target_mut(&mut self.targets, server).and_then(|it| it.probe.as_mut());
-        if let Some(probe) = probe.filter(|it| it.sequence == sequence && it.urgent) {
+        let probe = target_mut(&mut self.targets, server).and_then(|target| target.probe.as_mut());
+        if let Some(probe) = probe.filter(|probe| probe.sequence == sequence && probe.urgent) {
             probe.connect_at = now + RECONNECT_DELAY;
         }
     }
@@ -456,7 +456,7 @@ fn target_mut<'a>(
     targets: &'a mut BTreeMap<NodeId, ProbeTarget>,
     server: &ServerId,
 ) -> Option<&'a mut ProbeTarget> {
-    targets.get_mut(&server.node).filter(|it| it.server == *server)
+    targets.get_mut(&server.node).filter(|target| target.server == *server)
 }
 
 fn next_sequence(last: &mut u64) -> u64 {

@@ -285,7 +285,7 @@ impl Membership {
             joining: JoinState::default(),
             contacts: Contacts {
                 knows_others: me.members.len() > 1,
-                former_members: me.members.into_iter().filter(|it| *it != addr).collect(),
+                former_members: me.members.into_iter().filter(|other| *other != addr).collect(),
                 ..Contacts::default()
             },
             rng: Rng::new(seed),
@@ -623,7 +623,7 @@ impl Membership {
     }
 
     fn is_exchanging(&self, purpose: ExchangePurpose) -> bool {
-        self.exchanges.values().any(|it| it.purpose == purpose)
+        self.exchanges.values().any(|exchange| exchange.purpose == purpose)
     }
 
     fn expire_exchanges(&mut self, now: Time) {

@@ -367,7 +367,7 @@ fn indirect_probe_uses_no_further_helpers() {
         detector.monitor(now, std::slice::from_ref(&target), &mut Rng::new(1));
         detector.probe_now(now, &target, true, requester);
         let mut actions = run_due(&mut detector, now).into_iter();
-        actions.any(|it| matches!(it, Action::RequestIndirectProbes { .. }))
+        actions.any(|action| matches!(action, Action::RequestIndirectProbes { .. }))
     };
     assert!(asks(None), "this node's own connection was closed");
     assert!(!asks(Some(Requester { node: name("other"), addr: addr(1), sequence: 5 })));
@@ -469,9 +469,9 @@ fn a_new_successor_is_pinged_in_the_same_step_as_the_removal() {
     let failed = failed(order[1].as_str());
     send_updates(&mut membership, now, vec![Update::about_self(&failed)]);
     let mut pinged = sent(&mut membership);
-    pinged.retain(|it| matches!(it.message, Message::Ping { .. }));
+    pinged.retain(|sent| matches!(sent.message, Message::Ping { .. }));
     let last = RecipientTag::of(membership.cluster().unwrap(), Some(&order[3]));
-    assert!(pinged.iter().any(|it| it.to == last), "{pinged:?}");
+    assert!(pinged.iter().any(|sent| sent.to == last), "{pinged:?}");
 }
 
 /// Returns the datagrams that `membership` has sent since the last call.

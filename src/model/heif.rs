@@ -285,7 +285,7 @@ mod tests {
         if check_installed() == Err(HeifError::NotInstalled) {
             return test_support::skipped("libheif is not installed");
         }
-        let image = decode(include_bytes!("../../data/fixtures/half-red.heic"), |it| it)
+        let image = decode(include_bytes!("../../data/fixtures/half-red.heic"), |size| size)
             .expect("a good file");
         assert_eq!(image.dimensions(), (16, 8));
         let [red, transparent] = [2, 13].map(|column| image.get_pixel(column, 4).0);

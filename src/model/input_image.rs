@@ -47,7 +47,8 @@ impl InputImage<'_> {
     pub fn of_crop(pixels: Vec<u8>, geometry: Geometry, input: &InputSpec) -> Option<Self> {
         let (width, height) = input.tensor_size(geometry.size());
         let area = height as usize * width as usize;
-        let channels = [1, 3].into_iter().find(|it| usize::from(*it) * area == pixels.len())?;
+        let channels =
+            [1, 3].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
         let layout = Layout { height, width, samples: Samples::Pixels(channels) };
         Some(InputImage { layout, bytes: pixels.into() })
     }

@@ -89,7 +89,8 @@ mod base64_rows {
         output: S,
     ) -> Result<S::Ok, S::Error> {
         output.collect_seq(matrix.outer_iter().map(|row| {
-            BASE64_STANDARD.encode(Vec::from_iter(row.iter().flat_map(|it| it.to_le_bytes())))
+            BASE64_STANDARD
+                .encode(Vec::from_iter(row.iter().flat_map(|weight| weight.to_le_bytes())))
         }))
     }
 

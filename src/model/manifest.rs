@@ -356,8 +356,13 @@ impl Manifest {
     }
 
     fn check_zero_shot(&self) -> Result<(), FieldError> {
-        let mut means = self.zero_shot.iter().flat_map(|it| [&it.image_mean, &it.text_mean]);
-        if means.all(|mean| self.head_takes(mean.len()) && mean.iter().all(|it| it.is_finite())) {
+        let mut means = self
+            .zero_shot
+            .iter()
+            .flat_map(|calibration| [&calibration.image_mean, &calibration.text_mean]);
+        if means
+            .all(|mean| self.head_takes(mean.len()) && mean.iter().all(|value| value.is_finite()))
+        {
             Ok(())
         } else {
             Err(FieldError::HeadMismatch)

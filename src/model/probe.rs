@@ -46,8 +46,9 @@ impl Probe {
     ) -> Probe {
         Probe {
             head: LinearHead::train(embeddings, labels, label_embeddings),
-            support: calibration
-                .and_then(|it| fit_support(embeddings, labels, label_embeddings, it)),
+            support: calibration.and_then(|calibration| {
+                fit_support(embeddings, labels, label_embeddings, calibration)
+            }),
         }
     }
 }
@@ -71,12 +72,13 @@ fn fit_support(
     calibration: &Calibration,
 ) -> Option<LinearHead> {
     let classes = label_embeddings.nrows();
-    let has_name = |class: &usize| label_embeddings.row(*class).iter().any(|it| *it != 0.0);
+    let has_name = |class: &usize| label_embeddings.row(*class).iter().any(|value| *value != 0.0);
     let named: Vec<usize> = (0..classes).filter(has_name).collect();
     let mut support = calibration.search_head(&label_embeddings.select(Axis(0), &named));
     let image_mean = aview1(&calibration.image_mean);
     for class in 0..classes {
-        let members: Vec<usize> = (0..labels.len()).filter(|it| labels[*it] == class).collect();
+        let members: Vec<usize> =
+            (0..labels.len()).filter(|index| labels[*index] == class).collect();
         let examples = embeddings.select(Axis(0), &members) - image_mean;
         let threshold = PROJECTION_FRACTION * typical_projection(&examples)?;
         let direction = unit(examples.sum_axis(Axis(0)));
@@ -122,7 +124,7 @@ mod tests {
     fn outliers(axes: &[usize], names: &Array2<f32>) -> Vec<bool> {
         let zeros = vec![0.0; DIMENSIONS];
         let calibration = Calibration { image_mean: zeros.clone(), text_mean: zeros };
-        let labels: Vec<usize> = (0..axes.len()).map(|it| 2 * it / axes.len()).collect();
+        let labels: Vec<usize> = (0..axes.len()).map(|index| 2 * index / axes.len()).collect();
         let probe = Probe::train(&embeddings(axes, 1), &labels, names, Some(&calibration));
         let detected = detect_outliers(probe.support.as_ref(), &embeddings(&[0, 1, 20], 2));
         detected.iter().map(Option::is_some).collect()

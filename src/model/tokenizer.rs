@@ -95,7 +95,7 @@ impl Tokenizer {
         }
         let bytes = segment.iter().collect::<String>().into_bytes();
         let byte = |byte| self.pieces.get(&format!("<0x{byte:02X}>"));
-        bytes.into_iter().filter_map(byte).map(|it| it.0).collect()
+        bytes.into_iter().filter_map(byte).map(|byte_piece| byte_piece.0).collect()
     }
 }
 
@@ -130,8 +130,8 @@ mod tests {
         let tokenizer = Tokenizer::parse(vocabulary).expect("valid");
         let encode = |text: &str| {
             let ids = tokenizer.encode(text).ids;
-            let end = ids.iter().position(|it| *it == EOS).expect("an end-of-sequence token");
-            assert!(ids[end..].iter().all(|it| *it == EOS));
+            let end = ids.iter().position(|id| *id == EOS).expect("an end-of-sequence token");
+            assert!(ids[end..].iter().all(|id| *id == EOS));
             ids[..end].to_vec()
         };
         assert_eq!(encode("A  rose!"), [2, 4]);

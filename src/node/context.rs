@@ -137,7 +137,7 @@ impl Context {
         }
         let located = versions.iter().map(|record| self.locate_version(record));
         let located: Vec<LocatedVersion> = located.collect();
-        let lost = located.iter().position(|it| it.file.holders.is_empty());
+        let lost = located.iter().position(|version| version.file.holders.is_empty());
         match lost.map(|at| versions[at]) {
             Some(record) => {
                 let holders = record.replicas.iter();

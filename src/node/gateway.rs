@@ -156,7 +156,7 @@ impl Node {
         let raft = &self.ctx.raft;
         let view = &self.ctx.view;
         let is_missing = |voter: &&ServerId| {
-            view.live_member(voter).is_none_or(|it| it.health.disk == DiskState::Hanging)
+            view.live_member(voter).is_none_or(|member| member.health.disk == DiskState::Hanging)
         };
         let missing = raft.voters().iter().filter(is_missing);
         let mut missing: BTreeSet<NodeId> = missing.map(|voter| voter.node.clone()).collect();

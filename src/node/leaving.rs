@@ -135,16 +135,23 @@ impl Node {
     fn needed_replicas(&self) -> NeededReplicas {
         let me = &self.ctx.me;
         let view = &self.ctx.view;
-        let staying =
-            view.members.values().filter(|it| it.node != me.node && it.retains_replicas()).count();
+        let staying = view
+            .members
+            .values()
+            .filter(|member| member.node != me.node && member.retains_replicas())
+            .count();
         let mut needed = NeededReplicas::default();
         for record in self.ctx.state.catalog.held_by(me) {
             let others = || {
-                record.replicas.iter().filter(|it| *it != me).filter_map(|it| view.live_member(it))
+                record
+                    .replicas
+                    .iter()
+                    .filter(|replica| *replica != me)
+                    .filter_map(|replica| view.live_member(replica))
             };
-            let is_sole_replica = others().all(|it| it.health.disk == DiskState::Hanging);
+            let is_sole_replica = others().all(|member| member.health.disk == DiskState::Hanging);
             needed.sole_replicas += usize::from(is_sole_replica);
-            if others().filter(|it| it.retains_replicas()).count() < REPLICAS.min(staying) {
+            if others().filter(|member| member.retains_replicas()).count() < REPLICAS.min(staying) {
                 needed.under_replicated += 1;
                 needed.bytes += record.blob.bytes;
             }

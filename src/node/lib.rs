@@ -232,7 +232,9 @@ impl Node {
             NodeEvent::Disk(state) => self.disk = state,
             NodeEvent::SlowLink(is_slow) => self.is_slow = is_slow,
             NodeEvent::PageRead { job, first, files } => {
-                self.with_coordinator(|it, ctx| it.handle_page(ctx, job, first, files))
+                self.with_coordinator(|coordinator, ctx| {
+                    coordinator.handle_page(ctx, job, first, files)
+                })
             }
             NodeEvent::SourceChecked { job, access } => {
                 if self.worker.sources.handle_checked(now, job, access) {
@@ -318,7 +320,7 @@ impl Node {
     /// rule that out; other nodes return true. For tests and the simulator.
     pub fn may_list(&self, blob: &BlobId) -> bool {
         let coordinator = self.coordinator.as_ref();
-        coordinator.is_none_or(|it| it.may_list(&self.ctx.state, blob))
+        coordinator.is_none_or(|coordinator| coordinator.may_list(&self.ctx.state, blob))
     }
 
     /// Checks the node's internal consistency.
@@ -434,9 +436,9 @@ impl Node {
 
     fn handle_scheduler_message(&mut self, from: ServerId, message: SchedulerMessage) {
         match message {
-            SchedulerMessage::WorkerReport(report) => {
-                self.with_coordinator(|it, ctx| it.handle_worker_report(ctx, &from, report))
-            }
+            SchedulerMessage::WorkerReport(report) => self.with_coordinator(|coordinator, ctx| {
+                coordinator.handle_worker_report(ctx, &from, report)
+            }),
             SchedulerMessage::Assign(assignment) => {
                 if self.worker.accept(self.ctx.now, &from.node, &assignment) {
                     self.ctx.outputs.push_back(Output::Run(assignment));
@@ -447,12 +449,12 @@ impl Node {
                     self.ctx.outputs.push_back(Output::List(request));
                 }
             }
-            SchedulerMessage::Listed(request, page) => {
-                self.with_coordinator(|it, ctx| it.handle_listed(ctx, &from.node, &request, *page))
-            }
+            SchedulerMessage::Listed(request, page) => self.with_coordinator(|coordinator, ctx| {
+                coordinator.handle_listed(ctx, &from.node, &request, *page)
+            }),
             SchedulerMessage::Lookup(request) => self.writers.handle_lookup(from, request),
             SchedulerMessage::LookupReply(reply) => {
-                self.with_coordinator(|it, _| it.handle_lookup_reply(reply))
+                self.with_coordinator(|coordinator, _| coordinator.handle_lookup_reply(reply))
             }
         }
     }
@@ -486,10 +488,11 @@ impl Node {
         };
         let hanging = members().filter(hangs).map(Member::server_id).collect();
         self.ctx.raft.handle_stalled_disks(hanging);
-        let slow = members().filter(|it| it.health.is_slow && view.should_avoid(it));
+        let slow = members().filter(|member| member.health.is_slow && view.should_avoid(member));
         self.ctx.raft.handle_slow_links(slow.map(Member::server_id).collect());
         for (node, Member { health: new, .. }) in &view.members {
-            let old = self.ctx.view.members.get(node).map(|it| it.health).unwrap_or_default();
+            let old =
+                self.ctx.view.members.get(node).map(|member| member.health).unwrap_or_default();
             if new.disk != old.disk {
                 log::warn!("the disk of {node} {}", new.disk);
             }

@@ -45,7 +45,9 @@ impl Node {
                 {
                     leaving.handle_pull_progress(self.ctx.now, *bytes);
                 }
-                self.with_coordinator(|it, ctx| it.handle_sdfs_report(ctx, from, report))
+                self.with_coordinator(|coordinator, ctx| {
+                    coordinator.handle_sdfs_report(ctx, from, report)
+                })
             }
         }
     }
@@ -53,8 +55,9 @@ impl Node {
     /// Reports pull progress to the coordinator and to leaving members, which extend their
     /// deadlines while data is moving.
     pub(super) fn handle_fetch_progress(&mut self, bytes: u64) {
-        let leaving = self.ctx.view.members.values().filter(|it| it.health.is_leaving);
-        let waiting = leaving.map(|it| it.server_id()).chain(self.ctx.raft.leader().cloned());
+        let leaving = self.ctx.view.members.values().filter(|member| member.health.is_leaving);
+        let waiting =
+            leaving.map(|member| member.server_id()).chain(self.ctx.raft.leader().cloned());
         for server in BTreeSet::from_iter(waiting) {
             self.ctx.send(server, PeerMessage::Sdfs(SdfsMessage::PullProgress(bytes)));
         }

@@ -34,7 +34,8 @@ impl Node {
             return;
         }
         let catalog = &self.ctx.state.catalog;
-        self.discarded.retain(|it| !catalog.has_ever_contained(it.version, &it.file.blob));
+        self.discarded
+            .retain(|located| !catalog.has_ever_contained(located.version, &located.file.blob));
         if self.discarded.is_empty() {
             return;
         }

@@ -29,7 +29,9 @@ impl Node {
     pub(super) fn advance_stop(&mut self) {
         let ctx = &mut self.ctx;
         let can_stop = !ctx.raft.may_be_needed_for_quorum() || ctx.view.storage_nodes().count() < 2;
-        if let Some(client) = ctx.stopping.take_if(|it| can_stop || it.deadline <= ctx.now) {
+        if let Some(client) =
+            ctx.stopping.take_if(|stopping| can_stop || stopping.deadline <= ctx.now)
+        {
             ctx.reply(client.token, Reply::Done);
         }
     }

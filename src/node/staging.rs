@@ -44,15 +44,15 @@ impl Staging {
     /// [`Refusal::Busy`] if there is no room for the new ones.
     pub(crate) fn add(&mut self, now: Time, exchange: Exchange) -> Result<Exchange, Refusal> {
         let Exchange { job, staged, images, cursor } = exchange;
-        let known = self.jobs.get(&job).map_or(0, |it| it.count);
+        let known = self.jobs.get(&job).map_or(0, |staged| staged.count);
         let total = u32::try_from(staged as usize + images.len()).ok();
         let total = total.filter(|_| staged <= known).ok_or(Refusal::InputsLost(job))?;
         // A repeated request contains images that are already here.
         let new = images.get((known - staged) as usize..).unwrap_or_default();
         let new_bytes: usize = new.iter().map(|image| image.bytes.len()).sum();
         let held = || self.jobs.values();
-        if held().map(|it| it.bytes).sum::<usize>() + new_bytes > BYTES_MAX
-            || held().map(|it| it.images.len()).sum::<usize>() + new.len() > IMAGES_MAX
+        if held().map(|staged| staged.bytes).sum::<usize>() + new_bytes > BYTES_MAX
+            || held().map(|staged| staged.images.len()).sum::<usize>() + new.len() > IMAGES_MAX
         {
             return Err(Refusal::Busy);
         }

@@ -239,7 +239,7 @@ impl ReplicatedState {
     /// Returns the unfinished job that owns one of these files as its result file, if any.
     fn unfinished_owner(&self, names: &[FileName]) -> Option<JobId> {
         let mut jobs = names.iter().filter_map(FileName::job);
-        jobs.find(|job| self.jobs.unfinished().any(|it| it.id == *job))
+        jobs.find(|job| self.jobs.unfinished().any(|unfinished| unfinished.id == *job))
     }
 
     fn apply_job(&mut self, change: JobCommand) -> Result<ApplyOutcome, Refusal> {
@@ -281,7 +281,7 @@ impl ReplicatedState {
             JobCommand::Release(job) => {
                 self.jobs
                     .job(job)
-                    .filter(|it| it.is_ephemeral())
+                    .filter(|record| record.is_ephemeral())
                     .ok_or(Refusal::UnknownJob(job))?;
                 self.jobs.control(job, JobControl::Cancel)?;
             }
@@ -383,7 +383,7 @@ impl ReplicatedState {
     fn complete(&mut self, job: JobId, at: WallTime, summary: Option<UploadedFile>) {
         let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
         let models = self.jobs.model_blobs();
-        let listing = self.jobs.job(job).and_then(|it| it.inputs.listing());
+        let listing = self.jobs.job(job).and_then(|record| record.inputs.listing());
         let pages = listing.into_iter().flat_map(|listing| &listing.pages);
         let pages = pages.map(|page| page_name(job, page.first)).collect();
         if !self.jobs.complete(job, at) {
@@ -427,7 +427,7 @@ impl ReplicatedState {
     }
 
     fn unknown_model(&self, model: &ModelName) -> Refusal {
-        let known = self.jobs.models().map(|it| it.model.name.clone());
+        let known = self.jobs.models().map(|entry| entry.model.name.clone());
         Refusal::UnknownModel { model: model.to_string(), known: known.collect() }
     }
 
@@ -653,9 +653,9 @@ mod tests {
         let mut state = populated_state();
         for _ in 0..2 {
             let job = submit(&mut state);
-            assert_eq!(state.catalog.record(&blob(1, 0)).map(|it| it.pins), Some(1));
+            assert_eq!(state.catalog.record(&blob(1, 0)).map(|record| record.pins), Some(1));
             end(&mut state, job);
-            assert_eq!(state.catalog.record(&blob(1, 0)).map(|it| it.pins), Some(0));
+            assert_eq!(state.catalog.record(&blob(1, 0)).map(|record| record.pins), Some(0));
         }
     }
 }

@@ -88,7 +88,8 @@ impl Writers {
     pub(crate) fn handle_report(&mut self, ctx: &Context, report: WriterReport) {
         let WriterReport { job, mut status, earlier } = report;
         let record = self.records.get_mut(&job);
-        let Some(record) = record.filter(|it| it.orders.generation == status.generation) else {
+        let Some(record) = record.filter(|record| record.orders.generation == status.generation)
+        else {
             return;
         };
         record.reported_at = ctx.now;

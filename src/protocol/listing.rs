@@ -355,10 +355,11 @@ pub fn normalize_root(path: &str) -> Option<String> {
         let is_bucket =
             |name: &str| name.starts_with(char::is_alphanumeric) && name.chars().all(is_name);
         let is_valid = components.next().is_some_and(is_bucket)
-            && components.all(|it| !matches!(it, "." | ".."));
+            && components.all(|component| !matches!(component, "." | ".."));
         return is_valid.then(|| path.trim_end_matches('/').into());
     }
-    let components = path.strip_prefix('/')?.split('/').filter(|it| !matches!(*it, "" | "."));
+    let components =
+        path.strip_prefix('/')?.split('/').filter(|component| !matches!(*component, "" | "."));
     let components: Vec<&str> = components.collect();
     (!components.contains(&"..")).then(|| format!("/{}", components.join("/")))
 }

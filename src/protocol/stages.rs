@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     fn bottleneck(millis: [u64; 4]) -> Option<Stage> {
-        StageTimes { micros: millis.map(|it| it * 1_000), is_on_gpu: false }.bottleneck()
+        StageTimes { micros: millis.map(|milli| milli * 1_000), is_on_gpu: false }.bottleneck()
     }
 
     #[test]

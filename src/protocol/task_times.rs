@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn buckets_are_cumulative_and_include_their_bound() {
         let mut times = TaskTimes::default();
-        [5, 6, 100_000].into_iter().for_each(|it| times.add(Duration::from_millis(it)));
+        [5, 6, 100_000].into_iter().for_each(|millis| times.add(Duration::from_millis(millis)));
         let counts: Vec<u64> = times.buckets().map(|(_, tasks)| tasks).collect();
         assert_eq!([counts[0], counts[1], counts[counts.len() - 1], times.count], [1, 2, 2, 3]);
         assert_eq!(times.sum, Duration::from_millis(100_011));

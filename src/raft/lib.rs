@@ -104,7 +104,7 @@ pub struct PersistentState {
 impl PersistentState {
     /// Returns the index of the last entry covered by the snapshot, or 0 if there is none.
     pub fn snapshot_index(&self) -> Index {
-        self.snapshot.as_ref().map_or(Index(0), |it| it.index)
+        self.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index)
     }
 
     /// Returns the index of the last entry, including those covered by the snapshot.

@@ -126,5 +126,5 @@ fn the_commit_index_is_written_when_idle_and_known_after_a_restart() {
     };
     let mut raft = Raft::new(Config::default(), server(1), recovered, 7, Time(0));
     let applied = |output: &Output| matches!(output, Output::Apply(_));
-    assert_eq!(outputs(&mut raft).iter().filter(|it| applied(it)).count(), 2);
+    assert_eq!(outputs(&mut raft).iter().filter(|output| applied(output)).count(), 2);
 }

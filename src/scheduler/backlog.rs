@@ -333,7 +333,7 @@ impl Backlog {
     fn fresh(&self, node: &NodeId) -> impl Iterator<Item = u32> {
         static NONE: VecDeque<u32> = VecDeque::new();
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_)));
-        let oldest = waiting.filter_map(BTreeSet::first).min().map_or(0, |it| *it);
+        let oldest = waiting.filter_map(BTreeSet::first).min().map_or(0, |input| *input);
         let horizon = oldest.saturating_add((REORDER_WINDOWS * self.window) as u32);
         let is_near = move |input: &u32| *input < horizon;
         let local = self.local.get(node).unwrap_or(&NONE);
@@ -466,7 +466,7 @@ impl Backlog {
     /// Checks that every input without a row is accounted for, and that the running ones match
     /// `on_time`, which counts the on-time tasks of each input.
     pub(super) fn check_invariants(&self, job: &Job, on_time: &BTreeMap<u32, u32>) {
-        for input in (0..job.total as u32).filter(|it| self.needs_row(job, *it)) {
+        for input in (0..job.total as u32).filter(|input| self.needs_row(job, *input)) {
             let state = self.states.get(&input);
             let tasks = on_time.get(&input);
             let is_consistent = match state {

@@ -116,7 +116,7 @@ impl Scheduler {
             return None;
         }
         let backlog = &self.jobs[&task.job].backlog;
-        let inputs = task.inputs.iter().copied().filter(|it| backlog.may_speculate(*it));
+        let inputs = task.inputs.iter().copied().filter(|input| backlog.may_speculate(*input));
         self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holders)
     }
 
@@ -142,7 +142,8 @@ impl Scheduler {
         if !std::mem::take(&mut self.competition_stale) {
             return;
         }
-        let with_work: Vec<&ActiveJob> = self.jobs.values().filter(|it| it.has_work()).collect();
+        let with_work: Vec<&ActiveJob> =
+            self.jobs.values().filter(|active| active.has_work()).collect();
         let is_working = |node: &WorkerRecord| with_work.iter().any(|active| node.can_run(active));
         let working = Vec::from_iter(self.nodes.iter().filter(|(_, node)| is_working(node)));
         let mut entering = Vec::new();
@@ -327,7 +328,8 @@ impl ActiveJob {
         nodes: usize,
         is_alone: bool,
     ) -> usize {
-        let parallelism = usize::from(record.status.as_ref().map_or(1, |it| it.parallelism.max(1)));
+        let parallelism =
+            usize::from(record.status.as_ref().map_or(1, |status| status.parallelism.max(1)));
         let query = self.query_time(node);
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;

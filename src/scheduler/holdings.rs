@@ -35,8 +35,8 @@ impl Holdings {
 
     /// Tells the backlog who holds the inputs that have just `opened`.
     pub(crate) fn hand_over(&self, job: &Job, opened: Range<u32>, backlog: &mut Backlog) {
-        for (inputs, holder) in self.0.values().filter(|(it, _)| opened.contains(&it.start)) {
-            let inputs = inputs.clone().filter(|it| *it < opened.end && !job.has_row(*it));
+        for (inputs, holder) in self.0.values().filter(|(range, _)| opened.contains(&range.start)) {
+            let inputs = inputs.clone().filter(|input| *input < opened.end && !job.has_row(*input));
             backlog.set_holder(inputs, holder);
         }
     }

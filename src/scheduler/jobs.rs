@@ -199,7 +199,8 @@ impl Jobs {
     /// Iterates over the unfinished jobs whose destination is `root`, or is inside or around it.
     pub fn writing_to<'a>(&'a self, root: &'a str) -> impl Iterator<Item = &'a Job> {
         let overlaps = move |other: &str| is_below(root, other) || is_below(other, root);
-        self.unfinished().filter(move |job| job.spec.parts().is_some_and(|it| overlaps(&it.root)))
+        self.unfinished()
+            .filter(move |job| job.spec.parts().is_some_and(|parts| overlaps(&parts.root)))
     }
 
     /// Cancels `job` for this `reason`, unless it is cancelled or about to end.

@@ -315,9 +315,9 @@ impl ActiveJob {
     /// has finished none. Returns `None` before the first result.
     fn query_time(&self, node: &NodeId) -> Option<Duration> {
         let own = self.node_stats.get(node);
-        own.and_then(|it| it.elapsed.checked_div(it.queries)).or_else(|| {
-            let elapsed: Duration = self.node_stats.values().map(|it| it.elapsed).sum();
-            elapsed.checked_div(self.node_stats.values().map(|it| it.queries).sum())
+        own.and_then(|stats| stats.elapsed.checked_div(stats.queries)).or_else(|| {
+            let elapsed: Duration = self.node_stats.values().map(|stats| stats.elapsed).sum();
+            elapsed.checked_div(self.node_stats.values().map(|stats| stats.queries).sum())
         })
     }
 }
@@ -408,7 +408,7 @@ impl Scheduler {
 
     /// Returns the nodes that this leader has assigned a task of `job` in the last 10 s.
     fn assigned_recently(&self, job: JobId, now: Time) -> BTreeSet<NodeId> {
-        let work = self.jobs.get(&job).into_iter().flat_map(|it| &it.node_stats);
+        let work = self.jobs.get(&job).into_iter().flat_map(|active| &active.node_stats);
         let recent = work.filter(|(_, work)| now.since(work.last_assigned) < ASSIGNED_WINDOW);
         recent.map(|(node, _)| node.clone()).collect()
     }
@@ -502,7 +502,8 @@ impl Scheduler {
         let late = self.tasks().filter(|(_, task)| is_due(task));
         for node in late.map(|(node, _)| node.clone()).collect::<Vec<_>>() {
             let record = self.nodes.get_mut(&node);
-            let task = record.and_then(|it| it.task.as_mut()).expect("the node has a late task");
+            let task =
+                record.and_then(|record| record.task.as_mut()).expect("the node has a late task");
             task.late = true;
             let job = task.job;
             let inputs = task.inputs.clone();

@@ -130,7 +130,9 @@ impl Lister {
 
     /// Returns whether the first page waits for nodes that share the directory to check it.
     fn awaits_checks(&mut self, now: Time, job: &Job, nodes: &Nodes, timer: &mut Timer) -> bool {
-        let Some(listing) = job.inputs.listing().filter(|it| it.is_new()) else { return false };
+        let Some(listing) = job.inputs.listing().filter(|listing| listing.is_new()) else {
+            return false;
+        };
         let is_unchecked = |node: &WorkerRecord| {
             node.access(job.id).is_none() && listing.source.is_within(node.shares())
         };
@@ -173,10 +175,11 @@ impl Lister {
         if self.committing.is_some() || !self.next_commit.is_due(now, timer) {
             return None;
         }
-        let listed = self.pending.iter_mut().filter(|(_, it)| matches!(it.stage, Stage::Listed(_)));
+        let listed =
+            self.pending.iter_mut().filter(|(_, page)| matches!(page.stage, Stage::Listed(_)));
         let asked = self.lookup.as_ref().map(|lookup| lookup.id);
-        let (id, pending) =
-            listed.min_by_key(|(id, it)| (Some(**id) != asked, holdings.page_count(&it.node)))?;
+        let (id, pending) = listed
+            .min_by_key(|(id, page)| (Some(**id) != asked, holdings.page_count(&page.node)))?;
         let listing = job.inputs.listing()?;
         if let Stage::Listed(page) = &pending.stage
             && listing.source.selection.is_repeated()
@@ -366,8 +369,8 @@ fn broken_listing(job: JobId, nodes: &Nodes) -> Option<String> {
 /// Returns whether some nodes share the job's directory, and all of them find it unusable.
 fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
     let answers = || nodes.values().map(|node| node.access(job));
-    answers().all(|it| matches!(it, Some(Access::Unusable(_) | Access::NotShared)))
-        && answers().any(|it| matches!(it, Some(Access::Unusable(_))))
+    answers().all(|access| matches!(access, Some(Access::Unusable(_) | Access::NotShared)))
+        && answers().any(|access| matches!(access, Some(Access::Unusable(_))))
 }
 
 /// Says why none of `nodes` can read the job's directory.
@@ -439,7 +442,8 @@ impl Scheduler {
         page: ListedPage,
     ) {
         self.handle_applied(jobs);
-        let readers = self.jobs.get(&asked.job).map(|it| self.readers(it)).unwrap_or_default();
+        let readers =
+            self.jobs.get(&asked.job).map(|active| self.readers(active)).unwrap_or_default();
         let (Some(job), Some(files)) = (jobs.job(asked.job), self.files.get_mut(&asked.job)) else {
             return;
         };
@@ -451,8 +455,10 @@ impl Scheduler {
             files.pages.insert(job, first, page.files.into());
             return self.refresh(jobs);
         }
-        let is_awaited = |it: &PendingPage| {
-            it.node == *node && it.cursor == asked.cursor && matches!(it.stage, Stage::Requested(_))
+        let is_awaited = |pending_page: &PendingPage| {
+            pending_page.node == *node
+                && pending_page.cursor == asked.cursor
+                && matches!(pending_page.stage, Stage::Requested(_))
         };
         let is_awaited = files.lister.pending.get(&asked.id).is_some_and(is_awaited);
         if !is_awaited || asked.lost_inputs.is_some() || !is_valid(listing, asked, &page) {
@@ -504,7 +510,8 @@ fn commit(job: &Job, id: CursorId, cursor: Cursor, page: ListedPage) -> Option<S
     };
     let is_last =
         listing.cursors.len() == 1 && findings.next.is_none() && findings.shards.is_empty();
-    let unchanged = findings.unchanged + job.writing.as_ref().map_or(0, |it| it.unchanged);
+    let unchanged =
+        findings.unchanged + job.writing.as_ref().map_or(0, |writing| writing.unchanged);
     if is_last && total == 0 && unchanged == 0 {
         return fail(describe_absence(listing, &findings.skipped));
     }

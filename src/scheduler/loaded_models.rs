@@ -120,7 +120,8 @@ impl LoadedModels {
                 return None;
             }
             let needed = jobs.unfinished().map(|job| &job.model);
-            let mut needed = needed.filter(|it| !self.loaded.contains_key(&it.key())).peekable();
+            let mut needed =
+                needed.filter(|model| !self.loaded.contains_key(&model.key())).peekable();
             self.complete_at = needed.peek().is_none().then(|| jobs.revision());
             let model = needed.find(|model| self.is_due(now, &model.key()))?;
             let Some(files) = locate(model) else {

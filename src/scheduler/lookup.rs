@@ -72,6 +72,8 @@ impl Lookup {
             }
             verdict.current_rows == 0
         });
-        page.findings.shards.retain(|_| verdicts.next().is_none_or(|it| it.current_rows == 0));
+        page.findings
+            .shards
+            .retain(|_| verdicts.next().is_none_or(|verdict| verdict.current_rows == 0));
     }
 }

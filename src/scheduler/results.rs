@@ -39,11 +39,13 @@ impl Scheduler {
         }
         let running = status.running.take();
         let token = status.token;
-        let is_as_capable =
-            |it: &WorkerStatus| it.models == status.models && it.sources == status.sources;
+        let is_as_capable = |earlier: &WorkerStatus| {
+            earlier.models == status.models && earlier.sources == status.sources
+        };
         let competition_stale = !record.status.as_ref().is_some_and(is_as_capable);
-        let has_same_writers =
-            |it: &WorkerStatus| it.writers == status.writers && it.writable == status.writable;
+        let has_same_writers = |earlier: &WorkerStatus| {
+            earlier.writers == status.writers && earlier.writable == status.writable
+        };
         self.files_stale |=
             competition_stale || !record.status.as_ref().is_some_and(has_same_writers);
         let previous = record.status.replace(status);
@@ -84,7 +86,8 @@ impl Scheduler {
     /// are ignored, because their inputs have been requeued.
     fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, result: TaskResult) {
         let record = self.nodes.get_mut(node);
-        let Some(task) = record.and_then(|it| it.task.take_if(|task| task.id == result.id)) else {
+        let Some(task) = record.and_then(|record| record.task.take_if(|task| task.id == result.id))
+        else {
             return;
         };
         self.wake();

@@ -253,7 +253,11 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
         labels: Vec::new(),
         labelled_files: job.inputs.labelled_files(),
         location: job.inputs.location()?,
-        rows: if job.writing.is_some() { table.map_or(0, |it| it.rows) } else { job.row_count },
+        rows: if job.writing.is_some() {
+            table.map_or(0, |table| table.rows)
+        } else {
+            job.row_count
+        },
         table,
         skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),
         is_complete: !job.cancelled,

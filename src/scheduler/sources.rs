@@ -59,7 +59,9 @@ impl Sources {
     fn follow(&mut self, jobs: &Jobs) {
         self.records.retain(|job, _| jobs.job(*job).is_some_and(|job| !job.may_end()));
         for job in jobs.unfinished().filter(|job| !job.may_end() && !job.awaits_destination()) {
-            let Some(source) = job.inputs.listing().map(|it| &it.source) else { continue };
+            let Some(source) = job.inputs.listing().map(|listing| &listing.source) else {
+                continue;
+            };
             let record = self.records.entry(job.id).or_default();
             if !source.is_within(&self.shares) {
                 record.access = Some(Access::NotShared);

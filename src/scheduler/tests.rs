@@ -274,7 +274,7 @@ impl Leader {
     /// next task.
     fn finish_task(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
         let task = self.tasks.remove(&node_id(name)).expect("a task");
-        let rows = task.inputs.iter().map(|it| (it.index, outcome.clone())).collect();
+        let rows = task.inputs.iter().map(|input| (input.index, outcome.clone())).collect();
         let id = task.id;
         let waited = self.waited;
         self.report(name, self.status(task.token + 1), Some(TaskResult::new(id, rows, waited)));
@@ -339,12 +339,12 @@ impl Leader {
 
     fn inputs(&self, name: char) -> Vec<u32> {
         let task = self.tasks.get(&node_id(name)).into_iter();
-        task.flat_map(|it| &it.inputs).map(|it| it.index).collect()
+        task.flat_map(|task| &task.inputs).map(|input| input.index).collect()
     }
 
     fn hints(&self, name: char) -> Vec<u32> {
         let hints = self.tasks[&node_id(name)].hints.iter();
-        hints.flat_map(|it| &it.inputs).map(|it| it.index).collect()
+        hints.flat_map(|hint| &hint.inputs).map(|input| input.index).collect()
     }
 
     fn rows(&self) -> Vec<(u32, LoggedRow)> {
@@ -355,7 +355,7 @@ impl Leader {
     /// Returns the warnings about nodes that `status` would print.
     fn warnings(&self) -> String {
         let late = self.scheduler.late_nodes(self.now).into_iter();
-        late.map(|it| format!("{} {}", it.name, it.reason)).collect()
+        late.map(|node| format!("{} {}", node.name, node.reason)).collect()
     }
 }
 
@@ -424,7 +424,7 @@ fn results_are_batched_and_the_last_are_proposed_immediately() {
     leader.wait(6);
     leader.succeed('a');
     let millis =
-        |tasks: &Vec<FinishedTask>| tasks.iter().map(|it| it.elapsed / 1_000_000).collect();
+        |tasks: &Vec<FinishedTask>| tasks.iter().map(|task| task.elapsed / 1_000_000).collect();
     let proposed: Vec<Vec<u64>> = leader.proposals.iter().map(millis).collect();
     assert_eq!(proposed, [vec![3, 4], vec![6]]);
 }
@@ -445,7 +445,7 @@ fn hints_are_sent_once_and_honored() {
 fn no_hints_for_inputs_that_other_nodes_get_first() {
     for (count, has_hints) in [(16, false), (18, true)] {
         let tasks = Leader::new(count, 2, "abcdef").tasks;
-        assert_eq!(tasks.values().any(|it| !it.hints.is_empty()), has_hints);
+        assert_eq!(tasks.values().any(|task| !task.hints.is_empty()), has_hints);
     }
 }
 

@@ -118,7 +118,10 @@ impl<'a> Situation<'a> {
 
 fn candidates<'a>(nodes: &'a Nodes, root: &'a str) -> impl Iterator<Item = &'a NodeId> {
     let may_write = |node: &WorkerRecord| {
-        node.status.iter().flat_map(|status| &status.writable).any(|it| is_below(root, it))
+        node.status
+            .iter()
+            .flat_map(|status| &status.writable)
+            .any(|writable| is_below(root, writable))
     };
     nodes.iter().filter(move |(_, node)| may_write(node)).map(|(name, _)| name)
 }
@@ -152,35 +155,41 @@ impl Supervisor {
     }
 
     /// Replaces a writer that is missing or failing, or ends the job if that cannot help.
-    fn remedy(&mut self, now: Time, it: &Situation, timer: &mut Timer) -> Option<JobCommand> {
-        if it.writer.is_some() && !it.is_failing() {
-            self.stranded.take_if(|_| it.status.is_some());
-            self.failing.take_if(|_| it.status.is_some());
+    fn remedy(
+        &mut self,
+        now: Time,
+        situation: &Situation,
+        timer: &mut Timer,
+    ) -> Option<JobCommand> {
+        if situation.writer.is_some() && !situation.is_failing() {
+            self.stranded.take_if(|_| situation.status.is_some());
+            self.failing.take_if(|_| situation.status.is_some());
             return None;
         }
-        if it.job.cancelled
+        if situation.job.cancelled
             && timer.has_passed(now, *self.stranded.get_or_insert(now) + CLOSING_PATIENCE)
         {
-            return Some(it.log(WriterEvent::Closed(None)));
+            return Some(situation.log(WriterEvent::Closed(None)));
         }
-        let Some(writer) = it.writer else { return it.assign_next() };
-        if let Some(WriterActivity::Denied(reason)) = it.activity()
-            && it.job.awaits_destination()
+        let Some(writer) = situation.writer else { return situation.assign_next() };
+        if let Some(WriterActivity::Denied(reason)) = situation.activity()
+            && situation.job.awaits_destination()
         {
             self.denials.insert(writer.clone(), format!("{writer} {reason}"));
-            let is_hopeless = it.candidates.iter().all(|node| self.denials.contains_key(*node));
+            let is_hopeless =
+                situation.candidates.iter().all(|node| self.denials.contains_key(*node));
             return if is_hopeless {
-                Some(it.give_up(&self.denials[writer]))
+                Some(situation.give_up(&self.denials[writer]))
             } else {
-                it.assign_next()
+                situation.assign_next()
             };
         }
-        if self.failing.take_if(|(generation, _)| *generation != it.generation).is_some() {
+        if self.failing.take_if(|(generation, _)| *generation != situation.generation).is_some() {
             self.replaced += 1;
         }
-        let (_, since) = *self.failing.get_or_insert((it.generation, now));
+        let (_, since) = *self.failing.get_or_insert((situation.generation, now));
         let patience = PATIENCE * (1 << self.replaced.min(PATIENCE_DOUBLINGS_MAX));
-        timer.has_passed(now, since + patience).then(|| it.assign_next())?
+        timer.has_passed(now, since + patience).then(|| situation.assign_next())?
     }
 }
 
@@ -213,7 +222,8 @@ impl Scheduler {
     pub(crate) fn explain_slow_writer(&self, job: &Job) -> Option<String> {
         let writer = Situation::new(job, &self.nodes)?.writer?;
         let root = &job.spec.parts()?.root;
-        let awaits_lookup = self.files.get(&job.id).is_some_and(|it| it.lister.awaits_lookup());
+        let awaits_lookup =
+            self.files.get(&job.id).is_some_and(|files| files.lister.awaits_lookup());
         let work = if job.awaits_destination() || awaits_lookup {
             "reading the earlier parts in"
         } else if job.is_final() || job.is_ahead_of_writer() {

@@ -114,11 +114,11 @@ impl Datasets {
             let dataset = self.complete.get(name);
             DatasetInfo {
                 dataset: name.clone(),
-                files: dataset.map_or(0, |it| it.blobs.len()),
-                bytes: dataset.map_or(0, |it| it.bytes),
-                labelled: dataset.map_or(0, |it| it.truths.iter().flatten().count()),
-                classes: dataset.map_or(0, |it| it.classes.len()),
-                unfinished: self.drafts.get(name).map(|it| it.dataset.blobs.len()),
+                files: dataset.map_or(0, |dataset| dataset.blobs.len()),
+                bytes: dataset.map_or(0, |dataset| dataset.bytes),
+                labelled: dataset.map_or(0, |dataset| dataset.truths.iter().flatten().count()),
+                classes: dataset.map_or(0, |dataset| dataset.classes.len()),
+                unfinished: self.drafts.get(name).map(|draft| draft.dataset.blobs.len()),
             }
         };
         self.names().into_iter().map(describe).collect()
@@ -240,7 +240,7 @@ impl Datasets {
         let name = parse_name(dataset)?;
         let draft = self.drafts.remove(&name);
         let complete = self.complete.remove(&name);
-        let count = complete.as_ref().or(draft.as_ref().map(|it| &it.dataset))?.blobs.len();
+        let count = complete.as_ref().or(draft.as_ref().map(|draft| &draft.dataset))?.blobs.len();
         let mut obsolete = draft.map(|draft| draft.discard(catalog)).unwrap_or_default();
         if let Some(dataset) = complete {
             catalog.unpin(&dataset.blobs);
@@ -315,7 +315,8 @@ impl Datasets {
     }
 
     fn draft(&mut self, upload: &DatasetUpload) -> Result<&mut Draft, DatasetRefusal> {
-        let draft = self.drafts.get_mut(&upload.name).filter(|it| it.dataset.upload == upload.id);
+        let draft =
+            self.drafts.get_mut(&upload.name).filter(|draft| draft.dataset.upload == upload.id);
         draft.ok_or_else(|| DatasetRefusal::Superseded(upload.name.clone()))
     }
 }

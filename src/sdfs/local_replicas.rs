@@ -195,7 +195,7 @@ impl LocalReplicas {
     #[must_use]
     pub fn next_missing(&mut self) -> Vec<BlobId> {
         let absent =
-            cycle_after(&self.lost, self.cursor).filter(|it| !self.in_flight.contains_key(it));
+            cycle_after(&self.lost, self.cursor).filter(|blob| !self.in_flight.contains_key(blob));
         let missing: Vec<BlobId> = absent.take(MISSING_MAX).collect();
         self.cursor = missing.last().copied();
         missing

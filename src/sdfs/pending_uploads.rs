@@ -123,16 +123,21 @@ impl PendingUploads {
         }
         if members.accepting().count() < members.write_quorum() {
             let all = members.view.storage_nodes();
-            let unavailable = all.filter(|it| !members.accepts_replicas(&it.server_id()));
-            return Err(Refusal::NoWriteQuorum(unavailable.map(|it| it.node.clone()).collect()));
+            let unavailable = all.filter(|member| !members.accepts_replicas(&member.server_id()));
+            return Err(Refusal::NoWriteQuorum(
+                unavailable.map(|member| member.node.clone()).collect(),
+            ));
         }
-        self.penalize(now, failed.into_iter().filter(|it| members.view.live_member(it).is_some()));
+        self.penalize(
+            now,
+            failed.into_iter().filter(|server| members.view.live_member(server).is_some()),
+        );
         let deprioritized = self.failed_targets.keys().cloned().collect();
         let ring = Ring::new(members.view, &deprioritized);
         // A client reaches its own node without crossing that node's slow link.
         let is_local = |server: &ServerId| *server == begin_id.server && member.health.is_slow;
-        let is_target = |it: &ServerId| {
-            members.accepts_replicas(it) && (!members.is_avoided(it) || is_local(it))
+        let is_target = |replica: &ServerId| {
+            members.accepts_replicas(replica) && (!members.is_avoided(replica) || is_local(replica))
         };
         let mut placements = Vec::with_capacity(names.len());
         for name in names {
@@ -177,7 +182,9 @@ impl PendingUploads {
         let is_known = |file: &UploadedFile| {
             let upload = self.pending.get(&file.blob.id);
             let upload = upload.filter(|upload| upload.name == file.blob.name);
-            upload.is_some_and(|upload| file.replicas.iter().all(|it| upload.targets.contains(it)))
+            upload.is_some_and(|upload| {
+                file.replicas.iter().all(|replica| upload.targets.contains(replica))
+            })
         };
         if !files.iter().all(is_known) {
             return Err(Refusal::UnknownUpload);
@@ -187,7 +194,8 @@ impl PendingUploads {
             if let Some(upload) = self.pending.get_mut(&file.blob.id) {
                 upload.committing = true;
                 let targets = upload.targets[..upload.replica_count].iter();
-                failed_targets.extend(targets.filter(|it| !file.replicas.contains(it)).cloned());
+                failed_targets
+                    .extend(targets.filter(|target| !file.replicas.contains(target)).cloned());
             }
         }
         self.penalize(now, failed_targets);
@@ -197,13 +205,15 @@ impl PendingUploads {
     /// Records that `servers` failed to store an upload.
     fn penalize(&mut self, now: Time, servers: impl IntoIterator<Item = ServerId>) {
         self.failed_targets.retain(|_, until| *until > now);
-        self.failed_targets.extend(servers.into_iter().map(|it| (it, now + FAILED_TARGET_PENALTY)));
+        self.failed_targets
+            .extend(servers.into_iter().map(|target| (target, now + FAILED_TARGET_PENALTY)));
     }
 
     /// Abandons the uploads whose forwarding node is no longer in `view` or has restarted.
     pub fn handle_view(&mut self, view: &View) {
-        self.abandon(|it| {
-            view.live_member(&it.begun_by.server).is_none_or(|node| node.joined != it.joined)
+        self.abandon(|upload| {
+            view.live_member(&upload.begun_by.server)
+                .is_none_or(|node| node.joined != upload.joined)
         });
     }
 
@@ -216,7 +226,8 @@ impl PendingUploads {
 
     /// Aborts uploads at the client's request, except those that are being committed.
     pub fn abort(&mut self, blobs: &[BlobId]) {
-        let is_idle = |blob: &BlobId| self.pending.get(blob).is_some_and(|it| !it.committing);
+        let is_idle =
+            |blob: &BlobId| self.pending.get(blob).is_some_and(|upload| !upload.committing);
         self.finish(&blobs.iter().copied().filter(is_idle).collect::<Vec<_>>());
     }
 
@@ -235,7 +246,9 @@ impl PendingUploads {
     }
 
     fn abandon(&mut self, is_gone: impl Fn(&PendingUpload) -> bool) {
-        for (_, upload) in self.pending.extract_if(.., |_, it| !it.committing && is_gone(it)) {
+        for (_, upload) in
+            self.pending.extract_if(.., |_, upload| !upload.committing && is_gone(upload))
+        {
             self.cached_replies.remove(&upload.begun_by);
         }
     }

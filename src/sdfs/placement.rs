@@ -41,7 +41,7 @@ impl<'a> Candidates<'a> {
 
     /// Returns whether placement should avoid `server`. See [`View::should_avoid`].
     pub(crate) fn is_avoided(&self, server: &ServerId) -> bool {
-        self.view.live_member(server).is_some_and(|it| self.view.should_avoid(it))
+        self.view.live_member(server).is_some_and(|member| self.view.should_avoid(member))
     }
 
     /// Iterates over the members that accept replicas.
@@ -76,7 +76,7 @@ impl<'a> Ring<'a> {
     pub fn new(view: &'a View, deprioritized: &'a BTreeSet<ServerId>) -> Ring<'a> {
         let with_position = |member: &'a Member| (ring_position(member.node.as_str()), member);
         let mut members: Vec<_> = view.storage_nodes().map(with_position).collect();
-        members.sort_by_key(|it| it.0);
+        members.sort_by_key(|entry| entry.0);
         let mut ring = Ring { view, members, deprioritized, machines: BTreeSet::new() };
         let preferred = view.storage_nodes().filter(|member| !ring.is_deprioritized(member));
         ring.machines = preferred.map(Member::machine).collect();
@@ -108,17 +108,19 @@ impl<'a> Ring<'a> {
         count: usize,
     ) -> Vec<&'a Member> {
         let mut used = self.machines_of(holders);
-        let allowed =
-            self.walk_from(name).filter_map(|it| Some((preference(&it.server_id())?, it)));
+        let allowed = self
+            .walk_from(name)
+            .filter_map(|member| Some((preference(&member.server_id())?, member)));
         let mut remaining: Vec<(Preference, &Member)> = allowed.collect();
         let next = || {
-            let replicas_on_machine =
-                |member: &Member| used.iter().filter(|it| **it == member.machine()).count();
-            let rank = |(preference, it): (Preference, &Member)| {
-                (preference, self.is_deprioritized(it), replicas_on_machine(it))
+            let replicas_on_machine = |member: &Member| {
+                used.iter().filter(|machine| **machine == member.machine()).count()
+            };
+            let rank = |(preference, member): (Preference, &Member)| {
+                (preference, self.is_deprioritized(member), replicas_on_machine(member))
             };
             let (_, best) =
-                remaining.remove((0..remaining.len()).min_by_key(|it| rank(remaining[*it]))?);
+                remaining.remove((0..remaining.len()).min_by_key(|index| rank(remaining[*index]))?);
             used.push(best.machine());
             Some(best)
         };
@@ -130,7 +132,7 @@ impl<'a> Ring<'a> {
         &self,
         servers: impl IntoIterator<Item = &'b ServerId>,
     ) -> Vec<IpAddr> {
-        let members = servers.into_iter().filter_map(|it| self.view.live_member(it));
+        let members = servers.into_iter().filter_map(|server| self.view.live_member(server));
         members.map(Member::machine).collect()
     }
 

@@ -124,7 +124,7 @@ impl Planner {
         let has_work = self.may_pull || self.scan_cursor.is_some() || !self.unchecked.is_empty();
         (is_settled && has_work)
             .then_some(Time(0))
-            .or(self.transfers.next_deadline().map(|it| it.0))
+            .or(self.transfers.next_deadline().map(|deadline| deadline.0))
     }
 
     /// Handles a progress report: `from` is still receiving replica data.
@@ -136,7 +136,7 @@ impl Planner {
     pub fn handle_timeout(&mut self, now: Time) {
         self.progress_until.retain(|_, until| *until > now);
         while let Some((_, blob, server)) =
-            self.transfers.next_deadline().filter(|it| it.0 <= now).cloned()
+            self.transfers.next_deadline().filter(|deadline| deadline.0 <= now).cloned()
         {
             let state = self.transfers.state(blob, &server);
             if let Some(TransferState::Pulling(_)) = state {
@@ -211,7 +211,7 @@ impl Planner {
                 self.set_transfer(blob, from, Some(TransferState::Failed), Time::MAX);
             } else if catalog.lists_replica(&blob, from) {
                 self.set_transfer(blob, from, Some(TransferState::Lost), now + DISTRUST_PERIOD);
-            } else if self.transfers.incoming(blob).any(|it| it == from) {
+            } else if self.transfers.incoming(blob).any(|target| target == from) {
                 let backoff = 1 << self.transfers.failures(blob, from).min(BACKOFF_EXPONENT_MAX);
                 self.set_transfer(
                     blob,
@@ -268,8 +268,8 @@ impl Planner {
     pub fn add_new_files(&mut self, files: &[UploadedFile]) -> NewFiles {
         for UploadedFile { blob, replicas } in files {
             self.new_blobs.insert(blob.id);
-            replicas.iter().for_each(|it| {
-                self.transfers.set(blob.id, it, Some(TransferState::Stored), Time::MAX)
+            replicas.iter().for_each(|replica| {
+                self.transfers.set(blob.id, replica, Some(TransferState::Stored), Time::MAX)
             });
         }
         let blobs = files.iter().map(|file| file.blob.clone()).collect();
@@ -320,21 +320,23 @@ impl Planner {
         should_resend: bool,
         pulls: &mut PullCommands,
     ) -> Result<Option<UploadedFile>, Refusal> {
-        let stored = self.transfers.entries(blob.id).filter(|it| it.1 == TransferState::Stored);
-        let replicas: Vec<ServerId> = stored.map(|it| it.0.clone()).collect();
+        let stored =
+            self.transfers.entries(blob.id).filter(|entry| entry.1 == TransferState::Stored);
+        let replicas: Vec<ServerId> = stored.map(|entry| entry.0.clone()).collect();
         let located = LocatedBlob::from_holders(blob, &replicas, members.view);
         let state = |server: &ServerId| self.transfers.state(blob.id, server);
         let eligible = members
             .accepting()
-            .filter(|it| matches!(state(it), None | Some(TransferState::Pulling(_))));
+            .filter(|server| matches!(state(server), None | Some(TransferState::Pulling(_))));
         let (unused, pulling): (Vec<ServerId>, Vec<ServerId>) =
-            eligible.partition(|it| state(it).is_none());
+            eligible.partition(|server| state(server).is_none());
         let replica_count = located.holders.len();
         let eligible = unused.len() + pulling.len();
         let replication_factor =
             if failpoints::is_active(Failpoint::CommitUnderReplicated) { 1 } else { REPLICAS };
-        let count_preferred =
-            |servers: &[ServerId]| servers.iter().filter(|it| !members.is_avoided(it)).count();
+        let count_preferred = |servers: &[ServerId]| {
+            servers.iter().filter(|server| !members.is_avoided(server)).count()
+        };
         let minimum = members.write_quorum().max((replica_count + eligible).min(2));
         let required = (replica_count + count_preferred(&unused) + count_preferred(&pulling))
             .max(minimum)
@@ -353,7 +355,9 @@ impl Planner {
         }
         let holders = Vec::from_iter(replicas.iter().chain(&pulling));
         let count = required.saturating_sub(replica_count + count_preferred(&pulling));
-        for server in self.select_targets(blob, &holders, ring, |it| unused.contains(it), count) {
+        for server in
+            self.select_targets(blob, &holders, ring, |candidate| unused.contains(candidate), count)
+        {
             self.issue_pull(now, server, &located, pulls);
         }
         for server in pulling.into_iter().filter(|_| should_resend) {
@@ -406,17 +410,18 @@ impl Planner {
     fn mark_changed(&mut self, catalog: &Catalog, members: &Candidates) {
         let is_reachable = |server: &ServerId| !members.unreachable.contains(server);
         if self.view_number != members.view.revision
-            || self.members.iter().any(|(server, it)| it.1 != is_reachable(server))
+            || self.members.iter().any(|(server, known)| known.1 != is_reachable(server))
         {
             // A suspicion changes the view but no replica count, so it triggers no scan.
-            let describe =
-                |it: &Member| (it.server_id(), (it.health, is_reachable(&it.server_id())));
+            let describe = |member: &Member| {
+                (member.server_id(), (member.health, is_reachable(&member.server_id())))
+            };
             let current = members.view.storage_nodes().map(describe).collect();
             self.catalog_revision.take_if(|_| current != self.members);
             self.view_number = members.view.revision;
             self.members = current;
-            let failing = self.members.iter().filter(|(server, it)| {
-                it.0.disk == DiskState::Failing && members.is_avoided(server)
+            let failing = self.members.iter().filter(|(server, known)| {
+                known.0.disk == DiskState::Failing && members.is_avoided(server)
             });
             let since = |server: &ServerId| {
                 self.failing.get(server).copied().unwrap_or_else(|| catalog.newest_blob())
@@ -426,7 +431,7 @@ impl Planner {
         match self
             .catalog_revision
             .replace(catalog.revision())
-            .and_then(|it| catalog.changed_since(it))
+            .and_then(|revision| catalog.changed_since(revision))
         {
             Some(changed) => self.unchecked.extend(changed),
             None => {
@@ -457,7 +462,10 @@ impl Planner {
         });
         let servers_in = |expected| {
             Vec::from_iter(
-                self.transfers.entries(blob).filter(|it| it.1 == expected).map(|it| it.0.clone()),
+                self.transfers
+                    .entries(blob)
+                    .filter(|entry| entry.1 == expected)
+                    .map(|entry| entry.0.clone()),
             )
         };
         let add = servers_in(TransferState::Stored);
@@ -467,7 +475,7 @@ impl Planner {
             self.repair_throughput.add(now.millis(), record.blob.bytes * add.len() as u64);
             self.transfers.remove_if(blob, |_, state| state == TransferState::Stored);
             // New replicas replace those of dead members.
-            let dead = record.replicas.iter().filter(|it| view.live_member(it).is_none());
+            let dead = record.replicas.iter().filter(|replica| view.live_member(replica).is_none());
             dead.take((record.replicas.len() + add.len()).saturating_sub(REPLICAS).min(add.len()))
                 .cloned()
                 .collect()
@@ -478,12 +486,12 @@ impl Planner {
             let retained = ring.select_targets(
                 record.blob.name.as_str(),
                 [],
-                |it| counted.contains(&it).then_some(Preference::Normal),
+                |server| counted.contains(&server).then_some(Preference::Normal),
                 REPLICAS,
             );
             counted
                 .into_iter()
-                .filter(|it| retained.iter().all(|other| other.server_id() != **it))
+                .filter(|server| retained.iter().all(|other| other.server_id() != **server))
                 .cloned()
                 .collect()
         } else {
@@ -513,12 +521,12 @@ impl Planner {
         let is_idle =
             |Load { blobs, bytes }| blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2;
         let idle: BTreeSet<ServerId> =
-            members.accepting().filter(|it| is_idle(self.transfers.load(it))).collect();
+            members.accepting().filter(|server| is_idle(self.transfers.load(server))).collect();
         let queued =
             self.queue.iter().take(if idle.is_empty() { 0 } else { DEQUEUES_PER_PLAN_MAX });
         for entry @ (_, blob) in queued.copied().collect::<Vec<_>>() {
             let record = catalog.record(&blob).filter(|_| !changed.contains(&blob));
-            let targets = record.map(|it| self.repair_targets(it, members, ring));
+            let targets = record.map(|record| self.repair_targets(record, members, ring));
             let mut must_wait = false;
             for (server, record) in targets.into_iter().flatten().zip(record.iter().cycle()) {
                 let Load { blobs, bytes } = self.transfers.load(&server);
@@ -559,18 +567,19 @@ impl Planner {
         // The surplus replica must not be the new one, as it would on a deprioritized member.
         let used = ring.machines_of(holders.iter().copied());
         let is_move = used.len() >= desired_replicas(members.view);
-        let is_on_unused_machine =
-            |server: &ServerId| ring.machines_of([server]).iter().all(|it| !used.contains(it));
-        let is_preferred = |it: &ServerId| {
-            members.view.live_member(it).is_some_and(|it| !ring.is_deprioritized(it))
+        let is_on_unused_machine = |server: &ServerId| {
+            ring.machines_of([server]).iter().all(|machine| !used.contains(machine))
         };
-        let allowed = |it: &ServerId| {
+        let is_preferred = |server: &ServerId| {
+            members.view.live_member(server).is_some_and(|member| !ring.is_deprioritized(member))
+        };
+        let allowed = |server: &ServerId| {
             let predates_failure =
-                self.failing.get(it).is_none_or(|newest| Some(record.blob.id) <= *newest);
-            members.accepts_replicas(it)
+                self.failing.get(server).is_none_or(|newest| Some(record.blob.id) <= *newest);
+            members.accepts_replicas(server)
                 && predates_failure
-                && !record.replicas.contains(it)
-                && (!is_move || is_on_unused_machine(it) && is_preferred(it))
+                && !record.replicas.contains(server)
+                && (!is_move || is_on_unused_machine(server) && is_preferred(server))
         };
         self.select_targets(
             &record.blob,
@@ -594,7 +603,7 @@ impl Planner {
         }
         used.sort();
         used.dedup();
-        let unused = ring.machines.iter().filter(|it| !used.contains(it)).count();
+        let unused = ring.machines.iter().filter(|machine| !used.contains(machine)).count();
         // A late pull may add a surplus replica, which must not cause others to move.
         unused.min(desired.saturating_sub(used.len()))
     }
@@ -606,7 +615,7 @@ impl Planner {
             .replicas
             .iter()
             .chain(self.transfers.incoming(record.blob.id))
-            .any(|it| it == from);
+            .any(|target| target == from);
         !is_holder && self.shortage(record, view).is_none()
     }
 
@@ -636,11 +645,11 @@ impl Planner {
         view: &View,
     ) -> impl Iterator<Item = &'a ServerId> {
         self.readable_holders(record, view)
-            .filter(|it| view.live_member(it).is_some_and(Member::retains_replicas))
+            .filter(|holder| view.live_member(holder).is_some_and(Member::retains_replicas))
     }
 }
 
 /// Returns the replication factor, capped at the number of members that keep replicas.
 fn desired_replicas(view: &View) -> usize {
-    view.members.values().filter(|it| it.retains_replicas()).take(REPLICAS).count()
+    view.members.values().filter(|member| member.retains_replicas()).take(REPLICAS).count()
 }

@@ -66,7 +66,7 @@ impl TransferTable {
         }
         if let Some(state) = state {
             let failures =
-                old.map_or(0, |it| it.failures) + u32::from(state == TransferState::Failed);
+                old.map_or(0, |old| old.failures) + u32::from(state == TransferState::Failed);
             row.insert(server.clone(), TransferEntry { state, deadline, failures });
             self.deadlines.extend((deadline < Time::MAX).then(|| (deadline, blob, server.clone())));
             if let TransferState::Pulling(bytes) = state {
@@ -99,7 +99,7 @@ impl TransferTable {
     pub(crate) fn incoming(&self, blob: BlobId) -> impl Iterator<Item = &ServerId> {
         let incoming = self
             .entries(blob)
-            .filter(|it| matches!(it.1, TransferState::Pulling(_) | TransferState::Stored));
+            .filter(|entry| matches!(entry.1, TransferState::Pulling(_) | TransferState::Stored));
         incoming.map(|(server, _)| server)
     }
 

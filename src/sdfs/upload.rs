@@ -156,7 +156,7 @@ impl Upload {
     ) {
         // The transfer may belong to an earlier attempt.
         let first = transfer.files.first();
-        if self.done || !first.is_some_and(|it| self.blobs.contains(&it.0)) {
+        if self.done || !first.is_some_and(|first| self.blobs.contains(&first.0)) {
             return;
         }
         self.open_transfers -= 1;

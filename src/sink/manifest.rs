@@ -33,7 +33,7 @@ impl Manifest {
 
     /// Returns `None` if `content` is not ours.
     pub(crate) fn parse(content: &[u8]) -> Option<Manifest> {
-        serde_json::from_slice(content).ok().filter(|it: &Manifest| it.format == FORMAT)
+        serde_json::from_slice(content).ok().filter(|manifest: &Manifest| manifest.format == FORMAT)
     }
 }
 

@@ -179,7 +179,8 @@ impl Session {
         let mut contents = Contents::list(storage, "", IfForeign::Continue)?;
         check_settings(&contents.parts, &self.destination.lease.record.settings, None)?;
         let manifest = contents.has_manifest.then(|| Manifest::read(storage)).transpose()?;
-        self.destination.has_complete_manifest = manifest.flatten().is_some_and(|it| it.complete);
+        self.destination.has_complete_manifest =
+            manifest.flatten().is_some_and(|manifest| manifest.complete);
         contents.parts.reverse();
         Ok(contents.parts)
     }
@@ -209,10 +210,11 @@ impl Session {
         let pending = &mut self.pending;
         let is_full = pending.rows.len() >= PART_ROWS || pending.bytes >= PART_BYTES;
         let is_new = |id: &BlobId| !written.contains(id) && !pending.segments.contains(id);
-        let unread = Vec::from_iter(orders.segments.iter().filter(|it| is_new(&it.blob.id)));
+        let unread =
+            Vec::from_iter(orders.segments.iter().filter(|segment| is_new(&segment.blob.id)));
         let mut readable = unread.iter().filter(|_| !is_full);
         if let Some((id, rows)) =
-            readable.find_map(|it| Some((it.blob.id, environment.read_segment(it)?)))
+            readable.find_map(|segment| Some((segment.blob.id, environment.read_segment(segment)?)))
         {
             pending.add(now, id, rows, self.destination.lease.record.first_epoch);
             return Ok(None);

@@ -69,7 +69,8 @@ pub(crate) fn find_current(parts: &[Part]) -> Vec<Vec<bool>> {
         mark(newest);
         if group.len() > 1 {
             let positions = group.iter().map(|(_, Reverse(position))| *position);
-            let candidates = positions.take_while(|it| may_coexist(row(*it), row(newest)));
+            let candidates =
+                positions.take_while(|position| may_coexist(row(*position), row(newest)));
             let mut seen = BTreeSet::new();
             candidates.filter(|position| seen.insert(slot(row(*position)))).for_each(mark);
         }

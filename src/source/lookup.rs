@@ -68,7 +68,8 @@ impl Lookup {
                 break;
             }
             index.rest = page.findings.next;
-            let located = page.files.into_iter().filter_map(|it| Some((it.key, it.locator.ok()?)));
+            let located =
+                page.files.into_iter().filter_map(|file| Some((file.key, file.locator.ok()?)));
             index.members.extend(located);
         }
         let locator = index.members.get(key).cloned().ok_or(FileError::Changed)?;
@@ -91,12 +92,14 @@ impl Lookup {
 
 /// Splits `SHARD#ROW`.
 fn split_row(key: &str) -> Option<(&str, u64)> {
-    let (shard, row) = key.rsplit_once('#').filter(|it| Format::of(it.0) == Format::Parquet)?;
+    let (shard, row) =
+        key.rsplit_once('#').filter(|parts| Format::of(parts.0) == Format::Parquet)?;
     Some((shard, row.parse().ok()?))
 }
 
 fn below(path: &str) -> Result<RelativePath, FileError> {
-    let is_below = Path::new(path).components().all(|it| matches!(it, Component::Normal(_)));
+    let is_below =
+        Path::new(path).components().all(|component| matches!(component, Component::Normal(_)));
     if is_below { Ok(RelativePath(path.as_bytes().into())) } else { Err(FileError::NotShared) }
 }
 

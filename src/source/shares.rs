@@ -157,7 +157,9 @@ impl Shares {
         normalize_root(root).ok_or(FileError::ObjectMissing)?;
         let client = match &self.s3 {
             Some(client) => client.clone(),
-            None => Client::from_environment().map_err(|it| RootError::Share(it.into()))?.into(),
+            None => {
+                Client::from_environment().map_err(|error| RootError::Share(error.into()))?.into()
+            }
         };
         Ok((Arc::new(Prefix::new(client, root)), root))
     }

@@ -127,7 +127,10 @@ impl Skip {
     /// Counts the entry at `path` in `skipped`.
     pub fn count(&self, path: &RelativePath, skipped: &mut Skipped) {
         let example = path.to_string();
-        match (self, path.as_path().extension().map(|it| it.to_string_lossy().to_lowercase())) {
+        match (
+            self,
+            path.as_path().extension().map(|extension| extension.to_string_lossy().to_lowercase()),
+        ) {
             (Skip::NotAnImage, Some(extension)) => {
                 skipped.files.add(&format!(".{extension}"), &example)
             }

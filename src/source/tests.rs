@@ -337,7 +337,8 @@ fn pages_cover_each_input_once() {
         listing = tree.listing("share", page.findings.next);
     }
     let names = files.iter().map(|file| (file.key.clone(), file.truth.clone().unwrap()));
-    let directory = |it| (0..101).map(move |file| (format!("{it}/{file}.png"), format!("{it}")));
+    let directory =
+        |number| (0..101).map(move |file| (format!("{number}/{file}.png"), format!("{number}")));
     assert!(names.eq((0..100).flat_map(directory)));
 }
 

@@ -32,8 +32,9 @@ const FINGERPRINT_ENTRIES: usize = 200;
 pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     // A long response could be stuck behind the downloads of the nodes that have already started.
     let count = if source.store().is_remote() { FIRST_KEYS } else { FINGERPRINT_ENTRIES };
-    let is_input =
-        |entry: &Result<Entry, _>| !entry.iter().any(|it| matches!(it.kind, EntryKind::Skipped(_)));
+    let is_input = |entry: &Result<Entry, _>| {
+        !entry.iter().any(|entry| matches!(entry.kind, EntryKind::Skipped(_)))
+    };
     let mut paths = Vec::new();
     let mut files = Vec::new();
     for entry in source.entries(None)?.filter(is_input).take(count) {

@@ -14,7 +14,8 @@ const CONTINUATION: [u8; 4] = [0xff; 4];
 const ELEMENT: &str = "element";
 
 pub(crate) fn encode(schema: &Schema) -> String {
-    let fields = schema.fields().map(|it| field(it.name(), it.kind(), it.is_nullable()));
+    let fields =
+        schema.fields().map(|column| field(column.name(), column.kind(), column.is_nullable()));
     let schema = ipc::Schema { fields: Some(fields.collect()), ..ipc::Schema::default() };
     let message = ipc::Message {
         version: ipc::MetadataVersion::V5,

@@ -32,7 +32,8 @@ pub enum DecodeError {
 /// The file is damaged, or has another schema.
 pub fn decode_parquet(schema: &Schema, file: Vec<u8>) -> Result<Vec<Row>, DecodeError> {
     let reader = SerializedFileReader::new(bytes::Bytes::from(file))?;
-    let names = reader.metadata().file_metadata().schema().get_fields().iter().map(|it| it.name());
+    let names =
+        reader.metadata().file_metadata().schema().get_fields().iter().map(|field| field.name());
     if !names.eq(schema.fields().map(Field::name)) {
         return Err(DecodeError::OtherColumns);
     }
@@ -68,14 +69,14 @@ impl Leaf {
                 leaf.floats = leaf.read_chunk(reader)?.collect();
                 VecDeque::new()
             }
-            ColumnReader::DoubleColumnReader(it) => {
-                leaf.read_chunk(it)?.map(Value::Double).collect()
+            ColumnReader::DoubleColumnReader(values) => {
+                leaf.read_chunk(values)?.map(Value::Double).collect()
             }
-            ColumnReader::Int64ColumnReader(it) => {
-                leaf.read_chunk(it)?.map(Value::Integer).collect()
+            ColumnReader::Int64ColumnReader(values) => {
+                leaf.read_chunk(values)?.map(Value::Integer).collect()
             }
-            ColumnReader::BoolColumnReader(it) => {
-                leaf.read_chunk(it)?.map(Value::Boolean).collect()
+            ColumnReader::BoolColumnReader(values) => {
+                leaf.read_chunk(values)?.map(Value::Boolean).collect()
             }
             ColumnReader::ByteArrayColumnReader(reader) => {
                 let texts = leaf.read_chunk(reader)?;

@@ -110,7 +110,9 @@ impl Schema {
         self.kept.clear();
         for (position, KeptColumn { name, kind }) in kept.iter().enumerate() {
             let mut name = name.trim_start_matches('.').to_string();
-            while csv_header(&self).contains(&name) || self.fields().any(|it| it.name() == name) {
+            while csv_header(&self).contains(&name)
+                || self.fields().any(|field| field.name() == name)
+            {
                 name.insert_str(0, "input_");
             }
             let kind = match kind {

@@ -43,9 +43,9 @@ pub fn group_by_source(
     let mut groups: BTreeMap<SocketAddr, Vec<usize>> = BTreeMap::new();
     for index in indexes {
         let LocatedBlob { blob, holders } = &blobs[index];
-        let others = holders.iter().filter(|it| me != Some(&it.server_id()));
-        let (suspects, mut order): (Vec<&Member>, Vec<_>) =
-            others.partition(|it| it.state == MemberState::Suspect || it.health.is_slow);
+        let others = holders.iter().filter(|holder| me != Some(&holder.server_id()));
+        let (suspects, mut order): (Vec<&Member>, Vec<_>) = others
+            .partition(|holder| holder.state == MemberState::Suspect || holder.health.is_slow);
         let first = blob.id.counter % order.len().max(1) as u64;
         order.rotate_left(first as usize);
         order.extend(suspects);
@@ -167,8 +167,8 @@ impl Puller {
                         }
                     }
                     Err(Interruption::Sink(error)) => {
-                        let unread = results.iter_mut().filter(|it| it.is_err());
-                        unread.for_each(|it| *it = Err(PullError::Aborted));
+                        let unread = results.iter_mut().filter(|result| result.is_err());
+                        unread.for_each(|result| *result = Err(PullError::Aborted));
                         return Pulled { results, sink_error: Some(error) };
                     }
                 }
@@ -250,7 +250,8 @@ impl Puller {
     ) -> Result<Channel, WireError> {
         let position = self.connections.iter().position(|(other, _)| *other == addr);
         let cached = position.map(|position| self.connections.remove(position).1);
-        if let Some(mut channel) = cached.filter(|it| self.dialer.keyring.contains(it.key()))
+        if let Some(mut channel) =
+            cached.filter(|channel| self.dialer.keyring.contains(channel.key()))
             && send_message(&mut channel, request).is_ok()
         {
             match channel.wait_readable(Some(READ_TIMEOUT)) {

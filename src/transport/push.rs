@@ -109,7 +109,7 @@ impl Push {
         } else {
             *self.chain.get(hop)?
         };
-        let position = self.pending.iter().position(|it| it.0 == index)?;
+        let position = self.pending.iter().position(|entry| entry.0 == index)?;
         self.pending.remove(position);
         self.results.push(TargetAck { index, has_stored });
         self.replicas = self.replicas.saturating_sub(has_stored.into());

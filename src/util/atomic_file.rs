@@ -218,7 +218,7 @@ mod tests {
             command.args(["--map-root-user", "--pid", "--fork"]);
             command
         };
-        if !container().arg("true").output().is_ok_and(|it| it.status.success()) {
+        if !container().arg("true").output().is_ok_and(|output| output.status.success()) {
             return test_support::skipped("`unshare` cannot create a PID namespace");
         }
         let directory = tempfile::tempdir().unwrap();

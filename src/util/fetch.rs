@@ -91,8 +91,9 @@ pub fn wait(python: &Path, component: Component) -> Result<PathBuf, FetchError> 
 
 fn start(python: PathBuf, component: Component) -> Result<Fetch, FetchError> {
     let failed = move |error| FetchError(format!("cannot fetch {}: {error}", component.name()));
-    let work =
-        move || record(component, run(&python, component).unwrap_or_else(|it| Err(failed(it))));
+    let work = move || {
+        record(component, run(&python, component).unwrap_or_else(|error| Err(failed(error))))
+    };
     std::thread::Builder::new().name("fetch".into()).spawn(work).map_err(failed)?;
     Ok(Fetch::Running(String::new()))
 }

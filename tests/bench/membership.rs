@@ -59,7 +59,7 @@ fn measure(cluster: &mut Cluster, name: &str, failure: Failure) {
             std::thread::sleep(rng.duration_between(Duration::ZERO, Duration::from_secs(1)));
             let (victims, others) = ring.split_at(count);
             let seconds = time_detection(cluster, failure, victims, others);
-            victims.iter().for_each(|it| cluster.recover(it, failure));
+            victims.iter().for_each(|victim| cluster.recover(victim, failure));
             cluster.wait_for_members(NODES);
             seconds
         };
@@ -97,9 +97,9 @@ fn time_detection(
         let watchers: Vec<_> = addrs.map(|addr| scope.spawn(move || watch(addr))).collect();
         ready.wait();
         let failed = Instant::now();
-        victims.iter().for_each(|it| cluster.fail(it, failure));
+        victims.iter().for_each(|victim| cluster.fail(victim, failure));
         let detected_at =
-            watchers.into_iter().map(|it| it.join().expect("the watcher did not panic"));
+            watchers.into_iter().map(|watcher| watcher.join().expect("the watcher did not panic"));
         let last = detected_at.max().expect("another node");
         last.duration_since(failed).as_secs_f64()
     })
@@ -132,9 +132,10 @@ fn measure_idle_traffic(dir: &Path) {
     const COUNTERS: [&str; 2] = ["datagram_bytes_sent", "raft_bytes_sent"];
     let cluster = start_cluster(dir, FEW_NODES);
     let read = || {
-        let stats = Vec::from_iter(cluster.nodes.keys().map(|it| cluster.json(it, &["stats"])));
-        COUNTERS
-            .map(|name| stats.iter().map(|it| it[name].as_f64().expect("a number")).sum::<f64>())
+        let stats = Vec::from_iter(cluster.nodes.keys().map(|node| cluster.json(node, &["stats"])));
+        COUNTERS.map(|name| {
+            stats.iter().map(|counters| counters[name].as_f64().expect("a number")).sum::<f64>()
+        })
     };
     // The gossip about the joins must die down first.
     std::thread::sleep(Duration::from_secs(10));
@@ -150,7 +151,9 @@ fn measure_idle_traffic(dir: &Path) {
 
 fn members(client: &mut Client) -> Vec<String> {
     match client.request(NodeRequest::Members) {
-        Ok(Reply::Members(members)) => members.iter().map(|it| it.name.to_string()).collect(),
+        Ok(Reply::Members(members)) => {
+            members.iter().map(|member| member.name.to_string()).collect()
+        }
         other => panic!("{} does not list its members: {other:?}", client.addr()),
     }
 }

@@ -49,8 +49,8 @@ impl Recovery {
 
     /// Records the median and the slowest of `rounds`, as `ID.resumed` and `ID.recovered`.
     pub fn record(id: &str, rounds: &[Recovery]) {
-        let resumed = Vec::from_iter(rounds.iter().map(|it| it.resumed));
-        let recovered = Vec::from_iter(rounds.iter().map(|it| it.recovered));
+        let resumed = Vec::from_iter(rounds.iter().map(|round| round.resumed));
+        let recovered = Vec::from_iter(rounds.iter().map(|round| round.recovered));
         record_spread(&format!("{id}.resumed"), &resumed, "s");
         record_spread(&format!("{id}.recovered"), &recovered, "s");
     }

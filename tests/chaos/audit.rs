@@ -66,10 +66,10 @@ fn check_view(node: usize) -> Result<(), String> {
         };
         member.state == MemberState::Alive && member.disk == DiskState::Ok && has_its_role
     };
-    if let Some(member) = members.iter().find(|it| !is_healthy(it)) {
+    if let Some(member) = members.iter().find(|member| !is_healthy(member)) {
         return Err(format!("n{node} sees {member:?}, which is no healthy voter or worker"));
     }
-    if members.len() != NODES || members.iter().all(|it| it.role != Role::Coordinator) {
+    if members.len() != NODES || members.iter().all(|member| member.role != Role::Coordinator) {
         return Err(format!("n{node} sees only {} members, or no coordinator", members.len()));
     }
     Ok(())
@@ -115,13 +115,14 @@ fn read_replicas(run: &Run, node: usize) -> Result<Vec<(StoredVersion, bool)>, S
     let listed = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions);
     let listed = listed.map_err(|error| format!("n{node}: {error}"))?;
     let entries = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
-    let files = entries(run.dir.join(format!("n{node}/blobs"))).flat_map(|it| entries(it.path()));
-    let mut files: BTreeMap<_, _> = files.map(|it| (it.file_name(), it.path())).collect();
+    let files =
+        entries(run.dir.join(format!("n{node}/blobs"))).flat_map(|entry| entries(entry.path()));
+    let mut files: BTreeMap<_, _> = files.map(|entry| (entry.file_name(), entry.path())).collect();
     let replicas = listed.into_iter().map(|stored| {
         let path = files.remove(std::ffi::OsStr::new(&stored.blob.id.to_string()));
         let bytes = path.and_then(|path| std::fs::read(path).ok()).unwrap_or_default();
         let content = bytes.get(..stored.blob.bytes as usize);
-        let is_intact = content.is_some_and(|it| Digest::of(it) == stored.blob.digest);
+        let is_intact = content.is_some_and(|bytes| Digest::of(bytes) == stored.blob.digest);
         (stored, is_intact)
     });
     let replicas = replicas.collect();

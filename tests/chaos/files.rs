@@ -102,7 +102,7 @@ impl<'a> Files<'a> {
             }
             result => result?,
         };
-        for (age, version) in versions.iter().map(|it| it.version).enumerate() {
+        for (age, version) in versions.iter().map(|located| located.version).enumerate() {
             let digest = Digest::of(&std::fs::read(path(version)).expect("read the download"));
             std::fs::remove_file(path(version)).expect("remove the download");
             let mut histories = self.histories.lock();
@@ -134,10 +134,10 @@ impl<'a> Files<'a> {
             Err(ClientError::Refused(Refusal::NotFound(_))) => Vec::new(),
             result => result?,
         };
-        let catalog = located.iter().map(|it| CatalogVersion {
-            version: it.version,
-            blob: it.file.blob.id,
-            digest: it.file.blob.digest,
+        let catalog = located.iter().map(|located| CatalogVersion {
+            version: located.version,
+            blob: located.file.blob.id,
+            digest: located.file.blob.digest,
         });
         let result = self.histories.lock().check_catalog(name, &catalog.collect::<Vec<_>>());
         if let Err(failure) = result {
@@ -165,7 +165,8 @@ impl<'a> Files<'a> {
 
     /// Audits all files that were ever used, and checks that their histories are linearizable.
     pub fn audit(&self) {
-        let names: Vec<FileName> = self.histories.lock().iter().map(|it| it.0.clone()).collect();
+        let names: Vec<FileName> =
+            self.histories.lock().iter().map(|entry| entry.0.clone()).collect();
         let client = &mut client(1);
         for name in &names {
             let unreadable = |error| format!("{name} cannot be read: {error}");

@@ -76,7 +76,7 @@ fn input_of(row: &Row) -> Option<u32> {
 }
 
 fn is_correct(row: &Row) -> bool {
-    let expected = input_of(row).map(|it| class_of(it).to_string());
+    let expected = input_of(row).map(|input| class_of(input).to_string());
     let label = prediction(&row.outcome).ok().flatten().map(|(label, _)| label);
     expected.is_some() && label == expected
 }
@@ -117,7 +117,7 @@ impl<'a> Jobs<'a> {
     fn replace_ended_jobs(&self, client: &mut Client) -> Result<(), ClientError> {
         let running = self.check_ended_jobs(client)?;
         for dataset in
-            self.datasets.iter().filter(|it| running.iter().all(|job| job.dataset != **it))
+            self.datasets.iter().filter(|name| running.iter().all(|job| job.dataset != **name))
         {
             self.submit(client, dataset, SinkSpec::Sdfs)?;
         }
@@ -149,13 +149,14 @@ impl<'a> Jobs<'a> {
         let listed = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
         let mut ledger = self.ledger.lock();
         if let Some(job) =
-            ledger.pending.iter().find(|job| listed.iter().all(|it| it.info.job != **job))
+            ledger.pending.iter().find(|job| listed.iter().all(|entry| entry.info.job != **job))
         {
             self.run.check("P11", Err(format!("job {job} was submitted, and is lost")));
         }
-        let last_run = listed.iter().rfind(|it| it.info.parts.is_some()).map(|it| it.info.job);
+        let last_run =
+            listed.iter().rfind(|entry| entry.info.parts.is_some()).map(|entry| entry.info.job);
         let (ended, running): (Vec<_>, _) =
-            listed.into_iter().map(|it| it.info).partition(|it| it.status.has_ended());
+            listed.into_iter().map(|entry| entry.info).partition(|info| info.status.has_ended());
         for info in ended {
             // A submission that was not acknowledged may have started the next run.
             let is_replaced = info.parts.is_some() && Some(info.job) != last_run;
@@ -197,7 +198,8 @@ impl<'a> Jobs<'a> {
             None if *dataset == self.datasets[0] => ("P7", "from SDFS"),
             None => ("P7", "from the share"),
         };
-        self.run.check(guarantee, result.map_err(|it| format!("job {job} over {dataset} {it}")));
+        self.run
+            .check(guarantee, result.map_err(|error| format!("job {job} over {dataset} {error}")));
         self.run.count(&format!("jobs checked: {kind}"));
         Ok(())
     }

@@ -17,7 +17,9 @@ const DISK_MEBIBYTES: u64 = 400;
 /// Returns the library that fakes a process's clock, if it is installed.
 pub fn libfaketime() -> Option<PathBuf> {
     let directories = ["/usr/lib/x86_64-linux-gnu", "/usr/lib64", "/usr/lib", "/usr/local/lib"];
-    let mut paths = directories.iter().map(|it| Path::new(it).join("faketime/libfaketimeMT.so.1"));
+    let mut paths = directories
+        .iter()
+        .map(|directory| Path::new(directory).join("faketime/libfaketimeMT.so.1"));
     paths.find(|path| path.exists())
 }
 
@@ -40,7 +42,7 @@ impl Machines {
     pub fn start(dir: &Path) -> Option<Machines> {
         // A killed process leaves the shared memory of libfaketime behind.
         let mounted = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/dev/shm"]).status();
-        assert!(mounted.is_ok_and(|it| it.success()), "cannot mount /dev/shm");
+        assert!(mounted.is_ok_and(|status| status.success()), "cannot mount /dev/shm");
         std::fs::create_dir(dir.join("share")).expect("create the share");
         let machine = |index| {
             let disk = Disk::ext4(&dir.join(format!("n{index}")), DISK_MEBIBYTES)?;

@@ -27,7 +27,10 @@ fn poll(run: &Run, node: usize, client: &mut Client) -> Result<(), ClientError> 
         run.events().compacted.insert(node);
     }
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
-    if !members.iter().any(|it| it.role == Role::Coordinator && it.addr == client.addr()) {
+    if !members
+        .iter()
+        .any(|member| member.role == Role::Coordinator && member.addr == client.addr())
+    {
         return Ok(());
     }
     let now = run.now();

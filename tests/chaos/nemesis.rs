@@ -143,7 +143,9 @@ impl<'a> Nemesis<'a> {
     pub fn check_processes(&mut self) {
         for node in 1..=NODES {
             let process = &mut self.machines.get(node).process;
-            if let Some(status) = process.as_mut().and_then(|it| it.child.try_wait().ok()?) {
+            if let Some(status) =
+                process.as_mut().and_then(|process| process.child.try_wait().ok()?)
+            {
                 *process = None;
                 self.run.check("P13", Err(format!("n{node} ended by itself: {status}")));
             }
@@ -263,7 +265,8 @@ impl<'a> Nemesis<'a> {
     fn apply_rules(&self) {
         for node in 1..=NODES {
             let rules = self.active.iter().flat_map(|fault| &fault.rules);
-            let rules: Vec<&str> = rules.filter(|it| it.0 == node).map(|it| &it.1[..]).collect();
+            let rules: Vec<&str> =
+                rules.filter(|rule| rule.0 == node).map(|rule| &rule.1[..]).collect();
             set_filter(node, &rules.join("\n")).expect("nft accepts the rules");
         }
     }

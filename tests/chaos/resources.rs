@@ -52,7 +52,7 @@ impl Sampler {
         self.next = at + SAMPLE_PERIOD;
         for &node in nodes {
             let machine = machines.get(node);
-            let pid = machine.process.as_ref().map(|it| it.child.id());
+            let pid = machine.process.as_ref().map(|process| process.child.id());
             let values = pid.and_then(|pid| measure(pid, &machine.disk.path()));
             run.events().samples.extend(values.map(|values| Sample { at, node, values }));
         }
@@ -95,6 +95,7 @@ pub fn check_growth(run: &Run) {
 
 fn median(run: &Run, node: usize, resource: usize, period: Range<Time>) -> f64 {
     let events = run.events();
-    let samples = events.samples.iter().filter(|it| it.node == node && period.contains(&it.at));
-    test_support::measurements::median(samples.map(|it| it.values[resource]).collect())
+    let samples =
+        events.samples.iter().filter(|sample| sample.node == node && period.contains(&sample.at));
+    test_support::measurements::median(samples.map(|sample| sample.values[resource]).collect())
 }

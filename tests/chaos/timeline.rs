@@ -64,8 +64,8 @@ pub fn render(run: &Run) -> String {
     ];
     for (index, resource) in RESOURCES.iter().enumerate() {
         let line = |node| {
-            let samples = events.samples.iter().filter(|it| it.node == node);
-            let points = samples.map(|it| (seconds(it.at), it.values[index])).collect();
+            let samples = events.samples.iter().filter(|sample| sample.node == node);
+            let points = samples.map(|sample| (seconds(sample.at), sample.values[index])).collect();
             Line { color: COLORS[node], points }
         };
         panels.push(axis.chart(resource.name, &Vec::from_iter((1..=NODES).map(line))));
@@ -142,7 +142,8 @@ impl Axis {
     }
 
     fn chart(&self, title: &str, lines: &[Line]) -> String {
-        let max = lines.iter().flat_map(|line| &line.points).map(|it| it.1).fold(1.0, f64::max);
+        let max =
+            lines.iter().flat_map(|line| &line.points).map(|point| point.1).fold(1.0, f64::max);
         let mut shapes =
             vec![format!(r#"<text y="10">{max:.0}</text><text y="{CHART_HEIGHT}">0</text>"#)];
         for Line { color, points } in lines {

@@ -236,8 +236,8 @@ impl Histories {
             match put.outcome {
                 PutOutcome::Acknowledged(_, version, blob) => {
                     answered.insert(version);
-                    let is_this = |it: &CatalogVersion| {
-                        it.version == version && it.blob == blob && it.digest == put.digest
+                    let is_this = |entry: &CatalogVersion| {
+                        entry.version == version && entry.blob == blob && entry.digest == put.digest
                     };
                     if history.must_exist(put) && !catalog.iter().any(is_this) {
                         let message = format!("{name} version {} is lost", version.0);
@@ -248,7 +248,7 @@ impl Histories {
                 PutOutcome::Failed => {}
             }
         }
-        let listed: BTreeSet<Version> = catalog.iter().map(|it| it.version).collect();
+        let listed: BTreeSet<Version> = catalog.iter().map(|entry| entry.version).collect();
         let all: BTreeSet<Version> = answered.union(&listed).copied().collect();
         let next = all.last().map_or(0, |last| last.0 + 1);
         let missing = next - all.len() as u64;

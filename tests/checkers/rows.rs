@@ -15,7 +15,9 @@ pub fn check(
 ) -> Result<(), String> {
     let mut indexes = BTreeSet::new();
     let mut files = BTreeSet::new();
-    if let Some(row) = rows.iter().find(|it| !indexes.insert(it.index) || !files.insert(&it.file)) {
+    if let Some(row) =
+        rows.iter().find(|row| !indexes.insert(row.index) || !files.insert(&row.file))
+    {
         return Err(format!("repeats the row of {}", row.file));
     }
     if let Some(inputs) = inputs.filter(|inputs| *inputs != rows.len() as u64) {

@@ -27,12 +27,13 @@ fn machines_that_move_wake_late_or_are_copied() {
 /// Waits until all nodes are members and reach each other, then checks a `put` on each of `nodes`.
 fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
     cluster.wait_for_voters();
-    let addrs: BTreeSet<String> = cluster.nodes.values().map(|it| it.addr.to_string()).collect();
+    let addrs: BTreeSet<String> =
+        cluster.nodes.values().map(|node| node.addr.to_string()).collect();
     for node in cluster.nodes.keys() {
         wait_until(&format!("{node} reaches {addrs:?}"), TIMEOUT, || {
             let members = cluster.members(node);
-            let reached = members.iter().filter(|it| it["reachable"] == true);
-            addrs == reached.map(|it| it["addr"].as_str().unwrap().into()).collect()
+            let reached = members.iter().filter(|member| member["reachable"] == true);
+            addrs == reached.map(|member| member["addr"].as_str().unwrap().into()).collect()
         });
     }
     for node in nodes {

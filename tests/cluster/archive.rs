@@ -9,7 +9,7 @@ use test_support::{in_new_session, root};
 fn archive() -> Option<std::path::PathBuf> {
     let directory = std::fs::read_dir(root().join("target/dist")).ok()?;
     let files = directory.flatten().map(|entry| entry.path());
-    let is_archive = |path: &Path| path.extension().is_some_and(|it| it == "gz");
+    let is_archive = |path: &Path| path.extension().is_some_and(|extension| extension == "gz");
     files.filter(|path| is_archive(path)).max()
 }
 

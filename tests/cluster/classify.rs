@@ -113,10 +113,11 @@ fn large_images_reach_other_nodes_without_a_disk_and_get_the_same_rows() {
         let rows = cluster.ok("n2", &["classify", "--model", "lenet", "large"]);
         assert_eq!(rows.lines().count(), 1 + IMAGES);
         for (row, expected) in rows.lines().zip(stored.lines()).skip(1) {
-            let [row, expected] = [row, expected].map(|it| Vec::from_iter(it.split(',')));
+            let [row, expected] = [row, expected].map(|line| Vec::from_iter(line.split(',')));
             assert_eq!(row[1], expected[1]);
             // The size of a task affects the rounding.
-            let [confidence, expected] = [row[2], expected[2]].map(|it| it.parse::<f32>().unwrap());
+            let [confidence, expected] =
+                [row[2], expected[2]].map(|text| text.parse::<f32>().unwrap());
             assert!((confidence - expected).abs() < 1e-5, "{row:?}: {expected}");
         }
         inferences(&cluster) > before

@@ -38,8 +38,8 @@ fn a_put_passes_around_a_cut_link() {
     let wait_for_report = |node: usize, other: usize| {
         wait_until("the node reports the unreachable peer", TIMEOUT, || {
             let members = cluster.members(&format!("n{node}"));
-            let mut others = members.iter().filter(|it| it["reachable"] == false);
-            others.any(|it| it["name"] == format!("n{other}"))
+            let mut others = members.iter().filter(|member| member["reachable"] == false);
+            others.any(|member| member["name"] == format!("n{other}"))
         });
     };
     wait_for_report(first, second);

@@ -48,8 +48,10 @@ fn an_onnx_file_is_published_on_its_first_use() {
     let names = |cluster: &Cluster| -> Vec<String> {
         let models = cluster.json("n1", &["models"])["models"].clone();
         let models = models.as_array().unwrap().clone();
-        assert!(models.iter().all(|it| it["labels"] == 4 && it["bytes"].as_u64() > Some(50)));
-        models.iter().map(|it| it["name"].as_str().unwrap().to_string()).collect()
+        assert!(
+            models.iter().all(|model| model["labels"] == 4 && model["bytes"].as_u64() > Some(50))
+        );
+        models.iter().map(|model| model["name"].as_str().unwrap().to_string()).collect()
     };
     assert_eq!(names(&cluster), ["model", "second"]);
 

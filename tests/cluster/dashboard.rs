@@ -61,7 +61,8 @@ pub fn parse_metrics(page: &str) -> BTreeMap<String, f64> {
         } else if !line.starts_with("# HELP ") {
             let (series, value) = line.rsplit_once(' ').unwrap();
             let name = series.split('{').next().unwrap();
-            let base = ["_sum", "_count", "_bucket"].iter().find_map(|it| name.strip_suffix(it));
+            let base =
+                ["_sum", "_count", "_bucket"].iter().find_map(|suffix| name.strip_suffix(suffix));
             let base = base.unwrap_or(name);
             let kind = types.get(base).unwrap_or_else(|| panic!("{name} has no type"));
             assert_eq!(*kind == "counter", name.ends_with("_total"), "{line}");

@@ -18,7 +18,7 @@ fn write_files(dir: &Path, paths: &[&str]) {
 /// Returns the names that `ls` prints with these arguments.
 fn list(cluster: &Cluster, arguments: &[&str]) -> Value {
     let listed = cluster.json("n1", &[&["ls"], arguments].concat());
-    listed["files"].as_array().unwrap().iter().map(|it| it["file"].clone()).collect()
+    listed["files"].as_array().unwrap().iter().map(|entry| entry["file"].clone()).collect()
 }
 
 #[test]

@@ -17,7 +17,8 @@ const IMAGES: usize = 300;
 fn write_inputs(dir: &Path) {
     fs::create_dir(dir.join("photos")).unwrap();
     for number in 0..IMAGES {
-        let pixel = |x: u32, y: u32| image::Rgb([x * 30, y * 30, number as u32].map(|it| it as u8));
+        let pixel =
+            |x: u32, y: u32| image::Rgb([x * 30, y * 30, number as u32].map(|level| level as u8));
         image::RgbImage::from_fn(8, 8, pixel)
             .save(dir.join(format!("photos/{number}.png")))
             .unwrap();
@@ -123,8 +124,9 @@ fn gpu_and_cpu_nodes_share_a_job() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     fs::create_dir(dir.join("photos")).unwrap();
-    (0..IMAGES)
-        .for_each(|it| fs::write(dir.join(format!("photos/{it}.png")), png(it % 4)).unwrap());
+    (0..IMAGES).for_each(|number| {
+        fs::write(dir.join(format!("photos/{number}.png")), png(number % 4)).unwrap()
+    });
     fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
     let mut cluster = Cluster::without_models(dir);
     let slow = SimulatedGpus { image_seconds: 0.02, ..SimulatedGpus::ONE };

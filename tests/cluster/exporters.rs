@@ -77,7 +77,7 @@ fn disguised_softmax() -> Vec<u8> {
 }
 
 fn softmax(logits: [f32; 3]) -> Vec<f32> {
-    logits.map(|it| it.exp() / logits.map(f32::exp).iter().sum::<f32>()).into()
+    logits.map(|logit| logit.exp() / logits.map(f32::exp).iter().sum::<f32>()).into()
 }
 
 fn sigmoid(logit: f32) -> f32 {
@@ -88,10 +88,10 @@ fn sigmoid(logit: f32) -> f32 {
 type Case = (Vec<u8>, Vec<(&'static str, &'static str)>, &'static str, Vec<f32>);
 
 fn cases() -> Vec<Case> {
-    let unit = COLOUR.map(|it| it / 255.0);
+    let unit = COLOUR.map(|level| level / 255.0);
     let identity = ("Mul", 1.0);
     // Resizing without a crop keeps the black half of the image.
-    let squeezed = unit.map(|it| it / 2.0);
+    let squeezed = unit.map(|level| level / 2.0);
     let rgb = vec![("labels.txt", "r\ng\nb\n")];
     let imagenet =
         [(unit[0] - 0.485) / 0.229, (unit[1] - 0.456) / 0.224, (unit[2] - 0.406) / 0.225];
@@ -139,9 +139,14 @@ fn cases() -> Vec<Case> {
             channel_means(NHWC, 1, identity),
             vec![("image_converter.json", hub)],
             "0,1,2",
-            softmax(unit.map(|it| 2.0 * it)),
+            softmax(unit.map(|level| 2.0 * level)),
         ),
-        (custom_vision(), vec![], "b,g,r", softmax([2, 1, 0].map(|it| COLOUR[it] / 200.0))),
+        (
+            custom_vision(),
+            vec![],
+            "b,g,r",
+            softmax([2, 1, 0].map(|channel| COLOUR[channel] / 200.0)),
+        ),
         (with_metadata(channel_means(NCHW, 1, identity), &newer), rgb, "r,g,b", softmax(squeezed)),
         // Here only the warm-up shows that the output is a distribution.
         (disguised_softmax(), vec![], "0,1,2", softmax(unit)),
@@ -162,7 +167,8 @@ fn write_case(directory: &Path, file: &[u8], side_files: &[(&str, &str)]) -> Str
 #[test]
 fn each_model_gets_the_preprocessing_and_labels_of_its_exporter() {
     let dir = tempfile::tempdir().unwrap();
-    let pixel = |x, _| Rgb(COLOUR.map(|it| if (64..192).contains(&x) { it as u8 } else { 0 }));
+    let pixel =
+        |x, _| Rgb(COLOUR.map(|level| if (64..192).contains(&x) { level as u8 } else { 0 }));
     RgbImage::from_fn(256, 100, pixel).save(dir.path().join("image.png")).unwrap();
     let cluster = Cluster::with_nodes(dir.path(), 1);
     for (number, (file, side_files, labels, probabilities)) in cases().into_iter().enumerate() {
@@ -170,8 +176,9 @@ fn each_model_gets_the_preprocessing_and_labels_of_its_exporter() {
         let row =
             cluster.json("n1", &["classify", "--top", "3", "--model", &model_path, "image.png"]);
         for (label, probability) in labels.split(',').zip(probabilities) {
-            let mut found = row["top"].as_array().unwrap().iter().filter(|it| it["label"] == label);
-            let found = found.next().and_then(|it| it["confidence"].as_f64()).unwrap_or(-1.0);
+            let mut found =
+                row["top"].as_array().unwrap().iter().filter(|entry| entry["label"] == label);
+            let found = found.next().and_then(|entry| entry["confidence"].as_f64()).unwrap_or(-1.0);
             assert!(
                 (found as f32 - probability).abs() < 0.005,
                 "case {number}: {label} should have probability {probability}: {row}"

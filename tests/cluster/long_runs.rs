@@ -45,7 +45,8 @@ impl Lab {
     /// Starts `classify`, and returns once it is blocked on the first image. Until the [`Stall`] is
     /// dropped, it can open no other either.
     fn start_stalled(&self, options: &[&str]) -> (Child, Stall) {
-        let stall = Stall::new((0..IMAGES).map(|it| self.at(&format!("share/digit{it}.png"))));
+        let stall =
+            Stall::new((0..IMAGES).map(|number| self.at(&format!("share/digit{number}.png"))));
         let arguments = [&CLASSIFY, options].concat();
         let mut command = dlc_command(self.cluster.nodes["n1"].addr, self.dir.path(), &arguments);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -160,7 +161,7 @@ fn only_a_damaged_result_is_computed_again() {
     let mut bytes = std::fs::read(&path).unwrap();
     // Turn the best label of the last 7 into a 9.
     let label = dlc_protocol::encode(&dlc_table::Value::Text("7".into()));
-    let start = bytes.windows(label.len()).rposition(|it| it == label).unwrap();
+    let start = bytes.windows(label.len()).rposition(|window| window == label).unwrap();
     bytes[start + label.len() - 1] = b'9';
     std::fs::write(&path, bytes).unwrap();
     for is_damaged in [true, false] {

@@ -52,7 +52,7 @@ fn endless_loop(condition: &str) -> Vec<u8> {
 /// A model that allocates 4 TB.
 fn memory_bomb() -> Vec<u8> {
     let shape: Vec<u8> =
-        [10_000i64, 10_000, 10_000, 1].iter().flat_map(|it| it.to_le_bytes()).collect();
+        [10_000i64, 10_000, 10_000, 1].iter().flat_map(|size| size.to_le_bytes()).collect();
     let shape = weights("sides", 7, &[4], shape);
     let nodes = [
         node("ReduceMax", &["x"], &["m"], &[integer("keepdims", 1)]),

@@ -40,7 +40,7 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 /// Returns the sorted column `file` of all parts in `directory`.
 fn files(directory: &Path) -> Vec<String> {
     let mut files = Vec::new();
-    for path in contents(directory).keys().filter(|it| it.extension().unwrap() == "parquet") {
+    for path in contents(directory).keys().filter(|path| path.extension().unwrap() == "parquet") {
         let reader = SerializedFileReader::new(File::open(path).unwrap()).unwrap();
         let rows = reader.get_row_iter(None).unwrap();
         files.extend(rows.map(|row| row.unwrap().get_string(0).unwrap().clone()));
@@ -78,7 +78,7 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     assert_eq!(contents(&table), before);
     assert_eq!(counts(&run(&[], 0)), [21, 0, 0, 1]);
     let parts = |all: BTreeMap<PathBuf, _>| {
-        all.into_iter().filter(|it| it.0.extension().unwrap() != "json")
+        all.into_iter().filter(|entry| entry.0.extension().unwrap() != "json")
     };
     assert!(parts(contents(&table)).eq(parts(before)));
     let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();

@@ -109,7 +109,7 @@ fn new_nodes_wait_for_known_members_unless_told_to_start_a_new_cluster() {
     }
     wait_until("n4 reports that it is waiting", TIMEOUT, || {
         let error = cluster.refused("n4", &["list_mem"]);
-        members.iter().any(|it| error.contains(it)) && error.contains("is responding")
+        members.iter().any(|member| error.contains(member)) && error.contains("is responding")
     });
     cluster.ok("n3", &["join", "--new"]);
     cluster.wait_for_members(2);

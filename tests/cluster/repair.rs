@@ -93,7 +93,8 @@ fn fsck_names_a_lost_version_until_its_file_is_deleted() {
     }
     cluster.wait_for_replicas(4);
     for node in ["n1", "n2"] {
-        let newest = cluster.blobs(node).into_iter().max_by_key(|it| it.metadata().unwrap().len());
+        let newest =
+            cluster.blobs(node).into_iter().max_by_key(|path| path.metadata().unwrap().len());
         flip_a_bit(&newest.unwrap());
     }
     let (found, error) = failing_fsck(&cluster);
@@ -105,7 +106,8 @@ fn fsck_names_a_lost_version_until_its_file_is_deleted() {
         cluster.json("n1", &["under"])["files"][0]["copies"] == 0
     });
     let again = cluster.dlc("n1", &["fsck"]);
-    let is_named = again.stdout.lines().any(|it| it.contains("a_v1.bin") && it.contains("lost"));
+    let is_named =
+        again.stdout.lines().any(|line| line.contains("a_v1.bin") && line.contains("lost"));
     assert!(again.status == 1 && is_named, "{again:?}");
     cluster.ok("n1", &["delete", "a.bin"]);
     assert_eq!(cluster.json("n1", &["fsck"])["damaged"], json!([]));
@@ -195,7 +197,7 @@ fn keep_versions_bounds_the_versions_of_every_file() {
     let versions = || {
         let got = cluster.json("n2", &["get-versions", "a", "9", "got"]);
         let got = got["versions"].as_array().unwrap().clone();
-        got.iter().map(|it| it["version"].as_u64().unwrap()).collect::<Vec<_>>()
+        got.iter().map(|entry| entry["version"].as_u64().unwrap()).collect::<Vec<_>>()
     };
     assert_eq!(versions(), [3, 2]);
     assert_eq!(put(4), 4);

@@ -156,7 +156,8 @@ fn the_key_can_be_rotated_under_load() {
             // A command that began earlier may still use the key that the next change removes.
             let before = completed.each_ref().map(|count| count.load(Ordering::Relaxed));
             wait_until("each client uses the new file", TIMEOUT, || {
-                (0..clients).all(|it| completed[it].load(Ordering::Relaxed) >= before[it] + 2)
+                (0..clients)
+                    .all(|client| completed[client].load(Ordering::Relaxed) >= before[client] + 2)
             });
         }
         drop(changes);

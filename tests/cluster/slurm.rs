@@ -51,7 +51,10 @@ fn a_worker_takes_over_from_a_killed_task_and_a_latecomer_does_nothing() {
     leader.kill().and_then(|()| leader.wait()).unwrap();
     drop(stall);
     let outputs = workers.map(succeed);
-    assert_eq!(outputs.iter().filter(|it| text(&it.stderr).contains("takes over")).count(), 1);
+    assert_eq!(
+        outputs.iter().filter(|output| text(&output.stderr).contains("takes over")).count(),
+        1
+    );
     assert_eq!(rows(home, "rows.csv"), DIGITS);
 
     fs::remove_file(home.join("rows.csv")).unwrap();

@@ -65,7 +65,7 @@ fn parse_lines(text: &str) -> Vec<Value> {
 
 /// Returns the index of the smallest value in the embedding of a row.
 fn smallest(row: &Value) -> usize {
-    let values = row["embedding"].as_array().unwrap().iter().map(|it| it.as_f64().unwrap());
+    let values = row["embedding"].as_array().unwrap().iter().map(|value| value.as_f64().unwrap());
     values.enumerate().min_by(|a, b| a.1.total_cmp(&b.1)).unwrap().0
 }
 

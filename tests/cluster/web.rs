@@ -74,8 +74,8 @@ fn classifying_over_http_requires_a_token() {
     let classify = |number: &usize| post(&with_token, "", &image(*number));
     let indices: Vec<usize> = (0..labels.len()).collect();
     let rows = std::thread::scope(|scope| {
-        let threads: Vec<_> = indices.iter().map(|it| scope.spawn(|| classify(it))).collect();
-        let rows = threads.into_iter().map(|it| it.join().unwrap());
+        let threads: Vec<_> = indices.iter().map(|index| scope.spawn(|| classify(index))).collect();
+        let rows = threads.into_iter().map(|thread| thread.join().unwrap());
         rows.collect::<Vec<_>>()
     });
     let is_correct = |((status, row), label): &(&(u16, Value), &u8)| {

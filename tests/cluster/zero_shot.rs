@@ -61,7 +61,7 @@ fn check_probe(cluster: &Cluster, photos: &str) {
         let directory = cluster.dir.join("classes").join(class);
         std::fs::create_dir_all(&directory).unwrap();
         let image = image::open(Path::new(photos).join(name)).unwrap();
-        for margin in (0..5).map(|it| 20 * it) {
+        for margin in (0..5).map(|step| 20 * step) {
             let crop = image.crop_imm(margin, margin, image.width(), image.height());
             crop.save(directory.join(format!("{margin}.png"))).unwrap();
         }
@@ -116,7 +116,8 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     assert_eq!(default_labels[1..], ["cat", "coffee", "rocket"]);
     let threads = format!("/proc/{}/task", cluster.nodes["n1"].child.id());
     let threads = std::fs::read_dir(threads).unwrap().flatten();
-    let names = threads.filter_map(|it| std::fs::read_to_string(it.path().join("comm")).ok());
+    let names =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("comm")).ok());
     let compute_threads: Vec<String> = names.filter(|name| name.starts_with("compute")).collect();
     assert_eq!(compute_threads, ["compute-0\n"]);
     let inferences = cluster.json("n1", &["stats"])["images_classified"].take();

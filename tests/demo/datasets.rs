@@ -94,7 +94,8 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
             add(label, &bytes)?;
         }
     }
-    let rows = labels.iter().enumerate().map(|(index, it)| format!("flower{index}.jpg,{it}\n"));
+    let rows =
+        labels.iter().enumerate().map(|(index, label)| format!("flower{index}.jpg,{label}\n"));
     std::fs::write(dir.join("labels.csv"), format!("file,label\n{}", rows.collect::<String>()))?;
     Ok(Dataset {
         model: "resnet50",

@@ -14,7 +14,8 @@ fn list_all(name: &str, kept: &[&str], bytes: &[u8]) {
     let kept = kept.iter().map(|name| KeptColumn::new(name)).collect();
     let selection = Selection { glob: Some(name.into()), kept, ..Selection::default() };
     let source = Source::in_memory("/data", selection.into(), bytes.to_vec().into());
-    let root = Listing::new(source.clone(), Cursor::default()).and_then(|mut it| it.next_page());
+    let root =
+        Listing::new(source.clone(), Cursor::default()).and_then(|mut listing| listing.next_page());
     let mut cursor = root.ok().and_then(|mut page| page.findings.shards.pop());
     while let Some(start) = cursor {
         let listed = list_shard(&source, &start, &[]).expect("memory does not fail");

@@ -74,11 +74,11 @@ impl Sim {
         let known_voters = |id: &HostId| {
             let process = self.hosts[*id].process()?;
             let voters = process.node.raft().voters().iter();
-            let host = |storage| self.hosts.iter().position(|it| it.disk.storage == storage);
+            let host = |storage| self.hosts.iter().position(|host| host.disk.storage == storage);
             // A voter whose disk was wiped still counts. It gets an id that no host has.
             let hosts = voters.enumerate();
-            let hosts =
-                hosts.map(|(index, it)| host(it.storage).unwrap_or(self.hosts.len() + index));
+            let hosts = hosts
+                .map(|(index, server)| host(server.storage).unwrap_or(self.hosts.len() + index));
             Some(hosts.collect::<BTreeSet<HostId>>())
         };
         let voters = healthy.iter().filter_map(known_voters).filter(|voters| !voters.is_empty());

@@ -95,7 +95,7 @@ impl Sim {
             return self
                 .after(CONNECT_TIMEOUT, move |sim| sim.fail_push_connection(&sender, connection));
         }
-        let bytes = sender.borrow().payloads.iter().map(|it| it.1.len() as u64).sum();
+        let bytes = sender.borrow().payloads.iter().map(|payload| payload.1.len() as u64).sum();
         // The idle timeout does not run while data is flowing.
         let slow = self.network.slow_link_delay(from, boot.0, bytes);
         let polled = sender.clone();

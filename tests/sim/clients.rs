@@ -269,7 +269,8 @@ impl Sim {
             };
             let jobs: Vec<_> = jobs.into_iter().map(|job| job.info).collect();
             let newest = jobs.iter().map(|job| Version(job.job.0)).max();
-            let response = newest.map_or(Response::NotFound, |it| Response::Found(it, None));
+            let response =
+                newest.map_or(Response::NotFound, |version| Response::Found(version, None));
             sim.clients.submissions.end(read, started, sim.now, response);
             sim.count_succeeded("job_info");
             let controls = &sim.clients.controls;

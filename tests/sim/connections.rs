@@ -347,7 +347,9 @@ impl Sim {
     /// Breaks the connections between two hosts.
     pub fn break_connections(&mut self, a: HostId, b: HostId) {
         let up = self.connections.established.iter();
-        let between = up.filter(|(_, it)| [(a, b), (b, a)].contains(&(it.from.0, it.to.0)));
+        let between = up.filter(|(_, connection)| {
+            [(a, b), (b, a)].contains(&(connection.from.0, connection.to.0))
+        });
         let between: Vec<u64> = between.map(|(id, _)| *id).collect();
         between.into_iter().for_each(|id| self.close_connection(id));
     }

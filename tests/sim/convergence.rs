@@ -85,8 +85,9 @@ impl Sim {
         let Some(leader) = self.leader() else {
             return Some(Failure::new("P10", "there is no leader".into()));
         };
-        let has_pending =
-            |id: &HostId| self.hosts[*id].process().map_or(0, |it| it.node.pending_requests()) > 0;
+        let has_pending = |id: &HostId| {
+            self.hosts[*id].process().map_or(0, |process| process.node.pending_requests()) > 0
+        };
         if let Some(id) = (0..self.node_count).find(has_pending) {
             return Some(Failure::new(
                 "bounds",
@@ -99,8 +100,9 @@ impl Sim {
                 "a client of `classify` is still waiting for rows".into(),
             ));
         }
-        let has_staged =
-            |id: &HostId| self.hosts[*id].process().is_some_and(|it| it.node.has_staged_jobs());
+        let has_staged = |id: &HostId| {
+            self.hosts[*id].process().is_some_and(|process| process.node.has_staged_jobs())
+        };
         if let Some(id) = (0..self.node_count).find(has_staged) {
             return Some(Failure::new("bounds", format!("node-{id} still holds staged images")));
         }
@@ -195,7 +197,8 @@ impl Sim {
                 let mut replicas = record.replicas.iter();
                 replicas.any(|server| server.storage == host.disk.storage)
             };
-            let holders: Vec<IpAddr> = nodes.iter().filter(holds).map(|it| it.addr.ip()).collect();
+            let holders: Vec<IpAddr> =
+                nodes.iter().filter(holds).map(|node| node.addr.ip()).collect();
             let used: BTreeSet<IpAddr> = holders.iter().copied().collect();
             if used.len() < holders.len() && used.len() < all.len() {
                 let message =

@@ -139,7 +139,8 @@ impl Sim {
             return self.append_files(index, numbers, blobs);
         }
         let Some(host) = self.random_member() else { return };
-        let files = numbers.iter().map(|it| self.generate_content(file_name(*it), 200)).collect();
+        let files =
+            numbers.iter().map(|number| self.generate_content(file_name(*number), 200)).collect();
         self.put(
             host,
             files,
@@ -238,7 +239,8 @@ impl Sim {
     pub fn check_final_dataset(&self, leader: HostId) -> Result<(), String> {
         let history = &self.clients.dataset;
         let state = self.hosts[leader].process().expect("the leader runs").node.state();
-        let mut acknowledged = history.uploads.iter().filter(|it| it.acknowledged.is_some());
+        let mut acknowledged =
+            history.uploads.iter().filter(|upload| upload.acknowledged.is_some());
         let Ok(Some(dataset)) = state.datasets.find(NAME) else {
             let is_lost = acknowledged.next().is_some() && !history.has_deletes;
             return if is_lost { Err(format!("dataset {NAME} is lost")) } else { Ok(()) };
@@ -247,8 +249,8 @@ impl Sim {
             blob: *blob,
             truth: dataset.truth(index).map(|truth| truth.to_string()),
         };
-        let mut uploads = history.uploads.iter().filter(|it| it.id.id == dataset.upload);
-        let upload = uploads.find(|it| it.is(dataset.blobs.iter().enumerate().map(entry)));
+        let mut uploads = history.uploads.iter().filter(|upload| upload.id.id == dataset.upload);
+        let upload = uploads.find(|upload| upload.is(dataset.blobs.iter().enumerate().map(entry)));
         let upload = upload.ok_or_else(|| format!("{NAME} is no complete upload: {dataset:?}"))?;
         if acknowledged.any(|later| upload.acknowledged.is_some_and(|at| at < later.began)) {
             return Err(format!("dataset {NAME} is an upload that a later one has replaced"));

@@ -27,7 +27,7 @@ pub struct Deletions {
 
 impl Deletions {
     pub fn on_removed(&mut self, boot: BootId, blobs: &[BlobId]) {
-        self.in_progress.retain(|it| it.1 != boot || !blobs.contains(&it.0));
+        self.in_progress.retain(|deletion| deletion.1 != boot || !blobs.contains(&deletion.0));
     }
 }
 
@@ -37,7 +37,7 @@ impl Sim {
         let Deletions { permits, lost, .. } = &mut self.checker.deletions;
         for blob in blobs {
             lost.insert((*blob, self.hosts[id].disk.storage));
-            let needed = permits.get_mut(blob).into_iter().flat_map(|it| it.values_mut());
+            let needed = permits.get_mut(blob).into_iter().flat_map(|permit| permit.values_mut());
             needed.for_each(|needed| *needed = needed.saturating_sub(1));
         }
     }
@@ -56,16 +56,16 @@ impl Sim {
         let mut state = process.node.state();
         if self.checker.is_split_brain
             || raft.role() != Role::Leader
-            || blobs.iter().all(|it| state.catalog.record(it).is_none())
+            || blobs.iter().all(|blob| state.catalog.record(blob).is_none())
         {
             return;
         }
         let mut full_state = state.clone();
-        let unapplied =
-            (state.applied.0 + 1..=raft.last_index().0).filter_map(|it| raft.entry(Index(it)));
+        let unapplied = (state.applied.0 + 1..=raft.last_index().0)
+            .filter_map(|index| raft.entry(Index(index)));
         unapplied.for_each(|entry| drop(full_state.apply(entry).expect("the entry decodes")));
         state = &full_state;
-        let live = process.view.members.values().filter(|it| it.retains_replicas()).count();
+        let live = process.view.members.values().filter(|member| member.retains_replicas()).count();
         for record in blobs.iter().filter_map(|blob| state.catalog.record(blob)) {
             let blob = &record.blob;
             let deletions = &mut self.checker.deletions;
@@ -78,8 +78,9 @@ impl Sim {
             let is_gone = |holder: &&ServerId| {
                 let mut disks = self.hosts.iter().map(|host| &host.disk);
                 deletions.lost.contains(&(blob.id, holder.storage))
-                    && !disks.any(|it| {
-                        it.storage == holder.storage && it.has_intact_replica(blob.id, blob.digest)
+                    && !disks.any(|disk| {
+                        disk.storage == holder.storage
+                            && disk.has_intact_replica(blob.id, blob.digest)
                     })
             };
             let needed =
@@ -104,8 +105,10 @@ impl Sim {
         self.checker.deletions.in_progress.extend(blobs.iter().map(|blob| (*blob, boot)));
         let states = self.hosts.iter().filter_map(|host| Some(host.process()?.node.state()));
         let newest = states.max_by_key(|state| state.applied).expect("a node is running");
-        let existing: Vec<_> =
-            blobs.iter().filter_map(|it| Some(newest.catalog.record(it)?.blob.clone())).collect();
+        let existing: Vec<_> = blobs
+            .iter()
+            .filter_map(|blob| Some(newest.catalog.record(blob)?.blob.clone()))
+            .collect();
         for blob in
             existing.into_iter().filter(|_| !self.checker.is_split_brain).collect::<Vec<_>>()
         {
@@ -114,15 +117,15 @@ impl Sim {
             let Deletions { permits, in_progress, .. } = &self.checker.deletions;
             let Some(needed) = permits
                 .get(&blob.id)
-                .and_then(|it| it.get(&me.storage))
+                .and_then(|permit| permit.get(&me.storage))
                 .copied()
                 .filter(|_| has_replica(id))
             else {
                 continue;
             };
             let remaining = (0..self.node_count)
-                .filter(|it| {
-                    has_replica(*it) && !in_progress.contains(&(blob.id, self.boot_id(*it)))
+                .filter(|other| {
+                    has_replica(*other) && !in_progress.contains(&(blob.id, self.boot_id(*other)))
                 })
                 .count();
             self.count("surplus replicas deleted");

@@ -129,7 +129,8 @@ impl Sim {
     fn check_done_rows_arrived(&mut self, client: &Client, job: JobId) {
         let state = self.leader().and_then(|id| Some(self.hosts[id].process()?.node.state()));
         let record = state.and_then(|state| state.jobs.job(job));
-        let lost = record.and_then(|it| client.pending.keys().find(|index| it.has_row(**index)));
+        let lost =
+            record.and_then(|record| client.pending.keys().find(|index| record.has_row(**index)));
         if let Some(index) = lost {
             let message = format!("input {index} of job {job} is done, but its client has no row");
             self.report_violation("P7", message);

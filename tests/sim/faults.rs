@@ -362,7 +362,9 @@ impl Sim {
     fn may_lose_disk(&self, id: HostId) -> bool {
         let since = self.now - PUT_DURATION_MAX;
         let mut others = (0..self.storage_count()).filter(|other| *other != id);
-        if !others.any(|it| self.is_disk_healthy(it, since) && !self.checker.has_hung(it, since)) {
+        if !others
+            .any(|other| self.is_disk_healthy(other, since) && !self.checker.has_hung(other, since))
+        {
             return false;
         }
         let own = self.hosts[id].disk.storage;
@@ -392,7 +394,7 @@ impl Sim {
         (0..self.node_count).all(|id| {
             let host = &self.hosts[id];
             let on_disk = host.disk.voters();
-            let in_memory = host.process().map(|it| it.node.raft().voters());
+            let in_memory = host.process().map(|process| process.node.raft().voters());
             on_disk.is_none_or(has_majority) && in_memory.is_none_or(has_majority)
         }) && self.files_survive(&[id])
     }

@@ -258,7 +258,7 @@ impl Sim {
     fn would_bootstrap_second_cluster(&self, id: HostId) -> bool {
         let has_cluster = |host: &&Host| host.disk.identity.cluster.is_some();
         let is_member = |host: &Host| {
-            host.is_active() && host.process().is_some_and(|it| it.membership.is_member())
+            host.is_active() && host.process().is_some_and(|process| process.membership.is_member())
         };
         let mut existing = self.hosts[..self.node_count].iter().filter(has_cluster).peekable();
         let is_new = id < self.node_count && self.hosts[id].disk.identity.cluster.is_none();
@@ -494,7 +494,7 @@ impl Sim {
             }
             Output::Persist(write) => self.write_log(id, write),
             Output::SaveCluster(cluster) => {
-                self.update_identity(id, |it| it.cluster = Some(cluster))
+                self.update_identity(id, |identity| identity.cluster = Some(cluster))
             }
             Output::Fetch { blobs, .. } => self.fetch(id, blobs),
             Output::Push(upload) => self.push_job_file(id, upload),

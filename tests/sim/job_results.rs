@@ -40,7 +40,8 @@ impl Sim {
         let members = self.checker.smallest_leader_view(started, self.now).unwrap_or(1);
         let required = members.div_ceil(2).min(REPLICAS);
         let hosts = self.hosts.iter();
-        let replicas = hosts.filter(|it| it.disk.has_intact_replica(blob.id, blob.digest)).count();
+        let replicas =
+            hosts.filter(|host| host.disk.has_intact_replica(blob.id, blob.digest)).count();
         if replicas < required {
             let name = blob.name;
             let message = format!("{name} was committed with {replicas} of {required} replicas");
@@ -94,7 +95,9 @@ impl Sim {
         let disks = self.hosts.iter().map(|host| &host.disk);
         let mut holders = disks.filter(|disk| disk.has_intact_replica(blob.id, blob.digest));
         let replica = holders.find_map(|disk| disk.blob(blob.id));
-        replica.map(|it| it.bytes.to_vec()).ok_or_else(|| format!("{name} cannot be read"))
+        replica
+            .map(|replica| replica.bytes.to_vec())
+            .ok_or_else(|| format!("{name} cannot be read"))
     }
 
     fn is_correct(&self, job: &Job, Row { index, file, truth, outcome, .. }: &Row) -> bool {

@@ -97,7 +97,7 @@ impl Sim {
         id: HostId,
         requested: &[LocatedBlob],
     ) -> (Duration, Vec<Option<Arc<[u8]>>>) {
-        let me = self.hosts[id].process().map(|it| it.server_id.clone());
+        let me = self.hosts[id].process().map(|process| process.server_id.clone());
         let mut elapsed = Duration::from_micros(50) * requested.len() as u32;
         let mut found: Vec<_> =
             requested.iter().map(|located| self.read_replica(id, located)).collect();
@@ -158,7 +158,7 @@ impl Sim {
             let is_present =
                 self.hosts[id].disk.has_intact_replica(located.blob.id, located.blob.digest);
             let is_refused = bytes.is_some() && !is_present && self.write_fails(id);
-            let holders = located.holders.iter().filter_map(|it| self.host_at(it.addr));
+            let holders = located.holders.iter().filter_map(|holder| self.host_at(holder.addr));
             let can_connect = holders.map(|holder| self.network.can_connect(id, holder)).max();
             if is_refused || can_connect == Some(false) {
                 self.checker.on_blobs_rejected(id, &[located.blob.id]);
@@ -250,8 +250,10 @@ impl Sim {
         let mut staged = Vec::new();
         let mut holders = Vec::new();
         for AssignedInput { content, holder_indexes: indexes, .. } in &assignment.inputs {
-            holders =
-                indexes.iter().map(|it| assignment.holders[usize::from(*it)].clone()).collect();
+            holders = indexes
+                .iter()
+                .map(|index| assignment.holders[usize::from(*index)].clone())
+                .collect();
             match content {
                 InputRef::Stored(blob) => {
                     stored.push(LocatedBlob { blob: blob.clone(), holders: holders.clone() })
@@ -335,7 +337,9 @@ impl Sim {
         self.after_in_process(elapsed, boot, move |sim| {
             let process = sim.hosts[id].process_mut().expect("node is running");
             process.running_task = None;
-            if let Some(exited_model) = exited_model.filter(|it| process.loaded_models.remove(it)) {
+            if let Some(exited_model) =
+                exited_model.filter(|model| process.loaded_models.remove(model))
+            {
                 sim.handle_node(id, NodeEvent::ModelsEvicted(vec![exited_model]));
             }
             let waited = Duration::ZERO;

@@ -60,7 +60,7 @@ impl Sim {
 
     /// The health that node `id` advertises.
     pub fn health(&self, id: HostId) -> Health {
-        self.hosts[id].process().map(|it| it.membership.me().health).unwrap_or_default()
+        self.hosts[id].process().map(|process| process.membership.me().health).unwrap_or_default()
     }
 }
 
@@ -114,7 +114,7 @@ impl Scenario {
         let started = self.0.now;
         let content = self.0.generate_content(FileName::new(name).expect("valid name"), bytes);
         let files = self.block_on(|sim, done| sim.put(id, vec![content], done));
-        let holders = files[0].holders.iter().filter_map(|it| self.0.host_at(it.addr));
+        let holders = files[0].holders.iter().filter_map(|holder| self.0.host_at(holder.addr));
         (self.0.now.since(started), holders.collect())
     }
 

@@ -151,9 +151,10 @@ impl Shares {
     pub fn is_correct(&self, job: JobId, index: u32, outcome: &Outcome) -> bool {
         match outcome {
             Outcome::Error(_) => self.unreadable.contains(&(job, index)),
-            _ => {
-                self.listed.get(&(job, index)).is_some_and(|it| prediction(index, *it) == *outcome)
-            }
+            _ => self
+                .listed
+                .get(&(job, index))
+                .is_some_and(|stamp| prediction(index, *stamp) == *outcome),
         }
     }
 }

@@ -133,7 +133,7 @@ impl Sim {
                     (*blob, file.bytes.clone(), file.digest)
                 };
                 let payloads: Vec<BlobPayload> = transfer.files.iter().map(payload).collect();
-                let digests: Vec<Digest> = payloads.iter().map(|it| it.2).collect();
+                let digests: Vec<Digest> = payloads.iter().map(|payload| payload.2).collect();
                 let targets = transfer.targets.iter().map(|target| target.addr);
                 let targets: Vec<SocketAddr> = targets.collect();
                 let replica_count: usize = transfer.replica_count;
@@ -206,7 +206,7 @@ impl Sim {
             self.check_ok("P4", verdict);
             self.check_put_durability(&files[index], blob, id);
         }
-        let files = versions.into_iter().map(|it| it.file);
+        let files = versions.into_iter().map(|located| located.file);
         done(self, Some(files.collect()));
     }
 
@@ -232,7 +232,8 @@ impl Sim {
         let request = ReadRequest::Locate { name, max_versions: newest };
         self.send_request(host, request, move |sim, reply| match reply {
             Some(Reply::Located(versions)) => {
-                let files: Vec<LocatedBlob> = versions.iter().map(|it| it.file.clone()).collect();
+                let files: Vec<LocatedBlob> =
+                    versions.iter().map(|located| located.file.clone()).collect();
                 let (elapsed, found) = sim.read_blobs(host, &files);
                 let is_complete = found.iter().all(Option::is_some);
                 sim.after(elapsed, move |sim| {
@@ -258,7 +259,7 @@ impl Sim {
     fn end_get(&mut self, get: PendingGet, versions: &[LocatedVersion]) {
         let now = self.now;
         let newest = get.newest;
-        let numbers: Vec<Version> = versions.iter().map(|it| it.version).collect();
+        let numbers: Vec<Version> = versions.iter().map(|located| located.version).collect();
         let is_gapless = numbers.windows(2).all(|pair| pair[0].0 == pair[1].0 + 1);
         if versions.is_empty() || versions.len() as u64 > newest || !is_gapless {
             let message = format!("a get of the newest {newest} versions returned {numbers:?}");

@@ -189,7 +189,7 @@ impl Cluster {
     /// Returns the name of the coordinator according to `node`.
     pub fn coordinator(&self, node: &str) -> Option<String> {
         let members = self.members(node);
-        let leader = members.iter().find(|it| it["role"] == "coordinator")?;
+        let leader = members.iter().find(|member| member["role"] == "coordinator")?;
         Some(leader["name"].as_str()?.into())
     }
 
@@ -211,7 +211,8 @@ impl Cluster {
             let description = format!("{node} sees {count} members");
             wait_until(&description, TIMEOUT, || {
                 let members = self.members(node);
-                members.len() == count && members.iter().any(|it| it["role"] == "coordinator")
+                members.len() == count
+                    && members.iter().any(|member| member["role"] == "coordinator")
             });
         }
     }
@@ -227,7 +228,8 @@ impl Cluster {
             let description = format!("{node} sees {count} members and {voters} voters");
             wait_until(&description, TIMEOUT, || {
                 let members = self.members(node);
-                let with_role = |role| members.iter().filter(|it| it["role"] == role).count();
+                let with_role =
+                    |role| members.iter().filter(|member| member["role"] == role).count();
                 members.len() == count
                     && with_role("coordinator") == 1
                     && with_role("standby") == voters - 1
@@ -339,7 +341,9 @@ impl Drop for Cluster {
         }
         let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let paths = entries.map(|entry| entry.path());
-        for path in paths.filter(|path| path.extension().is_some_and(|it| it == "log")) {
+        for path in
+            paths.filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+        {
             let log = std::fs::read_to_string(&path).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let end = lines[lines.len().saturating_sub(LINES)..].join("\n");

@@ -13,7 +13,7 @@ pub(crate) fn numbered(pattern: &Path, number: usize) -> PathBuf {
 /// Extends the first `distinct` files of `pattern` to `count` files, which repeat them as hard
 /// links.
 pub fn repeat_files(pattern: &Path, distinct: usize, count: usize) {
-    let mut sources: Vec<PathBuf> = (0..distinct).map(|it| numbered(pattern, it)).collect();
+    let mut sources: Vec<PathBuf> = (0..distinct).map(|number| numbered(pattern, number)).collect();
     for number in distinct..count {
         let source = &mut sources[number % distinct];
         let path = numbered(pattern, number);

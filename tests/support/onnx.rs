@@ -75,7 +75,7 @@ pub fn subgraph(name: &str, graph: Vec<u8>) -> Vec<u8> {
 pub fn node(op_type: &str, inputs: &[&str], outputs: &[&str], attributes: &[Vec<u8>]) -> Vec<u8> {
     let inputs = inputs.iter().map(|name| (1, (*name).into()));
     let outputs = outputs.iter().map(|name| (2, (*name).into()));
-    let attributes = attributes.iter().map(|it| (5, it.clone().into()));
+    let attributes = attributes.iter().map(|attribute| (5, attribute.clone().into()));
     let op_type = [(4, op_type.into())];
     message(inputs.chain(outputs).chain(op_type).chain(attributes))
 }
@@ -88,7 +88,7 @@ pub fn value(name: &str, data_type: i64, dims: &[i64]) -> Vec<u8> {
         -1 => message([(2, "n".into())]),
         dimension => message([(1, (*dimension).into())]),
     };
-    let shape_proto = message(dims.iter().map(|it| (1, dimension(it).into())));
+    let shape_proto = message(dims.iter().map(|size| (1, dimension(size).into())));
     let tensor = message([(1, data_type.into()), (2, shape_proto.into())]);
     message([(1, name.into()), (2, message([(1, tensor.into())]).into())])
 }
@@ -102,7 +102,7 @@ pub fn weights(name: &str, data_type: i64, shape: &[i64], content: Vec<u8>) -> V
 
 /// Encodes a `TensorProto` of 32-bit floats.
 pub fn floats(name: &str, shape: &[i64], values: &[f32]) -> Vec<u8> {
-    weights(name, 1, shape, values.iter().flat_map(|it| it.to_le_bytes()).collect())
+    weights(name, 1, shape, values.iter().flat_map(|value| value.to_le_bytes()).collect())
 }
 
 /// Encodes a float `TensorProto` whose data is stored in an external file.

@@ -18,7 +18,7 @@ pub type Part = (&'static str, fn(&Path));
 /// A part that calls [`crate::namespaces::run_in_hub`] passes its name as the argument, which then
 /// overrides `PARTS`.
 pub fn run_parts(parts: &[Part]) -> ExitCode {
-    let argument = std::env::args().nth(1).filter(|it| is_in_hub() && !it.is_empty());
+    let argument = std::env::args().nth(1).filter(|argument| is_in_hub() && !argument.is_empty());
     let selected = argument.or_else(|| std::env::var("PARTS").ok()).unwrap_or_default();
     let selected: Vec<&str> = selected.split_whitespace().collect();
     let names: Vec<&str> = parts.iter().map(|(name, _)| *name).collect();

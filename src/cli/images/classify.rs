@@ -121,14 +121,14 @@ fn find_model(
 /// Returns whether a model predicts nearly the same for all images, which usually means that the
 /// pixel range differs from the one it was trained on.
 fn predictions_collapsed(shown: &[ClassifiedImage]) -> bool {
-    let best: Vec<&(String, f32)> = shown.iter().filter_map(|it| it.prediction.ok()).collect();
+    let best: Vec<&(String, f32)> = shown.iter().filter_map(|row| row.prediction.ok()).collect();
     let log_odds = best
         .iter()
         .map(|(_, probability)| (probability / (1.0 - probability).max(f32::EPSILON)).ln());
     let mean = log_odds.clone().sum::<f32>() / best.len() as f32;
-    let variance = log_odds.map(|it| (it - mean).powi(2)).sum::<f32>() / best.len() as f32;
+    let variance = log_odds.map(|odds| (odds - mean).powi(2)).sum::<f32>() / best.len() as f32;
     best.len() >= COLLAPSE_IMAGES_MIN
-        && best.iter().all(|it| it.0 == best[0].0)
+        && best.iter().all(|prediction| prediction.0 == best[0].0)
         && variance.sqrt() < COLLAPSE_STD_MAX
 }
 
@@ -231,7 +231,7 @@ impl ClassifyRun<'_, '_> {
                 "{model} gives nearly the same prediction for all these images. {COLLAPSE_ADVICE}"
             ));
         }
-        let unsure = shown.iter().filter(|it| it.prediction.is_ok_and(|best| best.0 == NOT_SURE));
+        let unsure = shown.iter().filter(|row| row.prediction.is_ok_and(|best| best.0 == NOT_SURE));
         if let unsure @ 1.. = unsure.count() {
             let images = counted(shown.len() as u64, "image");
             let verb = if unsure == 1 { "is" } else { "are" };
@@ -241,7 +241,7 @@ impl ClassifyRun<'_, '_> {
         if failed > 0 {
             return Err(ImagesError::NotSorted(failed).into());
         }
-        match shown.iter().filter(|it| it.prediction.is_err()).count() {
+        match shown.iter().filter(|row| row.prediction.is_err()).count() {
             0 => Ok(summary),
             errors => Err(ImagesError::ErrorRows { errors, images: self.images }.into()),
         }

@@ -236,8 +236,9 @@ impl Search {
 
     fn add(&mut self, batch: Vec<FinishedFile>, files: &[InputFile]) {
         for FinishedFile { index, outcome } in batch {
-            let is_example =
-                |digest| self.example.as_ref().is_some_and(|it| it.is(&files[index], digest));
+            let is_example = |digest| {
+                self.example.as_ref().is_some_and(|example| example.is(&files[index], digest))
+            };
             match outcome {
                 FileOutcome::NotImage(_) => continue,
                 FileOutcome::Image { digest, .. } if is_example(digest) => {}

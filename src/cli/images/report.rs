@@ -81,7 +81,8 @@ pub(super) fn write(
 
 /// Joins the modules into one, because the report is a single file. Each import takes one line.
 fn bundle_script() -> String {
-    let lines = GALLERY_MODULES.into_iter().chain([SCRIPT]).flat_map(|it| it.split_inclusive('\n'));
+    let lines =
+        GALLERY_MODULES.into_iter().chain([SCRIPT]).flat_map(|script| script.split_inclusive('\n'));
     lines.filter(|line| !line.starts_with("import ")).collect()
 }
 

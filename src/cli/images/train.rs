@@ -63,7 +63,7 @@ pub(crate) fn train_probe(
     }
     publish(client, name, directory, backbone_model, &backbone.with_probe(classes.clone(), probe))?;
     let seconds = started.elapsed().as_secs_f64();
-    let accuracy = if assignments.iter().any(|it| it.split == Split::Test) {
+    let accuracy = if assignments.iter().any(|assignment| assignment.split == Split::Test) {
         text::accuracy(&evaluation, "held-out image")
     } else {
         format!("{} in {FOLDS}-fold cross-validation", text::accuracy(&evaluation, "image"))

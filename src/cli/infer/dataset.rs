@@ -196,7 +196,8 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
 pub(super) fn split(dataset: &str) -> (String, Option<String>) {
     let _watch = progress::watch(dataset.as_ref());
     let path = Path::new(dataset);
-    let mut existing = path.ancestors().filter(|it| !is_in_bucket(dataset) && it.is_dir());
+    let mut existing =
+        path.ancestors().filter(|ancestor| !is_in_bucket(dataset) && ancestor.is_dir());
     let literal = existing.next().and_then(Path::to_str).unwrap_or_default();
     let rest = dataset[literal.len()..].trim_start_matches('/');
     let (directory, glob) = match rest {
@@ -241,7 +242,7 @@ fn resolve_shared(
         }
         (real, _) => real?,
     };
-    for candidate in absolute.iter().chain([&real]).map(|it| join_glob(it, glob)) {
+    for candidate in absolute.iter().chain([&real]).map(|directory| join_glob(directory, glob)) {
         match jobs::check_dataset(client, &candidate) {
             Ok(()) => return Ok(candidate),
             Err(ClientError::Refused(Refusal::NotShared(_))) => {}

@@ -65,7 +65,11 @@ pub(super) fn await_opening(client: &mut Client, job: JobId) -> Result<(), Comma
             return Ok(());
         }
         if Instant::now() >= deadline {
-            latest.info.problem.iter().for_each(|it| notice(&format!("job {job} waits: {it}")));
+            latest
+                .info
+                .problem
+                .iter()
+                .for_each(|problem| notice(&format!("job {job} waits: {problem}")));
             return Ok(());
         }
         std::thread::sleep(POLL_PERIOD);

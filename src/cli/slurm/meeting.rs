@@ -181,7 +181,8 @@ impl Meeting {
             let rest = name.strip_prefix(&format!("job-{}-", self.task.job));
             let restarts = rest.and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
             let path = self.parent.join(name);
-            let age = path.metadata().and_then(|it| it.modified()).map(|time| time.elapsed());
+            let age =
+                path.metadata().and_then(|metadata| metadata.modified()).map(|time| time.elapsed());
             if restarts.is_some_and(|restarts| restarts < self.task.restarts)
                 || matches!(age, Ok(Ok(age)) if age > STALE_AFTER)
             {

@@ -49,7 +49,7 @@ pub fn download(
     let mut page = Cursor::Start.read(client, dataset)?;
     while !page.files.is_empty() {
         // The stored form of a job's results is no table.
-        page.files.retain(|it| it.located.file.blob.name.role() == FileRole::User);
+        page.files.retain(|entry| entry.located.file.blob.name.role() == FileRole::User);
         count += page.files.len();
         bar.inc_length(page.files.len() as u64);
         for file in &page.files {
@@ -77,7 +77,7 @@ fn download_page(
     let mut attempts = 0;
     loop {
         attempts += 1;
-        page.files.retain(|it| !saved.contains(&it.located.file.blob.name));
+        page.files.retain(|entry| !saved.contains(&entry.located.file.blob.name));
         let results = save_all(client, directory, &page, bar)?;
         let mut failed = None;
         for (DatasetFile { located, .. }, result) in page.files.into_iter().zip(results) {
@@ -108,7 +108,8 @@ fn save_all(
     page: &Page,
     bar: &ProgressBar,
 ) -> Result<Vec<Result<(), PullError>>, ClientError> {
-    let files: Vec<LocatedBlob> = page.files.iter().map(|it| it.located.file.clone()).collect();
+    let files: Vec<LocatedBlob> =
+        page.files.iter().map(|entry| entry.located.file.clone()).collect();
     let paths = prepare_paths(directory, &page.prefix, &files)?;
     let dialer = client.dialer();
     let save = |(files, paths)| transfer::save_each(dialer, files, paths, bar);
@@ -147,7 +148,8 @@ fn relative_path<'a>(
     name: &'a FileName,
     directory: &Path,
 ) -> Result<&'a str, DatasetError> {
-    let is_below = |path: &&str| path.split('/').all(|it| !matches!(it, "" | "." | ".."));
+    let is_below =
+        |path: &&str| path.split('/').all(|component| !matches!(component, "" | "." | ".."));
     let relative = name.as_str().strip_prefix(prefix).filter(is_below);
     relative.ok_or_else(|| DatasetError::UnsafeName { name: name.clone(), path: directory.into() })
 }

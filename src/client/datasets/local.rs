@@ -242,7 +242,8 @@ mod tests {
 
     /// Returns `NAME=LABEL` for each file.
     fn describe(dataset: &LocalDataset) -> Vec<String> {
-        let line = |it: &LocalFile| format!("{}={}", it.name, it.truth.as_deref().unwrap_or(""));
+        let line =
+            |file: &LocalFile| format!("{}={}", file.name, file.truth.as_deref().unwrap_or(""));
         dataset.files.iter().map(line).collect()
     }
 
@@ -252,7 +253,7 @@ mod tests {
         std::fs::write(root.path().join("labels.csv"), "file,label\na2.png,two\n").unwrap();
         let select = |pattern, name, limit| {
             let dataset = LocalDataset::from_pattern(root.path(), pattern, name, limit);
-            dataset.map(|it| describe(&it)).map_err(|error| error.to_string())
+            dataset.map(|dataset| describe(&dataset)).map_err(|error| error.to_string())
         };
         assert_eq!(select("a.png", None, 9).unwrap(), ["a.png=", "a2.png=two", "a10.png="]);
         assert_eq!(select("a.png", Some("set/"), 2).unwrap(), ["set/a.png=", "set/a2.png=two"]);
@@ -295,7 +296,7 @@ mod tests {
         for selected in [tree, LocalDataset::from_pattern(root.path(), "a.png", None, 9)] {
             let error = selected.unwrap_err().to_string();
             assert!(
-                ["a2", "a3", "a4"].iter().all(|it| error.contains(&format!("\"{it}"))),
+                ["a2", "a3", "a4"].iter().all(|name| error.contains(&format!("\"{name}"))),
                 "{error}"
             );
             assert!(error.contains("3 files"), "{error}");

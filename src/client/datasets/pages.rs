@@ -82,7 +82,7 @@ fn read_matching(
 ) -> Result<Page, ClientError> {
     let request = ReadRequest::LocateMatching { pattern: pattern.into(), after: after.clone() };
     let versions = ask!(client.request(request), Reply::Located)?;
-    let last = versions.last().map(|it| it.file.blob.name.clone());
+    let last = versions.last().map(|located| located.file.blob.name.clone());
     let fixed = pattern.split('*').next().unwrap_or_default();
     Ok(Page {
         prefix: fixed[..fixed.rfind('/').map_or(0, |slash| slash + 1)].into(),

@@ -137,8 +137,8 @@ impl<'a> Batch<'a> {
         } else {
             transfer::put(client, self.missing, &ProgressBar::hidden())?
         };
-        report.replaced += versions.iter().filter(|it| it.version > Version(0)).count();
-        let mut blobs = versions.iter().map(|it| it.file.blob.id);
+        report.replaced += versions.iter().filter(|located| located.version > Version(0)).count();
+        let mut blobs = versions.iter().map(|located| located.file.blob.id);
         let entry = |(file, stored): (&LocalFile, Option<BlobId>)| {
             Some(DatasetEntry { blob: stored.or_else(|| blobs.next())?, truth: file.truth.clone() })
         };

@@ -118,7 +118,8 @@ pub enum UnusableFile {
 
 /// Formats the first files. Every line starts with a line break.
 fn list(files: &[UnusableFile]) -> String {
-    let lines: String = files.iter().take(NAMED_FILES_MAX).map(|it| format!("\n  {it}")).collect();
+    let lines: String =
+        files.iter().take(NAMED_FILES_MAX).map(|file| format!("\n  {file}")).collect();
     match files.len().saturating_sub(NAMED_FILES_MAX) {
         0 => lines,
         more => format!("{lines}\n  and {more} more"),

@@ -169,7 +169,7 @@ fn fold(label: &str) -> String {
     if let Ok(number) = label.trim().parse::<f64>() {
         return number.to_string();
     }
-    let letters = label.nfkd().filter(|it| it.is_alphanumeric());
+    let letters = label.nfkd().filter(|letter| letter.is_alphanumeric());
     let word: String = letters.flat_map(char::to_lowercase).collect();
     match word.strip_suffix("ies") {
         Some(stem) => format!("{stem}y"),

@@ -70,7 +70,9 @@ fn everything_but_a_true_class_is_wrong_in_the_last_column() {
     assert_eq!((evaluation.correct(), evaluation.labelled()), (3, 9));
     assert_eq!(evaluation.accuracy(), 3.0 / 9.0);
     let classes = &evaluation.classes;
-    let metrics = classes.iter().map(|it| (&it.label[..], it.support, it.precision(), it.recall()));
+    let metrics = classes
+        .iter()
+        .map(|class| (&class.label[..], class.support, class.precision(), class.recall()));
     let expected = [("cat", 4, Some(0.5), 0.5), ("dog", 4, Some(1.0), 0.25), ("owl", 1, None, 0.0)];
     assert_eq!(metrics.collect::<Vec<_>>(), expected);
     let matrix: Vec<_> = classes.iter().map(|class| evaluation.confusion_row(class)).collect();
@@ -92,7 +94,8 @@ fn only_the_most_confident_mistakes_are_kept() {
         evaluator.add("right", "cat", Prediction::Label { label: "cat", confidence: 1.0 }).unwrap();
         assert!(evaluator.mistakes.len() <= 8);
     }
-    let files: Vec<String> = evaluator.finish().mistakes.into_iter().map(|it| it.file).collect();
+    let files: Vec<String> =
+        evaluator.finish().mistakes.into_iter().map(|mistake| mistake.file).collect();
     assert_eq!(files, ["399", "799", "398"]);
 }
 

@@ -165,7 +165,8 @@ pub(crate) struct TextCache(Namespace);
 impl TextCache {
     /// Returns the encoded embedding of each prompt that has one.
     pub(crate) fn get(&self, prompts: &[String]) -> Vec<Option<Vec<u8>>> {
-        let digests: Vec<Digest> = prompts.iter().map(|it| Digest::of(it.as_bytes())).collect();
+        let digests: Vec<Digest> =
+            prompts.iter().map(|prompt| Digest::of(prompt.as_bytes())).collect();
         self.0.get(Table::Results, &digests).collect()
     }
 

@@ -144,7 +144,8 @@ impl Classifier {
 
     /// Returns the group of `label`, if it has one.
     pub fn group(&self, label: &str) -> Option<&str> {
-        let group = self.0.groups.iter().find(|(_, labels)| labels.iter().any(|it| it == label));
+        let group =
+            self.0.groups.iter().find(|(_, labels)| labels.iter().any(|member| member == label));
         group.map(|(name, _)| name.as_str())
     }
 

@@ -62,7 +62,7 @@ impl LabelPrompts {
     }
 
     fn parse(label: &str, texts: &str) -> LabelPrompts {
-        let texts = texts.split(',').map(str::trim).filter(|it| !it.is_empty());
+        let texts = texts.split(',').map(str::trim).filter(|text| !text.is_empty());
         let prompts: Vec<String> = texts.map(String::from).collect();
         if prompts.is_empty() {
             return LabelPrompts::new(label.trim());
@@ -72,7 +72,10 @@ impl LabelPrompts {
 
     /// Returns the label and its prompts in lowercase, because the text encoder ignores case.
     fn fold_case(&self) -> (String, Vec<String>) {
-        (self.label.to_lowercase(), self.prompts.iter().map(|it| it.to_lowercase()).collect())
+        (
+            self.label.to_lowercase(),
+            self.prompts.iter().map(|prompt| prompt.to_lowercase()).collect(),
+        )
     }
 }
 
@@ -86,7 +89,7 @@ impl LabelPrompts {
 /// number of labels is not between 1 and [`LABELS_MAX`].
 pub fn parse_labels(argument: &str) -> Result<Vec<LabelPrompts>, LabelsError> {
     let path = Path::new(argument);
-    let is_file = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("txt"));
+    let is_file = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("txt"));
     if !is_file && path.is_file() {
         return Err(LabelsError::Extension(path.into()));
     }
@@ -122,8 +125,8 @@ fn parse_label_file(text: &str) -> Vec<LabelPrompts> {
     let mut group = None;
     let mut entries = Vec::new();
     for line in text.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
-            group = Some(name.trim().to_string()).filter(|it| !it.is_empty());
+        if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            group = Some(name.trim().to_string()).filter(|name| !name.is_empty());
             continue;
         }
         let (label, texts) = line.split_once('=').unwrap_or((line, line));
@@ -134,7 +137,8 @@ fn parse_label_file(text: &str) -> Vec<LabelPrompts> {
 
 /// Splits an inline label list at commas (including the CJK forms) and semicolons.
 pub fn parse_label_list(text: &str) -> Vec<LabelPrompts> {
-    let prompts = text.split([',', ';', '，', '、']).map(str::trim).filter(|it| !it.is_empty());
+    let prompts =
+        text.split([',', ';', '，', '、']).map(str::trim).filter(|prompt| !prompt.is_empty());
     prompts.map(LabelPrompts::new).collect()
 }
 
@@ -174,7 +178,7 @@ mod tests {
     fn labels_parse_from_a_list_or_a_file() {
         let entry = |label: &str, texts: &[&str]| LabelPrompts {
             label: label.into(),
-            prompts: texts.iter().map(|it| it.to_string()).collect(),
+            prompts: texts.iter().map(|text| text.to_string()).collect(),
             group: None,
         };
         let prompts = parse_labels("rose，a = b ;,").expect("valid");

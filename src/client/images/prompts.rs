@@ -120,7 +120,8 @@ pub(crate) fn embed_texts(
     let cache = Cache::of_user();
     let cached = cache.texts(encoder);
     let mut embeddings = cached.get(&prompts);
-    let uncached: Vec<usize> = (0..prompts.len()).filter(|it| embeddings[*it].is_none()).collect();
+    let uncached: Vec<usize> =
+        (0..prompts.len()).filter(|index| embeddings[*index].is_none()).collect();
     let bar = progress::steps(uncached.len() as u64, "embed labels");
     // Each text takes about 0.1 s, and longer on a busy machine.
     for chunk in uncached.chunks(TEXTS_MAX) {
@@ -160,7 +161,7 @@ fn check(text: &str) -> Result<Option<Problem>, RegistryError> {
         return Ok(Some(Problem::OnlyDigits));
     }
     let text = text.to_lowercase().replace('’', "'");
-    let mut words = text.split(|it: char| !it.is_alphanumeric() && it != '\'');
+    let mut words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '\'');
     let negation = words.find(|word| NEGATIONS.contains(word) || word.ends_with("n't"));
     Ok(negation.map(|word| Problem::Negation(word.into())))
 }

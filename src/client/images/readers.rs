@@ -100,11 +100,13 @@ impl Reader {
             let sender = sender.clone();
             let next = move || {
                 select_biased! {
-                    recv(declined) -> it => Some(reader.read(it.ok()?).map(PreparedFile::Read)),
-                    recv(indexes) -> it => Some(reader.prepare(it.ok()?)),
+                    recv(declined) -> index => Some(reader.read(index.ok()?).map(PreparedFile::Read)),
+                    recv(indexes) -> index => Some(reader.prepare(index.ok()?)),
                 }
             };
-            std::thread::spawn(move || std::iter::from_fn(next).all(|it| sender.send(it).is_ok()));
+            std::thread::spawn(move || {
+                std::iter::from_fn(next).all(|file| sender.send(file).is_ok())
+            });
         }
         Readers { requests, declined, read }
     }
@@ -135,6 +137,12 @@ impl Reader {
                 }
             }
         }
-        Ok(ReadFile { index, content: content.map(|it| it.digest), fingerprint, outcome, input })
+        Ok(ReadFile {
+            index,
+            content: content.map(|content| content.digest),
+            fingerprint,
+            outcome,
+            input,
+        })
     }
 }

@@ -124,7 +124,7 @@ impl References {
         };
         self.accepted += 1;
         progress.computed += 1;
-        progress.finished.extend(files.into_iter().map(|it| self.finish(it, outcome.clone())));
+        progress.finished.extend(files.into_iter().map(|file| self.finish(file, outcome.clone())));
         Vec::new()
     }
 

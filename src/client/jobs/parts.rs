@@ -55,7 +55,8 @@ impl Parts {
         let files = parts.ask_any(|node| {
             let files =
                 ask!(node.request(ConnectionRequest::ListParts(root.into())), Reply::Parts)?;
-            let is_same = table.is_none_or(|it| it.fingerprint == PartFile::fingerprint(&files));
+            let is_same =
+                table.is_none_or(|table| table.fingerprint == PartFile::fingerprint(&files));
             if is_same { Ok(files) } else { Err(replaced().into()) }
         })?;
         Ok(Parts { files: files.into(), ..parts })

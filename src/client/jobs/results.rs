@@ -134,7 +134,10 @@ impl<'a> Rows<'a> {
     }
 
     fn read(&mut self, segment: &FileName) -> Result<(), ClientError> {
-        let rows: Vec<Row> = match self.failover.run(self.client, |it| read_file(it, segment)) {
+        let rows: Vec<Row> = match self
+            .failover
+            .run(self.client, |client| read_file(client, segment))
+        {
             // A running job has just moved its rows into a part.
             Err(ClientError::Refused(Refusal::NotFound(_))) if self.parts.is_some() => Vec::new(),
             rows => rows?,
@@ -228,7 +231,9 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
     let summary: ResultSummary = read_file(client, &FileName::for_job_results(job))?;
     let spec = &summary.spec;
     let written = spec.parts().filter(|_| summary.table.is_some());
-    let parts = written.map(|it| Parts::list(client, job, &it.root, summary.table)).transpose()?;
+    let parts = written
+        .map(|written| Parts::list(client, job, &written.root, summary.table))
+        .transpose()?;
     let rows = Rows::new(client, job, spec.model.clone(), &spec.output, Vec::new())?;
     let location = Some(summary.location.clone());
     Ok(JobResults { rows: Rows { expected: Some(summary.rows), parts, location, ..rows }, summary })

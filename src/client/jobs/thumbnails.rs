@@ -56,6 +56,7 @@ fn of_shared_file(
     }
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let others = members.iter().filter(|member| member.reachable);
-    let mut results = others.map(|it| ask(&mut Client::new(it.addr, client.keyring().clone())));
+    let mut results =
+        others.map(|member| ask(&mut Client::new(member.addr, client.keyring().clone())));
     results.find(is_final).unwrap_or(own)
 }

@@ -179,21 +179,22 @@ fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, Split)>, Examples
     {
         children = deeper;
     }
-    let has_classes = |path: &PathBuf| subdirectories(path).is_ok_and(|it| !it.is_empty());
+    let has_classes =
+        |path: &PathBuf| subdirectories(path).is_ok_and(|classes| !classes.is_empty());
     let split = |path: &PathBuf| split_by_name(path).filter(|_| has_classes(path));
     let splits: Vec<Option<Split>> = children.iter().map(split).collect();
     let is_split = splits.contains(&Some(Split::Training))
         && (splits.contains(&Some(Split::Test))
-            || children.iter().all(|it| split_by_name(it).is_some()));
+            || children.iter().all(|child| split_by_name(child).is_some()));
     if !is_split {
         return Ok(children.into_iter().map(|path| (path, Split::Training)).collect());
     }
     let mut directories = Vec::new();
     for (path, split) in children.iter().zip(splits) {
         match split {
-            Some(split) => {
-                directories.extend(subdirectories(path)?.into_iter().map(|it| (it, split)))
-            }
+            Some(split) => directories.extend(
+                subdirectories(path)?.into_iter().map(|subdirectory| (subdirectory, split)),
+            ),
             None => notice(&format!("skipped {}: it has no classes", path.display())),
         }
     }
@@ -215,9 +216,9 @@ fn expand_nested(
     if has_files || directories.is_empty() {
         return vec![(path, name)];
     }
-    directories.retain(|it| {
-        let is_new = it.canonicalize().is_ok_and(|canonical| seen.insert(canonical));
-        is_new || !it.is_symlink()
+    directories.retain(|candidate| {
+        let is_new = candidate.canonicalize().is_ok_and(|canonical| seen.insert(canonical));
+        is_new || !candidate.is_symlink()
     });
     let children = directories.into_iter().flat_map(|directory| {
         let name = format!("{name}/{}", name_of(&directory));
@@ -277,7 +278,7 @@ mod tests {
         let examples = find(directory.path()).map_err(|error| error.to_string())?;
         let count = |class, split| {
             let assignment = Assignment { class, split };
-            examples.assignments.iter().filter(|it| **it == assignment).count()
+            examples.assignments.iter().filter(|other| **other == assignment).count()
         };
         let classes = examples.classes.iter().enumerate();
         let classes = classes
@@ -290,7 +291,7 @@ mod tests {
         let found = classes(&["b", "a", "a/deep", "@eaDir", "lost+found", "empty"]);
         assert_eq!(found, Ok(vec![("a".into(), 10, 0), ("b".into(), 5, 0)]));
         let found = classes(&["Rosa/canina", "Rosa/gallica", "oak"]);
-        let expected = ["oak", "Rosa/canina", "Rosa/gallica"].map(|it| (it.into(), 5, 0));
+        let expected = ["oak", "Rosa/canina", "Rosa/gallica"].map(|class| (class.into(), 5, 0));
         assert_eq!(found, Ok(expected.into()));
         let alone = classes(&["a", "__MACOSX"]).expect_err("one class");
         assert!(alone.contains("1 subdirectory with"), "{alone}");
@@ -315,7 +316,7 @@ mod tests {
         }
         let examples = find(directory.path()).expect("valid");
         assert_eq!(examples.classes, ["a", "b/c"]);
-        let images = examples.files.iter().filter(|it| files::has_image_extension(&it.path));
+        let images = examples.files.iter().filter(|file| files::has_image_extension(&file.path));
         assert_eq!(images.count(), 2 * IMAGES_MIN);
     }
 

@@ -63,7 +63,7 @@ pub fn mislabeled(evaluation: &Evaluation) -> impl Iterator<Item = &Mistake> {
     evaluation.mistakes.iter().filter(|mistake| {
         // Predictions for a class with low recall are no evidence of mislabeling.
         let class = evaluation.position(&mistake.truth).map(|index| &evaluation.classes[index]);
-        mistake.confidence > MISLABELED_THRESHOLD && class.is_some_and(|it| it.recall() > 0.5)
+        mistake.confidence > MISLABELED_THRESHOLD && class.is_some_and(|class| class.recall() > 0.5)
     })
 }
 
@@ -163,7 +163,8 @@ mod tests {
         add("unsure", "cat", "dog", 0.6);
         add("not learned", "dog", "cat", 0.9);
         let evaluation = evaluator.finish();
-        let flagged: Vec<&str> = mislabeled(&evaluation).map(|it| it.file.as_str()).collect();
+        let flagged: Vec<&str> =
+            mislabeled(&evaluation).map(|mistake| mistake.file.as_str()).collect();
         assert_eq!(flagged, ["confident"]);
     }
 

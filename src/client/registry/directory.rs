@@ -78,7 +78,7 @@ impl ModelDirectory {
     /// target, because the Hugging Face cache links every file into one blob directory.
     fn open(&self, path: &Path) -> Result<(File, u64), ModelFileError> {
         let canonical = path.canonicalize()?;
-        if !self.directories.iter().any(|it| canonical.starts_with(it))
+        if !self.directories.iter().any(|directory| canonical.starts_with(directory))
             && canonical.parent() != self.model_path.parent()
         {
             return Err(ModelFileError::LinkOutside);

@@ -141,7 +141,7 @@ fn keras_hub_settings(config: &Value) -> Option<Value> {
     let mean: Vec<f64> =
         offsets.iter().zip(&scales).map(|(offset, scale)| -offset / scale).collect();
     let std: Vec<f64> = scales.iter().map(|scale| scale.recip()).collect();
-    let filter = config["interpolation"].as_str().filter(|it| *it != "bilinear");
+    let filter = config["interpolation"].as_str().filter(|filter| *filter != "bilinear");
     Some(json!({
         "size": [height as u32, width as u32], "crop_pct": (config["crop_to_aspect_ratio"] != false).then_some(1.0),
         "interpolation": filter.unwrap_or("linear"), "do_rescale": false, "mean": mean, "std": std,
@@ -247,9 +247,9 @@ fn lines(text: &str) -> Vec<String> {
 fn parse_quoted_strings(text: &str) -> Vec<String> {
     let mut characters = text.chars();
     let mut texts = Vec::new();
-    while let Some(quote) = characters.find(|it| ['\'', '"'].contains(it)) {
+    while let Some(quote) = characters.find(|next| ['\'', '"'].contains(next)) {
         let mut text = String::new();
-        while let Some(character) = characters.next().filter(|it| *it != quote) {
+        while let Some(character) = characters.next().filter(|next| *next != quote) {
             text.extend(if character == '\\' { characters.next() } else { Some(character) });
         }
         texts.push(text);

@@ -49,7 +49,7 @@ pub(crate) fn import(
         manifest.name = name;
         let bytes = manifest.to_bytes();
         Manifest::parse(&bytes, display_name).map_err(|error| import_error(error.into()))?;
-        let Some(existing) = models.iter().find(|it| it.model.name == manifest.name) else {
+        let Some(existing) = models.iter().find(|entry| entry.model.name == manifest.name) else {
             break;
         };
         if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
@@ -87,8 +87,9 @@ pub(crate) fn refresh_labels(
 ) -> Result<PublishedModel, ClientError> {
     let Model { origin, task, labels, .. } = &existing.model;
     let request = OutputRequest { task: Some(*task), ..OutputRequest::default() };
-    let has_new_labels = |it: PreparedModel| {
-        !it.manifest.labels.is_empty() && Digest::of(&it.file) == existing.weights.blob.digest
+    let has_new_labels = |prepared: PreparedModel| {
+        !prepared.manifest.labels.is_empty()
+            && Digest::of(&prepared.file) == existing.weights.blob.digest
     };
     if *labels == 0
         && matches!(task, OutputKind::Classification | OutputKind::Detection)
@@ -112,7 +113,7 @@ fn names(path: &Path) -> impl Iterator<Item = ModelName> {
     };
     let absolute = std::path::absolute(path).unwrap_or_default();
     // Hugging Face puts `model.onnx` in a directory named `onnx`.
-    let directory = absolute.ancestors().skip(1).find(|it| !it.ends_with("onnx"));
+    let directory = absolute.ancestors().skip(1).find(|ancestor| !ancestor.ends_with("onnx"));
     let stem = sanitize(path.file_stem());
     let directory = sanitize(directory.and_then(Path::file_name));
     let names = [stem.clone(), directory].into_iter();

@@ -70,7 +70,7 @@ pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError
 /// Returns whether `name` has the extension `.onnx`, in any case.
 pub fn is_onnx_path(name: &str) -> bool {
     let extension = Path::new(name).extension();
-    extension.is_some_and(|it| it.eq_ignore_ascii_case("onnx"))
+    extension.is_some_and(|extension| extension.eq_ignore_ascii_case("onnx"))
 }
 
 /// Resolves a `--model` argument, and publishes the model if this is its first use.
@@ -145,7 +145,7 @@ fn find_repository(
     request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
     let origin = ModelOrigin::Hub(repository.to_string());
-    if let Some(model) = published(client)?.into_iter().find(|it| it.model.origin == origin) {
+    if let Some(model) = published(client)?.into_iter().find(|entry| entry.model.origin == origin) {
         return Ok(model);
     }
     let name = repository.to_string();
@@ -181,7 +181,7 @@ fn find_named(
     client: &mut Client,
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
-    if let Some(model) = published(client)?.into_iter().find(|it| it.model.name == *name) {
+    if let Some(model) = published(client)?.into_iter().find(|entry| entry.model.name == *name) {
         return import::refresh_labels(client, model).map(Some);
     }
     if removed(client)?.contains(name) {
@@ -211,7 +211,7 @@ fn available(client: &mut Client) -> Result<Vec<ModelName>, ClientError> {
     let unpublished = saved_probes::names().into_iter().chain(local::names(client));
     let unpublished = unpublished.filter(|name| !removed.contains(name));
     let mut names: BTreeSet<ModelName> = unpublished.collect();
-    names.extend(published(client)?.into_iter().map(|it| it.model.name));
+    names.extend(published(client)?.into_iter().map(|entry| entry.model.name));
     Ok(names.into_iter().collect())
 }
 

@@ -35,8 +35,8 @@ pub fn find_backbone(
     };
     let found = resolve_probe(client, found)?;
     // Checked last, because publishing the backbone may have taken the name.
-    let is_conflict = |it: &PublishedModel| {
-        it.model.name == *name && !matches!(it.model.origin, ModelOrigin::LinearProbe { .. })
+    let is_conflict = |entry: &PublishedModel| {
+        entry.model.name == *name && !matches!(entry.model.origin, ModelOrigin::LinearProbe { .. })
     };
     if super::published(client)?.iter().any(is_conflict) {
         return Err(RegistryError::NameTaken(name.clone()).into());
@@ -71,7 +71,7 @@ fn resolve_probe(
         return Ok(model);
     };
     // The file from which a published backbone was imported may be gone.
-    match super::published(client)?.into_iter().find(|it| reference(it) == backbone) {
+    match super::published(client)?.into_iter().find(|entry| reference(entry) == backbone) {
         Some(published) => Ok(published),
         None => find_embedding_model(client, &backbone),
     }
@@ -83,7 +83,7 @@ fn resolve_probe(
 /// The request fails.
 pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
     let is_saved = saved_probes::names().contains(name) && !super::removed(client)?.contains(name);
-    Ok(is_saved || super::published(client)?.iter().any(|it| it.model.name == *name))
+    Ok(is_saved || super::published(client)?.iter().any(|entry| entry.model.name == *name))
 }
 
 /// Publishes `classifier`, a new head on `backbone`, as `name`, and saves it for this user.

@@ -99,7 +99,7 @@ pub(crate) fn publish(
 /// Locates the weights that `probe` was trained on, and publishes its backbone if necessary.
 fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedBlob>, ClientError> {
     let matches = |weights: &LocatedBlob| Some(weights.blob.digest) == probe.weights_digest();
-    if let Some(weights) = published(client)?.into_iter().map(|it| it.weights).find(matches) {
+    if let Some(weights) = published(client)?.into_iter().map(|entry| entry.weights).find(matches) {
         return Ok(Some(weights));
     }
     // A probe that is its own backbone would recurse forever.

@@ -63,10 +63,11 @@ pub fn get(
             Err(ClientError::Refused(Refusal::Busy)) if attempts < LOCATE_ATTEMPTS_MAX => continue,
             Err(error) => return Err(error),
         };
-        let files: Vec<LocatedBlob> = versions.iter().map(|it| it.file.clone()).collect();
-        let mut sink = FileSink::new(versions.iter().map(|it| path(it.version)), Commit::Deferred)?;
+        let files: Vec<LocatedBlob> = versions.iter().map(|located| located.file.clone()).collect();
+        let mut sink =
+            FileSink::new(versions.iter().map(|located| path(located.version)), Commit::Deferred)?;
         let results = sink.pull(&mut puller, &files)?.into_iter().zip(&versions);
-        let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
+        let mut failed = results.filter_map(|(result, file)| Some((result.err()?, file)));
         match failed.next() {
             None => {
                 sink.targets.iter().try_for_each(AtomicFile::commit)?;

@@ -264,7 +264,7 @@ impl TransferTask {
             self.events.send(event).is_ok()
         };
         let change_stamps = || -> Vec<_> {
-            let times = files.iter().map(|it| self.files[it.1].1.change_stamp());
+            let times = files.iter().map(|pending| self.files[pending.1].1.change_stamp());
             times.collect()
         };
         let before = change_stamps();
@@ -298,7 +298,8 @@ impl BlobSource for TransferTask {
         }
         // Every read must produce the same digests.
         let previous = self.digests.replace(Some(digests.clone()));
-        let changed = previous.and_then(|it| it.iter().zip(&digests).position(|(a, b)| a != b));
+        let changed =
+            previous.and_then(|previous| previous.iter().zip(&digests).position(|(a, b)| a != b));
         if let Some(position) = changed {
             let (name, content) = &self.files[self.transfer.files[position].1];
             let path = match content {

@@ -281,8 +281,9 @@ impl BlobStore {
     /// limit is reached. Returns the error to report.
     fn quarantine(&self, file: &Path) -> DiskError {
         // A rename updates ctime, but not mtime.
-        let quarantined_at =
-            |path: &PathBuf| fs::metadata(path).map(|it| (it.ctime(), it.ctime_nsec())).ok();
+        let quarantined_at = |path: &PathBuf| {
+            fs::metadata(path).map(|metadata| (metadata.ctime(), metadata.ctime_nsec())).ok()
+        };
         let mut quarantined = list_directory(&self.corrupt_dir).unwrap_or_default();
         quarantined.sort_by_cached_key(quarantined_at);
         let excess = quarantined.len().saturating_sub(QUARANTINE_MAX - 1);

@@ -179,7 +179,7 @@ impl Journal {
 }
 
 fn state_bytes(snapshot: &Option<Arc<Snapshot>>) -> u64 {
-    snapshot.as_ref().map_or(0, |it| it.state.len() as u64)
+    snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len() as u64)
 }
 
 fn open(path: &Path) -> Result<File, DiskError> {

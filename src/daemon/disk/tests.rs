@@ -375,7 +375,7 @@ fn a_directory_in_an_older_format_is_refused_with_advice_and_left_unchanged() {
     fs::write(dir.path().join("format"), "dlc data directory, format 7\n").expect("written");
     fs::write(dir.path().join("log"), "old entries").expect("written");
     let contents =
-        || ["format", "identity.json", "log"].map(|it| fs::read(dir.path().join(it)).ok());
+        || ["format", "identity.json", "log"].map(|name| fs::read(dir.path().join(name)).ok());
     let before = contents();
     let error = open(dir.path(), "n1").expect_err("too old").to_string();
     for part in [&dir.path().display().to_string(), "format 7", "delete the directory"] {

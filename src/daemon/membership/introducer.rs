@@ -175,7 +175,7 @@ mod tests {
     fn loopback_addresses_are_rewritten_for_remote_clients() {
         let [loopback, other, external]: [SocketAddr; 3] =
             ["127.0.0.1:7000", "10.0.0.2:7000", "10.0.0.1:7000"]
-                .map(|it| it.parse().expect("valid"));
+                .map(|text| text.parse().expect("valid"));
         let rewritten = |mut reply| {
             rewrite_loopback_addresses(&mut reply, external.ip());
             reply

@@ -100,18 +100,20 @@ impl BandwidthMonitor {
             return None;
         };
         let local_ip = self.shared.advertised_addr.read().ip();
-        members
-            .retain(|it| it.reachable && it.addr.ip() != local_ip && !it.addr.ip().is_loopback());
+        members.retain(|member| {
+            member.reachable && member.addr.ip() != local_ip && !member.addr.ip().is_loopback()
+        });
         // A random choice spreads the load, and does not depend on the same few members each time.
-        members.sort_by_cached_key(|it| (it.slow, rng.next_u64()));
+        members.sort_by_cached_key(|member| (member.slow, rng.next_u64()));
         std::thread::scope(|scope| {
             let start = |addr| {
                 std::thread::Builder::new()
                     .spawn_scoped(scope, move || receive_sample(addr, &self.shared))
             };
-            let threads =
-                Vec::from_iter(members.iter().take(SENDERS_MAX).flat_map(|it| start(it.addr)));
-            threads.into_iter().filter_map(|it| it.join().ok()?.ok()).reduce(|a, b| a + b)
+            let threads = Vec::from_iter(
+                members.iter().take(SENDERS_MAX).flat_map(|member| start(member.addr)),
+            );
+            threads.into_iter().filter_map(|thread| thread.join().ok()?.ok()).reduce(|a, b| a + b)
         })
     }
 }

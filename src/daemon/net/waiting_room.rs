@@ -66,7 +66,8 @@ impl WaitingRoom {
 
     fn wait(&self) -> io::Result<Vec<u64>> {
         let oldest = self.waiting.values().next();
-        let timeout = oldest.map(|it| it.deadline.saturating_duration_since(Instant::now()));
+        let timeout =
+            oldest.map(|connection| connection.deadline.saturating_duration_since(Instant::now()));
         let timeout = timeout.and_then(|timeout| timeout.try_into().ok());
         let mut events = Vec::with_capacity(EVENTS_MAX);
         match epoll::wait(&self.epoll, spare_capacity(&mut events), timeout.as_ref()) {
@@ -101,7 +102,9 @@ impl WaitingRoom {
 
     fn close_expired(&mut self, handshakes: &PendingHandshakes) {
         let now = Instant::now();
-        while let Some(oldest) = self.waiting.first_entry().filter(|it| it.get().deadline <= now) {
+        while let Some(oldest) =
+            self.waiting.first_entry().filter(|entry| entry.get().deadline <= now)
+        {
             let Arrival { stream, .. } = oldest.remove();
             // A subprocess that is being spawned may keep the socket open, and so registered.
             let _ = epoll::delete(&self.epoll, &stream);

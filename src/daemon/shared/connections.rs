@@ -88,7 +88,8 @@ pub(crate) struct Connections {
 impl Connections {
     /// Creates a registry with the limits that the current `RLIMIT_NOFILE` allows.
     pub(crate) fn new() -> Connections {
-        let descriptors = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |it| it as usize);
+        let descriptors =
+            getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize);
         let handshakes = PendingHandshakes::new((descriptors / 8).min(HANDSHAKES_MAX));
         Connections { handshakes, descriptors, open: Mutex::default() }
     }
@@ -101,7 +102,7 @@ impl Connections {
         key: &Key,
     ) -> Result<ConnectionId, PoolFull> {
         let mut open = self.open.lock();
-        let count = open.values().filter(|it| it.pool == pool).count();
+        let count = open.values().filter(|connection| connection.pool == pool).count();
         if count >= pool.limit(self.descriptors) {
             return Err(match pool {
                 Pool::Clients => PoolFull::Clients(count),

@@ -38,7 +38,7 @@ impl PendingHandshakes {
     }
 
     pub(crate) fn remove(&self, stream: &Arc<TcpStream>) {
-        self.pending.lock().retain(|(_, it)| !Arc::ptr_eq(it, stream));
+        self.pending.lock().retain(|(_, other)| !Arc::ptr_eq(other, stream));
     }
 
     pub(crate) fn close_all(&self) {

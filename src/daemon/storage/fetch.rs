@@ -40,7 +40,8 @@ pub(crate) fn run(
                 log::warn!("cannot restore {} from the model directory: {error}", blob.name);
             }
         }
-        let is_present = |it: &LocatedBlob| blobs.contains_durable(it.blob.id, it.blob.digest);
+        let is_present =
+            |file: &LocatedBlob| blobs.contains_durable(file.blob.id, file.blob.digest);
         let (present, missing): (Vec<LocatedBlob>, Vec<LocatedBlob>) =
             request.into_iter().partition(is_present);
         let throttle = Throttle::new(&shared, duty_cycle);

@@ -55,9 +55,12 @@ impl ActiveUploads {
 
     /// Aborts all uploads from other machines.
     pub(crate) fn abort_remote(&self) {
-        let ip = |addr: std::io::Result<SocketAddr>| addr.map(|it| it.ip()).ok();
-        for stream in
-            self.open.lock().values().filter(|it| ip(it.peer_addr()) != ip(it.local_addr()))
+        let ip = |addr: std::io::Result<SocketAddr>| addr.map(|addr| addr.ip()).ok();
+        for stream in self
+            .open
+            .lock()
+            .values()
+            .filter(|stream| ip(stream.peer_addr()) != ip(stream.local_addr()))
         {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -235,7 +238,8 @@ impl BlobSource for IncomingUpload<'_> {
             let mut file = None;
             while position < header.bytes {
                 let next = start + position;
-                let ready = self.wait(|it| it.bytes.checked_sub(next).filter(|it| *it > 0))?;
+                let ready = self
+                    .wait(|progress| progress.bytes.checked_sub(next).filter(|bytes| *bytes > 0))?;
                 let count = ready.min(header.bytes - position);
                 buffer.resize(count.min(CHUNK_MAX as u64) as usize, 0);
                 let file = match &file {
@@ -248,6 +252,6 @@ impl BlobSource for IncomingUpload<'_> {
             }
             start += header.bytes;
         }
-        Ok(self.wait(|it| it.digests.clone())?)
+        Ok(self.wait(|progress| progress.digests.clone())?)
     }
 }

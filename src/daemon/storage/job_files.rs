@@ -100,7 +100,8 @@ impl JobFileThread {
     /// Returns the targets that have stored the file.
     fn push(&self, blob: &Blob, placement: &Placement, file: &EncodedFile) -> Vec<ServerId> {
         let header = BlobHeader { blob: blob.id, name: blob.name.clone(), bytes: blob.bytes };
-        let addresses: Vec<SocketAddr> = placement.targets.iter().map(|it| it.addr).collect();
+        let addresses: Vec<SocketAddr> =
+            placement.targets.iter().map(|target| target.addr).collect();
         let targets = Targets { addresses: &addresses, replicas: placement.replicas.into() };
         let Ok(acks) = push(&self.dialer, &[header], targets, file, &mut |_| true);
         let stored = acks.iter().filter(|ack| ack.has_stored);

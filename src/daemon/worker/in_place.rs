@@ -97,7 +97,10 @@ impl Origin {
                 })
             }
         };
-        source.map_or_else(|error| vec![Err(error.into()); inputs.len()], |it| it.read(inputs))
+        source.map_or_else(
+            |error| vec![Err(error.into()); inputs.len()],
+            |source| source.read(inputs),
+        )
     }
 }
 

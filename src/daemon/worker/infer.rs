@@ -178,7 +178,7 @@ impl InferenceTask {
         let LoadedModel { backend, manifest } = &*self.loaded;
         let postprocessor = postprocessor(&self.output, manifest, self.labels.as_deref());
         let (images, geometries): (Vec<_>, Vec<_>) =
-            batch.into_iter().map(|(_, it)| (it.image, it.geometry)).unzip();
+            batch.into_iter().map(|(_, decoded)| (decoded.image, decoded.geometry)).unzip();
         Ok(postprocessor.rows(backend.run(&images, &postprocessor.outputs())?, &geometries))
     }
 }

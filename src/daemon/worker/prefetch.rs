@@ -177,7 +177,7 @@ mod tests {
         let key =
             |counter: &u64| InputKey { id: (&input(*counter).content).into(), model: model.digest };
         let taken = counters.iter().map(|counter| prefetcher.take(&key(counter)));
-        taken.map(|it| it.map(|it| it.image.bytes[0].into())).collect()
+        taken.map(|entry| entry.map(|decoded| decoded.image.bytes[0].into())).collect()
     }
 
     #[test]

@@ -252,7 +252,7 @@ impl JobSource {
     }
 
     fn check_verified(&self, id: Option<RootId>) -> Result<(), NodeFault> {
-        let is_verified = self.state.lock().verified.as_ref().is_some_and(|it| it.id == id);
+        let is_verified = self.state.lock().verified.as_ref().is_some_and(|root| root.id == id);
         if is_verified { Ok(()) } else { Err(NodeFault::Unverified) }
     }
 }

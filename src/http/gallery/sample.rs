@@ -121,7 +121,7 @@ impl Tile {
         let tile = Tile { row, file, ..Tile::default() };
         let completed = match kind {
             _ if let Outcome::Error(error) = &outcome => Err(error.to_string()),
-            OutputKind::Classification => label_of(&outcome).map(|it| (None, it)),
+            OutputKind::Classification => label_of(&outcome).map(|label| (None, label)),
             OutputKind::Detection => boxes_of(&outcome),
             OutputKind::Embedding | OutputKind::Raw => Ok((None, Vec::new())),
         };

@@ -63,7 +63,8 @@ pub(super) fn render(ClusterSnapshot { files, jobs }: &ClusterSnapshot) -> Strin
     ] {
         text += &format!("{}{name} {value}\n", declare(name, "gauge", help));
     }
-    let (ended, active): (Vec<_>, Vec<_>) = jobs.iter().partition(|it| it.info.status.has_ended());
+    let (ended, active): (Vec<_>, Vec<_>) =
+        jobs.iter().partition(|job| job.info.status.has_ended());
     let jobs = [&ended[ended.len().saturating_sub(ENDED_JOBS_MAX)..], &active].concat();
     for JobMetric { name, kind, help, value } in JOB_METRICS {
         text += &declare(name, kind, help);

@@ -19,7 +19,8 @@ const NAME: &str = "WebGpuExecutionProvider";
 /// Loads the libraries, while this process may still search for them.
 pub(super) fn preload() -> Result<(), GpuError> {
     let drivers = vulkan_manifests().into_iter().filter_map(|manifest| driver_of(&manifest));
-    let driver = match (load_library(LOADER), drivers.filter(|it| load_library(it)).count()) {
+    let driver = match (load_library(LOADER), drivers.filter(|driver| load_library(driver)).count())
+    {
         (false, _) => Some(format!("Vulkan ({LOADER})")),
         (true, 0) => Some("a Vulkan driver".into()),
         (true, _) => None,

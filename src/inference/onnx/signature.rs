@@ -67,7 +67,8 @@ impl Signature {
 
     /// Returns the number of images that each run must have, unless any will do.
     pub(super) fn required_batch_size(&self) -> Option<usize> {
-        let takes_batches = self.takes_batches && self.is_batched.values().any(|it| *it);
+        let takes_batches =
+            self.takes_batches && self.is_batched.values().any(|is_batched| *is_batched);
         if takes_batches { self.fixed_batch } else { Some(1) }
     }
 

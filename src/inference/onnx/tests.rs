@@ -183,7 +183,7 @@ fn logits_match_onnx_runtime_in_python() {
             let data = std::fs::read(dir.path().join(&external.file)).expect("written");
             let from = &data[external.offset as usize..];
             Ok::<_, onnx::OnnxError>(
-                from[..external.length.map_or(from.len(), |it| it as usize)].to_vec(),
+                from[..external.length.map_or(from.len(), |length| length as usize)].to_vec(),
             )
         };
         let inlined = onnx::inline_external_data(&file, &mut read).expect("valid");

@@ -128,8 +128,9 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     let graph_header =
         encode_header(model_proto::GRAPH, chunks.iter().map(|chunk| chunk.len()).sum());
     chunks.insert(0, &graph_header);
-    let others = fields(file).map_while(Result::ok).filter(|it| it.number != model_proto::GRAPH);
-    chunks.extend(others.map(|it| &file[it.start..it.end]));
+    let others =
+        fields(file).map_while(Result::ok).filter(|field| field.number != model_proto::GRAPH);
+    chunks.extend(others.map(|field| &file[field.start..field.end]));
     Ok(Some(chunks.concat()))
 }
 

@@ -120,7 +120,7 @@ impl<'a> ValueInfo<'a> {
         let tensor = get_bytes(get_bytes(value, value_info_proto::TYPE)?, type_proto::TENSOR_TYPE)?;
         let length = |dimension| {
             get_integer(dimension, dimension_proto::DIM_VALUE)
-                .filter(|it| (1..1 << 31).contains(it))
+                .filter(|size| (1..1 << 31).contains(size))
         };
         let dimensions =
             get_repeated(get_bytes(tensor, tensor_type_proto::SHAPE)?, shape_proto::DIM)?;
@@ -193,7 +193,8 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let mut outputs = value_infos(graph_proto::OUTPUT)?;
     let class_names = unwrap_class_map(&mut outputs, &nodes)?;
     let unusable = outputs.iter().filter(|output| !is_number(output));
-    let unusable_outputs = unusable.map(|it| String::from_utf8_lossy(it.name).into()).collect();
+    let unusable_outputs =
+        unusable.map(|output| String::from_utf8_lossy(output.name).into()).collect();
     let outputs = describe_outputs(&outputs, &nodes, image_input.shape.first().copied().flatten())?;
     let mut input_shape = image_input.shape.clone();
     let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
@@ -206,7 +207,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     }
     let entry =
         |entry| Ok((get_string(entry, entry_proto::KEY)?, get_string(entry, entry_proto::VALUE)?));
-    let first_convolution = nodes.iter().find(|it| it.operator == "Conv");
+    let first_convolution = nodes.iter().find(|node| node.operator == "Conv");
     Ok(GraphInfo {
         input_shape,
         is_channels_last,
@@ -230,7 +231,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
             .map(entry)
             .collect::<Result<_, OnnxError>>()?,
         first_convolution: get_string(
-            first_convolution.map_or(&[], |it| it.message),
+            first_convolution.map_or(&[], |node| node.message),
             node_proto::NAME,
         )?,
         image_input,
@@ -275,7 +276,7 @@ fn find_constants<'a>(
     for tensor in get_repeated(graph, graph_proto::INITIALIZER)? {
         constants.insert(get_bytes(tensor, tensor_proto::NAME)?, tensor);
     }
-    for node in nodes.iter().filter(|it| it.operator == "Constant") {
+    for node in nodes.iter().filter(|node| node.operator == "Constant") {
         let attribute = get_bytes(node.message, node_proto::ATTRIBUTE)?;
         constants.insert(node.first_output(), get_bytes(attribute, attribute_proto::T)?);
     }
@@ -332,7 +333,7 @@ fn describe_outputs(
         ending: find_ending(&producers, output.name),
     };
     let outputs: Vec<GraphOutput> =
-        outputs.iter().filter(|it| is_number(it)).map(describe).collect();
+        outputs.iter().filter(|output| is_number(output)).map(describe).collect();
     if outputs.is_empty() { Err(OnnxError::NoNumericOutput) } else { Ok(outputs) }
 }
 
@@ -348,7 +349,8 @@ fn infer_pixel_range<'a>(
     mut name: &'a [u8],
 ) -> Option<PixelRange> {
     for _ in 0..NORMALIZATION_DEPTH_MAX {
-        let node = nodes.iter().find(|it| it.operator != "Shape" && it.inputs.contains(&name))?;
+        let node =
+            nodes.iter().find(|node| node.operator != "Shape" && node.inputs.contains(&name))?;
         name = node.first_output();
         if PASS_THROUGH_OPERATORS.contains(&node.operator) || node.operator == "Resize" {
             continue;
@@ -374,12 +376,12 @@ fn max_abs(tensor: &[u8]) -> Option<f32> {
     .concat();
     let bytes: Vec<u8> = parts.into_iter().flatten().copied().take(16).collect();
     // Widen f16 to f32: shift the bits into place, then correct the exponent bias (127 - 15 = 112).
-    let widen = |it: &[u8; 2]| {
-        f32::from_bits(u32::from(u16::from_le_bytes(*it) & 0x7fff) << 13) * 2f32.powi(112)
+    let widen = |word: &[u8; 2]| {
+        f32::from_bits(u32::from(u16::from_le_bytes(*word) & 0x7fff) << 13) * 2f32.powi(112)
     };
     let values: Vec<f32> = match get_integer(tensor, tensor_proto::DATA_TYPE)? {
         data_type::FLOAT => {
-            bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it).abs()).collect()
+            bytes.as_chunks().0.iter().map(|word| f32::from_le_bytes(*word).abs()).collect()
         }
         data_type::FLOAT16 => bytes.as_chunks().0.iter().map(widen).collect(),
         _ => return None,

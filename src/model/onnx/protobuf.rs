@@ -162,7 +162,8 @@ mod tests {
     fn iteration_ends_after_an_error() {
         let invalid_wire_type = vec![0x0f];
         let message = [encode_integer(1, 5), invalid_wire_type, encode_integer(1, 6)].concat();
-        let numbers: Vec<_> = fields(&message).map(|field| field.map(|it| it.number)).collect();
+        let numbers: Vec<_> =
+            fields(&message).map(|field| field.map(|field| field.number)).collect();
         assert_eq!(numbers, [Ok(1), Err(OnnxError::Malformed)]);
     }
 

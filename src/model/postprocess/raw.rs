@@ -24,7 +24,8 @@ pub(super) fn schema(spec: &OutputSpec) -> Schema {
 
 fn column_name(output: &SelectedOutput, spec: &OutputSpec) -> String {
     let mut name = output.name.clone();
-    let is_other = |name: &str| spec.outputs.iter().any(|it| it.name == name && it != output);
+    let is_other =
+        |name: &str| spec.outputs.iter().any(|other| other.name == name && other != output);
     while RESERVED_NAMES.contains(&name.as_str()) || is_other(&name) {
         name.insert_str(0, "output_");
     }

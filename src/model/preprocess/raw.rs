@@ -26,8 +26,9 @@ pub fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
         starts.filter_map(|(offset, _)| Some((pixel_count(&bytes[offset..])?, &bytes[offset..])));
     let (size, jpeg) = candidates.max_by_key(|(size, _)| *size)?;
     let headers = &bytes[..bytes.len().min(HEADER_SEARCH_BYTES)];
-    let is_tiff =
-        |offset: &usize| [b"II*\0", b"MM\0*"].iter().any(|it| headers[*offset..].starts_with(*it));
+    let is_tiff = |offset: &usize| {
+        [b"II*\0", b"MM\0*"].iter().any(|magic| headers[*offset..].starts_with(*magic))
+    };
     let tiff = &bytes[(0..headers.len()).find(is_tiff).unwrap_or_default()..];
     let dimension = |tag_id| u64::from(tiff_integer(bytes, tag_id).unwrap_or_default());
     if is_tiff(&0) && size < dimension(WIDTH) * dimension(HEIGHT) {

@@ -208,7 +208,7 @@ impl Coordinator {
             Change::Catalog(Delete(names)) => {
                 // A job's pages and segments go only with its result file.
                 check_not_reserved(
-                    names.iter().filter(|it| matches!(it.role(), FileRole::JobPart(_))),
+                    names.iter().filter(|name| matches!(name.role(), FileRole::JobPart(_))),
                 )?;
                 check_file_count(names.len(), PUT_FILES_MAX)
             }

@@ -169,8 +169,8 @@ impl Coordinator {
     /// Handles a change of the membership view.
     pub(crate) fn handle_view(&mut self, ctx: &mut Context) {
         let members = ctx.view.members.values();
-        let staying = members.filter(|it| !it.health.is_leaving);
-        let staying = staying.map(|it| it.node.clone()).collect();
+        let staying = members.filter(|member| !member.health.is_leaving);
+        let staying = staying.map(|member| member.node.clone()).collect();
         let has_failed = |node: &NodeId| ctx.view.failed.contains(node);
         self.scheduler.handle_members(ctx.now, &ctx.state.jobs, &staying, &has_failed);
         self.uploads.handle_view(&ctx.view);
@@ -258,7 +258,9 @@ impl Coordinator {
 
     /// Adopts the files of a log that `rebuild` has replaced, as the newest versions.
     fn adopt(&mut self, ctx: &mut Context, from: &ServerId, mut files: Vec<LocatedVersion>) {
-        files.retain(|it| !ctx.state.catalog.has_ever_contained(it.version, &it.file.blob));
+        files.retain(|located| {
+            !ctx.state.catalog.has_ever_contained(located.version, &located.file.blob)
+        });
         // A `rebuild` in progress must adopt files in upload order, so do not interleave with it.
         if files.is_empty() || !self.is_active(ctx) || ctx.state.is_rebuilding {
             return;
@@ -288,7 +290,7 @@ impl Coordinator {
         let catalog = &ctx.state.catalog;
         let view = &ctx.view;
         let (listed, mut released): (Vec<_>, Vec<_>) =
-            blobs.into_iter().partition(|it| catalog.record(it).is_some());
+            blobs.into_iter().partition(|blob| catalog.record(blob).is_some());
         released.retain(|blob| !self.may_list(&ctx.state, blob));
         // An unapplied entry may list this replica, or remove another one from the replica set.
         if self.replica_changes_applied(ctx) || failpoints::is_active(Failpoint::PrematureRelease) {
@@ -296,12 +298,16 @@ impl Coordinator {
             // ends late may have reported one that the member had just deleted.
             let is_last = |blob: &BlobId| {
                 let record = catalog.record(blob);
-                record.is_some_and(|it| self.planner.readable_holders(it, view).next().is_none())
+                record.is_some_and(|record| {
+                    self.planner.readable_holders(record, view).next().is_none()
+                })
             };
             let last: Vec<BlobId> = listed.iter().copied().filter(is_last).collect();
             self.planner.handle_stored(&from, &last, catalog, view);
             let may_release = |blob: &BlobId| {
-                catalog.record(blob).is_some_and(|it| self.planner.may_release(&from, it, view))
+                catalog
+                    .record(blob)
+                    .is_some_and(|record| self.planner.may_release(&from, record, view))
             };
             released.extend(listed.into_iter().filter(may_release));
         }
@@ -416,18 +422,18 @@ impl Coordinator {
     fn change_voters(&mut self, ctx: &mut Context) {
         let voters: BTreeSet<ServerId> = ctx.raft.voters().iter().cloned().collect();
         let members = || ctx.view.storage_nodes();
-        let live = members().map(|it| (it.server_id(), it.machine())).collect();
+        let live = members().map(|member| (member.server_id(), member.machine())).collect();
         let caught_up =
             |server: &ServerId| ctx.raft.is_caught_up(server) && ctx.raft.is_responsive(server);
-        let leaving = members().filter(|it| {
-            it.health.is_leaving && !failpoints::is_active(Failpoint::LeavingVoterNotReplaced)
+        let leaving = members().filter(|member| {
+            member.health.is_leaving && !failpoints::is_active(Failpoint::LeavingVoterNotReplaced)
         });
         let mut leaving: BTreeSet<ServerId> = leaving.map(Member::server_id).collect();
         // A coordinator behind a slow link delays every request, so it steps down. Its successor
         // may make it a standby again.
         let me = ctx.view.live_member(&ctx.me);
         if ctx.stopping.is_some()
-            || me.is_some_and(|it| it.health.is_slow && ctx.view.should_avoid(it))
+            || me.is_some_and(|me| me.health.is_slow && ctx.view.should_avoid(me))
         {
             leaving.insert(ctx.me.clone());
         }

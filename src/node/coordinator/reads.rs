@@ -38,7 +38,9 @@ impl Coordinator {
             }
             ReadRequest::LocateDataset { dataset, offset } => {
                 let dataset = ctx.state.datasets.find(dataset)?;
-                Reply::DatasetPage(dataset.map(|it| self.locate_dataset(ctx, it, *offset)))
+                Reply::DatasetPage(
+                    dataset.map(|dataset| self.locate_dataset(ctx, dataset, *offset)),
+                )
             }
             ReadRequest::SubmittedJob(key) => {
                 jobs.find_submitted(key)?.map_or(Reply::Done, Reply::Submitted)
@@ -143,7 +145,10 @@ impl Coordinator {
     fn locate_dataset(&self, ctx: &Context, dataset: &Dataset, offset: usize) -> DatasetPage {
         let locate = |(index, blob)| {
             let located = self.locate_readable(ctx, ctx.state.catalog.record(blob)?);
-            Some(DatasetFile { located, truth: dataset.truth(index).map(|it| it.to_string()) })
+            Some(DatasetFile {
+                located,
+                truth: dataset.truth(index).map(|truth| truth.to_string()),
+            })
         };
         let blobs = dataset.blobs.iter().enumerate().skip(offset).take(LOCATED_MAX);
         let files = blobs.filter_map(locate).collect();
@@ -171,16 +176,20 @@ impl Coordinator {
 
     fn under_replicated(&self, ctx: &Context) -> UnderReplicated {
         let members = || ctx.view.members.values();
-        let bad_disks = ctx.view.storage_nodes().filter(|it| it.health.disk != DiskState::Ok);
+        let bad_disks =
+            ctx.view.storage_nodes().filter(|member| member.health.disk != DiskState::Ok);
         let unreachable = ctx.unreachable.iter();
         let unreachable = unreachable.filter_map(|server| ctx.view.live_member(server));
         let mut report = UnderReplicated {
             versions: ctx.state.catalog.version_count() as u64,
             stored_bytes: ctx.state.catalog.total_bytes(),
             rate: self.planner.repair_rate(ctx.now),
-            disks: bad_disks.map(|it| (it.node.clone(), it.health.disk)).collect(),
-            slow: members().filter(|it| it.health.is_slow).map(|it| it.node.clone()).collect(),
-            unreachable: unreachable.map(|it| (it.node.clone(), it.addr)).collect(),
+            disks: bad_disks.map(|member| (member.node.clone(), member.health.disk)).collect(),
+            slow: members()
+                .filter(|member| member.health.is_slow)
+                .map(|member| member.node.clone())
+                .collect(),
+            unreachable: unreachable.map(|member| (member.node.clone(), member.addr)).collect(),
             ..UnderReplicated::default()
         };
         let shortage = |record| Some((record, self.planner.shortage(record, &ctx.view)?));

@@ -35,8 +35,8 @@ pub(crate) fn next(
     let target = limit - usize::from(limit.is_multiple_of(2));
     // The number of other voters on this server's machine.
     let colocated_voters = |server: &ServerId| {
-        let others = voters.iter().filter(stays).filter(|it| *it != server);
-        others.filter(|it| live.get(*it) == live.get(server)).count()
+        let others = voters.iter().filter(stays).filter(|voter| *voter != server);
+        others.filter(|voter| live.get(*voter) == live.get(server)).count()
     };
     let healthy = voters.iter().filter(stays).count();
     let departed = voters.iter().find(|server| !stays(server) && *server != me);
@@ -89,7 +89,7 @@ mod tests {
     fn on_machines(pairs: impl IntoIterator<Item = (u64, u64)>) -> BTreeMap<ServerId, IpAddr> {
         let addr = |number: u64| IpAddr::from([10, 0, 0, number as u8]);
         let pairs = pairs.into_iter();
-        pairs.map(|(it, machine)| (server(it), addr(machine))).collect()
+        pairs.map(|(number, machine)| (server(number), addr(machine))).collect()
     }
 
     /// Applies changes until none is needed, and asserts that each adds or removes one server.

@@ -137,7 +137,8 @@ impl View {
     /// This applies only while fewer than half of the storage nodes are degraded. Otherwise
     /// `member` is no worse than the rest.
     pub fn should_avoid(&self, member: &Member) -> bool {
-        let is_degraded = |it: &&Member| it.health.is_slow || it.health.disk == DiskState::Failing;
+        let is_degraded =
+            |member: &&Member| member.health.is_slow || member.health.disk == DiskState::Failing;
         is_degraded(&member)
             && 2 * self.storage_nodes().filter(is_degraded).count() < self.storage_nodes().count()
     }

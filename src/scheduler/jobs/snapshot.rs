@@ -36,7 +36,7 @@ impl Serialize for Jobs {
         let mut jobs = Vec::with_capacity(self.jobs.len());
         for job in self.jobs.values() {
             let list = job.inputs.stored().filter(|_| job.completed.is_none()).map(|list| {
-                let position = lists.iter().position(|it| Arc::ptr_eq(it, list));
+                let position = lists.iter().position(|known| Arc::ptr_eq(known, list));
                 position.unwrap_or_else(|| {
                     lists.push(Arc::clone(list));
                     lists.len() - 1

@@ -67,7 +67,8 @@ impl Job {
         uptime: Duration,
     ) -> bool {
         let may_close = self.cancelled || self.is_final() && self.segments.is_empty();
-        let is_current = |it: &&mut Writing| it.generation == generation && !it.is_closed;
+        let is_current =
+            |writing: &&mut Writing| writing.generation == generation && !writing.is_closed;
         let Some(writing) = self.writing.as_mut().filter(is_current) else { return false };
         match event {
             WriterEvent::Assigned(node) => {
@@ -141,6 +142,6 @@ fn without<T: Clone>(items: &[T], bits: &[u8]) -> Vec<T> {
         .iter()
         .enumerate()
         .filter(|(index, _)| !is_set(*index))
-        .map(|(_, it)| it.clone())
+        .map(|(_, value)| value.clone())
         .collect()
 }

@@ -229,7 +229,7 @@ impl Simulation {
             }
             Event::ToWorker(to, incarnation, from, task) => {
                 let machine = self.machine(&to, incarnation);
-                if machine.is_some_and(|it| it.worker.accept(now, &from, &task)) {
+                if machine.is_some_and(|machine| machine.worker.accept(now, &from, &task)) {
                     self.compute(&to, task);
                 }
             }
@@ -281,7 +281,7 @@ impl Simulation {
 
     /// Returns the machine, unless it has crashed since this incarnation.
     fn machine(&mut self, name: &NodeId, incarnation: u64) -> Option<&mut Machine> {
-        self.machines.get_mut(name).filter(|it| it.incarnation == incarnation)
+        self.machines.get_mut(name).filter(|machine| machine.incarnation == incarnation)
     }
 
     fn submit(&mut self, number: usize) {

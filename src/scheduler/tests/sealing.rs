@@ -163,7 +163,9 @@ fn large_rows_are_done_only_when_sealed() {
     assert_eq!(leader.commit_segment(), [0]);
     leader.finish_task('a', embedding());
     assert_eq!(leader.commit_segment(), [1, 2], "the last rows do not wait");
-    assert!(matches!(leader.commit_file().content, JobFileContent::Summary(it) if it.rows == 3));
+    assert!(
+        matches!(leader.commit_file().content, JobFileContent::Summary(summary) if summary.rows == 3)
+    );
     assert_eq!(leader.job().status(true), JobStatus::Completed);
 }
 
@@ -251,7 +253,7 @@ fn a_job_fails_if_its_directory_has_no_images() {
 fn the_first_page_comes_from_the_directory_that_most_nodes_have() {
     let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "abc", 1);
     let mut report = |name, content: Option<&str>| {
-        let access = content.map(|it| (JOB, Access::Listable(Digest::of(it.as_bytes()))));
+        let access = content.map(|content| (JOB, Access::Listable(Digest::of(content.as_bytes()))));
         let sources = access.into_iter().collect();
         let status = WorkerStatus { sources, shares: vec!["/data".into()], ..leader.status(0) };
         leader.report(name, status, None);

@@ -32,7 +32,7 @@ impl Leader {
     /// Takes the newest request for a page that the node has got.
     fn request_of(&mut self, name: char) -> Option<ListRequest> {
         let is_its =
-            |it: &mut _| matches!(it, SchedulerOutput::List(to, _) if *to == node_id(name));
+            |output: &mut _| matches!(output, SchedulerOutput::List(to, _) if *to == node_id(name));
         match self.file_outputs.extract_if(.., is_its).last()? {
             SchedulerOutput::List(_, request) => Some(request),
             _ => None,
@@ -58,7 +58,7 @@ impl Leader {
         self.wait(millis);
         let task = self.tasks.remove(&node_id(name)).expect("a task");
         let rows: Vec<(u32, Outcome)> =
-            task.inputs.iter().map(|it| (it.index, prediction("0"))).collect();
+            task.inputs.iter().map(|input| (input.index, prediction("0"))).collect();
         let sources = [(JOB, Access::Ready)].into();
         let status = WorkerStatus { sources, ..self.status(task.token + 1) };
         self.report(name, status, Some(TaskResult::new(task.id, rows, self.waited)));

@@ -16,7 +16,7 @@ fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
     catalog.apply(&put("a", blob(1, 7), &[1]));
     catalog.apply(&CatalogCommand::Delete(vec![name("a")]));
     let decoded: Catalog = dlc_protocol::decode(&dlc_protocol::encode(&catalog)).expect("decoded");
-    assert_eq!([catalog, decoded].map(|it| it.newest_blob()), [Some(blob(1, 7)); 2]);
+    assert_eq!([catalog, decoded].map(|catalog| catalog.newest_blob()), [Some(blob(1, 7)); 2]);
 }
 
 /// Two catalogs diverge from a common prefix, as after `rebuild` on one side of a partition.
@@ -74,7 +74,8 @@ fn pin_reaches_each_blob_once_in_any_order() {
     catalog.apply(&put("y", blob(1, 8), &[1]));
     let blobs = counters.map(|number| blob(1, number));
     catalog.pin(&blobs);
-    let pins = |catalog: &Catalog| -> Vec<u32> { catalog.records().map(|it| it.pins).collect() };
+    let pins =
+        |catalog: &Catalog| -> Vec<u32> { catalog.records().map(|record| record.pins).collect() };
     assert_eq!(pins(&catalog), [1, 1, 1, 1, 1, 1, 1, 0, 1, 1]);
     catalog.apply(&CatalogCommand::Delete(vec![name("x4")]));
     catalog.unpin(&blobs);

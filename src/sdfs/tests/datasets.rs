@@ -56,7 +56,7 @@ impl State {
 
     fn files(&self) -> Vec<&str> {
         let all = Pattern::new("*").unwrap();
-        self.catalog.matching_after(&all, None).map(|it| it.blob.name.as_str()).collect()
+        self.catalog.matching_after(&all, None).map(|record| record.blob.name.as_str()).collect()
     }
 }
 

@@ -59,7 +59,8 @@ impl Commit {
 fn pulls(files: &mut Commit, now: Time, view: &View) -> BTreeMap<ServerId, Vec<BlobId>> {
     match files.advance(now, &candidates(view)) {
         Progress::Replicating(pulls) => {
-            let blobs = |blobs: Vec<LocatedBlob>| blobs.iter().map(|it| it.blob.id).collect();
+            let blobs =
+                |blobs: Vec<LocatedBlob>| blobs.iter().map(|located| located.blob.id).collect();
             let pulls = pulls.into_iter();
             pulls.map(|(server, located)| (server, blobs(located))).collect()
         }

@@ -98,7 +98,7 @@ fn begin_is_idempotent() {
     assert_eq!(begin(&begin_id, &live), (first.clone(), 2), "the cached reply");
     let (other, pending) = begin(&new_begin_id(1), &live);
     assert_eq!(pending, 4);
-    assert!(other.iter().all(|it| it.blob != first[0].blob));
+    assert!(other.iter().all(|placement| placement.blob != first[0].blob));
     // A late retry must not receive the id of a finished upload.
     uploads.finish(&[first[0].blob]);
     let begun = begin_all(&mut uploads, names(), &begin_id, &live);

@@ -23,7 +23,7 @@ fn targets_of(
     let targets = ring.select_targets(
         name,
         [],
-        |it| (!exclude.contains(it)).then_some(Preference::Normal),
+        |server| (!exclude.contains(server)).then_some(Preference::Normal),
         count,
     );
     targets.into_iter().map(Member::server_id).collect()
@@ -67,7 +67,7 @@ fn suspects_are_selected_last() {
 fn replicas_are_spread_over_machines() {
     let machines = |view: &View, count| -> Vec<IpAddr> {
         let targets = first_targets("f", view, count);
-        let mut machines: Vec<IpAddr> = targets.iter().map(|it| it.addr.ip()).collect();
+        let mut machines: Vec<IpAddr> = targets.iter().map(|target| target.addr.ip()).collect();
         machines.sort();
         machines
     };

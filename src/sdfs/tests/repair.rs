@@ -52,7 +52,7 @@ impl Leader {
             plan.changes = self.planner.plan(self.now, &self.catalog, &members, &mut pulls);
             for (to, blobs) in pulls {
                 let pulls = plan.pulls.entry(to.storage.0 as u64).or_default();
-                pulls.extend(blobs.iter().map(|it| it.blob.id));
+                pulls.extend(blobs.iter().map(|located| located.blob.id));
             }
             if self.planner.poll_timeout(plan.changes.is_empty()) != Some(Time(0)) {
                 return plan;
@@ -158,8 +158,12 @@ fn no_replica_moves_to_an_avoided_member() {
 fn leaving_member_is_only_a_source() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3], &[0]], &[0, 1, 2, 3, 4]);
     leader.health_mut(0).is_leaving = true;
-    let under = leader.catalog.records().filter_map(|it| leader.planner.shortage(it, &leader.view));
-    assert_eq!(under.map(|it| (it.replicas, it.target)).collect::<Vec<_>>(), [(3, 4), (0, 4)]);
+    let under =
+        leader.catalog.records().filter_map(|record| leader.planner.shortage(record, &leader.view));
+    assert_eq!(
+        under.map(|shortage| (shortage.replicas, shortage.target)).collect::<Vec<_>>(),
+        [(3, 4), (0, 4)]
+    );
     assert_eq!(leader.targets(), [1, 2, 3, 4]);
     leader.complete_pulls(4, &[FIRST]);
     assert_eq!(leader.plan().changes, [], "the fifth replica is not surplus");
@@ -207,8 +211,12 @@ fn surplus_replicas_are_removed_from_suspects_first_then_in_ring_order() {
 
 #[test]
 fn replica_is_released_only_if_unlisted_and_surplus() {
-    let is_released = |it: &Leader, from| {
-        it.planner.may_release(&server(from), it.catalog.record(&FIRST).expect("listed"), &it.view)
+    let is_released = |leader: &Leader, from| {
+        leader.planner.may_release(
+            &server(from),
+            leader.catalog.record(&FIRST).expect("listed"),
+            &leader.view,
+        )
     };
     let all = [0, 1, 2, 3, 4];
     let full = Leader::new(&[&[0, 1, 2, 3]], &all);

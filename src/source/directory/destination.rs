@@ -43,7 +43,9 @@ impl DirectoryDestination {
 
     fn create_directory(&self, path: &Path) -> Result<OwnedFd, StorageError> {
         match (self.open(path), path.parent().zip(path.file_name())) {
-            (Err(StorageError::Missing), _) if self.writable.paths.iter().any(|it| it == path) => {
+            (Err(StorageError::Missing), _)
+                if self.writable.paths.iter().any(|root| root == path) =>
+            {
                 std::fs::create_dir_all(path).map_err(of_io)?
             }
             (Err(StorageError::Missing), Some((parent, name))) => {

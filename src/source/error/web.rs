@@ -37,6 +37,7 @@ pub enum WebError {
 }
 
 fn describe_status(status: u16) -> String {
-    let reason = ureq::http::StatusCode::from_u16(status).ok().and_then(|it| it.canonical_reason());
+    let reason =
+        ureq::http::StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
     format!("{status} {}", reason.unwrap_or("(an unknown status)"))
 }

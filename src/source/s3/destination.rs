@@ -43,7 +43,7 @@ impl Storage for BucketDestination {
         let next_page = move || {
             Some(match pagination.next_page(|from, count| self.0.page(&prefix, from, count))? {
                 Ok(objects) => {
-                    objects.into_iter().filter_map(|it| self.describe(it)).map(Ok).collect()
+                    objects.into_iter().filter_map(|object| self.describe(object)).map(Ok).collect()
                 }
                 Err(cause) => vec![Err(of_s3(cause))],
             })

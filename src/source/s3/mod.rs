@@ -156,7 +156,8 @@ impl Store for Prefix {
         let mut pagination = Pagination::new(after.map(|path| self.key(&path.to_string())));
         let next_page = move || {
             let start = glob.as_ref().map_or("", Glob::start);
-            let is_match = |it: &Entry| glob.iter().all(|glob| glob.matches(it.path.as_path()));
+            let is_match =
+                |entry: &Entry| glob.iter().all(|glob| glob.matches(entry.path.as_path()));
             Some(match pagination.next_page(|from, count| self.page(start, from, count))? {
                 Ok(objects) => {
                     let entries = objects.into_iter().filter_map(|object| self.entry(object));

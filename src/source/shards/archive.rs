@@ -258,7 +258,8 @@ impl Scan<'_> {
                 self.skip(name, &Skip::NotAnImage);
             }
         }
-        let value = |suffix| texts.get(suffix).map_or(Value::Null, |it| Value::Text(it.clone()));
+        let value =
+            |suffix| texts.get(suffix).map_or(Value::Null, |text| Value::Text(text.clone()));
         for content in images {
             let truth = texts.get(LABEL_EXTENSION).and_then(|text| truth(text));
             let kept = self.kept.iter().map(value).collect();
@@ -275,8 +276,9 @@ impl Scan<'_> {
 /// Returns the path of a member, without `./`. It is only ever a name, and never opened.
 fn member_name(entry: &tar::Entry<impl Read>) -> Option<String> {
     let path = entry.path().ok().filter(|path| path.as_os_str().len() <= NAME_BYTES_MAX)?;
-    let parts =
-        path.components().filter(|it| !matches!(it, Component::CurDir | Component::RootDir));
+    let parts = path
+        .components()
+        .filter(|component| !matches!(component, Component::CurDir | Component::RootDir));
     let parts = Vec::from_iter(parts.map(|part| part.as_os_str().as_encoded_bytes()));
     Some(RelativePath(parts.join(&b'/').into()).to_string())
 }

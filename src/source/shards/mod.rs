@@ -152,7 +152,8 @@ fn keep_types(given: &Selection, resolved: Selection) -> Result<Selection, Shard
 
 /// Returns whether `next` follows `first` closely in the same shard.
 pub(crate) fn are_neighbors(first: &Locator, next: &Locator) -> bool {
-    let is_near = |end: u64, start: u64, gap| start.checked_sub(end).is_some_and(|it| it <= gap);
+    let is_near =
+        |end: u64, start: u64, gap| start.checked_sub(end).is_some_and(|distance| distance <= gap);
     match (first, next) {
         _ if first.shard().is_none() || first.shard() != next.shard() => false,
         (Locator::Bytes(first), Locator::Bytes(next)) => {

@@ -60,7 +60,8 @@ impl<'a> PieceReader<'a> {
         self.buffer = Vec::new();
         if part.span().length > 0 {
             let bytes = self.store.read(&part);
-            self.buffer = bytes.map_err(|it| io::Error::other(self.failure.insert(it).clone()))?;
+            self.buffer =
+                bytes.map_err(|error| io::Error::other(self.failure.insert(error).clone()))?;
         }
         Ok(())
     }

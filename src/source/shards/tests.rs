@@ -131,13 +131,14 @@ impl Shard {
             Source { selection: root.survey.unwrap().selection.into(), ..self.source.clone() };
         let list = |cursor: &Cursor| list_shard(&source, cursor, &[]).unwrap();
         let first = list(&root.shards.remove(0));
-        let pages =
-            std::iter::successors(Some(first), |it| it.page.findings.next.as_ref().map(list));
-        pages.inspect(|it| assert!(it.page.files.len() <= PAGE_INPUTS_MAX)).collect()
+        let pages = std::iter::successors(Some(first), |listed| {
+            listed.page.findings.next.as_ref().map(list)
+        });
+        pages.inspect(|listed| assert!(listed.page.files.len() <= PAGE_INPUTS_MAX)).collect()
     }
 
     fn files(&self) -> Vec<ListedFile> {
-        self.pages().into_iter().flat_map(|it| it.page.files).collect()
+        self.pages().into_iter().flat_map(|listed| listed.page.files).collect()
     }
 
     /// Returns each key, followed by its address or its error.
@@ -171,7 +172,7 @@ fn an_archive_is_read_once_in_few_requests() {
         let shard = Shard::new("s.tar", archive, &["txt"]);
         let pages = shard.pages();
         assert!(pages.len() > 2);
-        let inputs = pages.iter().flat_map(|it| it.page.files.iter().zip(&it.images));
+        let inputs = pages.iter().flat_map(|listed| listed.page.files.iter().zip(&listed.images));
         assert_eq!(inputs.clone().count(), samples);
         for (number, (file, (locator, held))) in inputs.enumerate() {
             assert_eq!(file.key, format!("s.tar/{number}.png"));
@@ -303,7 +304,8 @@ fn parquet_of(schema: &str, rows: &[Vec<Vec<u8>>], group_rows: usize) -> Vec<u8>
             column.typed::<ByteArrayType>().write_batch(&values, None, None).unwrap();
             column.close().unwrap();
         }
-        let numbers = Vec::from_iter((index * group_rows..).take(rows.len()).map(|it| it as i64));
+        let numbers =
+            Vec::from_iter((index * group_rows..).take(rows.len()).map(|number| number as i64));
         let mut column = group.next_column().unwrap().unwrap();
         column.typed::<Int64Type>().write_batch(&numbers, None, None).unwrap();
         column.close().unwrap();
@@ -345,7 +347,9 @@ fn parquet_rows_come_once_whatever_the_size_of_their_groups() {
     for group_rows in [100, 25_000] {
         let file = hub_file(25_000, group_rows);
         let pieces = parquet_pieces(&file, &selection("s.parquet", &["label", "image.path"]));
-        assert!(pieces.len() > 2 && pieces.iter().all(|it| it.samples.len() < PAGE_INPUTS_MAX));
+        assert!(
+            pieces.len() > 2 && pieces.iter().all(|piece| piece.samples.len() < PAGE_INPUTS_MAX)
+        );
         let samples = Vec::from_iter(pieces.iter().flat_map(|piece| &piece.samples));
         assert_eq!(samples.len(), 25_000);
         for (row, sample) in samples.into_iter().enumerate() {

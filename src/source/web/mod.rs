@@ -78,7 +78,7 @@ impl Web {
             }
             let _connection = self.wait_for_connection(&url, deadline)?;
             let response = self.get(&url, is_shared, deadline)?;
-            let location = response.headers().get("location").and_then(|it| it.to_str().ok());
+            let location = response.headers().get("location").and_then(|value| value.to_str().ok());
             match location {
                 _ if response.status() == 200 => return read_body(response),
                 Some(location) if response.status().is_redirection() => {

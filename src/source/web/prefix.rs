@@ -24,14 +24,15 @@ impl UrlPrefix {
     }
 
     pub(crate) fn contains(&self, url: &Url) -> bool {
-        url.origin() == self.origin && names(url).is_some_and(|it| it.starts_with(&self.names))
+        url.origin() == self.origin && names(url).is_some_and(|path| path.starts_with(&self.names))
     }
 }
 
 /// Returns the decoded names of a path, or `None` if a server could take one as a step upward.
 /// Parsing has already resolved `..` and `%2e%2e`, but not `..%2f`, `..;` or `%252e%252e`.
 fn names(url: &Url) -> Option<Vec<Vec<u8>>> {
-    let names = Vec::from_iter(url.path_segments()?.map(|it| percent_decode_str(it).collect()));
+    let names =
+        Vec::from_iter(url.path_segments()?.map(|segment| percent_decode_str(segment).collect()));
     let goes_up = |name: &Vec<u8>| {
         let twice_decoded: Vec<u8> = percent_encoding::percent_decode(name).collect();
         twice_decoded.split(|byte| b"/\\;\0".contains(byte)).any(|part| part.trim_ascii() == b"..")

@@ -36,7 +36,7 @@ impl Resolver for PublicResolver {
 pub(super) fn check(url: &Url) -> Result<(), WebError> {
     let unknown = |_| WebError::Unreachable("unknown host".into());
     let addresses = url.socket_addrs(|| None).map_err(unknown)?;
-    addresses.iter().all(|it| is_public(it.ip())).then_some(()).ok_or(WebError::NotPublic)
+    addresses.iter().all(|address| is_public(address.ip())).then_some(()).ok_or(WebError::NotPublic)
 }
 
 pub(super) fn is_public(address: IpAddr) -> bool {

@@ -159,7 +159,7 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
 #[test]
 fn errors_name_the_wrong_tensor() {
     let (manifest, weights) = read_builtin("lenet");
-    let load_error = |weights: &[u8]| load(&manifest, weights).err().map(|it| it.to_string());
+    let load_error = |weights: &[u8]| load(&manifest, weights).err().map(|error| error.to_string());
     let file = tempfile::NamedTempFile::new().expect("a file");
     let filled = |length, value| Some(Tensor::full(length, value, tch::kind::FLOAT_CPU));
     let integers = || Some(Tensor::zeros(84, tch::kind::INT64_CPU));
@@ -182,8 +182,10 @@ fn errors_name_the_wrong_tensor() {
             (error, reason) => assert_eq!(error.as_deref(), reason),
         }
     }
-    assert!(load_error(&weights[..weights.len() - 1]).is_some_and(|it| it.contains("intact")));
-    assert!(load_error(b"PK\x03\x04").is_some_and(|it| it.contains("pickle")));
+    assert!(
+        load_error(&weights[..weights.len() - 1]).is_some_and(|message| message.contains("intact"))
+    );
+    assert!(load_error(b"PK\x03\x04").is_some_and(|message| message.contains("pickle")));
 }
 
 #[test]

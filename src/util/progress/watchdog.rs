@@ -59,7 +59,7 @@ impl LoggedBar {
         };
         Some(json!({ "progress": {
             "id": self.id, "action": bar.message(), "unit": unit,
-            "done": bar.position() + skipped, "total": bar.length().map(|it| it + skipped),
+            "done": bar.position() + skipped, "total": bar.length().map(|length| length + skipped),
         }}))
     }
 
@@ -173,7 +173,7 @@ fn due_lines(now: Instant) -> Vec<String> {
     let mut lines: Vec<String> =
         ACCESSES.lock().values_mut().filter_map(|access| access.due_line(now)).collect();
     let mut logged = LOGGED.lock();
-    logged.retain(|it| it.bar.upgrade().is_some());
+    logged.retain(|entry| entry.bar.upgrade().is_some());
     if !parent::is_program() {
         lines.extend(logged.iter_mut().filter_map(|bar| bar.due_line(now)));
     }

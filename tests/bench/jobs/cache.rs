@@ -43,7 +43,8 @@ pub fn time_warm_cache(dir: &Path) {
         let time_command = |command: &[&str], round: usize, is_running: bool| {
             // Use a new prompt each time, so that its embedding is not cached.
             let prompt = format!("rose {count} {round} {is_running} {}", command.len());
-            let args: Vec<String> = command.iter().map(|it| it.replace("ROUND", &prompt)).collect();
+            let args: Vec<String> =
+                command.iter().map(|argument| argument.replace("ROUND", &prompt)).collect();
             let args: Vec<&str> = args.iter().map(String::as_str).collect();
             let path = image_dir.display().to_string();
             seconds(|| match is_running {

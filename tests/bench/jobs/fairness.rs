@@ -81,17 +81,17 @@ fn run_both(cluster: &Cluster, queries: u64) -> Vec<Sample> {
 }
 
 fn record_samples(id: &str, samples: &[Sample], window: u64) {
-    let started = samples.iter().find(|it| it.has_started).expect("the second job starts");
+    let started = samples.iter().find(|sample| sample.has_started).expect("the second job starts");
     record(&format!("{id}.started"), started.seconds, "s");
     // If the counts never stay together, this is the length of the whole measurement.
-    let last_unfair = samples.iter().rfind(|it| !is_fair(it.counts)).unwrap_or(started);
+    let last_unfair = samples.iter().rfind(|sample| !is_fair(sample.counts)).unwrap_or(started);
     record(&format!("{id}.settled"), last_unfair.seconds, "s");
     let windows = samples.iter().filter_map(|end| {
-        let start = samples.iter().rfind(|it| it.counts[0] + window <= end.counts[0])?;
+        let start = samples.iter().rfind(|sample| sample.counts[0] + window <= end.counts[0])?;
         Some(is_fair([0, 1].map(|job| end.counts[job] - start.counts[job])))
     });
     let windows: Vec<bool> = windows.collect();
-    let fair = windows.iter().filter(|it| **it).count();
+    let fair = windows.iter().filter(|is_fair| **is_fair).count();
     record(&format!("{id}.fair-windows"), 100.0 * fair as f64 / windows.len() as f64, "%");
 }
 

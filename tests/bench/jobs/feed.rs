@@ -100,7 +100,7 @@ fn write_images(dir: &Path, images: &[Vec<u8>], count: usize) {
 /// Writes the model and the directory `first`, and returns some flowers.
 fn prepare_directory(dir: &Path) -> Option<Vec<Vec<u8>>> {
     let paths = Some(sample_images(1_000)).filter(|paths| !paths.is_empty())?;
-    let flowers = Vec::from_iter(paths.iter().map(|it| fs::read(it).expect("readable")));
+    let flowers = Vec::from_iter(paths.iter().map(|path| fs::read(path).expect("readable")));
     write_images(&dir.join("first"), &flowers, 2);
     let grid = [integers("kernel_shape", &[1, 1]), integers("strides", &[56, 56])];
     let nodes = [

@@ -74,7 +74,10 @@ struct Ratio {
 impl Ratio {
     fn of(outcomes: impl IntoIterator<Item = bool>) -> Ratio {
         let outcomes: Vec<bool> = outcomes.into_iter().collect();
-        Ratio { count: outcomes.iter().filter(|it| **it).count(), total: outcomes.len() }
+        Ratio {
+            count: outcomes.iter().filter(|is_right| **is_right).count(),
+            total: outcomes.len(),
+        }
     }
 
     fn percent(self) -> f64 {
@@ -111,7 +114,8 @@ fn read_list() -> Vec<Photograph> {
     let photographs = read_table("held-out.tsv").into_iter().map(|fields| {
         let [kind, package, path, _, subject, shows] = fields.try_into().expect("six columns");
         // As data/collect.sh names the file.
-        let package = package.rsplit([':', '/']).next().and_then(|it| it.split(['=', '@']).next());
+        let package =
+            package.rsplit([':', '/']).next().and_then(|name| name.split(['=', '@']).next());
         let name = path.rsplit('/').next();
         let name = format!("{kind}/{}-{}", package.expect("a name"), name.expect("a name"));
         let shows = shows.split(',').map(String::from).collect();
@@ -121,11 +125,15 @@ fn read_list() -> Vec<Photograph> {
 }
 
 fn of_kinds<'a>(photographs: &'a [Photograph], kinds: &[&str]) -> Vec<&'a Photograph> {
-    photographs.iter().filter(|it| kinds.contains(&it.kind.as_str())).collect()
+    photographs.iter().filter(|photograph| kinds.contains(&photograph.kind.as_str())).collect()
 }
 
 fn predict(cluster: &Cluster, options: &[&str], photographs: &[&Photograph]) -> Vec<String> {
-    classify(cluster, options, &Vec::from_iter(photographs.iter().map(|it| it.path.clone())))
+    classify(
+        cluster,
+        options,
+        &Vec::from_iter(photographs.iter().map(|photograph| photograph.path.clone())),
+    )
 }
 
 /// Prints how many predictions are right and wrong, and returns both.
@@ -143,7 +151,8 @@ fn measure_broad_labels(cluster: &Cluster, all: &[Photograph]) {
     let labels = BROAD_LABELS.map(|(_, label)| label).join(", ");
     let photographs = of_kinds(all, &BROAD_LABELS.map(|(kind, _)| kind));
     let label_of = HashMap::from(BROAD_LABELS);
-    let truth: Vec<&str> = photographs.iter().map(|it| label_of[it.kind.as_str()]).collect();
+    let truth: Vec<&str> =
+        photographs.iter().map(|photograph| label_of[photograph.kind.as_str()]).collect();
     let predicted = predict(cluster, &["--labels", &labels], &photographs);
     let [right, wrong] = print_labels("broad labels", &truth, &predicted);
     println!(" {}", verdict(right.percent() >= 80.0 && wrong.percent() <= 8.0));
@@ -161,7 +170,8 @@ fn measure_broad_labels(cluster: &Cluster, all: &[Photograph]) {
 
 fn measure_fine_labels(cluster: &Cluster, all: &[Photograph]) {
     let photographs = of_kinds(all, &["animals", "dishes"]);
-    let truth: Vec<&str> = photographs.iter().map(|it| it.subject.as_str()).collect();
+    let truth: Vec<&str> =
+        photographs.iter().map(|photograph| photograph.subject.as_str()).collect();
     let labels = Vec::from_iter(BTreeSet::from_iter(truth.iter().copied()));
     let predicted = predict(cluster, &["--labels", &labels.join(", ")], &photographs);
     print_labels(&format!("{} fine labels", labels.len()), &truth, &predicted);
@@ -174,7 +184,8 @@ fn find<'a>(cluster: &Cluster, query: &str, all: &'a [Photograph]) -> Vec<(&'a P
     let rows = cluster.ok("n1", &["--json", "find", "--top", "1000", query, &directory]);
     let ranked = rows.lines().map(|line| {
         let row: Value = serde_json::from_str(line).expect("a JSON row");
-        let photograph = all.iter().find(|it| it.path.to_str() == row["file"].as_str());
+        let photograph =
+            all.iter().find(|photograph| photograph.path.to_str() == row["file"].as_str());
         (photograph.expect("a listed photograph"), row["label"] == query)
     });
     ranked.collect()
@@ -183,11 +194,13 @@ fn find<'a>(cluster: &Cluster, query: &str, all: &'a [Photograph]) -> Vec<(&'a P
 fn measure_search(cluster: &Cluster, all: &[Photograph]) {
     for query in QUERIES {
         let ranked = find(cluster, query, all);
-        let is_right = |photograph: &Photograph| photograph.shows.iter().any(|it| it == query);
-        let existing = all.iter().filter(|it| is_right(it)).count();
-        let count = ranked[..10].iter().filter(|it| is_right(it.0)).count();
+        let is_right =
+            |photograph: &Photograph| photograph.shows.iter().any(|subject| subject == query);
+        let existing = all.iter().filter(|photograph| is_right(photograph)).count();
+        let count = ranked[..10].iter().filter(|result| is_right(result.0)).count();
         let first_ten = Ratio { count, total: existing.min(10) };
-        let precision = Ratio::of(ranked.iter().filter(|it| it.1).map(|it| is_right(it.0)));
+        let precision =
+            Ratio::of(ranked.iter().filter(|result| result.1).map(|result| is_right(result.0)));
         let coverage = Ratio { count: precision.count, total: existing };
         println!(
             "find {query}: first ten {first_ten} {}; good matches: precision {precision}, coverage \
@@ -209,8 +222,8 @@ fn measure_search(cluster: &Cluster, all: &[Photograph]) {
 fn measure_probes(cluster: &Cluster, all: &[Photograph]) {
     for kinds in [["animals", "streets"], ["people", "rooms"], ["dishes", "landscapes"]] {
         let examples = kinds.map(|kind| (kind, files_in(&root().join("data/scenes").join(kind))));
-        let own = of_kinds(all, &kinds).into_iter().map(|it| it.path.clone());
-        let unrelated = all.iter().filter(|it| !kinds.contains(&it.kind.as_str()));
+        let own = of_kinds(all, &kinds).into_iter().map(|photograph| photograph.path.clone());
+        let unrelated = all.iter().filter(|photograph| !kinds.contains(&photograph.kind.as_str()));
         measure_probe(cluster, &examples, &Vec::from_iter(own), &Vec::from_iter(unrelated));
     }
     let Some(flowers) = flowers_dir() else {
@@ -223,7 +236,7 @@ fn measure_probes(cluster: &Cluster, all: &[Photograph]) {
         files = files.into_iter().step_by(40).take(10).collect();
         (class, files)
     });
-    let unrelated = all.iter().filter(|it| it.subject != "flowers");
+    let unrelated = all.iter().filter(|photograph| photograph.subject != "flowers");
     measure_probe(cluster, &examples, &own, &Vec::from_iter(unrelated));
 }
 
@@ -236,13 +249,13 @@ fn measure_probe(
     let directory = tempfile::tempdir().expect("create a temporary directory");
     examples.iter().for_each(|(class, files)| copy_files(files, &directory.path().join(class)));
     cluster.ok("n1", &["train", "probe", &directory.path().display().to_string()]);
-    let not_sure = |labels: Vec<String>| Ratio::of(labels.iter().map(|it| it == NOT_SURE));
+    let not_sure = |labels: Vec<String>| Ratio::of(labels.iter().map(|label| label == NOT_SURE));
     let lost = not_sure(classify(cluster, &["--model", "probe"], own));
     let rejected = not_sure(predict(cluster, &["--model", "probe"], unrelated));
     println!(
         "probe for {}: `not sure` for {rejected} unrelated photographs {}, and for {lost} of its \
          own classes {}",
-        Vec::from_iter(examples.iter().map(|it| it.0)).join(" and "),
+        Vec::from_iter(examples.iter().map(|example| example.0)).join(" and "),
         verdict(rejected.percent() >= 90.0),
         verdict(lost.percent() <= 2.0)
     );

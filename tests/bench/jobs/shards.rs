@@ -28,7 +28,7 @@ pub fn measure(dir: &Path) {
     let Some(digits) = read_digits(Split::Test, 1_000) else { return };
     let digits = digits.into_iter().map(|(_, image)| image).collect();
     let flowers =
-        sample_images(100).into_iter().map(|it| fs::read(it).expect("readable")).collect();
+        sample_images(100).into_iter().map(|path| fs::read(path).expect("readable")).collect();
     let data = tempfile::tempdir_in("/dev/shm").expect("create a temporary directory");
     let Some(store) = Minio::start(&data.path().join("minio"), Ipv4Addr::LOCALHOST.into()) else {
         return;

@@ -44,7 +44,7 @@ pub fn measure(dir: &Path) {
 fn job_rate(cluster: &Cluster) -> f64 {
     let finished = || cluster.finished_queries("n1").iter().sum::<u64>();
     let backlog =
-        || cluster.finished_queries("n1").iter().map(|it| INPUTS as u64 - it).sum::<u64>();
+        || cluster.finished_queries("n1").iter().map(|done| INPUTS as u64 - done).sum::<u64>();
     while backlog() < BACKLOG {
         cluster.ok("n1", &["infer", "lenet", "digit.png", "1"]);
     }

@@ -134,7 +134,7 @@ pub fn run_standalone(cache: &Path, args: &[&str], image_dir: &Path) {
     let mut command = Command::new(executable("dlc"));
     command.args(args).arg(image_dir).current_dir(cache);
     let output = command.env("XDG_CACHE_HOME", cache).env("XDG_CONFIG_HOME", cache).output();
-    assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
+    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
 }
 
 /// Runs `classify`, and returns the label of each row.
@@ -158,7 +158,7 @@ pub fn copy_files(files: &[PathBuf], image_dir: &Path) {
 }
 
 fn percent<T>(all: &[T], predicate: impl Fn(&T) -> bool) -> f64 {
-    100.0 * all.iter().filter(|it| predicate(it)).count() as f64 / all.len() as f64
+    100.0 * all.iter().filter(|row| predicate(row)).count() as f64 / all.len() as f64
 }
 
 /// Returns how long `work` takes.

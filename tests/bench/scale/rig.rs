@@ -183,14 +183,15 @@ impl Rig {
             self.run(&[&["infer"], arguments].concat());
         }
         let coordinator = self.cluster.wait_for_coordinator(&node_name(1));
-        let observer = (1..=self.machines).find(|it| node_name(*it) != coordinator);
+        let observer = (1..=self.machines).find(|number| node_name(*number) != coordinator);
         let observer = addr(observer.expect("another machine"));
         Recovery::measure(observer, || self.cluster.kill(&coordinator))
     }
 
     /// Returns the bytes that the client's machine has sent, to others and to itself.
     pub fn client_machine_bytes(&self) -> f64 {
-        let files = ["lo", "eth0"].map(|it| format!("/sys/class/net/{it}/statistics/tx_bytes"));
+        let files =
+            ["lo", "eth0"].map(|device| format!("/sys/class/net/{device}/statistics/tx_bytes"));
         let output = command_in(self.machines, "cat").args(files).output().expect("start cat");
         let text = String::from_utf8(output.stdout).expect("two numbers");
         text.lines().map(|line| line.parse::<f64>().expect("a number")).sum()

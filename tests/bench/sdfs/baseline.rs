@@ -15,7 +15,7 @@ pub fn write_four_copies(dir: &Path, source: &Path) -> f64 {
                 scope.spawn(move || {
                     let to = dir.join(format!("limit-{number}"));
                     std::fs::copy(source, &to).expect("copy the file");
-                    File::open(&to).and_then(|it| it.sync_all()).expect("sync to disk");
+                    File::open(&to).and_then(|file| file.sync_all()).expect("sync to disk");
                 });
             }
         });

@@ -24,10 +24,11 @@ pub fn measure(_: &Path) {
         let id = BlobId { term: Term(1), counter: number as u64 };
         let name = FileName::new(&format!("{number}.png")).expect("a name");
         let blob = Blob { id, name, bytes: 300, digest: Digest::of(b"") };
-        let replicas = (0..4).map(|it| members[(number + it) % NODES].server_id()).collect();
+        let replicas =
+            (0..4).map(|offset| members[(number + offset) % NODES].server_id()).collect();
         catalog.apply(&CatalogCommand::Put(vec![UploadedFile { blob, replicas }]));
     }
-    let live = members.into_iter().skip(1).map(|it| (it.node.clone(), it)).collect();
+    let live = members.into_iter().skip(1).map(|member| (member.node.clone(), member)).collect();
     let view = View { revision: 1, members: live, ..View::default() };
     let unreachable = BTreeSet::new();
     let mut planner = Planner::default();
@@ -37,7 +38,7 @@ pub fn measure(_: &Path) {
         let mut changes = Vec::new();
         iterations.push(time(|| {
             for (from, blobs) in std::mem::take(&mut pulls) {
-                let blobs: Vec<BlobId> = blobs.iter().map(|it| it.blob.id).collect();
+                let blobs: Vec<BlobId> = blobs.iter().map(|located| located.blob.id).collect();
                 planner.handle_stored(&from, &blobs, &catalog, &view);
             }
             changes =
@@ -48,7 +49,7 @@ pub fn measure(_: &Path) {
         }
         catalog.apply(&CatalogCommand::ChangeReplicas(changes));
     }
-    assert!(catalog.records().all(|it| planner.shortage(it, &view).is_none()));
+    assert!(catalog.records().all(|record| planner.shortage(record, &view).is_none()));
     record("sdfs.planner.longest-step", 1e3 * max(&iterations), "ms");
 }
 

@@ -103,7 +103,7 @@ impl Sim {
                 }
                 Output::ViewChanged => {
                     let process = self.hosts[id].process_mut();
-                    if let Some(view) = process.map(|it| it.membership.view().clone()) {
+                    if let Some(view) = process.map(|process| process.membership.view().clone()) {
                         self.publish_view(id, view);
                     }
                 }
@@ -127,7 +127,9 @@ impl Sim {
                     self.report_violation("P2", format!("node-{id} was evicted: {reason}"));
                 }
                 Output::SaveIncarnation(incarnation) => {
-                    self.update_identity(id, |it| it.incarnation = it.incarnation.max(incarnation));
+                    self.update_identity(id, |identity| {
+                        identity.incarnation = identity.incarnation.max(incarnation)
+                    });
                 }
             }
         }
@@ -152,7 +154,7 @@ impl Sim {
         self.check_view(id, &view);
         if view.members.len() > 1 {
             let members = view.members.values().map(|member| member.addr).collect();
-            self.update_identity(id, |it| it.members = members);
+            self.update_identity(id, |identity| identity.members = members);
         }
         self.update_peers(id, &view);
         let Some(process) = self.hosts[id].process_mut() else {

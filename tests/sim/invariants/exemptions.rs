@@ -84,12 +84,12 @@ impl InvariantChecker {
 
     /// The start of `partition`, or of an earlier one on the same links that it directly followed.
     fn effective_start(&self, partition: &Partition) -> Time {
-        let earlier = self.partitions.iter().filter(|it| {
-            let mut links = it.links.iter();
-            it.overlaps(partition.begin - RECONNECT_MAX, partition.begin)
+        let earlier = self.partitions.iter().filter(|other| {
+            let mut links = other.links.iter();
+            other.overlaps(partition.begin - RECONNECT_MAX, partition.begin)
                 && links.any(|(a, b)| partition.separates(*a, *b))
         });
-        earlier.map(|it| it.begin).min().unwrap_or(partition.begin)
+        earlier.map(|other| other.begin).min().unwrap_or(partition.begin)
     }
 
     /// Records that node `from` was told whether it can connect to `to`.

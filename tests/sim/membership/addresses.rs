@@ -77,7 +77,9 @@ fn a_restarted_node_saves_each_contact_once() {
     let addr = Cluster::addr(2);
     cluster.crash(addr);
     cluster.restart(addr, false);
-    assert!(cluster.run_until(secs(15), |it| it.membership(addr).view().members.len() == 5));
+    assert!(
+        cluster.run_until(secs(15), |cluster| cluster.membership(addr).view().members.len() == 5)
+    );
     let mut contacts = cluster.membership(addr).member_addrs();
     contacts.sort();
     assert_eq!(contacts, Vec::from_iter((0..5).map(Cluster::addr)));

@@ -20,9 +20,9 @@ fn silent_failures_are_detected_within_five_seconds_and_usually_three() {
             cluster.run(secs(10));
             assert!(cluster.has_converged(10 - count));
             let victims: Vec<_> =
-                victims.iter().map(|it| &cluster.membership(*it).me().node).collect();
+                victims.iter().map(|victim| &cluster.membership(*victim).me().node).collect();
             let removals = cluster.removals();
-            assert!(removals.iter().all(|it| victims.contains(&&it.node)));
+            assert!(removals.iter().all(|removal| victims.contains(&&removal.node)));
         }
         latencies.sort();
         println!("silent x{count}: median {:?} max {:?}", latencies[20], latencies[39]);

@@ -99,7 +99,7 @@ fn check_inputs(night: Night, rows: &[Row]) -> Result<(), String> {
         }
     }
     let most = occurrences_max(night);
-    if let Some(row) = rows.iter().find(|it| count(rows, &it.file) > most[&it.file]) {
+    if let Some(row) = rows.iter().find(|row| count(rows, &row.file) > most[&row.file]) {
         return Err(format!("{} has {} rows", row.file, count(rows, &row.file)));
     }
     let inputs = night.inputs();
@@ -110,7 +110,7 @@ fn check_inputs(night: Night, rows: &[Row]) -> Result<(), String> {
     match rows
         .iter()
         .filter(is_in_read_shard)
-        .find(|row| inputs.iter().all(|it| it.name != row.file))
+        .find(|row| inputs.iter().all(|input| input.name != row.file))
     {
         Some(row) => Err(format!("{} is no longer in its shard, but has a row", row.file)),
         None => Ok(()),

@@ -130,7 +130,8 @@ impl Sim {
         let segments = self.parts.threads[&key].orders.segments.clone();
         let (_, contents) = self.read_blobs(id, &segments);
         let segments = segments.iter().zip(contents);
-        let segments = segments.filter_map(|(it, content)| Some((it.blob.id, content?))).collect();
+        let segments =
+            segments.filter_map(|(segment, content)| Some((segment.blob.id, content?))).collect();
         let may_fail = self.now < Time(0) + HEAL_AT;
         self.parts.storage.plan(match self.streams.devices.below(200) {
             0 if may_fail => Mishap::Fails,

@@ -59,8 +59,9 @@ impl Coordinator {
         let verdicts = earlier.lookup(&identities, &Default::default());
         let needed =
             files.into_iter().zip(verdicts).filter(|(_, verdict)| verdict.current_rows == 0);
-        let rows =
-            Vec::from_iter((0..).zip(needed).map(|(index, (file, it))| row(index, file, it)));
+        let rows = Vec::from_iter(
+            (0..).zip(needed).map(|(index, (file, identity))| row(index, file, identity)),
+        );
         self.counts.computed = rows.len() as u64;
         self.counts.unchanged = (identities.len() - rows.len()) as u64;
         self.unwritten =

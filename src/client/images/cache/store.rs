@@ -148,7 +148,7 @@ impl Store {
             self.next_read = Instant::now() + RETRY_PERIOD;
             return Vec::new();
         };
-        if found.iter().any(|it| matches!(it, Lookup::Damaged))
+        if found.iter().any(|lookup| matches!(lookup, Lookup::Damaged))
             && !std::mem::replace(&mut self.has_reported_damage, true)
         {
             progress::notice("the cache has damaged entries: they are computed again");

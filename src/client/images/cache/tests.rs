@@ -39,7 +39,7 @@ impl Home {
         let images: Vec<Digest> = numbers.clone().map(image).collect();
         let found = numbers.zip(self.open(u64::MAX).get(&images));
         let missing = found.filter(|(number, outcome)| {
-            assert!(outcome.iter().all(|it| *it == embedding(*number)), "{number} is wrong");
+            assert!(outcome.iter().all(|found| *found == embedding(*number)), "{number} is wrong");
             outcome.is_none()
         });
         missing.map(|(number, _)| number).collect()
@@ -77,7 +77,7 @@ fn a_damaged_page_costs_only_its_own_entries() {
     let home = Home::new();
     home.store(0..100, u64::MAX);
     let mut bytes = std::fs::read(home.file()).unwrap();
-    let value = bytes.windows(32).position(|it| it == image(52).0).unwrap();
+    let value = bytes.windows(32).position(|window| window == image(52).0).unwrap();
     bytes[value - value % PAGE_BYTES..][..PAGE_BYTES].fill(0);
     std::fs::write(home.file(), bytes).unwrap();
     assert_eq!(home.missing(0..100), [50, 51, 52, 53, 54]);

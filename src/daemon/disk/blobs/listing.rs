@@ -53,7 +53,7 @@ impl BlobStore {
     /// Returns the blob that an entry of a shard directory names, if any.
     fn identify(&self, entry: &DirEntry) -> Option<BlobId> {
         let path = entry.path();
-        if entry.file_type().is_ok_and(|it| it.is_dir()) {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             log::warn!("ignoring {}: it is not a blob, and can be removed", path.display());
             return None;
         }

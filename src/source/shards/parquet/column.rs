@@ -89,9 +89,13 @@ impl Cells {
         let bytes = |value: ByteArray| Cell::Bytes(Bytes::copy_from_slice(value.data()));
         match &mut self.0 {
             ColumnReader::ByteArrayColumnReader(reader) => next(reader, bytes),
-            ColumnReader::Int32ColumnReader(reader) => next(reader, |it| Cell::Integer(it.into())),
+            ColumnReader::Int32ColumnReader(reader) => {
+                next(reader, |value| Cell::Integer(value.into()))
+            }
             ColumnReader::Int64ColumnReader(reader) => next(reader, Cell::Integer),
-            ColumnReader::FloatColumnReader(reader) => next(reader, |it| Cell::Double(it.into())),
+            ColumnReader::FloatColumnReader(reader) => {
+                next(reader, |value| Cell::Double(value.into()))
+            }
             ColumnReader::DoubleColumnReader(reader) => next(reader, Cell::Double),
             ColumnReader::BoolColumnReader(reader) => next(reader, Cell::Boolean),
             _ => Err(unsupported()),

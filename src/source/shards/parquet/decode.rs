@@ -129,7 +129,9 @@ impl Decoder<'_> {
 
     fn read_rows(&self, rows: Range<u64>) -> Result<Piece, ContentError> {
         let mut piece = Piece::default();
-        for group in self.groups_from(rows.start)?.iter().filter(|it| it.rows.start < rows.end) {
+        for group in
+            self.groups_from(rows.start)?.iter().filter(|group| group.rows.start < rows.end)
+        {
             let within = rows.start.max(group.rows.start)..rows.end.min(group.rows.end);
             self.read(group, within, &mut piece)?;
         }

@@ -57,7 +57,8 @@ impl Offers {
         data: &Data,
         keyring: &Keyring,
     ) -> Option<Session> {
-        let mut candidates = self.0.iter().filter(|entry| entry.to == from).map(|it| &it.offer);
+        let mut candidates =
+            self.0.iter().filter(|entry| entry.to == from).map(|entry| &entry.offer);
         let offer = candidates
             .rfind(|offer| keyring.contains(&offer.session.key) && offer.session.can_open(data))?
             .clone();

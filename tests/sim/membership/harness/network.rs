@@ -62,7 +62,7 @@ impl Cluster {
 
     /// Runs the next event. Returns false if none is due by `end`.
     pub(super) fn step(&mut self, end: Time) -> bool {
-        let Some(next) = self.queue.first_entry().filter(|it| it.key().0 <= end) else {
+        let Some(next) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) else {
             return false;
         };
         let ((at, _), event) = next.remove_entry();
@@ -170,7 +170,7 @@ impl Cluster {
     /// while the process is exiting.
     fn refuse(&mut self, event: NetworkEvent) {
         if let NetworkEvent::Request(to, pending, _) = event {
-            let is_exiting = self.nodes.get(&to).is_some_and(|it| self.now < it.exiting_until);
+            let is_exiting = self.nodes.get(&to).is_some_and(|node| self.now < node.exiting_until);
             let error =
                 if is_exiting { ExchangeError::Unreachable } else { ExchangeError::Refused };
             let delay = self.rng.duration_between(self.delay.0, self.delay.1);

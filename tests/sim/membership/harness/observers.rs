@@ -55,7 +55,7 @@ impl Cluster {
         let start = self.now;
         let mut checked = self.view_changes.len();
         let observers: BTreeSet<SocketAddr> = self.running().into_iter().collect();
-        let names = victims.iter().map(|it| self.membership(*it).me().node.clone());
+        let names = victims.iter().map(|victim| self.membership(*victim).me().node.clone());
         let names: BTreeSet<NodeId> = names.collect();
         let mut missing = names.len() * observers.len();
         while missing > 0 {

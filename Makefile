@@ -21,7 +21,7 @@ BENCHMARKS := bench-peers bench-exports bench-scale bench-membership bench-sdfs 
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples resnet50-weights models default-labels \
-	test cluster-test python-test model-test gpu-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
+	test cluster-test python-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -103,6 +103,9 @@ python-test: build data models ## installs the wheel for this machine, and runs 
 
 model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop from-torch coco), ONLY=REGEX, COCO=DIR
 	@tests/models/python.sh tests/models/main.py $(PARTS)
+
+examples: build data data-flowers ## runs the programs in bin/examples against MinIO, and checks their results; ARGS=
+	@tests/examples/run.sh $(ARGS)
 
 gpu-test: build data-flowers ## compares the results and the speed of your GPU with the CPU's; DEVICE=cuda, MODEL=, IMAGES=DIR
 	@$(FETCH) $(if $(filter webgpu,$(DEVICE)),webgpu,cuda)

@@ -6,8 +6,11 @@ use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    let commit = commit().unwrap_or_else(|| "unknown".into());
-    println!("cargo:rustc-env=DLC_VERSION={} (commit {commit})", env!("CARGO_PKG_VERSION"));
+    // Other packages use this script for the rpath, and must not be compiled again after each commit.
+    if env!("CARGO_PKG_NAME") == "dlc" {
+        let commit = commit().unwrap_or_else(|| "unknown".into());
+        println!("cargo:rustc-env=DLC_VERSION={} (commit {commit})", env!("CARGO_PKG_VERSION"));
+    }
     if env::var_os("CARGO_CFG_UNIX").is_some() {
         println!("cargo:rustc-link-arg=-Wl,-rpath,{}", rpath());
     }

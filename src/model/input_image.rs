@@ -34,8 +34,8 @@ pub struct Layout {
 /// The encoding of an [`InputImage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Samples {
-    /// `[height, width, channels]` bytes, with this many channels: gray or RGB, and then perhaps one
-    /// that is ignored.
+    /// `[height, width, channels]` bytes, with this many channels: 1 for gray, 3 for RGB, or 4 for
+    /// RGB and a byte that is ignored.
     Pixels(u8),
     /// The values of an [`InputTensor`], in this machine's byte order. Checks of a model need them.
     Floats,
@@ -125,7 +125,6 @@ impl Normalization {
             let rgba = pixels.as_chunks::<4>().0.iter();
             match (channels, self.planes.len()) {
                 (1, _) => values.extend(pixels.iter().map(|pixel| normalize(*pixel))),
-                (2, _) => values.extend(pixels.iter().step_by(2).map(|pixel| normalize(*pixel))),
                 (3, 1) => values.extend(rgb.map(|pixel| normalize(to_luma(pixel)))),
                 (3, _) => values.extend(rgb.map(|pixel| normalize(pixel[color]))),
                 (_, 1) => values.extend(rgba.map(|pixel| normalize(to_luma(pixel)))),

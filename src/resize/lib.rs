@@ -5,7 +5,7 @@
 //! unit as their callers: see `codegen-units` in the workspace's `Cargo.toml`.
 
 use fast_image_resize::images::{TypedImage, TypedImageRef};
-use fast_image_resize::pixels::{U8, U8x2, U8x3, U8x4};
+use fast_image_resize::pixels::{U8, U8x3, U8x4};
 pub use fast_image_resize::{FilterType, ResizeAlg, ResizeError};
 use fast_image_resize::{PixelTrait, ResizeOptions, Resizer};
 
@@ -35,7 +35,7 @@ pub struct Rect {
 pub struct Image<'a> {
     /// Interleaved pixels in row-major order.
     pub pixels: &'a [u8],
-    /// The number of channels, 1 to 4.
+    /// The number of channels: 1, 3 or 4.
     pub channels: u8,
     /// The dimensions.
     pub size: Size,
@@ -51,7 +51,7 @@ pub struct Image<'a> {
 ///
 /// # Panics
 ///
-/// Panics if the pixel buffer is too short for the image's size.
+/// Panics if the pixel buffer is too short for the image's size, or it has 2 channels.
 pub fn resize(
     image: &Image<'_>,
     region: Rect,
@@ -62,12 +62,12 @@ pub fn resize(
         .resize_alg(algorithm)
         .crop(region.left, region.top, region.width, region.height)
         .use_alpha(false);
-    // `Resizer::resize` would instantiate the filter for all 13 pixel types.
+    // `Resizer::resize` would instantiate the filter for all 13 pixel types, in 10 s each.
     match image.channels {
         1 => resize_pixels::<U8>(image, &options, size),
-        2 => resize_pixels::<U8x2>(image, &options, size),
         3 => resize_pixels::<U8x3>(image, &options, size),
-        _ => resize_pixels::<U8x4>(image, &options, size),
+        4 => resize_pixels::<U8x4>(image, &options, size),
+        channels => panic!("cannot resize an image with {channels} channels"),
     }
 }
 

@@ -28,7 +28,7 @@ const OVERHEAD_BYTES_MAX: usize = 16 << 20;
 
 /// Decodes an image file and applies its EXIF orientation, using at most [`DECODED_BYTES_MAX`].
 ///
-/// The result has 8 bits per channel, and is grayscale or RGB. It may have an alpha channel, which
+/// The result has 8 bits per channel, and is grayscale or RGB. RGB may have an alpha channel, which
 /// must be ignored because the image is already composited.
 ///
 /// # Errors

@@ -1,7 +1,7 @@
 //! The common output of all decoders, an image with 8 bits per channel, and alpha compositing.
 
 use image::metadata::Orientation;
-use image::{DynamicImage, ImageBuffer};
+use image::{DynamicImage, ImageBuffer, Luma};
 
 use super::DecodePermit;
 
@@ -55,7 +55,8 @@ pub(super) fn from_pixels(
     }
 }
 
-/// Composites an 8-bit image onto a white background. The alpha channel is left unchanged.
+/// Composites an 8-bit image onto a white background. A gray image loses its alpha channel, and a color
+/// image keeps it unchanged.
 pub(crate) fn composite_on_white(image: &mut DynamicImage) {
     fn blend<const N: usize>(pixels: &mut [u8]) {
         for pixel in pixels.as_chunks_mut::<N>().0 {
@@ -69,7 +70,11 @@ pub(crate) fn composite_on_white(image: &mut DynamicImage) {
         }
     }
     match image {
-        DynamicImage::ImageLumaA8(image) => blend::<2>(image),
+        DynamicImage::ImageLumaA8(pixels) => {
+            blend::<2>(pixels);
+            let gray = |x, y| Luma([pixels.get_pixel(x, y)[0]]);
+            *image = ImageBuffer::from_fn(pixels.width(), pixels.height(), gray).into();
+        }
         DynamicImage::ImageRgba8(image) => blend::<4>(image),
         _ => {}
     }

@@ -21,14 +21,16 @@ BENCHMARKS := bench-peers bench-exports bench-scale bench-membership bench-sdfs 
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples resnet50-weights models default-labels \
-	test cluster-test python-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
+	test extended-test test-inputs cluster-test python-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: build data models ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
-	@$(CARGO) run --quiet $(FLAGS) --example demo
+demo: libtorch resnet50-weights ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
+	@FLOWERS="$(FLOWERS)" data/fetch.sh mnist flowers-optional
+	@$(CARGO) build $(FLAGS) --bin introducer --bin node --bin torch-runner --bin dlc --example demo
+	@$(BIN)/examples/demo
 
 # It needs `libtorch` only for .cargo/config.toml: without that, `run-node` would compile `dlc` again.
 run-introducer: libtorch ## starts an introducer; LISTEN=127.0.0.1:6000
@@ -85,17 +87,23 @@ default-labels: build models data/scenes ## recomputes SigLIP's calibration and 
 data/scenes data/held-out: data/%: data/%.tsv
 	@data/collect.sh $*
 
-# The tests on real processes mostly wait.
-test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((2 * $$(nproc))))
-test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=1 a skipped test fails
-	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
-	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
-	$(CARGO) test $(FLAGS) --no-fail-fast
-	$(FAILPOINT_TESTS) --no-fail-fast
+# The tests on real processes often wait.
+test extended-test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((4 * $$(nproc))))
+test: test-inputs ## runs a test of each guarantee and feature; with ALL_TESTS=1 a skipped test fails
+	$(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_
+	$(CARGO) test $(FLAGS) --no-fail-fast --package dlc-sim --features failpoints -- --skip extended_
 	@tests/python/run.sh
 
-cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart
+extended-test: test-inputs ## runs what `test` leaves out: rarer faults, a minute of chaos, and more seeds of the simulator
+	$(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
+	$(CARGO) test $(FLAGS) --doc
+	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast
+
+test-inputs: dist data
+	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
+
+cluster-test: test-inputs ## runs the tests on real processes: start, join, put, get, infer, kill, restart
 	$(CARGO) test $(FLAGS) --test cluster
 
 python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=
@@ -128,6 +136,9 @@ sim-failpoints: ## activates each failpoint, and checks that the simulator catch
 
 fuzz: ## fuzzes the decoders, each for 30 minutes at most; DECODER=image, SECONDS_EACH=60
 	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
+
+docs: build ## writes the reference of the commands from their help texts
+	@WRITE_DOCS=1 $(CARGO) test --quiet $(FLAGS) --test cluster the_reference_of_the_commands
 
 lint: libtorch ## checks formatting, lints, vocabulary, documentation and dependencies
 	@bin/scripts/lint.sh

@@ -7,7 +7,7 @@
 #   flowers           TensorFlow's flowers dataset, with one directory per class; copied from
 #                     $FLOWERS if that is set
 #   flowers-optional  the same, but optional: the demo and the tests can use synthetic flowers
-#   photographs       optional: four public-domain images from scikit-image, for the demo
+#   photographs       optional: four public-domain images from scikit-image, for the tests
 #   axe               optional: axe-core, for the accessibility tests of the web pages
 #   samples           lenet*.png, resnet*.jpg and labels.csv for `upload_data`, generated from MNIST
 #                     and the flowers
@@ -233,7 +233,7 @@ fetch_photographs() {
         move_files "$WORK" photographs $PHOTOGRAPHS
         say "photographs: ready in data/photographs"
     else
-        say "photographs: pip cannot download $PHOTOGRAPHS_PACKAGE. The demo runs without them"
+        say "photographs: pip cannot download $PHOTOGRAPHS_PACKAGE. The tests run without them"
     fi
 }
 

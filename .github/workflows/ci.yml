@@ -20,21 +20,8 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: ./.github/setup
         with:
-          python-version: "3.11"
-      - name: Install the Rust version of Cargo.toml
-        run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile default
-          rustup default "$version"
-      - name: Cache libtorch, datasets and models
-        uses: actions/cache@v4
-        with:
-          path: ~/.cache/dlc
-          key: ${{ matrix.target }}-${{ hashFiles('src/python/dlc/fetch/*.py', 'data/fetch.sh') }}
-      - uses: Swatinem/rust-cache@v2
-        with:
-          key: ${{ matrix.target }}
+          cache: ${{ matrix.target }}
       # The tests that need root or a missing package skip themselves, and say so.
       - run: make ${{ matrix.target }}

@@ -28,12 +28,12 @@ use self::nemesis::Nemesis;
 use self::run::Run;
 
 #[test]
-fn guarantees_hold_under_random_faults() {
+fn extended_guarantees_hold_under_random_faults() {
     if machines::libfaketime().is_none() {
         return test_support::skipped("the chaos test needs libfaketime");
     }
     if !namespaces::is_in_hub() {
-        let name = "guarantees_hold_under_random_faults";
+        let name = "extended_guarantees_hold_under_random_faults";
         return namespaces::run_in_hub("the chaos test", name, NODES);
     }
     let seed = env_number("SEED", 0);

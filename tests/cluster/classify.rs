@@ -197,7 +197,7 @@ fn a_directory_of_examples_trains_a_model() {
 /// Regression test: `classify` prints a few thousand rows at a time, and used to fail if the job
 /// finished before the last of them was printed.
 #[test]
-fn many_rows_may_wait_for_one_image() {
+fn extended_many_rows_may_wait_for_one_image() {
     const LINKS: usize = 20_000;
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::with_nodes(dir.path(), 1);

@@ -161,7 +161,7 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
 }
 
 #[test]
-fn any_model_can_be_the_backbone_of_a_probe() {
+fn extended_any_model_can_be_the_backbone_of_a_probe() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));

@@ -56,7 +56,7 @@ fn a_second_upload_sends_only_what_is_new() {
 }
 
 #[test]
-fn classify_works_while_the_job_queue_is_full() {
+fn extended_classify_works_while_the_job_queue_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(dir, Split::Test, 1).is_none() {

@@ -145,7 +145,7 @@ fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
 }
 
 #[test]
-fn runners_that_are_killed_while_they_load_only_delay_the_job() {
+fn extended_runners_that_are_killed_while_they_load_only_delay_the_job() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     write_inputs(dir);

@@ -9,7 +9,7 @@ use test_support::digits::{Split, write_digits};
 use test_support::models::has_pretrained_resnet;
 
 /// Number of synthetic images to generate if the flowers dataset is not installed.
-const SYNTHETIC_IMAGES: usize = 400;
+const SYNTHETIC_IMAGES: usize = 200;
 
 /// A local directory of numbered images.
 pub struct Dataset {
@@ -50,10 +50,8 @@ impl Dataset {
             evaluation["correct"] == correct && evaluation["labelled"] == total,
             "{name}: {correct} of {total} rows are correct, but `evaluate` says {evaluation}"
         );
-        if let Some(minimum) = self.accuracy_min {
-            let accuracy = evaluation["accuracy"].as_f64().map(|ratio| 100.0 * ratio);
-            assert!(accuracy >= Some(minimum), "the accuracy on {name} is below {minimum} %");
-        }
+        let accuracy = evaluation["accuracy"].as_f64().map(|ratio| 100.0 * ratio);
+        assert!(accuracy >= self.accuracy_min, "the accuracy on {name} is too low: {evaluation}");
     }
 }
 
@@ -69,7 +67,7 @@ pub fn digits(dir: &Path) -> Result<Dataset> {
 }
 
 /// Writes the test split of the flowers dataset to `dir` as JPEG files, or synthetic drawings if it
-/// is not installed, with a `labels.csv`.
+/// is not installed, with a `labels.csv` if the accuracy on them means something.
 pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
     std::fs::create_dir_all(dir)?;
     let source = root.join("data/flowers");
@@ -87,20 +85,18 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
     } else {
         println!(
             "data/flowers is missing (run `make data-flowers`, or set FLOWERS=DIR):\nusing \
-             synthetic drawings, without an accuracy check\n"
+             synthetic drawings, which have no accuracy\n"
         );
         for index in 0..SYNTHETIC_IMAGES {
             let (label, bytes) = test_support::synthetic_flowers::draw_flower(index);
             add(label, &bytes)?;
         }
     }
-    let rows =
-        labels.iter().enumerate().map(|(index, label)| format!("flower{index}.jpg,{label}\n"));
-    std::fs::write(dir.join("labels.csv"), format!("file,label\n{}", rows.collect::<String>()))?;
-    Ok(Dataset {
-        model: "resnet50",
-        name: "flower.jpg",
-        labels,
-        accuracy_min: (has_photographs && has_pretrained_resnet()).then_some(92.0),
-    })
+    let accuracy_min = (has_photographs && has_pretrained_resnet()).then_some(92.0);
+    if accuracy_min.is_some() {
+        let row = |(index, label)| format!("flower{index}.jpg,{label}\n");
+        let rows: String = labels.iter().enumerate().map(row).collect();
+        std::fs::write(dir.join("labels.csv"), format!("file,label\n{rows}"))?;
+    }
+    Ok(Dataset { model: "resnet50", name: "flower.jpg", labels, accuracy_min })
 }

@@ -4,7 +4,6 @@
 
 mod datasets;
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -80,37 +79,23 @@ fn demo() -> Result<()> {
     for line in ["job_info", "job_stats", "list_mem"] {
         show(&cluster, node, line);
     }
-    classify_photographs(&cluster, node, &dir)?;
     for (job, dataset) in (0..).zip(&datasets) {
         evaluate(&cluster, node, job, dataset);
     }
-    println!("the reports are in run/demo/: 0.html and 1.html");
     println!("demo passed in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }
 
-/// Checks every row of a job, and then shows and checks its evaluation.
+/// Checks every row of a job, and shows and checks its evaluation if it has true labels.
 fn evaluate(cluster: &Cluster, node: &str, job: u64, dataset: &Dataset) {
     show(cluster, node, &format!("tail {job} 3"));
     show(cluster, node, &format!("get {job}.csv {job}.csv"));
     let correct = dataset.check_rows(&cluster.result(node, job));
     println!();
-    show(cluster, node, &format!("evaluate {job} --report {job}.html"));
-    dataset.check_evaluation(&cluster.json(node, &["evaluate", &job.to_string()]), correct);
-}
-
-/// Demonstrates `classify` on a few sample photographs.
-fn classify_photographs(cluster: &Cluster, node: &str, dir: &Path) -> Result<()> {
-    let photographs = root().join("data/photographs");
-    if !photographs.exists() || !root().join("models/siglip.onnx").exists() {
-        println!("skipping `classify`: the sample photographs or SigLIP could not be downloaded");
-        return Ok(());
+    if dataset.accuracy_min.is_some() {
+        show(cluster, node, &format!("evaluate {job} --report {job}.html"));
+        dataset.check_evaluation(&cluster.json(node, &["evaluate", &job.to_string()]), correct);
     }
-    let directory = dir.join("photographs");
-    std::os::unix::fs::symlink(photographs, &directory)?;
-    println!("$ classify photographs");
-    println!("{}\n", cluster.ok(node, &["classify", "photographs"]));
-    Ok(())
 }
 
 /// Kills a worker and then the coordinator while the jobs run.

@@ -4,7 +4,7 @@
 //! fault injection and invariant checks. The nodes run the production state machines; only time and
 //! I/O are simulated. Failpoints require the cargo feature `failpoints`.
 //!
-//! [`random_seeds`] runs at least 200 seeds, each twice, and requires identical traces. `make sim`
+//! [`random_seeds`] runs [`SEEDS`] seeds, each twice, and requires identical traces. `make sim`
 //! configures it through the environment:
 //! - `SEED=7` replays one seed and prints its trace; `QUIET=1` suppresses the trace. `SEED=0
 //!   STEP=n` replays one step of [`three_nodes_die_at_any_step`].
@@ -50,7 +50,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::ValueEnum as _;
 use dlc_protocol::failpoints;
@@ -60,10 +60,9 @@ use dlc_protocol::types::Time;
 use self::event_loop::Sim;
 use self::invariants::Violation;
 
-/// Without `SEEDS`, seeds are started until this time has elapsed and [`TEST_SEEDS_MIN`] have run.
-const TEST_TIME: Duration = Duration::from_secs(100);
-const TEST_SEEDS_MIN: u64 = 200;
-const STEPS: u64 = 300;
+/// The sizes of the sweeps in `make test`. `make extended-test` runs larger ones.
+const SEEDS: u64 = 36;
+const STEPS: u64 = 30;
 
 /// Coverage counters of one or more runs, keyed by group and name.
 type Counts = BTreeMap<(&'static str, &'static str), u64>;
@@ -157,10 +156,8 @@ struct SweepReport {
     violations: BTreeMap<u64, Violation>,
 }
 
-/// Runs `seeds` seeds starting at `from`, or as many as fit into [`TEST_TIME`]. Stops at the first
-/// violation unless `ALL` is set.
-fn sweep(from: u64, seeds: Option<u64>, failpoint: Option<Failpoint>) -> SweepReport {
-    let started = Instant::now();
+/// Runs `seeds` seeds starting at `from`. Stops at the first violation unless `ALL` is set.
+fn sweep(from: u64, seeds: u64, failpoint: Option<Failpoint>) -> SweepReport {
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
     let summary = Mutex::new(SweepReport::default());
@@ -169,11 +166,7 @@ fn sweep(from: u64, seeds: Option<u64>, failpoint: Option<Failpoint>) -> SweepRe
     run_on_all_cores(|| {
         while !stop.load(Ordering::Relaxed) {
             let index = next.fetch_add(1, Ordering::Relaxed);
-            let is_done = match seeds {
-                Some(seeds) => index >= seeds,
-                None => index >= TEST_SEEDS_MIN && started.elapsed() >= TEST_TIME,
-            };
-            if is_done {
+            if index >= seeds {
                 return;
             }
             let seed = from + index;
@@ -217,7 +210,7 @@ fn random_seeds() {
         return replay(seed, failpoint);
     }
     let started = Instant::now();
-    let report = sweep(env_u64("FROM").unwrap_or(0), env_u64("SEEDS"), failpoint);
+    let report = sweep(env_u64("FROM").unwrap_or(0), env_u64("SEEDS").unwrap_or(SEEDS), failpoint);
     print_counts(&report.counts);
     let seconds = started.elapsed().as_secs_f64();
     println!("{} seeds in {seconds:.1} s", report.seeds);
@@ -252,7 +245,7 @@ fn three_nodes_die_at_any_step() {
 /// Some Raft failpoints need more elections than a simulated cluster goes through, and are covered
 /// by the randomized tests of `dlc-raft`. `disk_faults` covers those that need disk faults.
 #[test]
-fn failpoints_are_caught() {
+fn extended_failpoints_are_caught() {
     const SKIPPED: [Failpoint; 4] = [
         Failpoint::TermNotPersisted,
         Failpoint::CommitPriorTermEntry,
@@ -263,7 +256,7 @@ fn failpoints_are_caught() {
         if SKIPPED.contains(failpoint) || disk_faults::DISK_FAILPOINTS.contains(failpoint) {
             continue;
         }
-        let report = sweep(0, Some(2000), Some(*failpoint));
+        let report = sweep(0, 2000, Some(*failpoint));
         let Some((seed, violation)) = report.violations.first_key_value() else {
             panic!("{failpoint:?} was not caught within {} seeds", report.seeds);
         };

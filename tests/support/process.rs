@@ -163,7 +163,8 @@ impl Drop for Process {
 /// Polls `is_done` until it returns `true`.
 ///
 /// Most polls spawn a process, so the interval grows during a long wait. It stays small enough for
-/// benchmarks: 2% of the elapsed time, between 20 and 200 ms.
+/// benchmarks: 2% of the elapsed time, between 20 and 200 ms. On a busy machine a poll is slow, and a
+/// longer pause leaves the cores to the work that it waits for.
 ///
 /// # Panics
 ///
@@ -173,11 +174,16 @@ pub fn wait_until(description: &str, timeout: Duration, mut is_done: impl FnMut(
     const PAUSE_MIN: Duration = Duration::from_millis(20);
     const PAUSE_MAX: Duration = Duration::from_millis(200);
     let started = Instant::now();
-    while !is_done() {
+    loop {
+        let polled = Instant::now();
+        if is_done() {
+            return;
+        }
         assert!(
             started.elapsed() < timeout,
             "timed out after {timeout:?} waiting for: {description}"
         );
-        std::thread::sleep((started.elapsed() / 50).clamp(PAUSE_MIN, PAUSE_MAX));
+        let pause = (started.elapsed() / 50).max(polled.elapsed() * 4);
+        std::thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

@@ -28,7 +28,7 @@ fn partitioned_cluster_merges_after_healing() {
 
 /// `SEED=n` runs only that seed and prints its trace. `SEEDS=n` sets the number of seeds.
 #[test]
-fn views_converge_after_churn() {
+fn extended_views_converge_after_churn() {
     let env_u64 = |name| std::env::var(name).map(|text| text.parse().expect("a number"));
     if let Ok(seed) = env_u64("SEED") {
         return run_churn(seed, true).unwrap();

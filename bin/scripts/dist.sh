@@ -28,9 +28,8 @@ cp -r bin/deploy/{install,start,uninstall,common.sh,services} LICENSE "$root"
 # its private data directory, and `install` replaces it with a link.
 cp data/docs/*.{png,svg} "$root/docs"
 cp bin/deploy/archive.md "$root/README.md"
-for guide in bin/README.md bin/deploy/README.md; do
-    sed 's|data/docs/|docs/|g' "$guide" >"$root/$guide"
-done
+cp -r bin/{README.md,docs,examples} "$root/bin"
+sed -i 's|data/docs/|docs/|g' "$root"/bin/docs/*/*.md
 echo "$archive" >"$root/archive"
 "$BIN/dlc" completions bash >"$root/completions/dlc.bash"
 "$BIN/dlc" completions fish >"$root/completions/dlc.fish"
@@ -42,9 +41,10 @@ check_symbols GLIBC $GLIBC "$root"/bin/{introducer,node,torch-runner,dlc} "$root
 stage_licences "$libtorch" "$root"
 (shopt -s nullglob && cp models/*.{toml,safetensors,onnx,tokens,md,txt} "$root/models")
 
-# A fixed order, owner and modification time make the archive reproducible.
+# A fixed order, owner and modification time make the archive reproducible. Weights hardly compress, so
+# a higher level would take twice as long for a twentieth less.
 mtime=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$mtime" \
-    --directory "$work" dlc | gzip --no-name >"$work/$archive"
+    --directory "$work" dlc | gzip --no-name --fast >"$work/$archive"
 mv "$work/$archive" "target/dist/$archive"
 say "target/dist/$archive: $(du -m "target/dist/$archive" | cut -f1) MB"

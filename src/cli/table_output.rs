@@ -210,8 +210,7 @@ pub(crate) struct WrittenTable {
 impl WrittenTable {
     /// Returns the line that tells the user.
     pub(crate) fn to_text(&self) -> String {
-        let noun = if self.rows == 1 { "row" } else { "rows" };
-        format!("wrote {} {noun} to {}", self.rows, self.path)
+        format!("wrote {} to {}", dlc_util::terminal::counted(self.rows, "row"), self.path)
     }
 }
 

@@ -6,19 +6,8 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-REQUIREMENTS="onnxruntime==1.32.0 openvino==2026.4.1 numpy pillow"
-VENV=$(cache_dir)/runtimes
-STAMP=$VENV/installed
-
-if [ "$(cat "$STAMP" 2>/dev/null)" != "$REQUIREMENTS" ]; then
-    need_python
-    say "runtimes: installing $REQUIREMENTS into $VENV"
-    rm -rf "$VENV"
-    # shellcheck disable=SC2086  # split into requirements
-    if ! { "$PYTHON" -m venv "$VENV" && "$VENV/bin/pip" install --quiet $REQUIREMENTS; } >&2; then
-        say "runtimes: the installation failed (see above), so the Python baselines are skipped"
-        exit 0
-    fi
-    echo "$REQUIREMENTS" >"$STAMP"
+if environment=$(python_environment runtimes tests/bench/runtimes.txt); then
+    echo "$environment/bin/python"
+else
+    say "runtimes: the Python baselines are skipped"
 fi
-echo "$VENV/bin/python"

@@ -21,9 +21,9 @@ pub fn call(addr: SocketAddr, token: &str, route: &str, body: &Value) -> (u16, V
     (status, serde_json::from_str(&body).unwrap_or(Value::String(body)))
 }
 
-/// Returns the Python block of the user guide that submits a job.
+/// Returns the Python block of the reference that submits a job.
 fn python_example() -> String {
-    let guide = std::fs::read_to_string(root().join("bin/README.md")).unwrap();
+    let guide = std::fs::read_to_string(root().join("bin/docs/reference/http.md")).unwrap();
     let blocks = guide.split("```python\n").skip(1).filter_map(|rest| rest.split("```").next());
     blocks.into_iter().find(|block| block.contains("/api/jobs")).unwrap().into()
 }

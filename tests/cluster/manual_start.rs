@@ -7,7 +7,9 @@ use std::process::Command;
 use dlc_transport::host_name;
 use test_support::{Cluster, Process, TIMEOUT, Terminal, executable, root, wait_until};
 
-const SECTION: &str = "## Run a cluster by hand";
+use crate::transcript::{self, Step};
+
+const SECTION: &str = "## The commissioned system";
 /// The host name in the README's transcript.
 const README_HOST: &str = "lab";
 /// The README says to run the block with `make run-node` in this many terminals.
@@ -15,29 +17,11 @@ const NODES: usize = 3;
 /// Wide enough that no output is wrapped.
 const COLUMNS: u16 = 250;
 
-/// A command in the README, with its prompt, and the output that is shown for it.
-struct Step {
-    input: String,
-    expected: Vec<String>,
-}
-
 /// Parses the `console` blocks in the README's section.
 fn read_transcript() -> Vec<Vec<Step>> {
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let (_, section) = readme.split_once(SECTION).expect("the README has the section");
-    let section = section.split("\n## ").next().unwrap();
-    let parse = |block: &str| {
-        let mut steps: Vec<Step> = Vec::new();
-        for line in block.lines().take_while(|line| *line != "```") {
-            if line.starts_with("$ ") || line.starts_with("dlc> ") {
-                steps.push(Step { input: line.into(), expected: Vec::new() });
-            } else if line != "..." {
-                steps.last_mut().expect("a block begins with a command").expected.push(line.into());
-            }
-        }
-        steps
-    };
-    section.split("```console\n").skip(1).map(parse).collect()
+    transcript::parse(section.split("\n## ").next().unwrap())
 }
 
 /// Removes what differs between runs: numbers, node names, and the widths of table columns.
@@ -56,9 +40,7 @@ fn normalize(line: &str) -> String {
 impl Step {
     /// Whether `output` has the lines that the README shows, in this order.
     fn matches_output(&self, output: &str) -> bool {
-        let mut lines = output.lines().map(normalize);
-        let shown = self.expected.iter().map(|line| normalize(line));
-        shown.filter(|line| !line.is_empty()).all(|shown| lines.any(|line| line == shown))
+        self.is_shown_in(output, normalize)
     }
 
     fn type_into(&self, terminal: &mut Terminal) {

@@ -7,6 +7,8 @@ import time
 import urllib.request
 from pathlib import Path
 
+# torch from conda-forge needs its own libstdc++, so it must be loaded before pyarrow.
+import torch  # noqa: F401 # isort: skip
 import pyarrow.fs
 import pytest
 

@@ -15,19 +15,17 @@ import pytest
 import timm
 import torch
 from PIL import Image
-from torchvision import transforms
+from torchvision import models
 from transformers import pipeline
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "bin/examples"
 LINES_MAX = 30
-TRAINING_IMAGES_PER_CLASS = 40
 
 
 def run(name, *arguments):
     """Returns the lines of the example's standard output."""
-    interpreter = sys.executable if name.endswith(".py") else "sh"
-    command = [interpreter, EXAMPLES / name, *arguments]
+    command = [sys.executable, EXAMPLES / name, *arguments]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     print(output)
     return output.splitlines()
@@ -88,9 +86,14 @@ def test_search_shards(store, sample):
 
     output = run("search_shards.py", "s3://data/shards/*.tar", example)
 
-    results = [line.split() for line in output]
-    assert results[0] == ["1.000", f"0.tar/{example.name}", "daisy"]
-    assert [caption for _, _, caption in results].count("daisy") >= 4
+    embed = pipeline("image-feature-extraction", "facebook/dinov2-small", pool=True)
+    embeddings = torch.tensor([embed(str(path))[0] for path in paths])
+    similarities, nearest = torch.cosine_similarity(embeddings, embeddings[:1]).topk(5)
+    assert len(output) == len(nearest)
+    for line, expected, number in zip(output, similarities.tolist(), nearest.tolist()):
+        similarity, file, caption = line.split()
+        assert (file, caption) == (f"{number % 4}.tar/{paths[number].name}", paths[number].parent.name)
+        assert float(similarity) == pytest.approx(expected, abs=0.01)
 
 
 def test_near_duplicates(store, sample):
@@ -124,36 +127,31 @@ def test_draw_boxes():
     assert red > 200 and green < 60, "the left edge of the cup is not marked"
 
 
-def train_on_last_photographs(flowers):
-    """Returns a ResNet-18 whose last layer is a ridge regression on ImageNet's embeddings."""
-    module = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=0).eval()
-    transform = transforms.Compose(
-        [transforms.Resize(256), transforms.CenterCrop(224), transforms.ToTensor()]
-        + [transforms.Normalize(module.pretrained_cfg["mean"], module.pretrained_cfg["std"])]
-    )
-    paths = [path for paths in flowers.values() for path in paths[-TRAINING_IMAGES_PER_CLASS:]]
-    with torch.no_grad():
-        embeddings = module(torch.stack([transform(Image.open(path)) for path in paths]))
-        targets = torch.eye(len(flowers)).repeat_interleave(TRAINING_IMAGES_PER_CLASS, dim=0)
-        covariance = embeddings.T @ embeddings + 10 * torch.eye(embeddings.shape[1])
-        weights = torch.linalg.solve(covariance, embeddings.T @ targets).T
-    return {**module.state_dict(), "fc.weight": weights, "fc.bias": torch.zeros(len(flowers))}
-
-
 def test_own_pytorch_model(store, flowers, sample):
-    torch.save(train_on_last_photographs(flowers), "flowers.pt")
+    torch.manual_seed(0)
+    module = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=len(flowers)).eval()
+    # A random head with large weights gives confidences that depend on the preprocessing.
+    torch.nn.init.normal_(module.fc.weight, std=0.3)
+    torch.save(module.state_dict(), "flowers.pt")
     upload_all(store, "data/garden", sample)
 
     run("own_pytorch_model.py", "flowers.pt", "s3://data/garden", "labels.parquet")
 
     rows = pandas.read_parquet("labels.parquet")
     assert sorted(rows["file"]) == sorted(sample)
-    assert (rows["label"] == rows["file"].str.split("/").str[0]).mean() >= 0.7
+    assert rows["label"].nunique() > 1
+    transform = models.ResNet18_Weights.IMAGENET1K_V1.transforms()
+    for row in rows.itertuples():
+        with torch.no_grad():
+            scores = module(transform(Image.open(sample[row.file]))[None]).softmax(1)[0].tolist()
+        assert row.confidence == pytest.approx(max(scores), abs=0.03)
+        assert row.confidence == pytest.approx(scores[list(flowers).index(row.label)], abs=0.03)
 
 
 def test_nightly(store, sample):
     def run_night():
-        return run("nightly.sh", "s3://data/uploads", "s3://data/embeddings/")[-1]
+        command = [EXAMPLES / "nightly.sh", "s3://data/uploads", "s3://data/embeddings/"]
+        return subprocess.run(command, check=True, stderr=subprocess.PIPE, text=True).stderr
 
     first, *later = sample
     upload_all(store, "data/uploads", {name: sample[name] for name in later})

@@ -36,7 +36,7 @@ def test_the_alert_rules():
 
 
 def test_prometheus_scrapes_with_the_configuration_of_the_guide(token):
-    guide = (ROOT / "bin/deploy/README.md").read_text()
+    guide = (ROOT / "bin/docs/how-to/monitor.md").read_text()
     blocks = [block.split("```")[0] for block in guide.split("```yaml\n")[1:]]
     settings = next(block for block in blocks if "scrape_configs" in block)
     settings = settings.replace("alerts.yaml", str(ALERTS)).replace("node1", "127.0.0.1")

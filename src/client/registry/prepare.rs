@@ -48,7 +48,7 @@ pub(super) fn prepare(
     let text = directory.read_text(name)?.filter(|text| !text.is_empty());
     let (manifest, mut note, is_chosen) = match text {
         Some(text) => {
-            let note = format!("as {} describes it", manifest_path.display());
+            let note = format!("its manifest is {}", manifest_path.display());
             (Manifest::parse(text.as_bytes(), name)?, note, false)
         }
         None => derive_manifest(client, &graph, &directory, request, strictness)?,

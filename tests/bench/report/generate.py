@@ -17,7 +17,7 @@ ROOT = HERE.parents[2]
 NOTICE = "<!-- `make bench-report` writes this from tests/bench/report/{}. Edit it there. -->\n"
 README_START = "<!-- figures: start -->\n"
 README_END = "<!-- figures: end -->\n"
-README_BYTES_MAX = 12_000
+README_BYTES_MAX = 10_000
 
 
 def render(renderer, template):

@@ -1,0 +1,34 @@
+//! The `console` blocks of the guides, which tests replay.
+
+/// A command in a guide, with its prompt, and the output that is shown for it.
+pub struct Step {
+    pub input: String,
+    pub expected: Vec<String>,
+}
+
+/// Returns the steps of each `console` block in `markdown`.
+pub fn parse(markdown: &str) -> Vec<Vec<Step>> {
+    markdown.split("```console\n").skip(1).map(parse_block).collect()
+}
+
+fn parse_block(block: &str) -> Vec<Step> {
+    let mut steps: Vec<Step> = Vec::new();
+    for line in block.lines().take_while(|line| *line != "```") {
+        if line.starts_with("$ ") || line.starts_with("dlc> ") {
+            steps.push(Step { input: line.into(), expected: Vec::new() });
+        } else if line != "..." {
+            steps.last_mut().expect("a block begins with a command").expected.push(line.into());
+        }
+    }
+    steps
+}
+
+impl Step {
+    /// Whether `output` has the lines that the guide shows, in this order. `normalize` removes what
+    /// differs between runs.
+    pub fn is_shown_in(&self, output: &str, normalize: fn(&str) -> String) -> bool {
+        let mut lines = output.lines().map(normalize);
+        let shown = self.expected.iter().map(|line| normalize(line));
+        shown.filter(|line| !line.is_empty()).all(|shown| lines.any(|line| line == shown))
+    }
+}

@@ -5,13 +5,13 @@
 
 mod sample;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::{Client, jobs};
 use dlc_protocol::types::JobId;
+use dlc_util::small_lru::SmallLru;
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -31,8 +31,8 @@ const DECODERS: usize = 3;
 
 /// The samples of the jobs that somebody is viewing.
 pub(crate) struct Gallery {
-    /// The most recently used first. The request that reads a sample holds its job's lock.
-    jobs: Mutex<VecDeque<(JobId, Arc<Mutex<Samples>>)>>,
+    /// The request that reads a sample holds its job's lock.
+    jobs: SmallLru<JobId, Samples, JOBS_MAX>,
     /// A semaphore: it has one message per busy decoder.
     decoders: (Sender<()>, Receiver<()>),
 }
@@ -69,7 +69,7 @@ impl Samples {
 
 impl Gallery {
     pub(crate) fn new() -> Gallery {
-        Gallery { jobs: Mutex::default(), decoders: bounded(DECODERS) }
+        Gallery { jobs: SmallLru::default(), decoders: bounded(DECODERS) }
     }
 
     /// Returns the distribution of the labels in the job's latest rows, and those that pass `filter`.
@@ -104,11 +104,6 @@ impl Gallery {
     }
 
     fn samples_of(&self, job: JobId) -> Arc<Mutex<Samples>> {
-        let mut jobs = self.jobs.lock();
-        let position = jobs.iter().position(|(known, _)| *known == job);
-        let entry = position.and_then(|position| jobs.remove(position));
-        jobs.push_front(entry.unwrap_or((job, Arc::default())));
-        jobs.truncate(JOBS_MAX);
-        jobs[0].1.clone()
+        self.jobs.get_or_insert_with(job, |_| Samples::default())
     }
 }

@@ -1,12 +1,13 @@
 //! Finds the image of a row again, from the row's `file` alone.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
 use dlc_model::convert::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::listing::{Cursor, FilePart, Locator, RelativePath};
 use dlc_protocol::selection::{Format, Selection};
+use dlc_util::small_lru::SmallLru;
 use parking_lot::Mutex;
 
 use crate::error::{FileError, SourceError};
@@ -18,8 +19,7 @@ const INDEXES_MAX: usize = 16;
 /// Reads inputs by their keys. A tar file has no index, so it is read up to the member, once.
 #[derive(Default)]
 pub struct Lookup {
-    /// The most recently used first.
-    indexes: Mutex<VecDeque<(ArchiveId, Arc<Mutex<ArchiveIndex>>)>>,
+    indexes: SmallLru<ArchiveId, ArchiveIndex, INDEXES_MAX>,
 }
 
 /// The root, and the file with its stamp.
@@ -78,15 +78,10 @@ impl Lookup {
     }
 
     fn index_of(&self, archive: ArchiveId) -> Arc<Mutex<ArchiveIndex>> {
-        let mut indexes = self.indexes.lock();
-        let position = indexes.iter().position(|(known, _)| *known == archive);
-        let entry = position.and_then(|position| indexes.remove(position)).unwrap_or_else(|| {
-            let rest = Some(shards::first_cursor(&archive.1));
-            (archive, Arc::new(ArchiveIndex { members: HashMap::new(), rest }.into()))
-        });
-        indexes.push_front(entry);
-        indexes.truncate(INDEXES_MAX);
-        indexes[0].1.clone()
+        self.indexes.get_or_insert_with(archive, |(_, file)| ArchiveIndex {
+            members: HashMap::new(),
+            rest: Some(shards::first_cursor(file)),
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Operating system helpers that know nothing about the cluster: files, memory, signals, the
+//! Helpers that know nothing about the cluster: files, memory, signals, the
 //! terminal, and a sandbox for untrusted work.
 
 pub mod atomic_file;
@@ -12,4 +12,5 @@ pub mod process;
 pub mod progress;
 pub mod sandbox;
 pub mod signals;
+pub mod small_lru;
 pub mod terminal;

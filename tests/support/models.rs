@@ -10,6 +10,8 @@ use serde_json::{Map, json};
 
 use crate::root;
 
+/// The dimension of SigLIP's embeddings.
+pub const EMBEDDING_DIM: usize = 768;
 const RESNET_WEIGHTS: &str = "imagenet.safetensors";
 
 /// Manifest of the `imagenet` model with random weights, without its labels.

@@ -54,8 +54,6 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 const SILENT_POLLS: usize = 250;
 /// SigLIP, the default model for zero-shot classification and the default backbone for probes.
 pub const DEFAULT_MODEL: &str = "siglip";
-/// Dimension of the default model's image and text embeddings.
-pub const EMBEDDING_DIM: usize = 768;
 /// ResNet-50 with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dlc_client::Client;
 use dlc_client::images::cache::{Cache, ResultCache};
-use dlc_client::registry::{self, DEFAULT_MODEL, EMBEDDING_DIM};
+use dlc_client::registry::{self, DEFAULT_MODEL};
 use dlc_model::postprocess::embedding;
 use dlc_model::vector::normalize;
 use dlc_protocol::job::OutputSpec;
@@ -15,6 +15,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::{Digest, Rng};
 use dlc_table::Floats;
 use test_support::measurements::{max, median, record};
+use test_support::models::EMBEDDING_DIM;
 use test_support::{Cluster, dlc_command, sample_images};
 
 use crate::zero_shot::{classify, run_standalone, seconds};

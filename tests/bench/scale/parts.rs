@@ -3,7 +3,6 @@
 use std::process::Command;
 use std::time::Duration;
 
-use dlc_client::registry::EMBEDDING_DIM;
 use dlc_model::postprocess::{self, classification};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
@@ -13,6 +12,7 @@ use rayon::prelude::*;
 use serde_json::Value;
 use test_support::measurements::{env_number, record};
 use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
+use test_support::models::EMBEDDING_DIM;
 use test_support::namespaces::HUB_ADDR;
 
 use crate::cores::{CORES, INFERENCE_SECONDS, SHARE, SHARE_GIGABITS, Work};

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dlc_client::registry::EMBEDDING_DIM;
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::types::Rng;
 use jpeg_encoder::{ColorType, Encoder};
 use rayon::prelude::*;
+use test_support::models::EMBEDDING_DIM;
 use test_support::onnx::{file, graph, integers, node, value};
 
 /// A model with a linear head, so that `classify` asks the cluster for embeddings.

@@ -91,15 +91,17 @@ data/scenes data/held-out: data/%: data/%.tsv
 test extended-test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((4 * $$(nproc))))
 test: test-inputs ## runs a test of each guarantee and feature; with ALL_TESTS=1 a skipped test fails
 	$(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_
-	$(CARGO) test $(FLAGS) --no-fail-fast --package dlc-sim --features failpoints -- --skip extended_
 	@tests/python/run.sh
 
 extended-test: test-inputs ## runs what `test` leaves out: rarer faults, a minute of chaos, and more seeds of the simulator
 	$(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
 	$(CARGO) test $(FLAGS) --doc
-	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast
+	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
 
-test-inputs: dist data
+# Converting SigLIP and packing the archive use one core, so the tests are compiled meanwhile. Unlike a
+# background job, both sides of a pipe end on Ctrl-C.
+test-inputs: build data
+	@set -o pipefail; { models/fetch.sh && bin/scripts/dist.sh $(BIN); } >&2 | $(CARGO) test $(FLAGS) --no-run --tests
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 

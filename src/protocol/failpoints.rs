@@ -110,6 +110,15 @@ pub fn is_active(_failpoint: Failpoint) -> bool {
     false
 }
 
+/// Lets the simulator run its ordinary seeds in this build.
+///
+/// # Panics
+/// If there is a `failpoint`.
+#[cfg(not(feature = "failpoints"))]
+pub fn activate(failpoint: Option<Failpoint>) {
+    assert!(failpoint.is_none(), "{failpoint:?} needs the cargo feature `failpoints`");
+}
+
 #[cfg(feature = "failpoints")]
 pub use active::{activate, is_active};
 

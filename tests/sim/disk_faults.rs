@@ -24,10 +24,6 @@ const OTHER_REPLICAS_MIN: usize = 2;
 /// How often a node checks for free space, and retries a failed write of its identity.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The failpoints that the scenario with two hung disks catches.
-pub const DISK_FAILPOINTS: [Failpoint; 2] =
-    [Failpoint::WaitForBadDisks, Failpoint::LeavingVoterNotReplaced];
-
 /// The faults of one disk, each with its end time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskFaults {
@@ -82,7 +78,7 @@ fn a_job_ends_while_three_disks_are_full() {
 /// node's for a while. Then a third voter leaves, and the sixth node must take over its vote to
 /// preserve the quorum. Returns how many of six puts succeeded (three before the departure, three
 /// after), and any violation.
-fn put_while_disks_hang_and_a_voter_leaves(
+pub fn put_while_disks_hang_and_a_voter_leaves(
     failpoint: Option<Failpoint>,
 ) -> (u64, Option<Violation>) {
     failpoints::activate(failpoint);
@@ -123,16 +119,6 @@ fn puts_work_while_disks_hang_and_a_voter_leaves() {
     let (puts, violation) = put_while_disks_hang_and_a_voter_leaves(None);
     assert!(violation.is_none(), "{}", violation.expect("a violation"));
     assert_eq!(puts, 6);
-}
-
-/// Random testing needs hundreds of seeds for the first failpoint, and thousands for the second.
-#[test]
-fn disk_failpoints_are_caught() {
-    for failpoint in DISK_FAILPOINTS {
-        let (_, violation) = put_while_disks_hang_and_a_voter_leaves(Some(failpoint));
-        let invariant = violation.map(|violation| violation.invariant);
-        assert_eq!(invariant, Some("P13"), "{failpoint:?} was not caught");
-    }
 }
 
 impl Sim {

@@ -34,6 +34,8 @@ mod invariants;
 mod job_controls;
 mod job_results;
 mod large_cluster;
+#[cfg(feature = "failpoints")]
+mod mutations;
 mod network;
 mod node_io;
 mod parts;
@@ -52,7 +54,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-use clap::ValueEnum as _;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::Time;
@@ -132,12 +133,6 @@ fn env_u64(name: &str) -> Option<u64> {
     Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-fn failpoint_from_env() -> Option<Failpoint> {
-    let name = env_var("FAILPOINT")?;
-    let failpoint = Failpoint::from_str(&name, true);
-    Some(failpoint.unwrap_or_else(|_| panic!("FAILPOINT={name}: no such failpoint")))
-}
-
 /// Runs `work` concurrently on one thread per core.
 fn run_on_all_cores(work: impl Fn() + Sync) {
     let threads = std::thread::available_parallelism().map_or(1, |count| count.get());
@@ -205,7 +200,10 @@ fn replay(seed: u64, failpoint: Option<Failpoint>) {
 
 #[test]
 fn random_seeds() {
-    let failpoint = failpoint_from_env();
+    #[cfg(feature = "failpoints")]
+    let failpoint = mutations::failpoint_from_env();
+    #[cfg(not(feature = "failpoints"))]
+    let failpoint = None;
     if let Some(seed) = env_u64("SEED") {
         return replay(seed, failpoint);
     }
@@ -238,28 +236,4 @@ fn three_nodes_die_at_any_step() {
             }
         }
     });
-}
-
-/// Mutation test of the invariant checks: each failpoint must cause a violation.
-///
-/// Some Raft failpoints need more elections than a simulated cluster goes through, and are covered
-/// by the randomized tests of `dlc-raft`. `disk_faults` covers those that need disk faults.
-#[test]
-fn extended_failpoints_are_caught() {
-    const SKIPPED: [Failpoint; 4] = [
-        Failpoint::TermNotPersisted,
-        Failpoint::CommitPriorTermEntry,
-        Failpoint::WipedVoterVotes,
-        Failpoint::PrematureVoterChange,
-    ];
-    for failpoint in Failpoint::value_variants() {
-        if SKIPPED.contains(failpoint) || disk_faults::DISK_FAILPOINTS.contains(failpoint) {
-            continue;
-        }
-        let report = sweep(0, 2000, Some(*failpoint));
-        let Some((seed, violation)) = report.violations.first_key_value() else {
-            panic!("{failpoint:?} was not caught within {} seeds", report.seeds);
-        };
-        println!("{failpoint:?} was caught by {} at seed {seed}", violation.invariant);
-    }
 }

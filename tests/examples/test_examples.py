@@ -92,7 +92,10 @@ def test_search_shards(store, sample):
     assert len(output) == len(nearest)
     for line, expected, number in zip(output, similarities.tolist(), nearest.tolist()):
         similarity, file, caption = line.split()
-        assert (file, caption) == (f"{number % 4}.tar/{paths[number].name}", paths[number].parent.name)
+        assert (file, caption) == (
+            f"{number % 4}.tar/{paths[number].name}",
+            paths[number].parent.name,
+        )
         assert float(similarity) == pytest.approx(expected, abs=0.01)
 
 

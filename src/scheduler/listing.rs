@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::encode;
 use dlc_protocol::listing::{
     Access, Cursor, CursorId, ListRequest, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, Source,
     WITNESSES_MAX,
@@ -17,6 +16,7 @@ use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::LookupReply;
 use dlc_protocol::scheduler::{JobCommand, LoggedPage};
 use dlc_protocol::selection::{Format, join_glob};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
 use crate::blame::{Attempt, Blame, Evidence, Readers};
@@ -450,7 +450,7 @@ impl Scheduler {
         let Some(listing) = job.inputs.listing() else { return };
         if let Some(first) = files.lister.lost_page
             && asked.lost_inputs == Some(job.page_of(first))
-            && Digest::of(&encode(&page.files)) == listing.page(first).digest
+            && Digest::of(&page.files.to_stored()) == listing.page(first).digest
         {
             files.pages.insert(job, first, page.files.into());
             return self.refresh(jobs);

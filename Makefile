@@ -87,19 +87,20 @@ default-labels: build models data/scenes ## recomputes SigLIP's calibration and 
 data/scenes data/held-out: data/%: data/%.tsv
 	@data/collect.sh $*
 
-# The tests on real processes often wait.
+# The tests on real processes often wait, so many run at once, and those of Python beside them. Unlike
+# a background job, both sides of a pipe end on Ctrl-C.
 test extended-test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((4 * $$(nproc))))
 test: test-inputs ## runs a test of each guarantee and feature; with ALL_TESTS=1 a skipped test fails
-	$(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_
-	@tests/python/run.sh
+	@set -o pipefail; tests/python/run.sh >$(BIN)/python-test.log 2>&1 | \
+		$(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_; \
+		status=$$?; cat $(BIN)/python-test.log; exit $$status
 
 extended-test: test-inputs ## runs what `test` leaves out: rarer faults, a minute of chaos, and more seeds of the simulator
 	$(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
 	$(CARGO) test $(FLAGS) --doc
 	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
 
-# Converting SigLIP and packing the archive use one core, so the tests are compiled meanwhile. Unlike a
-# background job, both sides of a pipe end on Ctrl-C.
+# Converting SigLIP and packing the archive use one core, so the tests are compiled meanwhile.
 test-inputs: build data
 	@set -o pipefail; { models/fetch.sh && bin/scripts/dist.sh $(BIN); } >&2 | $(CARGO) test $(FLAGS) --no-run --tests
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2

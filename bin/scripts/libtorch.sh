@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../.."
 CARGO_CONFIG=.cargo/config.toml
 CONFIG_HEADER="# Written by \`make libtorch\`; not in git."
 
-# write_cargo_config LINE...: writes the `[env]` table. A user's own file is only checked.
+# write_cargo_config LINE...: writes these lines as the `[env]` table. A user's own file is only checked.
 write_cargo_config() {
     mkdir -p .cargo
     if [ -f $CARGO_CONFIG ] && ! grep -qF "$CONFIG_HEADER" $CARGO_CONFIG; then
@@ -21,7 +21,8 @@ write_cargo_config() {
     fi
     # Replace the file atomically, because Cargo may be reading it.
     make_work_dir .cargo/config
-    printf '%s\n' "$CONFIG_HEADER" "[env]" "$@" >"$WORK/config.toml"
+    printf '%s\n' "$CONFIG_HEADER" "[build]" 'rustc-workspace-wrapper = "bin/scripts/rustc.sh"' \
+        "[env]" "$@" >"$WORK/config.toml"
     cmp -s "$WORK/config.toml" $CARGO_CONFIG || move_files "$WORK" .cargo config.toml
 }
 

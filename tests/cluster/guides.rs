@@ -13,6 +13,7 @@ use crate::transcript::{self, Step};
 /// The part of the reference after this line is generated.
 const MARKER: &str =
     "<!-- `make docs` writes the rest of this page from the help texts. Edit those. -->\n";
+const COLUMNS: usize = 100;
 /// A reader takes some seconds to type these, and repeats them if the servers are not up yet.
 const REPEATABLE: [&str; 2] = ["$ cat ", "$ dlc list_mem"];
 
@@ -101,11 +102,26 @@ fn the_tutorial_works_as_typed() {
     steps.iter().for_each(|step| shell.replay(step));
 }
 
+/// Continues a long description in its own column. clap wraps only on a terminal.
+fn wrap(line: &str) -> String {
+    let column = line.rfind("  ").map_or(0, |gap| gap + 2);
+    let (name, description) = line.split_at(column);
+    let mut rows = vec![String::new()];
+    for word in description.split(' ') {
+        match rows.last_mut().unwrap() {
+            row if row.is_empty() => row.push_str(word),
+            row if column + row.len() + word.len() < COLUMNS => *row += &format!(" {word}"),
+            _ => rows.push(word.into()),
+        }
+    }
+    format!("{name}{}", rows.join(&format!("\n{:column$}", "")))
+}
+
 fn help_section(title: &str, arguments: &[&str]) -> String {
     let output = Command::new(executable("dlc")).args(arguments).env_clear().output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let help = String::from_utf8(output.stdout).unwrap();
-    let lines = Vec::from_iter(help.trim_end().lines().map(str::trim_end));
+    let lines = Vec::from_iter(help.trim_end().lines().map(|line| wrap(line.trim_end())));
     format!("\n## `{title}`\n\n```\n{}\n```\n", lines.join("\n"))
 }
 

@@ -447,6 +447,17 @@ impl Sim {
         if self.now > Time(0) + HEAL_AT {
             return;
         }
+        // A successor that is paused before it has joined keeps the port open, so the crash looks like
+        // silence (seed 259).
+        let silent_at = started + DETECTION_MAX;
+        let is_paused = self.hosts[id].is_running() && !self.hosts[id].is_active();
+        if is_paused && self.now < silent_at {
+            let server = server.clone();
+            let observers = observers.to_vec();
+            return self.after(silent_at.since(self.now), move |sim| {
+                sim.check_detection(started, id, &server, incarnation, &observers);
+            });
+        }
         let stable_from = started - Duration::from_secs(3);
         let is_stable = |since: Option<Time>| since.is_some_and(|since| since <= stable_from);
         let disrupted = self

@@ -154,7 +154,7 @@ def test_own_pytorch_model(store, flowers, sample):
 def test_nightly(store, sample):
     def run_night():
         command = [EXAMPLES / "nightly.sh", "s3://data/uploads", "s3://data/embeddings/"]
-        return subprocess.run(command, check=True, stderr=subprocess.PIPE, text=True).stderr
+        return subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
 
     first, *later = sample
     upload_all(store, "data/uploads", {name: sample[name] for name in later})

@@ -17,7 +17,7 @@ use crate::contents::{Contents, IfForeign};
 use crate::earlier::EarlierRows;
 use crate::environment::{Environment, TableLayout};
 use crate::error::WriteError;
-use crate::lease::Lease;
+use crate::lease::{LEASE_TIME, Lease};
 use crate::manifest::{self, Manifest};
 use crate::orders::{Goal, RunCounts, WriterOrders};
 use crate::part::{DamagedPart, Lengths, PartIndex};
@@ -150,7 +150,10 @@ impl Session {
         if orders.first_epoch.is_some_and(|epoch| epoch != lease.record.first_epoch) {
             return Err(WriteError::TakenOver);
         }
-        let renew_at = lease.renew(now);
+        // The job may have ended while this node was cut off from the log. Until the log confirms the
+        // lease, it is left to expire, so that it cannot refuse the next job.
+        let is_unconfirmed = orders.first_epoch.is_none() && matches!(self.phase, Phase::Appending);
+        let renew_at = if is_unconfirmed { now + LEASE_TIME } else { lease.renew(now) };
         match &mut self.phase {
             _ if !lease.is_idle() => {}
             Phase::Fencing => self.phase = Phase::Loading(self.survey(environment)?),

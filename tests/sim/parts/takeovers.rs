@@ -181,6 +181,27 @@ fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
     pause_at_every_step(|paused| Coordinator::new(Night { number: 3, ..paused.night }));
 }
 
+/// Seed 982: the node of the first writer is cut off, and never learns that its job has ended.
+#[test]
+fn a_writer_that_is_cut_off_from_the_log_does_not_block_the_next_job() {
+    let storage = MemoryStorage::default();
+    let mut history = History::default();
+    let mut stale = Writer::new(Coordinator::new(Night::new(0, 0)).orders);
+    let mut step_stale = |now| {
+        let mut environment = MemoryEnvironment { storage: &storage, segments: BTreeMap::new() };
+        for _ in 0..20 {
+            stale.step(now, &mut environment);
+        }
+    };
+    step_stale(Time(0));
+    let mut next = Run::new(Coordinator::new(Night::new(0, 1)));
+    for _ in 0..1_000 {
+        next.advance(1, &storage, &mut history);
+        step_stale(next.now);
+    }
+    next.complete(&storage, &mut history);
+}
+
 #[test]
 fn a_job_fails_if_one_of_its_parts_is_deleted() {
     for has_successor in [false, true] {

@@ -14,7 +14,7 @@ pub(super) const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1200);
 pub(super) const ELECTION_STAGGER: Duration = Duration::from_millis(50);
 /// A disk that completes no write for this long is considered stalled: its server steps down as
 /// leader, and clients do not wait for its replica. Long enough for slow disks to participate.
-pub(super) const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(4);
+pub const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 // A single lost heartbeat must not trigger an election.
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());

@@ -58,8 +58,8 @@ pub use dlc_protocol::raft::{
 };
 use dlc_protocol::types::{Index, ServerId, Term, Time};
 
-pub use self::config::Config;
 use self::config::HEARTBEAT_INTERVAL;
+pub use self::config::{Config, DISK_STALL_TIMEOUT};
 use self::election::Election;
 use self::log::Log;
 use self::progress::Progress;

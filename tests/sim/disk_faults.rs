@@ -9,6 +9,7 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::{BlobId, DiskState, FileName, Rng, Time};
+use dlc_raft::DISK_STALL_TIMEOUT;
 
 use crate::event_loop::{BootId, Sim};
 use crate::faults::Fault;
@@ -233,6 +234,8 @@ impl Sim {
         boot: BootId,
         done: impl FnOnce(&mut Sim) + 'static,
     ) {
+        // The slowest disks have outliers that the node must treat as a hang (seed 2028).
+        self.checker.had_faults |= at.since(self.now) >= DISK_STALL_TIMEOUT;
         self.after_in_process(at.since(self.now), boot, move |sim| match sim.hangs_until(boot.0) {
             until if sim.now < until => sim.complete_write_at(until, boot, done),
             _ => done(sim),

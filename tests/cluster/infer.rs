@@ -87,7 +87,7 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
         ("infer no.onnx photos --out mine.csv", "not an earlier output"),
         ("infer no.onnx photos --out nowhere/rows.csv", "No such file"),
         ("infer no.onnx ./nowhere --out rows.csv", "cannot open the directory ./nowhere"),
-        ("infer no.onnx photos/1.png", "is a file"),
+        ("infer no.onnx net.onnx", "is a file, but no image"),
         ("infer no.onnx private", "upload_data private"),
     ] {
         let error = cluster.refused("n1", &words(line));
@@ -111,4 +111,7 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
     cluster.ok("n1", &["upload_data", "photos", "2"]);
     assert_eq!(cluster.ok("n1", &words("infer net photos --out -")).lines().count(), 1 + 2);
     assert_eq!(cluster.ok("n1", &words("infer net ./private/../photos --out -")), table.trim_end());
+
+    let one = cluster.ok("n1", &words("infer net ./photos/1.png --out -"));
+    assert!(one.lines().skip(1).map(|row| row.split(',').next()).eq([Some("1.png")]), "{one}");
 }

@@ -15,6 +15,7 @@ use dlc_protocol::client::Refusal;
 use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::selection::{Format, UPLOADED_BYTES_MAX, join_glob, split_glob};
+use dlc_source::names::has_image_extension;
 use dlc_source::{Entry, EntryKind, Glob, Root, RootError, Store};
 use dlc_util::progress;
 
@@ -34,11 +35,9 @@ pub enum LocalDatasetError {
         /// The underlying error.
         cause: io::Error,
     },
-    /// It is a file.
+    /// It is a file of an unknown kind.
     #[error(
-        "{0} is a file, but no .tar, .parquet, .csv or .txt file: name its directory, or use \
-         `classify --model MODEL {file}` for single images",
-        file = quote(.0)
+        "{0} is a file, but no image, and no .tar, .parquet, .csv or .txt file: name one of these"
     )]
     File(String),
     /// It cannot be listed, or has no entries.
@@ -205,11 +204,22 @@ pub(super) fn split(dataset: &str) -> (String, Option<String>) {
         name if path.is_file() && Format::of(name) != Format::Images => {
             (literal.into(), Some(join_glob(name, None).trim_end_matches('/').into()))
         }
+        name if path.is_file() && has_image_extension(path) => {
+            (literal.into(), Some(glob_of(name)))
+        }
         _ if path.is_file() => (dataset.into(), None),
         _ if literal.is_empty() => split_glob(dataset),
         _ => split_glob(&join_glob(literal, Some(rest))),
     };
     (if directory.is_empty() { ".".into() } else { directory }, glob)
+}
+
+/// Returns a glob that matches only the image `name`, such as `cat.pn[g]`. The nodes would take a path
+/// without a wildcard for a directory.
+fn glob_of(name: &str) -> String {
+    let mut glob = join_glob(name, None);
+    let last = glob.pop().expect("the name has an extension");
+    format!("{glob}[{last}]")
 }
 
 fn has_match(directory: &str, glob: Option<&str>) -> bool {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, list_commands};
 use dlc_cli::slurm::{self, Leader};
@@ -39,6 +39,9 @@ const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Exists if a node is installed on this machine.
 const INSTALLED_CONFIG: &str = "/etc/dlc/node.conf";
 
+/// The value of `--node` that asks for a temporary node, even if another one is running.
+const PRIVATE: &str = "private";
+
 /// The programs beside this one that it can start. The wheel does not put them on the `PATH`, where
 /// `node` would hide Node.js.
 const SERVERS: [&str; 2] = ["node", "introducer"];
@@ -47,7 +50,7 @@ const SERVERS: [&str; 2] = ["node", "introducer"];
 #[derive(Parser)]
 #[command(name = "dlc", version = env!("DLC_VERSION"), help_template = help_template())]
 struct Arguments {
-    /// Node to connect to [default: the first running node under run/, or the installed node]
+    /// Node to connect to, or `private` for one that ends with the command [default: the first running node under run/, or the installed node]
     #[arg(long, global = true, value_name = "HOST:PORT", env = "DLC_NODE")]
     node: Option<String>,
     /// Print the output as JSON
@@ -110,7 +113,7 @@ fn main() -> ExitCode {
         return fail(1, Internal, &format!("cannot handle signals: {error}"));
     }
     // The other tasks of a step would run their own Python, with other temporary files.
-    if arguments.node.is_none()
+    if arguments.node.as_deref().is_none_or(|node| node == PRIVATE)
         && !parent::is_program()
         && !command.input_paths().is_empty()
         && let Some(task) = slurm::Task::current()
@@ -171,6 +174,17 @@ fn execute(
         && let Some(cause) = TemporaryNodeError::behind(error)
     {
         return fail(1, Internal, &cause.to_string());
+    }
+    if let (None, Err(error)) = (node, &result)
+        && error.is_outside_shares()
+        && command.can_run_standalone()
+    {
+        let reason = format!(
+            "{error}. To work on this machine alone, without the cluster of {}, set \
+             DLC_NODE={PRIVATE}",
+            client.addr()
+        );
+        return fail(error.exit_status(), error.kind(), &reason);
     }
     finish(result, wants_json)
 }
@@ -239,6 +253,9 @@ fn connect(
     arguments: &Arguments,
     command: &Command,
 ) -> anyhow::Result<(Client, Option<TemporaryNode>)> {
+    if arguments.node.as_deref() == Some(PRIVATE) {
+        return start_standalone(command);
+    }
     let keyring = arguments.key.load();
     let running = match (&arguments.node, &keyring) {
         // Resolves to the same address as `node --listen` does for this host.
@@ -252,10 +269,6 @@ fn connect(
     };
     let has_no_cluster =
         arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
-    let start_standalone = || match TemporaryNode::start(command) {
-        Ok((node, client)) => Ok((client, Some(node))),
-        Err(error) => Err(error.into()),
-    };
     match (running, keyring) {
         (Some(addr), Ok(keyring)) => {
             let mut client = Client::new(addr, keyring);
@@ -264,7 +277,7 @@ fn connect(
                     "the cluster has no coordinator, so this machine works alone: `list_mem` \
                      shows the live members",
                 );
-                return start_standalone();
+                return start_standalone(command);
             }
             if command.can_run_standalone() && std::env::var_os("DLC_DEVICE").is_some() {
                 notice(&format!(
@@ -279,7 +292,7 @@ fn connect(
                 && command.can_run_standalone()
                 && keyring.as_ref().err().is_none_or(KeyError::is_absent) =>
         {
-            start_standalone()
+            start_standalone(command)
         }
         (None, Err(error @ KeyError::Missing(_))) => bail!(
             "no node is running on this machine. `infer --out FILE`, `classify`, `find`, `models` \
@@ -292,6 +305,17 @@ fn connect(
              `sudo systemctl start dlc-node`), or specify one with --node HOST:PORT or $DLC_NODE"
         ),
     }
+}
+
+/// Starts a temporary node for `command`.
+fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<TemporaryNode>)> {
+    ensure!(
+        command.can_run_standalone(),
+        "this command needs a cluster, but --node or $DLC_NODE is `{PRIVATE}`: give it a node's \
+         HOST:PORT"
+    );
+    let (node, client) = TemporaryNode::start(command)?;
+    Ok((client, Some(node)))
 }
 
 /// Returns whether the cluster has no coordinator. The node first waits a few seconds for an

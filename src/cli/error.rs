@@ -7,6 +7,7 @@ use dlc_client::images::files::InputError;
 use dlc_client::images::labels::LabelsError;
 use dlc_client::probe::examples::ExamplesError;
 use dlc_client::{ClientError, ErrorKind};
+use dlc_protocol::client::Refusal;
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, NodeId};
 use dlc_table::TableError;
 use dlc_util::atomic_file::WriteError;
@@ -293,6 +294,17 @@ pub enum RebuildError {
 }
 
 impl CommandError {
+    /// Returns whether no node of the cluster may read the dataset, or write to the destination.
+    pub fn is_outside_shares(&self) -> bool {
+        matches!(
+            self,
+            Self::LocalDataset(LocalDatasetError::NotShared { .. })
+                | Self::Client(ClientError::Refused(
+                    Refusal::NotShared(_) | Refusal::NotWritable(_)
+                ))
+        )
+    }
+
     /// Returns the exit status of `dlc`: 2 for a wrong usage or if no node answers, 3 for error
     /// rows, 130 after an interruption, and 1 otherwise.
     pub fn exit_status(&self) -> u8 {

@@ -9,7 +9,7 @@ use image::RgbImage;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use test_support::onnx::columns;
-use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+use test_support::{Cluster, TIMEOUT, dlc_command, key_file, wait_until};
 
 use crate::long_runs::Stall;
 use crate::standalone::{directories, dlc, nodes, text};
@@ -114,4 +114,27 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
 
     let one = cluster.ok("n1", &words("infer net ./photos/1.png --out -"));
     assert!(one.lines().skip(1).map(|row| row.split(',').next()).eq([Some("1.png")]), "{one}");
+}
+
+#[test]
+fn a_private_node_can_read_what_a_running_cluster_may_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_model_and_photos(dir);
+    let mut cluster = Cluster::without_models(dir);
+    cluster.start_with("n1", &["--join"]).unwrap();
+    cluster.wait_for_members(1);
+    let infer = ["infer", "net.onnx", "photos", "--out", "rows.csv"];
+    let error = cluster.refused("n1", &infer);
+    assert!(error.contains("DLC_NODE=private"), "{error}");
+
+    // With a key, `dlc` would otherwise start no node.
+    let private = |arguments| {
+        let mut command = dlc(dir, arguments);
+        command.env("DLC_NODE", "private").env("DLC_CLUSTER_KEY", key_file(dir)).output().unwrap()
+    };
+    let output = private(&infer);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(fs::read_to_string(dir.join("rows.csv")).unwrap().lines().count(), 1 + IMAGES);
+    assert_eq!(private(&["ls"]).status.code(), Some(2));
 }

@@ -47,7 +47,8 @@ def infer(
     """Runs `model` on `inputs`, and returns one row per input.
 
     It uses the node in `$DLC_NODE` or on this machine. If there is none, it starts a private one,
-    which ends with this call. It warns of error rows and of skipped files.
+    which ends with this call. `DLC_NODE=private` always does so. It warns of error rows and of
+    skipped files.
 
     Args:
         model: A published name, OWNER/NAME on Hugging Face, a `save_pretrained` directory, an ONNX

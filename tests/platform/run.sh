@@ -70,7 +70,7 @@ failed=()
 for part in "${parts[@]}"; do
     mkdir "$WORK/$part"
     DLC_ARCHIVE=$WORK/dlc DLC_WORK=$WORK/$part PYTHONDONTWRITEBYTECODE=1 tests/platform/sandbox.sh \
-        pytest -p no:cacheprovider --verbose --exitfirst --tb=short --durations=0 \
+        pytest -p no:cacheprovider -o filterwarnings= --verbose --exitfirst --tb=short --durations=0 \
         "tests/platform/test_$part.py" || failed+=("$part")
 done
 [ ${#failed[@]} = 0 ] || fail "these parts have failed: ${failed[*]}"

@@ -78,11 +78,15 @@ impl Admission {
         Ok(Decision::Undecided)
     }
 
-    /// Uses only this node's clock. Fails if the lease is in use.
+    /// Uses only this node's clock. Fails if the lease is certainly in use.
     fn has_expired(&mut self, now: Time, held: &LeaseRecord) -> Result<bool, WriteError> {
         let (first, since) = self.watched.get_or_insert_with(|| (held.clone(), now));
         if first != held {
-            return Err(WriteError::Busy(held.job));
+            if held.is_confirmed {
+                return Err(WriteError::Busy(held.job));
+            }
+            *first = held.clone();
+            *since = now;
         }
         Ok(*since + LEASE_TIME <= now)
     }
@@ -102,6 +106,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
         generation: orders.generation,
         first_epoch: epoch,
         renewals: 0,
+        is_confirmed: false,
         is_released: false,
         table: None,
         settings: Settings::new(&orders.spec, &orders.parts),

@@ -28,7 +28,7 @@ use crate::environment::{Storage, StorageError};
 use crate::error::WriteError;
 use crate::settings::Settings;
 
-/// How often the lease is renewed. A second job is refused as soon as it sees a renewal.
+/// How often the lease is renewed. A second job is refused as soon as it sees a confirmed renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// Another run may take over a lease that it has seen unchanged for this long.
 pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
@@ -41,6 +41,10 @@ pub(crate) struct LeaseRecord {
     pub(crate) generation: u32,
     pub(crate) first_epoch: u32,
     pub(crate) renewals: u64,
+    /// Whether the job's log has this lease. Otherwise the job may have ended without its writer
+    /// knowing.
+    #[serde(default)]
+    pub(crate) is_confirmed: bool,
     pub(crate) is_released: bool,
     /// Set once the run has ended, so that none of its writers starts again.
     pub(crate) table: Option<PartsSummary>,

@@ -150,10 +150,11 @@ impl Session {
         if orders.first_epoch.is_some_and(|epoch| epoch != lease.record.first_epoch) {
             return Err(WriteError::TakenOver);
         }
-        // The job may have ended while this node was cut off from the log. Until the log confirms the
-        // lease, it is left to expire, so that it cannot refuse the next job.
-        let is_unconfirmed = orders.first_epoch.is_none() && matches!(self.phase, Phase::Appending);
-        let renew_at = if is_unconfirmed { now + LEASE_TIME } else { lease.renew(now) };
+        lease.record.is_confirmed |= orders.first_epoch.is_some();
+        // The job may have ended while this node was cut off from the log. So the lease is left to
+        // expire while the writer waits for its confirmation.
+        let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Appending);
+        let renew_at = if is_waiting { now + LEASE_TIME } else { lease.renew(now) };
         match &mut self.phase {
             _ if !lease.is_idle() => {}
             Phase::Fencing => self.phase = Phase::Loading(self.survey(environment)?),

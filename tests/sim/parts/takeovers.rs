@@ -181,25 +181,24 @@ fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
     pause_at_every_step(|paused| Coordinator::new(Night { number: 3, ..paused.night }));
 }
 
-/// Seed 982: the node of the first writer is cut off, and never learns that its job has ended.
+/// Seeds 982 and 5275: a paused writer wakes up, and never learns that its job has ended.
 #[test]
 fn a_writer_that_is_cut_off_from_the_log_does_not_block_the_next_job() {
-    let storage = MemoryStorage::default();
-    let mut history = History::default();
-    let mut stale = Writer::new(Coordinator::new(Night::new(0, 0)).orders);
-    let mut step_stale = |now| {
+    for steps_before_pause in 2..20 {
+        let storage = MemoryStorage::default();
+        let mut history = History::default();
         let mut environment = MemoryEnvironment { storage: &storage, segments: BTreeMap::new() };
-        for _ in 0..20 {
-            stale.step(now, &mut environment);
+        let mut stale = Writer::new(Coordinator::new(Night::new(0, 0)).orders);
+        for _ in 0..steps_before_pause {
+            stale.step(Time(0), &mut environment);
         }
-    };
-    step_stale(Time(0));
-    let mut next = Run::new(Coordinator::new(Night::new(0, 1)));
-    for _ in 0..1_000 {
-        next.advance(1, &storage, &mut history);
-        step_stale(next.now);
+        let mut next = Run::new(Coordinator::new(Night::new(0, 1)));
+        for _ in 0..1_000 {
+            next.advance(1, &storage, &mut history);
+            stale.step(next.now, &mut environment);
+        }
+        next.complete(&storage, &mut history);
     }
-    next.complete(&storage, &mut history);
 }
 
 #[test]
@@ -231,7 +230,11 @@ fn a_second_job_is_refused_while_the_lease_is_renewed() {
     first.advance(2, &storage, &mut history);
     second.advance(2, &storage, &mut history);
     assert!(matches!(second.activity, WriterActivity::Waiting(_)), "{:?}", second.activity);
-    first.advance(10, &storage, &mut history);
+    while first.coordinator.orders.first_epoch.is_none() {
+        first.step(&storage, &mut history);
+    }
+    first.now = first.now + Duration::from_secs(5);
+    first.advance(4, &storage, &mut history);
     second.advance(2, &storage, &mut history);
     assert!(matches!(second.activity, WriterActivity::Refused(_)), "{:?}", second.activity);
     first.complete(&storage, &mut history);

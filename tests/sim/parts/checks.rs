@@ -54,7 +54,7 @@ impl History {
         match self.completed.last() {
             Some((last, _)) if *last == night => return Ok(()),
             Some((last, before)) => {
-                check_vanished(night, before, &rows)?;
+                check_vanished(*last, night, before, &rows)?;
                 if night.number == last.number + 1 {
                     check_computed(night, before, &manifest)?;
                 }
@@ -117,10 +117,14 @@ fn check_inputs(night: Night, rows: &[Row]) -> Result<(), String> {
     }
 }
 
-/// Only a changed shard may lose rows.
-fn check_vanished(night: Night, before: &[Row], rows: &[Row]) -> Result<(), String> {
+/// Only a changed shard may lose rows: those that it no longer has, or, if it has vanished since, those
+/// that a cancelled job did not compute again (seed 14845).
+fn check_vanished(last: Night, night: Night, before: &[Row], rows: &[Row]) -> Result<(), String> {
     let is_lost = |row: &&Row| count(rows, &row.file) < count(before, &row.file);
-    match before.iter().filter(|row| !night.may_leave_shard(&row.file)).find(is_lost) {
+    let must_stay = |row: &&Row| {
+        !night.may_leave_shard(&row.file) && !night.has_shard_changed_and_vanished(last, &row.file)
+    };
+    match before.iter().filter(must_stay).find(is_lost) {
         Some(row) => Err(format!("a row of {} is lost", row.file)),
         None => Ok(()),
     }

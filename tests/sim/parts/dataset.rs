@@ -141,6 +141,16 @@ impl Night {
         self.shape() == Shape::Shards && slot_of(name) % SHARD_SLOTS == SHARD_SLOTS - 1
     }
 
+    /// Returns whether the shard of the input with this name has changed after `earlier`, and is
+    /// absent in this night.
+    pub fn has_shard_changed_and_vanished(self, earlier: Night, name: &str) -> bool {
+        let shard = Night::shard_of(name);
+        let differs = |number| Night { number, ..self }.revision(shard) != earlier.revision(shard);
+        self.shape() == Shape::Shards
+            && (earlier.number..self.number).any(differs)
+            && self.inputs().iter().all(|input| input.unit != shard)
+    }
+
     fn shard_identity(self, shard: u8) -> Identity {
         Identity::new(IdentityKind::Shard, &[shard]).revised(&self.revision(shard))
     }

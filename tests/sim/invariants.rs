@@ -450,8 +450,7 @@ impl Sim {
         // A successor that is paused before it has joined keeps the port open, so the crash looks like
         // silence (seed 259).
         let silent_at = started + DETECTION_MAX;
-        let is_paused = self.hosts[id].is_running() && !self.hosts[id].is_active();
-        if is_paused && self.now < silent_at {
+        if self.hosts[id].is_paused() && self.now < silent_at {
             let server = server.clone();
             let observers = observers.to_vec();
             return self.after(silent_at.since(self.now), move |sim| {

@@ -6,7 +6,9 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::{TIMEOUT, in_new_session, wait_until};
 
@@ -20,6 +22,8 @@ pub struct Browser {
     session: Option<Value>,
     /// The console messages, exceptions and log entries of the page.
     pub console: Vec<Value>,
+    /// Holds all files of the browser, which cannot delete them when killed.
+    _profile: TempDir,
 }
 
 impl Browser {
@@ -30,8 +34,12 @@ impl Browser {
         // them.
         let script = "exec chromium --headless=new --no-sandbox --disable-gpu \
                       --remote-debugging-pipe about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
+        let profile = tempfile::tempdir().expect("create a temporary directory");
         let mut shell = Command::new("sh");
-        let shell = in_new_session(&mut shell).args(["-c", script]);
+        in_new_session(&mut shell).args(["-c", script]);
+        for variable in ["TMPDIR", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"] {
+            shell.env(variable, profile.path());
+        }
         let mut child =
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a shell");
         let mut browser = Browser {
@@ -41,6 +49,7 @@ impl Browser {
             last_id: 0,
             session: None,
             console: Vec::new(),
+            _profile: profile,
         };
         let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
         let attached = browser.call(
@@ -204,7 +213,7 @@ impl Drop for Browser {
         if std::thread::panicking() {
             println!("The page: {}", self.evaluate("document.body.innerText"));
         }
-        let _ = self.child.kill();
+        let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         let _ = self.child.wait();
     }
 }

@@ -14,12 +14,15 @@ const OUT_OF_MEMORY: [&str; 7] = [
     "exceeds the max buffer size",
 ];
 
+/// The CUDA provider names the cause only after several paths and C++ signatures.
+const LINE_CHARS_MAX: usize = 1_000;
+
 /// Returns the first non-empty line of a message, without libtorch's C++ backtrace.
 pub fn first_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
     let line = text.lines().find(|line| !line.trim().is_empty());
     let line = line.unwrap_or("unknown error");
-    line.trim().chars().take(300).collect()
+    line.trim().chars().take(LINE_CHARS_MAX).collect()
 }
 
 pub(super) fn ort_error(error: ort::Error) -> BackendError {

@@ -5,7 +5,7 @@
 //! | CUDA | NVIDIA's driver, and `cuda/` of the GPU libraries | all that are visible |
 //! | WebGPU | a Vulkan driver, and `webgpu/` of the GPU libraries | the one that Vulkan prefers |
 
-mod cuda;
+pub(crate) mod cuda;
 mod webgpu;
 
 use std::fmt;

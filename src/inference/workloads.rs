@@ -4,6 +4,7 @@
 //! |---|---|---|---|
 //! | `model` | an ONNX file | a round of images | derived from the warm-up |
 //! | `gpu-probe` | a request for the names of the GPUs | | none |
+//! | `cuda-init` | | | none |
 //! | `text` | the text encoder's files | a text to embed | fixed |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
 //! | `decode` | an image file to decode and crop | the same | fixed |
@@ -38,6 +39,9 @@ pub fn run_if_sandboxed() {
     exit_after(match arguments[..] {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
         [SANDBOX_FLAG, gpu::PROBE_WORKLOAD, gpu] => gpu::serve_probe(gpu),
+        [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
+            gpu::cuda::list().map(drop).map_err(io::Error::other)
+        }
         [SANDBOX_FLAG, text_encoder::WORKLOAD, threads] => serve_text(threads),
         [SANDBOX_FLAG, heif::WORKLOAD] => serve_heif(),
         [SANDBOX_FLAG, isolated::WORKLOAD] => serve_decoder(),

@@ -9,10 +9,21 @@
 #include <stdio.h>
 #include <string.h>
 #include <time.h>
+#include <unistd.h>
+
+/* The real driver does this for each thread that it starts. Returns whether it is allowed. */
+static int set_thread_name(void) {
+    char path[64];
+    snprintf(path, sizeof path, "/proc/self/task/%d/comm", gettid());
+    FILE *file = fopen(path, "wb");
+    return file && fputs("cuda", file) >= 0 && fclose(file) == 0;
+}
+
+enum { CUDA_ERROR_OPERATING_SYSTEM = 304 };
 
 int cuInit(unsigned flags) {
     (void)flags;
-    return 0;
+    return set_thread_name() ? 0 : CUDA_ERROR_OPERATING_SYSTEM;
 }
 
 int cuDeviceGetCount(int *count) {

@@ -1,8 +1,11 @@
 //! The CUDA provider. It has not run on a real GPU: see `make gpu-test`.
 
 use std::ffi::{CStr, c_char, c_int};
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 use dlc_model::backend::GpuError;
+use dlc_util::sandbox::{OWN_PROGRAM, SANDBOX_FLAG};
 use libloading::Library;
 use ort::ep::cuda::ConvAlgorithmSearch;
 use ort::ep::{ArenaExtendStrategy, CUDA};
@@ -10,6 +13,8 @@ use ort::session::builder::SessionBuilder;
 
 use super::{find_library, load_library};
 
+/// The workload that only initializes the driver. It gets no input, and is not confined.
+pub(crate) const INIT_WORKLOAD: &str = "cuda-init";
 const DRIVER: &str = "libcuda.so.1";
 const PROVIDER: &str = "libonnxruntime_providers_cuda.so";
 /// What the provider needs. It would miss cuDNN only at the first convolution.
@@ -18,6 +23,12 @@ const DEPENDENCIES: [&str; 4] =
 
 /// Loads the libraries, while this process may still search for them.
 pub(super) fn preload() -> Result<(), GpuError> {
+    // After a boot, the driver's first user creates this device, which a confined process cannot do.
+    // A child does it, because the driver starts threads. `list` reports any failure later.
+    if Path::new("/proc/driver/nvidia").exists() && !Path::new("/dev/nvidia-uvm").exists() {
+        let mut init = Command::new(OWN_PROGRAM);
+        let _ = init.args([SANDBOX_FLAG, INIT_WORKLOAD]).stdin(Stdio::null()).output();
+    }
     let mut missing = Vec::from_iter(find_library(PROVIDER).is_none().then_some(PROVIDER));
     missing.extend(DEPENDENCIES.into_iter().filter(|name| !load_library(name)));
     let libraries = Vec::from_iter(missing.into_iter().map(String::from));
@@ -26,7 +37,7 @@ pub(super) fn preload() -> Result<(), GpuError> {
 }
 
 /// Returns the names of the visible GPUs.
-pub(super) fn list() -> Result<Vec<String>, GpuError> {
+pub(crate) fn list() -> Result<Vec<String>, GpuError> {
     let failed = |error: libloading::Error| GpuError::Provider(error.to_string());
     let check = |code: c_int| if code == 0 { Ok(()) } else { Err(GpuError::CudaDriver(code)) };
     // SAFETY: the signatures are those of `cuda.h`, and each call writes only within its arguments.

@@ -36,11 +36,13 @@ const READS: [(&str, Action); 7] = [
     ("read the parent's file", |_| fs::read(in_parent(&format!("fd/{LEAKED_DESCRIPTOR}"))).is_ok()),
 ];
 
-const OTHER_ACTIONS: [(&str, Action); 19] = [
+const OTHER_ACTIONS: [(&str, Action); 21] = [
     ("see a secret variable", |_| std::env::var_os(SECRET_VARIABLE).is_some()),
     ("use an inherited descriptor", |_| call(libc::SYS_lseek, [LEAKED_DESCRIPTOR.into(), 0, 0])),
     ("create a file", |dir| File::create(dir.join("new")).is_ok()),
     ("change a library", |dir| File::options().append(true).open(dir.join("lib.so")).is_ok()),
+    ("truncate a library", |dir| File::create(dir.join("lib.so")).is_ok()),
+    ("open the parent's name", |_| File::create(in_parent("comm")).is_ok()),
     ("change permissions", |dir| rustix::fs::chmod(dir.join("lib.so"), 0o644.into()).is_ok()),
     ("delete a file", |dir| fs::remove_file(dir.join("victim")).is_ok()),
     ("resize the shared memory", |_| resize_shared_memory()),
@@ -72,6 +74,11 @@ const ALLOWED: [(&str, Action); 3] = [
     ("read its own memory use", |_| dlc_util::memory::process_memory("VmRSS:") > 0),
     ("start a thread", |_| std::thread::Builder::new().spawn(|| ()).is_ok()),
 ];
+
+/// What NVIDIA's driver does whenever it starts a thread.
+const GPU_ONLY: (&str, Action) = ("name a thread", |_| {
+    fs::write(format!("/proc/self/task/{}/comm", std::process::id()), "cuda").is_ok()
+});
 
 /// The parent's process id. `getppid` is not allowed either.
 static PARENT: std::sync::LazyLock<u32> = std::sync::LazyLock::new(parent_id);
@@ -117,8 +124,8 @@ fn resize_shared_memory() -> bool {
 }
 
 fn attempt(name: &str, dir: &Path) -> bool {
-    let mut actions = READS.iter().chain(&OTHER_ACTIONS).chain(&OPTIONAL_ACTIONS).chain(&ALLOWED);
-    actions.find(|action| action.0 == name).expect("a known action").1(dir)
+    let actions = READS.iter().chain(&OTHER_ACTIONS).chain(&OPTIONAL_ACTIONS).chain(&ALLOWED);
+    actions.chain([&GPU_ONLY]).find(|action| action.0 == name).expect("a known action").1(dir)
 }
 
 /// Attempts the action that each request names, on a thread that is older than the seccomp filter.
@@ -169,6 +176,7 @@ fn forbidden_actions_fail_only_in_the_sandbox(dir: &Path) {
         let names = forbidden.iter().chain(&OPTIONAL_ACTIONS).map(|action| action.0);
         let succeeded = Vec::from_iter(names.filter(|name| succeeds_in(&sandbox, name)));
         assert!(succeeded.is_empty(), "a {hardware} sandbox can {succeeded:#?}");
+        assert_eq!(succeeds_in(&sandbox, GPU_ONLY.0), *hardware == "gpu");
         for (name, _) in ALLOWED {
             assert!(succeeds_in(&sandbox, name), "a {hardware} sandbox cannot {name}");
         }

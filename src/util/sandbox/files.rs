@@ -31,9 +31,10 @@ const SYSTEM_PATHS: [&str; 9] = [
     "/sys/kernel/mm/transparent_hugepage",
 ];
 /// What the drivers of GPUs read in addition.
-const GPU_PATHS: [&str; 11] = [
+const GPU_PATHS: [&str; 12] = [
     "/proc/devices",
     "/proc/driver/nvidia",
+    "/proc/driver/nvidia-uvm",
     "/proc/self/maps",
     "/proc/sys/vm/mmap_min_addr",
     "/sys/bus/pci",
@@ -44,6 +45,8 @@ const GPU_PATHS: [&str; 11] = [
     "/usr/share/drirc.d",
     "/usr/share/libdrm",
 ];
+/// NVIDIA's driver names its threads by writing `TID/comm` here, and does not start otherwise.
+const OWN_THREADS: &str = "/proc/self/task";
 /// Where the Vulkan loader finds the manifests of drivers, unless a variable names them.
 const VULKAN_DIRECTORIES: [&str; 3] =
     ["/etc/vulkan/icd.d", "/usr/local/share/vulkan/icd.d", "/usr/share/vulkan/icd.d"];
@@ -68,7 +71,9 @@ pub fn has_landlock() -> bool {
 pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
     let mut readable = Vec::from(SYSTEM_PATHS.map(PathBuf::from));
     let mut devices = Vec::new();
+    let mut writable = Vec::new();
     if hardware == Hardware::Gpu {
+        writable.push(PathBuf::from(OWN_THREADS));
         readable.extend(GPU_PATHS.iter().chain(&VULKAN_DIRECTORIES).map(PathBuf::from));
         readable.extend(vulkan_manifests());
         devices.extend(list("/dev/dri".as_ref(), |name, _| name.starts_with("renderD")));
@@ -77,13 +82,17 @@ pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
             .extend(list("/dev".as_ref(), |name, _| name.starts_with("nvidia") || name == "dxg"));
     }
     // A rule belongs to an inode, and procfs replaces that of a file which nobody has open.
-    let in_procfs = readable.iter().filter(|path| path.starts_with("/proc"));
+    let in_procfs = readable.iter().chain(&writable).filter(|path| path.starts_with("/proc"));
     in_procfs.flat_map(PathFd::new).for_each(std::mem::forget);
     readable.extend(libraries()?);
-    allow_only(&readable, &devices).map_err(io::Error::other)
+    allow_only(&readable, &writable, &devices).map_err(io::Error::other)
 }
 
-fn allow_only(readable: &[PathBuf], devices: &[PathBuf]) -> Result<(), RulesetError> {
+fn allow_only(
+    readable: &[PathBuf],
+    writable: &[PathBuf],
+    devices: &[PathBuf],
+) -> Result<(), RulesetError> {
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
     // Mesa lists the devices. The others there control the screen.
     let gpu_directory = (!devices.is_empty()).then_some("/dev/dri");
@@ -95,6 +104,7 @@ fn allow_only(readable: &[PathBuf], devices: &[PathBuf]) -> Result<(), RulesetEr
         .scope(Scope::from_all(LANDLOCK_ABI))?
         .create()?
         .add_rules(path_beneath_rules(readable, read))?
+        .add_rules(path_beneath_rules(writable, AccessFs::WriteFile | AccessFs::Truncate))?
         .add_rules(path_beneath_rules(gpu_directory, AccessFs::ReadDir))?
         .add_rules(path_beneath_rules(devices, read | AccessFs::WriteFile | AccessFs::IoctlDev))?
         .add_rules(path_beneath_rules(scratch, read | write))?

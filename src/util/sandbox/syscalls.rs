@@ -125,6 +125,12 @@ fn compile(hardware: Hardware) -> Result<BpfProgram, BackendError> {
             |value: &c_int| SeccompRule::new(vec![argument(index, comparison.clone(), *value)?]);
         rules.insert(call, values.iter().map(rule).collect::<Result<_, _>>()?);
     }
+    if hardware == Hardware::Gpu {
+        // NVIDIA's driver names a new thread with `fopen(…, "w")`, which sets the forbidden flags.
+        // Landlock decides which files may be opened for writing.
+        let is_write_only = argument(2, MaskedEq(libc::O_ACCMODE as u64), libc::O_WRONLY)?;
+        rules.entry(libc::SYS_openat).or_default().push(SeccompRule::new(vec![is_write_only])?);
+    }
     let otherwise = SeccompAction::Errno(libc::ENOSYS as u32);
     let architecture = std::env::consts::ARCH.try_into()?;
     SeccompFilter::new(rules, otherwise, SeccompAction::Allow, architecture)?.try_into()

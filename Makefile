@@ -112,7 +112,7 @@ cluster-test: test-inputs ## runs the tests on real processes: start, join, put,
 python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=
 	@tests/python/run.sh $(ARGS)
 
-model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop from-torch coco), ONLY=REGEX, COCO=DIR
+model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop reproducible from-torch coco), ONLY=REGEX, COCO=DIR
 	@tests/models/python.sh tests/models/main.py $(PARTS)
 
 examples: build data data-flowers ## runs the programs in bin/examples against MinIO, and checks their results; ARGS=

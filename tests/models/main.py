@@ -5,6 +5,7 @@
 | `hub` | six real models, by name and from an empty cache, on 20 photographs |
 | `architectures` | small models with random weights; rewrites their table in models/README.md |
 | `wrong-crop` | that both the verification and this test notice a wrong crop |
+| `reproducible` | that two exports of one checkpoint are equal byte for byte |
 | `from-torch` | `dlc.Model.from_torch`, with torchvision's ResNet-18 and MobileNetV2 |
 | `coco` | the mAP of DETR, if COCO names a directory with the images and their instances.json |
 
@@ -137,6 +138,19 @@ def test_wrong_crop():
     require(verdict.startswith("WRONG: the cosine"), "this test misses a wrong crop")
 
 
+def test_reproducible():
+    names = ["ViTForImageClassification", "DetrForObjectDetection", "timm-test_convnext"]
+    for architecture in [one for one in ARCHITECTURES if one.name in names]:
+        original, _ = save(architecture)
+        exports = set()
+        # The cache has an entry for each name.
+        for name in [f"first-{architecture.name}", f"second-{architecture.name}"]:
+            comparison.infer(shutil.copytree(original, os.path.abspath(name)), photographs(5))
+            [export] = Path("cache").glob(f"dlc/export/exports/*/{name}.onnx")
+            exports.add(export.read_bytes())
+        require(len(exports) == 1, f"two exports of {architecture.name} differ")
+
+
 def start(processes, program, *options):
     """Starts a program that ends with the `ExitStack`, and returns its address."""
     path = os.path.join(os.environ["DLC_BIN"], program)
@@ -190,6 +204,7 @@ PARTS = {
     "hub": test_hub,
     "architectures": test_architectures,
     "wrong-crop": test_wrong_crop,
+    "reproducible": test_reproducible,
     "from-torch": test_from_torch,
     "coco": test_coco,
 }

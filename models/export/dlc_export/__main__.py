@@ -14,6 +14,7 @@ import json
 import os
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 from . import Refusal
@@ -33,6 +34,13 @@ def run(command, directory, out, report):
     check_packages(libraries, "install that, or unset DLC_PYTHON")
     if command == "check":
         return
+    # The libraries would silently leave the adapter out.
+    has_adapter = (directory / "adapter_config.json").exists()
+    if has_adapter and (library == "timm" or not find_spec("peft")):
+        raise Refusal(
+            "it has an adapter, which only transformers with PEFT can apply: merge the adapter "
+            "with `merge_and_unload`, and save the model in a new directory"
+        )
     import_module("torch").load = refuse_pickle
     if command == "export":
         from . import export

@@ -44,7 +44,18 @@ def write(pipeline, out, report):
             f"the model has {size / 1e9:.1f} GB of float32 weights, but the limit is 2 GB: choose "
             "a smaller variant"
         )
+    strip_metadata(program.model)
     program.save(out / "model.onnx", external_data=False)
+
+
+def strip_metadata(model):
+    """Makes the file reproducible: PyTorch records stack traces, with paths and line numbers."""
+    for graph in [*model.graphs(), *model.functions.values()]:
+        values = [*graph.inputs, *getattr(graph, "initializers", {}).values()]
+        values += [value for node in graph for value in node.outputs]
+        for item in [graph, *graph, *values]:
+            item.metadata_props.clear()
+            item.doc_string = None
 
 
 @torch.no_grad()

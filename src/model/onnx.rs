@@ -7,6 +7,7 @@
 mod adapt;
 mod describe;
 mod error;
+mod fingerprint;
 mod protobuf;
 mod schema;
 
@@ -15,6 +16,7 @@ use std::borrow::Cow;
 pub use self::adapt::adapt;
 pub use self::describe::{Ending, GraphInfo, GraphOutput, PixelRange, describe};
 pub use self::error::OnnxError;
+pub use self::fingerprint::{Fingerprint, fingerprint};
 use self::protobuf::{Value, encode_header, fields, get_string};
 use self::schema::{
     attribute_proto, data_location, entry_proto, function_proto, graph_proto, model_proto,

@@ -4,6 +4,7 @@
 pub(super) mod model_proto {
     pub(crate) const PRODUCER_NAME: u64 = 2;
     pub(crate) const GRAPH: u64 = 7;
+    pub(crate) const OPSET_IMPORT: u64 = 8;
     pub(crate) const METADATA_PROPS: u64 = 14;
     pub(crate) const TRAINING_INFO: u64 = 20;
     pub(crate) const FUNCTIONS: u64 = 25;
@@ -17,17 +18,26 @@ pub(super) mod training_proto {
 
 /// Fields of `FunctionProto`.
 pub(super) mod function_proto {
+    pub(crate) const INPUT: u64 = 4;
+    pub(crate) const OUTPUT: u64 = 5;
     pub(crate) const NODE: u64 = 7;
+    pub(crate) const DOC_STRING: u64 = 8;
     pub(crate) const ATTRIBUTE_PROTO: u64 = 11;
+    pub(crate) const VALUE_INFO: u64 = 12;
+    pub(crate) const METADATA_PROPS: u64 = 14;
 }
 
 /// Fields of `GraphProto`.
 pub(super) mod graph_proto {
     pub(crate) const NODE: u64 = 1;
+    pub(crate) const NAME: u64 = 2;
     pub(crate) const INITIALIZER: u64 = 5;
+    pub(crate) const DOC_STRING: u64 = 10;
     pub(crate) const INPUT: u64 = 11;
     pub(crate) const OUTPUT: u64 = 12;
+    pub(crate) const VALUE_INFO: u64 = 13;
     pub(crate) const SPARSE_INITIALIZER: u64 = 15;
+    pub(crate) const METADATA_PROPS: u64 = 16;
 }
 
 /// Fields of `NodeProto`.
@@ -37,6 +47,8 @@ pub(super) mod node_proto {
     pub(crate) const NAME: u64 = 3;
     pub(crate) const OP_TYPE: u64 = 4;
     pub(crate) const ATTRIBUTE: u64 = 5;
+    pub(crate) const DOC_STRING: u64 = 6;
+    pub(crate) const METADATA_PROPS: u64 = 9;
 }
 
 /// Fields of `AttributeProto`.
@@ -49,6 +61,7 @@ pub(super) mod attribute_proto {
     pub(crate) const STRINGS: u64 = 9;
     pub(crate) const TENSORS: u64 = 10;
     pub(crate) const GRAPHS: u64 = 11;
+    pub(crate) const DOC_STRING: u64 = 13;
     pub(crate) const TYPE: u64 = 20;
     pub(crate) const SPARSE_TENSOR: u64 = 22;
     pub(crate) const SPARSE_TENSORS: u64 = 23;
@@ -61,8 +74,10 @@ pub(super) mod tensor_proto {
     pub(crate) const FLOAT_DATA: u64 = 4;
     pub(crate) const NAME: u64 = 8;
     pub(crate) const RAW_DATA: u64 = 9;
+    pub(crate) const DOC_STRING: u64 = 12;
     pub(crate) const EXTERNAL_DATA: u64 = 13;
     pub(crate) const DATA_LOCATION: u64 = 14;
+    pub(crate) const METADATA_PROPS: u64 = 16;
 }
 
 /// Fields of `SparseTensorProto`.

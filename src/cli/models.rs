@@ -100,7 +100,9 @@ pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, Com
     // A file whose task is unclear needs a manifest most, so it gets the task that always applies.
     let request = OutputRequest { task: Some(OutputKind::Raw), ..OutputRequest::default() };
     let model = registry::find_for(client, name, &request)?;
-    let manifest = registry::read_manifest(client, &model)?;
+    let mut manifest = registry::read_manifest(client, &model)?;
+    // The text is meant for editing, and publishing computes this part again.
+    manifest.source = Default::default();
     let mut text = String::from_utf8_lossy(&manifest.to_bytes()).trim_end().to_string();
     if let ModelOrigin::OnnxFile(path) = &model.model.origin {
         let beside = Path::new(path).with_extension("toml");

@@ -10,6 +10,7 @@ use dlc_model::postprocess::RequestError;
 use dlc_protocol::WireError;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::DatasetRefusal;
+use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::stored::FormatError;
@@ -185,6 +186,18 @@ pub enum RegistryError {
          the model with `torch.onnx.export` to NAME.onnx"
     )]
     NotOnnx(PathBuf),
+    /// A bare name stands for two models.
+    #[error(
+        "the name {directory} is ambiguous, because it is a local directory and also a model of \
+         the cluster (source: {origin}): write ./{directory} for the directory, or run the command \
+         elsewhere for the cluster's model"
+    )]
+    AmbiguousName {
+        /// The name, as the user gave it.
+        directory: PathBuf,
+        /// Where the cluster's model comes from.
+        origin: ModelOrigin,
+    },
     /// A user's ONNX file, or one of its companion files, is unusable.
     #[error("cannot import {model}: {cause}")]
     Import {
@@ -534,6 +547,7 @@ impl RegistryError {
         use RegistryError::*;
         match self {
             NotOnnx(_)
+            | AmbiguousName { .. }
             | Import { .. }
             | Export { .. }
             | EmbedLabels { .. }

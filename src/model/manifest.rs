@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::ModelIdentity;
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
@@ -122,6 +123,10 @@ pub struct Manifest {
     /// The labels of each group, a broader category such as `animals`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub groups: BTreeMap<String, Vec<String>>,
+    /// The part of the model's identity that the other fields do not show: that of its checkpoint
+    /// or ONNX file. Publishing computes it, and ignores what a user's manifest claims.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub source: ModelIdentity,
 }
 
 /// What all versions of the format have in common.

@@ -1,5 +1,6 @@
 //! Published models, and their files in SDFS.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,25 @@ pub struct ModelKey {
     pub name: ModelName,
     /// See [`Model::digest_of`].
     pub digest: Digest,
+}
+
+/// What determines the rows of a model. Names, paths, comments and the exporter's version do not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelIdentity {
+    /// A digest or a short value for each aspect, under the name that a refusal shows, such as
+    /// `weights`.
+    pub aspects: BTreeMap<String, String>,
+    /// The hub's repository and commit, if it came from there. Only the aspects are compared.
+    pub commit: Option<HubCommit>,
+}
+
+/// A commit on Hugging Face.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HubCommit {
+    /// `OWNER/NAME`, without a revision.
+    pub repository: String,
+    /// The hash, in 40 hexadecimal digits.
+    pub commit: String,
 }
 
 /// Refers to one version of an SDFS file.

@@ -221,6 +221,7 @@ fn check_that_retraining_asks(cluster: &Cluster) {
 
 /// Serves the repositories in `directory` like huggingface.co, and returns the URL. Downloads from
 /// the owner `cut` are truncated, those from `huge` claim to be 3 GB, and `gated` refuses all.
+/// The files `COMMIT` and `FILE.head` override the commit, and the status and headers of FILE.
 pub fn serve_hub(directory: PathBuf) -> String {
     const COMMIT: &str = "0123456789012345678901234567890123456789";
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -230,16 +231,19 @@ pub fn serve_hub(directory: PathBuf) -> String {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let path = request[0].split(' ').nth(1).unwrap().to_string();
-            let file = path[1..].replace(COMMIT, "main").replace("/resolve/main", "");
+            let read = |name: &str| std::fs::read_to_string(directory.join(name));
+            let commit = read("COMMIT").unwrap_or(COMMIT.into());
+            let file = path[1..].replace(&commit, "main").replace("/resolve/main", "");
+            let found = read(&format!("{file}.head")).unwrap_or("200 OK".into());
             let (status, body) = match std::fs::read(directory.join(file)) {
                 _ if path.starts_with("/gated") => ("401 No\r\nX-Error-Code: GatedRepo", vec![]),
-                Ok(body) => ("200 OK", body),
+                Ok(body) => (&found[..], body),
                 Err(_) => ("404 Not Found", Vec::new()),
             };
             let length = body.len() + usize::from(path.starts_with("/cut") && !body.is_empty());
             let length = if path.starts_with("/huge") { 3 << 30 } else { length };
             let head = format!(
-                "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nX-Repo-Commit: {COMMIT}\r\n\
+                "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nX-Repo-Commit: {commit}\r\n\
                  Connection: close\r\n\r\n"
             );
             let _ = stream.write_all(&[head.as_bytes(), &body].concat());

@@ -1,10 +1,12 @@
 //! Export on first use, with a shell script in place of Python. `make model-test` has the real one.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use dlc_client::{Client, registry};
+use dlc_protocol::model::ModelIdentity;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -21,6 +23,7 @@ cd "$(dirname "$0")"
 echo $$ >>calls
 while [ -e hold ]; do sleep 0.05; done
 if [ -e crash ]; then echo Traceback >&2; echo 'failed: KeyError'; exit 1; fi
+ls "$4" >visible
 cp prepared/* "$5"
 "#;
 const NOWHERE: &str = "http://127.0.0.1:9";
@@ -96,6 +99,16 @@ impl Fixture {
         command.env("HF_ENDPOINT", endpoint).env("HF_HOME", self.path("huggingface"));
         command.env_remove("HF_HUB_OFFLINE").stdout(Stdio::piped()).stderr(Stdio::piped());
         command
+    }
+
+    /// Publishes `model`, whose name must be `name`, and removes it again.
+    fn identity(&self, model: &str, name: &str, endpoint: &str) -> ModelIdentity {
+        let output = self.classify(model, endpoint).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let mut client = Client::new(self.cluster.nodes["n1"].addr, test_support::keyring());
+        let found = registry::find_for(&mut client, name, &Default::default()).unwrap();
+        self.cluster.ok("n1", &["models", "remove", name]);
+        found.identity()
     }
 
     /// Returns the process ids of the exporter's runs so far.
@@ -261,4 +274,121 @@ fn only_new_zero_shot_labels_need_python() {
     let job = json!({"model": "bars", "dataset": "bars", "labels": "up, down"});
     let (status, body) = call(addr, &token, "POST /api/jobs", &job);
     assert!(status == 400 && body.to_string().contains("never starts"), "{body}");
+}
+
+/// Encodes tensors of one byte each.
+fn safetensors(tensors: &[(&str, u8)]) -> Vec<u8> {
+    let mut header = json!({"__metadata__": {"count": tensors.len().to_string()}});
+    for (index, (name, _)) in tensors.iter().enumerate() {
+        header[name] = json!({"dtype": "U8", "shape": [], "data_offsets": [index, index + 1]});
+    }
+    let header = header.to_string();
+    let data = Vec::from_iter(tensors.iter().map(|(_, byte)| *byte));
+    [&header.len().to_le_bytes(), header.as_bytes(), &data].concat()
+}
+
+#[test]
+fn the_identity_of_a_checkpoint_is_what_determines_its_rows() {
+    let fixture = Fixture::new("logits");
+    fixture.write_checkpoint("bars", json!({"eps": 1.0, "transformers_version": "5.0"}));
+    fixture.write("hub/some/bars/model.safetensors", safetensors(&[("a", 1), ("b", 2)]));
+    let mut last = fixture.identity("some/bars", "bars", &serve_hub(fixture.path("hub")));
+    assert_eq!(last.commit.as_ref().unwrap().repository, "some/bars");
+
+    let index = json!({"weight_map": {"b": "1.safetensors", "a": "2.safetensors"}});
+    fixture.write("copy/model.safetensors.index.json", index.to_string());
+    fixture.write("copy/1.safetensors", safetensors(&[("b", 2)]));
+    fixture.write("copy/2.safetensors", safetensors(&[("a", 1)]));
+    fixture.write("copy/preprocessor_config.json", "{ }");
+    for (file, content, expected) in [
+        ("config.json", &br#"{ "_name_or_path": "x", "eps": 1 }"#[..], ""),
+        ("config.json", br#"{"eps": 2}"#, "configuration"),
+        ("2.safetensors", &safetensors(&[("a", 3)]), "weights"),
+        ("adapter_model.safetensors", &safetensors(&[("c", 1)]), "adapters"),
+    ] {
+        fixture.write(&format!("copy/{file}"), content);
+        let identity = fixture.identity("./copy", "copy", NOWHERE);
+        let mut changed = identity.aspects.clone();
+        changed.retain(|name, digest| last.aspects.get(name) != Some(digest));
+        assert_eq!(String::from_iter(changed.into_keys()), expected);
+        last = identity;
+    }
+}
+
+#[test]
+fn a_standing_cluster_never_runs_old_weights_silently() {
+    let fixture = Fixture::new("logits");
+    let hub = serve_hub(fixture.path("hub"));
+    for (digit, exports) in [("a", 1), ("a", 1), ("b", 2)] {
+        fixture.write("hub/COMMIT", digit.repeat(40));
+        expect_bars(&mut fixture.classify("some/bars", &hub));
+        assert_eq!(fixture.calls().len(), exports);
+    }
+    let messages = expect_bars(&mut fixture.classify("some/bars", NOWHERE));
+    assert!(messages.contains("cannot check for a newer commit"), "{messages}");
+    fixture.write("bars/model.safetensors", "fine-tuned");
+    expect_refusal(&mut fixture.classify("bars", &hub), "write ./bars");
+    let commit = fixture.identity("some/bars", "bars", NOWHERE).commit.unwrap();
+    assert_eq!(commit.commit, "b".repeat(40));
+}
+
+#[test]
+fn a_download_must_have_the_digest_that_the_hub_announces() {
+    let fixture = Fixture::new("logits");
+    let hub = serve_hub(fixture.path("hub"));
+    let git_id = "9e26dfeeb6e641a33dae4961196235bdb965b21b";
+    let sha256 = "9a129038d9a00aed0cf6a7ea059ca50a813449061ab87848cf1a13eafdf33b2c";
+    let processor = "hub/some/bars/preprocessor_config.json";
+    fixture.write(&format!("{processor}.head"), format!("200 OK\r\nETag: W/\"{git_id}\""));
+    let redirect = format!("302 Found\r\nLocation: /storage\r\nX-Linked-Etag: \"{sha256}\"");
+    fixture.write("hub/some/bars/model.safetensors.head", redirect);
+    fixture.write("hub/storage.head", format!("200 OK\r\nETag: \"{}\"", "0".repeat(64)));
+    for (file, original) in [("hub/storage", "weights"), (processor, "{}")] {
+        fixture.write(file, "[]");
+        expect_refusal(&mut fixture.classify("some/bars", &hub), "does not have the digest");
+        fixture.write(file, original);
+    }
+    expect_bars(&mut fixture.classify("some/bars", &hub));
+}
+
+#[test]
+fn a_model_directory_neither_reads_nor_writes_other_files() {
+    let fixture = Fixture::new("logits");
+    let snapshot = "./repository/snapshots/0";
+    fixture.write(&format!("{snapshot}/sitecustomize.py"), "");
+    fs::rename(fixture.path("hub/some/bars"), fixture.path("repository/blobs")).unwrap();
+    let files = ["config.json", "model.safetensors", "preprocessor_config.json"];
+    for name in files {
+        symlink(format!("../../blobs/{name}"), fixture.path(snapshot).join(name)).unwrap();
+    }
+    expect_bars(&mut fixture.classify(snapshot, NOWHERE));
+    assert!(fs::read_to_string(fixture.path("visible")).unwrap().lines().eq(files));
+    fixture.write("notes.json", "{}");
+    let notes = fixture.path("notes.json");
+    symlink(&notes, fixture.path(snapshot).join("processor_config.json")).unwrap();
+    expect_refusal(&mut fixture.classify(snapshot, NOWHERE), "points outside");
+
+    // This is how `from_torch` hands over its export.
+    fs::create_dir(fixture.path("module")).unwrap();
+    fs::rename(fixture.path("prepared"), fixture.path("module/unverified")).unwrap();
+    symlink(&notes, fixture.path("module/module.onnx")).unwrap();
+    expect_bars(&mut fixture.classify("./module", NOWHERE));
+    assert_eq!(fs::read(notes).unwrap(), b"{}");
+    assert_eq!(fs::read_dir(fixture.path("module")).unwrap().count(), 2);
+    let reference = fixture.path("module/unverified/reference.json");
+    let text = fs::read_to_string(&reference).unwrap();
+    fs::write(reference, text.replace("test.png", "../../bars/bar0.png")).unwrap();
+    expect_refusal(&mut fixture.classify("./module", NOWHERE), "points outside");
+}
+
+#[test]
+fn no_installer_starts_in_the_working_directory() {
+    let fixture = Fixture::new("logits");
+    // This Python lacks the exporter's packages, and claims to create environments.
+    let script = "#!/bin/sh\npwd -P >>\"$0.log\"\n[ \"$2\" != dlc_export ]\n";
+    fixture.write("python", script);
+    let mut command = fixture.classify("hub/some/bars", NOWHERE);
+    expect_refusal(command.env_remove("DLC_PYTHON").env("PATH", fixture.path("")), "cannot run");
+    let log = fs::read_to_string(fixture.path("python.log")).unwrap();
+    assert!(log.lines().all(|directory| directory.contains("/cache/dlc/export/")), "{log}");
 }

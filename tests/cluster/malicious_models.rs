@@ -162,6 +162,19 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
             &with_external_data("link.data"),
             "is a link that points outside",
         );
+        // The model may lie among the user's other files.
+        std::fs::write(dir.join("id_rsa"), "1234").unwrap();
+        symlink("id_rsa", dir.join("soft.data")).unwrap();
+        std::fs::hard_link(dir.join("id_rsa"), dir.join("hard.data")).unwrap();
+        for (location, reason) in [
+            ("id_rsa", "one of your other files"),
+            (".config/key.data", "one of your other files"),
+            ("documents/key.bin", "one of your other files"),
+            ("soft.data", "is a link"),
+            ("hard.data", "is a hard link"),
+        ] {
+            assert_rejected("thief.onnx", &with_external_data(location), reason);
+        }
         std::fs::create_dir(dir.join("spy")).unwrap();
         symlink(private.path(), dir.join("spy/labels.txt")).unwrap();
         assert_rejected("spy/spy.onnx", &valid, "is a link that points outside");

@@ -104,7 +104,8 @@ fn find_model(
     arguments: &ClassifyArguments,
 ) -> Result<PublishedModel, ClientError> {
     let name = arguments.model.as_deref().unwrap_or(DEFAULT_MODEL);
-    match registry::find_for(client, name, &arguments.options.request()) {
+    let found = registry::find_for(client, name, &arguments.options.request());
+    match found.map(|found| found.published) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. }))
             if arguments.model.is_none() && arguments.options.labels.is_none() =>
         {

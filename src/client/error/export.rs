@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use dlc_model::backend::BackendError;
 
-use super::{ImportError, PreprocessingError};
+use super::{ImportError, ModelFileError, PreprocessingError};
 
 /// Why a model cannot be exported to ONNX, or cannot embed labels.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +49,17 @@ pub enum ExportError {
         /// What is wrong with it.
         reason: String,
     },
+    /// A file of the model must not or cannot be read.
+    #[error("it needs {name:?}, but {cause}")]
+    File {
+        /// The path within the model's directory.
+        name: String,
+        /// The underlying error.
+        cause: ModelFileError,
+    },
+    /// The checkpoint was written while the exporter read it.
+    #[error("its files changed during the export: run the command again when they are complete")]
+    ChangedMeanwhile,
     /// The directory of a published model no longer has the files that were exported.
     #[error(
         "the directory is missing, or has changed since the model was published: run `models \
@@ -171,6 +182,10 @@ pub enum Mismatch {
 }
 
 impl ExportError {
+    pub(crate) fn file(name: &str) -> impl FnOnce(ModelFileError) -> ExportError {
+        move |cause| ExportError::File { name: name.into(), cause }
+    }
+
     /// Returns a function for `map_err` that names `path`.
     pub(crate) fn io(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> ExportError {
         |cause| ExportError::Io { path: path.into(), cause }

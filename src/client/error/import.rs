@@ -3,6 +3,7 @@
 
 use std::io;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_model::manifest::ManifestError;
@@ -44,6 +45,12 @@ pub enum ImportError {
          files in one directory"
     )]
     WeightsOutside(String),
+    /// The external data may be one of the user's other files.
+    #[error(
+        "the model takes its external weights from {0:?}, which may be one of your other files: if \
+         you trust it, save it again as one file, or with its weights in NAME.onnx.data"
+    )]
+    ForeignWeights(String),
     /// The external data cannot be read.
     #[error("the model needs {name:?} beside it, but {cause}")]
     ExternalData {
@@ -163,10 +170,13 @@ pub enum ModelFileError {
     NotRegular,
     /// It is a symbolic link to one of the user's other files.
     #[error(
-        "the file is a link that points outside the model's directory: if you trust it, replace \
+        "the file is a link that points outside the model's own files: if you trust it, replace \
          it with a copy"
     )]
     LinkOutside,
+    /// It has a second name, under which it may be one of the user's other files.
+    #[error("the file is a hard link to another file: if you trust it, replace it with a copy")]
+    HardLink,
     /// It is shorter than the model says.
     #[error("the file has truncated weights: copy it again")]
     Truncated,
@@ -220,7 +230,7 @@ pub enum HubError {
     )]
     NoModel,
     /// The model is in no cache, and must not be downloaded.
-    #[error("the model is not in the cache, and HF_HUB_OFFLINE is set: unset it for the first use")]
+    #[error("HF_HUB_OFFLINE is set: unset it to get what is not in the cache")]
     Offline,
     /// The hub responded with an unexpected status.
     #[error("{endpoint} returned {status}: try again later")]
@@ -244,6 +254,18 @@ pub enum HubError {
         /// The limit.
         bytes_max: u64,
     },
+    /// The file at this URL is not the one that the hub has announced.
+    #[error(
+        "{0} does not have the digest that the hub announces, so it was damaged or replaced on the \
+         way: run the command again, or check HF_ENDPOINT and your proxy"
+    )]
+    WrongDigest(String),
+    /// This file in the cache of the Hugging Face libraries has changed since its download.
+    #[error("the cached file {0} no longer has the hub's digest: delete it, and try again")]
+    DamagedCache(PathBuf),
+    /// The response belongs to this commit, and not to the requested one.
+    #[error("the hub serves commit {0} instead: set HF_ENDPOINT to a hub that has earlier commits")]
+    OtherCommit(String),
     /// No data arrived for this long.
     #[error("the download stalled for {} s: run the same command again", .0.as_secs())]
     Stalled(Duration),

@@ -22,7 +22,6 @@ mod verify;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use dlc_model::manifest::TextEncoder;
 use dlc_model::postprocess::OutputRequest;
@@ -30,18 +29,19 @@ use dlc_protocol::types::Digest;
 use dlc_util::{atomic_file, progress, signals};
 
 use self::cache::Entry;
-pub(crate) use self::checkpoint::has_safetensors;
+use self::checkpoint::Checkpoint;
 use self::verify::Reference;
 use super::hub::{self, Repository};
+use super::identity;
 use super::prepare::{PreparedModel, prepare};
 use super::preprocessor::Strictness;
-use crate::error::{ExportError, RegistryError};
+use crate::error::{ExportError, ImportError, RegistryError};
 use crate::{Client, ClientError};
 
-/// How long the hub may take to resolve a revision, if an earlier export can stand in.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The subdirectory in which `dlc.Model.from_torch` leaves the exporter's files.
-const UNVERIFIED: &str = "unverified";
+/// Where a directory may have an ONNX file of its own.
+pub(super) const ONNX_FILES: [&str; 2] = ["model.onnx", hub::MODEL_FILE];
+/// Where `dlc.Model.from_torch` leaves its export, among the exporter's other files.
+const MODULE_FILE: &str = "unverified/model.onnx";
 
 /// Why a step of an export has ended early.
 enum Failure {
@@ -78,23 +78,40 @@ impl Failure {
     }
 }
 
-/// Returns the verified ONNX file of a repository, or `None` if the repository has no checkpoint
-/// to export. It may still have an ONNX file of its own.
+/// Returns whether `directory` holds a model of any kind.
+pub(super) fn has_model(directory: &Path) -> bool {
+    let mut files = ONNX_FILES.into_iter().chain([MODULE_FILE]);
+    checkpoint::has_weights(directory) || files.any(|file| directory.join(file).exists())
+}
+
+/// Returns the commit that `repository` stood for at its last use, if its export is in the cache.
+pub(super) fn last_commit(repository: Repository) -> Option<String> {
+    let commit = fs::read_to_string(last_commit_file(repository).ok()?).ok()?;
+    Export::of_commit(repository, &commit).ok()?.entry.is_complete().then_some(commit)
+}
+
+fn last_commit_file(repository: Repository) -> Result<PathBuf, ExportError> {
+    cache::file("revisions", &repository.to_string().replace('/', "--"))
+}
+
+/// Returns the verified export of a commit, or `None` if it has no checkpoint to export. It may
+/// still have an ONNX file of its own.
 ///
 /// # Errors
 /// The download fails, or the model cannot be exported or differs from the original.
-pub(crate) fn of_repository(
+pub(super) fn of_repository(
     client: &mut Client,
     repository: Repository,
-) -> Result<Option<PathBuf>, ClientError> {
-    export_repository(client, repository)
+    commit: &str,
+) -> Result<Option<PreparedModel>, ClientError> {
+    export_repository(client, repository, commit)
         .map_err(|failure| failure.of_export(&repository.to_string()))
 }
 
-/// The ONNX file that stands for a directory.
-pub(crate) enum DirectoryModel {
-    /// The verified export of its checkpoint.
-    Exported(PathBuf),
+/// The model that a directory stands for.
+pub(super) enum DirectoryModel {
+    /// The verified export of its checkpoint, or of a module.
+    Exported(Box<PreparedModel>),
     /// Its own `model.onnx`, since it has no checkpoint to export.
     Onnx(PathBuf),
 }
@@ -103,7 +120,7 @@ pub(crate) enum DirectoryModel {
 ///
 /// # Errors
 /// The directory has no model, or one that cannot be exported or differs from the original.
-pub(crate) fn of_directory(
+pub(super) fn of_directory(
     client: &mut Client,
     directory: &Path,
     display_name: &str,
@@ -115,62 +132,55 @@ pub(crate) fn of_directory(
 fn export_repository(
     client: &mut Client,
     repository: Repository,
-) -> Result<Option<PathBuf>, Failure> {
-    let display_name = repository.to_string();
-    let export_of = |commit: &str| Export::new(&display_name, repository.name(), commit);
+    commit: &str,
+) -> Result<Option<PreparedModel>, Failure> {
+    let pinned = repository.at(commit);
     // A repository with an ONNX file needs no cache.
-    let last_commit_file = cache::file("revisions", &display_name.replace('/', "--"));
-    let last_commit = last_commit_file.as_ref().ok().and_then(|file| fs::read_to_string(file).ok());
-    let has_export = |commit: &String| export_of(commit).is_ok_and(|last| last.entry.is_complete());
-    let commit = match (repository.pinned_commit(), last_commit.filter(has_export)) {
-        (Some(commit), _) => Some(commit),
-        (None, None) => repository.commit(None)?,
-        (None, last) => repository.commit(Some(REFRESH_TIMEOUT)).ok().flatten().or(last),
-    };
-    let Some(commit) = commit else {
-        return Ok(None);
-    };
-    let pinned = repository.at(&commit);
-    if !has_export(&commit) && !checkpoint::is_exportable(pinned)? {
+    let export = Export::of_commit(repository, commit);
+    let is_cached = export.as_ref().is_ok_and(|export| export.entry.is_complete());
+    if !is_cached && !checkpoint::is_exportable(pinned)? {
         return Ok(None);
     }
-    let export = export_of(&commit)?;
+    let export = export?;
     export.entry.ensure(|out| {
         let source = checkpoint::download(pinned)?;
         // Only zero-shot labels need the checkpoint again.
-        if export.create(client, source.path(), out)?.is_none() {
+        if export.create(client, &Checkpoint::open(source.path())?, out)?.is_none() {
             source.remove();
         }
         Ok(())
     })?;
     // Without this file, the next use only needs the hub again.
-    let _ = atomic_file::write(last_commit_file?, commit.as_bytes());
-    Ok(Some(export.file()))
+    let _ = atomic_file::write(last_commit_file(repository)?, commit.as_bytes());
+    Ok(Some(export.read(client)?))
 }
 
 fn export_directory(
     client: &mut Client,
-    directory: &Path,
+    path: &Path,
     display_name: &str,
 ) -> Result<DirectoryModel, Failure> {
-    let name = directory.file_name().unwrap_or_default().to_string_lossy();
-    let unverified = directory.join(UNVERIFIED);
-    if Reference::exists(&unverified) {
-        let file = directory.join(format!("{name}.onnx"));
-        // The manifest is written last.
-        if !file.with_extension("toml").exists() {
-            verify_and_save(client, &name, "", &unverified, &file)?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let directory = checkpoint::open_directory(path)?;
+    if let Err(refusal) = checkpoint::check_directory(&directory) {
+        let mut files = ONNX_FILES.into_iter().chain([MODULE_FILE]);
+        let file = files.find(|file| directory.has(file)).ok_or(refusal)?;
+        let target = directory.resolve(file).map_err(ExportError::file(file))?;
+        if file != MODULE_FILE {
+            return Ok(DirectoryModel::Onnx(path.join(file)));
         }
-        return Ok(DirectoryModel::Exported(file));
+        // A module is verified at each use: it is too short-lived for the cache, and a result in
+        // its directory could be forged.
+        let mut module = prepare_verified(client, &name, "", &target)?;
+        let source = identity::of_onnx(&module.file).map_err(ImportError::from);
+        module.manifest.source = source.map_err(ExportError::from)?;
+        module.path = path.join(format!("{name}.onnx"));
+        return Ok(DirectoryModel::Exported(module.into()));
     }
-    if let Err(refusal) = checkpoint::check_directory(directory) {
-        let mut files =
-            ["model.onnx", hub::MODEL_FILE].map(|name| directory.join(name)).into_iter();
-        return Ok(DirectoryModel::Onnx(files.find(|file| file.exists()).ok_or(refusal)?));
-    }
-    let export = Export::new(display_name, &name, &checkpoint::digest(directory)?)?;
-    export.entry.ensure(|out| export.create(client, directory, out).map(drop))?;
-    Ok(DirectoryModel::Exported(export.file()))
+    let checkpoint = Checkpoint::open(path)?;
+    let export = Export::new(display_name, &name, &checkpoint.digest)?;
+    export.entry.ensure(|out| export.create(client, &checkpoint, out).map(drop))?;
+    Ok(DirectoryModel::Exported(export.read(client)?.into()))
 }
 
 /// One revision of a model, as this version of the exporter converts it.
@@ -193,39 +203,53 @@ impl Export {
         })
     }
 
+    fn of_commit(repository: Repository, commit: &str) -> Result<Export, ExportError> {
+        Export::new(&repository.to_string(), repository.name(), commit)
+    }
+
     fn file(&self) -> PathBuf {
         self.entry.path().join(format!("{}.onnx", self.name))
     }
 
-    /// Exports and verifies the checkpoint in `source`. Returns the model's text encoder, if any.
+    fn read(&self, client: &mut Client) -> Result<PreparedModel, ExportError> {
+        Ok(prepare(client, &self.file(), &OutputRequest::default(), Strictness::Strict)?)
+    }
+
+    /// Exports, verifies and saves the checkpoint. Returns the model's text encoder, if any.
     fn create(
         &self,
         client: &mut Client,
-        source: &Path,
+        checkpoint: &Checkpoint,
         out: &Path,
     ) -> Result<Option<TextEncoder>, Failure> {
         let display_name = &self.display_name;
         let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
         let work = work.path();
-        python::run(python::Task::Export, display_name, source, work)?;
-        verify_and_save(client, display_name, &self.revision, work, &self.file())
+        python::run(python::Task::Export, display_name, checkpoint, work)?;
+        let PreparedModel { file, mut manifest, .. } =
+            prepare_verified(client, display_name, &self.revision, &work.join("model.onnx"))?;
+        manifest.source = checkpoint.identity()?;
+        checkpoint.check_unchanged()?;
+        for (extension, bytes) in [("onnx", file), ("toml", manifest.to_bytes())] {
+            let path = self.file().with_extension(extension);
+            fs::write(&path, &bytes).map_err(ExportError::io(path))?;
+        }
+        Ok(manifest.text_encoder)
     }
 }
 
-/// Verifies the exporter's files in `work`, and writes the model to `target`, with its manifest beside
-/// it. Returns the model's text encoder, if any.
-fn verify_and_save(
+/// Reads the exported ONNX file at `path`, and verifies it with the exporter's files beside it.
+fn prepare_verified(
     client: &mut Client,
     display_name: &str,
     revision: &str,
-    work: &Path,
-    target: &Path,
-) -> Result<Option<TextEncoder>, Failure> {
-    let reference = Reference::read(work)?;
-    let request = OutputRequest::default();
-    let prepared = prepare(client, &work.join("model.onnx"), &request, Strictness::Verified);
-    let PreparedModel { file, mut manifest, .. } = prepared.map_err(ExportError::from)?;
-    manifest.digest = Some(Digest::of(&file).to_string());
+    path: &Path,
+) -> Result<PreparedModel, ExportError> {
+    let directory = checkpoint::open_directory(&path.with_file_name(""))?;
+    let reference = Reference::read(&directory)?;
+    let mut prepared = prepare(client, path, &OutputRequest::default(), Strictness::Verified)?;
+    let PreparedModel { file, manifest, .. } = &mut prepared;
+    manifest.digest = Some(Digest::of(file).to_string());
     if let Some(detector) = &mut manifest.detector {
         detector.boxes_max = reference.boxes_max;
     }
@@ -233,13 +257,7 @@ fn verify_and_save(
     manifest.text_encoder =
         reference.text_activation.map(|activation| TextEncoder { activation, revision });
     progress::notice(&format!("{display_name}: verifying the export"));
-    let agreement = verify::verify(&mut manifest, &file, &reference, work)?;
+    let agreement = verify::verify(manifest, file, &reference, &directory)?;
     progress::notice(&format!("{display_name} {agreement}"));
-    for (extension, bytes) in [("onnx", file), ("toml", manifest.to_bytes())] {
-        let path = target.with_extension(extension);
-        atomic_file::write(&path, &bytes)
-            .map_err(std::io::Error::other)
-            .map_err(ExportError::io(path))?;
-    }
-    Ok(manifest.text_encoder)
+    Ok(prepared)
 }

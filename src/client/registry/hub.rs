@@ -1,5 +1,6 @@
 //! Downloads files from the Hugging Face Hub, with the user's [`settings`] for it.
 
+mod digest;
 mod settings;
 
 use std::fmt;
@@ -12,16 +13,19 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
 use dlc_model::onnx::FILE_BYTES_MAX;
+use dlc_protocol::model::HubCommit;
 use dlc_transport::secure::tls_provider;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use indicatif::ProgressBar;
 use tempfile::TempDir;
-use ureq::config::RedirectAuthHeaders;
 use ureq::http::{Method, Request, Response, StatusCode};
 use ureq::tls::{RootCerts, TlsConfig};
+use url::Url;
 
+use self::digest::FileDigest;
 use super::directory::CONFIG_BYTES_MAX;
+use super::export::has_model;
 use crate::ClientError;
 use crate::error::{HubError, RegistryError};
 
@@ -34,6 +38,7 @@ pub(crate) const CONFIG_FILES: [&str; 3] =
     ["config.json", "preprocessor_config.json", "processor_config.json"];
 /// Optional ONNX external data.
 const EXTERNAL_DATA_FILE: &str = "onnx/model.onnx_data";
+const REDIRECTS_MAX: usize = 10;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// `OWNER/NAME` or `OWNER/NAME@REVISION`.
@@ -46,7 +51,7 @@ pub(crate) struct Repository<'a> {
 
 impl fmt::Display for Repository<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.owner, self.name)?;
+        f.write_str(&self.id())?;
         if self.revision == "main" {
             return Ok(());
         }
@@ -67,6 +72,11 @@ impl<'a> Repository<'a> {
         is_valid.then_some(Repository { owner, name, revision })
     }
 
+    /// Returns `OWNER/NAME`.
+    pub(crate) fn id(&self) -> String {
+        format!("{}/{}", self.owner, self.name)
+    }
+
     /// Returns `NAME`.
     pub(crate) fn name(&self) -> &'a str {
         self.name
@@ -78,23 +88,33 @@ impl<'a> Repository<'a> {
     }
 
     /// Returns the revision if it is a commit, which never changes.
-    pub(crate) fn pinned_commit(&self) -> Option<String> {
-        parse_commit(self.revision)
+    pub(crate) fn pinned_commit(&self) -> Option<HubCommit> {
+        Some(HubCommit { repository: self.id(), commit: parse_commit(self.revision)? })
     }
 
-    /// Asks the hub for the commit of the revision. Returns `None` if it has no `config.json`.
+    /// Asks the hub for the commit of the revision. Returns `None` if it names no commit.
     /// With `HF_HUB_OFFLINE`, the cache of the Hugging Face libraries answers.
-    pub(crate) fn commit(&self, timeout: Option<Duration>) -> Result<Option<String>, ClientError> {
-        if settings::is_offline() {
-            let reference =
-                self.library_cache().map(|cache| cache.join("refs").join(self.revision));
-            let commit = reference.and_then(|path| std::fs::read_to_string(path).ok());
-            return Ok(commit.and_then(|commit| parse_commit(commit.trim())));
+    pub(crate) fn commit(&self, timeout: Option<Duration>) -> Result<Option<String>, HubError> {
+        if let Some(commit) = parse_commit(self.revision) {
+            return Ok(Some(commit));
         }
-        let commit_of = |response: Response<ureq::Body>| {
-            parse_commit(response.headers().get("x-repo-commit")?.to_str().ok()?)
-        };
-        Ok(self.head(CONFIG_FILES[0], timeout)?.and_then(commit_of))
+        if settings::is_offline() {
+            return self.cached_commit().map(Some).ok_or(HubError::Offline);
+        }
+        for name in [CONFIG_FILES[0], MODEL_FILE] {
+            if let Some(file) = self.head(name, timeout)? {
+                return Ok(file.commit);
+            }
+        }
+        Err(HubError::NoModel)
+    }
+
+    /// Returns the commit of the revision in the libraries' cache, if that has its weights.
+    fn cached_commit(&self) -> Option<String> {
+        let cache = self.library_cache()?;
+        let commit = std::fs::read_to_string(cache.join("refs").join(self.revision)).ok()?;
+        parse_commit(commit.trim())
+            .filter(|commit| has_model(&cache.join("snapshots").join(commit)))
     }
 
     /// Returns whether the file `name` exists.
@@ -102,16 +122,13 @@ impl<'a> Repository<'a> {
         if self.cached_file(name).is_some() {
             return Ok(true);
         }
-        Ok(!settings::is_offline() && self.head(name, None)?.is_some())
+        Ok(!settings::is_offline()
+            && self.head(name, None).map_err(|cause| self.error(cause))?.is_some())
     }
 
-    fn head(
-        &self,
-        name: &str,
-        timeout: Option<Duration>,
-    ) -> Result<Option<Response<ureq::Body>>, ClientError> {
+    fn head(&self, name: &str, timeout: Option<Duration>) -> Result<Option<RemoteFile>, HubError> {
         let timeout = timeout.unwrap_or_else(settings::stall_timeout);
-        request(Method::HEAD, &self.url(name), Some(timeout)).map_err(|cause| self.error(cause))
+        request(&Method::HEAD, &self.url(name), Some(timeout))
     }
 
     fn url(&self, file: &str) -> String {
@@ -126,7 +143,7 @@ impl<'a> Repository<'a> {
 
     /// Returns the file `name` of a commit if transformers or timm has downloaded it before.
     fn cached_file(&self, name: &str) -> Option<PathBuf> {
-        let snapshot = self.library_cache()?.join("snapshots").join(self.pinned_commit()?);
+        let snapshot = self.library_cache()?.join("snapshots").join(parse_commit(self.revision)?);
         snapshot.join(name).canonicalize().ok()
     }
 
@@ -164,9 +181,7 @@ impl<'a> Repository<'a> {
         bytes_max: u64,
     ) -> Result<bool, ClientError> {
         if let Some(cached) = self.cached_file(name) {
-            let copy = |_| std::fs::copy(&cached, path).map(drop);
-            let linked = std::fs::hard_link(&cached, path).or_else(copy);
-            return linked.map(|()| true).map_err(|error| self.error(HubError::Write(error)));
+            return copy_cached(&cached, path).map(|()| true).map_err(|cause| self.error(cause));
         }
         if settings::is_offline() {
             return Ok(false);
@@ -181,6 +196,7 @@ impl<'a> Repository<'a> {
         let (sender, receiver) = bounded(1);
         let download = Arc::new(Download {
             url,
+            commit: parse_commit(self.revision),
             path: path.into(),
             bytes_max,
             bar: bar.clone(),
@@ -205,13 +221,35 @@ impl<'a> Repository<'a> {
         };
         bar.finish_and_clear();
         interruptible.check()?;
-        result.map_err(|cause| self.error(cause))
+        let Transfer::Saved(digest) = result.map_err(|cause| self.error(cause))? else {
+            return Ok(false);
+        };
+        // On the download's thread, hashing a large file would count as a stall.
+        if let Some(digest) = digest
+            && !digest.matches(path).map_err(|error| self.error(HubError::Write(error)))?
+        {
+            return Err(self.error(HubError::WrongDigest(download.url.clone())));
+        }
+        Ok(true)
     }
+}
+
+/// Copies a file from the libraries' cache, in which its name is its digest.
+fn copy_cached(cached: &Path, path: &Path) -> Result<(), HubError> {
+    std::fs::copy(cached, path).map_err(HubError::Write)?;
+    if let Some(digest) = cached.file_name().and_then(|name| FileDigest::parse(name.to_str()?))
+        && !digest.matches(path).map_err(HubError::Write)?
+    {
+        return Err(HubError::DamagedCache(cached.into()));
+    }
+    Ok(())
 }
 
 /// The download of one file.
 struct Download {
     url: String,
+    /// The commit that the URL names, if any.
+    commit: Option<String>,
     path: PathBuf,
     bytes_max: u64,
     /// Counts the bytes received.
@@ -220,13 +258,25 @@ struct Download {
     is_cancelled: AtomicBool,
 }
 
+/// How a download has ended.
+enum Transfer {
+    Missing,
+    /// With the digest that the hub has announced.
+    Saved(Option<FileDigest>),
+}
+
 impl Download {
-    /// Writes the file to `path`, and returns whether it exists.
-    fn save(&self) -> Result<bool, HubError> {
-        let Some(response) = request(Method::GET, &self.url, None)? else {
-            return Ok(false);
+    /// Writes the file to `path`.
+    fn save(&self) -> Result<Transfer, HubError> {
+        let Some(RemoteFile { mut body, commit, digest }) = request(&Method::GET, &self.url, None)?
+        else {
+            return Ok(Transfer::Missing);
         };
-        let mut body = response.into_body();
+        if let (Some(wanted), Some(served)) = (&self.commit, commit)
+            && !wanted.eq_ignore_ascii_case(&served)
+        {
+            return Err(HubError::OtherCommit(served));
+        }
         let announced = body.content_length().unwrap_or(0);
         self.bar.set_length(announced);
         let mut file = File::create(&self.path).map_err(HubError::Write)?;
@@ -246,7 +296,7 @@ impl Download {
             file.write_all(&chunk[..count]).map_err(HubError::Write)?;
             self.bar.set_position(received);
         }
-        Ok(true)
+        Ok(Transfer::Saved(digest))
     }
 }
 
@@ -255,15 +305,60 @@ fn parse_commit(text: &str) -> Option<String> {
     (text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| text.into())
 }
 
+/// A response, with what the hub has announced on the way to it.
+struct RemoteFile {
+    body: ureq::Body,
+    commit: Option<String>,
+    digest: Option<FileDigest>,
+}
+
 /// Requests a file. Returns `None` if the repository does not have it.
+///
+/// This follows the redirects itself, because they carry the digests of large files.
 fn request(
-    method: Method,
+    method: &Method,
     url: &str,
+    timeout: Option<Duration>,
+) -> Result<Option<RemoteFile>, HubError> {
+    let unreachable =
+        |cause| HubError::Unreachable { endpoint: settings::endpoint(), cause: Box::new(cause) };
+    let invalid = |error: url::ParseError| unreachable(ureq::Error::BadUri(error.to_string()));
+    let hub = Url::parse(url).map_err(invalid)?;
+    let mut url = hub.clone();
+    let mut commit = None;
+    let mut digest = None;
+    for _ in 0..=REDIRECTS_MAX {
+        // The hub redirects to itself, also for private repositories.
+        let is_hub =
+            url.origin() == hub.origin() || (url.host() == hub.host() && url.scheme() == "https");
+        let token = if is_hub { settings::token() } else { None };
+        let Some(response) = request_once(method, &url, token, timeout)? else {
+            return Ok(None);
+        };
+        let header = |name| response.headers().get(name)?.to_str().ok();
+        commit = commit.or_else(|| parse_commit(header("x-repo-commit")?));
+        digest = digest.or_else(|| FileDigest::parse(header("x-linked-etag")?));
+        // The ETag of a storage server is another kind of hash.
+        if is_hub {
+            digest = digest.or_else(|| FileDigest::parse(header("etag")?));
+        }
+        if !response.status().is_redirection() {
+            return Ok(Some(RemoteFile { body: response.into_body(), commit, digest }));
+        }
+        url = url.join(header("location").unwrap_or_default()).map_err(invalid)?;
+    }
+    Err(unreachable(ureq::Error::TooManyRedirects))
+}
+
+fn request_once(
+    method: &Method,
+    url: &Url,
+    token: Option<String>,
     timeout: Option<Duration>,
 ) -> Result<Option<Response<ureq::Body>>, HubError> {
     let endpoint = settings::endpoint();
-    let mut request = Request::builder().method(method).uri(url);
-    if let Some(token) = settings::token() {
+    let mut request = Request::builder().method(method).uri(url.as_str());
+    if let Some(token) = token {
         request = request.header("Authorization", format!("Bearer {token}"));
     }
     let request = request.body(()).map_err(ureq::Error::from);
@@ -273,7 +368,7 @@ fn request(
     };
     let error_code = response.headers().get("x-error-code");
     match (response.status(), error_code.map(|error_code| error_code.as_bytes())) {
-        (StatusCode::OK, _) => Ok(Some(response)),
+        (status, _) if status == StatusCode::OK || status.is_redirection() => Ok(Some(response)),
         (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => Ok(None),
         (_, Some(b"GatedRepo")) => Err(HubError::Gated { endpoint }),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
@@ -287,8 +382,6 @@ fn agent(timeout: Option<Duration>) -> ureq::Agent {
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(tls_provider()))
         .root_certs(RootCerts::PlatformVerifier);
-    let agent = ureq::Agent::config_builder().tls_config(tls.build());
-    // The hub redirects to itself, also for private repositories.
-    let agent = agent.redirect_auth_headers(RedirectAuthHeaders::SameHost);
+    let agent = ureq::Agent::config_builder().tls_config(tls.build()).max_redirects(0);
     agent.http_status_as_error(false).timeout_global(timeout).build().into()
 }

@@ -14,67 +14,91 @@ use dlc_util::terminal;
 use super::prepare::{PreparedModel, prepare};
 use super::preprocessor::Strictness;
 use super::stored::ModelContent;
-use super::{IfTaken, publish, published};
+use super::{IfTaken, identity, publish, published};
 use crate::error::RegistryError;
 use crate::{Client, ClientError};
 
-/// Upper bound of the numeric suffix that makes a model's name unique.
-const NAMES_MAX: usize = 1_000;
 /// Maximum length of a derived name, which leaves room for the suffix.
 const NAME_LENGTH_MAX: usize = 55;
 
-/// Publishes the ONNX file at `path`, or returns the identical model that is already published.
-///
-/// `display_name` appears in messages to this user; `origin` is recorded in the registry.
-/// `request` decides the task if the files leave a choice.
+/// Reads a user's ONNX file. `request` decides the task if the files leave a choice.
 ///
 /// # Errors
-/// The file or its metadata is invalid, or the model fails its warm-up.
-pub(crate) fn import(
+/// The file or its metadata is invalid. The message calls the model `display_name`.
+pub(super) fn read(
     client: &mut Client,
     path: &Path,
     display_name: &str,
-    origin: &ModelOrigin,
     request: &OutputRequest,
-) -> Result<PublishedModel, ClientError> {
+) -> Result<PreparedModel, ClientError> {
     let import_error = |cause| RegistryError::Import { model: display_name.into(), cause };
-    let PreparedModel { file, mut manifest, note, is_chosen } =
-        prepare(client, path, request, Strictness::Strict).map_err(import_error)?;
-    let weights = Digest::of(&file);
+    let mut prepared = prepare(client, path, request, Strictness::Strict).map_err(import_error)?;
+    let source = identity::of_onnx(&prepared.file);
+    prepared.manifest.source = source.map_err(|error| import_error(error.into()))?;
+    Ok(prepared)
+}
+
+/// Publishes a model, or returns the identical model that is already published.
+///
+/// `display_name` appears in messages to this user; `origin` is recorded in the registry.
+///
+/// # Errors
+/// The manifest is invalid, or the model fails its warm-up.
+pub(super) fn import(
+    client: &mut Client,
+    prepared: PreparedModel,
+    display_name: &str,
+    origin: &ModelOrigin,
+) -> Result<PublishedModel, ClientError> {
+    let PreparedModel { path, file, mut manifest, note, is_chosen } = prepared;
+    let content = ModelContent::new(file, "onnx");
+    let weights = content.digest();
     manifest.digest = Some(weights.to_string());
-    let models = published(client)?;
-    let mut if_taken = IfTaken::Refuse;
-    for name in names(path) {
-        manifest.weights = name.file("onnx");
-        manifest.name = name;
-        let bytes = manifest.to_bytes();
-        Manifest::parse(&bytes, display_name).map_err(|error| import_error(error.into()))?;
-        let Some(existing) = models.iter().find(|entry| entry.model.name == manifest.name) else {
-            break;
+    loop {
+        let models = published(client)?;
+        // A branch on the hub has one published model, which follows its commits.
+        let earlier_commit = match origin {
+            ModelOrigin::Hub(_) => models.iter().find(|entry| entry.model.origin == *origin),
+            _ => None,
         };
-        if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
-            return Ok(existing.clone());
+        let earlier_name = earlier_commit.map(|entry| entry.model.name.clone());
+        let mut if_taken = IfTaken::Refuse;
+        for name in earlier_name.into_iter().chain(names(&path)) {
+            manifest.weights = name.file("onnx");
+            manifest.name = name;
+            let bytes = manifest.to_bytes();
+            Manifest::parse(&bytes, display_name).map_err(|error| RegistryError::Import {
+                model: display_name.into(),
+                cause: error.into(),
+            })?;
+            let Some(existing) = models.iter().find(|entry| entry.model.name == manifest.name)
+            else {
+                break;
+            };
+            if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
+                return Ok(existing.clone());
+            }
+            // The options of one job must not change the model for the others.
+            let has_new_companions = existing.weights.blob.digest == weights
+                && existing.model.origin == *origin
+                && !is_chosen;
+            let lacks_identity =
+                existing.model.digest == identity::legacy_digest(&manifest, weights);
+            if earlier_commit.is_some() || has_new_companions || lacks_identity {
+                if_taken = IfTaken::Replace;
+                break;
+            }
         }
-        // Replace the model if only its companion files changed. The options of one job must not
-        // change it for the others. Otherwise try the next name.
-        if existing.weights.blob.digest == weights && existing.model.origin == *origin && !is_chosen
-        {
-            if_taken = IfTaken::Replace;
-            break;
+        let name = &manifest.name;
+        let published = publish(client, &manifest, content.clone(), origin.clone(), if_taken);
+        match &published {
+            Ok(_) => terminal::notice(&format!("{display_name} is published as {name}: {note}")),
+            // Another client took the name in the meantime.
+            Err(ClientError::Refused(Refusal::ModelReplaced(_))) => continue,
+            Err(_) => {}
         }
+        return published;
     }
-    let name = &manifest.name;
-    let weights = ModelContent::new(file, "onnx");
-    let published = publish(client, &manifest, weights, origin.clone(), if_taken);
-    match &published {
-        Ok(_) => terminal::notice(&format!("{display_name} is published as {name}: {note}")),
-        // Another client took the name in the meantime.
-        Err(ClientError::Refused(Refusal::ModelReplaced(_))) => {
-            return import(client, path, display_name, origin, request);
-        }
-        Err(_) => {}
-    }
-    published
 }
 
 /// Imports a model without labels again if a label file has since been added beside its file.
@@ -87,16 +111,14 @@ pub(crate) fn refresh_labels(
 ) -> Result<PublishedModel, ClientError> {
     let Model { origin, task, labels, .. } = &existing.model;
     let request = OutputRequest { task: Some(*task), ..OutputRequest::default() };
-    let has_new_labels = |prepared: PreparedModel| {
-        !prepared.manifest.labels.is_empty()
-            && Digest::of(&prepared.file) == existing.weights.blob.digest
-    };
     if *labels == 0
         && matches!(task, OutputKind::Classification | OutputKind::Detection)
         && let ModelOrigin::OnnxFile(path) = origin
-        && prepare(client, Path::new(path), &request, Strictness::Strict).is_ok_and(has_new_labels)
+        && let Ok(prepared) = read(client, Path::new(path), path, &request)
+        && !prepared.manifest.labels.is_empty()
+        && Digest::of(&prepared.file) == existing.weights.blob.digest
     {
-        return import(client, Path::new(path), path, origin, &request);
+        return import(client, prepared, path, origin);
     }
     Ok(existing)
 }
@@ -117,6 +139,6 @@ fn names(path: &Path) -> impl Iterator<Item = ModelName> {
     let stem = sanitize(path.file_stem());
     let directory = sanitize(directory.and_then(Path::file_name));
     let names = [stem.clone(), directory].into_iter();
-    let numbered = (2..NAMES_MAX).map(move |number| format!("{stem}-{number}"));
+    let numbered = (2_u32..).map(move |number| format!("{stem}-{number}"));
     names.chain(numbered).filter_map(|name| ModelName::for_user_model(&name).ok())
 }

@@ -35,7 +35,8 @@ pub(crate) fn publish(
     if let Some(problem) = model.problem {
         return Err(RegistryError::IncompleteModel { name: name.clone(), problem }.into());
     }
-    let manifest = read_manifest(client, name)?;
+    // A copied manifest may describe other weights.
+    let manifest = Manifest { source: Default::default(), ..read_manifest(client, name)? };
     let weights = read_local(client, &manifest.weights)?;
     let weights = ModelContent::new(weights, manifest.architecture.extension());
     let origin = ModelOrigin::ModelDirectory;

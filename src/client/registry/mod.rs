@@ -5,6 +5,8 @@
 //! | [`import`] | publishes a user's ONNX file |
 //! | `prepare` | derives its manifest |
 //! | `export` | exports a transformers or timm model to ONNX, and verifies it |
+//! | `identity` | says what determines the rows of a model |
+//! | `commits` | decides which commit a name on Hugging Face stands for |
 //! | `hub` | downloads files from Hugging Face |
 //! | `directory` | reads an untrusted model and its companion files, within size limits |
 //! | `exporters` | collects the metadata that each exporter writes |
@@ -15,11 +17,13 @@
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 
+mod commits;
 mod detectors;
 mod directory;
 pub(crate) mod export;
 mod exporters;
 mod hub;
+mod identity;
 pub(crate) mod import;
 pub(crate) mod local;
 mod prepare;
@@ -37,13 +41,14 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::model::{FileRef, Model, ModelFiles, ModelOrigin};
+use dlc_protocol::model::{FileRef, HubCommit, Model, ModelFiles, ModelOrigin};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
 use self::export::DirectoryModel;
 use self::hub::Repository;
+pub use self::identity::FoundModel;
 use self::stored::{ModelContent, during_publication};
 use crate::error::{ImportError, RegistryError};
 use crate::{Client, ClientError, ask, transfer};
@@ -79,10 +84,11 @@ pub fn is_onnx_path(name: &str) -> bool {
 /// [`dlc_inference::run_if_sandboxed`].
 ///
 /// # Errors
-/// [`Refusal::UnknownModel`], with the available names, if nothing matches. Downloading, importing
-/// and publishing can fail too.
+/// [`Refusal::UnknownModel`], with the available names, if nothing matches, and
+/// [`RegistryError::AmbiguousName`] if two models do. Downloading, importing and publishing can
+/// fail too.
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
-    find_for(client, name, &OutputRequest::default())
+    resolve(client, name, &OutputRequest::default(), None)
 }
 
 /// Like [`find`]. If the model is imported, and its files leave its task open, `request` decides.
@@ -93,6 +99,30 @@ pub fn find_for(
     client: &mut Client,
     name: &str,
     request: &OutputRequest,
+) -> Result<FoundModel, ClientError> {
+    find_pinned(client, name, request, None)
+}
+
+/// Like [`find_for`], for a table that has `recorded` a commit. The name of that repository without
+/// a revision stands for that commit, and a notice says if the hub has a newer one.
+///
+/// # Errors
+/// As for [`find`].
+pub fn find_pinned(
+    client: &mut Client,
+    name: &str,
+    request: &OutputRequest,
+    recorded: Option<&HubCommit>,
+) -> Result<FoundModel, ClientError> {
+    let published = resolve(client, name, request, recorded)?;
+    FoundModel::load(client, published)
+}
+
+fn resolve(
+    client: &mut Client,
+    name: &str,
+    request: &OutputRequest,
+    recorded: Option<&HubCommit>,
 ) -> Result<PublishedModel, ClientError> {
     let path = Path::new(name);
     if is_onnx_path(name) {
@@ -101,20 +131,24 @@ pub fn find_for(
             cause: ImportError::File(error.into()),
         })?;
         let origin = ModelOrigin::OnnxFile(absolute.to_string_lossy().into());
-        return import::import(client, path, name, &origin, request);
+        let prepared = import::read(client, path, name, request)?;
+        return import::import(client, prepared, name, &origin);
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
-        return find_repository(client, repository, request);
+        return match recorded.filter(|recorded| recorded.repository == name) {
+            Some(recorded) => commits::find_recorded(client, repository, &recorded.commit, request),
+            None => commits::find_newest(client, repository, request),
+        };
     }
-    if let Ok(name) = ModelName::resolve(name)
-        && let Some(model) = find_named(client, &name)?
-        // The directory of that name may have been trained further.
-        && !(export::has_safetensors(path) && matches!(model.model.origin, ModelOrigin::Checkpoint(_)))
-    {
-        return Ok(model);
+    let has_model = export::has_model(path);
+    if let Ok(name) = ModelName::resolve(name) {
+        if has_model {
+            check_unambiguous(client, &name, path)?;
+        } else if let Some(model) = find_named(client, &name)? {
+            return Ok(model);
+        }
     }
-    let has_model = ["config.json", "model.onnx"].iter().any(|file| path.join(file).exists());
-    if path.is_dir() && (name.contains('/') || has_model) {
+    if path.is_dir() && (name.contains('/') || has_model || path.join("config.json").exists()) {
         return find_directory(client, name, request);
     }
     if path.is_file() {
@@ -137,21 +171,36 @@ pub fn find_by_name(client: &mut Client, name: &ModelName) -> Result<PublishedMo
     }
 }
 
-fn find_repository(
+/// Fails if `name` also stands for a model that has not come from `directory`.
+fn check_unambiguous(
     client: &mut Client,
-    repository: Repository,
-    request: &OutputRequest,
-) -> Result<PublishedModel, ClientError> {
-    let origin = ModelOrigin::Hub(repository.to_string());
-    if let Some(model) = published(client)?.into_iter().find(|entry| entry.model.origin == origin) {
-        return Ok(model);
+    name: &ModelName,
+    directory: &Path,
+) -> Result<(), ClientError> {
+    let origin = match published(client)?.into_iter().find(|entry| entry.model.name == *name) {
+        Some(entry) => entry.model.origin,
+        None if !available(client)?.contains(name) => return Ok(()),
+        None if saved_probes::names().contains(name) => {
+            ModelOrigin::LinearProbe { trained_on: None }
+        }
+        None => ModelOrigin::ModelDirectory,
+    };
+    let is_same = |local: &Path, published: &str| {
+        local
+            .canonicalize()
+            .is_ok_and(|local| Path::new(published).canonicalize().ok() == Some(local))
+    };
+    let is_from_directory = match &origin {
+        ModelOrigin::Checkpoint(path) => is_same(directory, path),
+        ModelOrigin::OnnxFile(path) => {
+            export::ONNX_FILES.iter().any(|file| is_same(&directory.join(file), path))
+        }
+        _ => false,
+    };
+    if !is_from_directory {
+        return Err(RegistryError::AmbiguousName { directory: directory.into(), origin }.into());
     }
-    let name = repository.to_string();
-    if let Some(path) = export::of_repository(client, repository)? {
-        return import::import(client, &path, &name, &origin, request);
-    }
-    let (_directory, path) = repository.download_onnx()?;
-    import::import(client, &path, &name, &origin, request)
+    Ok(())
 }
 
 fn find_directory(
@@ -164,13 +213,14 @@ fn find_directory(
         cause: ImportError::File(error.into()),
     })?;
     match export::of_directory(client, &directory, name)? {
-        DirectoryModel::Exported(path) => {
+        DirectoryModel::Exported(prepared) => {
             let origin = ModelOrigin::Checkpoint(directory.to_string_lossy().into());
-            import::import(client, &path, name, &origin, request)
+            import::import(client, *prepared, name, &origin)
         }
         DirectoryModel::Onnx(path) => {
             let origin = ModelOrigin::OnnxFile(path.to_string_lossy().into());
-            import::import(client, &path, name, &origin, request)
+            let prepared = import::read(client, &path, name, request)?;
+            import::import(client, prepared, name, &origin)
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use dlc_model::manifest::{Activation, Architecture, Layout, MANIFEST_VERSION, Manifest, Role};
 use dlc_model::onnx::{self, GraphInfo};
@@ -22,6 +22,8 @@ const IMAGENET_CLASSES: u64 = 1_000;
 
 /// A model that has been adapted for the nodes, but not published yet.
 pub(super) struct PreparedModel {
+    /// The published name is derived from this path.
+    pub(super) path: PathBuf,
     pub(super) file: Vec<u8>,
     /// With placeholders for the name and the weights.
     pub(super) manifest: Manifest,
@@ -40,7 +42,7 @@ pub(super) fn prepare(
     strictness: Strictness,
 ) -> Result<PreparedModel, ImportError> {
     let directory = ModelDirectory::locate(path)?;
-    let file = directory.read_model()?;
+    let file = directory.read_model(path)?;
     let graph = onnx::describe(&file)?;
     let manifest_path = path.with_extension("toml");
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
@@ -60,7 +62,7 @@ pub(super) fn prepare(
         check_pixel_range(&manifest, range)?;
     }
     let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
-    Ok(PreparedModel { file, manifest, note, is_chosen })
+    Ok(PreparedModel { path: path.into(), file, manifest, note, is_chosen })
 }
 
 /// Returns the manifest, the note about it, and whether `request` has made a choice.
@@ -100,6 +102,7 @@ fn derive_manifest(
         support: None,
         zero_shot: None,
         groups: Default::default(),
+        source: Default::default(),
     };
     Ok((manifest, note, meaning.is_chosen))
 }

@@ -14,6 +14,7 @@ use crate::transfer::Content;
 use crate::{Client, ClientError, transfer};
 
 /// A manifest, weights, or the zero-shot labels of a job.
+#[derive(Clone)]
 pub(super) enum ModelContent {
     /// Bytes that SDFS may lack.
     New { name: FileName, bytes: Arc<Vec<u8>>, digest: Digest },
@@ -32,6 +33,13 @@ impl ModelContent {
         match self {
             ModelContent::New { name, .. } => name,
             ModelContent::Stored(file) => &file.blob.name,
+        }
+    }
+
+    pub(super) fn digest(&self) -> Digest {
+        match self {
+            ModelContent::New { digest, .. } => *digest,
+            ModelContent::Stored(file) => file.blob.digest,
         }
     }
 

@@ -33,7 +33,7 @@ class Model:
     ) -> Model:
         """Exports a `torch.nn.Module` to ONNX. It needs the extra `export`.
 
-        The first job compares dlc with `module(transform(image))` on test images, from the file to
+        Each job first compares dlc with `module(transform(image))` on test images, from the file to
         the row, and is refused if they disagree.
 
         Args:

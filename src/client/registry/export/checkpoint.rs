@@ -1,10 +1,13 @@
 //! The files that `save_pretrained` writes. What can be refused without Python is refused here,
 //! before the weights are downloaded or an environment is created.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{ErrorKind, Read as _};
-use std::path::Path;
+mod identity;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 
 use dlc_util::progress;
 use serde_json::Value;
@@ -12,13 +15,14 @@ use serde_json::Value;
 use super::Failure;
 use super::cache::Entry;
 use crate::error::ExportError;
-use crate::registry::directory::CONFIG_BYTES_MAX;
+use crate::registry::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::registry::hub::{CONFIG_FILES, MODEL_FILE, Repository};
 
 const WEIGHTS: &str = "model.safetensors";
 /// Lists the shards, if the weights are in several files.
 const WEIGHTS_INDEX: &str = "model.safetensors.index.json";
 const PICKLES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
+const ADAPTER_FILES: [&str; 2] = ["adapter_config.json", "adapter_model.safetensors"];
 const TOKENIZER_FILES: [&str; 9] = [
     "tokenizer.json",
     "tokenizer_config.json",
@@ -33,18 +37,65 @@ const TOKENIZER_FILES: [&str; 9] = [
 /// More than the limit of a model, because a checkpoint may also hold a text tower.
 const FILE_BYTES_MAX: u64 = 8 << 30;
 
-/// Returns whether `directory` holds a configuration with weights.
-pub(crate) fn has_safetensors(directory: &Path) -> bool {
-    let has = |name: &str| directory.join(name).is_file();
-    has(CONFIG_FILES[0]) && (has(WEIGHTS) || has(WEIGHTS_INDEX))
+/// The files of a checkpoint that determine its export. The exporter sees no others.
+pub(super) struct Checkpoint {
+    /// The canonical path for each name.
+    files: BTreeMap<String, PathBuf>,
+    /// A digest of the files as they were at the start. For a directory, it stands in for a commit.
+    pub(super) digest: String,
+}
+
+impl Checkpoint {
+    /// Finds, checks and hashes the files in the untrusted directory `path`.
+    pub(super) fn open(path: &Path) -> Result<Checkpoint, ExportError> {
+        let directory = open_directory(path)?;
+        check_directory(&directory)?;
+        let mut files = BTreeMap::new();
+        for name in CONFIG_FILES.map(String::from).into_iter().chain(data_files(&directory)?) {
+            if directory.has(&name) {
+                let file = directory.resolve(&name).map_err(ExportError::file(&name))?;
+                files.insert(name, file);
+            }
+        }
+        if !files.contains_key(WEIGHTS) {
+            let index =
+                directory.resolve(WEIGHTS_INDEX).map_err(ExportError::file(WEIGHTS_INDEX))?;
+            files.insert(WEIGHTS_INDEX.into(), index);
+        }
+        Ok(Checkpoint { digest: digest(&files)?, files })
+    }
+
+    /// Creates `directory` with a link to each file.
+    pub(super) fn link_into(&self, directory: &Path) -> io::Result<()> {
+        fs::create_dir(directory)?;
+        self.files.iter().try_for_each(|(name, path)| symlink(path, directory.join(name)))
+    }
+
+    /// Fails if a training has saved again, since the cache would keep new weights as the old ones.
+    pub(super) fn check_unchanged(&self) -> Result<(), ExportError> {
+        if digest(&self.files)? != self.digest {
+            return Err(ExportError::ChangedMeanwhile);
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn open_directory(path: &Path) -> Result<ModelDirectory, ExportError> {
+    ModelDirectory::new(path).map_err(ExportError::io(path))
+}
+
+/// Returns whether `directory` holds weights, even if they cannot be exported.
+pub(super) fn has_weights(directory: &Path) -> bool {
+    let mut names = [WEIGHTS, WEIGHTS_INDEX].into_iter().chain(PICKLES).chain(ADAPTER_FILES);
+    names.any(|name| directory.join(name).exists())
 }
 
 /// Fails unless `directory` holds a checkpoint that the exporter may understand.
-pub(super) fn check_directory(directory: &Path) -> Result<(), ExportError> {
-    if has_safetensors(directory) {
+pub(super) fn check_directory(directory: &ModelDirectory) -> Result<(), ExportError> {
+    if directory.has(CONFIG_FILES[0]) && (directory.has(WEIGHTS) || directory.has(WEIGHTS_INDEX)) {
         return check_configuration(directory);
     }
-    let has_pickle = PICKLES.iter().any(|name| directory.join(name).exists());
+    let has_pickle = PICKLES.iter().any(|name| directory.has(name));
     Err(if has_pickle { ExportError::Pickle } else { ExportError::NoModel })
 }
 
@@ -54,7 +105,7 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, Failure> {
     let refusal = if repository.has(WEIGHTS)? || repository.has(WEIGHTS_INDEX)? {
         let directory = tempfile::tempdir().map_err(ExportError::io(std::env::temp_dir()))?;
         download_configuration(repository, directory.path())?;
-        match check_configuration(directory.path()) {
+        match check_configuration(&open_directory(directory.path())?) {
             Ok(()) => return Ok(true),
             Err(refusal) => refusal,
         }
@@ -66,7 +117,7 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, Failure> {
     if repository.has(MODEL_FILE)? { Ok(false) } else { Err(refusal.into()) }
 }
 
-fn check_configuration(directory: &Path) -> Result<(), ExportError> {
+fn check_configuration(directory: &ModelDirectory) -> Result<(), ExportError> {
     let mut files = Vec::new();
     for name in CONFIG_FILES {
         let file = read_json(directory, name)?;
@@ -77,6 +128,10 @@ fn check_configuration(directory: &Path) -> Result<(), ExportError> {
     }
     let config = &files[0];
     let processors = &files[1..];
+    // transformers would load the weights from the path in this setting.
+    if config["transformers_weights"].as_str().is_some_and(|name| name != WEIGHTS) {
+        return Err(invalid(CONFIG_FILES[0], "`transformers_weights` names another file"));
+    }
     let is_timm = config["architecture"].is_string();
     if is_timm {
         return Ok(());
@@ -102,14 +157,12 @@ fn is_supported_class(class: &str, is_encoder_decoder: bool) -> bool {
 }
 
 /// Returns `Null` if the file does not exist.
-pub(super) fn read_json(directory: &Path, name: &str) -> Result<Value, ExportError> {
-    let path = directory.join(name);
-    let mut bytes = Vec::new();
-    match File::open(&path).and_then(|file| file.take(CONFIG_BYTES_MAX).read_to_end(&mut bytes)) {
-        Ok(_) => serde_json::from_slice(&bytes).map_err(|error| invalid(name, error)),
-        Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(Value::Null),
-        Err(cause) => Err(ExportError::Io { path, cause }),
+fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value, ExportError> {
+    if !directory.has(name) {
+        return Ok(Value::Null);
     }
+    let bytes = directory.read(name, CONFIG_BYTES_MAX).map_err(ExportError::file(name))?;
+    serde_json::from_slice(&bytes).map_err(|error| invalid(name, error))
 }
 
 pub(super) fn invalid(name: &str, reason: impl ToString) -> ExportError {
@@ -117,9 +170,12 @@ pub(super) fn invalid(name: &str, reason: impl ToString) -> ExportError {
 }
 
 /// Returns the names of the files with weights, and of the tokenizer's if there is a text tower.
-fn data_files(directory: &Path) -> Result<BTreeSet<String>, ExportError> {
+fn data_files(directory: &ModelDirectory) -> Result<BTreeSet<String>, ExportError> {
     let mut names = BTreeSet::from([WEIGHTS.to_string()]);
-    let index = read_json(directory, WEIGHTS_INDEX)?;
+    names.extend(ADAPTER_FILES.map(String::from));
+    // As in transformers, a single file takes precedence over the shards of an earlier save.
+    let index =
+        if directory.has(WEIGHTS) { Value::Null } else { read_json(directory, WEIGHTS_INDEX)? };
     for shard in index["weight_map"].as_object().into_iter().flat_map(|shards| shards.values()) {
         let is_plain = |name: &&str| name.ends_with(".safetensors") && !name.contains('/');
         let name = shard.as_str().filter(is_plain);
@@ -133,32 +189,33 @@ fn data_files(directory: &Path) -> Result<BTreeSet<String>, ExportError> {
     Ok(names)
 }
 
-/// Returns a digest of the files that the exporter reads. It stands in for a commit.
-pub(super) fn digest(directory: &Path) -> Result<String, ExportError> {
+fn digest(files: &BTreeMap<String, PathBuf>) -> Result<String, ExportError> {
     let mut listing = blake3::Hasher::new();
-    for name in CONFIG_FILES.map(String::from).into_iter().chain(data_files(directory)?) {
-        let path = directory.join(&name);
-        if path.is_file() {
-            let mut hasher = blake3::Hasher::new();
-            let hashed = File::open(&path).and_then(|file| hasher.update_reader(file).map(drop));
-            hashed.map_err(ExportError::io(path))?;
-            listing.update(name.as_bytes()).update(hasher.finalize().as_bytes());
-        }
+    for (name, path) in files {
+        let digest = File::open(path).and_then(hash).map_err(ExportError::io(path))?;
+        listing.update(name.as_bytes()).update(digest.as_bytes());
     }
     Ok(listing.finalize().to_string())
 }
 
+fn hash(reader: impl io::Read) -> io::Result<String> {
+    Ok(blake3::Hasher::new().update_reader(reader)?.finalize().to_string())
+}
+
 /// Returns the checkpoint of a commit in the cache, and downloads it if necessary.
 pub(super) fn download(repository: Repository) -> Result<Entry, Failure> {
-    let entry = Entry::new("checkpoints", repository.name(), &[&repository.to_string()])?;
+    // Release 0.1 has left entries without the second word, whose digests nobody has checked.
+    let entry =
+        Entry::new("checkpoints", repository.name(), &[&repository.to_string(), "verified"])?;
     entry.ensure(|directory| {
         progress::notice(&format!("downloading {repository}"));
         download_configuration(repository, directory)?;
         repository.fetch(WEIGHTS_INDEX, &directory.join(WEIGHTS_INDEX), CONFIG_BYTES_MAX)?;
-        for name in data_files(directory)? {
+        let downloaded = open_directory(directory)?;
+        for name in data_files(&downloaded)? {
             repository.fetch(&name, &directory.join(&name), FILE_BYTES_MAX)?;
         }
-        Ok(check_directory(directory)?)
+        Ok(check_directory(&downloaded)?)
     })?;
     Ok(entry)
 }

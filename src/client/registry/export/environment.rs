@@ -64,7 +64,7 @@ fn create(directory: &Path) -> Result<(), Failure> {
     let output = File::create(&log).map_err(ExportError::io(&log))?;
     let mut error = ExportError::NoInstaller;
     // A mirror may serve one registry and not the other.
-    for installer in installers()? {
+    for installer in installers(directory)? {
         if installer.install(directory, &output)? {
             let _ = fs::remove_file(log);
             return Ok(());
@@ -76,17 +76,17 @@ fn create(directory: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the first conda client and the first suitable Python on the `PATH`.
-fn installers() -> Result<Vec<Installer>, Failure> {
+fn installers(directory: &Path) -> Result<Vec<Installer>, Failure> {
     let first = |programs: &[&'static str], arguments: &[&str]| {
         for program in programs {
-            if python::succeeds(Command::new(program).args(arguments))? {
+            if python::succeeds(Command::new(program).args(arguments), directory)? {
                 return Ok::<_, Failure>(Some(*program));
             }
         }
         Ok(None)
     };
     let conda = first(&CONDA_PROGRAMS, &["--version"])?.map(Installer::Conda);
-    let venv = first(&python::PROGRAMS, &["-c", VERSION_CHECK])?.map(Installer::Venv);
+    let venv = first(&python::PROGRAMS, &["-I", "-c", VERSION_CHECK])?.map(Installer::Venv);
     Ok(conda.into_iter().chain(venv).collect())
 }
 
@@ -126,7 +126,7 @@ impl Installer {
                 create.args(CONDA_PACKAGES).arg("--prefix");
             }
             Installer::Venv(_) => {
-                create.args(["-m", "venv"]);
+                create.args(["-I", "-m", "venv"]);
                 install.args(PIP_PACKAGES);
             }
         }
@@ -151,7 +151,7 @@ impl Installer {
             let output = || log.try_clone().map_err(ExportError::io(directory));
             command.stdout(output()?).stderr(output()?);
             command.env("TMPDIR", downloads.path()).env("CONDA_PKGS_DIRS", downloads.path());
-            if !python::wait(&mut command, &mut measure)?.success() {
+            if !python::wait(&mut command, directory, &mut measure)?.success() {
                 return Ok(false);
             }
         }

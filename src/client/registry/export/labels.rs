@@ -11,6 +11,7 @@ use dlc_util::progress;
 use serde::Deserialize;
 
 use super::cache::Entry;
+use super::checkpoint::Checkpoint;
 use super::{Failure, checkpoint, python};
 use crate::ClientError;
 use crate::error::{ExportError, RegistryError};
@@ -75,11 +76,12 @@ fn embed(origin: &ModelOrigin, revision: &str, request: &str, out: &Path) -> Res
     let display_name = origin.to_string();
     let checkpoint = match origin {
         ModelOrigin::Hub(name) if let Some(repository) = Repository::parse(name) => {
-            checkpoint::download(repository.at(revision))?.path().to_owned()
+            Checkpoint::open(checkpoint::download(repository.at(revision))?.path())?
         }
-        ModelOrigin::Checkpoint(path) if checkpoint::digest(path.as_ref())? == revision => {
-            path.into()
-        }
+        ModelOrigin::Checkpoint(path) => match Checkpoint::open(path.as_ref()) {
+            Ok(checkpoint) if checkpoint.digest == revision => checkpoint,
+            _ => return Err(ExportError::Changed.into()),
+        },
         _ => return Err(ExportError::Changed.into()),
     };
     progress::notice(&format!("{display_name}: embedding the new labels in Python"));
@@ -87,5 +89,6 @@ fn embed(origin: &ModelOrigin, revision: &str, request: &str, out: &Path) -> Res
     let work = work.path();
     fs::write(work.join(INPUT_FILE), request).map_err(ExportError::io(work))?;
     python::run(python::Task::EmbedLabels, &display_name, &checkpoint, work)?;
+    checkpoint.check_unchanged()?;
     Ok(fs::rename(work.join(OUTPUT_FILE), out.join(OUTPUT_FILE)).map_err(ExportError::io(work))?)
 }

@@ -11,6 +11,7 @@ use dlc_util::process::TiedChild;
 use dlc_util::signals::Interruptible;
 use dlc_util::{fetch, progress};
 
+use super::checkpoint::Checkpoint;
 use super::{Failure, cache, environment};
 use crate::error::ExportError;
 
@@ -52,14 +53,15 @@ pub(super) enum Task {
     EmbedLabels,
 }
 
-/// Runs `task` on the checkpoint in `source`. The results, and temporary files, go into `work`.
-/// Both paths are absolute.
+/// Runs `task` on a checkpoint. The results, and temporary files, go into the absolute path `work`.
 pub(super) fn run(
     task: Task,
     display_name: &str,
-    source: &Path,
+    checkpoint: &Checkpoint,
     work: &Path,
 ) -> Result<(), Failure> {
+    let source = &work.join("checkpoint");
+    checkpoint.link_into(source).map_err(ExportError::io(source))?;
     unpack(&work.join(PACKAGE)).map_err(ExportError::io(work))?;
     let mut command = exporter(interpreter(source, work)?, task, source, work);
     let log = log_path(display_name)?;
@@ -72,7 +74,7 @@ pub(super) fn run(
         lines.filter_map(|line| line.strip_prefix(prefix)).map(String::from).collect()
     };
     let mut shown = 0;
-    let status = wait(&mut command, || {
+    let status = wait(&mut command, work, || {
         for step in read("step: ").into_iter().skip(shown) {
             progress::notice(&format!("{display_name}: {step}"));
             shown += 1;
@@ -94,11 +96,19 @@ pub(super) fn log_path(subject: &str) -> Result<PathBuf, ExportError> {
 }
 
 /// Runs `command`, and calls `poll` regularly until it ends. Ctrl-C kills it.
-pub(super) fn wait(command: &mut Command, mut poll: impl FnMut()) -> Result<ExitStatus, Failure> {
+///
+/// It runs in `directory`, which must be our own. Python imports modules from its working directory,
+/// and relative entries of `PATH` and `PYTHONPATH` lead there too.
+pub(super) fn wait(
+    command: &mut Command,
+    directory: &Path,
+    mut poll: impl FnMut(),
+) -> Result<ExitStatus, Failure> {
     let interruptible = Interruptible::begin();
     let program = PathBuf::from(command.get_program());
     let failed = |cause| ExportError::Spawn { program: program.clone(), cause };
-    let mut child = TiedChild::spawn(command.stdin(Stdio::null())).map_err(failed)?;
+    let mut child =
+        TiedChild::spawn(command.current_dir(directory).stdin(Stdio::null())).map_err(failed)?;
     loop {
         let status = child.try_wait().map_err(failed)?;
         poll();
@@ -111,8 +121,8 @@ pub(super) fn wait(command: &mut Command, mut poll: impl FnMut()) -> Result<Exit
 }
 
 /// Returns whether the program exists, and ends with status 0. Its output is discarded.
-pub(super) fn succeeds(command: &mut Command) -> Result<bool, Failure> {
-    match wait(command.stdout(Stdio::null()).stderr(Stdio::null()), || {}) {
+pub(super) fn succeeds(command: &mut Command, directory: &Path) -> Result<bool, Failure> {
+    match wait(command.stdout(Stdio::null()).stderr(Stdio::null()), directory, || {}) {
         Ok(status) => Ok(status.success()),
         Err(Failure::Export(_)) => Ok(false),
         Err(interrupted) => Err(interrupted),
@@ -134,7 +144,7 @@ fn interpreter(source: &Path, work: &Path) -> Result<Command, Failure> {
         return Ok(Command::new(absolute.unwrap_or(program.into())));
     }
     for program in fetch::wheel_python().into_iter().chain(PROGRAMS.map(PathBuf::from)) {
-        if succeeds(&mut exporter(Command::new(&program), Task::Check, source, work))? {
+        if succeeds(&mut exporter(Command::new(&program), Task::Check, source, work), work)? {
             return Ok(Command::new(program));
         }
     }
@@ -147,7 +157,7 @@ fn exporter(mut python: Command, task: Task, source: &Path, work: &Path) -> Comm
         Task::Export => "export",
         Task::EmbedLabels => "embed-labels",
     };
-    python.args(["-m", PACKAGE, task]).args([source, work]).current_dir(work);
+    python.args(["-m", PACKAGE, task]).args([source, work]);
     // Whatever a checkpoint says, nothing more is downloaded.
     python.env("HF_HUB_OFFLINE", "1").env("NO_COLOR", "1").env_remove("PYTHONSAFEPATH");
     python

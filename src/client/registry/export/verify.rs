@@ -28,8 +28,11 @@ use serde::Deserialize;
 use self::compare::Prediction;
 use super::checkpoint::invalid;
 use crate::error::{ExportError, Mismatch};
+use crate::registry::directory::ModelDirectory;
 
 const REFERENCE_FILE: &str = "reference.json";
+/// Size limit of that file, of a test image, and of its tensor.
+const FILE_BYTES_MAX: u64 = 512 << 20;
 const EMBEDDING_OUTPUT: &str = "image_embeds";
 
 /// What the exporter has found out by running the original pipeline.
@@ -57,11 +60,7 @@ struct Sample {
 }
 
 impl Reference {
-    pub(super) fn exists(directory: &Path) -> bool {
-        directory.join(REFERENCE_FILE).exists()
-    }
-
-    pub(super) fn read(directory: &Path) -> Result<Reference, ExportError> {
+    pub(super) fn read(directory: &ModelDirectory) -> Result<Reference, ExportError> {
         let reference: Reference = serde_json::from_slice(&read(directory, REFERENCE_FILE)?)
             .map_err(|error| invalid(REFERENCE_FILE, error))?;
         match reference.samples.is_empty() {
@@ -71,9 +70,8 @@ impl Reference {
     }
 }
 
-fn read(directory: &Path, name: &str) -> Result<Vec<u8>, ExportError> {
-    let path = directory.join(name);
-    std::fs::read(&path).map_err(ExportError::io(path))
+fn read(directory: &ModelDirectory, name: &str) -> Result<Vec<u8>, ExportError> {
+    directory.read(name, FILE_BYTES_MAX).map_err(ExportError::file(name))
 }
 
 /// The largest differences over all test images. It displays as a predicate of the model.
@@ -122,7 +120,7 @@ pub(super) fn verify(
     manifest: &mut Manifest,
     file: &[u8],
     reference: &Reference,
-    directory: &Path,
+    directory: &ModelDirectory,
 ) -> Result<Agreement, ExportError> {
     let mut loader = ModelLoader::new(Device::Cpu, Path::new("")).expect("there is always a CPU");
     let backend = loader.load(manifest, file)?;

@@ -58,7 +58,7 @@ class Wheel:
         if file.exists() and digest_of(file) == self.digest:
             return file
         with tempfile.TemporaryDirectory(dir=directory) as work:
-            self._run_pip(Path(work))
+            self._run_pip(Path(work).absolute())
             (downloaded,) = Path(work).glob("*.whl")
             _check(downloaded, self.digest, self.requirement)
             downloaded.rename(file)
@@ -75,7 +75,13 @@ class Wheel:
         log = work / "log"
         with log.open("wb") as output:
             pip = subprocess.Popen(
-                command, env=environment, stdout=output, stderr=output, preexec_fn=die_with_parent
+                command,
+                # Python would prefer a `pip.py` in the user's working directory.
+                cwd=work,
+                env=environment,
+                stdout=output,
+                stderr=output,
+                preexec_fn=die_with_parent,
             )
         while pip.poll() is None:
             time.sleep(0.1)

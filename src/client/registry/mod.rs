@@ -37,10 +37,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use dlc_model::manifest::Manifest;
+use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::OutputRequest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
+use dlc_protocol::job::OutputKind;
 use dlc_protocol::model::{FileRef, HubCommit, Model, ModelFiles, ModelOrigin};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::ModelName;
@@ -141,10 +142,13 @@ fn resolve(
         };
     }
     let has_model = export::has_model(path);
-    if let Ok(name) = ModelName::resolve(name) {
+    if let Ok(model_name) = ModelName::resolve(name) {
         if has_model {
-            check_unambiguous(client, &name, path)?;
-        } else if let Some(model) = find_named(client, &name)? {
+            if let Some(earlier) = published_from(client, &model_name, path)? {
+                let choice = choice_of(&read_manifest(client, &earlier)?);
+                return find_directory(client, name, &choice);
+            }
+        } else if let Some(model) = find_named(client, &model_name)? {
             return Ok(model);
         }
     }
@@ -171,15 +175,28 @@ pub fn find_by_name(client: &mut Client, name: &ModelName) -> Result<PublishedMo
     }
 }
 
-/// Fails if `name` also stands for a model that has not come from `directory`.
-fn check_unambiguous(
+/// Returns the request that gives a file the task and the output of `manifest` again.
+fn choice_of(manifest: &Manifest) -> OutputRequest {
+    let output = match manifest.task {
+        OutputKind::Classification => manifest.output(Role::Scores),
+        OutputKind::Embedding => manifest.output(Role::Embedding),
+        OutputKind::Detection | OutputKind::Raw => None,
+    };
+    let outputs = Vec::from_iter(output.map(|output| output.name.clone()));
+    OutputRequest { task: Some(manifest.task), outputs, ..OutputRequest::default() }
+}
+
+/// Returns the published model `name`, if any. Fails if that name stands for a model that has not
+/// come from `directory`.
+fn published_from(
     client: &mut Client,
     name: &ModelName,
     directory: &Path,
-) -> Result<(), ClientError> {
-    let origin = match published(client)?.into_iter().find(|entry| entry.model.name == *name) {
-        Some(entry) => entry.model.origin,
-        None if !available(client)?.contains(name) => return Ok(()),
+) -> Result<Option<PublishedModel>, ClientError> {
+    let entry = published(client)?.into_iter().find(|entry| entry.model.name == *name);
+    let origin = match &entry {
+        Some(entry) => entry.model.origin.clone(),
+        None if !available(client)?.contains(name) => return Ok(None),
         None if saved_probes::names().contains(name) => {
             ModelOrigin::LinearProbe { trained_on: None }
         }
@@ -200,7 +217,7 @@ fn check_unambiguous(
     if !is_from_directory {
         return Err(RegistryError::AmbiguousName { directory: directory.into(), origin }.into());
     }
-    Ok(())
+    Ok(entry)
 }
 
 fn find_directory(

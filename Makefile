@@ -21,7 +21,7 @@ BENCHMARKS := bench-peers bench-exports bench-scale bench-membership bench-sdfs 
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples resnet50-weights models default-labels \
-	test extended-test test-inputs cluster-test python-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
+	test extended-test test-inputs cluster-test python-test rerun-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -112,6 +112,9 @@ cluster-test: test-inputs ## runs the tests on real processes: start, join, put,
 python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=
 	@tests/python/run.sh $(ARGS)
 
+rerun-test: build ## changes datasets at random between runs of `infer --out DIR/`, and checks each table; MINUTES=30
+	@RERUN_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/test_repeated_runs.py
+
 model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop reproducible from-torch coco), ONLY=REGEX, COCO=DIR
 	@tests/models/python.sh tests/models/main.py $(PARTS)
 
@@ -167,7 +170,7 @@ bench-models: build models ## inference speed, for ONNX files compared with ONNX
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models
 
-bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 feed limits fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable shards rerun lost-cluster), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 feed limits fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable shards rerun many-rows lost-cluster), NODES=, BATCHES=, ROUNDS=
 	-@tests/bench/resnet18.sh
 	-@$(MAKE) --silent data/scenes data/held-out
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs

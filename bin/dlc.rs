@@ -2,7 +2,7 @@
 //! for commands that need no cluster. Under `srun`, the tasks of a step run such a command together.
 //!
 //! Exit status: 0 on success, 1 if the command was refused or failed, 2 for a usage error or if no
-//! node responds, 3 if there are error rows, and 130 if interrupted.
+//! node responds, 3 if there are error rows or stale rows, and 130 if interrupted.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};

@@ -7,12 +7,14 @@
 # With DLC_NODE=HOST:PORT a cluster does the work, and otherwise this machine.
 set -u
 
-dlc infer facebook/dinov2-small "$1" --out "$2"
+counts=$(dlc --json infer facebook/dinov2-small "$1" --out "$2")
 status=$?
+echo "$counts"
 
-# Status 3 means that the table is complete, but some images have an error row.
-if [ $status -eq 3 ]; then
-    echo "some images could not be read: the next run tries them again" >&2
+# Status 3 means error rows or stale rows. A few bad images are normal. But a stale row belongs to an
+# input that was readable before, so someone should check the mount or the credentials.
+if [ $status -eq 3 ] && echo "$counts" | grep -q '"stale":0[,}]'; then
+    echo "some images have an error row: the next run tries them again" >&2
     exit 0
 fi
 exit $status

@@ -175,6 +175,18 @@ pub enum CommandError {
         /// The number of error rows.
         errors: u64,
     },
+    /// A job has written its parts, and has kept earlier results for inputs that it could not read.
+    #[error(
+        "{out} has {}, whose inputs could not be read. Each keeps its earlier result. To clear \
+         them, make the inputs readable or remove them from the dataset, and run the same command \
+         again", counted(*.stale, "stale row")
+    )]
+    StaleRows {
+        /// The job's destination.
+        out: String,
+        /// The number of stale rows.
+        stale: u64,
+    },
     /// The job of a temporary node has stalled, and the disk is full.
     #[error("the rows cannot be stored, because the disk of TMPDIR is full: free some space")]
     RowsNotStored,
@@ -211,11 +223,9 @@ pub enum UsageError {
          local file that ends in .parquet, .jsonl or .csv"
     )]
     InvalidDestination(String),
-    /// `--detach` was given for a table that the command itself must write.
-    #[error(
-        "--detach needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those"
-    )]
-    DetachedFile,
+    /// This option was given for a table that the command itself must write.
+    #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
+    NeedsParts(&'static str),
 }
 
 /// Why `classify` or `find` failed.
@@ -306,7 +316,7 @@ impl CommandError {
     }
 
     /// Returns the exit status of `dlc`: 2 for a wrong usage or if no node answers, 3 for error
-    /// rows, 130 after an interruption, and 1 otherwise.
+    /// rows and stale rows, 130 after an interruption, and 1 otherwise.
     pub fn exit_status(&self) -> u8 {
         match self {
             Self::Usage(_) => 2,
@@ -314,6 +324,7 @@ impl CommandError {
             Self::Images(ImagesError::ErrorRows { .. })
             | Self::JobErrorRows { .. }
             | Self::PartsErrorRows { .. }
+            | Self::StaleRows { .. }
             | Self::TableErrorRows { .. } => 3,
             Self::Client(ClientError::Interrupted)
             | Self::JobLeftRunning { .. }
@@ -345,6 +356,7 @@ impl CommandError {
             | Self::JobFailed { .. }
             | Self::JobErrorRows { .. }
             | Self::PartsErrorRows { .. }
+            | Self::StaleRows { .. }
             | Self::TableErrorRows { .. }
             | Self::JobLeftRunning { .. }
             | Self::JobLeftWriting { .. }

@@ -14,6 +14,7 @@ use dlc_client::{Client, ClientError, registry};
 use dlc_model::postprocess;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::{JobSpec, SinkSpec};
+use dlc_protocol::parts::TableChange;
 use dlc_protocol::selection::has_shards;
 use dlc_protocol::types::{JobId, ModelName};
 use dlc_util::terminal::notice;
@@ -47,6 +48,14 @@ pub struct InferArguments {
     /// With --out DIR/, return without waiting for the job
     #[arg(long, requires = "out")]
     pub(crate) detach: bool,
+    /// With --out DIR/, keep the rows of inputs that the dataset no longer has, instead of moving them
+    /// to DIR/_removed/. The table then keeps this setting, and accepts further datasets
+    #[arg(long, requires = "out")]
+    append: bool,
+    /// With --out DIR/, continue the table although its model or its DATASET was another one. The
+    /// columns must be the same
+    #[arg(long, value_name = "model|dataset", value_delimiter = ',', requires = "out")]
+    allow_change: Vec<TableChange>,
     /// The column of a table that has the images or their addresses, if several could
     #[arg(long, value_name = "NAME")]
     column: Option<String>,
@@ -79,7 +88,11 @@ impl InferArguments {
             Some(out) if Path::new(out).is_dir() => {
                 Err(UsageError::InvalidDestination(out.clone()))
             }
-            Some(_) if self.detach => Err(UsageError::DetachedFile),
+            Some(_) if self.detach => Err(UsageError::NeedsParts("--detach")),
+            Some(_) if self.append => Err(UsageError::NeedsParts("--append")),
+            Some(_) if !self.allow_change.is_empty() => {
+                Err(UsageError::NeedsParts("--allow-change"))
+            }
             _ => Ok(()),
         }
     }
@@ -99,7 +112,8 @@ pub(crate) fn infer(
         return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
     };
     if destination::is_destination(out) {
-        let sink = jobs::parts_sink(destination::resolve(client, out)?);
+        let root = destination::resolve(client, out)?;
+        let sink = jobs::parts_sink(root, arguments.append, arguments.allow_change.clone());
         let job = prepare(client, arguments, sink, caller.node)?.submit(client)?;
         if arguments.detach {
             return destination::await_opening(client, job).and_then(|()| announce(job));
@@ -159,7 +173,7 @@ fn prepare(
     if (column.is_some() || !keep.is_empty()) && !has_shards(&dataset.name) {
         return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
     }
-    let model = registry::find_for(client, model, &request)?;
+    let model = jobs::find_model(client, model, &request, &sink)?;
     let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
     let spec = JobSpec { batch_size: *batch, weight: *weight, sink, ..spec };
     let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;

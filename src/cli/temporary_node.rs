@@ -229,7 +229,12 @@ impl TemporaryNode {
         let log = File::create_new(path.join(STDERR_FILE)).map_err(failed)?;
         let mut command = node_command(cluster, served);
         command.args(["--name", name.as_str()]).arg("--cluster-key").arg(key_file);
-        command.arg("--data-dir").arg(path).stderr(log.try_clone().map_err(failed)?);
+        command.arg("--data-dir").arg(path);
+        // Whoever asks for the debug log must see it, but the file is removed with the node.
+        let filter = std::env::var("RUST_LOG").unwrap_or_default().to_lowercase();
+        if !filter.contains("debug") && !filter.contains("trace") {
+            command.stderr(log.try_clone().map_err(failed)?);
+        }
         let program = command.get_program().into();
         let process =
             command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })?;

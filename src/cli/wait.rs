@@ -130,11 +130,14 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
     stages::add_to_json(&mut json, stages);
     if let Some((parts, progress)) = &info.parts {
         json["out"] = json!(parts.root);
-        json["rows"] = json!(progress.table.map(|table| table.rows));
-        json["computed"] = json!(stats.count);
+        json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));
+        let run = progress.run();
+        json["computed"] = json!(run.map_or(stats.count, |run| run.computed));
         json["unchanged"] = json!(progress.unchanged);
-        let is_complete = info.status == JobStatus::Completed;
-        json["vanished"] = json!(is_complete.then(|| progress.vanished(stats.count)));
+        json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
+        json["removed"] = json!(run.map_or(0, |run| run.removed));
+        json["vanished"] = json!(progress.vanished());
+        json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
     }
     json
 }
@@ -159,6 +162,9 @@ pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
 fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     let JobSummary { info, stats, .. } = ended;
     let JobStats { job, count: rows, errors, .. } = *stats;
+    if let Some((parts, _)) = &info.parts {
+        destination::check_stale(ended, &parts.root)?;
+    }
     if errors > 0 {
         announce_limit(ended);
         return Err(CommandError::JobErrorRows { job, errors, rows });
@@ -178,8 +184,8 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     Ok(text)
 }
 
-/// Returns one line for each cause of error rows or of skipped paths, below a heading for each kind,
-/// and the notice about images that are nearly black.
+/// Returns one line for each cause of error rows, stale rows or skipped paths, below a heading for each
+/// kind, and the notices about removed rows and about images that are nearly black.
 fn describe_account(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Vec<String> {
     let job = info.job;
     let Omissions { errors, skipped } = omissions;
@@ -190,6 +196,20 @@ fn describe_account(JobSummary { info, stats, omissions, .. }: &JobSummary) -> V
     if errors.total() > 0 {
         lines.push(format!("job {job} has {}:", counted(errors.total(), "error row")));
         lines.extend(errors.groups().into_iter().map(|group| line(group, &group.cause)));
+    }
+    if let Some(((parts, _), run)) = info.parts.as_ref().zip(info.run()) {
+        if run.stale.total() > 0 {
+            lines.push(format!("job {job} has kept {}:", counted(run.stale.total(), "stale row")));
+            lines.extend(run.stale.groups().into_iter().map(|group| line(group, &group.cause)));
+        }
+        if run.removed > 0 {
+            lines.push(format!(
+                "job {job} has moved {} to {}/_removed/, because the dataset no longer has their \
+                 inputs. With --append, such rows stay in the table",
+                counted(run.removed, "row"),
+                parts.root
+            ));
+        }
     }
     if skipped.total() > 0 {
         lines.push(format!("job {job} skipped {}:", counted(skipped.total(), "path")));

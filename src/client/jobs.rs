@@ -7,19 +7,20 @@ mod thumbnails;
 
 use std::time::{Duration, Instant};
 
-use dlc_model::postprocess::OutputRequest;
+use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputKind, OutputSpec, SinkSpec};
-use dlc_protocol::parts::{PartsSpec, RunId};
+use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
 
-pub use self::parts::find_writers;
+pub use self::parts::{find_model, find_writers};
 pub use self::results::{IfIncomplete, JobResults, Rows, await_summary, results, rows_so_far};
 pub use self::thumbnails::thumbnail;
 use crate::failover::Failover;
 use crate::images::classifier::{Classifier, ZeroShot};
 use crate::images::labels::LabelPrompts;
+use crate::registry::FoundModel;
 use crate::{Client, ClientError, ask, registry};
 
 /// Bounds of the interval between polls for a job's progress.
@@ -53,6 +54,9 @@ impl PreparedJob {
     ) -> Result<PreparedJob, ClientError> {
         if let SinkSpec::Parts(parts) = &mut spec.sink {
             parts.labels = labels.as_deref().map(digest_of_labels);
+            let found = FoundModel::load(client, model.clone())?;
+            parts.model = found.identity();
+            parts.legacy_digest = Some(found.legacy_digest());
         }
         // An ordinary job is accepted even while the model's files cannot be read.
         let is_ordinary = labels.is_none() && *request == OutputRequest::default();
@@ -63,6 +67,9 @@ impl PreparedJob {
         let zero_shot = labels.map(|labels| own.zero_shot(client, labels)).transpose()?;
         let zero_shot = zero_shot.map(ZeroShot::with_notices);
         let output = zero_shot.as_ref().unwrap_or(&own).resolve_output(request)?;
+        if let SinkSpec::Parts(parts) = &mut spec.sink {
+            parts.embedding_length = embedding::declared_length(&output, own.manifest());
+        }
         let output = OutputSpec { kept: spec.output.kept.clone(), ..output };
         Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, list: None })
     }
@@ -97,10 +104,11 @@ fn digest_of_labels(labels: &[LabelPrompts]) -> Digest {
 }
 
 /// Returns the sink of a new run, whose parts the cluster writes to the normalized `root`.
-pub fn parts_sink(root: String) -> SinkSpec {
+pub fn parts_sink(root: String, is_appending: bool, allowed_changes: Vec<TableChange>) -> SinkSpec {
     // The kernel's generator does not fail once the machine has booted.
     let run = RunId(getrandom::u64().expect("the kernel provides random bytes"));
-    SinkSpec::Parts(PartsSpec { root, run, labels: None })
+    let parts = PartsSpec { root, run, is_appending, allowed_changes, ..PartsSpec::default() };
+    SinkSpec::Parts(parts.into())
 }
 
 /// Submits a job.

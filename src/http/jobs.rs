@@ -242,8 +242,7 @@ pub(crate) fn submit(
     let output = read_output_request(&mut fields)?;
     let column = fields.optional("column")?;
     let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
-    let out: Option<String> = fields.optional("out")?;
-    let sink = out.as_deref().map_or(Ok(SinkSpec::Sdfs), parts_sink)?;
+    let sink = read_sink(&mut fields)?;
     fields.finish()?;
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
@@ -270,9 +269,19 @@ pub(crate) fn submit(
     Ok(json!({ "job": job.submit(&mut client)? }))
 }
 
-fn parts_sink(out: &str) -> Result<SinkSpec, JobsError> {
-    let root = normalize_root(out).filter(|_| out.ends_with('/') && out.len() <= DATASET_BYTES_MAX);
-    root.map(jobs::parts_sink).ok_or(JobsError::InvalidOut)
+fn read_sink(fields: &mut Fields) -> Result<SinkSpec, JobsError> {
+    let is_appending = fields.optional("append")?.unwrap_or(false);
+    let allowed_changes: Vec<_> = fields.optional("allow_change")?.unwrap_or_default();
+    let out: String = match fields.optional("out")? {
+        Some(out) => out,
+        None if is_appending || !allowed_changes.is_empty() => {
+            return Err(JobsError::MissingField("out"));
+        }
+        None => return Ok(SinkSpec::Sdfs),
+    };
+    let root =
+        normalize_root(&out).filter(|_| out.ends_with('/') && out.len() <= DATASET_BYTES_MAX);
+    Ok(jobs::parts_sink(root.ok_or(JobsError::InvalidOut)?, is_appending, allowed_changes))
 }
 
 fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> {
@@ -337,6 +346,8 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "problem": info.problem,
         "out": info.parts.as_ref().map(|(parts, _)| &parts.root),
         "unchanged": progress.map_or(0, |progress| progress.unchanged),
+        "stale": info.run().map_or(0, |run| run.stale.total()),
+        "removed": info.run().map_or(0, |run| run.removed),
     })
 }
 

@@ -105,7 +105,7 @@ pub struct ReplicatedState {
 }
 
 impl Stored for ReplicatedState {
-    const FORMAT: StoredFormat = StoredFormat { name: "snapshot", tag: *b"snp", version: 1 };
+    const FORMAT: StoredFormat = StoredFormat { name: "snapshot", tag: *b"snp" };
 }
 
 impl ReplicatedState {
@@ -455,7 +455,14 @@ impl ReplicatedState {
             let files = describe(&uploaded.blobs);
             let prefix = uploaded.prefix.clone();
             let labelled_files = uploaded.labelled_files;
-            return Ok(StoredInputs { files, truths: uploaded.truths(), labelled_files, prefix });
+            let truths = uploaded.truths();
+            return Ok(StoredInputs {
+                files,
+                truths,
+                labelled_files,
+                prefix,
+                ..Default::default()
+            });
         }
         let blobs = self.catalog.matching(dataset).map_err(|error| {
             let is_root = dataset.starts_with('/') || is_in_bucket(dataset);

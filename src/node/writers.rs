@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::parts::{
-    LookupReply, LookupRequest, SourceColumns, WriterActivity, WriterStatus,
+    InputState, LookupReply, LookupRequest, Opened, SourceColumns, WriterActivity, WriterStatus,
 };
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::types::{JobId, ServerId, Time};
 use dlc_scheduler::jobs::{Job, StoredInputs};
-use dlc_sink::{EarlierRows, Goal, RunCounts, WriterOrders, WriterReport};
+use dlc_sink::{Completion, EarlierRows, Goal, WriterOrders, WriterReport};
+use rangemap::RangeSet;
 
 use crate::context::Context;
 use crate::io::Output;
@@ -21,6 +22,8 @@ use crate::io::Output;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// A writer without a report for this long is stuck in an access.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
+/// The claims of a job over SDFS files must fit into one log entry.
+const CLAIMED_RANGES_MAX: usize = 500_000;
 
 /// The writers on this node, by their jobs.
 #[derive(Default)]
@@ -87,11 +90,11 @@ impl Writers {
 
     pub(crate) fn handle_report(&mut self, ctx: &Context, report: WriterReport) {
         let WriterReport { job, mut status, earlier } = report;
-        let record = self.records.get_mut(&job);
-        let Some(record) = record.filter(|record| record.orders.generation == status.generation)
-        else {
+        let Some(record) = self.records.get_mut(&job) else { return };
+        let is_refused = matches!(record.status.activity, WriterActivity::Refused(_));
+        if record.orders.generation != status.generation || is_refused {
             return;
-        };
+        }
         record.reported_at = ctx.now;
         let is_awaited = record.orders.first_epoch.is_none();
         let opened = status.opened.take().filter(|_| is_awaited);
@@ -100,10 +103,17 @@ impl Writers {
             if let Some((list, earlier)) =
                 ctx.state.jobs.job(job)?.inputs.stored().zip(earlier.as_ref())
             {
-                opened.unchanged_files = find_unchanged(list, earlier);
+                judge_files(job, list, earlier, &mut opened);
             }
             Some(opened)
         });
+        if status.opened.take_if(|opened| opened.claimed.len() > CLAIMED_RANGES_MAX).is_some() {
+            status.activity = WriterActivity::Refused(format!(
+                "the uploaded dataset lacks too many of the files in {}: choose another directory \
+                 for --out",
+                record.orders.parts.root
+            ));
+        }
         record.earlier = earlier.or(record.earlier.take());
         self.has_changed |= status != record.status;
         record.status = status;
@@ -168,8 +178,9 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         _ if job.cancelled => Goal::Abandon,
         false => Goal::Collect,
         true if !job.segments.is_empty() => Goal::Flush,
-        true => Goal::Complete(RunCounts {
-            computed: job.row_count,
+        true => Goal::Complete(Completion {
+            rows: job.row_count,
+            claimed: job.inputs.claimed(),
             unchanged: writing.unchanged,
             skipped: listing.map_or(0, |listing| listing.skipped.total()),
         }),
@@ -190,9 +201,23 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     })
 }
 
-/// Returns [`Opened::unchanged_files`](dlc_protocol::parts::Opened::unchanged_files).
-fn find_unchanged(list: &StoredInputs, earlier: &EarlierRows) -> Arc<[u8]> {
-    let bit = |index: usize| index < list.files.len() && earlier.has_row(&list.identity(index));
-    let byte = |first: usize| (0..8).map(|at| u8::from(bit(first + at)) << at).sum();
-    (0..list.files.len()).step_by(8).map(byte).collect()
+/// Records in `opened` what the table has for the SDFS files of `job`.
+fn judge_files(job: JobId, list: &StoredInputs, earlier: &EarlierRows, opened: &mut Opened) {
+    let mut unchanged = vec![0; list.files.len().div_ceil(8)];
+    let mut retained = unchanged.clone();
+    let mut claimed = RangeSet::new();
+    for index in 0..list.files.len() {
+        let verdict = earlier.lookup_file(list.identity(index));
+        unchanged[index / 8] |= u8::from(verdict.state == InputState::Unchanged) << (index % 8);
+        retained[index / 8] |= u8::from(verdict.state == InputState::Retained) << (index % 8);
+        if let Some(reason) = verdict.state.reason_to_repeat() {
+            log::debug!("job {job} computes {} again: {reason}", list.key(index));
+        }
+        if !verdict.claimed.is_empty() {
+            claimed.insert(verdict.claimed);
+        }
+    }
+    opened.unchanged_files = unchanged.into();
+    opened.retained_files = retained;
+    opened.claimed = claimed.into_iter().collect();
 }

@@ -17,9 +17,9 @@ use crate::counter::Counter;
 use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::job::{IdempotencyKey, OutputSpec};
 use crate::log::Change;
-use crate::model::{Model, ModelFiles};
+use crate::model::{HubCommit, Model, ModelFiles};
 use crate::omissions::Omissions;
-use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec};
+use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
 use crate::results::{FileLocation, Row, SharedLocation};
 use crate::scheduler::{Accuracy, TwelveBitImages};
 use crate::sdfs::{LocatedBlob, LocatedVersion};
@@ -116,6 +116,8 @@ pub enum ConnectionRequest {
     Dashboard,
     /// Lists the parts in this destination, which must be writable for the node.
     ListParts(String),
+    /// Returns the commit of the hub model with which the table in this destination was computed.
+    TableCommit(String),
     /// Reads up to [`PART_CHUNK_MAX`] bytes of a part.
     ReadPart {
         /// Its destination.
@@ -548,6 +550,13 @@ pub struct JobInfo {
     pub parts: Option<(PartsSpec, PartsProgress)>,
 }
 
+impl JobInfo {
+    /// Returns what a job with parts has done to its table, once it has completed.
+    pub fn run(&self) -> Option<&RunSummary> {
+        self.parts.as_ref()?.1.run()
+    }
+}
+
 /// A row of `job_stats`.
 ///
 /// A query is the inference of one input. Its latency, in seconds, runs from the assignment of its
@@ -697,6 +706,8 @@ pub enum Reply {
     Retention(Option<u64>),
     /// To `ListParts`: oldest first.
     Parts(Vec<PartFile>),
+    /// To `TableCommit`.
+    TableCommit(Option<HubCommit>),
     /// To `Writers`.
     Writers(Vec<SocketAddr>),
     /// To `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of the file.

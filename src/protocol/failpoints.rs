@@ -92,7 +92,13 @@ pub enum Failpoint {
     /// A job writes its manifest while some of its rows are not in parts (violates P20).
     ManifestBeforeParts,
     /// A run keeps the rows that it has replaced (violates P20).
-    StaleRowKept,
+    ReplacedRowKept,
+    /// An input that cannot be read gets an error row in place of its result (violates P20).
+    UnreadReplacesResult,
+    /// The results below a path that cannot be listed are removed (violates P20).
+    DoubtIgnored,
+    /// The result of a vanished input leaves the table without a copy (violates P20).
+    RemovedWithoutCopy,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,

@@ -71,7 +71,7 @@ pub enum SinkSpec {
     /// To the client that stages the inputs. The cluster keeps nothing of such an *ephemeral* job.
     Client,
     /// Into Parquet parts, by way of such segments: see [`parts`](crate::parts).
-    Parts(PartsSpec),
+    Parts(Box<PartsSpec>),
 }
 
 /// Selects a postprocessor, and with it the columns of the rows. `dlc_model::postprocess` gives

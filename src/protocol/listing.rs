@@ -27,11 +27,11 @@ use serde::{Deserialize, Serialize};
 use crate::failpoints;
 use crate::failpoints::Failpoint;
 use crate::omissions::Skipped;
-use crate::outcome::RowBytes;
-use crate::parts::Identity;
+use crate::outcome::{Outcome, RowBytes};
+use crate::parts::{Identity, IdentityKind};
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat};
+use crate::stored::{Stored, StoredFormat, since_v2};
 use crate::types::{Digest, JobId};
 
 /// Maximum number of inputs in one page.
@@ -187,10 +187,30 @@ pub struct ListedFile {
     pub kept: Option<RowBytes>,
     /// Set if the job writes parts.
     pub identity: Option<Identity>,
+    /// See [`Outcome::Retained`].
+    #[serde(deserialize_with = "since_v2")]
+    pub is_retained: bool,
+}
+
+impl ListedFile {
+    /// Describes an input without a true label, kept values or an identity.
+    pub fn new(key: String, locator: Result<Locator, String>) -> ListedFile {
+        ListedFile { key, truth: None, locator, kept: None, identity: None, is_retained: false }
+    }
+
+    /// Returns its outcome in a job that writes parts, if that needs no task.
+    pub fn settled_outcome(&self) -> Option<Outcome> {
+        match (&self.locator, self.identity?.kind) {
+            _ if self.is_retained => Some(Outcome::Retained),
+            (Ok(_), _) => None,
+            (Err(reason), IdentityKind::Invalid) => Some(Outcome::Error(reason.clone())),
+            (Err(reason), _) => Some(Outcome::Unavailable(reason.clone())),
+        }
+    }
 }
 
 impl Stored for Vec<ListedFile> {
-    const FORMAT: StoredFormat = StoredFormat { name: "page of inputs", tag: *b"inp", version: 1 };
+    const FORMAT: StoredFormat = StoredFormat { name: "page of inputs", tag: *b"inp" };
 }
 
 /// A file of the first page, by which other nodes recognize that they have the same directory.
@@ -289,7 +309,7 @@ pub struct Findings {
     pub skipped: Skipped,
     /// The number of inputs that the coordinator has left out, because they have a row already.
     pub unchanged: u64,
-    /// The serials of the rows that the entries of a list have claimed.
+    /// The serials of the earlier rows that belong to the inputs and shards of the page.
     pub claimed: Vec<Range<u64>>,
     /// Only the first page of a job has it.
     pub survey: Option<Survey>,
@@ -343,6 +363,12 @@ pub fn is_below(path: &str, share: &str) -> bool {
 /// Returns whether `root` is in an S3 bucket.
 pub fn is_in_bucket(root: &str) -> bool {
     root.starts_with(S3_SCHEME)
+}
+
+/// Returns whether `address` is that of a web server.
+pub fn is_url(address: &str) -> bool {
+    let scheme = address.split_once("://").unwrap_or_default().0;
+    scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
 }
 
 /// Normalizes `path` like [`Source::root`]. Returns `None` if it is relative, contains `..`, or

@@ -71,5 +71,5 @@ impl Change {
 }
 
 impl Stored for LogCommand {
-    const FORMAT: StoredFormat = StoredFormat { name: "log command", tag: *b"cmd", version: 1 };
+    const FORMAT: StoredFormat = StoredFormat { name: "log command", tag: *b"cmd" };
 }

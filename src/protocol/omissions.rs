@@ -46,6 +46,12 @@ impl Tally {
         }
     }
 
+    /// Returns whether counting at most `paths` could have made it.
+    pub fn is_plausible(&self, paths: u64) -> bool {
+        let is_small = |group: &Group| group.cause.len() + group.example.len() < 4 * TEXT_BYTES_MAX;
+        self.0.iter().all(|group| group.count <= paths && is_small(group))
+    }
+
     /// Returns the number of all paths.
     pub fn total(&self) -> u64 {
         self.0.iter().map(|group| group.count).sum()

@@ -33,7 +33,7 @@ pub enum Outcome {
     Error(String),
     /// The worker could not read the input, for this reason. The input, the node or the whole
     /// source may be at fault. The coordinator finds out which, and records an `Error` if it is the
-    /// input.
+    /// input. In a job with parts, the writer decides that: the input may have an earlier result.
     Unavailable(String),
     /// The worker was not ready for the input, or is still reading it. The coordinator assigns it
     /// again later, and holds nothing against it.
@@ -41,6 +41,9 @@ pub enum Outcome {
     /// The worker cannot use a [`FileReference`](crate::staging::FileReference), for this reason.
     /// The coordinator does not retry it: the client stages the image itself.
     Declined(String),
+    /// No task was needed, because the table keeps its earlier results for this path. The row tells
+    /// the writer of a new true label or new kept values, or of a directory that is now empty.
+    Retained,
 }
 
 impl Outcome {
@@ -55,6 +58,7 @@ impl Outcome {
             | Outcome::Unavailable(reason)
             | Outcome::Postponed(reason)
             | Outcome::Declined(reason) => Err(reason),
+            Outcome::Retained => Err("the table has its earlier result"),
         }
     }
 

@@ -13,20 +13,27 @@
 
 mod identity;
 mod names;
+mod signatures;
 
 use std::fmt;
+use std::ops::Range;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::identity::{Identity, IdentityKind};
+pub use self::identity::{Identity, IdentityKind, hash};
 pub use self::names::{DestinationFile, PartName, SettingsTag};
+pub use self::signatures::without_signature;
 use crate::encode;
+use crate::model::ModelIdentity;
+use crate::omissions::Tally;
 use crate::selection::KeptColumn;
+use crate::stored::since_v2;
 use crate::types::{BlobId, Digest, JobId, NodeId};
 
 /// Where a job writes its parts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsSpec {
     /// An absolute path or `s3://BUCKET/PREFIX`, normalized like the root of a source.
     pub root: String,
@@ -35,10 +42,47 @@ pub struct PartsSpec {
     /// The digest of the zero-shot labels and their prompts. Their embeddings would differ between
     /// processors.
     pub labels: Option<Digest>,
+    /// What determines the rows of the job's model.
+    #[serde(deserialize_with = "since_v2")]
+    pub model: ModelIdentity,
+    /// The digest by which a table of release 0.1 would know that model.
+    #[serde(deserialize_with = "since_v2")]
+    pub legacy_digest: Option<Digest>,
+    /// The length of its embeddings, if the rows have them and the model declares it.
+    #[serde(deserialize_with = "since_v2")]
+    pub embedding_length: Option<u32>,
+    /// Whether the rows of vanished inputs stay, in this run and all later ones.
+    #[serde(deserialize_with = "since_v2")]
+    pub is_appending: bool,
+    /// What may differ from the earlier runs.
+    #[serde(deserialize_with = "since_v2")]
+    pub allowed_changes: Vec<TableChange>,
+}
+
+/// A value of `--allow-change`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TableChange {
+    /// The model, or an option that leaves the columns as they are.
+    Model,
+    /// The DATASET of the command.
+    Dataset,
+}
+
+impl FromStr for TableChange {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<TableChange, &'static str> {
+        match name {
+            "model" => Ok(TableChange::Model),
+            "dataset" => Ok(TableChange::Dataset),
+            _ => Err("use model or dataset"),
+        }
+    }
 }
 
 /// A random number that identifies a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
 impl fmt::Display for RunId {
@@ -59,6 +103,12 @@ pub struct Opened {
     /// For a job over SDFS files, one bit for each, set if it has a row already.
     #[serde(with = "crate::bytes")]
     pub unchanged_files: Arc<[u8]>,
+    /// Likewise, set if only its true label has changed.
+    #[serde(deserialize_with = "since_v2")]
+    pub retained_files: Vec<u8>,
+    /// The serials of the earlier rows of all those files.
+    #[serde(deserialize_with = "since_v2")]
+    pub claimed: Vec<Range<u64>>,
 }
 
 /// What the listing of a run has resolved. Later runs keep it, so that all parts have one schema.
@@ -71,7 +121,7 @@ pub struct SourceColumns {
 }
 
 /// The table that a run has left, including the rows of earlier runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsSummary {
     /// The number of rows.
     pub rows: u64,
@@ -79,6 +129,50 @@ pub struct PartsSummary {
     pub errors: u64,
     /// See [`PartFile::fingerprint`].
     pub fingerprint: Digest,
+    /// Set if the run has completed.
+    #[serde(default, deserialize_with = "since_v2")]
+    pub run: Option<Box<RunSummary>>,
+}
+
+/// What a completed run has done to its table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunSummary {
+    /// The number of its new results and error rows.
+    pub computed: u64,
+    /// The number of inputs whose earlier result is up to date.
+    pub unchanged: u64,
+    /// The number of results that it has moved to `_removed/`.
+    pub removed: u64,
+    /// Its error rows.
+    pub errors: Tally,
+    /// The earlier results that stay because their inputs could not be examined or read.
+    pub stale: Tally,
+}
+
+impl RunSummary {
+    /// Returns the number of rows that belong to its dataset. `--append` has kept any others.
+    pub fn current_rows(&self) -> u64 {
+        self.computed + self.unchanged + self.stale.total()
+    }
+}
+
+impl PartsSummary {
+    /// Says why a completed run counts as failed: it has not read or confirmed any result.
+    pub fn failure(&self) -> Option<String> {
+        let run = self.run.as_ref()?;
+        let stale = run.stale.total();
+        if stale > 0 && stale + self.errors == self.rows {
+            let reason = "all results of the table are stale, because none of their inputs could be \
+                          read. No result is lost: restore the dataset, and run the command again";
+            return Some(reason.into());
+        }
+        if run.current_rows() == 0 {
+            return Some(
+                "the dataset has no images: check the path, and any mount below it".into(),
+            );
+        }
+        None
+    }
 }
 
 /// A part, as a listing of its destination shows it.
@@ -91,15 +185,15 @@ pub struct PartFile {
 }
 
 impl PartFile {
-    /// Identifies a table by its sorted `parts`. A part is rewritten only to remove rows or to change
-    /// its schema, which changes its size.
+    /// Identifies a table by its sorted `parts`. A part is rewritten only to add or remove rows, or to
+    /// change its schema, which changes its size.
     pub fn fingerprint(parts: &[PartFile]) -> Digest {
         Digest::of(&encode(&parts))
     }
 }
 
 /// How far a job has come with its parts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsProgress {
     /// Whether a writer has accepted the destination. No work starts before that.
     pub is_open: bool,
@@ -110,9 +204,14 @@ pub struct PartsProgress {
 }
 
 impl PartsProgress {
-    /// Returns the number of rows whose inputs a completed job with `computed` rows has not found.
-    pub fn vanished(&self, computed: u64) -> u64 {
-        self.table.map_or(0, |table| table.rows.saturating_sub(computed + self.unchanged))
+    /// Returns the number of rows that `--append` has kept although their inputs have vanished.
+    pub fn vanished(&self) -> Option<u64> {
+        Some(self.table.as_ref()?.rows.saturating_sub(self.run()?.current_rows()))
+    }
+
+    /// Returns what the run has done, once it has completed.
+    pub fn run(&self) -> Option<&RunSummary> {
+        self.table.as_ref()?.run.as_deref()
     }
 }
 
@@ -190,12 +289,39 @@ pub struct LookupReply {
 }
 
 /// What the earlier runs have for one input or shard.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// The number of rows that stand for it. If there are none, it must be computed.
-    pub current_rows: u64,
-    /// For the entry of a list, the serial of the row that it keeps or replaces.
-    pub claimed: Option<u64>,
-    /// Whether there are rows with its key, of whatever revision.
-    pub is_known: bool,
+    /// How it compares with its rows.
+    pub state: InputState,
+    /// The serials of the rows that it keeps or replaces. A row that nothing claims has vanished.
+    pub claimed: Range<u64>,
+}
+
+/// How an input compares with its earlier row. It is computed unless its variant says otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InputState {
+    /// The row is up to date, so the job leaves the input out.
+    Unchanged,
+    /// The result is up to date, and gets the input's new name, true label and kept values.
+    Retained,
+    /// There is no row.
+    New,
+    /// The row is an error.
+    Failed,
+    /// The image or its shard has another version.
+    Changed,
+    /// One of the two versions is not known.
+    Unknown,
+}
+
+impl InputState {
+    /// Says why an input that the table knows is computed again.
+    pub fn reason_to_repeat(self) -> Option<&'static str> {
+        match self {
+            InputState::Unchanged | InputState::Retained | InputState::New => None,
+            InputState::Failed => Some("its row is an error"),
+            InputState::Changed => Some("its file has changed in size, time, ETag or digest"),
+            InputState::Unknown => Some("its size and time are unknown, now or in the earlier run"),
+        }
+    }
 }

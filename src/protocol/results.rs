@@ -81,7 +81,7 @@ impl Row {
 }
 
 impl Stored for Vec<Row> {
-    const FORMAT: StoredFormat = StoredFormat { name: "segment of rows", tag: *b"row", version: 1 };
+    const FORMAT: StoredFormat = StoredFormat { name: "segment of rows", tag: *b"row" };
 }
 
 /// Where the files of a job's rows were.
@@ -127,5 +127,5 @@ pub struct ResultSummary {
 }
 
 impl Stored for ResultSummary {
-    const FORMAT: StoredFormat = StoredFormat { name: "job summary", tag: *b"job", version: 1 };
+    const FORMAT: StoredFormat = StoredFormat { name: "job summary", tag: *b"job" };
 }

@@ -4,20 +4,51 @@
 //! bincode. Bincode identifies fields and variants by position, so any change to a type inside a
 //! stored value needs a new version. `src/FORMATS.md` describes the steps.
 
-use serde::Serialize;
+use std::cell::Cell;
+
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::frame::{WireError, decode_large, encode};
 
-/// Identifies a kind of stored value, and the layout that this version of the program writes.
+/// The layout that this program writes. The formats share their types, and so their version.
+pub const VERSION: u8 = 2;
+
+thread_local! {
+    /// The argument of [`decode_version`], for which serde has no parameter.
+    static DECODED_VERSION: Cell<u8> = const { Cell::new(VERSION) };
+}
+
+/// Decodes a value that was stored in the layout `version`.
+///
+/// # Errors
+/// It does not have that layout.
+pub fn decode_version<T: DeserializeOwned>(version: u8, body: &[u8]) -> Result<T, WireError> {
+    let outer = DECODED_VERSION.replace(version);
+    let value = decode_large(body);
+    DECODED_VERSION.set(outer);
+    value
+}
+
+/// Deserializes a field that version 2 has added. In an older value it has its default.
+///
+/// # Errors
+/// Those of the field's type.
+pub fn since_v2<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+where
+    T: Deserialize<'de> + Default,
+    D: Deserializer<'de>,
+{
+    if DECODED_VERSION.get() < 2 { Ok(T::default()) } else { T::deserialize(deserializer) }
+}
+
+/// Identifies a kind of stored value.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFormat {
     /// What messages call it.
     pub name: &'static str,
     /// Its first bytes.
     pub tag: [u8; 3],
-    /// Counts from 1.
-    pub version: u8,
 }
 
 /// Why a stored value cannot be read.
@@ -28,13 +59,12 @@ pub enum FormatError {
     OtherContent(&'static str),
     /// This program does not know its layout.
     #[error(
-        "it is a {} of version {found}, but this program reads version {}: use the release of dlc \
-         that wrote it, or a newer one",
-        .format.name,
-        .format.version
+        "it is a {} of version {found}, but this program reads version {VERSION}: use the release \
+         of dlc that wrote it, or a newer one",
+        .format.name
     )]
     UnknownVersion {
-        /// What this program writes.
+        /// The kind of the value.
         format: StoredFormat,
         /// The version of the value.
         found: u8,
@@ -46,12 +76,12 @@ pub enum FormatError {
 
 /// A value that is kept in the log or in SDFS.
 pub trait Stored: Serialize + DeserializeOwned {
-    /// Its tag and its current version.
+    /// Its name and its tag.
     const FORMAT: StoredFormat;
 
     /// Encodes it in the current version.
     fn to_stored(&self) -> Vec<u8> {
-        encode(&(Self::FORMAT.tag, Self::FORMAT.version, self))
+        encode(&(Self::FORMAT.tag, VERSION, self))
     }
 
     /// Decodes the result of [`Stored::to_stored`], by this or an earlier release.
@@ -60,65 +90,47 @@ pub trait Stored: Serialize + DeserializeOwned {
     /// The bytes are something else, have an unknown version, or are damaged.
     fn from_stored(bytes: &[u8]) -> Result<Self, FormatError> {
         match bytes.strip_prefix(&Self::FORMAT.tag).and_then(<[u8]>::split_first) {
-            Some((version, body)) if *version == Self::FORMAT.version => Ok(decode_large(body)?),
-            Some((version, body)) => Self::migrate(*version, body),
+            Some((&version @ 1..=VERSION, body)) => Ok(decode_version(version, body)?),
+            Some((&found, _)) => Err(FormatError::UnknownVersion { format: Self::FORMAT, found }),
             None => Err(FormatError::OtherContent(Self::FORMAT.name)),
         }
-    }
-
-    /// Converts the body of another version. A format that has had earlier ones overrides this.
-    ///
-    /// # Errors
-    /// The version is unknown, or the body is damaged.
-    fn migrate(version: u8, _body: &[u8]) -> Result<Self, FormatError> {
-        Err(FormatError::UnknownVersion { format: Self::FORMAT, found: version })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde::Deserialize;
-
     use super::*;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Old(u8);
-
-    impl Stored for Old {
-        const FORMAT: StoredFormat = StoredFormat { name: "count", tag: *b"cnt", version: 1 };
+    struct Counts {
+        #[serde(deserialize_with = "since_v2")]
+        new: u8,
+        old: u8,
     }
 
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct New(u64);
-
-    impl Stored for New {
-        const FORMAT: StoredFormat = StoredFormat { version: 2, ..Old::FORMAT };
-
-        fn migrate(version: u8, body: &[u8]) -> Result<New, FormatError> {
-            match version {
-                1 => Ok(New(decode_large::<Old>(body)?.0.into())),
-                found => Err(FormatError::UnknownVersion { format: Self::FORMAT, found }),
-            }
-        }
+    impl Stored for Counts {
+        const FORMAT: StoredFormat = StoredFormat { name: "count", tag: *b"cnt" };
     }
 
     #[test]
-    fn a_newer_release_migrates_a_value() {
-        assert_eq!(Old(7).to_stored(), b"cnt\x01\x07");
-        assert_eq!(New::from_stored(&Old(7).to_stored()).unwrap(), New(7));
+    fn an_older_value_has_the_default_of_a_new_field() {
+        assert_eq!(Counts::from_stored(b"cnt\x01\x07").unwrap(), Counts { new: 0, old: 7 });
+        let counts = Counts { new: 3, old: 7 };
+        assert_eq!(decode_large::<Counts>(&encode(&counts)).unwrap(), counts);
+        assert_eq!(Counts::from_stored(&counts.to_stored()).unwrap(), counts);
     }
 
     #[test]
-    fn an_older_release_names_both_versions() {
-        let error = Old::from_stored(&New(7).to_stored()).unwrap_err().to_string();
-        assert!(error.contains("count of version 2, but this program reads version 1"), "{error}");
+    fn a_newer_value_is_refused_with_both_versions() {
+        let error = Counts::from_stored(b"cnt\x09\x07").unwrap_err().to_string();
+        assert!(error.contains("count of version 9, but this program reads version 2"), "{error}");
     }
 
     #[test]
     fn other_and_truncated_bytes_are_refused() {
         for bytes in [&b""[..], b"cnt", b"abc\x01\x07"] {
-            assert!(matches!(Old::from_stored(bytes), Err(FormatError::OtherContent(_))));
+            assert!(matches!(Counts::from_stored(bytes), Err(FormatError::OtherContent(_))));
         }
-        assert!(matches!(Old::from_stored(b"cnt\x01"), Err(FormatError::Damaged(_))));
+        assert!(matches!(Counts::from_stored(b"cnt\x01"), Err(FormatError::Damaged(_))));
     }
 }

@@ -6,6 +6,7 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::omissions::Tally;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{ResultSummary, Row, page_name, segment_name};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, LoggedPage, LoggedSegment};
 use dlc_protocol::sdfs::UploadedFile;
@@ -82,7 +83,7 @@ impl JobFile {
 
 fn count_errors(rows: &[Row]) -> Tally {
     let mut errors = Tally::default();
-    for row in rows {
+    for row in rows.iter().filter(|row| row.outcome != Outcome::Retained) {
         if let Err(cause) = row.outcome.row() {
             errors.add(cause, &row.file);
         }

@@ -51,7 +51,7 @@ pub mod jobs;
 mod latency;
 mod listing;
 pub(crate) mod loaded_models;
-mod lookup;
+pub mod lookup;
 mod losses;
 mod pages;
 mod prefixes;

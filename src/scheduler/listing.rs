@@ -467,6 +467,10 @@ impl Scheduler {
         let evidence = match page.failure {
             Some(failure) if failure.has_reached_store => Evidence::SourceWorks,
             _ if listing.source.witnesses.iter().all(Vec::is_empty) => Evidence::NeverRead,
+            // A repeated run has not read its witnesses, so they may never have been readable.
+            _ if listing.source.selection.is_repeated() && job.controls.is_empty() => {
+                Evidence::NeverRead
+            }
             _ => Evidence::Inconclusive,
         };
         files.lister.handle_page(&Attempt { now, job, node, evidence, readers }, asked.id, page);

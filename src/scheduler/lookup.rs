@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use dlc_protocol::listing::{CursorId, ListedPage};
-use dlc_protocol::parts::{IdentityKind, LookupReply, LookupRequest, Verdict};
+use dlc_protocol::parts::{
+    IdentityKind, InputState, LookupReply, LookupRequest, Verdict, without_signature,
+};
 use dlc_protocol::types::{Digest, JobId, Time};
 use rangemap::RangeSet;
 
@@ -57,23 +59,36 @@ impl Lookup {
     /// Removes the inputs and the shards that have their rows from `page`, and counts them.
     pub(crate) fn apply(self, page: &mut ListedPage) {
         let verdicts = self.verdicts.unwrap_or_default();
-        let claimed = verdicts.iter().filter_map(|verdict| verdict.claimed);
-        let claimed = RangeSet::from_iter(claimed.map(|serial| serial..serial + 1));
-        page.findings.claimed = claimed.into_iter().collect();
-        page.findings.unchanged = verdicts.iter().map(|verdict| verdict.current_rows).sum();
-        let mut verdicts = verdicts.into_iter();
-        page.files.retain_mut(|file| {
-            let Some(identity) = &mut file.identity else { return true };
-            let verdict = verdicts.next().unwrap_or_default();
-            identity.number = verdict.claimed.unwrap_or(identity.number);
-            if identity.kind == IdentityKind::Shard {
-                identity.kind = IdentityKind::Fault;
-                return verdict.is_known;
-            }
-            verdict.current_rows == 0
-        });
-        page.findings
-            .shards
-            .retain(|_| verdicts.next().is_none_or(|verdict| verdict.current_rows == 0));
+        apply_verdicts(self.request.job, &verdicts, page);
     }
+}
+
+/// Leaves in `page` what `job` has to compute or to tell its writer, and records the rest in its
+/// findings. `verdicts` are those of its inputs, and then of its shards.
+pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
+    let mut claims = RangeSet::new();
+    for Verdict { state, claimed } in verdicts.iter().filter(|verdict| !verdict.claimed.is_empty())
+    {
+        claims.insert(claimed.clone());
+        if *state == InputState::Unchanged {
+            page.findings.unchanged += claimed.end - claimed.start;
+        }
+    }
+    page.findings.claimed = claims.into_iter().collect();
+    let mut verdicts = verdicts.iter();
+    page.files.retain_mut(|file| {
+        let Some(identity) = &mut file.identity else { return true };
+        let Some(Verdict { state, claimed }) = verdicts.next() else { return true };
+        // The writer finds any other row by its key, but the occurrences of an entry share theirs.
+        if identity.kind == IdentityKind::Entry {
+            identity.number = claimed.start;
+        }
+        if let Some(reason) = state.reason_to_repeat() {
+            log::debug!("job {job} computes {} again: {reason}", without_signature(&file.key));
+        }
+        file.is_retained |= *state == InputState::Retained;
+        *state != InputState::Unchanged
+    });
+    let is_needed = |verdict: &Verdict| verdict.state != InputState::Unchanged;
+    page.findings.shards.retain(|_| verdicts.next().is_none_or(is_needed));
 }

@@ -3,6 +3,9 @@
 //! Only inputs of open pages are assigned. A page closes when its rows are sealed, so a job whose
 //! segments cannot be stored soon stops (backpressure). The pages of a shared directory must be
 //! loaded from SDFS before they open.
+//!
+//! In a job with parts, the listing *settles* the outcome of some inputs. Their rows are sealed before
+//! their page opens, so no task ever gets them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,37 +16,48 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::InputRef;
 use dlc_protocol::staging::StagedId;
+use rangemap::RangeSet;
 
 use crate::jobs::{Inputs, Job};
 
 /// No further page opens once the open ones have this many inputs.
 const OPEN_INPUTS_MAX: usize = 8 * PAGE_INPUTS_MAX;
 
-/// The loaded pages of one job, by their first inputs.
+/// The loaded pages of one job.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Pages(BTreeMap<u32, Arc<[ListedFile]>>);
+pub(crate) struct Pages {
+    /// By their first inputs.
+    loaded: BTreeMap<u32, Arc<[ListedFile]>>,
+    /// Their settled inputs.
+    settled: RangeSet<u32>,
+}
 
 impl Pages {
     /// Adds a page, unless it does not match the job's record of it.
     pub(crate) fn insert(&mut self, job: &Job, first: u32, files: Arc<[ListedFile]>) -> bool {
         let is_valid = job.page_of(first) == (first..first + files.len() as u32);
         if is_valid {
-            self.0.insert(first, files);
+            let settled =
+                (first..).zip(&*files).filter(|(_, file)| file.settled_outcome().is_some());
+            self.settled.extend(settled.map(|(input, _)| input..input + 1));
+            self.loaded.insert(first, files);
         }
         is_valid
     }
 
     /// Drops the pages whose rows are all sealed.
     pub(crate) fn drop_sealed(&mut self, job: &Job) {
-        let Some(&last) = self.0.keys().next_back() else { return };
+        let Some(&last) = self.loaded.keys().next_back() else { return };
         let open = job.open_pages().map(|page| page.start).take_while(|first| *first <= last);
         let open: Vec<u32> = open.collect();
-        self.0.retain(|first, _| open.contains(first));
+        for (first, files) in self.loaded.extract_if(.., |first, _| !open.contains(first)) {
+            self.settled.remove(first..first + files.len() as u32);
+        }
     }
 
     /// Returns whether the names of the inputs of `page` are known.
     pub(crate) fn has(&self, job: &Job, page: &Range<u32>) -> bool {
-        job.inputs.listing().is_none() || self.0.contains_key(&page.start)
+        job.inputs.listing().is_none() || self.loaded.contains_key(&page.start)
     }
 
     /// Returns the index before which every input is sealed or in an open page.
@@ -51,8 +65,38 @@ impl Pages {
         if job.awaits_destination() {
             return 0;
         }
-        let closed = with_room(job).find(|(page, has_room)| !has_room || !self.has(job, page));
+        let closed = with_room(job).find(|(page, has_room)| {
+            !has_room || !self.has(job, page) || self.lacks_settled_rows(job, page)
+        });
         closed.map_or(job.total as u32, |(page, _)| page.start)
+    }
+
+    /// Returns a page that waits for the rows of its settled inputs.
+    pub(crate) fn next_to_settle(&self, job: &Job) -> Option<Range<u32>> {
+        let upcoming = with_room(job).take_while(|(_, has_room)| *has_room);
+        upcoming.map(|(page, _)| page).find(|page| self.lacks_settled_rows(job, page))
+    }
+
+    fn settled<'a>(&'a self, job: &'a Job) -> &'a RangeSet<u32> {
+        job.inputs.stored().map_or(&self.settled, |list| &list.retained)
+    }
+
+    fn lacks_settled_rows(&self, job: &Job, page: &Range<u32>) -> bool {
+        self.settled(job).overlapping(page).any(|inputs| {
+            job.next_without_row(inputs.start.max(page.start)) < inputs.end.min(page.end)
+        })
+    }
+
+    /// Iterates over the rows that the settled inputs of `page` still lack.
+    pub(crate) fn settled_rows(&self, job: &Job, page: Range<u32>) -> impl Iterator<Item = Row> {
+        let inputs = page.filter(|input| self.settled(job).contains(input) && !job.has_row(*input));
+        inputs.filter_map(|input| {
+            let outcome = match job.inputs {
+                Inputs::Listed(_) => self.listed(input).settled_outcome()?,
+                _ => Outcome::Retained,
+            };
+            Some(self.row(job, input, outcome))
+        })
     }
 
     /// Returns a page to load: one with logged rows, or one that tasks will soon reach.
@@ -69,7 +113,7 @@ impl Pages {
     /// # Panics
     /// If its page is not loaded.
     fn listed(&self, input: u32) -> &ListedFile {
-        let (first, files) = self.0.range(..=input).next_back().expect("the page is loaded");
+        let (first, files) = self.loaded.range(..=input).next_back().expect("the page is loaded");
         &files[(input - first) as usize]
     }
 

@@ -148,7 +148,7 @@ impl Scheduler {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         outcomes
             .retain(|(input, outcome)| active.accept(&attempt, task.inputs.len(), *input, outcome));
-        outcomes.into_iter().map(|(input, outcome)| (input, give_up(outcome))).collect()
+        outcomes.into_iter().map(|(input, outcome)| (input, give_up(job, outcome))).collect()
     }
 
     /// Ends the task of `node` without a result.
@@ -259,7 +259,7 @@ impl ActiveJob {
                 self.backlog.set_aside(input);
                 self.blame.handle_failure(attempt, input)
             }
-            Outcome::Postponed(_) => {
+            Outcome::Postponed(_) | Outcome::Retained => {
                 self.backlog.set_aside(input);
                 self.blame.handle_postponed(input);
                 false
@@ -283,10 +283,11 @@ fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
     previous.is_some_and(|previous| status.token < previous.token || superseded)
 }
 
-/// Turns an input that has stayed unreadable into an error row.
-fn give_up(outcome: Outcome) -> Outcome {
+/// Turns an input that has stayed unreadable into an error row. A job with parts leaves that to its
+/// writer, which knows whether the input has an earlier result.
+fn give_up(job: &Job, outcome: Outcome) -> Outcome {
     match outcome {
-        Outcome::Unavailable(reason) => Outcome::Error(reason),
+        Outcome::Unavailable(reason) if job.writing.is_none() => Outcome::Error(reason),
         outcome => outcome,
     }
 }

@@ -123,6 +123,7 @@ impl Scheduler {
                 let delay = seal_delay(job, jobs.uptime);
                 let is_overdue = |buffered_at| timer.has_passed(now, buffered_at + delay);
                 let content = logged_segment(job, &files.pages)
+                    .or_else(|| settled_segment(job, &files.pages))
                     .or_else(|| buffered_segment(job, &files.pages, active?, is_overdue))
                     .or_else(|| summary(job, &files.losses));
                 if let Some(content) = content {
@@ -219,6 +220,16 @@ fn logged_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     })
 }
 
+/// Returns the rows that need no task, from the first page that lacks some.
+fn settled_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
+    if job.cancelled {
+        return None;
+    }
+    let page = pages.next_to_settle(job)?;
+    let rows = take_bytes(pages.settled_rows(job, page.clone()), SEGMENT_BYTES_MAX);
+    Some(JobFileContent::Segment { page: page.start, rows })
+}
+
 /// Returns the large rows in the page of the oldest one, if that `is_overdue`, the buffer holds
 /// a whole segment, or no more rows can come.
 fn buffered_segment(
@@ -246,7 +257,7 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
     if !job.may_end() || (losses.has_lost_segment(job) && !job.cancelled) {
         return None;
     }
-    let table = job.writing.as_ref().and_then(|writing| writing.table);
+    let table = job.writing.as_ref().and_then(|writing| writing.table.clone());
     Some(JobFileContent::Summary(Box::new(ResultSummary {
         job: job.id,
         spec: job.spec.clone(),
@@ -254,7 +265,7 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
         labelled_files: job.inputs.labelled_files(),
         location: job.inputs.location()?,
         rows: if job.writing.is_some() {
-            table.map_or(0, |table| table.rows)
+            table.as_ref().map_or(0, |table| table.rows)
         } else {
             job.row_count
         },

@@ -92,7 +92,9 @@ impl<'a> Situation<'a> {
         let written = Vec::from_iter(written.copied());
         match (&status.activity, &status.opened) {
             (WriterActivity::Refused(reason), _) => Some(self.give_up(reason)),
-            (WriterActivity::Closed(table), _) => Some(self.log(WriterEvent::Closed(*table))),
+            (WriterActivity::Closed(table), _) => {
+                Some(self.log(WriterEvent::Closed(table.clone())))
+            }
             (_, Some(opened)) if self.job.awaits_destination() => {
                 Some(self.log(WriterEvent::Opened(opened.clone())))
             }

@@ -1,13 +1,14 @@
 //! Decides whether a job may write to its destination, and acquires the lease. A destination that is
 //! refused is not changed.
 
+use dlc_protocol::model::HubCommit;
 use dlc_protocol::parts::{DestinationFile, PartFile};
 use dlc_protocol::types::Time;
 
 use crate::contents::{Contents, IfForeign};
-use crate::environment::Environment;
+use crate::environment::{Environment, Storage, StorageError};
 use crate::error::WriteError;
-use crate::lease::{LEASE_TIME, Lease, LeaseRecord};
+use crate::lease::{LEASE_TIME, Lease, LeaseRecord, Removals};
 use crate::manifest::{Manifest, VERSION};
 use crate::orders::WriterOrders;
 use crate::settings::Settings;
@@ -50,7 +51,7 @@ impl Admission {
         let contents = Contents::list(storage, "", if_foreign)?;
         let manifest =
             contents.has_manifest.then(|| Manifest::read(storage)).transpose()?.flatten();
-        if let Some(manifest) = manifest.as_ref().filter(|manifest| manifest.version != VERSION) {
+        if let Some(manifest) = manifest.as_ref().filter(|manifest| manifest.version > VERSION) {
             return Err(WriteError::UnknownVersion(manifest.version));
         }
         if let Some(name) = contents.foreign.clone().filter(|_| if_foreign == IfForeign::Stop) {
@@ -63,10 +64,13 @@ impl Admission {
             Some(_) if orders.first_epoch.is_some() => return Err(WriteError::TakenOver),
             None if orders.first_epoch.is_some() => return Err(WriteError::LeaseMissing),
             latest => {
-                check_settings(&contents.parts, &record.settings, latest.as_ref())?;
                 if contents.has_manifest && manifest.is_none() {
                     return Err(WriteError::Foreign(DestinationFile::Manifest.to_string()));
                 }
+                if let Some(settings) = recorded_settings(storage, &contents)? {
+                    record.settings = settings.continued(&orders.spec, &orders.parts)?;
+                }
+                check_tags(&contents.parts, &record.settings)?;
                 if let Some(held) = latest.filter(|latest| !latest.is_released)
                     && !self.has_expired(now, &held)?
                 {
@@ -109,6 +113,8 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
         is_confirmed: false,
         is_released: false,
         table: None,
+        removed: Removals::default(),
+        summary: None,
         settings: Settings::new(&orders.spec, &orders.parts),
     }
 }
@@ -129,16 +135,35 @@ fn succeed(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, 
     })
 }
 
-/// Fails if one of `parts` was computed with other settings. The `latest` lease may say with which.
-pub(crate) fn check_settings(
-    parts: &[PartFile],
-    settings: &Settings,
-    latest: Option<&LeaseRecord>,
-) -> Result<(), WriteError> {
+/// Returns the settings of the rows in a destination, if it has any.
+fn recorded_settings(
+    storage: &dyn Storage,
+    contents: &Contents,
+) -> Result<Option<Settings>, StorageError> {
+    if contents.parts.is_empty() {
+        return Ok(None);
+    }
+    Ok(match LeaseRecord::read_latest(storage, &contents.leases)? {
+        Some(lease) => Some(lease.settings),
+        None if contents.has_manifest => {
+            Manifest::read(storage)?.and_then(|manifest| manifest.settings)
+        }
+        None => None,
+    })
+}
+
+/// Returns the commit of the hub model with which a table was computed. May block.
+///
+/// # Errors
+/// The destination is missing, or its storage fails.
+pub fn recorded_commit(storage: &dyn Storage) -> Result<Option<HubCommit>, StorageError> {
+    let contents = Contents::list(storage, "", IfForeign::Stop)?;
+    Ok(recorded_settings(storage, &contents)?.and_then(|settings| settings.recipe.commit))
+}
+
+/// Fails if one of `parts` belongs to a table with other settings.
+pub(crate) fn check_tags(parts: &[PartFile], settings: &Settings) -> Result<(), WriteError> {
     let tag = settings.tag();
-    let Some(other) = parts.iter().find(|part| part.name.tag != tag) else { return Ok(()) };
-    let known = latest.map(|lease| &lease.settings).filter(|known| known.tag() == other.name.tag);
-    let difference = known.and_then(|known| known.describe_difference(settings));
-    let unknown = || format!("another model or other options ({})", other.name);
-    Err(WriteError::OtherSettings(difference.unwrap_or_else(unknown)))
+    let other = parts.iter().find(|part| part.name.tag != tag);
+    other.map_or(Ok(()), |part| Err(WriteError::UnknownPart(part.name)))
 }

@@ -23,6 +23,8 @@ pub(crate) struct Contents {
     pub(crate) leases: Vec<u32>,
     /// Each with the epoch of its writer.
     pub(crate) staged: Vec<(u32, DestinationFile)>,
+    /// Likewise.
+    pub(crate) notes: Vec<(u32, DestinationFile)>,
     pub(crate) has_manifest: bool,
     /// The name of a foreign file.
     pub(crate) foreign: Option<String>,
@@ -46,6 +48,7 @@ impl Contents {
         contents.parts.dedup();
         contents.leases.sort();
         contents.staged.sort();
+        contents.notes.sort();
         Ok(contents)
     }
 
@@ -57,6 +60,12 @@ impl Contents {
             Some((file @ DestinationFile::Staged { epoch, .. }, _)) => {
                 self.staged.push((epoch, file))
             }
+            Some((file @ DestinationFile::Notes { epoch, .. }, _)) => {
+                self.notes.push((epoch, file))
+            }
+            // That directory belongs to the user, whatever is in it.
+            Some((DestinationFile::Removed { .. }, _)) => {}
+            None if name.split('/').next() == Some(DestinationFile::REMOVED_DIRECTORY) => {}
             // File systems and file managers make these, and no reader takes them for rows.
             None if name.starts_with('.') || name == "lost+found" => {}
             None => self.foreign = Some(name),

@@ -1,126 +1,236 @@
-//! Looks up inputs among the rows of earlier runs. It takes 42 bytes per row.
+//! Looks up inputs among the rows of earlier runs. It takes 66 bytes for each file or entry of a list,
+//! and a few ranges for each shard.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use dlc_protocol::parts::{Identity, IdentityKind, Verdict};
+use dlc_protocol::parts::{Identity, IdentityKind, InputState, Verdict};
 use rangemap::RangeSet;
 
-use crate::part::IndexedRow;
-use crate::table::{Part, find_current};
+use crate::index::{ShardId, Span};
+use crate::settings::Settings;
+use crate::table::{Table, covers, range_set};
 
 /// The average number of rows per bucket.
 const BUCKET_ROWS: usize = 4;
+/// An entry looks for a result to copy among this many rows with its address.
+const DONORS_MAX: usize = 64;
 
-/// The current rows of the earlier runs, without faults.
+/// The rows that a table had when a run began.
 pub struct EarlierRows {
-    /// Sorted by key, [`class`] and number.
-    rows: Vec<IndexedRow>,
+    /// Those of files and entries, sorted by key and [`class`].
+    rows: Vec<Span>,
     /// Where each bucket begins, and where the last one ends. Keys are hashes, so equal ranges of
     /// them have about as many rows, and a search in one misses the processor's cache only twice.
     starts: Vec<usize>,
+    /// The serials of all rows with a result.
+    pub(crate) results: RangeSet<u64>,
+    /// The serials of all error rows.
+    errors: RangeSet<u64>,
+    /// The revisions of each shard that have rows.
+    shards: BTreeMap<ShardId, BTreeSet<u64>>,
+    /// The serials of the last members of shards.
+    last_members: BTreeSet<u64>,
+    is_appending: bool,
+    /// The variant of the run's files and shards.
+    root_index: u64,
+}
+
+impl fmt::Debug for EarlierRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} earlier rows and {} shards", self.rows.len(), self.shards.len())
+    }
 }
 
 fn bucket_of(identity: &Identity, buckets: usize) -> usize {
     ((u128::from(identity.key[0]) * buckets as u128) >> u64::BITS) as usize
 }
 
-impl fmt::Debug for EarlierRows {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} earlier rows", self.rows.len())
-    }
-}
-
-/// Rows with the same key and class are interchangeable, if they are entries of a list.
-fn class(row: &IndexedRow) -> (u64, bool) {
-    (row.identity.revision, row.is_error)
+/// Rows with the same key and class are interchangeable.
+fn class(row: &Span) -> (bool, u64, u64) {
+    (row.is_error, row.first.variant, row.first.revision)
 }
 
 /// Returns those of `rows` whose `sort_key` equals `wanted`.
-fn equal_range<K: Ord>(
-    rows: &[IndexedRow],
-    wanted: K,
-    sort_key: impl Fn(&IndexedRow) -> K,
-) -> &[IndexedRow] {
+fn equal_range<K: Ord>(rows: &[Span], wanted: K, sort_key: impl Fn(&Span) -> K) -> &[Span] {
     let rest = &rows[rows.partition_point(|row| sort_key(row) < wanted)..];
     &rest[..rest.partition_point(|row| sort_key(row) == wanted)]
 }
 
+fn unclaimed(state: InputState) -> Verdict {
+    Verdict { state, claimed: Identity::UNKNOWN..Identity::UNKNOWN }
+}
+
 impl EarlierRows {
-    pub(crate) fn new(parts: &[Part]) -> EarlierRows {
-        let all = parts.iter().flat_map(|part| &part.index.rows);
-        let current = all.zip(find_current(parts).into_iter().flatten());
-        let mut rows = Vec::with_capacity(parts.iter().map(Part::rows).sum());
-        rows.extend(current.filter_map(|(row, is_current)| is_current.then_some(*row)));
-        rows.retain(|row| row.identity.kind != IdentityKind::Fault);
-        rows.sort_unstable_by_key(|row| (row.identity.key, class(row), row.identity.number));
+    /// No part before `first_epoch` may have a row that another one of them replaces.
+    pub(crate) fn new(table: &Table, first_epoch: u32, settings: &Settings) -> EarlierRows {
+        let (earlier, own) = table.split(first_epoch);
+        let spans = || earlier.iter().flat_map(|part| &part.index.spans);
+        let mut rows = Vec::new();
+        let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
+        for span in spans().filter(|span| !span.first.kind.is_fault()) {
+            match span.shard() {
+                Some(shard) => drop(shards.entry(shard).or_default().insert(span.first.revision)),
+                None => rows.push(*span),
+            }
+        }
+        // A file that a previous writer of this run has written must get the same serial again.
+        let written = own.iter().flat_map(|part| &part.index.spans);
+        rows.extend(written.filter(|span| span.first.kind == IdentityKind::File));
+        rows.sort_unstable_by_key(|row| (row.first.key, class(row), row.first.number));
         let buckets = rows.len() / BUCKET_ROWS + 1;
         let mut starts = Vec::with_capacity(buckets + 1);
         for (index, row) in rows.iter().enumerate() {
-            starts.resize(bucket_of(&row.identity, buckets) + 1, index);
+            starts.resize(bucket_of(&row.first, buckets) + 1, index);
         }
         starts.resize(buckets + 1, rows.len());
-        EarlierRows { rows, starts }
+        let last_members = spans().filter(|span| span.first.kind == IdentityKind::LastMember);
+        EarlierRows {
+            rows,
+            starts,
+            results: range_set(spans().filter(|span| !span.is_error).map(Span::serials)),
+            errors: range_set(spans().filter(|span| span.is_error).map(Span::serials)),
+            shards,
+            last_members: last_members.map(|span| span.first.serial()).collect(),
+            is_appending: settings.append,
+            root_index: settings.root_index as u64,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.results.is_empty() && self.errors.is_empty()
     }
 
     /// Judges the inputs of one page. `claimed` has the serials that earlier pages have claimed.
     pub fn lookup(&self, identities: &[Identity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
-        let mut claims = Claims { earlier: claimed, own: RangeSet::new() };
-        identities.iter().map(|identity| self.judge(identity, &mut claims)).collect()
+        let mut claims = Claims { earlier: claimed, own: BTreeSet::new(), taken: BTreeMap::new() };
+        let judge = |input: Identity| match input.kind {
+            IdentityKind::File => self.lookup_file(input),
+            IdentityKind::Entry => self.lookup_entry(&input, &mut claims),
+            IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
+            IdentityKind::Shard => self.lookup_shard(&input),
+            IdentityKind::Invalid | IdentityKind::Doubt | IdentityKind::Gap => {
+                unclaimed(InputState::New)
+            }
+        };
+        identities.iter().map(|identity| self.below_root(*identity)).map(judge).collect()
     }
 
-    /// Returns whether a file has a row that need not be computed again.
-    pub fn has_row(&self, file: &Identity) -> bool {
-        self.lookup(std::slice::from_ref(file), &RangeSet::new())[0].current_rows > 0
+    /// Judges a file, which a dataset has only once.
+    pub fn lookup_file(&self, file: Identity) -> Verdict {
+        let row = self.with_key(&file).iter().find(|row| row.first.variant == self.root_index);
+        row.map_or(unclaimed(InputState::New), |row| compare(&file, row))
     }
 
-    fn judge(&self, identity: &Identity, claims: &mut Claims) -> Verdict {
-        let bucket = bucket_of(identity, self.starts.len() - 1);
+    /// Gives an input the variant of the run's root. An entry has an absolute address, and needs none.
+    pub(crate) fn below_root(&self, input: Identity) -> Identity {
+        match input.kind {
+            IdentityKind::Entry => input,
+            _ => Identity { variant: self.root_index, ..input },
+        }
+    }
+
+    /// Returns the serial of a result for the same image as that of `entry`.
+    pub(crate) fn find_donor(&self, entry: &Identity) -> Option<u64> {
+        let mut rows = self.with_key(entry).iter().take(DONORS_MAX);
+        let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
+        Some(row.first.number)
+    }
+
+    fn with_key(&self, input: &Identity) -> &[Span] {
+        let bucket = bucket_of(input, self.starts.len() - 1);
         let bucket = &self.rows[self.starts[bucket]..self.starts[bucket + 1]];
-        let all = equal_range(bucket, identity.key, |row| row.identity.key);
-        let is_known = !all.is_empty();
-        let usable = match identity.revision {
-            Identity::UNKNOWN_REVISION => &[],
-            revision => equal_range(all, (revision, false), class),
-        };
-        let current_rows = match identity.kind {
-            IdentityKind::File | IdentityKind::Member | IdentityKind::LastMember => {
-                equal_range(usable, identity.number, |row| row.identity.number).len()
+        equal_range(bucket, input.key, |row| row.first.key)
+    }
+
+    /// Each occurrence of an address claims the most similar row that is still free.
+    fn lookup_entry(&self, entry: &Identity, claims: &mut Claims) -> Verdict {
+        let all = self.with_key(entry);
+        let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
+        let with_same_values = |rows| equal_range(rows, entry.variant, |row| row.first.variant);
+        let candidates = [
+            equal_range(results, (false, entry.variant, entry.revision), class),
+            with_same_values(results),
+            // With `--append`, other kept values add a row instead of changing one.
+            if self.is_appending { &[] } else { results },
+            with_same_values(errors),
+        ];
+        match candidates.into_iter().find_map(|rows| claims.take(rows)) {
+            Some(row) => compare(entry, row),
+            None if self.is_appending && self.find_donor(entry).is_some() => {
+                unclaimed(InputState::Retained)
             }
-            IdentityKind::Shard if is_whole_shard(usable) => usable.len(),
-            IdentityKind::Shard | IdentityKind::Fault => 0,
-            IdentityKind::Entry => {
-                if let Some(serial) = claims.take(usable) {
-                    return Verdict { current_rows: 1, claimed: Some(serial), is_known };
-                }
-                let mut classes = all.chunk_by(|a, b| class(a) == class(b));
-                let claimed = classes.find_map(|rows| claims.take(rows));
-                return Verdict { current_rows: 0, claimed, is_known };
+            None => unclaimed(InputState::New),
+        }
+    }
+
+    fn lookup_member(&self, member: &Identity) -> Verdict {
+        let serial = member.serial();
+        let mut revisions = self.shards.get(&(member.key, member.variant)).into_iter().flatten();
+        if self.results.contains(&serial) {
+            Verdict { state: InputState::Unchanged, claimed: serial..serial + 1 }
+        } else if self.errors.contains(&serial) {
+            unclaimed(InputState::Failed)
+        } else if revisions.any(|revision| *revision != member.revision) {
+            unclaimed(InputState::Changed)
+        } else {
+            unclaimed(InputState::New)
+        }
+    }
+
+    /// A shard need not be read if it has a result at every position up to its last member.
+    fn lookup_shard(&self, shard: &Identity) -> Verdict {
+        let first = shard.serial();
+        match self.last_members.range(first..).next().map(|last| first..last + 1) {
+            Some(claimed) if covers(&self.results, &claimed) => {
+                Verdict { state: InputState::Unchanged, claimed }
             }
-        };
-        Verdict { current_rows: current_rows as u64, claimed: None, is_known }
+            _ => unclaimed(InputState::New),
+        }
     }
 }
 
-/// Returns whether `members` has every position up to the last one of its shard.
-fn is_whole_shard(members: &[IndexedRow]) -> bool {
-    members.last().is_some_and(|IndexedRow { identity, .. }| {
-        identity.kind == IdentityKind::LastMember && identity.number == members.len() as u64 - 1
-    })
+/// Compares a file or an entry with the `row` that it claims.
+fn compare(input: &Identity, row: &Span) -> Verdict {
+    let is_same = |new, old| new != Identity::UNKNOWN && new == old;
+    let is_same_row = is_same(input.revision, row.first.revision);
+    let is_same_image = is_same(input.content, row.first.content);
+    let state = if row.is_error {
+        InputState::Failed
+    } else if is_same_row && is_same_image {
+        InputState::Unchanged
+    } else if is_same_row || is_same_image {
+        // A row of release 0.1 has only its revision, and gets its content in this way.
+        InputState::Retained
+    } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
+        InputState::Unknown
+    } else {
+        InputState::Changed
+    };
+    Verdict { state, claimed: row.serials() }
 }
 
+/// The rows that the entries of a run have claimed.
 struct Claims<'a> {
+    /// By earlier pages.
     earlier: &'a RangeSet<u64>,
-    own: RangeSet<u64>,
+    /// By this page.
+    own: BTreeSet<u64>,
+    /// For each slice of rows, by its first serial and its length, how many are known to be claimed.
+    /// A list may name one placeholder image a million times.
+    taken: BTreeMap<(u64, usize), usize>,
 }
 
 impl Claims<'_> {
-    /// Claims the first free one of `rows`, which have one class. The claimed ones thus come first.
-    fn take(&mut self, rows: &[IndexedRow]) -> Option<u64> {
-        let is_claimed = |row: &IndexedRow| {
-            self.earlier.contains(&row.identity.number) || self.own.contains(&row.identity.number)
-        };
-        let serial = rows.get(rows.partition_point(is_claimed))?.identity.number;
-        self.own.insert(serial..serial.checked_add(1)?);
-        Some(serial)
+    /// Claims the first free one of `rows`.
+    fn take<'a>(&mut self, rows: &'a [Span]) -> Option<&'a Span> {
+        let taken = self.taken.entry((rows.first()?.first.number, rows.len())).or_default();
+        while let Some(row) = rows.get(*taken) {
+            *taken += 1;
+            if !self.earlier.contains(&row.first.number) && self.own.insert(row.first.number) {
+                return Some(row);
+            }
+        }
+        None
     }
 }

@@ -27,10 +27,26 @@ pub(crate) enum WriteError {
     )]
     Nested(String),
     #[error(
-        "its rows were computed with {0}: use the same model, options and dataset, or choose \
-         another directory for --out"
+        "its rows were computed with {0}: use the same model and options, or another directory for \
+         --out. With `--allow-change model`, the old rows stay and new ones are added"
     )]
-    OtherSettings(String),
+    OtherModel(String),
+    #[error(
+        "its rows were computed with {0}, and the columns of a table cannot change: use the same \
+         model and options, or another directory for --out"
+    )]
+    OtherColumns(String),
+    #[error(
+        "it has the rows of the dataset {0}, and this one is {1}: use `--append` to keep the rows \
+         of both, `--allow-change dataset` if it replaces the old dataset, or another directory for \
+         --out"
+    )]
+    OtherDataset(String, String),
+    #[error(
+        "{0} was computed with another model, dataset or options, which no manifest describes: \
+         delete it, or choose another directory for --out"
+    )]
+    UnknownPart(PartName),
     #[error(
         "another job is writing there (job {0} of its cluster): wait until it has ended, or choose \
          another directory for --out"
@@ -77,7 +93,10 @@ impl WriteError {
             WriteError::Foreign(_)
             | WriteError::UnknownVersion(_)
             | WriteError::Nested(_)
-            | WriteError::OtherSettings(_)
+            | WriteError::OtherModel(_)
+            | WriteError::OtherColumns(_)
+            | WriteError::OtherDataset(..)
+            | WriteError::UnknownPart(_)
             | WriteError::Busy(_)
             | WriteError::TakenOver
             | WriteError::Damaged(..)

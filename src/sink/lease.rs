@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{DestinationFile, PartsSummary};
+use dlc_protocol::parts::{DestinationFile, PartName, PartsSummary, RunSummary};
 use dlc_protocol::types::Time;
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +49,19 @@ pub(crate) struct LeaseRecord {
     /// Set once the run has ended, so that none of its writers starts again.
     pub(crate) table: Option<PartsSummary>,
     pub(crate) settings: Settings,
+    #[serde(default)]
+    pub(crate) removed: Removals,
+    /// Set once a completed run has made the table follow its dataset.
+    pub(crate) summary: Option<RunSummary>,
+}
+
+/// What a run has copied to `_removed/` so far. A successor neither repeats nor forgets that.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Removals {
+    pub(crate) results: u64,
+    pub(crate) files: u32,
+    /// The part from which the last file has its results.
+    pub(crate) last_part: Option<PartName>,
 }
 
 impl LeaseRecord {
@@ -124,12 +137,17 @@ impl Lease {
         self.actions.extend([Action::Check, Action::Delete(file)]);
     }
 
+    /// Queues the replacement of the lease file with the current record.
+    pub(crate) fn save_record(&mut self) {
+        self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
+    }
+
     /// Queues a renewal if it is due, and returns when the next one is.
     pub(crate) fn renew(&mut self, now: Time) -> Time {
         if self.renew_at <= now {
             self.renew_at = now + RENEWAL_INTERVAL;
             self.record.renewals = self.record.renewals.wrapping_add(1);
-            self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
+            self.save_record();
         }
         self.renew_at
     }
@@ -138,7 +156,7 @@ impl Lease {
     pub(crate) fn release(&mut self, table: Option<PartsSummary>) {
         self.record.is_released = true;
         self.record.table = table;
-        self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
+        self.save_record();
     }
 
     /// Returns whether all queued changes are made.

@@ -7,13 +7,22 @@
 //! |---|---|---|
 //! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index with their identities | [`part`] |
 //! | `_lease-EPOCH.json` | who writes, or has written last | `lease` |
+//! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `notes` |
+//! | `_removed/part-….parquet` | the results of vanished inputs | `unclaimed` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
 //!
-//! # Exactly one row per input (guarantee P20)
+//! # One table (guarantee P20)
 //!
-//! A run only appends parts, so a failure leaves too many rows and never too few. Which rows are
-//! replaced follows from the parts alone (`table`), and the run removes them before it writes the
-//! manifest (`closing`). No writer can add anything after its successor has started (`lease`).
+//! A completed run leaves the table that a first run would write, except that a failure to read never
+//! replaces a result. Each row has a *serial*, and a newer row replaces an older one with the same.
+//!
+//! 1. `admission` compares the `settings`, and acquires the `lease`. No earlier writer can add anything
+//!    after that.
+//! 2. `opening` reads the indexes. Each listed input then *claims* the serial of its `earlier` row,
+//!    and the job's log keeps these claims.
+//! 3. The `session` only appends parts and `notes`, so a failure leaves too many rows and never too few.
+//! 4. `closing` removes the replaced rows (`pruning`). If the job has completed, it also applies the
+//!    notes, judges the `unclaimed` rows (`reconciling`), and joins small parts (`merging`).
 //!
 //! # Driving a writer
 //!
@@ -26,22 +35,33 @@
 mod admission;
 mod closing;
 mod contents;
+mod destination;
 mod earlier;
 mod environment;
 mod error;
+mod index;
 mod lease;
 mod manifest;
+mod merging;
+mod notes;
+mod opening;
 mod orders;
 pub mod part;
+mod pruning;
+mod recipe;
+mod reconciling;
 mod session;
 mod settings;
 mod table;
+mod unclaimed;
+mod v1;
 mod writer;
 
+pub use self::admission::recorded_commit;
 pub use self::contents::list_parts;
 pub use self::earlier::EarlierRows;
 pub use self::environment::{
     Cause, Environment, Listing, Storage, StorageError, StoredFile, TableLayout,
 };
-pub use self::orders::{Goal, RunCounts, WriterOrders};
+pub use self::orders::{Completion, Goal, WriterOrders};
 pub use self::writer::{Writer, WriterReport};

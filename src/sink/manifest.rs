@@ -1,7 +1,7 @@
 //! `_manifest.json`, which tells people and scripts that a table is complete, and what it is.
 //!
-//! A writer reads only whether it is ours and complete, and its version, which covers the whole
-//! destination: the leases, and the names and indexes of the parts. In particular it never follows its names.
+//! A writer reads whether it is ours, its settings if the lease is lost, and its version, which covers
+//! the whole destination. In particular it never follows its names.
 
 use dlc_protocol::parts::DestinationFile;
 use serde::Deserialize;
@@ -9,19 +9,20 @@ use serde_json::{Value, json};
 
 use crate::contents::read_json;
 use crate::environment::{Storage, StorageError};
-use crate::orders::{RunCounts, WriterOrders};
+use crate::lease::LeaseRecord;
 use crate::settings::Settings;
 use crate::table::Table;
 
 const FORMAT: &str = "dlc-parts";
-pub(crate) const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 2;
 
 /// What a writer reads of a manifest.
 #[derive(Deserialize)]
 pub(crate) struct Manifest {
     format: String,
     pub(crate) version: u32,
-    pub(crate) complete: bool,
+    #[serde(flatten)]
+    pub(crate) settings: Option<Settings>,
 }
 
 impl Manifest {
@@ -38,38 +39,40 @@ impl Manifest {
 }
 
 /// Encodes the manifest of a completed run.
-pub(crate) fn complete(orders: &WriterOrders, table: &Table, counts: RunCounts) -> Vec<u8> {
-    let summary = table.summary();
+pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec<u8> {
+    let summary = table.summary(None);
+    let run = record.summary.clone().unwrap_or_default();
     let parts = table.parts.iter();
     let parts =
-        parts.map(|part| json!({ "name": part.file.name.to_string(), "rows": part.rows() }));
+        parts.map(|part| json!({ "name": part.file.name.to_string(), "rows": part.index.rows() }));
     let fields = json!({
         "complete": true,
         "rows": summary.rows,
         "errors": summary.errors,
-        "computed": counts.computed,
-        "unchanged": counts.unchanged,
-        "vanished": summary.rows.saturating_sub(counts.computed + counts.unchanged),
-        "skipped": counts.skipped,
+        "computed": run.computed,
+        "unchanged": run.unchanged,
+        "stale": run.stale.total(),
+        "removed": run.removed,
+        "vanished": summary.rows.saturating_sub(run.current_rows()),
+        "skipped": skipped,
         "parts": Vec::from_iter(parts),
     });
-    encode(orders, fields)
+    encode(record, fields)
 }
 
 /// Encodes what replaces a complete manifest before a run changes the table. A deposed writer could
 /// still delete a manifest, but cannot replace one.
-pub(crate) fn incomplete(orders: &WriterOrders) -> Vec<u8> {
-    encode(orders, json!({ "complete": false }))
+pub(crate) fn incomplete(record: &LeaseRecord) -> Vec<u8> {
+    encode(record, json!({ "complete": false }))
 }
 
-fn encode(orders: &WriterOrders, mut manifest: Value) -> Vec<u8> {
-    let settings = json!(Settings::new(&orders.spec, &orders.parts));
+fn encode(record: &LeaseRecord, mut manifest: Value) -> Vec<u8> {
+    let settings = json!(record.settings);
     for (name, value) in settings.as_object().into_iter().flatten() {
         manifest[name] = value.clone();
     }
     manifest["format"] = json!(FORMAT);
     manifest["version"] = json!(VERSION);
-    manifest["dataset"] = json!(orders.spec.dataset);
-    manifest["job"] = json!(orders.job);
+    manifest["job"] = json!(record.job);
     format!("{manifest:#}\n").into_bytes()
 }

@@ -4,6 +4,7 @@ use dlc_protocol::job::JobSpec;
 use dlc_protocol::parts::{PartsSpec, SourceColumns};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::JobId;
+use rangemap::RangeSet;
 
 /// The complete instructions of a writer. Newer ones replace older ones, which may be skipped.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,23 +28,25 @@ pub struct WriterOrders {
 }
 
 /// What a writer works toward.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Goal {
     /// More segments will come, so it waits for large parts.
     Collect,
     /// It writes the segments at once.
     Flush,
-    /// All rows of the job are in parts. It removes the replaced ones, and writes the manifest.
-    Complete(RunCounts),
+    /// All rows of the job are in parts. It makes the table follow the dataset, and writes the manifest.
+    Complete(Completion),
     /// The job was cancelled or has failed. It keeps what it can, and writes no manifest.
     Abandon,
 }
 
 /// What a completed job has done.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RunCounts {
-    /// The number of its rows.
-    pub computed: u64,
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Completion {
+    /// The number of its rows, including those that only keep an earlier result.
+    pub rows: u64,
+    /// The serials of the earlier rows whose inputs it has listed.
+    pub claimed: RangeSet<u64>,
     /// The number of inputs that had a row already.
     pub unchanged: u64,
     /// The number of listed entries that are no inputs.

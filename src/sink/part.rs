@@ -1,6 +1,6 @@
-//! The index of a part, which says for each row which input it belongs to.
+//! The file of a part, and the place of its [`PartIndex`] in it.
 //!
-//! It lies between the magic number and the first row group, where Parquet readers do not look. So a
+//! The index lies between the magic number and the first row group, where Parquet readers do not look. So a
 //! part and its index appear together, and reading the index needs no Parquet decoder.
 //!
 //! | bytes | content |
@@ -14,8 +14,7 @@
 //! | any | the index, and then the rest of the Parquet file |
 
 use dlc_protocol::listing::ByteRange;
-use dlc_protocol::outcome::{RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_protocol::parts::{DestinationFile, Identity, PartFile, SourceColumns};
+use dlc_protocol::parts::{DestinationFile, PartFile};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::Digest;
 use dlc_protocol::{decode, decode_large, encode};
@@ -23,10 +22,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::environment::{Cause, Environment, Storage, TableLayout};
 use crate::error::WriteError;
+pub use crate::index::PartIndex;
+use crate::v1;
 
 /// No part of ours is larger, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
-const MAGIC: [u8; 8] = *b"dlcpart1";
+const MAGIC: [u8; 8] = *b"dlcpart2";
 const HEADER_START: usize = 4;
 const INDEX_START: usize = HEADER_START + 88;
 
@@ -55,7 +56,7 @@ impl Header {
     fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if header.magic != MAGIC {
+        if ![MAGIC, v1::MAGIC].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
         let is_valid = header.file_bytes == file_bytes
@@ -65,52 +66,13 @@ impl Header {
     }
 
     fn parse_index(&self, bytes: &[u8]) -> Result<PartIndex, DamagedPart> {
-        let is_intact = Digest::of(bytes).0 == self.index_digest;
-        is_intact.then(|| decode_large(bytes).ok()).flatten().ok_or(DamagedPart::Changed)
+        let index = match self.magic {
+            _ if Digest::of(bytes).0 != self.index_digest => None,
+            v1::MAGIC => v1::decode_index(bytes),
+            _ => decode_large(bytes).ok(),
+        };
+        index.filter(PartIndex::is_plausible).ok_or(DamagedPart::Changed)
     }
-}
-
-/// The lengths of some embeddings.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Lengths {
-    #[default]
-    None,
-    Equal(u32),
-    Mixed,
-}
-
-impl Lengths {
-    pub(crate) fn merge(self, other: Lengths) -> Lengths {
-        match (self, other) {
-            (Lengths::None, known) | (known, Lengths::None) => known,
-            _ if self == other => self,
-            _ => Lengths::Mixed,
-        }
-    }
-
-    pub(crate) fn common(self) -> Option<u32> {
-        if let Lengths::Equal(length) = self { Some(length) } else { None }
-    }
-}
-
-/// What the index says about one row.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct IndexedRow {
-    pub(crate) identity: Identity,
-    pub(crate) is_error: bool,
-}
-
-/// What a part has beside its columns.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct PartIndex {
-    pub(crate) columns: SourceColumns,
-    /// Those of its own embeddings.
-    pub(crate) lengths: Lengths,
-    /// See [`TableLayout::embedding_length`].
-    pub(crate) declared_length: Option<u32>,
-    pub(crate) rows: Vec<IndexedRow>,
-    /// The true label of each row. Empty if none has one.
-    pub(crate) truths: Vec<Option<String>>,
 }
 
 impl PartIndex {
@@ -132,51 +94,27 @@ impl PartIndex {
     /// # Errors
     /// They are not as many as it knows.
     pub fn complete(self, mut rows: Vec<Row>) -> Result<Vec<Row>, DamagedPart> {
-        if rows.len() != self.rows.len() {
+        if rows.len() as u64 != self.rows() {
             return Err(DamagedPart::Changed);
         }
         let mut truths = self.truths.into_iter();
-        for (row, indexed) in rows.iter_mut().zip(self.rows) {
-            row.identity = Some(indexed.identity);
+        let identities =
+            self.spans.iter().flat_map(|span| (0..span.rows).map(|row| span.identity(row)));
+        for (row, identity) in rows.iter_mut().zip(identities) {
+            row.identity = Some(identity);
             row.truth = truths.next().flatten();
         }
         Ok(rows)
     }
 
-    /// Reads only the index of `part`, without its true labels.
+    /// Reads only the index of `part`.
     pub(crate) fn read(storage: &dyn Storage, part: PartFile) -> Result<PartIndex, WriteError> {
         let read = |offset, length| {
             storage.read(DestinationFile::Part(part.name), ByteRange { offset, length })
         };
         let damaged = |cause| WriteError::Damaged(part.name, cause);
         let header = Header::parse(&read(0, INDEX_START as u64)?, part.bytes).map_err(damaged)?;
-        let index = header.parse_index(&read(INDEX_START as u64, header.index_bytes)?);
-        Ok(PartIndex { truths: Vec::new(), ..index.map_err(damaged)? })
-    }
-
-    /// Returns whether a job with these `columns` could have written it. A forged index must not put
-    /// arbitrary amounts into the log or into later parts.
-    pub(crate) fn is_plausible(&self, columns: &SourceColumns) -> bool {
-        let kept = self.columns.kept.iter().map(|column| &column.name);
-        kept.eq(columns.kept.iter().map(|column| &column.name))
-            && self.columns.input.iter().all(|name| name.len() <= TEXT_MAX)
-            && self.lengths.common().is_none_or(|length| length as usize <= RESULT_BYTES_MAX)
-    }
-
-    /// Indexes `rows`, which must have identities, and whose embeddings have these `lengths`.
-    pub(crate) fn new(rows: &[Row], columns: SourceColumns, lengths: Lengths) -> PartIndex {
-        let index = |row: &Row| IndexedRow {
-            identity: row.identity.expect("the rows of a job with parts have identities"),
-            is_error: row.outcome.is_error(),
-        };
-        let has_truths = rows.iter().any(|row| row.truth.is_some());
-        PartIndex {
-            columns,
-            lengths,
-            declared_length: None,
-            rows: rows.iter().map(index).collect(),
-            truths: rows.iter().filter(|_| has_truths).map(|row| row.truth.clone()).collect(),
-        }
+        header.parse_index(&read(INDEX_START as u64, header.index_bytes)?).map_err(damaged)
     }
 
     /// Encodes the file with this index and its `rows`.
@@ -188,7 +126,6 @@ impl PartIndex {
     ) -> Result<Vec<u8>, Cause> {
         self.declared_length = layout.embedding_length;
         let index = encode(self);
-        self.truths = Vec::new();
         let preamble = [&[0; INDEX_START - HEADER_START][..], &index].concat();
         let mut file = environment.encode(layout, &preamble, rows)?;
         let header = Header {

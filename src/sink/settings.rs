@@ -1,83 +1,137 @@
-//! What must be equal in all runs of one destination.
-
-use std::collections::BTreeMap;
+//! What a table remembers of its runs, and which further runs it accepts.
 
 use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::parts::{PartsSpec, SettingsTag};
-use dlc_protocol::selection::{Format, split_root};
-use dlc_protocol::types::Digest;
+use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
+use dlc_protocol::selection::{join_glob, split_root};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
-/// The model and the options of a run, as the lease and the manifest show them.
+use crate::error::WriteError;
+use crate::recipe::Recipe;
+use crate::v1;
+
+/// The settings of a table, as its lease and its manifest show them. The defaults are those of a table
+/// of release 0.1.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Settings {
-    /// Only the digest counts.
-    model: String,
-    digest: String,
-    /// An option with its default is left out, so that a new one changes no tag.
-    options: BTreeMap<String, Value>,
+    #[serde(flatten)]
+    pub(crate) recipe: Recipe,
+    /// What `--allow-change model` has replaced, oldest first. Their rows may still be in the table.
+    #[serde(default)]
+    pub(crate) earlier_models: Vec<Recipe>,
+    /// In hexadecimal, because JSON tools round large numbers.
+    tag: Option<String>,
+    /// That of the latest run.
+    dataset: Option<String>,
+    #[serde(default = "v1::appends")]
+    pub(crate) append: bool,
+    /// Whether `--append` has added the rows of another dataset.
+    #[serde(default)]
+    pub(crate) has_several_datasets: bool,
+    /// What the column `file` is relative to. With `--append`, two roots may have the same names.
+    #[serde(default)]
+    roots: Vec<String>,
+    /// The index of the latest run's root among them.
+    #[serde(default)]
+    pub(crate) root_index: usize,
 }
 
 impl Settings {
+    /// Returns the settings of a new table.
     pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec) -> Settings {
-        let output = &spec.output;
-        let options = [
-            ("task", json!(output.kind)),
-            ("top", json!(output.top)),
-            ("threshold", json!(output.threshold.map(|threshold| threshold.to_string()))),
-            ("embeddings", json!(output.has_embedding)),
-            ("normalize", json!(output.is_normalized)),
-            ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
-            ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
-            ("column", json!(spec.column)),
-            ("labels", json!(parts.labels.map(|digest| digest.to_string()))),
-            ("root", json!(root_of_keys(spec))),
-        ];
-        let defaults = [Value::Null, json!(false), json!([])];
-        let options = options.into_iter().filter(|(_, value)| !defaults.contains(value));
+        let recipe = Recipe::new(spec, parts);
+        let (root, dataset) = normalize(spec);
+        let tag = hash(
+            &json!([recipe.identity, recipe.options, dataset, parts.is_appending]).to_string(),
+        );
         Settings {
-            model: spec.model.name.to_string(),
-            digest: spec.model.digest.to_string(),
-            options: options.map(|(name, value)| (name.into(), value)).collect(),
+            recipe,
+            earlier_models: Vec::new(),
+            tag: Some(format!("{tag:016x}")),
+            dataset: Some(dataset),
+            append: parts.is_appending,
+            has_several_datasets: false,
+            roots: vec![root],
+            root_index: 0,
         }
     }
 
     pub(crate) fn tag(&self) -> SettingsTag {
-        let digest = Digest::of(json!([self.digest, self.options]).to_string().as_bytes());
-        SettingsTag(u64::from_le_bytes(std::array::from_fn(|index| digest.0[index])))
+        let recorded = self.tag.as_ref().and_then(|tag| u64::from_str_radix(tag, 16).ok());
+        recorded.map_or_else(|| v1::tag(&self.recipe), SettingsTag)
     }
 
-    /// Says what these settings have that `wanted` does not, after the words "computed with".
-    pub(crate) fn describe_difference(&self, wanted: &Settings) -> Option<String> {
-        if self.digest != wanted.digest {
-            let Settings { model, digest, .. } = self;
-            let other =
-                if *model == wanted.model { "another version of" } else { "another model," };
-            return Some(format!("{other} `{model}` (digest {digest:.12})"));
+    /// Returns the settings with which a further run continues the table.
+    pub(crate) fn continued(
+        mut self,
+        spec: &JobSpec,
+        parts: &PartsSpec,
+    ) -> Result<Settings, WriteError> {
+        let mut may_add_dataset = self.append || parts.is_appending;
+        if self.tag.is_none() {
+            self.tag = Some(format!("{:016x}", self.tag().0));
+            self.roots = Vec::from_iter(v1::take_root(&mut self.recipe));
+            // Release 0.1 refused another root. A dataset that has moved would now double the table.
+            if let Some(root) = self.roots.first().filter(|root| **root != normalize(spec).0) {
+                self.dataset = Some(root.clone());
+                may_add_dataset = parts.is_appending;
+            }
         }
-        // Another task implies other options.
-        let names = self.options.keys().chain(wanted.options.keys()).map(String::as_str);
-        let mut names = std::iter::once("task").chain(names);
-        let name = names.find(|name| self.options.get(*name) != wanted.options.get(*name))?;
-        Some(match (name, self.options.get(name)) {
-            ("root", Some(root)) => format!("`file` relative to another dataset, {root}"),
-            ("root", None) => "a list as the dataset".into(),
-            ("labels", Some(_)) => "other --labels".into(),
-            (_, Some(Value::Bool(_))) => format!("the option --{name}"),
-            (_, Some(value)) => format!("the option --{name} {value}"),
-            (_, None) => format!("no option --{name}"),
-        })
+        self.append |= parts.is_appending;
+        self.change_recipe(Recipe::new(spec, parts), parts)?;
+
+        let (root, dataset) = normalize(spec);
+        let earlier = self.dataset.replace(dataset.clone());
+        let replaces_dataset = parts.allowed_changes.contains(&TableChange::Dataset);
+        if let Some(earlier) = earlier
+            && earlier != dataset
+            && !replaces_dataset
+        {
+            if !may_add_dataset {
+                return Err(WriteError::OtherDataset(earlier, dataset));
+            }
+            self.has_several_datasets = true;
+        }
+        if let Some(index) = self.roots.iter().position(|known| *known == root) {
+            self.root_index = index;
+        } else if replaces_dataset && let Some(moved) = self.roots.get_mut(self.root_index) {
+            *moved = root;
+        } else {
+            self.root_index = self.roots.len();
+            self.roots.push(root);
+        }
+        Ok(self)
+    }
+
+    fn change_recipe(&mut self, mut new: Recipe, parts: &PartsSpec) -> Result<(), WriteError> {
+        if let Some(difference) = self.recipe.describe_other_columns(&new) {
+            return Err(WriteError::OtherColumns(difference));
+        }
+        match self.recipe.describe_other_values(&new, parts.legacy_digest) {
+            // A local copy of a hub model does not know its commit.
+            None => new.commit = new.commit.or(self.recipe.commit.take()),
+            Some(_) if parts.allowed_changes.contains(&TableChange::Model) => {
+                self.earlier_models.push(self.recipe.clone());
+            }
+            Some(difference) => return Err(WriteError::OtherModel(difference)),
+        }
+        self.recipe = new;
+        Ok(())
     }
 }
 
-/// Returns what the column `file` is relative to. Two datasets could have the same names, and would
-/// replace each other's rows. The entries of a list stand for themselves.
-fn root_of_keys(spec: &JobSpec) -> Option<String> {
-    match split_root(&spec.dataset).filter(|_| spec.source == SourceSpec::Share) {
-        _ if spec.uploaded.is_some() => None,
-        Some((_, Some(glob))) if matches!(Format::of(&glob), Format::Csv | Format::Lines) => None,
-        Some((root, _)) => Some(root),
-        None => Some(spec.dataset.trim_end_matches('/').into()),
+/// Returns the root of the job's dataset, and the dataset in the one spelling that is compared.
+fn normalize(spec: &JobSpec) -> (String, String) {
+    let located = split_root(&spec.dataset).filter(|_| spec.source == SourceSpec::Share);
+    match located {
+        // Standard input is the same dataset in every working directory.
+        Some((_, Some(name))) if spec.uploaded.is_some() && name.starts_with("stdin.") => {
+            ("-".into(), "-".into())
+        }
+        Some((root, glob)) => (root.clone(), join_glob(&root, glob.as_deref())),
+        None => {
+            let name = spec.dataset.trim_end_matches('/');
+            (name.into(), name.into())
+        }
     }
 }

@@ -1,22 +1,59 @@
-//! The indexes of all parts of a destination, and which of their rows are replaced.
+//! What a writer keeps in memory about the parts of its table.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::ops::Range;
 
-use dlc_protocol::parts::{IdentityKind, PartFile, PartsSummary};
+use dlc_protocol::parts::{PartFile, PartName, PartsSummary, RunSummary};
+use rangemap::RangeSet;
 
-use crate::part::{IndexedRow, Lengths, PartIndex};
+use crate::index::{Lengths, PartIndex, Span};
 
-/// A part with its index.
+/// A part is full once it has this many rows, or bytes of rows.
+const PART_ROWS: u64 = 100_000;
+const PART_BYTES: u64 = 40 << 20;
+
+/// Returns whether a part with `rows` that take `bytes` should get no more.
+pub(crate) fn is_full(rows: u64, bytes: u64) -> bool {
+    rows >= PART_ROWS || bytes >= PART_BYTES
+}
+
+/// A part, with as much of its index as does not grow with the rows of shards.
 pub(crate) struct Part {
     pub(crate) file: PartFile,
     pub(crate) index: PartIndex,
+    pub(crate) serials: RangeSet<u64>,
 }
 
 impl Part {
-    pub(crate) fn rows(&self) -> usize {
-        self.index.rows.len()
+    pub(crate) fn new(file: PartFile, index: PartIndex) -> Part {
+        let serials = range_set(index.spans.iter().map(Span::serials));
+        Part { file, serials, index: PartIndex { names: Vec::new(), truths: Vec::new(), ..index } }
     }
+
+    /// Returns whether some row belongs to an input, and not to a fault of the listing.
+    pub(crate) fn has_inputs(&self) -> bool {
+        self.index.spans.iter().any(|span| !span.first.kind.is_fault())
+    }
+}
+
+/// Collects `ranges`. Most continue the previous one, and joining those first is much faster.
+pub(crate) fn range_set(ranges: impl Iterator<Item = Range<u64>>) -> RangeSet<u64> {
+    let mut joined: Vec<Range<u64>> = Vec::new();
+    for range in ranges {
+        match joined.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => joined.push(range),
+        }
+    }
+    joined.into_iter().collect()
+}
+
+pub(crate) fn count(set: &RangeSet<u64>) -> u64 {
+    set.iter().map(|range| range.end - range.start).sum()
+}
+
+/// Returns whether `set` has all of `range`.
+pub(crate) fn covers(set: &RangeSet<u64>, range: &Range<u64>) -> bool {
+    set.get(&range.start).is_some_and(|found| range.end <= found.end)
 }
 
 /// The parts of a destination, oldest first.
@@ -25,17 +62,14 @@ pub(crate) struct Table {
     pub(crate) parts: Vec<Part>,
 }
 
-/// The index of a part, and that of a row in it. A newer row has a greater position.
-type Position = (u32, u32);
-
 impl Table {
-    pub(crate) fn summary(&self) -> PartsSummary {
-        let rows = || self.parts.iter().flat_map(|part| &part.index.rows);
+    pub(crate) fn summary(&self, run: Option<RunSummary>) -> PartsSummary {
         let files = Vec::from_iter(self.parts.iter().map(|part| part.file));
         PartsSummary {
-            rows: rows().count() as u64,
-            errors: rows().filter(|row| row.is_error).count() as u64,
+            rows: self.parts.iter().map(|part| part.index.rows()).sum(),
+            errors: self.parts.iter().map(|part| part.index.errors.total()).sum(),
             fingerprint: PartFile::fingerprint(&files),
+            run: run.map(Box::new),
         }
     }
 
@@ -44,46 +78,26 @@ impl Table {
         self.parts.iter().map(|part| part.index.lengths).fold(Lengths::None, Lengths::merge)
     }
 
-    /// Returns the number of parts from before `epoch`.
-    pub(crate) fn count_before(&self, epoch: u32) -> usize {
-        self.parts.partition_point(|part| part.file.name.epoch < epoch)
+    /// Returns the parts of earlier runs, and those of the run that began with `first_epoch`.
+    pub(crate) fn split(&self, first_epoch: u32) -> (&[Part], &[Part]) {
+        self.parts.split_at(self.parts.partition_point(|part| part.file.name.epoch < first_epoch))
     }
-}
 
-/// Returns for each row of each of `parts` whether no newer row among them replaces it.
-///
-/// A row that is replaced stays so, whatever is appended, and as long as replaced rows are removed
-/// from the oldest part on.
-pub(crate) fn find_current(parts: &[Part]) -> Vec<Vec<bool>> {
-    let row = |(part, row): Position| &parts[part as usize].index.rows[row as usize];
-    let mut keys = Vec::with_capacity(parts.iter().map(Part::rows).sum());
-    for (at, part) in (0..).zip(parts) {
-        let rows = (0..).zip(&part.index.rows);
-        keys.extend(rows.map(|(index, row)| (row.identity.key, Reverse((at, index)))));
+    /// # Panics
+    /// If there is no such part.
+    pub(crate) fn part(&self, name: PartName) -> &Part {
+        &self.parts[self.position(name).expect("the part exists")]
     }
-    keys.sort_unstable();
-    let mut current = Vec::from_iter(parts.iter().map(|part| vec![false; part.rows()]));
-    for group in keys.chunk_by(|(first, _), (second, _)| first == second) {
-        let mut mark = |(part, index): Position| current[part as usize][index as usize] = true;
-        let (_, Reverse(newest)) = group[0];
-        mark(newest);
-        if group.len() > 1 {
-            let positions = group.iter().map(|(_, Reverse(position))| *position);
-            let candidates =
-                positions.take_while(|position| may_coexist(row(*position), row(newest)));
-            let mut seen = BTreeSet::new();
-            candidates.filter(|position| seen.insert(slot(row(*position)))).for_each(mark);
+
+    /// Adds `part`, or replaces the one with its name.
+    pub(crate) fn insert(&mut self, part: Part) {
+        match self.position(part.file.name) {
+            Ok(at) => self.parts[at] = part,
+            Err(at) => self.parts.insert(at, part),
         }
     }
-    current
-}
 
-/// Of the rows with the same key and slot, only the newest one is current.
-fn slot(IndexedRow { identity, .. }: &IndexedRow) -> (bool, u64) {
-    (identity.kind == IdentityKind::Fault, identity.number)
-}
-
-/// Returns whether `row` may be current beside the `newest` one with its key.
-fn may_coexist(row: &IndexedRow, newest: &IndexedRow) -> bool {
-    row.identity.kind == IdentityKind::Entry || row.identity.revision == newest.identity.revision
+    fn position(&self, name: PartName) -> Result<usize, usize> {
+        self.parts.binary_search_by_key(&name, |part| part.file.name)
+    }
 }

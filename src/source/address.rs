@@ -1,14 +1,8 @@
 //! What the entries of a list mean. Resolving one grants nothing: [`Shares`](crate::Shares) decides.
 
-use dlc_protocol::listing::{S3_SCHEME, is_in_bucket};
+use dlc_protocol::listing::{S3_SCHEME, is_in_bucket, is_url};
 
 use crate::error::FileError;
-
-/// Returns whether `address` is that of a web server.
-pub(crate) fn is_url(address: &str) -> bool {
-    let scheme = address.split_once("://").unwrap_or_default().0;
-    scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
-}
 
 /// Returns the absolute path, S3 address or URL that `entry` names in the list with the absolute
 /// path or address `list`. Paths lose their `.` and `..`.

@@ -71,7 +71,7 @@ impl Glob {
     }
 }
 
-fn compile(text: &str) -> Result<GlobMatcher, GlobError> {
+pub(crate) fn compile(text: &str) -> Result<GlobMatcher, GlobError> {
     let invalid = |error: globset::Error| GlobError::Syntax(error.kind().to_string());
     let glob = GlobBuilder::new(text).literal_separator(true).build().map_err(invalid)?;
     // A set reports an expression that is too large, where a single matcher would panic.
@@ -99,6 +99,18 @@ fn expand_ranges(glob: &str) -> Result<String, GlobError> {
         expanded += &format!("{}}}{rest}", numbers.join(","));
     }
     Ok(expanded)
+}
+
+/// Returns one glob for each combination of the numbers in the ranges of `glob`.
+pub(crate) fn each_number(glob: &str) -> Box<dyn Iterator<Item = String> + '_> {
+    let mut braces = glob.match_indices('{').filter(|(at, _)| !glob[..*at].ends_with('\\'));
+    let found = braces.find_map(|(at, _)| Some((&glob[..at], parse_range(&glob[at + 1..])?)));
+    let Some((start, NumberRange { first, last, width, rest })) = found else {
+        return Box::new(std::iter::once(glob.into()));
+    };
+    Box::new((first..=last).flat_map(move |number| {
+        each_number(rest).map(move |rest| format!("{start}{number:0width$}{rest}"))
+    }))
 }
 
 struct NumberRange<'a> {

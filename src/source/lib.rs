@@ -20,6 +20,7 @@
 mod address;
 mod directory;
 mod error;
+mod gaps;
 mod glob;
 mod http;
 mod image_files;

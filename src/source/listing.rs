@@ -14,7 +14,7 @@ use crate::image_files::load_labels;
 use crate::labels::{Labels, is_labels_file};
 use crate::source::Source;
 use crate::store::{Entries, Entry, EntryKind, Store};
-use crate::{shards, witnesses};
+use crate::{gaps, shards, witnesses};
 
 /// On a slow mount, a page ends after this time. No task can start before the first one.
 const FIRST_PAGE_TIME: Duration = Duration::from_secs(1);
@@ -93,20 +93,40 @@ impl Listing {
         is_full: impl Fn(&ListedPage, usize) -> bool,
     ) -> Result<(ListedPage, Vec<FilePart>), RootError> {
         let mut page = ListedPage::default();
+        if self.cursor.0.is_empty() {
+            page.files = gaps::find(&self.source)?;
+        }
         let mut files = Vec::new();
         let mut bytes = 0;
         while let Some(Entry { path, kind }) = self.entries.next().transpose()? {
+            let is_skipped = matches!(kind, EntryKind::Skipped(_));
             let file = match kind {
                 EntryKind::File(stamp) => Ok(FilePart::whole(path.clone(), stamp)),
                 EntryKind::Failed(error) => Err(error.to_string()),
                 EntryKind::Skipped(_) if is_labels_file(&path) => continue,
                 EntryKind::Skipped(skip) => {
                     skip.count(&path, &mut page.findings.skipped);
-                    continue;
+                    if !skip.may_hide_inputs() || !self.source.selection.is_repeated() {
+                        continue;
+                    }
+                    Err(skip.to_string())
                 }
             };
             files.extend(file.clone());
-            bytes += self.add(&mut page, &path, file);
+            match file {
+                Ok(shard) if self.source.selection.format() != Format::Images => {
+                    page.findings.shards.push(shards::first_cursor(&shard));
+                    let run = self.source.selection.run;
+                    page.shard_identities
+                        .extend(run.map(|_| Identity::of_shard(&path.0, shard.stamp)));
+                }
+                file => {
+                    // A skipped path gets no error row. It only keeps the results below it.
+                    let input = ListedFile { is_retained: is_skipped, ..self.input(&path, file) };
+                    bytes += text_bytes(&input);
+                    page.files.push(input);
+                }
+            }
             self.cursor = Cursor(path.0);
             if is_full(&page, bytes) {
                 page.findings.next = Some(self.cursor.clone());
@@ -118,37 +138,14 @@ impl Listing {
         Ok((page, files))
     }
 
-    /// Returns by how many bytes the inputs of `page` have grown.
-    fn add(
-        &self,
-        page: &mut ListedPage,
-        path: &RelativePath,
-        file: Result<FilePart, String>,
-    ) -> usize {
-        let has_shards = self.source.selection.format() != Format::Images;
-        let has_identities = self.source.selection.run.is_some();
-        if let Ok(file) = &file
-            && has_shards
-        {
-            page.findings.shards.push(shards::first_cursor(file));
-            page.shard_identities.extend(has_identities.then(|| shards::identity(file)));
-            return 0;
-        }
+    fn input(&self, path: &RelativePath, file: Result<FilePart, String>) -> ListedFile {
         let key = path.to_string();
         let truth = self.labels.get(&key);
-        let identity = has_identities.then(|| match &file {
-            Ok(file) => Identity::new(IdentityKind::File, &path.0).revised(&(file.stamp, &truth)),
-            // The rows of a shard stay while nobody knows whether it has changed.
-            Err(_) if has_shards => {
-                Identity::new(IdentityKind::Fault, &[&path.0, &b"/"[..]].concat())
-            }
-            Err(_) => Identity::new(IdentityKind::Fault, &path.0),
+        let identity = self.source.selection.run.map(|_| match &file {
+            Ok(file) => Identity::of_file(&path.0, &file.stamp, truth.as_deref()),
+            Err(_) => Identity::new(IdentityKind::Doubt, &path.0),
         });
-        let locator = file.map(Locator::Bytes);
-        let input = ListedFile { key, truth, locator, kept: None, identity };
-        let bytes = text_bytes(&input);
-        page.files.push(input);
-        bytes
+        ListedFile { truth, identity, ..ListedFile::new(key, file.map(Locator::Bytes)) }
     }
 }
 

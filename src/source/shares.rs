@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use dlc_model::convert::UNCONVERTED_BYTES_MAX;
 use dlc_model::preprocess::FILE_BYTES_MAX;
 use dlc_protocol::listing::{
-    FileStamp, RelativePath, S3_SCHEME, is_below, is_in_bucket, normalize_root,
+    FileStamp, RelativePath, S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root,
 };
 
-use crate::address::is_url;
 use crate::directory::{Root, SharedDirectories, check_privacy};
 use crate::error::{FileError, RootError, ShareError, SourceError, WebError};
 use crate::http::Proxies;
@@ -42,7 +41,7 @@ pub struct Shares {
     /// For what is below none of `all`: uploaded lists, and the entries of lists.
     other_threads: IoThreads,
     /// Whether lists may name any file, object and public URL.
-    trusts_lists: bool,
+    pub(crate) trusts_lists: bool,
 }
 
 impl Default for Shares {

@@ -79,8 +79,10 @@ impl Source {
 
 /// Recognizes the job's own files by their names, because links can lead to them in many ways.
 fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
-    let name = path.as_path().file_name().and_then(|name| name.to_str());
-    name.and_then(DestinationFile::parse).is_some_and(|file| file.belongs_to(tag))
+    let path = path.as_path();
+    // The name of a removed part includes its directory.
+    let names = path.ancestors().skip(1).take(2).filter_map(|base| path.strip_prefix(base).ok());
+    names.filter_map(|name| DestinationFile::parse(name.to_str()?)).any(|file| file.belongs_to(tag))
 }
 
 /// A shard that is a broken link stands for many inputs, and must not merely be counted.

@@ -115,6 +115,9 @@ pub enum Skip {
     /// Following the link would list files twice.
     #[error("symbolic link to a directory that is included anyway, or to a parent")]
     RedundantLink,
+    /// The glob does not match it, but could match files in a directory that it has led to.
+    #[error("broken symbolic link")]
+    BrokenLink,
     /// It is no directory, and cannot be read. A source that wants its name makes it a failure.
     #[error(transparent)]
     Unusable(FileError),
@@ -124,6 +127,11 @@ pub enum Skip {
 }
 
 impl Skip {
+    /// Returns whether a missing mount would look like this.
+    pub(crate) fn may_hide_inputs(&self) -> bool {
+        matches!(self, Skip::EmptyDirectory | Skip::BrokenLink | Skip::Unusable(_))
+    }
+
     /// Counts the entry at `path` in `skipped`.
     pub fn count(&self, path: &RelativePath, skipped: &mut Skipped) {
         let example = path.to_string();

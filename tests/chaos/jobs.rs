@@ -9,6 +9,7 @@ use dlc_client::{jobs, registry};
 use dlc_model::postprocess::classification::prediction;
 use dlc_protocol::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{JobSpec, SinkSpec};
+use dlc_protocol::parts::TableChange;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{FileName, JobId};
@@ -23,7 +24,8 @@ const INPUTS: u32 = 1_500;
 const CLASSES: u32 = 16;
 /// Small tasks make a job last long enough to meet faults.
 const BATCH_SIZE: u32 = 4;
-/// The lists name the same images, with other true labels for some, which are then computed again.
+/// The lists name the same images, with other true labels for some, which keep their results, and
+/// other paths for some, which are removed and computed again.
 const LISTS: u32 = 3;
 const MODEL: &str = "columns";
 
@@ -65,13 +67,16 @@ fn truth_of(input: u32, list: u32) -> String {
 }
 
 fn write_list(path: &Path, list: u32) {
-    let line = |input| format!("images/{input}.png,{}\n", truth_of(input, list));
+    let line = |input| {
+        let directory = if input / LISTS % LISTS == list { "link" } else { "images" };
+        format!("{directory}/{input}.png,{}\n", truth_of(input, list))
+    };
     let lines = String::from_iter((0..INPUTS).map(line));
     std::fs::write(path, format!("path,label\n{lines}")).expect("write the list");
 }
 
 fn input_of(row: &Row) -> Option<u32> {
-    let name = row.file.trim_start_matches("images/").strip_suffix(".png")?;
+    let name = row.file.rsplit('/').next()?.strip_suffix(".png")?;
     name.parse().ok().filter(|input| *input < INPUTS)
 }
 
@@ -86,6 +91,7 @@ impl<'a> Jobs<'a> {
     pub fn prepare(run: &'a Run) -> Jobs<'a> {
         let images = run.dir.join("share/images");
         write_images(&images);
+        std::os::unix::fs::symlink("images", run.dir.join("share/link")).expect("create the link");
         let model = onnx::columns(3, CLASSES.into());
         std::fs::write(run.dir.join(format!("{MODEL}.onnx")), model).expect("write the model");
         // By default, the edges would be cropped.
@@ -124,7 +130,7 @@ impl<'a> Jobs<'a> {
         if running.iter().all(|job| job.parts.is_none()) {
             let list = &self.lists[self.run.now().millis() as usize % self.lists.len()];
             let root = self.run.dir.join("out/table").display().to_string();
-            self.submit(client, list, jobs::parts_sink(root))?;
+            self.submit(client, list, jobs::parts_sink(root, false, vec![TableChange::Dataset]))?;
         }
         Ok(())
     }

@@ -26,15 +26,18 @@ fn infer<'a>(dataset: &'a str, out: &'a str, options: &[&'a str]) -> Vec<&'a str
     [&start, options].concat()
 }
 
-/// Returns `rows`, `computed`, `errors` and `vanished` of a command's output.
+/// Returns `rows`, `computed`, `errors` and `removed` of a command's output.
 fn counts(stdout: &str) -> [u64; 4] {
     let json: Value = serde_json::from_str(stdout).unwrap_or_else(|_| panic!("{stdout:?}"));
-    ["rows", "computed", "errors", "vanished"].map(|key| json[key].as_u64().unwrap())
+    ["rows", "computed", "errors", "removed"].map(|key| json[key].as_u64().unwrap())
 }
 
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+    paths
+        .filter(|path| path.is_file())
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
+        .collect()
 }
 
 /// Returns the sorted column `file` of all parts in `directory`.
@@ -62,21 +65,23 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
         text(if status == 1 { &output.stderr } else { &output.stdout })
     };
     assert_eq!(counts(&run(&[], 3)), [20, 20, 1, 0]);
-    let first = files(&table);
+    let mut first = files(&table);
 
     fs::write(home.join("photos/0.png"), png(0)).unwrap();
     fs::write(home.join("photos/1.png"), png(1)).unwrap();
     fs::write(home.join("photos/new.png"), png(2)).unwrap();
     fs::remove_file(home.join("photos/2.png")).unwrap();
     let output = run(&[], 0);
-    assert_eq!(counts(&output), [21, 3, 0, 1]);
+    assert_eq!(counts(&output), [20, 3, 0, 1]);
     assert!(output.contains(r#""skipped":0"#), "the table is listed as input: {output}");
+    assert_eq!(files(&table.join("_removed")), ["2.png"]);
+    first.retain(|file| file != "2.png");
     assert_eq!(files(&table), [first, vec!["new.png".into()]].concat());
 
     let before = contents(&table);
     assert!(run(&["--normalize"], 1).contains("no option --normalize"));
     assert_eq!(contents(&table), before);
-    assert_eq!(counts(&run(&[], 0)), [21, 0, 0, 1]);
+    assert_eq!(counts(&run(&[], 0)), [20, 0, 0, 0]);
     let parts = |all: BTreeMap<PathBuf, _>| {
         all.into_iter().filter(|entry| entry.0.extension().unwrap() != "json")
     };
@@ -84,9 +89,9 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();
     assert!(text(&inner.stderr).contains("inside the table"), "{inner:?}");
     let manifest = fs::read_to_string(table.join("_manifest.json")).unwrap();
-    let later = manifest.replace(r#""version": 1"#, r#""version": 2"#);
+    let later = manifest.replace(r#""version": 2"#, r#""version": 3"#);
     fs::write(table.join("_manifest.json"), later).unwrap();
-    assert!(run(&[], 1).contains("its manifest has version 2"));
+    assert!(run(&[], 1).contains("its manifest has version 3"));
     fs::write(table.join("_manifest.json"), manifest).unwrap();
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));
@@ -106,7 +111,7 @@ fn a_shard_that_loses_all_images_loses_its_rows() {
     let images = SHARD_IMAGES as u64;
     assert_eq!(counts(&text(&run())), [2 * images, 2 * images, 0, 0]);
     fs::write(home.join("set/1.tar"), empty).unwrap();
-    assert_eq!(counts(&text(&run())), [images + 1, 1, 1, 0]);
+    assert_eq!(counts(&text(&run())), [images, 0, 0, images]);
     assert_eq!(counts(&text(&run())), [images, 0, 0, 0]);
 }
 

@@ -159,10 +159,10 @@ def test_nightly(store, sample):
     first, *later = sample
     upload_all(store, "data/uploads", {name: sample[name] for name in later})
     upload(store, f"data/uploads/{first}", sample[first].read_bytes()[:100])
-    assert f"{len(sample)} computed" in run_night()
+    assert f'"computed":{len(sample)},' in run_night()
 
     upload_all(store, "data/uploads", {first: sample[first], "new.jpg": sample[first]})
-    assert f"2 computed, {len(later)} unchanged" in run_night()
+    assert '"computed":2,' in run_night()
 
     rows = pandas.read_parquet("s3://data/embeddings/").set_index("file")
     assert sorted(rows.index) == sorted([*sample, "new.jpg"])

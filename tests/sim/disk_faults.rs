@@ -235,7 +235,7 @@ impl Sim {
         done: impl FnOnce(&mut Sim) + 'static,
     ) {
         // The slowest disks have outliers that the node must treat as a hang (seed 2028).
-        self.checker.had_faults |= at.since(self.now) >= DISK_STALL_TIMEOUT;
+        self.checker.fault_count += u32::from(at.since(self.now) >= DISK_STALL_TIMEOUT);
         self.after_in_process(at.since(self.now), boot, move |sim| match sim.hangs_until(boot.0) {
             until if sim.now < until => sim.complete_write_at(until, boot, done),
             _ => done(sim),

@@ -173,7 +173,7 @@ impl Sim {
             return;
         }
         self.trace.cluster_event(self.now, "fault", || format!("{fault:?}"));
-        self.checker.had_faults = true;
+        self.checker.fault_count += 1;
         match fault {
             Fault::Crash(id, duration) => self.crash_for(id, duration),
             Fault::CrashIntroducer(id, duration) => self.crash_introducer_for(id, duration),

@@ -161,7 +161,8 @@ pub struct InvariantChecker {
     assignment_counts: BTreeMap<(JobId, u32), u32>,
     /// The inputs of each job, keyed by job id and submission time.
     pub inputs: BTreeMap<(JobId, WallTime), Arc<StoredInputs>>,
-    pub had_faults: bool,
+    /// The number of faults so far.
+    pub fault_count: u32,
     /// Number of wiped disks plus departed nodes.
     pub lost_disks: u64,
     /// `rebuild` ran on one side of a partition, so there are two logs and P10 does not hold.
@@ -761,24 +762,24 @@ impl Sim {
         }
     }
 
-    /// P8: no task runs on two nodes. Without faults, no input is part of more than two tasks.
+    /// P8: no task runs on two nodes. No input is part of more than two tasks, and two for each fault.
     pub fn check_task(&mut self, id: HostId, assignment: &Assignment) {
         for input in &assignment.inputs {
             let input_of_job = (assignment.job, input.index);
             let runs = self.checker.assignment_counts.entry(input_of_job).or_default();
             *runs += 1;
             // Two are allowed because of speculative execution.
-            let is_surplus = *runs > 2;
+            let is_surplus = *runs > 2 * (1 + self.checker.fault_count);
             if *runs == 2 {
                 self.count("inputs re-executed");
             }
             // After a failure, any input may be run again as a control.
             let inputs = (assignment.job, 0)..=(assignment.job, u32::MAX);
             let has_failed = self.devices.failed_inputs.range(inputs).next().is_some();
-            if is_surplus && !has_failed && !self.checker.had_faults {
+            if is_surplus && !has_failed {
                 let message = format!(
-                    "input {} of job {} ran a third time, on node-{id}, without any fault",
-                    input.index, assignment.job
+                    "input {} of job {} ran too often for {} faults, last on node-{id}",
+                    input.index, assignment.job, self.checker.fault_count
                 );
                 return self.report_violation("P8", message);
             }

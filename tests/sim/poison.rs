@@ -41,7 +41,7 @@ pub struct Poison {
     deaths: BTreeMap<PoisonId, u32>,
 }
 
-fn crash_row() -> Outcome {
+pub fn crash_row() -> Outcome {
     Outcome::Error("this image crashes its decoder".into())
 }
 
@@ -117,7 +117,7 @@ impl Sim {
 
     fn die_of(&mut self, id: HostId, poison: PoisonId) {
         self.count("deaths by poisonous inputs");
-        self.checker.had_faults = true;
+        self.checker.fault_count += 1;
         self.crash_for(id, self.poison.downtime.expect("the run has poisonous inputs"));
         let deaths = self.poison.deaths.entry(poison).or_default();
         *deaths += 1;

@@ -130,13 +130,7 @@ impl Shares {
         let index = index.into();
         let path = RelativePath(Arc::from(file_name(index).as_bytes()));
         let locator = Ok(Locator::Bytes(FilePart::whole(path, self.stamp(index))));
-        ListedFile {
-            key: file_name(index),
-            truth: Some(truth(index)),
-            locator,
-            kept: None,
-            identity: None,
-        }
+        ListedFile { truth: Some(truth(index)), ..ListedFile::new(file_name(index), locator) }
     }
 
     fn is_hidden(&self, id: HostId, index: u32) -> bool {
@@ -167,7 +161,7 @@ impl Sim {
             ShareEvent::Outage(duration) => self.shares.next_outage = Some(duration),
             ShareEvent::Hide(id, files) => drop(self.shares.hidden.insert(id, files)),
             ShareEvent::Break(id, access, duration) => {
-                self.checker.had_faults = true;
+                self.checker.fault_count += 1;
                 self.shares.was_unusable |= matches!(access, Access::Unusable(_));
                 let until = (self.now + duration).min(Time(0) + HEAL_AT);
                 self.shares.broken.insert(id, (access, until));
@@ -250,13 +244,7 @@ impl Sim {
         if is_down || self.shares.is_hidden(id, first.into()) {
             self.count("failed reads of shards");
             let locator = Err("access denied".into());
-            let files = vec![ListedFile {
-                key: "shard".into(),
-                truth: None,
-                locator,
-                kept: None,
-                identity: None,
-            }];
+            let files = vec![ListedFile::new("shard".into(), locator)];
             let failure = Some(ShardFailure { has_reached_store: !is_down });
             return ListedPage { files, failure, ..ListedPage::default() };
         }

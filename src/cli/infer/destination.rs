@@ -103,13 +103,20 @@ pub(super) fn wait_for_parts(
         }
         return wait::finish(Err(error), json, caller);
     }
-    match ended.stats.errors {
-        0 => command_output(describe(&ended, out), json),
-        errors => {
-            notice(&describe(&ended, out));
-            let error = CommandError::PartsErrorRows { out: out.into(), errors };
-            wait::finish(Err(error), json, caller)
-        }
+    let error = match (check_stale(&ended, out), ended.stats.errors) {
+        (Ok(()), 0) => return command_output(describe(&ended, out), json),
+        (Ok(()), errors) => CommandError::PartsErrorRows { out: out.into(), errors },
+        (Err(error), _) => error,
+    };
+    notice(&describe(&ended, out));
+    wait::finish(Err(error), json, caller)
+}
+
+/// Fails if a completed job has left stale rows in its destination `out`.
+pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
+    match ended.info.run().map_or(0, |run| run.stale.total()) {
+        0 => Ok(()),
+        stale => Err(CommandError::StaleRows { out: out.into(), stale }),
     }
 }
 
@@ -121,14 +128,19 @@ fn cancel(client: &mut Client, job: JobId) {
 
 /// Says what a completed job has left in its destination `out`.
 pub(crate) fn describe(JobSummary { info, stats, .. }: &JobSummary, out: &str) -> String {
-    let progress = info.parts.as_ref().map(|(_, progress)| *progress).unwrap_or_default();
-    let rows = counted(progress.table.map_or(0, |table| table.rows), "row");
-    let mut text = format!("{out} has {rows}: {} computed", HumanCount(stats.count));
-    if progress.unchanged > 0 {
-        text += &format!(", {} unchanged", HumanCount(progress.unchanged));
-    }
-    if let vanished @ 1.. = progress.vanished(stats.count) {
-        text += &format!(", {} whose input has vanished", HumanCount(vanished));
+    let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
+    let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
+    let run = progress.run();
+    let computed = run.map_or(stats.count, |run| run.computed);
+    let mut text = format!("{out} has {rows}: {} computed", HumanCount(computed));
+    for (count, state) in [
+        (Some(progress.unchanged), "unchanged"),
+        (run.map(|run| run.stale.total()), "stale"),
+        (progress.vanished(), "kept by --append"),
+    ] {
+        if let Some(count @ 1..) = count {
+            text += &format!(", {} {state}", HumanCount(count));
+        }
     }
     text
 }

@@ -3,8 +3,10 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use dlc_protocol::client::{ConnectionRequest, ReadRequest, Refusal, Reply};
-use dlc_protocol::parts::{PartFile, PartsSummary};
+use dlc_model::postprocess::OutputRequest;
+use dlc_protocol::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
+use dlc_protocol::job::SinkSpec;
+use dlc_protocol::parts::{PartFile, PartsSummary, TableChange};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
 use dlc_sink::part::{PART_BYTES_MAX, PartIndex};
@@ -12,7 +14,10 @@ use dlc_table::{Schema, decode_parquet};
 
 use super::POLL_PERIOD_MIN;
 use crate::error::JobError;
-use crate::{Client, ClientError, ask};
+use crate::{Client, ClientError, ask, registry};
+
+/// How many nodes are asked for the commit of a table.
+const ASKED_NODES_MAX: usize = 3;
 
 /// Returns the addresses of the members that may write to the destination `root`.
 ///
@@ -27,6 +32,34 @@ pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, 
             _ => return Err(client.unexpected()),
         }
     }
+}
+
+/// Finds the model of a job. If its `sink` is an existing table, a hub name means the commit with
+/// which that was computed.
+///
+/// # Errors
+/// As for [`registry::find_for`].
+pub fn find_model(
+    client: &mut Client,
+    name: &str,
+    request: &OutputRequest,
+    sink: &SinkSpec,
+) -> Result<PublishedModel, ClientError> {
+    let mut commit = None;
+    if let SinkSpec::Parts(parts) = sink
+        && !parts.allowed_changes.contains(&TableChange::Model)
+        && name.contains('/')
+    {
+        // If no node can read the table, the job's writer says why, or creates it.
+        commit =
+            find_writers(client, &parts.root)?.into_iter().take(ASKED_NODES_MAX).find_map(|addr| {
+                let mut node = Client::new(addr, client.keyring().clone());
+                let reply = node.request(ConnectionRequest::TableCommit(parts.root.clone()));
+                if let Ok(Reply::TableCommit(commit)) = reply { Some(commit) } else { None }
+            });
+    }
+    registry::find_pinned(client, name, request, commit.flatten().as_ref())
+        .map(|found| found.published)
 }
 
 /// The unread parts of a job.
@@ -45,7 +78,7 @@ impl Parts {
         client: &mut Client,
         job: JobId,
         root: &str,
-        table: Option<PartsSummary>,
+        table: Option<&PartsSummary>,
     ) -> Result<Parts, ClientError> {
         let addresses = find_writers(client, root)?;
         let connect = |addr| Client::new(addr, client.keyring().clone());

@@ -7,6 +7,7 @@ use dlc_model::postprocess;
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{FileLocation, ResultSummary, Row, SegmentStart};
 use dlc_protocol::stored::Stored;
 use dlc_protocol::types::{FileName, JobId};
@@ -142,7 +143,10 @@ impl<'a> Rows<'a> {
             Err(ClientError::Refused(Refusal::NotFound(_))) if self.parts.is_some() => Vec::new(),
             rows => rows?,
         };
-        self.ready.extend(rows.into_iter().map(|row| (row.index, row)));
+        // A writer has yet to decide whether these inputs keep an earlier result.
+        let is_decided =
+            |row: &Row| !matches!(row.outcome, Outcome::Retained | Outcome::Unavailable(_));
+        self.ready.extend(rows.into_iter().filter(is_decided).map(|row| (row.index, row)));
         Ok(())
     }
 }
@@ -232,7 +236,7 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
     let spec = &summary.spec;
     let written = spec.parts().filter(|_| summary.table.is_some());
     let parts = written
-        .map(|written| Parts::list(client, job, &written.root, summary.table))
+        .map(|written| Parts::list(client, job, &written.root, summary.table.as_ref()))
         .transpose()?;
     let rows = Rows::new(client, job, spec.model.clone(), &spec.output, Vec::new())?;
     let location = Some(summary.location.clone());

@@ -20,8 +20,10 @@ use crate::config::NameSource;
 
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
-/// Content of the `format` file, which versions the layout. Release 0.1 has format 18.
-const FORMAT: &str = "dlc data directory, format 18\n";
+/// Content of the `format` file, which versions the layout.
+const FORMAT: &str = "dlc data directory, format 19\n";
+/// That of release 0.1, which is still read.
+const EARLIER_FORMAT: &str = "dlc data directory, format 18\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
@@ -167,7 +169,8 @@ impl DataDirectory {
             history: None,
             _lock: lock,
         };
-        let is_new = !path.join("format").exists();
+        let format = read_text(&path.join("format"))?;
+        let is_new = format.is_none();
         match directory.save() {
             Err(error) if is_new || !error.is_full() => return Err(error),
             _ => {}
@@ -180,6 +183,9 @@ impl DataDirectory {
         // Write `format` last: its presence implies that the identity and the log exist.
         if is_new {
             super::journal::create(path)?;
+        }
+        // An earlier release must refuse the directory from now on.
+        if format.as_deref() != Some(FORMAT) {
             replace_file(&path.join("format"), &[FORMAT.as_bytes()])?;
         }
         Ok(directory)
@@ -314,7 +320,7 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
     let format = read_text(&path.join("format"))?;
     let invalid = |cause| DiskError::Identity { path: path.join("identity.json"), cause };
     if let Some(format) = &format
-        && format != FORMAT
+        && ![FORMAT, EARLIER_FORMAT].contains(&format.as_str())
     {
         let found = format.trim_end().chars().take(80).collect();
         return Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() });

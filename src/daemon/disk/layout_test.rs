@@ -4,7 +4,7 @@ use dlc_node::state::ReplicatedState;
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::log::LogCommand;
 use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::stored::Stored;
+use dlc_protocol::stored::{Stored, VERSION};
 use dlc_protocol::types::Blob;
 use dlc_sink::part::PartIndex;
 use dlc_table::Value;
@@ -13,8 +13,7 @@ use test_fixtures::layout::Layout;
 use super::journal::Record;
 
 fn with_stored<T: Stored>(layout: Layout) -> Layout {
-    let format = T::FORMAT;
-    layout.with::<T>(&format!("{}, version {}", format.name, format.version))
+    layout.with::<T>(&format!("{}, version {VERSION}", T::FORMAT.name))
 }
 
 #[test]

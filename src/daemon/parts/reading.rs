@@ -3,13 +3,19 @@
 use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartName};
-use dlc_sink::{StorageError, list_parts};
+use dlc_sink::{StorageError, list_parts, recorded_commit};
 use dlc_source::Writable;
 
 /// Lists the parts in `root`. May block.
 pub(crate) fn list(writable: &Writable, root: &str) -> Reply {
     let parts = writable.destination(root).and_then(|storage| list_parts(&*storage));
     parts.map_or_else(|error| refuse(root, &error), Reply::Parts)
+}
+
+/// Returns the commit of the model of the table in `root`. May block.
+pub(crate) fn commit(writable: &Writable, root: &str) -> Reply {
+    let commit = writable.destination(root).and_then(|storage| recorded_commit(&*storage));
+    commit.map_or_else(|error| refuse(root, &error), Reply::TableCommit)
 }
 
 /// Reads the next bytes of a part in `root`. May block.

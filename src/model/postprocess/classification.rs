@@ -265,7 +265,9 @@ pub fn ranking(outcome: &Outcome) -> Result<Vec<Prediction>, &str> {
 pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
     let mut accuracy = Accuracy::default();
     for row in rows.iter().filter(|_| spec.kind == OutputKind::Classification) {
-        if let Some(truth) = &row.truth {
+        if let Some(truth) = &row.truth
+            && row.outcome != Outcome::Retained
+        {
             let predicted = prediction(&row.outcome).ok().flatten();
             accuracy.labelled += 1;
             accuracy.correct += u64::from(predicted.is_some_and(|(label, _)| label == *truth));

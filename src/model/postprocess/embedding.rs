@@ -80,6 +80,16 @@ pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
     }
 }
 
+/// Returns the length of the embeddings in the rows that `spec` describes, if the model declares it.
+pub fn declared_length(spec: &OutputSpec, manifest: &Manifest) -> Option<u32> {
+    if !spec.has_embedding && spec.kind != OutputKind::Embedding {
+        return None;
+    }
+    let name = Embedding::new(spec, manifest).output?;
+    let shape = manifest.outputs.iter().find(|output| output.name == name)?.shape.as_ref()?;
+    u32::try_from(*shape.iter().rfind(|size| **size != 1)?).ok()
+}
+
 /// Declares that all embeddings in a table with `schema` have this `length`.
 pub fn fix_length(schema: &mut Schema, length: u32) {
     for own in schema.columns.iter_mut().filter(|own| **own == column()) {

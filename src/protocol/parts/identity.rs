@@ -2,24 +2,33 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::without_signature;
 use crate::encode;
+use crate::listing::{FileStamp, ListedFile};
+use crate::stored::since_v2;
 use crate::types::Digest;
 
 /// Says which input a row belongs to, and which version of it.
-///
-/// A newer row replaces an older one with the same key and number. Except for the entries of lists,
-/// it also replaces all rows with the same key and another revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// A hash of the path of the file or the shard, or of the entry of a list.
+    /// A hash of the path of the file or the shard, or of the address in a list.
     pub key: [u64; 2],
-    /// What `key` and `number` stand for.
+    /// What the key stands for.
     pub kind: IdentityKind,
-    /// The position in a shard, or a *serial*: a number that no other input of the destination has.
-    /// The writer gives one to an entry or a fault that still has 0.
+    /// For the member of a shard, its position. For any other input, the [serial](Self::serial) of
+    /// its row, or [`Identity::UNKNOWN`] until it has one.
     pub number: u64,
-    /// A hash of everything that the row is made from, or [`Identity::UNKNOWN_REVISION`].
+    /// A hash of everything that the row is made from: the image, its name, its true label and its
+    /// kept values.
     pub revision: u64,
+    /// For a file or an entry, a hash of the image's version alone. While that is the same, the model
+    /// need not run again.
+    #[serde(deserialize_with = "since_v2")]
+    pub content: u64,
+    /// Tells apart the rows with one key that `--append` collects: a hash of the kept values of an
+    /// entry, or else the number of the dataset's root in the table.
+    #[serde(deserialize_with = "since_v2")]
+    pub variant: u64,
 }
 
 /// What an [`Identity`] stands for.
@@ -33,35 +42,95 @@ pub enum IdentityKind {
     LastMember,
     /// An entry of a list. It may be repeated, so each occurrence *claims* another row.
     Entry,
-    /// Something that the listing could not examine. Its error row lasts until a later run completes.
-    Fault,
-    /// A whole shard, which has no row of its own. One that has lost all its images gets the row of a
-    /// fault once, because only a newer row removes older ones.
+    /// A record of a shard or a list that was read, and is no image or address.
+    Invalid,
+    /// A whole shard, which has no row of its own.
     Shard,
+    /// A path that the listing could not examine. The results at and below it stay.
+    Doubt,
+    /// A glob for one number of a range, which nothing matches. The results that it may match stay.
+    Gap,
+}
+
+impl IdentityKind {
+    /// Returns whether it is an image in a shard.
+    pub fn is_member(self) -> bool {
+        matches!(self, IdentityKind::Member | IdentityKind::LastMember)
+    }
+
+    /// Returns whether it is a finding of the listing, whose error row each run writes anew.
+    pub fn is_fault(self) -> bool {
+        matches!(self, IdentityKind::Invalid | IdentityKind::Doubt | IdentityKind::Gap)
+    }
 }
 
 impl Identity {
-    /// It matches no revision, not even itself.
-    pub const UNKNOWN_REVISION: u64 = 0;
+    /// As a revision or a content, it matches nothing, not even itself.
+    pub const UNKNOWN: u64 = 0;
 
-    /// Identifies the input with this `name`, whose revision is not known.
+    /// Identifies the input with this `name`, whose version is not known.
     pub fn new(kind: IdentityKind, name: &[u8]) -> Identity {
         let [first, second, third, fourth] = words(Digest::of(name));
         // An entry and a file with the same name are different inputs.
         let key = if kind == IdentityKind::Entry { [third, fourth] } else { [first, second] };
-        Identity { key, kind, number: 0, revision: Identity::UNKNOWN_REVISION }
+        let unknown = Identity::UNKNOWN;
+        Identity { key, kind, number: unknown, revision: unknown, content: unknown, variant: 0 }
     }
 
-    /// Derives the revision from what a change of the input would alter.
-    pub fn revised(self, evidence: &impl Serialize) -> Identity {
-        let [revision, ..] = words(Digest::of(&encode(evidence)));
-        Identity { revision: revision.max(1), ..self }
+    /// Identifies an image file. `version` is what a change of the file would alter.
+    pub fn of_file(path: &[u8], version: &impl Serialize, truth: Option<&str>) -> Identity {
+        Identity {
+            revision: hash(&(version, truth)),
+            content: hash(version),
+            ..Identity::new(IdentityKind::File, path)
+        }
     }
 
-    /// Returns the serial of the input with this index, in the run with this first epoch.
-    pub fn serial(first_epoch: u32, index: u32) -> u64 {
+    /// Identifies a whole shard. Its members have the same key and revision.
+    pub fn of_shard(path: &[u8], stamp: FileStamp) -> Identity {
+        Identity { revision: hash(&stamp), ..Identity::new(IdentityKind::Shard, path) }
+    }
+
+    /// Identifies an `entry` of a list, which resolves to `address`. That is enough for a URL, whose
+    /// image counts as constant. Files and objects also need [`Identity::stamped`].
+    pub fn of_entry(address: &str, entry: &ListedFile) -> Identity {
+        Identity {
+            revision: hash(&(&entry.key, &entry.truth, &entry.kept)),
+            content: hash(&()),
+            variant: hash(&entry.kept),
+            ..Identity::new(IdentityKind::Entry, without_signature(address).as_bytes())
+        }
+    }
+
+    /// Adds the `stamp` of the file that an entry names. It is `None` if that cannot be examined.
+    pub fn stamped(self, stamp: Option<FileStamp>) -> Identity {
+        let Some(stamp) = stamp else {
+            return Identity { revision: Identity::UNKNOWN, content: Identity::UNKNOWN, ..self };
+        };
+        Identity { revision: hash(&(self.revision, stamp)), content: hash(&stamp), ..self }
+    }
+
+    /// Returns the number of its row in the table. A newer row with the same serial replaces it.
+    ///
+    /// The members of one revision of a shard count up from a hash, so a single range describes all
+    /// of them. That range lies above all results of [`Identity::new_serial`].
+    pub fn serial(&self) -> u64 {
+        if !self.kind.is_member() && self.kind != IdentityKind::Shard {
+            return self.number;
+        }
+        let first = 1 << 63 | hash(&(self.key, self.revision, self.variant)) >> 2;
+        first.saturating_add(self.number)
+    }
+
+    /// Returns an unused serial for the input with this index, in the run with this first epoch.
+    pub fn new_serial(first_epoch: u32, index: u32) -> u64 {
         u64::from(first_epoch) << u32::BITS | u64::from(index)
     }
+}
+
+/// Hashes `value`. The result is never [`Identity::UNKNOWN`].
+pub fn hash(value: &impl Serialize) -> u64 {
+    words(Digest::of(&encode(value)))[0].max(1)
 }
 
 fn words(digest: Digest) -> [u64; 4] {

@@ -4,10 +4,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::RunId;
+
 /// A larger number in a name is not ours, so that no epoch overflows.
 const NUMBER_MAX: u32 = 1 << 30;
 
-/// A hash of the model and the options of a job. All parts of a destination have the same one.
+/// A hash of the settings of a table's first run. All of its parts have the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SettingsTag(pub u64);
 
@@ -18,7 +20,7 @@ pub struct PartName {
     pub epoch: u32,
     /// Counts the parts of that lease.
     pub sequence: u32,
-    /// What its rows were computed with.
+    /// That of its table.
     pub tag: SettingsTag,
 }
 
@@ -38,14 +40,35 @@ pub enum DestinationFile {
         /// Counts the staged files of that lease.
         sequence: u32,
     },
+    /// Rows that have no result of their own, and wait for the end of their run.
+    Notes {
+        /// The lease of its writer.
+        epoch: u32,
+        /// Counts the parts and notes of that lease.
+        sequence: u32,
+    },
+    /// Results that have left the table. It is the only file in a subdirectory.
+    Removed {
+        /// The first lease of its run.
+        epoch: u32,
+        /// Counts these files in that run.
+        sequence: u32,
+        /// Keeps the name unique even if someone has deleted the leases.
+        run: RunId,
+    },
 }
 
 impl DestinationFile {
     /// The start of the names of all leases.
     pub const LEASE_PREFIX: &str = "_lease-";
+    /// The subdirectory of [`DestinationFile::Removed`].
+    pub const REMOVED_DIRECTORY: &str = "_removed";
 
     /// Returns `None` for a foreign file.
     pub fn parse(name: &str) -> Option<DestinationFile> {
+        if !name.starts_with('_') && !name.starts_with("part-") {
+            return None;
+        }
         let number = |text: &str| text.parse().ok().filter(|number| *number < NUMBER_MAX);
         let file = match Vec::from_iter(name.split(['-', '.']))[..] {
             ["part", epoch, sequence, tag, "parquet"] => DestinationFile::Part(PartName {
@@ -58,6 +81,14 @@ impl DestinationFile {
             ["_staged", epoch, sequence, "tmp"] => {
                 DestinationFile::Staged { epoch: number(epoch)?, sequence: number(sequence)? }
             }
+            ["_notes", epoch, sequence, "tmp"] => {
+                DestinationFile::Notes { epoch: number(epoch)?, sequence: number(sequence)? }
+            }
+            ["_removed/part", epoch, sequence, run, "parquet"] => DestinationFile::Removed {
+                epoch: number(epoch)?,
+                sequence: number(sequence)?,
+                run: RunId(u64::from_str_radix(run, 16).ok()?),
+            },
             _ => return None,
         };
         (file.to_string() == name).then_some(file)
@@ -84,6 +115,12 @@ impl fmt::Display for DestinationFile {
             DestinationFile::Staged { epoch, sequence } => {
                 write!(f, "_staged-{epoch:05}-{sequence:05}.tmp")
             }
+            DestinationFile::Notes { epoch, sequence } => {
+                write!(f, "_notes-{epoch:05}-{sequence:05}.tmp")
+            }
+            DestinationFile::Removed { epoch, sequence, run } => {
+                write!(f, "{}/part-{epoch:05}-{sequence:05}-{run}.parquet", Self::REMOVED_DIRECTORY)
+            }
         }
     }
 }
@@ -96,7 +133,8 @@ mod tests {
     fn only_the_exact_names_are_ours() {
         let part = PartName { epoch: 123_456, sequence: 7, tag: SettingsTag(0xab) };
         let staged = DestinationFile::Staged { epoch: 1, sequence: 2 };
-        for file in [DestinationFile::Part(part), DestinationFile::Lease(3), staged] {
+        let removed = DestinationFile::Removed { epoch: 1, sequence: 2, run: RunId(3) };
+        for file in [DestinationFile::Part(part), DestinationFile::Lease(3), staged, removed] {
             assert_eq!(DestinationFile::parse(&file.to_string()), Some(file));
         }
         for name in ["part-00000.parquet", "_lease-3.json", "_lease-4294967295.json", "../x"] {

@@ -45,3 +45,11 @@ class ErrorRowsWarning(DlcWarning):
 
 class SkippedFilesWarning(DlcWarning):
     """Some files below the dataset's directory are no inputs, and have no row."""
+
+
+class StaleRowsWarning(DlcWarning):
+    """Some inputs could not be read, and the table `out` keeps their earlier results."""
+
+
+class RemovedRowsWarning(DlcWarning):
+    """Some rows have left the table `out`, because their inputs have vanished."""

@@ -23,6 +23,10 @@ class Options(TypedDict, total=False):
     column: str
     # Columns of a table, or members of tar shards, to copy into the rows.
     keep: str | Sequence[str]
+    # With `out`: keep the rows of inputs that have vanished, in this call and all later ones.
+    append: bool
+    # With `out`: continue the table although its "model" or its "dataset" was another one.
+    allow_change: str | Sequence[str]
     batch_size: int
     weight: int
 
@@ -36,16 +40,17 @@ def to_arguments(options: Options, scratch: Path) -> list[str]:
             raise TypeError(f"unknown option {name!r}: the options are {known}")
         if value is None or value is False:
             continue
+        flag = "--" + name.replace("_", "-")
         if value is True:
-            arguments.append(f"--{name}")
+            arguments.append(flag)
         elif name == "batch_size":
             arguments.append(str(value))
         elif name == "labels":
             arguments.append(f"--labels={_labels_argument(value, scratch)}")
-        elif name in ("output", "keep"):
-            arguments += [f"--{name}={item}" for item in as_list(value)]
+        elif name in ("output", "keep", "allow_change"):
+            arguments += [f"{flag}={item}" for item in as_list(value)]
         else:
-            arguments.append(f"--{name}={value}")
+            arguments.append(f"{flag}={value}")
     return arguments
 
 

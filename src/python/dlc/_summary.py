@@ -6,7 +6,13 @@ import inspect
 import warnings
 from typing import Any, NamedTuple
 
-from ._errors import DlcWarning, ErrorRowsWarning, SkippedFilesWarning
+from ._errors import (
+    DlcWarning,
+    ErrorRowsWarning,
+    RemovedRowsWarning,
+    SkippedFilesWarning,
+    StaleRowsWarning,
+)
 
 # A warning names at most this many causes.
 _CAUSES_MAX = 3
@@ -23,17 +29,28 @@ class Summary(NamedTuple):
     errors: int
     # The files that are no inputs.
     skipped: int
+    # With `out`: the earlier results that stay because their inputs could not be read.
+    stale: int = 0
+    # With `out`: the results that have moved to `_removed/`, because their inputs have vanished.
+    removed: int = 0
 
 
 def summarize(ended: dict[str, Any]) -> Summary:
     """Reads the JSON object of `wait` or `infer --out`, and warns of what has no result."""
-    computed = ended["count"]
+    computed = ended.get("computed", ended["count"])
     rows = ended.get("rows", computed)
-    summary = Summary(ended["job"], rows, computed, ended["errors"], ended["skipped"])
+    counts = {name: ended.get(name, 0) for name in ["errors", "skipped", "stale", "removed"]}
+    summary = Summary(ended["job"], rows, computed, **counts)
     omissions = ended["omissions"]
     if summary.errors:
         text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"
         _warn(ErrorRowsWarning, text, omissions["errors"])
+    if summary.stale:
+        text = f"stale rows, whose inputs could not be read: {summary.stale:,}"
+        _warn(StaleRowsWarning, text, omissions["stale"])
+    if summary.removed:
+        text = f"rows of vanished inputs that have moved to _removed/: {summary.removed:,}"
+        _warn(RemovedRowsWarning, f"{text}. With `append=True`, such rows stay in the table", [])
     if summary.skipped:
         groups = omissions["skipped"]["files"] + omissions["skipped"]["others"]
         _warn(SkippedFilesWarning, f"paths that were skipped: {summary.skipped:,}", groups)

@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use dlc_protocol::listing::{Cursor, CursorId, Findings, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::omissions::Skipped;
-use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::parts::Identity;
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::selection::Selection;
+use dlc_protocol::stored::since_v2;
 use dlc_protocol::types::{Blob, BlobId, Digest, ServerId};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
@@ -41,11 +42,17 @@ pub struct StoredInputs {
     pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
+    /// In a repeated run, the files of which only the true label has changed.
+    #[serde(deserialize_with = "since_v2")]
+    pub retained: RangeSet<u32>,
+    /// See [`Inputs::claimed`].
+    #[serde(deserialize_with = "since_v2")]
+    pub claimed: RangeSet<u64>,
 }
 
 impl StoredInputs {
     /// Returns the `file` of the row of an input.
-    pub(crate) fn key(&self, index: usize) -> &str {
+    pub fn key(&self, index: usize) -> &str {
         let name = self.files[index].name.as_str();
         name.strip_prefix(&self.prefix).unwrap_or(name)
     }
@@ -56,8 +63,7 @@ impl StoredInputs {
 
     /// Returns the identity of an input.
     pub fn identity(&self, index: usize) -> Identity {
-        let identity = Identity::new(IdentityKind::File, self.key(index).as_bytes());
-        identity.revised(&(self.files[index].digest, self.truth(index)))
+        Identity::of_file(self.key(index).as_bytes(), &self.files[index].digest, self.truth(index))
     }
 }
 
@@ -78,7 +84,7 @@ pub struct Listing {
     pub skipped: Skipped,
     /// The number of pages so far, including those without inputs.
     pub page_count: u64,
-    /// See [`Findings::claimed`]. Empty once the listing is complete.
+    /// See [`Inputs::claimed`].
     pub claimed: RangeSet<u64>,
 }
 
@@ -127,9 +133,6 @@ impl Listing {
         self.skipped.merge(&findings.skipped);
         self.page_count += 1;
         self.claimed.extend(findings.claimed.iter().cloned());
-        if self.cursors.is_empty() {
-            self.claimed.clear();
-        }
         if let Some(survey) = &findings.survey {
             self.source.witnesses = Some(survey.witnesses.clone());
             self.source.selection = survey.selection.clone().into();
@@ -181,6 +184,15 @@ impl Inputs {
             Inputs::Stored(list) => list.labelled_files,
             Inputs::Listed(listing) => listing.labelled_files,
             Inputs::Staged { .. } => 0,
+        }
+    }
+
+    /// Returns the serials of the rows of earlier runs whose inputs the dataset still has.
+    pub fn claimed(&self) -> RangeSet<u64> {
+        match self {
+            Inputs::Stored(list) => list.claimed.clone(),
+            Inputs::Listed(listing) => listing.claimed.clone(),
+            Inputs::Staged { .. } => RangeSet::new(),
         }
     }
 

@@ -55,7 +55,7 @@ impl Job {
     }
 
     pub(crate) fn parts_progress(&self) -> Option<PartsProgress> {
-        let Writing { first_epoch, unchanged, table, .. } = *self.writing.as_ref()?;
+        let Writing { first_epoch, unchanged, table, .. } = self.writing.clone()?;
         Some(PartsProgress { is_open: first_epoch.is_some(), unchanged, table })
     }
 
@@ -91,9 +91,19 @@ impl Job {
             }
             WriterEvent::Closed(table) if may_close => {
                 writing.is_closed = true;
-                writing.table = *table;
+                writing.table = table.clone();
                 for segment in std::mem::take(&mut self.segments).into_values() {
                     self.error_causes.merge(&segment.errors);
+                }
+                // Only the writer knows which unreadable inputs have kept a result.
+                if let Some(run) = table.as_ref().and_then(|table| table.run.as_ref()) {
+                    writing.unchanged = run.unchanged;
+                    self.errors = run.errors.total();
+                    self.error_causes = run.errors.clone();
+                }
+                if !self.cancelled {
+                    self.failure = table.as_ref().and_then(PartsSummary::failure);
+                    self.cancelled = self.failure.is_some();
                 }
             }
             WriterEvent::Opened(_) | WriterEvent::Closed(_) => return false,
@@ -119,13 +129,20 @@ impl Inputs {
                 listing.source.selection = selection.into();
                 0
             }
-            Inputs::Stored(list) if opened.unchanged_files.iter().any(|bits| *bits != 0) => {
+            Inputs::Stored(list) if opened.earlier_columns.is_some() => {
                 let before = list.files.len();
+                let remaining =
+                    (0..before).filter(|index| !is_set(&opened.unchanged_files, *index));
+                let retained = (0..)
+                    .zip(remaining)
+                    .filter(|(_, index)| is_set(&opened.retained_files, *index));
                 *list = Arc::new(StoredInputs {
                     files: without(&list.files, &opened.unchanged_files),
                     truths: without(&list.truths, &opened.unchanged_files),
                     labelled_files: list.labelled_files,
                     prefix: list.prefix.clone(),
+                    retained: retained.map(|(input, _)| input..input + 1).collect(),
+                    claimed: opened.claimed.iter().cloned().collect(),
                 });
                 (before - list.files.len()) as u64
             }
@@ -134,14 +151,13 @@ impl Inputs {
     }
 }
 
-/// Returns the `items` whose bits are not set. The first one has the lowest bit.
+/// The first index has the lowest bit.
+fn is_set(bits: &[u8], index: usize) -> bool {
+    bits.get(index / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1)
+}
+
+/// Returns the `items` whose bits are not set.
 fn without<T: Clone>(items: &[T], bits: &[u8]) -> Vec<T> {
-    let is_set =
-        |index: usize| bits.get(index / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1);
-    items
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| !is_set(*index))
-        .map(|(_, value)| value.clone())
-        .collect()
+    let remaining = items.iter().enumerate().filter(|(index, _)| !is_set(bits, *index));
+    remaining.map(|(_, item)| item.clone()).collect()
 }

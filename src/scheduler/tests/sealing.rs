@@ -139,6 +139,7 @@ pub(super) fn page(names: &[&str], is_last: bool) -> ListedPage {
         truth: None,
         kept: None,
         identity: None,
+        is_retained: false,
         locator: Ok(Locator::Bytes(FilePart::whole(
             RelativePath(b"shard"[..].into()),
             FileStamp { bytes: 1, revision: 0 },

@@ -49,11 +49,7 @@ impl DirectoryDestination {
                 std::fs::create_dir_all(path).map_err(of_io)?
             }
             (Err(StorageError::Missing), Some((parent, name))) => {
-                let parent = self.create_directory(parent)?;
-                match rustix::fs::mkdirat(&parent, name, DIRECTORY_MODE) {
-                    Ok(()) | Err(Errno::EXIST) => sync(&parent)?,
-                    Err(cause) => return Err(of_errno(cause)),
-                }
+                make_directory(&self.create_directory(parent)?, name.as_ref())?
             }
             (result, _) => return result,
         }
@@ -72,6 +68,13 @@ impl DirectoryDestination {
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = rustix::fs::openat(directory, file.to_string(), flags, FILE_MODE);
         Ok(opened.map_err(of_errno)?.into())
+    }
+}
+
+fn make_directory(parent: &OwnedFd, name: &Path) -> Result<(), StorageError> {
+    match rustix::fs::mkdirat(parent, name, DIRECTORY_MODE) {
+        Ok(()) | Err(Errno::EXIST) => sync(parent),
+        Err(cause) => Err(of_errno(cause)),
     }
 }
 
@@ -139,8 +142,15 @@ impl Storage for DirectoryDestination {
 
     fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {
         let directory = self.open(&self.path)?;
-        rustix::fs::renameat(&directory, from.to_string(), &directory, to.to_string())
-            .map_err(of_errno)?;
+        let move_to = |target: &OwnedFd, name: &str| {
+            rustix::fs::renameat(&directory, from.to_string(), target, name).map_err(of_errno)?;
+            sync(target)
+        };
+        let path = to.to_string();
+        let Some((parent, name)) = path.split_once('/') else { return move_to(&directory, &path) };
+        make_directory(&directory, parent.as_ref())?;
+        let parent = open::beneath(&directory, parent.as_ref(), open::LIST | OFlags::NOFOLLOW);
+        move_to(&parent.map_err(of_errno)?, name)?;
         sync(&directory)
     }
 

@@ -194,6 +194,9 @@ impl Walk {
             Err(SourceError::Root(error)) => return Err(error),
         };
         let may_hide_matches = match kind {
+            EntryKind::Skipped(Skip::Unusable(FileError::Missing)) if !is_match => {
+                return Ok(Some(Skip::BrokenLink.into()));
+            }
             EntryKind::Failed(_) => child.may_be_directory(),
             _ => kind == EntryKind::Skipped(Skip::EmptyDirectory),
         };

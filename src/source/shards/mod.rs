@@ -21,7 +21,6 @@ mod tests;
 mod text_list;
 
 use dlc_protocol::listing::{Cursor, FilePart, ListedPage, Locator, ShardFailure, Witness};
-use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_protocol::selection::{Format, KeptType, Selection};
 use dlc_protocol::{decode, encode};
 use serde::{Deserialize, Serialize};
@@ -55,11 +54,6 @@ impl From<ShardCursor> for Cursor {
 /// Returns the cursor at the start of a shard.
 pub(crate) fn first_cursor(file: &FilePart) -> Cursor {
     ShardCursor { file: file.clone(), position: Position::START }.into()
-}
-
-/// Returns the identity of a whole shard. Its members have the same key and revision.
-pub(crate) fn identity(file: &FilePart) -> Identity {
-    Identity::new(IdentityKind::Shard, &file.path.0).revised(&file.stamp)
 }
 
 /// Lists the piece at `cursor`. If the shard cannot be read, the page has its error row and a

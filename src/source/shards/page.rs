@@ -2,6 +2,7 @@
 
 use dlc_protocol::listing::{FilePart, Findings, ListedFile, ListedPage, Locator};
 use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::selection::Format;
 use dlc_table::Record;
 
 use super::ShardCursor;
@@ -39,21 +40,20 @@ impl ShardPage {
                 locator
             });
             let kept = (!kept.is_empty()).then(|| Record::encode_values(&kept));
-            ListedFile { key, truth, locator, kept, identity: None }
+            ListedFile { truth, kept, ..ListedFile::new(key, locator) }
         };
         let mut files = Vec::from_iter(piece.samples.into_iter().map(&mut list));
+        let has_identities = source.selection.run.is_some();
+        if has_identities {
+            let is_end = piece.next.is_none() && piece.damage.is_none();
+            identify(&mut files, file, start, is_end);
+        }
         if let Some(cause) = piece.damage {
             let has_inputs = start != Position::START || !files.is_empty();
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
             let locator = Err(format!("cannot read {loss}: {cause}"));
-            files.push(ListedFile { key: shard, truth: None, locator, kept: None, identity: None });
-        }
-        if source.selection.run.is_some() {
-            identify(&mut files, file, start, piece.next.is_none());
-            let is_empty = start.records == 0 && files.is_empty() && piece.next.is_none();
-            if is_empty && source.selection.is_repeated() {
-                files.push(emptied(file));
-            }
+            let identity = has_identities.then(|| Identity::new(IdentityKind::Doubt, &file.path.0));
+            files.push(ListedFile { identity, ..ListedFile::new(shard, locator) });
         }
         // An error row takes a position too, so that the shard never counts as complete.
         let records = start.records + files.len() as u64;
@@ -68,32 +68,23 @@ impl ShardPage {
     }
 }
 
-/// Returns the input that stands for a `shard` without images, if an earlier run has rows of it.
-fn emptied(shard: &FilePart) -> ListedFile {
-    ListedFile {
-        key: shard.path.to_string(),
-        truth: None,
-        locator: Err("this file no longer has any images, so its rows were removed".into()),
-        kept: None,
-        identity: Some(super::identity(shard)),
-    }
-}
-
 /// Sets the identities of the `inputs` of `shard` from `start` on.
 fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_last_piece: bool) {
-    let whole = super::identity(shard);
+    let whole = Identity::of_shard(&shard.path.0, shard.stamp);
+    let path = shard.path.to_string();
     let end = start.records + inputs.len() as u64;
     for (number, input) in (start.records..).zip(inputs) {
         input.identity = Some(match &input.locator {
-            Ok(Locator::Address(address)) => {
-                let entry = Identity::new(IdentityKind::Entry, address.as_bytes());
-                entry.revised(&(&input.key, &input.truth, &input.kept))
-            }
+            Ok(Locator::Address(address)) => Identity::of_entry(address, input),
             Ok(_) if is_last_piece && number + 1 == end => {
                 Identity { kind: IdentityKind::LastMember, number, ..whole }
             }
             Ok(_) => Identity { kind: IdentityKind::Member, number, ..whole },
-            Err(_) => Identity { kind: IdentityKind::Fault, ..whole },
+            // A line that is not even text may be all that is left of some entries.
+            Err(_) if Format::of(&path) == Format::Lines && input.key.starts_with(&path) => {
+                Identity::new(IdentityKind::Doubt, &shard.path.0)
+            }
+            Err(_) => Identity { kind: IdentityKind::Invalid, ..whole },
         });
     }
 }

@@ -19,6 +19,7 @@
 //! - `unreadable`: a job over MinIO in which a tenth of the objects cannot be read;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
 //! - `rerun`: the same command again over a million inputs, with 1 % new ones;
+//! - `many-rows`: the memory of a job over 20 million rows of shards, and of the same command again;
 //! - `lost-cluster`: a job from MinIO to MinIO that a new cluster completes.
 
 mod accuracy;
@@ -61,6 +62,7 @@ fn main() -> ExitCode {
         ("unreadable", unreadable::measure),
         ("shards", shards::measure),
         ("rerun", reruns::measure_rerun),
+        ("many-rows", reruns::measure_many_rows),
         ("lost-cluster", reruns::measure_lost_cluster),
     ])
 }

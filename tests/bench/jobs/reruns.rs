@@ -1,12 +1,12 @@
-//! Jobs that write parts, and the same command again: over a million inputs with a few new ones, and
-//! on a new cluster after the first one is lost.
+//! Jobs that write parts, and the same command again: over a million inputs with a few new ones, over
+//! many rows of shards, and on a new cluster after the first one is lost.
 //!
-//! `INPUTS` sets the number of inputs of the first, in multiples of 1,000.
+//! `INPUTS` sets the number of inputs of the first, in multiples of 1,000, and `ROWS` that of the second.
 
 use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -69,11 +69,49 @@ pub fn measure_rerun(dir: &Path) {
     record("jobs.rerun.memory", megabytes as f64, "MB");
 }
 
+pub fn measure_many_rows(dir: &Path) {
+    const SHARD_ROWS: usize = 10_000;
+    let share = dir.join("many-rows-share");
+    fs::create_dir(&share).expect("create the directory");
+    let image = share.join("tiny.ppm");
+    image::RgbImage::new(4, 4).save(&image).expect("write the image");
+    let write_shard = |name: &str, rows: usize| {
+        fs::write(share.join(name), tar_of(std::iter::repeat_n(&image, rows))).expect("write it")
+    };
+    write_shard("shard", SHARD_ROWS);
+    let rows: usize = env_number("ROWS", 20_000_000);
+    for number in 0..rows / SHARD_ROWS {
+        symlink("shard", share.join(format!("{number}.tar"))).expect("create the link");
+    }
+    // One node is the coordinator, the worker and the writer, so no process of a cluster needs more.
+    let mut cluster = Cluster::without_models(&dir.join("many-rows"));
+    fs::write(cluster.dir.join("tiny.onnx"), test_support::onnx::columns(3, 4)).expect("write it");
+    let path = share.to_string_lossy();
+    cluster
+        .start_with("n1", &["--join", "--share", &path, "--writable", &path])
+        .expect("it starts");
+    cluster.wait_for_voters();
+    let command = ["tiny.onnx", &format!("{path}/*.tar"), "--out", &format!("{path}/table/")];
+    let (first, first_seconds) = infer(&cluster, &command);
+    assert_eq!(first["rows"], rows);
+
+    // One shard vanishes, and another one loses half of its rows.
+    for name in ["0.tar", "1.tar"] {
+        fs::remove_file(share.join(name)).expect("remove the link");
+    }
+    write_shard("1.tar", SHARD_ROWS / 2);
+    let (second, seconds) = infer(&cluster, &command);
+    assert_eq!([&second["computed"], &second["removed"]], [SHARD_ROWS / 2, SHARD_ROWS * 3 / 2]);
+    println!("first run {first_seconds:.1} s; second run {seconds:.1} s");
+    let peak = memory_kib(&cluster.nodes["n1"].child.id().to_string(), "VmHWM");
+    record("jobs.many_rows.memory", (peak * 1_024 / 1_000_000) as f64, "MB");
+}
+
 pub fn measure_lost_cluster(dir: &Path) {
     let Some(store) = Minio::start(&dir.join("lost-minio"), Ipv4Addr::LOCALHOST.into()) else {
         return;
     };
-    let shard = tar_of_flowers();
+    let shard = tar_of(sample_images(100).iter().cycle().take(SHARD_IMAGES));
     (0..SHARDS).for_each(|number| store.put(&format!("shards/{number}.tar"), &shard));
     let dataset = format!("s3://{BUCKET}/shards/*.tar");
     let command = ["resnet50", &dataset, "--out", &format!("s3://{BUCKET}/table/")];
@@ -92,7 +130,7 @@ pub fn measure_lost_cluster(dir: &Path) {
     fs::remove_dir_all(dir.join("lost")).expect("remove the disks");
 
     let (second, _) = infer(&start_cluster(&dir.join("successor"), &store), &command);
-    assert_eq!([&second["rows"], &second["errors"], &second["vanished"]], [total, 0, 0]);
+    assert_eq!([&second["rows"], &second["errors"], &second["removed"]], [total, 0, 0]);
     let number = |value: &Value| value.as_f64().expect("a number");
     let repeated = number(&stats["count"]) - number(&second["unchanged"]);
     println!("{} rows were sealed, and {} in parts", stats["count"], second["unchanged"]);
@@ -105,9 +143,9 @@ pub fn measure_lost_cluster(dir: &Path) {
     );
 }
 
-fn tar_of_flowers() -> Vec<u8> {
+fn tar_of<'a>(images: impl Iterator<Item = &'a PathBuf>) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
-    for (number, path) in sample_images(100).iter().cycle().take(SHARD_IMAGES).enumerate() {
+    for (number, path) in images.enumerate() {
         builder.append_path_with_name(path, format!("{number}.jpg")).expect("read the image");
     }
     builder.into_inner().expect("it is in memory")

@@ -1,28 +1,42 @@
-//! Whenever the manifest is complete, the parts have exactly one right row for each input of its
-//! night, and still have those of earlier nights (P20). A night computes nothing that it need not.
+//! P20. After every change of the destination, each result is still there, unless its input was read
+//! and is bad, or has vanished and left a copy. Whenever the manifest is complete, the parts have what
+//! a first run would write, or else an earlier result. A night computes nothing that it need not.
 
 use std::collections::BTreeMap;
 
 use dlc_protocol::client::JobStatus;
-use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::parts::{DestinationFile, Identity};
 use dlc_protocol::results::{Row, segments_prefix};
 use dlc_scheduler::jobs::Job;
 use serde_json::Value;
 
-use super::dataset::{Input, Night, Shape};
+use super::dataset::{BAD_IMAGE, Health, Input, Night, OUTAGE, Shape};
 use super::storage::MemoryStorage;
 use crate::event_loop::Sim;
 use crate::network::HostId;
+use crate::poison;
 
 /// What the checks remember.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct History {
     /// The nights that have had a complete manifest, each with its rows.
     completed: Vec<(Night, Vec<Row>)>,
+    /// Those whose results were all stale.
+    outages: Vec<Night>,
+    /// The rows before the latest change.
+    rows: Vec<Row>,
 }
 
-fn count(rows: &[Row], name: &str) -> usize {
-    rows.iter().filter(|row| row.file == name).count()
+fn named<'a>(rows: &'a [Row], name: &'a str) -> impl Iterator<Item = &'a Row> {
+    rows.iter().filter(move |row| row.file == name)
+}
+
+fn is_result(row: &&Row) -> bool {
+    !row.outcome.is_error()
+}
+
+fn was_read(row: &Row) -> bool {
+    is_result(&row) || row.outcome.row() == Err(BAD_IMAGE) || row.outcome == poison::crash_row()
 }
 
 impl History {
@@ -34,8 +48,12 @@ impl History {
         self.completed.iter().any(|(completed, _)| *completed == night)
     }
 
-    /// Checks the destination after a change.
-    pub fn check(&mut self, storage: &MemoryStorage) -> Result<(), String> {
+    /// Checks the destination after the writer of this night has changed it.
+    pub fn check(&mut self, storage: &MemoryStorage, writer: Night) -> Result<(), String> {
+        let rows = storage.rows();
+        let before = std::mem::replace(&mut self.rows, rows.clone());
+        check_losses(writer, &before, &rows, storage)?;
+
         let files = storage.files.borrow();
         let Some(manifest) = files.get(&DestinationFile::Manifest) else { return Ok(()) };
         let manifest: Value = serde_json::from_slice(manifest).expect("a manifest is JSON");
@@ -43,7 +61,6 @@ impl History {
             return Ok(());
         }
         let night = manifest["dataset"].as_str().and_then(Night::of_dataset).expect("a night");
-        let rows = storage.rows();
         if manifest["rows"] != rows.len() {
             return Err(format!(
                 "the parts have {} rows, but the manifest is {manifest}",
@@ -51,15 +68,16 @@ impl History {
             ));
         }
         check_inputs(night, &rows)?;
+        check_surplus(night, &rows)?;
         match self.completed.last() {
             Some((last, _)) if *last == night => return Ok(()),
-            Some((last, before)) => {
-                check_vanished(*last, night, before, &rows)?;
-                if night.number == last.number + 1 {
-                    check_computed(night, before, &manifest)?;
-                }
+            Some((last, before)) if night.number == last.number + 1 => {
+                check_counts(night, before, &rows, &manifest)?
             }
-            None => {}
+            _ => {}
+        }
+        if manifest["stale"] == rows.iter().filter(is_result).count() {
+            self.outages.push(night);
         }
         self.completed.push((night, rows));
         Ok(())
@@ -75,70 +93,105 @@ fn occurrences(night: Night) -> BTreeMap<String, (Input, usize)> {
     groups
 }
 
-/// Returns the most occurrences that each name has had in one night so far.
-fn occurrences_max(night: Night) -> BTreeMap<String, usize> {
-    let mut most: BTreeMap<String, usize> = BTreeMap::new();
-    for number in 0..=night.number {
-        for (name, (_, count)) in occurrences(Night { number, ..night }) {
-            most.entry(name).and_modify(|most| *most = count.max(*most)).or_insert(count);
+fn check_losses(
+    night: Night,
+    before: &[Row],
+    rows: &[Row],
+    storage: &MemoryStorage,
+) -> Result<(), String> {
+    for old in before.iter().filter(is_result) {
+        let name = &old.file;
+        if named(rows, name).any(was_read) {
+            continue;
+        }
+        if occurrences(night).contains_key(name) || night.is_in_doubt(name) || night.is_appending()
+        {
+            return Err(format!("{name} has lost its result in {night:?}"));
+        }
+        if !named(&storage.removed_rows(), name).any(was_read) {
+            return Err(format!("the result of {name} was removed without a copy"));
         }
     }
-    most
+    Ok(())
 }
 
 fn check_inputs(night: Night, rows: &[Row]) -> Result<(), String> {
     for (name, (input, wanted)) in occurrences(night) {
         let is_right = |row: &&Row| match row.outcome.row() {
-            Ok(_) => row.outcome == input.prediction(),
-            // The simulator's poison is an error too.
-            Err(reason) => input.fails || !reason.contains("damaged"),
+            _ if row.truth != input.truth => false,
+            Ok(_) => row.outcome == input.prediction() || !input.is_readable(),
+            Err(BAD_IMAGE) => input.health == Health::Bad,
+            Err(OUTAGE) => !input.is_readable(),
+            Err(_) => row.outcome == poison::crash_row(),
         };
-        let right = rows.iter().filter(|row| row.file == name).filter(is_right).count();
+        let right = named(rows, &name).filter(is_right).count();
         if right < wanted {
             return Err(format!("{name} has {right} right rows instead of {wanted}: {input:?}"));
         }
     }
-    let most = occurrences_max(night);
-    if let Some(row) = rows.iter().find(|row| count(rows, &row.file) > most[&row.file]) {
-        return Err(format!("{} has {} rows", row.file, count(rows, &row.file)));
-    }
-    let inputs = night.inputs();
-    let is_in_read_shard = |row: &&Row| {
-        let unit = Night::shard_of(&row.file);
-        night.shape() == Shape::Shards && inputs.iter().any(|input| input.unit == unit)
-    };
-    match rows
-        .iter()
-        .filter(is_in_read_shard)
-        .find(|row| inputs.iter().all(|input| input.name != row.file))
-    {
-        Some(row) => Err(format!("{} is no longer in its shard, but has a row", row.file)),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
-/// Only a changed shard may lose rows: those that it no longer has, or, if it has vanished since, those
-/// that a cancelled job did not compute again (seed 14845).
-fn check_vanished(last: Night, night: Night, before: &[Row], rows: &[Row]) -> Result<(), String> {
-    let is_lost = |row: &&Row| count(rows, &row.file) < count(before, &row.file);
-    let must_stay = |row: &&Row| {
-        !night.may_leave_shard(&row.file) && !night.has_shard_changed_and_vanished(last, &row.file)
-    };
-    match before.iter().filter(must_stay).find(is_lost) {
-        Some(row) => Err(format!("a row of {} is lost", row.file)),
-        None => Ok(()),
+fn check_surplus(night: Night, rows: &[Row]) -> Result<(), String> {
+    let nights = Vec::from_iter(
+        (0..=night.number).rev().map(|number| occurrences(Night { number, ..night })),
+    );
+    let doubts = night.doubts();
+    for name in rows.iter().map(|row| &row.file) {
+        let may_be_earlier = night.is_appending() || night.is_in_doubt(name);
+        let nights = if may_be_earlier { &nights[..] } else { &nights[..1] };
+        let most = nights.iter().filter_map(|inputs| Some(inputs.get(name)?.1)).max();
+        let count = named(rows, name).count();
+        if count > most.unwrap_or(doubts.contains(name).into()) {
+            return Err(format!("{name} has {count} rows in {night:?}"));
+        }
     }
+    Ok(())
 }
 
-fn check_computed(night: Night, before: &[Row], manifest: &Value) -> Result<(), String> {
-    let missing = |(input, wanted): &(Input, usize)| {
-        wanted.saturating_sub(before.iter().filter(|row| row.outcome == input.prediction()).count())
-    };
-    let needed: usize = occurrences(night).values().map(missing).sum();
-    let computed = manifest["computed"].as_u64().unwrap_or_default() as usize;
-    let unchanged = night.inputs().len() - computed;
-    if computed != needed || manifest["unchanged"] != unchanged {
-        return Err(format!("{needed} inputs had no row, but the manifest is {manifest}"));
+/// Compares the counts of a night with the rows that the night `before` has left.
+fn check_counts(
+    night: Night,
+    before: &[Row],
+    rows: &[Row],
+    manifest: &Value,
+) -> Result<(), String> {
+    let mut computed = rows.iter().filter(|row| night.doubts().contains(&row.file)).count();
+    let mut unchanged = 0;
+    let mut stale = 0;
+    let mut removed = 0;
+    let mut results = Vec::from_iter(before.iter().filter(is_result));
+    for input in night.inputs() {
+        let earlier = results.iter().position(|row| row.file == input.name);
+        let is_current = |row: &Row| {
+            let was_examined = row.identity.is_some_and(|old| old.content != Identity::UNKNOWN);
+            let is_comparable = night.shape() != Shape::List || was_examined && input.is_examined;
+            is_comparable && row.outcome == input.prediction()
+        };
+        let is_poison = named(rows, &input.name).any(|row| row.outcome == poison::crash_row());
+        // The surplus rows of a repeated entry may have other revisions, and it may claim any of them.
+        let mut namesakes = named(before, &input.name).filter(is_result).map(is_current);
+        let first = namesakes.next();
+        let is_ambiguous = namesakes.any(|other| Some(other) != first)
+            || night.is_appending() && first.is_some() && earlier.is_none();
+        match earlier.map(|at| results.remove(at)) {
+            _ if is_ambiguous || is_poison && !input.is_readable() => return Ok(()),
+            Some(row) if is_current(row) => unchanged += 1,
+            Some(_) if !input.is_readable() => stale += 1,
+            _ => computed += 1,
+        }
+    }
+    for row in results {
+        if night.is_in_doubt(&row.file) {
+            stale += 1;
+        } else if !night.is_appending() {
+            removed += 1;
+        }
+    }
+    let counts =
+        [("computed", computed), ("unchanged", unchanged), ("stale", stale), ("removed", removed)];
+    if counts.iter().any(|(name, count)| manifest[name] != *count) {
+        return Err(format!("{night:?} should have {counts:?}, but the manifest is {manifest}"));
     }
     Ok(())
 }
@@ -156,7 +209,9 @@ impl Sim {
             JobStatus::Completed if !self.parts.history.has_completed(night) => {
                 Err(format!("job {id} has completed without a manifest"))
             }
-            JobStatus::Failed if !self.shares.was_unusable => {
+            JobStatus::Failed
+                if !self.shares.was_unusable && !self.parts.history.outages.contains(&night) =>
+            {
                 Err(format!("job {id} has failed: {job:?}"))
             }
             _ => Ok(()),

@@ -1,4 +1,4 @@
-//! A dataset that changes from night to night: inputs appear, change, fail and vanish.
+//! A dataset that changes from night to night: inputs appear, change, fail, cannot be read and vanish.
 //!
 //! Everything follows from the name of the night's dataset, so a job sees one version throughout.
 
@@ -16,12 +16,17 @@ use dlc_protocol::types::Digest;
 use crate::node_io::expected_outcome;
 
 const DIRECTORY: &str = "/share/nightly";
-/// The number of files, or of entries in the list.
+/// The number of files, or of entries in the lists.
 const SLOTS: u8 = 24;
-const SHARD_SLOTS: u8 = 6;
+/// The slots of a *group*: one subdirectory, shard or list.
+const GROUP_SLOTS: u8 = 6;
 const PAGE_INPUTS: usize = 4;
-/// The entries of the list name this many files, so some are repeated.
+/// The entries of the lists name this many files, so some are repeated.
 const LISTED_FILES: u64 = 14;
+/// The error of an input that was read and is bad.
+pub const BAD_IMAGE: &str = "the image is damaged";
+/// The error of whatever cannot be examined or read.
+pub const OUTAGE: &str = "its disk is not mounted";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
@@ -37,26 +42,42 @@ pub struct Night {
     pub number: u8,
 }
 
+/// What happens when an input is read. Its locator carries that as the size of the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    Good,
+    Bad,
+    /// The listing already knows that it cannot be read.
+    Missing,
+    /// Only its tasks find that out.
+    Denied,
+}
+
 /// An input, as one night has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Input {
     /// The `file` of its row.
     pub name: String,
-    /// The file or the shard whose revision it has.
-    pub unit: u8,
+    pub truth: Option<String>,
     pub revision: i64,
-    pub fails: bool,
+    /// Whether the listing learns that revision.
+    pub is_examined: bool,
+    pub health: Health,
 }
 
 impl Input {
-    /// Returns its row if it does not fail.
+    /// Returns its row if it is good.
     pub fn prediction(&self) -> Outcome {
         prediction(&self.name, self.revision)
     }
+
+    pub fn is_readable(&self) -> bool {
+        matches!(self.health, Health::Good | Health::Bad)
+    }
 }
 
-fn slot_of(name: &str) -> u8 {
-    name.trim_start_matches("nightly-").parse().expect("the name of an input")
+fn group_name(group: u8) -> String {
+    format!("nightly-{group}")
 }
 
 fn prediction(name: &str, revision: i64) -> Outcome {
@@ -68,8 +89,9 @@ pub fn outcome_of(locator: &Locator) -> Option<Outcome> {
     let Locator::Bytes(FilePart { path, stamp, .. }) = locator else { return None };
     let name = Some(path.to_string()).filter(|name| name.starts_with("nightly-"))?;
     Some(match stamp.bytes {
-        0 => Outcome::Error("the image is damaged".into()),
-        _ => prediction(&name, stamp.revision),
+        health if health == Health::Good as u64 => prediction(&name, stamp.revision),
+        health if health == Health::Bad as u64 => Outcome::Error(BAD_IMAGE.into()),
+        _ => Outcome::Unavailable(OUTAGE.into()),
     })
 }
 
@@ -97,81 +119,134 @@ impl Night {
         [Shape::Files, Shape::Shards, Shape::List][self.seed as usize % 3]
     }
 
+    pub fn is_appending(self) -> bool {
+        self.seed % 4 == 3
+    }
+
     fn draw(self, purpose: &str, night: u8, item: u8, bound: u64) -> u64 {
         let digest = Digest::of(format!("{} {purpose} {night} {item}", self.seed).as_bytes());
         u64::from(digest.0[0]) % bound
     }
 
+    fn happens(self, event: &str, item: u8, one_in: u64) -> bool {
+        self.draw(event, self.number, item, one_in) == 0
+    }
+
     /// A file may return to an earlier revision.
     fn revision(self, unit: u8) -> i64 {
-        let changes = (1..=self.number).filter(|night| self.draw("change", *night, unit, 5) == 0);
-        changes.count() as i64 % 2
+        // Each revision lasts three nights, which begin at different times for different files.
+        self.draw("revision", (self.number + unit) / 3, unit, 2) as i64
+    }
+
+    /// A shard that is being copied has a revision of its own.
+    fn shard_revision(self, shard: u8) -> i64 {
+        self.damage(shard).map_or(self.revision(shard), |_| 2 + i64::from(self.number))
+    }
+
+    /// Returns the slot from which a group cannot be listed. An outage hides all groups.
+    fn damage(self, group: u8) -> Option<u8> {
+        let intact = match self.shape() {
+            _ if self.happens("outage", 0, 16) => 0,
+            _ if !self.happens("damage", group, 10) => return None,
+            Shape::Files => 0,
+            Shape::Shards | Shape::List => self.draw("intact", self.number, group, 5) as u8,
+        };
+        Some(group * GROUP_SLOTS + intact)
+    }
+
+    /// Returns the names of the groups that cannot be listed completely.
+    pub fn doubts(self) -> Vec<String> {
+        let damaged = (0..SLOTS / GROUP_SLOTS).filter(|group| self.damage(*group).is_some());
+        damaged.map(group_name).collect()
+    }
+
+    /// Returns whether a damaged group may have the input with this name.
+    pub fn is_in_doubt(self, name: &str) -> bool {
+        self.doubts().iter().any(|group| self.shape() == Shape::List || name.starts_with(group))
+    }
+
+    fn health(self, file: u8) -> Health {
+        let is_unmounted = self.happens("unmounted", 0, 10) || self.happens("missing", file, 12);
+        if self.shape() == Shape::List && is_unmounted {
+            Health::Missing
+        } else if self.happens("denials", 0, 6) && self.happens("denied", file, 3) {
+            // Few nights have these, because their retries take the time of further nights.
+            Health::Denied
+        } else if self.happens("fails", file, 12) {
+            Health::Bad
+        } else {
+            Health::Good
+        }
     }
 
     fn input(self, slot: u8) -> Option<Input> {
-        let (number, unit) = match self.shape() {
-            Shape::Files => (slot, slot),
-            Shape::Shards => (slot, slot / SHARD_SLOTS),
-            Shape::List => {
-                let file = self.draw("entry", self.number / 2, slot, LISTED_FILES) as u8;
-                (file, file)
+        let group = slot / GROUP_SLOTS;
+        let file = match self.shape() {
+            Shape::List => self.draw("entry", self.number / 2, slot, LISTED_FILES) as u8,
+            _ => slot,
+        };
+        let is_absent = match (self.shape(), self.damage(group)) {
+            (_, Some(damage)) => slot >= damage,
+            (Shape::Shards, _)
+                if slot % GROUP_SLOTS + self.revision(group) as u8 == GROUP_SLOTS =>
+            {
+                true
             }
+            (Shape::Shards, _) => group > 0 && self.happens("absent", group, 5),
+            _ => slot > 0 && self.happens("absent", slot, 5),
         };
-        let revision = self.revision(unit);
-        let is_absent = match self.shape() {
-            Shape::Shards if slot % SHARD_SLOTS >= SHARD_SLOTS - revision as u8 => true,
-            Shape::Shards => unit > 0 && self.draw("absent", self.number, unit, 5) == 0,
-            _ => slot > 0 && self.draw("absent", self.number, slot, 5) == 0,
-        };
-        let fails = self.draw("fails", self.number, number, 12) == 0;
-        (!is_absent).then(|| Input { name: format!("nightly-{number}"), unit, revision, fails })
+        let is_member = self.shape() == Shape::Shards;
+        let health = self.health(file);
+        let is_unknown = health == Health::Missing || self.happens("unknown", file, 8);
+        (!is_absent).then(|| Input {
+            name: format!("{}/{file}", group_name(file / GROUP_SLOTS)),
+            truth: (!is_member && self.happens("label", file, 6)).then(|| "label".into()),
+            revision: if is_member { self.shard_revision(group) } else { self.revision(file) },
+            is_examined: self.shape() != Shape::List || !is_unknown,
+            health,
+        })
     }
 
     pub fn inputs(self) -> Vec<Input> {
         (0..SLOTS).filter_map(|slot| self.input(slot)).collect()
     }
 
-    /// Returns the shard of the input with this name.
-    pub fn shard_of(name: &str) -> u8 {
-        slot_of(name) / SHARD_SLOTS
-    }
-
-    /// Returns whether some revision of its shard lacks the input with this name.
-    pub fn may_leave_shard(self, name: &str) -> bool {
-        self.shape() == Shape::Shards && slot_of(name) % SHARD_SLOTS == SHARD_SLOTS - 1
-    }
-
-    /// Returns whether the shard of the input with this name has changed after `earlier`, and is
-    /// absent in this night.
-    pub fn has_shard_changed_and_vanished(self, earlier: Night, name: &str) -> bool {
-        let shard = Night::shard_of(name);
-        let differs = |number| Night { number, ..self }.revision(shard) != earlier.revision(shard);
-        self.shape() == Shape::Shards
-            && (earlier.number..self.number).any(differs)
-            && self.inputs().iter().all(|input| input.unit != shard)
-    }
-
     fn shard_identity(self, shard: u8) -> Identity {
-        Identity::new(IdentityKind::Shard, &[shard]).revised(&self.revision(shard))
+        Identity::of_shard(&[shard], FileStamp { bytes: 0, revision: self.shard_revision(shard) })
     }
 
-    /// Returns the input in `slot` as a listing has it.
+    /// Returns the input or the damage in `slot`, as a listing has it.
     fn listed(self, slot: u8) -> Option<ListedFile> {
-        let Input { name, unit, revision, fails } = self.input(slot)?;
+        let group = slot / GROUP_SLOTS;
+        if self.damage(group) == Some(slot) {
+            let identity = Some(Identity::new(IdentityKind::Doubt, &[group]));
+            return Some(ListedFile {
+                identity,
+                ..ListedFile::new(group_name(group), Err(OUTAGE.into()))
+            });
+        }
+        let Input { name, truth, revision, is_examined, health } = self.input(slot)?;
+        let stamp = FileStamp { bytes: health as u64, revision };
+        let locator = match health {
+            Health::Missing => Err(OUTAGE.into()),
+            _ => Ok(Locator::Bytes(FilePart::whole(RelativePath(name.as_bytes().into()), stamp))),
+        };
+        let file = ListedFile { truth, ..ListedFile::new(name.clone(), locator) };
         let identity = match self.shape() {
-            Shape::Files => Identity::new(IdentityKind::File, name.as_bytes()).revised(&revision),
-            Shape::List => Identity::new(IdentityKind::Entry, name.as_bytes()).revised(&revision),
+            Shape::Files => Identity::of_file(name.as_bytes(), &revision, file.truth.as_deref()),
+            Shape::List => {
+                let stamp = is_examined.then_some(FileStamp { bytes: 0, revision });
+                Identity::of_entry(&name, &file).stamped(stamp)
+            }
             Shape::Shards => {
-                let is_last =
-                    (slot + 1).is_multiple_of(SHARD_SLOTS) || self.input(slot + 1).is_none();
+                let is_end =
+                    (slot + 1).is_multiple_of(GROUP_SLOTS) || self.input(slot + 1).is_none();
+                let is_last = is_end && self.damage(group).is_none();
                 let kind = if is_last { IdentityKind::LastMember } else { IdentityKind::Member };
-                Identity { kind, number: (slot % SHARD_SLOTS).into(), ..self.shard_identity(unit) }
+                Identity { kind, number: (slot % GROUP_SLOTS).into(), ..self.shard_identity(group) }
             }
         };
-        let stamp = FileStamp { bytes: u64::from(!fails), revision };
-        let locator =
-            Ok(Locator::Bytes(FilePart::whole(RelativePath(name.as_bytes().into()), stamp)));
-        Some(ListedFile { key: name, truth: None, locator, kept: None, identity: Some(identity) })
+        Some(ListedFile { identity: Some(identity), ..file })
     }
 
     /// Lists all inputs at once.
@@ -184,7 +259,7 @@ impl Night {
         let first = request.cursor.0.first().copied().unwrap_or(0);
         let mut page = match (self.shape(), request.id) {
             (Shape::Shards, CursorId::ROOT) => self.list_shards(),
-            (Shape::Shards, _) => self.list_slots(first..(first / SHARD_SLOTS + 1) * SHARD_SLOTS),
+            (Shape::Shards, _) => self.list_slots(first..(first / GROUP_SLOTS + 1) * GROUP_SLOTS),
             _ => self.list_slots(first..SLOTS),
         };
         let selection = Selection::clone(&request.source.selection);
@@ -195,11 +270,11 @@ impl Night {
 
     fn list_shards(self) -> ListedPage {
         let starts =
-            (0..SLOTS).step_by(SHARD_SLOTS.into()).filter(|slot| self.input(*slot).is_some());
+            (0..SLOTS).step_by(GROUP_SLOTS.into()).filter(|slot| self.listed(*slot).is_some());
         let shards = starts.clone().map(|slot| Cursor([slot].into())).collect();
         ListedPage {
             findings: Findings { shards, ..Findings::default() },
-            shard_identities: starts.map(|slot| self.shard_identity(slot / SHARD_SLOTS)).collect(),
+            shard_identities: starts.map(|slot| self.shard_identity(slot / GROUP_SLOTS)).collect(),
             ..ListedPage::default()
         }
     }

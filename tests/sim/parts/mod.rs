@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
 use dlc_protocol::job::{JobSpec, SinkSpec};
-use dlc_protocol::parts::{PartsSpec, RunId};
+use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
 use dlc_protocol::types::{JobId, Rng, Time};
 use dlc_sink::{Writer, WriterOrders};
 
@@ -70,9 +70,16 @@ pub fn add_to_plan(plan: &mut Plan, seed: u64) {
 }
 
 fn job_spec(night: Night) -> JobSpec {
-    let parts = PartsSpec { root: ROOT.into(), run: RunId(night.number.into()), labels: None };
+    let parts = PartsSpec {
+        root: ROOT.into(),
+        run: RunId(night.number.into()),
+        is_appending: night.is_appending(),
+        // The name of the dataset has the number of the night.
+        allowed_changes: vec![TableChange::Dataset],
+        ..PartsSpec::default()
+    };
     let spec = JobSpec::new(model_key("lenet"), &night.to_dataset());
-    JobSpec { batch_size: Some(3), sink: SinkSpec::Parts(parts), ..spec }
+    JobSpec { batch_size: Some(3), sink: SinkSpec::Parts(parts.into()), ..spec }
 }
 
 impl Sim {
@@ -140,12 +147,13 @@ impl Sim {
         });
         let now = self.now;
         let Parts { storage, threads, history, .. } = &mut self.parts;
-        let writer = &mut threads.get_mut(&key).expect("it runs").writer;
+        let WriterThread { writer, orders, .. } = threads.get_mut(&key).expect("it runs");
+        let night = Night::of_dataset(&orders.spec.dataset).expect("a night");
         let due = writer.step(now, &mut MemoryEnvironment { storage, segments });
         let report = writer.poll_report(now);
         let change = storage.take_change();
         let completed = history.completed_count();
-        let checked = change.as_ref().map_or(Ok(()), |_| history.check(storage));
+        let checked = change.as_ref().map_or(Ok(()), |_| history.check(storage, night));
         if history.completed_count() > completed {
             self.count(if completed == 0 { "first runs checked" } else { "repeated runs checked" });
         }

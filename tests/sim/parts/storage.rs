@@ -50,6 +50,13 @@ impl MemoryStorage {
         parts.flat_map(|(_, content)| decode_rows(content)).collect()
     }
 
+    pub fn removed_rows(&self) -> Vec<Row> {
+        let files = self.files.borrow();
+        let parts =
+            files.iter().filter(|(file, _)| matches!(file, DestinationFile::Removed { .. }));
+        parts.flat_map(|(_, content)| decode_rows(content)).collect()
+    }
+
     fn change(
         &self,
         description: String,

@@ -6,20 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::listing::ListedFile;
-use dlc_protocol::parts::{DestinationFile, SourceColumns, Verdict, WriterActivity};
+use dlc_protocol::listing::{ListedFile, ListedPage};
+use dlc_protocol::parts::{DestinationFile, SourceColumns, WriterActivity};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
-use dlc_sink::{EarlierRows, Goal, RunCounts, Writer, WriterOrders};
+use dlc_scheduler::lookup::apply_verdicts;
+use dlc_sink::{Completion, EarlierRows, Goal, Writer, WriterOrders};
 
 use super::checks::History;
 use super::dataset::{Night, outcome_of};
 use super::job_spec;
 use super::storage::{MemoryEnvironment, MemoryStorage};
 
-const SEGMENT_ROWS: usize = 5;
+const SEGMENT_ROWS: usize = 3;
 
 /// The state of a job, which gives its writer one segment at a time.
 #[derive(Clone)]
@@ -27,7 +28,7 @@ struct Coordinator {
     orders: WriterOrders,
     night: Night,
     unwritten: Vec<Arc<[u8]>>,
-    counts: RunCounts,
+    counts: Completion,
 }
 
 struct Run {
@@ -50,20 +51,19 @@ impl Coordinator {
             segments: Vec::new(),
             goal: Goal::Collect,
         };
-        Coordinator { orders, night, unwritten: Vec::new(), counts: RunCounts::default() }
+        Coordinator { orders, night, unwritten: Vec::new(), counts: Completion::default() }
     }
 
     fn compute(&mut self, earlier: &EarlierRows) {
         let files = self.night.list_all();
         let identities = Vec::from_iter(files.iter().filter_map(|file| file.identity));
         let verdicts = earlier.lookup(&identities, &Default::default());
-        let needed =
-            files.into_iter().zip(verdicts).filter(|(_, verdict)| verdict.current_rows == 0);
-        let rows = Vec::from_iter(
-            (0..).zip(needed).map(|(index, (file, identity))| row(index, file, identity)),
-        );
-        self.counts.computed = rows.len() as u64;
-        self.counts.unchanged = (identities.len() - rows.len()) as u64;
+        let mut page = ListedPage { files, ..ListedPage::default() };
+        apply_verdicts(JobId(0), &verdicts, &mut page);
+        let rows = Vec::from_iter((0..).zip(page.files).map(|(index, file)| row(index, file)));
+        self.counts.rows = rows.len() as u64;
+        self.counts.unchanged = page.findings.unchanged;
+        self.counts.claimed = page.findings.claimed.into_iter().collect();
         self.unwritten =
             rows.chunks(SEGMENT_ROWS).map(|rows| rows.to_vec().to_stored().into()).collect();
     }
@@ -77,18 +77,18 @@ impl Coordinator {
         let blob = Blob { id: self.segment_id(), name, bytes: 0, digest: Digest::of(b"") };
         let segment = LocatedBlob { blob, holders: Vec::new() };
         self.orders.segments = self.unwritten.last().map(|_| segment).into_iter().collect();
-        self.orders.goal =
-            if self.unwritten.is_empty() { Goal::Complete(self.counts) } else { Goal::Flush };
+        self.orders.goal = if self.unwritten.is_empty() {
+            Goal::Complete(self.counts.clone())
+        } else {
+            Goal::Flush
+        };
     }
 }
 
-fn row(index: u32, file: ListedFile, verdict: Verdict) -> Row {
-    let outcome = file.locator.ok().and_then(|locator| outcome_of(&locator)).expect("an input");
-    let mut identity = file.identity;
-    if let Some((identity, serial)) = identity.as_mut().zip(verdict.claimed) {
-        identity.number = serial;
-    }
-    Row { index, file: file.key, truth: None, kept: None, outcome, identity }
+fn row(index: u32, file: ListedFile) -> Row {
+    let outcome = file.settled_outcome().or_else(|| outcome_of(file.locator.as_ref().ok()?));
+    let ListedFile { key, truth, kept, identity, .. } = file;
+    Row { index, file: key, truth, kept, outcome: outcome.expect("an input"), identity }
 }
 
 impl Run {
@@ -108,7 +108,9 @@ impl Run {
         let mut environment = MemoryEnvironment { storage, segments: BTreeMap::from_iter(next) };
         self.now = self.writer.step(self.now, &mut environment) + Duration::from_millis(100);
         if let Some(change) = storage.take_change() {
-            history.check(storage).unwrap_or_else(|problem| panic!("it {change}, and {problem}"));
+            history
+                .check(storage, coordinator.night)
+                .unwrap_or_else(|problem| panic!("it {change}, and {problem}"));
         }
         let Some(report) = self.writer.poll_report(self.now) else { return };
         self.activity = report.status.activity;
@@ -142,15 +144,24 @@ impl Run {
     }
 }
 
-/// Pauses the second night at each step, and lets the writer that `succeed` returns complete.
+/// Pauses a night at each step, and lets the writer that `succeed` returns complete.
 fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
-    for seed in 0..6 {
+    let mut has_merged = false;
+    for seed in 0..12 {
+        let number = 1 + seed as u8 % 5;
+        let earlier = MemoryStorage::default();
+        let mut earlier_history = History::default();
+        for number in 0..number {
+            Run::new(Coordinator::new(Night::new(seed, number)))
+                .complete(&earlier, &mut earlier_history);
+        }
         for steps in 0.. {
             let storage = MemoryStorage::default();
-            let mut history = History::default();
-            Run::new(Coordinator::new(Night::new(seed, 0))).complete(&storage, &mut history);
-            let mut paused = Run::new(Coordinator::new(Night::new(seed, 1)));
+            storage.files.replace(earlier.files.borrow().clone());
+            let mut history = earlier_history.clone();
+            let mut paused = Run::new(Coordinator::new(Night::new(seed, number)));
             paused.advance(steps, &storage, &mut history);
+            has_merged |= paused.has_ended() && count_parts(&storage) == 1;
             let successor = succeed(&paused.coordinator);
             let is_other_run = successor.night != paused.coordinator.night;
             Run::new(successor).complete(&storage, &mut history);
@@ -166,6 +177,23 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
             }
         }
     }
+    assert!(has_merged, "no writer was paused while it merged parts");
+}
+
+fn count_parts(storage: &MemoryStorage) -> usize {
+    dlc_sink::list_parts(storage).expect("it is in memory").len()
+}
+
+#[test]
+fn a_hundred_nights_never_leave_more_than_ten_parts() {
+    for seed in 0..12 {
+        let storage = MemoryStorage::default();
+        let mut history = History::default();
+        for number in 0..100 {
+            Run::new(Coordinator::new(Night::new(seed, number))).complete(&storage, &mut history);
+            assert!(count_parts(&storage) <= 10, "seed {seed}, night {number}");
+        }
+    }
 }
 
 #[test]
@@ -178,7 +206,9 @@ fn a_paused_writer_changes_nothing_after_its_job_has_completed() {
 
 #[test]
 fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
-    pause_at_every_step(|paused| Coordinator::new(Night { number: 3, ..paused.night }));
+    pause_at_every_step(|paused| {
+        Coordinator::new(Night { number: paused.night.number + 2, ..paused.night })
+    });
 }
 
 /// Seeds 982 and 5275: a paused writer wakes up, and never learns that its job has ended.

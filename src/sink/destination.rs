@@ -1,0 +1,176 @@
+//! The changes that a writer makes to the files of its table. The lease makes them in the order in
+//! which they are queued, and each one is durable before the next begins.
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::listing::ByteRange;
+use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
+use dlc_protocol::results::Row;
+use dlc_protocol::stored::Stored as _;
+
+use crate::environment::{Environment, TableLayout};
+use crate::error::WriteError;
+use crate::index::{Lengths, PartIndex};
+use crate::lease::Lease;
+use crate::manifest;
+use crate::notes::Notes;
+use crate::orders::WriterOrders;
+use crate::part::PART_BYTES_MAX;
+use crate::recipe::describe_lengths;
+use crate::table::{Part, Table};
+
+/// A destination under a lease, as it is once the queued changes are made.
+pub(crate) struct Destination {
+    pub(crate) lease: Lease,
+    pub(crate) table: Table,
+    /// The files with the notes of this run, oldest first.
+    pub(crate) notes: Vec<DestinationFile>,
+    /// Whether there is a manifest that a change of the parts would make untrue.
+    pub(crate) has_manifest: bool,
+    /// The number of new parts and notes under this lease.
+    file_count: u32,
+}
+
+impl Destination {
+    pub(crate) fn new(lease: Lease) -> Destination {
+        let table = Table::default();
+        Destination { lease, table, notes: Vec::new(), has_manifest: false, file_count: 0 }
+    }
+
+    fn next_sequence(&mut self) -> u32 {
+        self.file_count += 1;
+        self.file_count - 1
+    }
+}
+
+/// A destination, with what one step needs to read and change it.
+pub(crate) struct Editor<'a> {
+    pub(crate) destination: &'a mut Destination,
+    pub(crate) orders: &'a WriterOrders,
+    pub(crate) environment: &'a mut dyn Environment,
+}
+
+impl Editor<'_> {
+    pub(crate) fn read_rows(&mut self, name: PartName) -> Result<Vec<Row>, WriteError> {
+        let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
+        let file = self.environment.storage().read(DestinationFile::Part(name), range)?;
+        let damaged = |cause| WriteError::Damaged(name, cause);
+        let index = PartIndex::of_file(&file).map_err(damaged)?;
+        let rows = self.environment.decode(&self.output(&index.columns), &file);
+        index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
+    }
+
+    pub(crate) fn read_notes(&self, file: DestinationFile) -> Result<Notes, WriteError> {
+        let range = ByteRange { offset: 0, length: PART_BYTES_MAX };
+        let has_serial = |row: &Row| row.identity.is_some_and(|input| input.serial() < u64::MAX);
+        match Notes::from_stored(&self.environment.storage().read(file, range)?) {
+            Ok(notes) if notes.rows().all(has_serial) => Ok(notes),
+            _ => Err(WriteError::PartsChanged),
+        }
+    }
+
+    pub(crate) fn append_notes(&mut self, notes: &Notes) {
+        let sequence = self.destination.next_sequence();
+        let file = DestinationFile::Notes { epoch: self.destination.lease.epoch, sequence };
+        self.destination.lease.publish(file, notes.to_stored());
+        self.destination.notes.push(file);
+    }
+
+    /// Adds a part that is newer than all others.
+    pub(crate) fn append(&mut self, rows: &[Row]) -> Result<(), WriteError> {
+        let sequence = self.destination.next_sequence();
+        let lease = &self.destination.lease;
+        let name = PartName { epoch: lease.epoch, sequence, tag: lease.record.settings.tag() };
+        self.publish(name, self.orders.columns.clone(), rows)
+    }
+
+    /// Replaces the rows of a part, and deletes it if there are none.
+    pub(crate) fn rewrite(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
+        // A deletion is not fenced, and a successor may need these rows again. So the part is emptied
+        // first, which is fenced.
+        self.publish(name, self.destination.table.part(name).index.columns.clone(), rows)?;
+        if rows.is_empty() {
+            self.delete(name);
+        }
+        Ok(())
+    }
+
+    /// Deletes a part that any successor would delete too.
+    pub(crate) fn delete(&mut self, name: PartName) {
+        self.destination.lease.delete(DestinationFile::Part(name));
+        self.destination.table.parts.retain(|part| part.file.name != name);
+    }
+
+    /// Copies the `results` that are about to leave the part `name` to `_removed/`, and counts them.
+    pub(crate) fn save_removed(
+        &mut self,
+        name: PartName,
+        results: &[Row],
+    ) -> Result<(), WriteError> {
+        let is_saved = self.destination.lease.record.removed.last_part >= Some(name);
+        if results.is_empty() || is_saved || failpoints::is_active(Failpoint::RemovedWithoutCopy) {
+            return Ok(());
+        }
+        let columns = self.destination.table.part(name).index.columns.clone();
+        let (_, content) = self.encode(columns, results)?;
+        let lease = &mut self.destination.lease;
+        let epoch = lease.record.first_epoch;
+        let removed = &mut lease.record.removed;
+        let file =
+            DestinationFile::Removed { epoch, sequence: removed.files, run: self.orders.parts.run };
+        removed.files += 1;
+        removed.results += results.len() as u64;
+        removed.last_part = Some(name);
+        lease.publish(file, content);
+        lease.save_record();
+        Ok(())
+    }
+
+    fn publish(
+        &mut self,
+        name: PartName,
+        columns: SourceColumns,
+        rows: &[Row],
+    ) -> Result<(), WriteError> {
+        let (index, content) = self.encode(columns, rows)?;
+        let Destination { lease, table, has_manifest, .. } = self.destination;
+        if std::mem::take(has_manifest) {
+            lease.publish(DestinationFile::Manifest, manifest::incomplete(&lease.record));
+        }
+        table.insert(Part::new(PartFile { name, bytes: content.len() as u64 }, index));
+        lease.publish(DestinationFile::Part(name), content);
+        Ok(())
+    }
+
+    fn encode(
+        &mut self,
+        columns: SourceColumns,
+        rows: &[Row],
+    ) -> Result<(PartIndex, Vec<u8>), WriteError> {
+        let output = &self.output(&columns);
+        let lengths = rows.iter().filter_map(|row| self.environment.embedding_length(output, row));
+        let lengths = lengths.map(Lengths::Equal).fold(Lengths::None, Lengths::merge);
+        let known = self.destination.table.lengths();
+        // If a new model declares no length, only its first rows show it. The table then returns to
+        // its earlier model.
+        let settings = &mut self.destination.lease.record.settings;
+        if let (Lengths::Equal(old), Lengths::Equal(new)) = (known, lengths)
+            && old != new
+            && let Some(earlier) = settings.earlier_models.pop()
+        {
+            settings.recipe = earlier;
+            return Err(WriteError::OtherColumns(describe_lengths(old, new)));
+        }
+        let embedding_length = known.merge(lengths).common();
+        let layout = TableLayout { model: &self.orders.spec.model, output, embedding_length };
+        let mut index = PartIndex::new(rows, columns, lengths);
+        let content =
+            index.encode_file(self.environment, layout, rows).map_err(WriteError::Encode)?;
+        Ok((index, content))
+    }
+
+    /// The orders have the types of the kept columns only once the table is open.
+    fn output(&self, columns: &SourceColumns) -> OutputSpec {
+        OutputSpec { kept: columns.kept.clone(), ..self.orders.spec.output.clone() }
+    }
+}

@@ -1,0 +1,157 @@
+//! The index of a part, which says for each row which input it belongs to.
+
+use std::ops::Range;
+
+use dlc_protocol::omissions::Tally;
+use dlc_protocol::outcome::{RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash, without_signature};
+use dlc_protocol::results::Row;
+use serde::{Deserialize, Serialize};
+
+/// No part of ours has more rows.
+const ROWS_MAX: u64 = 1 << 20;
+
+/// The lengths of some embeddings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Lengths {
+    #[default]
+    None,
+    Equal(u32),
+    Mixed,
+}
+
+impl Lengths {
+    pub(crate) fn merge(self, other: Lengths) -> Lengths {
+        match (self, other) {
+            (Lengths::None, known) | (known, Lengths::None) => known,
+            _ if self == other => self,
+            _ => Lengths::Mixed,
+        }
+    }
+
+    pub(crate) fn common(self) -> Option<u32> {
+        if let Lengths::Equal(length) = self { Some(length) } else { None }
+    }
+}
+
+/// Identifies a shard in a table, of whatever revision: its key and its variant.
+pub(crate) type ShardId = ([u64; 2], u64);
+
+/// One row, or the rows of consecutive members of a shard (run-length encoding).
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Span {
+    pub(crate) first: Identity,
+    pub(crate) rows: u32,
+    pub(crate) is_error: bool,
+}
+
+impl Span {
+    pub(crate) fn serials(&self) -> Range<u64> {
+        let first = self.first.serial();
+        first..first + u64::from(self.rows)
+    }
+
+    /// Returns the identity of the row that is `offset` rows after the first.
+    pub(crate) fn identity(&self, offset: u32) -> Identity {
+        Identity { number: self.first.number + u64::from(offset), ..self.first }
+    }
+
+    /// Returns the shard whose records the rows are.
+    pub(crate) fn shard(&self) -> Option<ShardId> {
+        let Identity { kind, key, variant, .. } = self.first;
+        (kind.is_member() || kind == IdentityKind::Invalid).then_some((key, variant))
+    }
+
+    fn is_continued_by(&self, next: &Span) -> bool {
+        self.first.kind.is_member()
+            && self.identity(self.rows) == next.first
+            && self.is_error == next.is_error
+    }
+}
+
+/// What a part has beside its columns.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct PartIndex {
+    pub(crate) columns: SourceColumns,
+    /// Those of its own embeddings.
+    pub(crate) lengths: Lengths,
+    /// See [`TableLayout::embedding_length`](crate::TableLayout::embedding_length).
+    pub(crate) declared_length: Option<u32>,
+    /// The size of its rows in memory.
+    pub(crate) row_bytes: u32,
+    pub(crate) errors: Tally,
+    pub(crate) spans: Vec<Span>,
+    /// For each record of a shard, a hash of the shard and of its `file`.
+    pub(crate) names: Vec<u64>,
+    /// The true label of each row. Empty if none has one.
+    pub(crate) truths: Vec<Option<String>>,
+    /// Whether release 0.1 has written it.
+    #[serde(skip)]
+    pub(crate) is_legacy: bool,
+}
+
+/// Returns the identity of a row that a job with parts has made.
+pub(crate) fn identity_of(row: &Row) -> Identity {
+    row.identity.expect("the rows of a job with parts have identities")
+}
+
+impl PartIndex {
+    /// Indexes `rows`, whose embeddings have these `lengths`.
+    pub(crate) fn new(rows: &[Row], columns: SourceColumns, lengths: Lengths) -> PartIndex {
+        let mut index = PartIndex { columns, lengths, ..PartIndex::default() };
+        for row in rows {
+            let span = Span { first: identity_of(row), rows: 1, is_error: row.outcome.is_error() };
+            index.names.extend(span.shard().map(|shard| hash(&(shard, &row.file))));
+            index.row_bytes = index.row_bytes.saturating_add(row.bytes() as u32);
+            if let Err(cause) = row.outcome.row() {
+                index.errors.add(cause, &without_signature(&row.file));
+            }
+            match index.spans.last_mut() {
+                Some(last) if last.is_continued_by(&span) => last.rows += 1,
+                _ => index.spans.push(span),
+            }
+        }
+        if rows.iter().any(|row| row.truth.is_some()) {
+            index.truths = rows.iter().map(|row| row.truth.clone()).collect();
+        }
+        index
+    }
+
+    pub(crate) fn rows(&self) -> u64 {
+        self.spans.iter().map(|span| u64::from(span.rows)).sum()
+    }
+
+    /// Iterates over the records of shards.
+    pub(crate) fn records(&self) -> impl Iterator<Item = ShardRecord> {
+        let spans = self.spans.iter().filter(|span| span.shard().is_some());
+        let rows =
+            spans.flat_map(|span| span.serials().map(|serial| (serial, span.first.revision)));
+        rows.zip(&self.names).map(|((serial, revision), &name)| ShardRecord {
+            name,
+            revision,
+            serial,
+        })
+    }
+
+    /// Returns whether we could have written it. A forged index must not overflow a serial, or put
+    /// arbitrary amounts into the log or into later parts.
+    pub(crate) fn is_plausible(&self) -> bool {
+        let is_valid = |Span { first, rows, .. }: &Span| match first.kind {
+            IdentityKind::Member | IdentityKind::LastMember => *rows > 0 && first.number < 1 << 60,
+            IdentityKind::Shard => false,
+            _ => *rows == 1 && first.number < 1 << 63,
+        };
+        self.spans.iter().all(is_valid)
+            && self.rows() <= ROWS_MAX
+            && self.errors.is_plausible(ROWS_MAX)
+            && self.columns.input.iter().all(|name| name.len() <= TEXT_MAX)
+            && self.lengths.common().is_none_or(|length| length as usize <= RESULT_BYTES_MAX)
+    }
+}
+
+/// A row from a shard. It replaces the older rows with its name and another revision.
+pub(crate) struct ShardRecord {
+    pub(crate) name: u64,
+    pub(crate) revision: u64,
+    pub(crate) serial: u64,
+}

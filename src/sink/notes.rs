@@ -1,0 +1,94 @@
+//! Rows that may leave an earlier result in place, and so must not enter a part.
+//!
+//! They wait in files of their own until the run completes. A run that does not complete drops them.
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::results::Row;
+use dlc_protocol::stored::{Stored, StoredFormat};
+use serde::{Deserialize, Serialize};
+
+use crate::earlier::EarlierRows;
+use crate::index::identity_of;
+use crate::v1;
+
+/// The rows of a run that are [`Outcome::Retained`] or [`Outcome::Unavailable`].
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Notes {
+    /// Files and entries, each with the serial of the result that it gets.
+    pub(crate) carried: Vec<(u64, Row)>,
+    /// Paths that were not examined or read. The results at and below them stay.
+    pub(crate) doubts: Vec<Row>,
+}
+
+impl Stored for Notes {
+    const FORMAT: StoredFormat = StoredFormat { name: "file of notes", tag: *b"not" };
+}
+
+impl Notes {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &Row> {
+        self.carried.iter().map(|(_, row)| row).chain(&self.doubts)
+    }
+
+    /// Gives a new `row` its serial. Keeps it if it is a note, and otherwise returns it for a part.
+    pub(crate) fn sift(
+        &mut self,
+        mut row: Row,
+        earlier: &EarlierRows,
+        first_epoch: u32,
+    ) -> Option<Row> {
+        v1::complete_entry(&mut row);
+        let mut identity = earlier.below_root(identity_of(&row));
+        if identity.kind == IdentityKind::File {
+            identity.number = earlier.lookup_file(identity).claimed.start;
+        }
+        if identity.number == Identity::UNKNOWN && !identity.kind.is_member() {
+            identity.number = Identity::new_serial(first_epoch, row.index);
+        }
+        row.identity = Some(identity);
+
+        let is_retained = row.outcome == Outcome::Retained;
+        let is_unread = matches!(row.outcome, Outcome::Unavailable(_))
+            && !failpoints::is_active(Failpoint::UnreadReplacesResult);
+        let may_keep_result = is_retained || is_unread && !earlier.is_empty();
+        if !may_keep_result {
+            return Some(into_table_row(row));
+        }
+        if !matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
+            // Which results it concerns shows only in the names of the rows that nothing claims.
+            self.doubts.push(row);
+        } else if earlier.results.contains(&identity.number) {
+            self.carried.push((identity.number, row));
+        } else if is_retained {
+            // If its donor's part has been deleted, the run fails when it misses this row.
+            self.carried.push((earlier.find_donor(&identity).unwrap_or(identity.number), row));
+        } else {
+            // It has never had a result.
+            return Some(into_table_row(row));
+        }
+        None
+    }
+}
+
+/// Makes an error row of an input that was not read.
+pub(crate) fn into_table_row(row: Row) -> Row {
+    match row.outcome {
+        Outcome::Unavailable(reason) => Row { outcome: Outcome::Error(reason), ..row },
+        _ => row,
+    }
+}
+
+/// Returns the row of `note` with the result of `donor`, unless the table has that row already.
+pub(crate) fn carry(donor: &Row, note: Row) -> Option<Row> {
+    let mut identity = identity_of(&note);
+    if note.outcome != Outcome::Retained {
+        if (&note.file, &note.truth, &note.kept) == (&donor.file, &donor.truth, &donor.kept) {
+            return None;
+        }
+        // The result is still that of the old image, so the next run must compare with that.
+        identity.content = identity_of(donor).content;
+        identity.revision = Identity::UNKNOWN;
+    }
+    Some(Row { outcome: donor.outcome.clone(), identity: Some(identity), ..note })
+}

@@ -1,0 +1,83 @@
+//! Begins the work under a lease: reads the indexes, and removes what a killed run has left twice.
+
+use dlc_protocol::parts::{PartFile, SourceColumns};
+
+use crate::admission::check_tags;
+use crate::contents::{Contents, IfForeign};
+use crate::destination::Editor;
+use crate::error::WriteError;
+use crate::index::PartIndex;
+use crate::part::DamagedPart;
+use crate::pruning::Pruning;
+use crate::table::Part;
+use crate::v1::Upgrade;
+
+pub(crate) enum Opening {
+    Listing,
+    /// With the parts whose indexes are not read yet, newest first.
+    Loading(Vec<PartFile>, Upgrade),
+    Pruning(Pruning),
+}
+
+impl Opening {
+    pub(crate) fn is_done(&self) -> bool {
+        matches!(self, Opening::Pruning(pruning) if pruning.is_done())
+    }
+
+    pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
+        match self {
+            Opening::Listing => *self = Opening::Loading(list(editor)?, Upgrade::default()),
+            Opening::Loading(files, upgrade) => {
+                if let Some(file) = files.pop() {
+                    return load(editor, file, upgrade);
+                }
+                let first_epoch = editor.destination.lease.record.first_epoch;
+                let (earlier, _) = editor.destination.table.split(first_epoch);
+                // A run that could read no shard has only guessed the types of the kept columns.
+                if editor.orders.first_epoch.is_none()
+                    && !earlier.iter().any(Part::has_inputs)
+                    && let Some(part) = earlier.first()
+                {
+                    return editor.rewrite(part.file.name, &[]);
+                }
+                *self = Opening::Pruning(Pruning::new(earlier));
+            }
+            Opening::Pruning(pruning) => pruning.step(editor, None)?,
+        }
+        Ok(())
+    }
+}
+
+/// Lists the parts, newest first. No earlier writer can add one any more.
+fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<PartFile>, WriteError> {
+    let mut contents = Contents::list(environment.storage(), "", IfForeign::Continue)?;
+    check_tags(&contents.parts, &destination.lease.record.settings)?;
+    destination.has_manifest = contents.has_manifest;
+    for (epoch, file) in contents.notes {
+        if epoch < destination.lease.record.first_epoch {
+            destination.lease.delete(file);
+        } else {
+            destination.notes.push(file);
+        }
+    }
+    contents.parts.reverse();
+    Ok(contents.parts)
+}
+
+fn load(editor: &mut Editor, file: PartFile, upgrade: &mut Upgrade) -> Result<(), WriteError> {
+    let index = PartIndex::read(editor.environment.storage(), file)?;
+    let names =
+        |columns: &SourceColumns| Vec::from_iter(columns.kept.iter().map(|kept| kept.name.clone()));
+    if names(&index.columns) != names(&editor.orders.columns) {
+        return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
+    }
+    let is_legacy = index.is_legacy;
+    let older = editor.destination.table.parts.len();
+    editor.destination.table.insert(Part::new(file, index));
+    if is_legacy {
+        let mut rows = editor.read_rows(file.name)?;
+        upgrade.apply(&editor.destination.table.parts[..older], &mut rows);
+        editor.rewrite(file.name, &rows)?;
+    }
+    Ok(())
+}

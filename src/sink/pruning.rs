@@ -1,0 +1,144 @@
+//! One pass over some parts, which removes the rows that newer ones replace.
+//!
+//! A newer row replaces an older one with the same serial. A record of a shard also replaces those
+//! with its name in other revisions of the shard. Both follow from the parts alone. The pass begins
+//! with the oldest part, so whoever repeats it after a failure comes to the same result.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::parts::{PartFile, PartName};
+use rangemap::RangeSet;
+
+use crate::destination::Editor;
+use crate::error::WriteError;
+use crate::index::{PartIndex, ShardId, ShardRecord, identity_of};
+use crate::table::{Part, count, covers, range_set};
+use crate::unclaimed::{Fate, Unclaimed};
+
+/// The parts that a pass has not finished, the oldest one last.
+pub(crate) struct Pruning(Vec<Candidate>);
+
+struct Candidate {
+    file: PartFile,
+    /// The serials of its rows that are known to be replaced.
+    replaced: RangeSet<u64>,
+    /// The newer parts with other revisions of its shards, whose names are not compared yet.
+    rivals: BTreeSet<PartName>,
+    /// Its records by name. They are in memory for only one part at a time.
+    records: BTreeMap<u64, Vec<ShardRecord>>,
+}
+
+impl Pruning {
+    pub(crate) fn new(parts: &[Part]) -> Pruning {
+        let mut candidates = Vec::new();
+        let mut newer_serials = RangeSet::new();
+        let mut newer_shards: BTreeMap<ShardId, BTreeMap<u64, Vec<PartName>>> = BTreeMap::new();
+        for part in parts.iter().rev() {
+            let overlaps =
+                part.serials.iter().flat_map(|serials| newer_serials.overlapping(serials));
+            let replaced = overlaps.cloned().collect();
+            newer_serials.extend(part.serials.iter().cloned());
+
+            let spans = part.index.spans.iter();
+            let shards = spans.filter_map(|span| Some((span.shard()?, span.first.revision)));
+            let mut rivals = BTreeSet::new();
+            for (shard, revision) in BTreeSet::from_iter(shards) {
+                let revisions = newer_shards.entry(shard).or_default();
+                let others = revisions.iter().filter(|(other, _)| **other != revision);
+                rivals.extend(others.flat_map(|(_, names)| names));
+                revisions.entry(revision).or_default().push(part.file.name);
+            }
+            rivals.remove(&part.file.name);
+            candidates.push(Candidate {
+                file: part.file,
+                replaced,
+                rivals,
+                records: BTreeMap::new(),
+            });
+        }
+        Pruning(candidates)
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Compares the next part with one rival, or else rewrites it. `unclaimed` judges the rows that
+    /// are not replaced, which otherwise all stay.
+    pub(crate) fn step(
+        &mut self,
+        editor: &mut Editor,
+        unclaimed: Option<&mut Unclaimed>,
+    ) -> Result<(), WriteError> {
+        let Some(mut candidate) = self.0.pop() else { return Ok(()) };
+        let Some(rival) = candidate.rivals.pop_first() else {
+            return candidate.rewrite(editor, unclaimed);
+        };
+        candidate.compare(editor, rival)?;
+        self.0.push(candidate);
+        Ok(())
+    }
+}
+
+impl Candidate {
+    fn compare(&mut self, editor: &Editor, rival: PartName) -> Result<(), WriteError> {
+        let storage = editor.environment.storage();
+        if self.records.is_empty() {
+            for record in PartIndex::read(storage, self.file)?.records() {
+                self.records.entry(record.name).or_default().push(record);
+            }
+        }
+        let rival = PartIndex::read(storage, editor.destination.table.part(rival).file)?;
+        let replaced = rival.records().flat_map(|new| {
+            let namesakes = self.records.get(&new.name).into_iter().flatten();
+            namesakes.filter(move |old| old.revision != new.revision)
+        });
+        self.replaced.extend(range_set(replaced.map(|old| old.serial..old.serial + 1)));
+        Ok(())
+    }
+
+    fn rewrite(
+        mut self,
+        editor: &mut Editor,
+        unclaimed: Option<&mut Unclaimed>,
+    ) -> Result<(), WriteError> {
+        if failpoints::is_active(Failpoint::ReplacedRowKept) {
+            self.replaced.clear();
+        }
+        let name = self.file.name;
+        let table = &editor.destination.table;
+        let part = table.part(name);
+        if part.serials.iter().all(|serials| covers(&self.replaced, serials)) {
+            return editor.rewrite(name, &[]);
+        }
+        let mut unclaimed = unclaimed.filter(|unclaimed| unclaimed.concerns(part, &self.replaced));
+        // All parts must declare the same length, or Arrow cannot read them as one table.
+        let has_other_schema = part.index.declared_length != table.lengths().common();
+        // A segment that was thought to be lost may have been written beside its replacement.
+        let row_count = part.index.rows();
+        let has_surplus = count(&part.serials) < row_count || !self.replaced.is_empty();
+        if !has_surplus && unclaimed.is_none() && !has_other_schema {
+            return Ok(());
+        }
+        let mut staying = Vec::new();
+        let mut removed = Vec::new();
+        let mut seen = BTreeSet::new();
+        for row in editor.read_rows(name)? {
+            let serial = identity_of(&row).serial();
+            if self.replaced.contains(&serial) || !seen.insert(serial) {
+                continue;
+            }
+            match unclaimed.as_mut().map_or(Fate::Stays, |unclaimed| unclaimed.judge(&row)) {
+                Fate::Stays => staying.push(row),
+                Fate::Removed => removed.push(row),
+                Fate::Dropped => {}
+            }
+        }
+        editor.save_removed(name, &removed)?;
+        if staying.len() as u64 != row_count || has_other_schema {
+            editor.rewrite(name, &staying)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! The model and the options of a run, and how two of them differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dlc_protocol::job::{JobSpec, OutputKind, SelectedOutput};
+use dlc_protocol::model::HubCommit;
+use dlc_protocol::parts::PartsSpec;
+use dlc_protocol::types::Digest;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// How rows are computed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Recipe {
+    /// The name of the model, for people.
+    model: String,
+    /// That of its files. It counts only in a table of release 0.1, which has no `identity`.
+    pub(crate) digest: String,
+    /// See [`ModelIdentity::aspects`](dlc_protocol::model::ModelIdentity::aspects).
+    #[serde(default)]
+    pub(crate) identity: BTreeMap<String, String>,
+    pub(crate) commit: Option<HubCommit>,
+    /// An option with its default is left out, so that adding one to the program changes no recipe.
+    pub(crate) options: BTreeMap<String, Value>,
+    embedding_length: Option<u32>,
+    /// The types of the columns of the task `raw`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    raw_outputs: Option<Vec<SelectedOutput>>,
+}
+
+impl Recipe {
+    pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec) -> Recipe {
+        let output = &spec.output;
+        let options = [
+            ("task", json!(output.kind)),
+            ("top", json!(output.top)),
+            ("threshold", json!(output.threshold.map(|threshold| threshold.to_string()))),
+            ("embeddings", json!(output.has_embedding)),
+            ("normalize", json!(output.is_normalized)),
+            ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
+            ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
+            ("column", json!(spec.column)),
+            ("labels", json!(parts.labels.map(|digest| digest.to_string()))),
+        ];
+        let defaults = [Value::Null, json!(false), json!([])];
+        let options = options.into_iter().filter(|(_, value)| !defaults.contains(value));
+        Recipe {
+            model: spec.model.name.to_string(),
+            digest: spec.model.digest.to_string(),
+            identity: parts.model.aspects.clone(),
+            commit: parts.model.commit.clone(),
+            options: options.map(|(name, value)| (name.into(), value)).collect(),
+            embedding_length: parts.embedding_length,
+            raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
+        }
+    }
+
+    /// Says why `wanted` would read or write other columns, after the words "computed with".
+    pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
+        // Another task implies other options, so it comes first.
+        let mut names = vec!["task", "embeddings", "keep", "column"];
+        if self.has_ranking() != wanted.has_ranking() {
+            names.extend(["top", "threshold"]);
+        }
+        if wanted.raw_outputs.is_some() {
+            names.push("output");
+        }
+        if let Some(name) =
+            names.iter().find(|name| self.options.get(**name) != wanted.options.get(**name))
+        {
+            return Some(self.describe_option(name));
+        }
+        if let Some((old, new)) = self.embedding_length.zip(wanted.embedding_length)
+            && old != new
+        {
+            return Some(describe_lengths(old, new));
+        }
+        let has_other_types = self.raw_outputs.is_some() && self.raw_outputs != wanted.raw_outputs;
+        has_other_types.then(|| "a model whose outputs have other types".into())
+    }
+
+    /// Says why `wanted` may give other values, after the words "computed with". Release 0.1 would
+    /// have known its model by `legacy_digest`.
+    pub(crate) fn describe_other_values(
+        &self,
+        wanted: &Recipe,
+        legacy_digest: Option<Digest>,
+    ) -> Option<String> {
+        let Recipe { model, digest, .. } = self;
+        if self.identity.is_empty() {
+            let is_same = *digest == wanted.digest
+                || legacy_digest.is_some_and(|legacy| legacy.to_string() == *digest);
+            if !is_same {
+                return Some(format!(
+                    "`{model}` by release 0.1, whose digest {digest:.12} cannot be matched with this \
+                     model, even if it is the same one"
+                ));
+            }
+        } else if self.identity != wanted.identity {
+            let aspects = differing_keys(&self.identity, &wanted.identity).join(" and ");
+            return Some(format!("another model, `{model}`, which differs in its {aspects}"));
+        }
+        let names = differing_keys(&self.options, &wanted.options);
+        names.first().map(|name| self.describe_option(name))
+    }
+
+    /// Returns whether the rows have the column `top`.
+    fn has_ranking(&self) -> bool {
+        self.options.get("task") == Some(&json!(OutputKind::Classification))
+            && ["top", "threshold"].iter().any(|name| self.options.contains_key(*name))
+    }
+
+    fn describe_option(&self, name: &str) -> String {
+        match self.options.get(name) {
+            Some(_) if name == "labels" => "other --labels".into(),
+            Some(Value::Bool(_)) => format!("the option --{name}"),
+            Some(value) => format!("the option --{name} {value}"),
+            None => format!("no option --{name}"),
+        }
+    }
+}
+
+pub(crate) fn describe_lengths(old: u32, new: u32) -> String {
+    format!("another model, whose embeddings have {old} values instead of {new}")
+}
+
+fn differing_keys<'a, V: PartialEq>(
+    first: &'a BTreeMap<String, V>,
+    second: &'a BTreeMap<String, V>,
+) -> Vec<&'a str> {
+    let keys = BTreeSet::from_iter(first.keys().chain(second.keys()).map(String::as_str));
+    keys.into_iter().filter(|key| first.get(*key) != second.get(*key)).collect()
+}

@@ -1,0 +1,193 @@
+//! Makes the table follow the dataset, once a run has listed all of it and written all its rows.
+//!
+//! Each stage leaves its notes in place, and only appends rows that replace their own copies. So a
+//! successor simply begins again.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::parts::{DestinationFile, Identity, PartName, RunSummary, without_signature};
+use dlc_protocol::results::Row;
+use rangemap::RangeSet;
+
+use crate::destination::{Destination, Editor};
+use crate::error::WriteError;
+use crate::index::identity_of;
+use crate::notes::{Notes, carry};
+use crate::orders::Completion;
+use crate::pruning::Pruning;
+use crate::table::{Part, count, covers, is_full};
+use crate::unclaimed::Unclaimed;
+
+enum Stage {
+    /// With the files of notes that are not read yet.
+    ReadingNotes(Vec<DestinationFile>),
+    /// Appends earlier results with their new names, true labels and kept values. With the parts that
+    /// are not searched for them yet. Those of this run come first, because their rows are newer.
+    Carrying(VecDeque<PartName>),
+    /// Removes the rows that are replaced, and those whose inputs have vanished.
+    Removing(Pruning, Box<Unclaimed>),
+    /// Removes the rows that the error rows of doubts have replaced.
+    Tidying(Option<Pruning>),
+}
+
+pub(crate) struct Reconciling {
+    stage: Stage,
+    claimed: RangeSet<u64>,
+    /// The serials of the rows that the run has written.
+    written: RangeSet<u64>,
+    /// Those of its notes. After a takeover, an input may have several rows and notes.
+    noted: RangeSet<u64>,
+    /// The number of inputs that must have one of the two.
+    input_count: u64,
+    /// The notes that wait for a result, by its serial.
+    carried: BTreeMap<u64, Vec<Row>>,
+    doubts: Vec<Row>,
+    /// Rows to append before the next step of the stage.
+    unwritten: VecDeque<Row>,
+    summary: RunSummary,
+}
+
+impl Reconciling {
+    pub(crate) fn new(destination: &Destination, completion: &Completion) -> Reconciling {
+        let (_, own) = destination.table.split(destination.lease.record.first_epoch);
+        Reconciling {
+            stage: Stage::ReadingNotes(destination.notes.clone()),
+            claimed: completion.claimed.clone(),
+            written: serials_of(own),
+            noted: RangeSet::new(),
+            input_count: completion.rows,
+            carried: BTreeMap::new(),
+            doubts: Vec::new(),
+            unwritten: VecDeque::new(),
+            summary: RunSummary {
+                computed: completion.rows,
+                unchanged: completion.unchanged,
+                ..RunSummary::default()
+            },
+        }
+    }
+
+    /// Works on one file. Returns the summary once nothing is left to do.
+    pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<Option<RunSummary>, WriteError> {
+        if !self.unwritten.is_empty() {
+            return editor.append(&take_part(&mut self.unwritten)).map(|()| None);
+        }
+        let parts = &editor.destination.table.parts;
+        match &mut self.stage {
+            Stage::ReadingNotes(files) => match files.pop() {
+                Some(file) => self.add_notes(editor.read_notes(file)?),
+                None => {
+                    self.check_rows(editor.destination)?;
+                    let Destination { lease, table, .. } = &editor.destination;
+                    let (earlier, own) = table.split(lease.record.first_epoch);
+                    let parts = own.iter().rev().chain(earlier);
+                    self.stage = Stage::Carrying(parts.map(|part| part.file.name).collect());
+                }
+            },
+            Stage::Carrying(names) => match names.pop_front() {
+                Some(name) => self.carry_from(editor, name)?,
+                None if !self.carried.is_empty() => return Err(WriteError::PartsChanged),
+                None => {
+                    let doubts = std::mem::take(&mut self.doubts);
+                    let unclaimed = Unclaimed::new(editor, self.claimed.clone(), doubts);
+                    self.stage = Stage::Removing(Pruning::new(parts), unclaimed.into());
+                }
+            },
+            Stage::Removing(pruning, unclaimed) if pruning.is_done() => {
+                self.summary.stale.merge(&unclaimed.stale);
+                self.unwritten.extend(unclaimed.error_rows());
+                self.summary.computed += self.unwritten.len() as u64;
+                self.stage = Stage::Tidying(None);
+            }
+            Stage::Removing(pruning, unclaimed) => pruning.step(editor, Some(unclaimed))?,
+            Stage::Tidying(Some(pruning)) if pruning.is_done() => {
+                return Ok(Some(self.finish(editor.destination)));
+            }
+            Stage::Tidying(pruning) => {
+                pruning.get_or_insert_with(|| Pruning::new(parts)).step(editor, None)?
+            }
+        }
+        Ok(None)
+    }
+
+    fn add_notes(&mut self, Notes { carried, doubts }: Notes) {
+        for (donor, note) in carried {
+            if self.record_note(&note) {
+                self.carried.entry(donor).or_default().push(note);
+            }
+        }
+        for doubt in doubts {
+            if !self.written.contains(&identity_of(&doubt).serial()) && self.record_note(&doubt) {
+                self.doubts.push(doubt);
+            }
+        }
+    }
+
+    /// Returns whether `note` is the first one of its input.
+    fn record_note(&mut self, note: &Row) -> bool {
+        let serial = identity_of(note).serial();
+        if self.noted.contains(&serial) {
+            return false;
+        }
+        self.noted.insert(serial..serial + 1);
+        self.summary.computed = self.summary.computed.saturating_sub(1);
+        true
+    }
+
+    /// Fails if someone has deleted a part or notes, before anything is removed for the lack of them.
+    fn check_rows(&self, destination: &Destination) -> Result<(), WriteError> {
+        let all = serials_of(&destination.table.parts);
+        let is_intact = count(&(&self.written | &self.noted)) >= self.input_count
+            && self.claimed.iter().all(|serials| covers(&all, serials));
+        if is_intact { Ok(()) } else { Err(WriteError::PartsChanged) }
+    }
+
+    fn carry_from(&mut self, editor: &mut Editor, name: PartName) -> Result<(), WriteError> {
+        let mut serials = editor.destination.table.part(name).serials.iter();
+        if serials.all(|serials| self.carried.range(serials.clone()).next().is_none()) {
+            return Ok(());
+        }
+        for donor in editor.read_rows(name)? {
+            let old = identity_of(&donor);
+            for note in self.carried.remove(&old.serial()).unwrap_or_default() {
+                // A task whose rows were thought to be lost may have read the input after all.
+                let is_computed = donor.outcome.is_error()
+                    || old.revision != Identity::UNKNOWN && old == identity_of(&note);
+                match &note.outcome {
+                    Outcome::Unavailable(_) if is_computed => self.summary.computed += 1,
+                    Outcome::Unavailable(reason) => {
+                        self.summary.stale.add(reason, &without_signature(&note.file))
+                    }
+                    _ => self.summary.unchanged += 1,
+                }
+                self.unwritten.extend(carry(&donor, note));
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, Destination { lease, table, .. }: &Destination) -> RunSummary {
+        let mut summary = std::mem::take(&mut self.summary);
+        let (_, own) = table.split(lease.record.first_epoch);
+        own.iter().for_each(|part| summary.errors.merge(&part.index.errors));
+        RunSummary { removed: lease.record.removed.results, ..summary }
+    }
+}
+
+fn serials_of(parts: &[Part]) -> RangeSet<u64> {
+    parts.iter().flat_map(|part| part.serials.iter().cloned()).collect()
+}
+
+/// Takes as many of `rows` as fit into one part.
+fn take_part(rows: &mut VecDeque<Row>) -> Vec<Row> {
+    let mut taken = Vec::new();
+    let mut bytes = 0;
+    while !is_full(taken.len() as u64, bytes)
+        && let Some(row) = rows.pop_front()
+    {
+        bytes += row.bytes() as u64;
+        taken.push(row);
+    }
+    taken
+}

@@ -1,0 +1,190 @@
+"""A small dataset in each format, and the changes that may happen to it overnight.
+
+Its records are in groups, each of which is a subdirectory, a list or a shard.
+"""
+
+import hashlib
+import io
+import os
+import shutil
+import tarfile
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from numbered_images import png
+
+# The glob of each kind below the root, and the extension of its groups.
+KINDS = {
+    "directory": ("", ""),
+    "csv list": ("*.csv", ".csv"),
+    "parquet list": ("*.parquet", ".parquet"),
+    "tar": ("*.tar", ".tar"),
+    "tar range": ("{0..2}.tar", ".tar"),
+    "parquet": ("*.parquet", ".parquet"),
+}
+GROUPS = "012"
+# In place of the number of an image. In a table, BAD is any error row.
+BAD = "bad"
+UNREADABLE = "unreadable"
+ROOT = Path("dataset")
+
+
+@dataclass(frozen=True)
+class Record:
+    group: str
+    name: str
+    # Its kept value, or in a directory its true label.
+    tag: str
+    image: int | str
+
+
+@dataclass(frozen=True)
+class Row:
+    file: str
+    tag: str | None
+    image: int | str
+
+
+class Dataset:
+    def __init__(self, kind):
+        self.glob, self.extension = KINDS[kind]
+        self.is_list = kind.endswith("list")
+        self.has_shards = bool(self.extension) and not self.is_list
+        self.records = []
+        # For each damaged group, how many of its records can still be read.
+        self.intact = {}
+
+    def add(self, record):
+        self.records = [*self.records, record]
+
+    def delete(self, position):
+        self._splice(position, lambda record: [])
+
+    def repeat(self, position):
+        self._splice(position, lambda record: [record, record])
+
+    def edit(self, position, field, value):
+        self._splice(position, lambda record: [replace(record, **{field: value})])
+
+    def _splice(self, position, change):
+        if self.records:
+            at = position % len(self.records)
+            self.records = self.records[:at] + change(self.records[at]) + self.records[at + 1 :]
+
+    def rename_group(self, old, new):
+        self.records = [
+            replace(record, group=new) if record.group == old else record for record in self.records
+        ]
+
+    def reverse(self):
+        self.records = self.records[::-1]
+
+    def damage(self, group, intact):
+        self.intact[group] = intact if self.extension in (".tar", ".csv") else 0
+
+    def repair(self):
+        self.intact.clear()
+
+    def _group(self, group):
+        """Returns the records of `group` that can be listed."""
+        records = [record for record in self.records if record.group == group]
+        if self.is_list:
+            images = {record.name: record.image for record in self.records}
+            records = [replace(record, image=images[record.name]) for record in records]
+        elif self.extension != ".parquet":
+            records = list({record.name: record for record in records}.values())
+        return records[: self.intact.get(group)]
+
+    def inputs(self):
+        """Returns the rows that a listing promises."""
+        groups = [enumerate(self._group(group)) for group in GROUPS]
+        return [self._row(position, record) for group in groups for position, record in group]
+
+    def _row(self, position, record):
+        if self.is_list:
+            return Row(f"images/{record.name}.png", record.tag, record.image)
+        if not self.has_shards:
+            return Row(f"{record.group}/{record.name}.png", None, record.image)
+        place = f"#{position}" if self.extension == ".parquet" else f"/{record.name}.png"
+        image = BAD if record.image == UNREADABLE else record.image
+        return Row(record.group + self.extension + place, record.tag, image)
+
+    def doubts(self):
+        """Returns the paths that are damaged, unmounted, or missing from a range."""
+        gaps = [group for group in GROUPS if ".." in self.glob and not self._group(group)]
+        return [group + self.extension for group in [*self.intact, *gaps]]
+
+    def is_in_doubt(self, file, append):
+        if append and not self.extension:
+            # Its inputs may be deleted on purpose, which leaves empty directories.
+            return False
+        # A broken link and a null are findings of the listing, and no inputs to read.
+        records = [record for group in GROUPS for record in self._group(group)]
+        has_faults = not self.is_list and self.extension != ".tar"
+        if not append and all(has_faults and record.image == UNREADABLE for record in records):
+            return True
+        return any(self.is_list or file.startswith(path) for path in self.doubts())
+
+    def write(self):
+        """Writes all files anew, and returns the arguments that name them."""
+        shutil.rmtree(ROOT, ignore_errors=True)
+        ROOT.mkdir()
+        if not self.has_shards:
+            for row in self.inputs():
+                _write(row.file, _encode(row.image))
+        if not self.extension:
+            for group in self.intact:
+                (ROOT / group).mkdir()
+            labels = {f"{record.group}/{record.name}.png": record.tag for record in self.records}
+            _write("labels.csv", _csv([("file", "label"), *labels.items()]))
+            return [str(ROOT)]
+        for group in GROUPS:
+            if self._group(group) or group in self.intact:
+                content = self._encode_group(self._group(group), group in self.intact)
+                _write(group + self.extension, content)
+        column = [] if self.extension == ".tar" else ["--column", "image"]
+        return [str(ROOT / self.glob), "--keep", "txt", *column]
+
+    def _encode_group(self, records, is_damaged):
+        paths = [f"images/{record.name}.png" for record in records]
+        tags = [record.tag for record in records]
+        if self.extension == ".csv":
+            return _csv([("image", "txt"), *zip(paths, tags)]) + b'"unclosed' * is_damaged
+        content = io.BytesIO()
+        if self.extension == ".parquet":
+            images = pa.array([_encode(record.image) for record in records], pa.binary())
+            columns = {"image": paths if self.is_list else images, "txt": tags}
+            pq.write_table(pa.table(columns), content, row_group_size=2)
+            return content.getvalue()[: -20 if is_damaged else None]
+        with tarfile.open(fileobj=content, mode="w") as archive:
+            for record in records:
+                for suffix, data in [("png", _encode(record.image)), ("txt", record.tag.encode())]:
+                    member = tarfile.TarInfo(f"{record.name}.{suffix}")
+                    member.size = len(data or b"")
+                    archive.addfile(member, io.BytesIO(data))
+            without_end = content.getvalue()
+        return without_end if is_damaged else content.getvalue()
+
+
+def _csv(lines):
+    return "".join(",".join(fields) + "\n" for fields in lines).encode()
+
+
+def _encode(image):
+    if image == UNREADABLE:
+        return None
+    return png(1)[:20] if image == BAD else png(image)
+
+
+def _write(name, content):
+    """The time of a file follows from its content. Without content it is a broken link."""
+    path = ROOT / name
+    path.parent.mkdir(exist_ok=True)
+    path.unlink(missing_ok=True)
+    if content is None:
+        path.symlink_to("unmounted")
+        return
+    path.write_bytes(content)
+    os.utime(path, (0, int.from_bytes(hashlib.sha256(content).digest()[:4]) >> 1))

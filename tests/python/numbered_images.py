@@ -1,0 +1,37 @@
+"""Images whose color is a number, and a model whose rows show which image it has seen."""
+
+import io
+import json
+from pathlib import Path
+
+import numpy as np
+import pyarrow.parquet as pq
+from conftest import write_model
+from PIL import Image
+
+
+def png(number):
+    content = io.BytesIO()
+    Image.new("RGB", (8, 8), (number, 0, 0)).save(content, "png")
+    return content.getvalue()
+
+
+def write_number_model(path="model/number.onnx", factor=1, length=3):
+    """Its embedding begins with the image's number times `factor`."""
+    directory = Path(path).parent
+    directory.mkdir(exist_ok=True)
+    write_model(path, "embedding", 255 * factor * np.eye(3, length))
+    settings = {"size": 8, "image_mean": 0, "image_std": 1}
+    (directory / "preprocessor_config.json").write_text(json.dumps(settings))
+
+
+def infer_command(dataset, *options, model="model/number.onnx", node="private", out="table/"):
+    start = ["dlc", "--json", "--node", node, "infer", model, dataset]
+    return [*start, "--task", "embedding", "--out", out, *options]
+
+
+def read_rows(directory):
+    """Reads each part. A row's `number` is that of its image, or `None` after an error."""
+    parts = sorted(Path(directory).glob("*.parquet"))
+    rows = [row for part in parts for row in pq.ParquetFile(part).read().to_pylist()]
+    return [{**row, "number": None if row["error"] else round(row["embedding"][0])} for row in rows]

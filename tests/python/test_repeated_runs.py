@@ -1,0 +1,230 @@
+"""P20: a completed run leaves the table that a first run would write, except that a failure to read
+never replaces a result. Hypothesis changes a dataset between runs of the real `dlc`.
+
+The cases are a short fixed sample. `make rerun-test MINUTES=30` draws new ones for that long.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+import pytest
+from changing_dataset import BAD, GROUPS, KINDS, UNREADABLE, Dataset, Record, Row
+from conftest import wait_until
+from hypothesis import HealthCheck, Phase, settings, stateful
+from hypothesis import strategies as st
+from numbered_images import infer_command, read_rows, write_number_model
+
+MINUTES = float(os.environ.get("RERUN_MINUTES", 0))
+TABLE = Path("table")
+
+names = st.sampled_from("abcde")
+images = st.one_of(st.integers(1, 200), st.sampled_from([1, 2, 3, BAD, UNREADABLE]))
+tags = st.sampled_from("xyz")
+groups = st.sampled_from(GROUPS)
+records = st.builds(Record, groups, names, tags, images)
+positions = st.integers(0, 11)
+changes = st.one_of(
+    st.tuples(st.just("add"), records),
+    st.tuples(st.sampled_from(["delete", "repeat"]), positions),
+    st.tuples(st.just("edit"), positions, st.just("image"), images),
+    st.tuples(st.just("edit"), positions, st.just("image"), st.just(UNREADABLE)),
+    st.tuples(st.just("edit"), positions, st.just("name"), names),
+    st.tuples(st.just("edit"), positions, st.just("tag"), tags),
+    st.tuples(st.just("rename_group"), groups, groups),
+    st.tuples(st.just("damage"), groups, st.integers(0, 2)),
+    st.tuples(st.sampled_from(["repair", "reverse"])),
+)
+
+
+def expect(dataset, before, append):
+    """The model. Returns the rows after a run, the number of stale rows, and the removed rows."""
+    rows, stale, removed = [], 0, []
+    earlier = sorted(before, key=lambda row: row.image == BAD)
+    for new in dataset.inputs():
+        same = [old for old in earlier if old.file == new.file]
+        if append and dataset.is_list:
+            same = [old for old in same if old.tag == new.tag]
+        old = min(same, key=lambda old: (old.image == BAD, old.tag != new.tag), default=None)
+        if old:
+            earlier.remove(old)
+        if new.image == UNREADABLE:
+            new = replace(new, image=old.image if old else BAD)
+            stale += new.image != BAD
+        rows.append(new)
+    for old in earlier:
+        is_stale = old.image != BAD and dataset.is_in_doubt(old.file, append)
+        stale += is_stale
+        if is_stale or append:
+            rows.append(old)
+        elif old.image != BAD:
+            removed.append(old)
+    return rows, stale, removed
+
+
+def results(rows):
+    return Counter(row for row in rows if row.image != BAD)
+
+
+def files(rows):
+    return Counter(row.file for row in rows)
+
+
+def versions(rows):
+    return Counter((row.file, row.image) for row in rows if row.image != BAD)
+
+
+class Nights(stateful.RuleBasedStateMachine):
+    runs = Counter()
+
+    def __init__(self, kind):
+        super().__init__()
+        self.dataset = Dataset(kind)
+        shutil.rmtree(TABLE, ignore_errors=True)
+        # Whether an interrupted run may have left rows that newer ones replace.
+        self.has_duplicates = False
+        self.interrupted_inputs = []
+
+    @stateful.initialize(first=st.lists(records, min_size=4, max_size=9), append=st.integers(0, 3))
+    def begin(self, first, append):
+        self.dataset.records = first
+        self.append = append == 3
+        self.run([])
+
+    def rows(self, directory=TABLE):
+        rows = read_rows(directory)
+        return [Row(row["file"], row.get("txt"), row["number"] or BAD) for row in rows]
+
+    def start(self, changes):
+        for method, *arguments in changes:
+            getattr(self.dataset, method)(*arguments)
+        command = infer_command(*self.dataset.write(), *["--append"] * self.append)
+        pipe = subprocess.PIPE
+        return subprocess.Popen(command, stdout=pipe, stderr=pipe, start_new_session=True)
+
+    @stateful.rule(changes=st.lists(changes, min_size=1, max_size=4))
+    def run(self, changes):
+        before = self.rows()
+        shutil.rmtree(TABLE / "_removed", ignore_errors=True)
+        process = self.start(changes)
+        output, notices = process.communicate(timeout=300)
+        self.runs["runs"] += 1
+        self.check_nothing_is_lost(before)
+        if not self.dataset.inputs():
+            assert process.returncode in (1, 3), notices
+            return
+        rows, stale, removed = expect(self.dataset, before, self.append)
+        actual = self.rows()
+        if self.has_duplicates:
+            # The model cannot tell which of two earlier rows counts. The next run checks the rest.
+            self.has_duplicates = False
+            self.interrupted_inputs = []
+            assert self.dataset.is_list or len({row.file for row in actual}) == len(actual)
+            assert stale or self.append or results(actual) == results(rows), notices
+            return
+        self.check_rows(before, actual, rows)
+        copies = self.rows(TABLE / "_removed")
+        assert files(copies) == files(removed) and results(copies) <= results(before)
+        counts = json.loads(output)
+        assert (counts["stale"], counts["removed"]) == (stale, len(removed)), notices
+        self.check_counts(before, actual, counts)
+        is_outage = 0 < stale == results(rows).total()
+        assert process.returncode == (1 if is_outage else 3 if stale or counts["errors"] else 0)
+        self.runs.update(stale=bool(stale), removed=bool(removed), outages=is_outage)
+
+    @stateful.precondition(lambda self: not self.has_duplicates)
+    @stateful.rule(
+        changes=st.lists(changes, min_size=1, max_size=4),
+        how=st.sampled_from([signal.SIGKILL, signal.SIGINT]),
+        writes=st.integers(1, 10),
+    )
+    def interrupt(self, changes, how, writes):
+        """Stops a run once it has begun to write this many files."""
+        before = self.rows()
+        process = self.start(changes)
+        old = set(TABLE.glob("_staged-*"))
+        while process.poll() is None:
+            if any(int(path.stem[-5:]) >= writes for path in set(TABLE.glob("_staged-*")) - old):
+                stop(process, how)
+                self.runs["interruptions"] += 1
+                break
+            time.sleep(0.0002)
+        process.communicate(timeout=300)
+        self.has_duplicates = True
+        self.interrupted_inputs = self.dataset.inputs()
+        self.check_nothing_is_lost(before)
+
+    def check_nothing_is_lost(self, before):
+        inputs = self.dataset.inputs()
+        kept = {row.file for row in results(self.rows())}
+        # An interrupted run may have read a bad image, and left its error row beside the result.
+        read = inputs + self.interrupted_inputs
+        kept |= {row.file for row in read if row.image == BAD}
+        for file in {row.file for row in results(before)} - kept:
+            assert file in files(self.rows(TABLE / "_removed")), f"{file} has lost its result"
+            assert file not in files(inputs) and not self.dataset.is_in_doubt(file, self.append)
+            assert not self.append
+
+    def check_rows(self, before, actual, expected):
+        # The occurrences of an entry are interchangeable, so which of them vanishes is open.
+        repeated = {file for file, count in files(results(before).elements()).items() if count > 1}
+        read = results(row for row in self.dataset.inputs() if row.image != UNREADABLE)
+        assert read <= results(actual)
+        assert files(results(actual).elements()) == files(results(expected).elements())
+        for row in results(actual) - results(expected):
+            assert row.file in repeated and (row.file, row.image) in versions(before)
+        # Each input has a row. Any other error row belongs to a damaged file, or to `--append`.
+        assert files(self.dataset.inputs()) <= files(actual)
+        assert set(files(actual) - files(expected)) <= set(self.dataset.doubts())
+
+    def check_counts(self, before, actual, counts):
+        assert counts["rows"] == len(actual)
+        if self.append:
+            return
+        assert counts["errors"] == len(actual) - results(actual).total()
+        has_one_version_each = len(versions(before)) == len(files(results(before)))
+        if not self.dataset.has_shards and has_one_version_each:
+            new = versions(actual) - versions(before)
+            assert counts["computed"] == counts["errors"] + new.total()
+
+
+def stop(process, how):
+    """After SIGKILL it releases the lease, for which the next run would wait 30 s."""
+    if how == signal.SIGINT:
+        process.send_signal(how)
+        return
+    for node in psutil.Process(process.pid).children():
+        with suppress(psutil.NoSuchProcess):
+            node.kill()
+            wait_until(lambda node=node: node.status() == "zombie" and node.num_threads() == 1)
+    process.kill()
+    for lease in TABLE.glob("_lease-*.json"):
+        lease.write_text(lease.read_text().replace('"is_released":false', '"is_released":true'))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_table_follows_its_dataset(kind):
+    write_number_model()
+    sample = settings(
+        max_examples=10 if MINUTES else 3,
+        stateful_step_count=16 if MINUTES else 6,
+        derandomize=not MINUTES,
+        database=None,
+        deadline=None,
+        suppress_health_check=list(HealthCheck),
+        # Shrinking would start thousands of nodes.
+        phases=[Phase.generate],
+    )
+    end = time.monotonic() + 60 * MINUTES / len(KINDS)
+    Nights.runs.clear()
+    while not Nights.runs or time.monotonic() < end:
+        stateful.run_state_machine_as_test(lambda: Nights(kind), settings=sample)
+    print(kind, dict(Nights.runs))

@@ -20,7 +20,6 @@ pub use self::thumbnails::thumbnail;
 use crate::failover::Failover;
 use crate::images::classifier::{Classifier, ZeroShot};
 use crate::images::labels::LabelPrompts;
-use crate::registry::FoundModel;
 use crate::{Client, ClientError, ask, registry};
 
 /// Bounds of the interval between polls for a job's progress.
@@ -54,9 +53,9 @@ impl PreparedJob {
     ) -> Result<PreparedJob, ClientError> {
         if let SinkSpec::Parts(parts) = &mut spec.sink {
             parts.labels = labels.as_deref().map(digest_of_labels);
-            let found = FoundModel::load(client, model.clone())?;
-            parts.model = found.identity();
-            parts.legacy_digest = Some(found.legacy_digest());
+            let identified = registry::identify(client, model)?;
+            parts.model = identified.identity;
+            parts.legacy_digest = Some(identified.legacy_digest);
         }
         // An ordinary job is accepted even while the model's files cannot be read.
         let is_ordinary = labels.is_none() && *request == OutputRequest::default();

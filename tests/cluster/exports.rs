@@ -92,9 +92,12 @@ impl Fixture {
     }
 
     fn classify(&self, model: &str, endpoint: &str) -> Command {
-        let arguments = ["classify", "--model", model, "bars"];
+        self.command(&["classify", "--model", model, "bars"], endpoint)
+    }
+
+    fn command(&self, arguments: &[&str], endpoint: &str) -> Command {
         let node = self.cluster.nodes["n1"].addr;
-        let mut command = dlc_command(node, self.directory.path(), &arguments);
+        let mut command = dlc_command(node, self.directory.path(), arguments);
         command.env("DLC_PYTHON", "./python").env("XDG_CACHE_HOME", self.path("cache"));
         command.env("HF_ENDPOINT", endpoint).env("HF_HOME", self.path("huggingface"));
         command.env_remove("HF_HUB_OFFLINE").stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -106,9 +109,10 @@ impl Fixture {
         let output = self.classify(model, endpoint).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let mut client = Client::new(self.cluster.nodes["n1"].addr, test_support::keyring());
-        let found = registry::find_for(&mut client, name, &Default::default()).unwrap();
+        let published = registry::find(&mut client, name).unwrap();
+        let identified = registry::identify(&mut client, &published).unwrap();
         self.cluster.ok("n1", &["models", "remove", name]);
-        found.identity()
+        identified.identity
     }
 
     /// Returns the process ids of the exporter's runs so far.
@@ -330,6 +334,33 @@ fn a_standing_cluster_never_runs_old_weights_silently() {
     expect_refusal(&mut fixture.classify("bars", &hub), "write ./bars");
     let commit = fixture.identity("some/bars", "bars", NOWHERE).commit.unwrap();
     assert_eq!(commit.commit, "b".repeat(40));
+}
+
+#[test]
+fn a_table_keeps_its_commit_until_the_model_may_change() {
+    let mut fixture = Fixture::new("logits");
+    let table = fixture.path("table");
+    fixture.cluster.start_with("n2", &["--join", "--writable", table.to_str().unwrap()]).unwrap();
+    fixture.cluster.wait_for_members(2);
+    wait_until("a node may write", TIMEOUT, || {
+        let mut client = Client::new(fixture.cluster.nodes["n1"].addr, test_support::keyring());
+        dlc_client::jobs::find_writers(&mut client, table.to_str().unwrap()).is_ok()
+    });
+    let hub = serve_hub(fixture.path("hub"));
+    assert!(fixture.command(&["upload_data", "bars"], &hub).output().unwrap().status.success());
+    let change = ["--allow-change", "model"];
+    for (newest, options, recorded) in [("a", &[][..], "a"), ("b", &[], "a"), ("b", &change, "b")] {
+        fixture.write("hub/COMMIT", newest.repeat(40));
+        fixture.write("hub/some/bars/model.safetensors", newest);
+        let mut infer = fixture.command(&["infer", "some/bars", "bars", "--out", "table/"], &hub);
+        let output = infer.args(options).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let has_notice = String::from_utf8_lossy(&output.stderr).contains("has a newer commit");
+        assert_eq!(has_notice, newest != recorded, "{output:?}");
+        let manifest = fs::read(table.join("_manifest.json")).unwrap();
+        let manifest: Value = serde_json::from_slice(&manifest).unwrap();
+        assert_eq!(manifest["commit"]["commit"], recorded.repeat(40));
+    }
 }
 
 #[test]

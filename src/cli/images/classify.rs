@@ -104,8 +104,7 @@ fn find_model(
     arguments: &ClassifyArguments,
 ) -> Result<PublishedModel, ClientError> {
     let name = arguments.model.as_deref().unwrap_or(DEFAULT_MODEL);
-    let found = registry::find_for(client, name, &arguments.options.request());
-    match found.map(|found| found.published) {
+    match registry::find_for(client, name, &arguments.options.request()) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. }))
             if arguments.model.is_none() && arguments.options.labels.is_none() =>
         {

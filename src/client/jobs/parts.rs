@@ -59,7 +59,6 @@ pub fn find_model(
             });
     }
     registry::find_pinned(client, name, request, commit.flatten().as_ref())
-        .map(|found| found.published)
 }
 
 /// The unread parts of a job.

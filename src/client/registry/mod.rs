@@ -49,7 +49,7 @@ use dlc_util::terminal;
 
 use self::export::DirectoryModel;
 use self::hub::Repository;
-pub use self::identity::FoundModel;
+pub use self::identity::{IdentifiedModel, identify};
 use self::stored::{ModelContent, during_publication};
 use crate::error::{ImportError, RegistryError};
 use crate::{Client, ClientError, ask, transfer};
@@ -89,7 +89,7 @@ pub fn is_onnx_path(name: &str) -> bool {
 /// [`RegistryError::AmbiguousName`] if two models do. Downloading, importing and publishing can
 /// fail too.
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
-    resolve(client, name, &OutputRequest::default(), None)
+    find_for(client, name, &OutputRequest::default())
 }
 
 /// Like [`find`]. If the model is imported, and its files leave its task open, `request` decides.
@@ -100,7 +100,7 @@ pub fn find_for(
     client: &mut Client,
     name: &str,
     request: &OutputRequest,
-) -> Result<FoundModel, ClientError> {
+) -> Result<PublishedModel, ClientError> {
     find_pinned(client, name, request, None)
 }
 
@@ -110,16 +110,6 @@ pub fn find_for(
 /// # Errors
 /// As for [`find`].
 pub fn find_pinned(
-    client: &mut Client,
-    name: &str,
-    request: &OutputRequest,
-    recorded: Option<&HubCommit>,
-) -> Result<FoundModel, ClientError> {
-    let published = resolve(client, name, request, recorded)?;
-    FoundModel::load(client, published)
-}
-
-fn resolve(
     client: &mut Client,
     name: &str,
     request: &OutputRequest,

@@ -50,7 +50,7 @@ pub(super) fn find_embedding_model(
     name: &str,
 ) -> Result<PublishedModel, ClientError> {
     let request = OutputRequest { has_embedding: true, ..OutputRequest::default() };
-    let model = super::resolve(client, name, &request, None)?;
+    let model = super::find_for(client, name, &request)?;
     if matches!(model.model.task, OutputKind::Detection | OutputKind::Raw) {
         let request = OutputRequest { task: Some(OutputKind::Embedding), ..request };
         Classifier::load(client, &model)?.resolve_output(&request)?;

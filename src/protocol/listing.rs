@@ -296,6 +296,8 @@ pub struct ListedPage {
     pub is_held: bool,
     /// Set if a shard could not be read. The page has its error row, which needs more evidence.
     pub failure: Option<ShardFailure>,
+    /// Why the store that some entries name is down. No task tries those that have a result.
+    pub outage: Option<String>,
 }
 
 /// What a page adds to the listing of its job, apart from inputs.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dlc_protocol::listing::{CursorId, ListedPage};
 use dlc_protocol::parts::{
-    IdentityKind, InputState, LookupReply, LookupRequest, Verdict, without_signature,
+    Identity, IdentityKind, InputState, LookupReply, LookupRequest, Verdict, without_signature,
 };
 use dlc_protocol::types::{Digest, JobId, Time};
 use rangemap::RangeSet;
@@ -82,8 +82,17 @@ pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
         // The writer finds any other row by its key, but the occurrences of an entry share theirs.
         if identity.kind == IdentityKind::Entry {
             identity.number = claimed.start;
+            // Each task would wait for the timeouts of the store, which takes hours for a long list.
+            if let Some(reason) = &page.outage
+                && *state == InputState::Unknown
+                && identity.content == Identity::UNKNOWN
+            {
+                file.locator = Err(reason.clone());
+            }
         }
-        if let Some(reason) = state.reason_to_repeat() {
+        if let Some(reason) = state.reason_to_repeat()
+            && file.locator.is_ok()
+        {
             log::debug!("job {job} computes {} again: {reason}", without_signature(&file.key));
         }
         file.is_retained |= *state == InputState::Retained;

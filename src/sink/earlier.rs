@@ -104,7 +104,12 @@ impl EarlierRows {
     /// Judges the inputs of one page. `claimed` has the serials that earlier pages have claimed.
     pub fn lookup(&self, identities: &[Identity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
         let mut claims = Claims { earlier: claimed, own: BTreeSet::new(), taken: BTreeMap::new() };
-        let judge = |input: Identity| match input.kind {
+        // An occurrence with new kept values must not take the row of a later one that has its own.
+        let own_rows = Vec::from_iter(
+            identities.iter().map(|input| self.claim_own_result(input, &mut claims)),
+        );
+        let judge = |(input, own_row): (Identity, Option<&Span>)| match input.kind {
+            _ if let Some(row) = own_row => compare(&input, row),
             IdentityKind::File => self.lookup_file(input),
             IdentityKind::Entry => self.lookup_entry(&input, &mut claims),
             IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
@@ -113,7 +118,12 @@ impl EarlierRows {
                 unclaimed(InputState::New)
             }
         };
-        identities.iter().map(|identity| self.below_root(*identity)).map(judge).collect()
+        identities
+            .iter()
+            .map(|identity| self.below_root(*identity))
+            .zip(own_rows)
+            .map(judge)
+            .collect()
     }
 
     /// Judges a file, which a dataset has only once.
@@ -143,17 +153,26 @@ impl EarlierRows {
         equal_range(bucket, input.key, |row| row.first.key)
     }
 
-    /// Each occurrence of an address claims the most similar row that is still free.
+    /// Claims a result with the address and the kept values of an entry, and if possible its revision.
+    fn claim_own_result(&self, entry: &Identity, claims: &mut Claims) -> Option<&Span> {
+        if entry.kind != IdentityKind::Entry {
+            return None;
+        }
+        let results = equal_range(self.with_key(entry), (false, entry.variant), |row| {
+            (row.is_error, row.first.variant)
+        });
+        let identical = equal_range(results, entry.revision, |row| row.first.revision);
+        claims.take(identical).or_else(|| claims.take(results))
+    }
+
+    /// Judges an entry that has no result with its kept values.
     fn lookup_entry(&self, entry: &Identity, claims: &mut Claims) -> Verdict {
         let all = self.with_key(entry);
         let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
-        let with_same_values = |rows| equal_range(rows, entry.variant, |row| row.first.variant);
         let candidates = [
-            equal_range(results, (false, entry.variant, entry.revision), class),
-            with_same_values(results),
             // With `--append`, other kept values add a row instead of changing one.
             if self.is_appending { &[] } else { results },
-            with_same_values(errors),
+            equal_range(errors, entry.variant, |row| row.first.variant),
         ];
         match candidates.into_iter().find_map(|rows| claims.take(rows)) {
             Some(row) => compare(entry, row),

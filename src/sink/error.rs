@@ -43,6 +43,11 @@ pub(crate) enum WriteError {
     )]
     OtherDataset(String, String),
     #[error(
+        "it has the rows of several directories, and `--allow-change dataset` does not say which of \
+         them has moved: give it its old path again, or omit the option to add it as a new one"
+    )]
+    SeveralRoots,
+    #[error(
         "{0} was computed with another model, dataset or options, which no manifest describes: \
          delete it, or choose another directory for --out"
     )]
@@ -96,6 +101,7 @@ impl WriteError {
             | WriteError::OtherModel(_)
             | WriteError::OtherColumns(_)
             | WriteError::OtherDataset(..)
+            | WriteError::SeveralRoots
             | WriteError::UnknownPart(_)
             | WriteError::Busy(_)
             | WriteError::TakenOver

@@ -161,7 +161,10 @@ impl Reconciling {
                     }
                     _ => self.summary.unchanged += 1,
                 }
-                self.unwritten.extend(carry(&donor, note));
+                // A writer that keeps failing in a later stage must not add these rows each time.
+                if !self.written.contains(&identity_of(&note).serial()) {
+                    self.unwritten.extend(carry(&donor, note));
+                }
             }
         }
         Ok(())

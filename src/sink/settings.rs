@@ -2,7 +2,7 @@
 
 use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
-use dlc_protocol::selection::{join_glob, split_root};
+use dlc_protocol::selection::{Format, join_glob, split_root};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -92,15 +92,28 @@ impl Settings {
             }
             self.has_several_datasets = true;
         }
-        if let Some(index) = self.roots.iter().position(|known| *known == root) {
-            self.root_index = index;
-        } else if replaces_dataset && let Some(moved) = self.roots.get_mut(self.root_index) {
-            *moved = root;
-        } else {
-            self.root_index = self.roots.len();
-            self.roots.push(root);
+        // The entries of a list have absolute addresses, so its own directory does not matter.
+        if !matches!(Format::of(&spec.dataset), Format::Csv | Format::Lines)
+            && spec.uploaded.is_none()
+        {
+            self.change_root(root, replaces_dataset)?;
         }
         Ok(self)
+    }
+
+    fn change_root(&mut self, root: String, has_moved: bool) -> Result<(), WriteError> {
+        if has_moved && !self.roots.contains(&root) {
+            // A wrong guess would replace the results of another directory with the same names.
+            if self.roots.len() > 1 {
+                return Err(WriteError::SeveralRoots);
+            }
+            self.roots.clear();
+        }
+        self.root_index = self.roots.iter().take_while(|known| **known != root).count();
+        if self.root_index == self.roots.len() {
+            self.roots.push(root);
+        }
+        Ok(())
     }
 
     fn change_recipe(&mut self, mut new: Recipe, parts: &PartsSpec) -> Result<(), WriteError> {

@@ -171,7 +171,7 @@ fn one_node_writes_the_rows_of_shards_to_a_bucket() {
     let first = rows("0");
 
     store.put("set/1.tar", &tar_shard(3));
-    assert_eq!(counts(&cluster.ok("n1", &command)), [3 * images, images, 0, 0]);
+    assert_eq!(counts(&cluster.ok("n1", &command)), [3 * images, images, 0, images]);
     let second = rows("1");
     let is_changed = |row: &&Value| row["file"].as_str().unwrap().starts_with("1.tar");
     let unchanged =
@@ -184,6 +184,24 @@ fn one_node_writes_the_rows_of_shards_to_a_bucket() {
     );
     let refusal = cluster.refused("n1", &["results", "0", "rows.jsonl"]);
     assert!(refusal.contains("a later run has replaced"), "{refusal}");
+}
+
+#[test]
+fn a_list_keeps_its_results_while_its_store_is_down() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let Some(store) = Minio::start(&home.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
+    write_model_and_photos(home);
+    store.put("0.png", &png(0));
+    fs::write(home.join("list.txt"), format!("s3://{BUCKET}/0.png\n").repeat(100)).unwrap();
+    let mut command = dlc(home, &infer("list.txt", "table/", &[]));
+    minio::configure(&mut command, store.addr, SECRET_KEY);
+    assert_eq!(counts(&text(&command.output().unwrap().stdout)), [100, 100, 0, 0]);
+    drop(store);
+    let output = command.env("RUST_LOG", "dlc_scheduler=debug").output().unwrap();
+    assert_eq!((output.status.code(), counts(&text(&output.stdout))), (Some(1), [100, 0, 0, 0]));
+    let notices = text(&output.stderr);
+    assert!(notices.contains("100 stale rows") && !notices.contains("computes"), "{notices}");
 }
 
 #[test]

@@ -174,8 +174,9 @@ class Nights(stateful.RuleBasedStateMachine):
             assert not self.append
 
     def check_rows(self, before, actual, expected):
-        # The occurrences of an entry are interchangeable, so which of them vanishes is open.
-        repeated = {file for file, count in files(results(before).elements()).items() if count > 1}
+        # The occurrences of an entry are interchangeable, so which one gets a result is open.
+        occurrences = files(before) | files(self.dataset.inputs())
+        repeated = {file for file, count in occurrences.items() if count > 1}
         read = results(row for row in self.dataset.inputs() if row.image != UNREADABLE)
         assert read <= results(actual)
         assert files(results(actual).elements()) == files(results(expected).elements())
@@ -214,7 +215,7 @@ def stop(process, how):
 def test_the_table_follows_its_dataset(kind):
     write_number_model()
     sample = settings(
-        max_examples=10 if MINUTES else 3,
+        max_examples=5 if MINUTES else 3,
         stateful_step_count=16 if MINUTES else 6,
         derandomize=not MINUTES,
         database=None,

@@ -47,6 +47,18 @@ def test_another_dataset_is_refused_appended_or_replaces_the_first():
     write_images("moved", 4)
     assert run("moved")["computed"] == 1
     assert numbers() == [2, 3, 4]
+    Path("tuesday").rename("unclear")
+    assert "several directories" in run("unclear", "--allow-change", "dataset", status=1)
+
+
+def test_a_new_occurrence_does_not_take_the_result_of_an_old_one():
+    write_images("images", 1)
+    Path("list.csv").write_text("path,id\nimages/0.png,old\n")
+    run("list.csv", "--keep", "id")
+    shutil.rmtree("images")
+    Path("list.csv").write_text("path,id\nimages/0.png,new\nimages/0.png,old\n")
+    run("list.csv", "--keep", "id", status=1)
+    assert {row["id"]: row["number"] for row in read_rows("table")} == {"old": 1, "new": None}
 
 
 def test_a_model_may_be_renamed_but_changes_only_with_permission():

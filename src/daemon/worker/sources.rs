@@ -247,7 +247,7 @@ impl JobSource {
         self.check_verified(source.store().id())?;
         let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
         let mut listed = list_shard(&source, &request.cursor, witnesses)?;
-        revise_entries(&self.shares, &mut listed.page.files);
+        revise_entries(&self.shares, &mut listed.page);
         Ok(listed)
     }
 

@@ -95,7 +95,10 @@ pub enum ContentError {
     #[error("its column `{0}` cannot be kept: only text, signed numbers and booleans can")]
     UnsupportedType(String),
     /// This kept column has another type than in the first shard.
-    #[error("its column `{0}` has another type than in the first file")]
+    #[error(
+        "its column `{0}` has another type than in the first file, or than in the table of an \
+         earlier run: write it with that type"
+    )]
     OtherType(String),
 }
 

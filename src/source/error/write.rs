@@ -14,7 +14,9 @@ pub(crate) enum WriteFault {
     NotWritable,
     #[error("its disk is full, or a quota is reached: free some space, and the job continues")]
     Full,
-    #[error("{0}: check that this node's user may create and delete files there")]
+    #[error(
+        "{0}: check that this node's user may read, create and delete all files in and below it"
+    )]
     Forbidden(Errno),
     #[error("{0}: check its disk or mount")]
     Io(Errno),

@@ -48,8 +48,16 @@ impl History {
         self.completed.iter().any(|(completed, _)| *completed == night)
     }
 
-    /// Checks the destination after the writer of this night has changed it.
-    pub fn check(&mut self, storage: &MemoryStorage, writer: Night) -> Result<(), String> {
+    /// Checks the destination after the `writer` of a night has made this `change`.
+    pub fn check(
+        &mut self,
+        storage: &MemoryStorage,
+        writer: Night,
+        change: &str,
+    ) -> Result<(), String> {
+        if !change.contains(".parquet") && !change.contains("_manifest") {
+            return Ok(());
+        }
         let rows = storage.rows();
         let before = std::mem::replace(&mut self.rows, rows.clone());
         check_losses(writer, &before, &rows, storage)?;

@@ -2,6 +2,7 @@
 //!
 //! Everything follows from the name of the night's dataset, so a job sees one version throughout.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
 use dlc_protocol::listing::{
@@ -124,8 +125,9 @@ impl Night {
     }
 
     fn draw(self, purpose: &str, night: u8, item: u8, bound: u64) -> u64 {
-        let digest = Digest::of(format!("{} {purpose} {night} {item}", self.seed).as_bytes());
-        u64::from(digest.0[0]) % bound
+        let mut hasher = DefaultHasher::new();
+        (self.seed, purpose, night, item).hash(&mut hasher);
+        hasher.finish() % bound
     }
 
     fn happens(self, event: &str, item: u8, one_in: u64) -> bool {

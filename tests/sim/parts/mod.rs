@@ -153,7 +153,8 @@ impl Sim {
         let report = writer.poll_report(now);
         let change = storage.take_change();
         let completed = history.completed_count();
-        let checked = change.as_ref().map_or(Ok(()), |_| history.check(storage, night));
+        let checked =
+            change.as_ref().map_or(Ok(()), |change| history.check(storage, night, change));
         if history.completed_count() > completed {
             self.count(if completed == 0 { "first runs checked" } else { "repeated runs checked" });
         }

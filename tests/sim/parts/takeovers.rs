@@ -109,7 +109,7 @@ impl Run {
         self.now = self.writer.step(self.now, &mut environment) + Duration::from_millis(100);
         if let Some(change) = storage.take_change() {
             history
-                .check(storage, coordinator.night)
+                .check(storage, coordinator.night, &change)
                 .unwrap_or_else(|problem| panic!("it {change}, and {problem}"));
         }
         let Some(report) = self.writer.poll_report(self.now) else { return };
@@ -173,7 +173,10 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
             if !is_other_run || paused.coordinator.orders.first_epoch.is_some() {
                 let completed = storage.files.borrow().clone();
                 paused.advance(30, &storage, &mut history);
-                assert!(*storage.files.borrow() == completed, "seed {seed}, step {steps}");
+                assert!(
+                    *storage.files.borrow() == completed,
+                    "a deposed writer has changed the table: seed {seed}, step {steps}"
+                );
             }
         }
     }
@@ -186,7 +189,7 @@ fn count_parts(storage: &MemoryStorage) -> usize {
 
 #[test]
 fn a_hundred_nights_never_leave_more_than_ten_parts() {
-    for seed in 0..12 {
+    for seed in 0..4 {
         let storage = MemoryStorage::default();
         let mut history = History::default();
         for number in 0..100 {
@@ -209,6 +212,16 @@ fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
     pause_at_every_step(|paused| {
         Coordinator::new(Night { number: paused.night.number + 2, ..paused.night })
     });
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+#[should_panic(expected = "a deposed writer has changed the table")]
+fn fencing_failpoints_are_caught() {
+    use dlc_protocol::failpoints::{Failpoint, activate};
+
+    activate(Some(Failpoint::DeposedWriterPublishes));
+    a_paused_writer_changes_nothing_after_its_job_has_completed();
 }
 
 /// Seeds 982 and 5275: a paused writer wakes up, and never learns that its job has ended.

@@ -50,6 +50,10 @@ impl Sim {
     }
 
     fn find_divergence(&self) -> Option<Failure> {
+        // The checks below find nothing wrong with a node that has just crashed (seed 3319).
+        if let Some(id) = (0..self.node_count).find(|id| self.hosts[*id].process().is_none()) {
+            return Some(Failure::new("rejoin", format!("node-{id} is down")));
+        }
         for id in 0..self.node_count {
             let members = self.current_members();
             if !members.contains(&id) {

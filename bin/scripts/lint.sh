@@ -62,6 +62,7 @@ check_dependencies() {
 
 "$PYTHON" -B bin/scripts/check_vocabulary.py
 "$PYTHON" -B bin/scripts/check_links.py
+"$PYTHON" -B bin/scripts/check_imports.py
 check_report
 check_scripts
 check_browser_code

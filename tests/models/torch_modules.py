@@ -13,7 +13,7 @@ from torchvision.transforms import v2
 from comparison import CONFIDENCE_DIFFERENCE_MAX, COSINE_MIN, Refused, infer, require
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "src/python"), str(ROOT / "models/export")]
+sys.path.insert(0, str(ROOT / "src/python"))
 
 import dlc  # noqa: E402
 

@@ -1,6 +1,6 @@
 //! Exports a transformers or timm model to ONNX on its first use, and verifies the export.
 //!
-//! The exporter itself is the Python package in `models/export/dlc_export`. It runs offline on a
+//! The exporter itself is the Python package in `src/python/dlc_export`. It runs offline on a
 //! local directory. Its output goes through the ordinary [`prepare`](fn@prepare), so that processor settings
 //! have one interpreter. The result is `NAME.onnx` with its verified manifest `NAME.toml`.
 //!

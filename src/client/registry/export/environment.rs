@@ -16,7 +16,7 @@ use super::cache::Entry;
 use super::{Failure, python};
 use crate::error::ExportError;
 
-const REQUIREMENTS: &str = include_str!("../../../../models/export/dlc_export/requirements.txt");
+const REQUIREMENTS: &str = include_str!("../../../python/dlc_export/requirements.txt");
 const CONDA_PROGRAMS: [&str; 3] = ["micromamba", "mamba", "conda"];
 const CONDA_PACKAGES: [&str; 4] =
     ["python=3.11", "pip", "pytorch-cpu=2.12.1", "torchvision=0.27.1=cpu*"];

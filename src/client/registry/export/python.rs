@@ -22,7 +22,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 macro_rules! embed {
     ($($name:literal),*) => {
-        [$(($name, include_str!(concat!("../../../../models/export/dlc_export/", $name)))),*]
+        [$(($name, include_str!(concat!("../../../python/dlc_export/", $name)))),*]
     };
 }
 

@@ -13,7 +13,7 @@ use dlc_daemon::config::{HttpOption, NodeArguments, parse_arguments};
 use dlc_daemon::{Daemon, ExitReason};
 use dlc_inference::ModelLoader;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::{atomic_file, sandbox, terminal};
+use dlc_util::{atomic_file, terminal};
 
 const RESUME_JOIN: &str = "--resume-join";
 const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -48,7 +48,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     }
     let keyring = load_key(arguments)?;
     let grants = arguments.grants(&keyring)?;
-    if !sandbox::has_landlock() {
+    if !dlc_sandbox::has_landlock() {
         log::warn!(
             "this kernel has no Landlock, so a malicious model could read this user's files and the \
              cluster key: use Linux 5.13 or newer with Landlock enabled, or only models that you trust"

@@ -3,8 +3,8 @@
 use std::io;
 
 use dlc_inference::runner::{GPU_COUNT_WORKLOAD, MODEL_WORKLOAD, RunnerOptions, serve_model};
+use dlc_sandbox::{Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after};
 use dlc_torch::{TorchModel, count_gpus};
-use dlc_util::sandbox::{Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after};
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

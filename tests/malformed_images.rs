@@ -7,8 +7,8 @@
 use std::io::Cursor;
 use std::time::{Duration, Instant};
 
+use dlc_image::DECODED_BYTES_MAX;
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{DECODED_BYTES_MAX, preprocess_image};
 use dlc_protocol::types::Rng;
 use image::{DynamicImage, ImageFormat, RgbImage};
 use test_support::forge::{FlatJpeg, chunk, deflate, exif, png, png_header, segment};
@@ -76,7 +76,7 @@ impl Harness {
         reset_peak_memory();
         let before = resident_memory("VmRSS");
         let started = Instant::now();
-        let result = preprocess_image(bytes, manifest);
+        let result = manifest.preprocess(bytes).map(|tensor| tensor.values);
         let elapsed = started.elapsed();
         let peak_bytes = resident_memory("VmHWM").saturating_sub(before);
         // None of these files has more than 4 bytes per pixel.

@@ -15,7 +15,6 @@ use std::path::Path;
 use std::process::Command;
 
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::preprocess_image;
 use test_support::skipped;
 
 const PHOTOGRAPHS: usize = 100;
@@ -109,7 +108,7 @@ fn preprocessing_matches_torchvision() {
             let png = directory.path().join(format!("{index}.png"));
             for (path, error) in [(path, &mut files), (&png, &mut pixels)] {
                 let bytes = std::fs::read(path).expect("readable");
-                let actual = preprocess_image(&bytes, manifest).expect("a valid image");
+                let actual = manifest.preprocess(&bytes).expect("a valid image").values;
                 error.add(&actual, &expected, manifest);
             }
         }

@@ -5,7 +5,7 @@
 
 case $CARGO_CRATE_NAME in
 # Their tests compute for long.
-sim | membership | malformed_images | dlc_model | dlc_raft | dlc_scheduler | dlc_transport) exec "$@" ;;
+sim | membership | malformed_images | dlc_image | dlc_model | dlc_raft | dlc_scheduler | dlc_transport) exec "$@" ;;
 esac
 case " $* " in
 *" --test "*) exec "$@" -C opt-level=0 -C debug-assertions=off ;;

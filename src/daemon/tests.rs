@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use dlc_image::InputImage;
 use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
-use dlc_model::input_image::InputImage;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
 use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
-use dlc_model::isolated;
+use dlc_image::isolated;
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::results::SharedLocation;
 use dlc_source::{FileError, Lookup, Shares, SourceError, WebError};

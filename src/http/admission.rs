@@ -10,7 +10,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_image::FILE_BYTES_MAX;
 use parking_lot::Mutex;
 
 const CONNECTIONS_MAX: usize = 256;

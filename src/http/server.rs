@@ -8,7 +8,7 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use dlc_client::Client;
-use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_image::FILE_BYTES_MAX;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::HttpError;

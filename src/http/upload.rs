@@ -2,9 +2,9 @@
 
 use dlc_client::images::files;
 use dlc_client::images::files::Image;
-use dlc_model::convert::{ConvertError, HeifDecoder};
-use dlc_model::heif::HeifError;
-use dlc_model::preprocess::ImageError;
+use dlc_image::ImageError;
+use dlc_image::convert::{ConvertError, HeifDecoder};
+use dlc_image::heif::HeifError;
 
 use crate::HttpError;
 

@@ -1,7 +1,7 @@
 //! Compares a GPU's result for a test image with the CPU's, before the GPU gets real images.
 
+use dlc_image::{InputImage, Layout, Samples};
 use dlc_model::backend::{BackendError, GpuError};
-use dlc_model::input_image::{InputImage, Layout, Samples};
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_protocol::job::OutputKind;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use dlc_model::backend::{BackendError, Device, GPU_UNUSED};
-use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::gpu::{Gpu, PROBE_WORKLOAD, Provider};
 

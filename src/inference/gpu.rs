@@ -13,8 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use dlc_model::backend::{BackendError, GpuError};
+use dlc_sandbox::{Hardware, Server};
 use dlc_util::dirs::cache_dir;
-use dlc_util::sandbox::{Hardware, Server};
 use libloading::Library;
 use ort::environment::Environment;
 use ort::session::Session;

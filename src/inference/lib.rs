@@ -1,4 +1,4 @@
-//! Runs every model in a *runner*: a [sandbox](dlc_util::sandbox) process with one weights file.
+//! Runs every model in a *runner*: a [sandbox](dlc_sandbox) process with one weights file.
 //!
 //! | architecture | program | runtime |
 //! |---|---|---|
@@ -7,8 +7,7 @@
 //!
 //! A model has one runner on the CPU, or one for each GPU (`device`, `gpu`).
 //!
-//! The text encoder and the HEIF decoder run in sandboxes too. Manifests and image preprocessing
-//! are in `dlc_model`.
+//! The text encoder and the HEIF decoder run in sandboxes too. Manifests are in `dlc_model`.
 
 mod agreement;
 mod device;

@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use dlc_model::backend::{Backend, BackendError, BackendLoader, Device, GPU_UNUSED, WeightsError};
-use dlc_model::input_image::Normalization;
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
+use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 use dlc_util::fetch::{self, Component};
 use dlc_util::memory::{available_memory, oom_kill_count};
-use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::agreement;
 use crate::device::{DeviceError, Gpus};
@@ -119,7 +118,7 @@ fn options(manifest: &Manifest, gpu: Option<Gpu>) -> RunnerOptions {
     RunnerOptions {
         architecture: manifest.architecture,
         input: manifest.input,
-        normalization: Normalization::of(manifest),
+        normalization: manifest.normalization(),
         threads: if gpu.is_some() { 1 } else { rayon::current_num_threads() },
         gpu,
     }

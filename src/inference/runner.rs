@@ -10,11 +10,11 @@ mod tensors;
 use std::path::Path;
 use std::time::Duration;
 
+use dlc_image::{InputImage, Layout, Normalization};
 use dlc_model::backend::BackendError;
-use dlc_model::input_image::{InputImage, Layout, Normalization};
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::NamedTensors;
-use dlc_util::sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
+use dlc_sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
 use serde::{Deserialize, Serialize};
 
 pub use self::server::{Images, Model, serve_model};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use dlc_image::InputImage;
 use dlc_model::backend::{Backend, BackendError, Placement};
-use dlc_model::input_image::InputImage;
 use dlc_model::tensor::NamedTensors;
-use dlc_util::sandbox::SandboxError;
+use dlc_sandbox::SandboxError;
 use parking_lot::Mutex;
 
 use crate::runner::{Operators, Runner};

@@ -15,7 +15,7 @@ use dlc_model::backend::{BackendError, TEXT_ENCODER_FILE, TextEncoderFn};
 use dlc_model::tokenizer::{SEQUENCE_LENGTH, Tokenizer};
 use dlc_protocol::client::{TextEmbedding, TextEmbeddings};
 use dlc_protocol::types::Digest;
-use dlc_util::sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 use ort::session::Session;
 use ort::value::TensorRef;
 use parking_lot::Mutex;

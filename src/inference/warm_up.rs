@@ -1,10 +1,9 @@
 //! Checks a loaded model against its manifest, before it gets real images.
 
+use dlc_image::{Geometry, InputImage};
 use dlc_model::backend::{BackendError, SignatureError};
-use dlc_model::input_image::InputImage;
 use dlc_model::manifest::{Activation, InputSpec, Manifest};
 use dlc_model::postprocess::{OutputRequest, postprocessor, resolve};
-use dlc_model::preprocess::Geometry;
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::outcome::Outcome;

@@ -12,12 +12,12 @@
 use std::io;
 use std::time::Duration;
 
+use dlc_image::{heif, isolated};
 use dlc_model::backend::BackendError;
-use dlc_model::{heif, isolated, preprocess};
-use dlc_util::priority::Priority;
-use dlc_util::sandbox::{
+use dlc_sandbox::{
     Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
+use dlc_util::priority::Priority;
 use serde::Serialize;
 
 use crate::gpu;
@@ -84,7 +84,7 @@ fn serve_heif() -> io::Result<()> {
 }
 
 fn serve_decoder() -> io::Result<()> {
-    preprocess::preload_libjpeg();
+    dlc_image::preload_libjpeg();
     serve_with_fixed_limits(isolated::serve_request)
 }
 

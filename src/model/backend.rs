@@ -10,11 +10,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_image::InputImage;
 use dlc_protocol::client::TextEmbeddings;
 
 pub use self::device::{Device, GPU_UNUSED, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
-use crate::input_image::InputImage;
 use crate::manifest::Manifest;
 use crate::tensor::NamedTensors;
 

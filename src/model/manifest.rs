@@ -6,19 +6,19 @@
 //! directory. The contents of the weights file are checked by `dlc_inference`.
 
 mod error;
-mod input;
 mod outputs;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+pub use dlc_image::{Filter, Fit, InputSpec, Resize};
+use dlc_image::{ImageError, InputTensor, Normalization};
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::model::ModelIdentity;
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
 pub use self::error::{FieldError, InvalidLabel, ManifestError};
-pub use self::input::{Filter, Fit, InputSpec, Resize};
 pub use self::outputs::{Activation, Detector, Layout, Output, Role, TextEncoder};
 use crate::linear::LinearHead;
 use crate::zero_shot::Calibration;
@@ -231,6 +231,21 @@ impl Manifest {
             })?;
         }
         Ok(())
+    }
+
+    /// Returns how the model's input values follow from pixels.
+    pub fn normalization(&self) -> Normalization {
+        Normalization::new(&self.input, &self.mean, &self.std)
+    }
+
+    /// Decodes an image file in this process, and returns the model's input for it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is not a supported image, is corrupt, or is too large.
+    pub fn preprocess(&self, file: &[u8]) -> Result<InputTensor, ImageError> {
+        let (image, _) = dlc_image::prepare(file, &self.input)?;
+        Ok(self.normalization().tensor(&image))
     }
 
     fn check_weights(&self) -> Result<(), FieldError> {

@@ -9,6 +9,7 @@ pub mod embedding;
 mod raw;
 mod request;
 
+use dlc_image::Geometry;
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::Schema;
@@ -16,7 +17,6 @@ use dlc_table::Schema;
 use self::classification::{Classification, LabelSet, USUAL_TOP};
 pub use self::request::{OutputRequest, RequestError, describe_outputs, parse_threshold, resolve};
 use crate::manifest::Manifest;
-use crate::preprocess::Geometry;
 use crate::tensor::{NamedTensors, Tensor};
 
 /// Turns the outputs of a model into rows.

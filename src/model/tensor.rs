@@ -2,21 +2,12 @@
 
 use std::collections::BTreeMap;
 
+pub use dlc_image::InputTensor;
+
 /// The output of LeNet and ResNet-50 with one probability per class, `[classes]`.
 pub const PROBABILITIES: &str = "probabilities";
 /// Their output with the input of the last layer, `[dimensions]`. It is not normalized.
 pub const EMBEDDING: &str = "embedding";
-
-/// A preprocessed image, as a model takes it.
-#[derive(Clone, Debug, PartialEq)]
-pub struct InputTensor {
-    /// The number of rows.
-    pub height: u32,
-    /// The number of columns.
-    pub width: u32,
-    /// `[channels, height, width]`, in row-major order.
-    pub values: Vec<f32>,
-}
 
 /// One output of a model for one image, without the batch dimension.
 #[derive(Clone, Debug, PartialEq)]

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_protocol::listing::{Access, RelativePath};
-use dlc_util::sandbox::SandboxError;
+use dlc_sandbox::SandboxError;
 use rustix::io::Errno;
 
 pub(crate) use self::s3::is_full;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_model::preprocess::{Format, ImageError};
+use dlc_image::{Format, ImageError};
 use dlc_protocol::listing::FilePart;
 
 use crate::directory::{Root, Walk};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
-use dlc_model::convert::UNCONVERTED_BYTES_MAX;
+use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::listing::{Cursor, FilePart, Locator, RelativePath};
 use dlc_protocol::selection::{Format, Selection};
 use dlc_util::small_lru::SmallLru;

@@ -5,8 +5,8 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use dlc_model::convert::UNCONVERTED_BYTES_MAX;
-use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_image::FILE_BYTES_MAX;
+use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::listing::{
     FileStamp, RelativePath, S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root,
 };

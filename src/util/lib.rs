@@ -1,5 +1,4 @@
-//! Helpers that know nothing about the cluster: files, memory, signals, the
-//! terminal, and a sandbox for untrusted work.
+//! Helpers that know nothing about the cluster: files, memory, signals and the terminal.
 
 pub mod atomic_file;
 pub mod dirs;
@@ -10,7 +9,6 @@ pub mod parent;
 pub mod priority;
 pub mod process;
 pub mod progress;
-pub mod sandbox;
 pub mod signals;
 pub mod small_lru;
 pub mod terminal;

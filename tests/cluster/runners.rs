@@ -58,7 +58,7 @@ fn every_subprocess_is_confined_and_dies_with_its_node() {
     cluster.ok("n1", &CLASSIFY_ONNX);
     cluster.ok("n1", &CLASSIFY_LENET);
     let mut workloads = vec!["onnx", "lenet"];
-    if dlc_model::heif::check_installed().is_ok() {
+    if dlc_image::heif::check_installed().is_ok() {
         fs::copy(root().join("data/fixtures/half-red.heic"), dir.join("red0.heic")).unwrap();
         cluster.ok("n1", &["upload_data", "red.heic", "1"]);
         let job = cluster.json("n1", &["infer", "columns", "red.heic", "1"])["job"].to_string();

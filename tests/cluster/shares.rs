@@ -94,7 +94,7 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
     write_digits(&lab.at("wrong/root"), Split::Training, DIGITS).unwrap();
     write_digits(&lab.at("second"), Split::Test, 2).unwrap();
     let heic = test_support::root().join("data/fixtures/half-red.heic");
-    let has_libheif = dlc_model::heif::check_installed().is_ok();
+    let has_libheif = dlc_image::heif::check_installed().is_ok();
     if has_libheif {
         fs::copy(&heic, lab.at("second/photo.heic")).unwrap();
     }

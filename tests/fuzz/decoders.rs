@@ -12,7 +12,6 @@ use dlc_cli::command;
 use dlc_daemon::Journal;
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx;
-use dlc_model::preprocess::preprocess_image;
 use dlc_node::state::ReplicatedState;
 use dlc_protocol::client::{ConnectionRequest, Reply, Request};
 use dlc_protocol::log::LogCommand;
@@ -214,7 +213,7 @@ fn image_file(bytes: &[u8]) {
         [LENET, RESNET50].map(|text| Manifest::parse(text, "net.toml").expect("valid"))
     });
     for manifest in MANIFESTS.iter() {
-        let _ = preprocess_image(bytes, manifest);
+        let _ = manifest.preprocess(bytes);
     }
 }
 

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
-use dlc_model::preprocess::DECODER_VERSION;
+use dlc_image::DECODER_VERSION;
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::model::Model;
 use dlc_protocol::outcome::{Outcome, RowBytes};

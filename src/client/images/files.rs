@@ -10,10 +10,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_model::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
-use dlc_model::jpeg_encoder::to_jpeg;
+use dlc_image::convert::{ConvertError, HeifDecoder, UNCONVERTED_BYTES_MAX, convert};
+use dlc_image::jpeg_encoder::to_jpeg;
+use dlc_image::{FILE_BYTES_MAX, Format, Geometry, ImageError, crop, crop_pixels};
 use dlc_model::manifest::InputSpec;
-use dlc_model::preprocess::{FILE_BYTES_MAX, Format, Geometry, ImageError, crop, crop_pixels};
 use dlc_protocol::staging::{EXCHANGE_BYTES_MAX, ImageEncoding, StagedImage};
 use dlc_protocol::types::Digest;
 pub(crate) use dlc_source::names::{has_image_extension, is_ignored_name};

@@ -1,7 +1,7 @@
 //! Shows the image of a row.
 
-use dlc_model::convert::UNCONVERTED_BYTES_MAX;
-use dlc_model::isolated;
+use dlc_image::convert::UNCONVERTED_BYTES_MAX;
+use dlc_image::isolated;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::types::FileName;

@@ -11,9 +11,9 @@
 
 use std::collections::BTreeMap;
 
+use dlc_image::DECODER_VERSION;
 use dlc_model::manifest::{Architecture, InputSpec, Manifest};
 use dlc_model::onnx::{self, Fingerprint, OnnxError};
-use dlc_model::preprocess::DECODER_VERSION;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::{Model, ModelIdentity};
 use dlc_protocol::types::Digest;

@@ -8,7 +8,7 @@ use dlc_model::postprocess;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
 use dlc_protocol::{decode_large, encode};
-use dlc_util::sandbox::{
+use dlc_sandbox::{
     Hardware, OnDemandSandbox, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after,
     limit_memory,
 };

@@ -3,11 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use dlc_model::convert::{ConvertError, HeifDecoder, convert};
-use dlc_model::input_image::InputImage;
-use dlc_model::isolated::{self, DecodeError};
+use dlc_image::convert::{ConvertError, HeifDecoder, convert};
+use dlc_image::isolated::{self, DecodeError};
+use dlc_image::{Geometry, InputImage, prepare};
 use dlc_model::manifest::InputSpec;
-use dlc_model::preprocess::{Geometry, prepare};
 
 use super::inputs::Prepared;
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
-use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_model::input_image::InputImage;
+use dlc_image::InputImage;
+use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::listing::{FilePart, Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;

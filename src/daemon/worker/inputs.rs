@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_model::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_model::input_image::InputImage;
-use dlc_model::isolated::DecodeError;
+use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
+use dlc_image::isolated::DecodeError;
+use dlc_image::{FILE_BYTES_MAX, Geometry, InputImage};
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{FILE_BYTES_MAX, Geometry};
 use dlc_protocol::listing::SharedFile;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};

@@ -107,7 +107,7 @@ impl LoadThread {
                 }
                 LoadCommand::Unload(model) => {
                     self.models.remove(&model);
-                    dlc_model::isolated::stop_idle_sandboxes();
+                    dlc_image::isolated::stop_idle_sandboxes();
                 }
             }
         }

@@ -116,7 +116,7 @@ impl Prefetcher {
 
 #[cfg(test)]
 mod tests {
-    use dlc_model::input_image::{InputImage, Layout, Samples};
+    use dlc_image::{InputImage, Layout, Samples};
     use dlc_protocol::scheduler::{AssignedInput, AssignmentId, InputRef, PrefetchHint};
     use dlc_protocol::staging::StagedId;
     use dlc_protocol::types::{Digest, JobId, Term};
@@ -162,7 +162,7 @@ mod tests {
             let key = InputKey { id: input.id(), model: model.digest };
             let layout = Layout { height: 1, width: count as u32, samples: Samples::Pixels(1) };
             let image = InputImage { layout, bytes: vec![index as u8; count].into() };
-            let geometry = dlc_model::preprocess::Geometry::new(1, 1);
+            let geometry = dlc_image::Geometry::new(1, 1);
             let prepared = Prepared { image, geometry, digest: None, decoding: Duration::ZERO };
             prefetcher.add_decoded(key, now, prepared);
         }

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use dlc_model::backend::BackendError;
 use dlc_protocol::types::JobId;
-use dlc_util::sandbox::SandboxError;
+use dlc_sandbox::SandboxError;
 
 /// An input is reported as failed when this many runners have died while it ran alone.
 const DEATHS_MAX: usize = 5;

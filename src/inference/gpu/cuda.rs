@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use dlc_model::backend::GpuError;
-use dlc_util::sandbox::{OWN_PROGRAM, SANDBOX_FLAG};
+use dlc_sandbox::{OWN_PROGRAM, SANDBOX_FLAG};
 use libloading::Library;
 use ort::ep::cuda::ConvAlgorithmSearch;
 use ort::ep::{ArenaExtendStrategy, CUDA};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use dlc_model::backend::GpuError;
-use dlc_util::sandbox::vulkan_manifests;
+use dlc_sandbox::vulkan_manifests;
 use ort::device::Device;
 use ort::environment::Environment;
 use ort::memory::DeviceType;

@@ -6,13 +6,13 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use dlc_image::InputImage;
 use dlc_model::backend::BackendError;
-use dlc_model::input_image::InputImage;
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
 use dlc_model::tensor::NamedTensors;
+use dlc_sandbox::{TimeLimit, limit_memory};
 use dlc_util::memory::{available_memory, process_memory};
-use dlc_util::sandbox::{TimeLimit, limit_memory};
 use ort::session::Session;
 use parking_lot::Mutex;
 use rayon::prelude::*;

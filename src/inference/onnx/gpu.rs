@@ -6,12 +6,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use dlc_image::{Layout, Samples};
 use dlc_model::backend::BackendError;
-use dlc_model::input_image::{Layout, Samples};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
 use dlc_model::tensor::NamedTensors;
-use dlc_util::sandbox::{TimeLimit, limit_resident_memory};
+use dlc_sandbox::{TimeLimit, limit_resident_memory};
 use ort::session::Session;
 use parking_lot::Mutex;
 

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use dlc_image::Layout;
 use dlc_model::backend::{BackendError, SignatureError};
-use dlc_model::input_image::Layout;
 use dlc_model::manifest::{Fit, InputSpec};
 use dlc_model::onnx::GraphInfo;
 use dlc_model::tensor::{NamedTensors, Tensor};

@@ -4,10 +4,10 @@ use std::io;
 use std::ops::Range;
 use std::sync::OnceLock;
 
+use dlc_image::{InputImage, Normalization};
 use dlc_model::backend::BackendError;
-use dlc_model::input_image::{InputImage, Normalization};
 use dlc_model::tensor::NamedTensors;
-use dlc_util::sandbox::{Request, SandboxError, Server};
+use dlc_sandbox::{Request, SandboxError, Server};
 
 use super::{Readiness, Round, RunnerOptions, tensors};
 

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use dlc_protocol::types::Digest;
-use dlc_util::sandbox::SandboxError;
+use dlc_sandbox::SandboxError;
 use serde::{Deserialize, Serialize};
 
 use super::GpuError;

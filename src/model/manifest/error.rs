@@ -101,45 +101,9 @@ pub enum FieldError {
     /// This text is not a digest.
     #[error("{0:?}: a BLAKE3 digest has 64 hexadecimal digits: correct it or remove the field")]
     Digest(String),
-    /// This number of channels is unsupported.
-    #[error("channels = {0}: use 1 (grayscale) or 3 (RGB)")]
-    Channels(u32),
-    /// A side of the input is out of range.
-    #[error("{side} = {pixels}: use 1 to {max} pixels")]
-    Side {
-        /// `height` or `width`.
-        side: &'static str,
-        /// Its value.
-        pixels: u32,
-        /// The largest valid value.
-        max: u32,
-    },
-    /// The input is too large.
-    #[error("{width} x {height}: use at most 2 megapixels")]
-    TooManyPixels {
-        /// Width in pixels.
-        width: u32,
-        /// Height in pixels.
-        height: u32,
-    },
-    /// The size before cropping is out of range.
-    #[error(
-        "resize = {resize}: use {min} to {max}, so that the crop fits within the resized image"
-    )]
-    Resize {
-        /// The size in pixels.
-        resize: u32,
-        /// The smallest valid value.
-        min: u32,
-        /// The largest valid value.
-        max: u32,
-    },
-    /// The settings of the input contradict each other.
-    #[error(
-        "`resize` needs fit = \"crop\", `multiple_of` needs fit = \"variable\", and that needs \
-         1 <= multiple_of <= height <= width"
-    )]
-    Fit,
+    /// The input is invalid for any architecture.
+    #[error(transparent)]
+    Input(#[from] dlc_image::InputSpecError),
     /// A model on libtorch has inputs of varying size.
     #[error("fit = \"variable\" needs an ONNX model")]
     VariableSize,

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use dlc_image::Geometry;
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
@@ -15,7 +16,6 @@ use super::embedding::{self, Embedding};
 use super::{OutputError, Postprocessor, label_of, tensor};
 use crate::linear::LinearHead;
 use crate::manifest::{Activation, Manifest, NOT_SURE, Output, Role, check_label};
-use crate::preprocess::Geometry;
 use crate::probe::detect_outliers;
 use crate::tensor::NamedTensors;
 use crate::vector::{normalize, top_k};

@@ -2,6 +2,7 @@
 
 mod layouts;
 
+use dlc_image::{Geometry, margin};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
@@ -9,7 +10,6 @@ use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 use self::layouts::{Candidate, Outputs};
 use super::{OutputError, Postprocessor, label_of};
 use crate::manifest::{Detector, Fit, InputSpec, Manifest, Role};
-use crate::preprocess::{Geometry, margin};
 use crate::tensor::NamedTensors;
 
 /// The confidence that a box must exceed, unless the job has another threshold.

@@ -1,12 +1,12 @@
 //! Rows with an embedding, and no labels.
 
+use dlc_image::Geometry;
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
 use super::{OutputError, Postprocessor, finite_values, tensor};
 use crate::manifest::Manifest;
-use crate::preprocess::Geometry;
 use crate::tensor::NamedTensors;
 use crate::vector::normalize;
 

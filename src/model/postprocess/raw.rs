@@ -1,11 +1,11 @@
 //! Rows with one column per output of the model, unchanged.
 
+use dlc_image::Geometry;
 use dlc_protocol::job::{OutputSpec, SelectedOutput};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
 use super::{OutputError, Postprocessor, tensor};
-use crate::preprocess::Geometry;
 use crate::tensor::{Elements, NamedTensors, Tensor};
 
 /// The columns that a table has by itself. An output of such a name gets a prefix.

@@ -1,6 +1,6 @@
 //! Why a shard cannot be listed.
 
-use dlc_util::sandbox::SandboxError;
+use dlc_sandbox::SandboxError;
 use parquet::errors::ParquetError;
 use serde::{Deserialize, Serialize};
 

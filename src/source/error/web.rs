@@ -1,6 +1,6 @@
 //! Why a URL was not downloaded.
 
-use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_image::FILE_BYTES_MAX;
 
 use super::ConfigError;
 

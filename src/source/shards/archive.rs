@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Seek as _, SeekFrom};
 use std::path::Component;
 
-use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_image::FILE_BYTES_MAX;
 use dlc_protocol::listing::{ByteRange, FilePart, RelativePath};
 use dlc_protocol::selection::Selection;
 use dlc_table::Value;

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::io::Read as _;
 use std::time::{Duration, Instant};
 
-use dlc_model::preprocess::FILE_BYTES_MAX;
+use dlc_image::FILE_BYTES_MAX;
 use parking_lot::{Condvar, Mutex};
 use ureq::http::{Response, Uri};
 use ureq::unversioned::transport::DefaultConnector;

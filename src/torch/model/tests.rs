@@ -4,7 +4,6 @@ use std::path::Path;
 
 use dlc_model::linear::stack_rows;
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::preprocess_image;
 use dlc_model::vector::{normalize, top_k};
 use tch::nn::{self, ModuleT, VarStore};
 use test_support::digits::{Split, read_digits};
@@ -50,8 +49,7 @@ pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {
 pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) -> usize {
     let (manifest, weights) = read_model(models, name);
     let model = load(&manifest, &weights).expect("valid");
-    let pixels =
-        images.iter().map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
+    let pixels = images.iter().map(|(_, file)| manifest.preprocess(file).expect("an image").values);
     let pixels = Vec::from_iter(pixels.flatten());
     let outputs: Vec<Vec<f32>> = match &manifest.head {
         Some(head) => {

@@ -5,10 +5,9 @@ use std::fmt::Write;
 use std::path::Path;
 use std::time::Instant;
 
+use dlc_image::prepare;
 use dlc_inference::runner::{Images, Model as _};
-use dlc_model::input_image::Normalization;
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::prepare;
 use dlc_model::tensor::PROBABILITIES;
 use dlc_model::vector::top_k;
 use dlc_torch::TorchModel;
@@ -69,7 +68,7 @@ impl Baseline {
             prepare(&bytes, &self.manifest.input).expect("an image").0
         };
         let list = Vec::from_iter(names.iter().map(preprocess));
-        let images = Images { list: &list, normalization: &Normalization::of(&self.manifest) };
+        let images = Images { list: &list, normalization: &self.manifest.normalization() };
         let outputs = backend.run(images, &[PROBABILITIES]).expect("run inference");
         let mut rows = String::new();
         for (name, output) in names.iter().zip(outputs) {

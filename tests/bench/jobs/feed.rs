@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use dlc_image::prepare;
 use dlc_model::manifest::{Filter, InputSpec, Resize};
-use dlc_model::preprocess::prepare;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -5,8 +5,8 @@ use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::SystemTime;
 
-use dlc_model::convert::UNCONVERTED_BYTES_MAX;
-use dlc_model::preprocess::Format;
+use dlc_image::Format;
+use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::listing::{RelativePath, is_below};
 use dlc_protocol::staging::{
     CommonShares, FileReference, ImageEncoding, REFERENCE_HEADER_BYTES, StagedImage,

@@ -14,12 +14,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
+use dlc_image::{Geometry, prepare};
 use dlc_inference::ModelLoader;
 use dlc_model::backend::{Backend, BackendLoader as _, Device};
 use dlc_model::manifest::{Activation, Manifest};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::{self, OutputRequest, detection, embedding};
-use dlc_model::preprocess::{Geometry, preprocess};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::outcome::Outcome;
@@ -154,7 +154,8 @@ impl Verifier<'_> {
         image: &[u8],
         theirs: InputTensor,
     ) -> Result<(), Mismatch> {
-        let (ours, geometry) = preprocess(image, self.manifest).map_err(no_result)?;
+        let (ours, geometry) = prepare(image, &self.manifest.input).map_err(no_result)?;
+        let ours = self.manifest.normalization().tensor(&ours);
         let actual = [self.manifest.input.channels, ours.height, ours.width];
         let actual = actual.map(|size| size as usize);
         if actual != sample.shape || ours.values.len() != theirs.values.len() {

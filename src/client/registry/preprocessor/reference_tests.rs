@@ -12,7 +12,6 @@ use std::path::Path;
 use std::process::Command;
 
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::preprocess;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -76,7 +75,7 @@ fn find_difference(root: &Path, case: &Case) -> Option<String> {
     case.shapes.iter().enumerate().find_map(|(index, shape)| {
         let image = std::fs::read(root.join(format!("images/{index}.png"))).expect("written");
         let expected = std::fs::read(directory.join(format!("{index}.f32"))).expect("written");
-        let (tensor, _) = preprocess(&image, &manifest).expect("a valid image");
+        let tensor = manifest.preprocess(&image).expect("a valid image");
         if [3, tensor.height, tensor.width] != *shape {
             return Some(format!("{}x{} instead of {shape:?}", tensor.width, tensor.height));
         }

@@ -18,7 +18,7 @@ use std::ops::RangeInclusive;
 use dlc_protocol::listing::{ByteRange, FilePart, PAGE_INPUTS_MAX};
 use dlc_protocol::selection::Selection;
 use dlc_protocol::{decode_large, encode};
-use dlc_util::sandbox::{OnDemandSandbox, SandboxError};
+use dlc_sandbox::{OnDemandSandbox, SandboxError};
 use serde::{Deserialize, Serialize};
 
 pub use self::server::run_if_sandboxed;

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use dlc_protocol::{decode, encode};
-use dlc_util::sandbox::{
+use dlc_sandbox::{
     Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
 

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use crate::heif::{self, HeifError};
 use crate::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
-use crate::preprocess::{FILE_BYTES_MAX, Format, ImageError, decode, extract_preview};
+use crate::{FILE_BYTES_MAX, Format, ImageError, decode, extract_preview};
 
 /// Size limit of an image file in bytes, enough for 64 megapixels in any format. Files between
 /// [`FILE_BYTES_MAX`] and this limit are converted.

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, is_default};
-
 const SIDE_MAX: u32 = 4096;
 /// Bounds memory use: a runner holds the tensors of several images, at 12 bytes per pixel.
 const PIXELS_MAX: u32 = 2 << 20;
@@ -83,6 +81,50 @@ pub enum Filter {
     Linear,
 }
 
+/// What is wrong with an [`InputSpec`].
+#[derive(Debug, thiserror::Error)]
+pub enum InputSpecError {
+    /// This number of channels is unsupported.
+    #[error("channels = {0}: use 1 (grayscale) or 3 (RGB)")]
+    Channels(u32),
+    /// A side of the input is out of range.
+    #[error("{side} = {pixels}: use 1 to {max} pixels")]
+    Side {
+        /// `height` or `width`.
+        side: &'static str,
+        /// Its value.
+        pixels: u32,
+        /// The largest valid value.
+        max: u32,
+    },
+    /// The input is too large.
+    #[error("{width} x {height}: use at most 2 megapixels")]
+    TooManyPixels {
+        /// Width in pixels.
+        width: u32,
+        /// Height in pixels.
+        height: u32,
+    },
+    /// The size before cropping is out of range.
+    #[error(
+        "resize = {resize}: use {min} to {max}, so that the crop fits within the resized image"
+    )]
+    Resize {
+        /// The size in pixels.
+        resize: u32,
+        /// The smallest valid value.
+        min: u32,
+        /// The largest valid value.
+        max: u32,
+    },
+    /// The settings of the input contradict each other.
+    #[error(
+        "`resize` needs fit = \"crop\", `multiple_of` needs fit = \"variable\", and that needs \
+         1 <= multiple_of <= height <= width"
+    )]
+    Fit,
+}
+
 impl InputSpec {
     /// Returns the maximum number of elements in one input tensor.
     pub fn len(&self) -> usize {
@@ -157,18 +199,23 @@ impl InputSpec {
         }
     }
 
-    pub(super) fn check(&self) -> Result<(), FieldError> {
+    /// Validates settings that come from a file.
+    ///
+    /// # Errors
+    ///
+    /// A value is out of range, or the settings contradict each other.
+    pub fn check(&self) -> Result<(), InputSpecError> {
         let InputSpec { channels, height, width, .. } = *self;
         if channels != 1 && channels != 3 {
-            return Err(FieldError::Channels(channels));
+            return Err(InputSpecError::Channels(channels));
         }
         for (side, pixels) in [("height", height), ("width", width)] {
             if !(1..=SIDE_MAX).contains(&pixels) {
-                return Err(FieldError::Side { side, pixels, max: SIDE_MAX });
+                return Err(InputSpecError::Side { side, pixels, max: SIDE_MAX });
             }
         }
         if height * width > PIXELS_MAX {
-            return Err(FieldError::TooManyPixels { width, height });
+            return Err(InputSpecError::TooManyPixels { width, height });
         }
         match (self.fit, self.resize, self.multiple_of) {
             (Fit::Crop, _, None) => self.check_resize(),
@@ -178,22 +225,26 @@ impl InputSpec {
             {
                 Ok(())
             }
-            _ => Err(FieldError::Fit),
+            _ => Err(InputSpecError::Fit),
         }
     }
 
-    fn check_resize(&self) -> Result<(), FieldError> {
+    fn check_resize(&self) -> Result<(), InputSpecError> {
         let sides = match self.effective_resize() {
             Resize::Shorter(side) => [side; 2],
             Resize::Exact(sides) => sides,
         };
         for (resize, min) in sides.into_iter().zip([self.height, self.width]) {
             if !(min..=SIDE_MAX).contains(&resize) {
-                return Err(FieldError::Resize { resize, min, max: SIDE_MAX });
+                return Err(InputSpecError::Resize { resize, min, max: SIDE_MAX });
             }
         }
         Ok(())
     }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The longer side is rounded down, as in torchvision's `Resize`.

@@ -21,19 +21,23 @@ use image::metadata::Orientation;
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::input_image::{InputImage, Layout, Normalization, Samples};
-use crate::manifest::{Filter, Fit, InputSpec, Manifest, Resize};
-use crate::tensor::InputTensor;
-
+pub mod convert;
 mod decode;
 mod headers;
+pub mod heif;
+mod input_image;
+mod input_spec;
+pub mod isolated;
 mod jpeg;
+pub mod jpeg_encoder;
 mod jpeg_tiff;
 mod orientation;
 mod pixels;
 mod raw;
 
 pub use self::decode::{Format, decode};
+pub use self::input_image::{InputImage, InputTensor, Layout, Normalization, Samples};
+pub use self::input_spec::{Filter, Fit, InputSpec, InputSpecError, Resize};
 pub use self::jpeg::preload as preload_libjpeg;
 pub(crate) use self::pixels::composite_on_white;
 use self::pixels::from_pixels;
@@ -177,35 +181,11 @@ impl Geometry {
     }
 }
 
-/// Decodes an image file and converts it to the input tensor that `manifest` describes.
-///
-/// The result has the shape `[channels, height, width]`. Memory use is bounded for any input.
+/// Decodes an image file, and fits it to `input`.
 ///
 /// # Errors
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
-pub fn preprocess_image(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError> {
-    preprocess(bytes, manifest).map(|(tensor, _)| tensor.values)
-}
-
-/// Like [`preprocess_image`], and also returns the geometry of the image.
-///
-/// # Errors
-///
-/// As for [`preprocess_image`].
-pub fn preprocess(
-    bytes: &[u8],
-    manifest: &Manifest,
-) -> Result<(InputTensor, Geometry), ImageError> {
-    let (image, geometry) = prepare(bytes, &manifest.input)?;
-    Ok((Normalization::of(manifest).tensor(&image), geometry))
-}
-
-/// Like [`preprocess`], without the conversion to floats.
-///
-/// # Errors
-///
-/// As for [`preprocess_image`].
 pub fn prepare(
     bytes: &[u8],
     input: &InputSpec,
@@ -221,7 +201,7 @@ pub fn prepare(
 ///
 /// # Errors
 ///
-/// As for [`preprocess_image`].
+/// As for [`prepare`].
 pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<(DynamicImage, Geometry), ImageError> {
     let decoded = decode::decode_as_stored(bytes, Some(input))?;
     // Hold the permit until the full-size image has been dropped.
@@ -250,12 +230,12 @@ fn pad(image: &DynamicImage, (left, top): (u32, u32), size: (u32, u32)) -> Dynam
 
 /// Returns the bytes of [`crop`] without alpha: `[height, width, channels]`, with 1 or 3 channels.
 ///
-/// With [`InputImage::of_crop`] they give exactly the tensor of [`preprocess_image`], so the two
+/// With [`InputImage::of_crop`] they give exactly the tensor of [`prepare`], so the two
 /// steps can run on different machines.
 ///
 /// # Errors
 ///
-/// As for [`preprocess_image`].
+/// As for [`prepare`].
 pub fn crop_pixels(bytes: &[u8], input: &InputSpec) -> Result<(Vec<u8>, Geometry), ImageError> {
     let (image, geometry) = crop(bytes, input)?;
     let pixels = if image.color().has_color() {
@@ -348,7 +328,7 @@ fn cropped_size(image: (u32, u32), input: &InputSpec) -> (u32, u32) {
 }
 
 /// Returns the distance of a crop of `crop` pixels from the start of an axis of `resized` pixels.
-pub(crate) fn margin(resized: u32, crop: u32, rounds_down: bool) -> u32 {
+pub fn margin(resized: u32, crop: u32, rounds_down: bool) -> u32 {
     if rounds_down { resized.saturating_sub(crop) / 2 } else { crop_offset(resized, crop) }
 }
 

@@ -142,7 +142,7 @@ pub fn exit_after(result: io::Result<()>) -> ! {
     if let Err(error) = result {
         eprintln!("{error}");
     }
-    crate::process::exit(1)
+    dlc_util::process::exit(1)
 }
 
 /// Closes what the parent has inherited itself, for example from a shell. Such descriptors are the

@@ -5,13 +5,13 @@ use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
-use dlc_util::sandbox::{OnDemandSandbox, SandboxError};
+use dlc_sandbox::{OnDemandSandbox, SandboxError};
 use image::RgbaImage;
 use libloading::Library;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::preprocess::{DecodePermit, ImageError, SIDE_MAX, check_size, composite_on_white};
+use crate::{DecodePermit, ImageError, SIDE_MAX, check_size, composite_on_white};
 
 /// The name of the sandbox workload that calls [`to_jpeg`] on each request.
 pub const WORKLOAD: &str = "heif";

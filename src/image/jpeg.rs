@@ -25,7 +25,7 @@ use super::pixels::{DecodedImage, from_pixels};
 use super::{
     DecodePermit, ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, region_needed,
 };
-use crate::manifest::{Filter, Fit, InputSpec};
+use crate::input_spec::{Filter, Fit, InputSpec};
 
 mod bindings;
 
@@ -351,7 +351,7 @@ mod tests {
     fn only_a_single_scan_file_may_lack_the_end_marker() {
         let decode_without_end = |progressive| {
             let file = FlatJpeg { progressive, ..FlatJpeg::new(24, 16, &[40]) }.encode();
-            crate::preprocess::decode(&file[..file.len() - 2]).err()
+            crate::decode(&file[..file.len() - 2]).err()
         };
         assert_eq!(decode_without_end(false), None);
         assert_eq!(decode_without_end(true), Some(ImageError::Truncated("JPEG")));

@@ -4,10 +4,10 @@ use std::io;
 use std::ptr::null_mut;
 use std::time::Duration;
 
+use dlc_util::memory::process_memory;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::SandboxError;
-use crate::memory::process_memory;
 
 const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(100);
 

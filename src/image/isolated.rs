@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use dlc_util::sandbox::{OnDemandSandbox, SandboxError};
+use dlc_sandbox::{OnDemandSandbox, SandboxError};
 use image::{GrayImage, RgbImage};
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::convert::{ConvertError, HeifDecoder, convert};
 use crate::heif::HeifError;
 use crate::input_image::{InputImage, Layout, Samples};
+use crate::input_spec::{Fit, InputSpec};
 use crate::jpeg_encoder::to_jpeg;
-use crate::manifest::{Fit, InputSpec};
-use crate::preprocess::{Format, Geometry, ImageError, crop_pixels};
+use crate::{Format, Geometry, ImageError, crop_pixels};
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "decode";
@@ -77,7 +77,7 @@ impl From<ConvertError> for DecodeError {
     }
 }
 
-/// Converts an image file, and [prepares](crate::preprocess::prepare) it in a sandbox. The program
+/// Converts an image file, and [prepares](crate::prepare) it in a sandbox. The program
 /// must serve the [`WORKLOAD`], as `node` does.
 ///
 /// # Errors

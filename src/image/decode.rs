@@ -21,7 +21,7 @@ use png::{DecodingError, Transformations};
 use super::orientation::{orientation_from_png_text, orientation_from_tiff};
 use super::pixels::{DecodedImage, composite_on_white, from_pixels};
 use super::{DECODED_BYTES_MAX, ImageError, check_size, corrupt, headers, jpeg, jpeg_tiff, raw};
-use crate::manifest::InputSpec;
+use crate::input_spec::InputSpec;
 
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
 const OVERHEAD_BYTES_MAX: usize = 16 << 20;

@@ -18,7 +18,7 @@ use super::{Hardware, SCRATCH_VARIABLE};
 /// The newest version whose restrictions are requested. An older kernel applies those that it has.
 const LANDLOCK_ABI: ABI = ABI::V6;
 
-/// Where the dynamic linker finds libraries, the runtimes the CPU, and `crate::memory` its limits.
+/// Where the dynamic linker finds libraries, the runtimes the CPU, and `dlc_util::memory` its limits.
 const SYSTEM_PATHS: [&str; 9] = [
     "/etc/ld.so.cache",
     "/proc/cpuinfo",

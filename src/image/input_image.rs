@@ -7,9 +7,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::{InputSpec, Manifest};
-use crate::preprocess::Geometry;
-use crate::tensor::InputTensor;
+use crate::{Geometry, InputSpec};
 
 /// An upright image that is resized, and cropped or padded.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,7 +40,7 @@ pub enum Samples {
 }
 
 impl InputImage<'_> {
-    /// Wraps the result of [`crop_pixels`](crate::preprocess::crop_pixels). Returns `None` if it has
+    /// Wraps the result of [`crop_pixels`](crate::crop_pixels). Returns `None` if it has
     /// another size than `input` needs for an image of this `geometry`.
     pub fn of_crop(pixels: Vec<u8>, geometry: Geometry, input: &InputSpec) -> Option<Self> {
         let (width, height) = input.tensor_size(geometry.size());
@@ -57,6 +55,17 @@ impl InputImage<'_> {
     pub fn decoded_bytes_max(input: &InputSpec) -> usize {
         4 * input.height as usize * input.width as usize
     }
+}
+
+/// A preprocessed image, as a model takes it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct InputTensor {
+    /// The number of rows.
+    pub height: u32,
+    /// The number of columns.
+    pub width: u32,
+    /// `[channels, height, width]`, in row-major order.
+    pub values: Vec<f32>,
 }
 
 impl From<InputTensor> for InputImage<'_> {
@@ -83,8 +92,8 @@ struct Plane {
 }
 
 impl Normalization {
-    /// Returns that of a model.
-    pub fn of(Manifest { input, mean, std, .. }: &Manifest) -> Normalization {
+    /// Takes one `mean` and one `std` for each channel of `input`.
+    pub fn new(input: &InputSpec, mean: &[f32], std: &[f32]) -> Normalization {
         let plane = |(index, (mean, std)): (usize, (&f32, &f32))| Plane {
             color: if input.is_bgr { 2 - index.min(2) } else { index.min(2) },
             scale: 1.0 / (255.0 * std),

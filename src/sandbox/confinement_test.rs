@@ -12,7 +12,7 @@ use std::ptr::null_mut;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
-use dlc_util::sandbox::{
+use dlc_sandbox::{
     Hardware, OWN_PROGRAM, SANDBOX_FLAG, Sandbox, SandboxError, Server, exit_after, has_landlock,
 };
 use rustix::fs::{MemfdFlags, memfd_create};

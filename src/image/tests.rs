@@ -8,21 +8,27 @@ use test_support::forge;
 
 use super::*;
 
-fn manifest(channels: u32, height: u32, width: u32, resize: u32) -> Manifest {
-    let per_channel = |value: &str| vec![value; channels as usize].join(", ");
-    let text = format!(
-        "name = \"net\"\narchitecture = \"onnx\"\nweights = \"net.onnx\"\ninput = {{ channels = \
-         {channels}, height = {height}, width = {width}, resize = {resize} }}\nmean = [{}]\nstd = \
-         [{}]\nlabels = [\"a\"]\n",
-        per_channel("0.5"),
-        per_channel("0.25")
-    );
-    Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
+fn cropped(channels: u32, height: u32, width: u32, resize: u32) -> InputSpec {
+    let resize = Some(Resize::Shorter(resize));
+    InputSpec { channels, height, width, resize, ..InputSpec::default() }
 }
 
-fn fitted(fit: Fit, height: u32, width: u32) -> Manifest {
-    let input = InputSpec { channels: 3, height, width, fit, ..InputSpec::default() };
-    Manifest { input, ..manifest(3, 1, 1, 1) }
+fn fitted(fit: Fit, height: u32, width: u32) -> InputSpec {
+    InputSpec { channels: 3, height, width, fit, ..InputSpec::default() }
+}
+
+fn normalization(input: &InputSpec) -> Normalization {
+    let channels = input.channels as usize;
+    Normalization::new(input, &vec![0.5; channels], &vec![0.25; channels])
+}
+
+fn preprocess(file: &[u8], input: &InputSpec) -> Result<(InputTensor, Geometry), ImageError> {
+    let (image, geometry) = prepare(file, input)?;
+    Ok((normalization(input).tensor(&image), geometry))
+}
+
+fn preprocess_image(file: &[u8], input: &InputSpec) -> Result<Vec<f32>, ImageError> {
+    preprocess(file, input).map(|(tensor, _)| tensor.values)
 }
 
 fn encode(image: &DynamicImage, format: ImageFormat) -> Vec<u8> {
@@ -48,22 +54,18 @@ fn value(byte: u8) -> f32 {
 /// Normalizes interleaved 8-bit pixels into one plane per element of `mean`.
 fn normalize(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
     let channels = mean.len() as u32;
-    let manifest = Manifest { mean: mean.into(), std: std.into(), ..manifest(channels, 1, 1, 1) };
     let samples = Samples::Pixels(channels as u8);
     let layout = Layout { height: 1, width: pixels.len() as u32 / channels, samples };
-    Normalization::of(&manifest).batch(&[InputImage { layout, bytes: pixels.into() }])
+    Normalization::new(&InputSpec::default(), mean, std)
+        .batch(&[InputImage { layout, bytes: pixels.into() }])
 }
 
 /// Regression test for a file found by the fuzzer.
 #[test]
 fn decoder_panic_becomes_an_error() {
-    let bytes = include_bytes!("../../../data/fixtures/decoder_panics.jpg");
-    for source in [
-        &include_bytes!("../../../models/lenet.toml")[..],
-        include_bytes!("../../../models/resnet50.toml"),
-    ] {
-        let manifest = Manifest::parse(source, "net.toml").expect("valid");
-        assert!(preprocess_image(bytes, &manifest).is_err());
+    let bytes = include_bytes!("../../data/fixtures/decoder_panics.jpg");
+    for input in [cropped(1, 28, 28, 28), cropped(3, 224, 224, 256)] {
+        assert!(preprocess_image(bytes, &input).is_err());
     }
 }
 
@@ -80,7 +82,7 @@ fn normalization_matches_the_formula_within_rounding() {
 #[test]
 fn image_of_the_input_size_is_not_resized() {
     let image = GrayImage::from_fn(28, 28, |x, y| Luma([(x * 9 + y) as u8]));
-    let tensor = preprocess_image(&png(image.clone()), &manifest(1, 28, 28, 28)).expect("accepted");
+    let tensor = preprocess_image(&png(image.clone()), &cropped(1, 28, 28, 28)).expect("accepted");
     let expected: Vec<f32> = image.iter().map(|byte| value(*byte)).collect();
     assert_eq!(tensor, expected);
 }
@@ -88,7 +90,7 @@ fn image_of_the_input_size_is_not_resized() {
 /// Asserts that a solid-color image yields `values`, one per input channel.
 #[track_caller]
 fn assert_flat(file: &[u8], values: &[u8]) {
-    let tensor = preprocess_image(file, &manifest(values.len() as u32, 4, 4, 4));
+    let tensor = preprocess_image(file, &cropped(values.len() as u32, 4, 4, 4));
     let planes = values.iter().flat_map(|byte| [value(*byte); 16]);
     assert_eq!(tensor, Ok(planes.collect()));
 }
@@ -116,7 +118,7 @@ fn every_pixel_format_converts_to_the_input_channels() {
 fn resizes_the_shorter_side_and_crops_the_center() {
     // The left half is black and the right half is white, so the edge is at the center of the crop.
     let image = GrayImage::from_fn(80, 40, |x, _| Luma([if x < 40 { 0 } else { 255 }]));
-    let tensor = preprocess_image(&png(image), &manifest(1, 10, 10, 20)).expect("accepted");
+    let tensor = preprocess_image(&png(image), &cropped(1, 10, 10, 20)).expect("accepted");
     for row in tensor.chunks(10) {
         assert_eq!(row[..4], [value(0); 4]);
         assert_eq!(row[6..], [value(255); 4]);
@@ -125,27 +127,27 @@ fn resizes_the_shorter_side_and_crops_the_center() {
 
 #[test]
 fn any_aspect_ratio_yields_the_input_shape() {
-    let manifest = manifest(3, 224, 224, 256);
-    let tensor = preprocess_image(&jpeg(&gradient(500, 375).into()), &manifest).expect("accepted");
-    assert_eq!(tensor.len(), manifest.input.len());
+    let input = cropped(3, 224, 224, 256);
+    let tensor = preprocess_image(&jpeg(&gradient(500, 375).into()), &input).expect("accepted");
+    assert_eq!(tensor.len(), input.len());
     for (width, height) in [(1, 1), (1, 16_384), (16_384, 1), (2000, 30)] {
-        let tensor = preprocess_image(&png(gradient(width, height)), &manifest).expect("accepted");
-        assert_eq!(tensor.len(), manifest.input.len(), "{width}x{height}");
+        let tensor = preprocess_image(&png(gradient(width, height)), &input).expect("accepted");
+        assert_eq!(tensor.len(), input.len(), "{width}x{height}");
     }
 }
 
 #[test]
 fn truncated_files_are_rejected() {
-    let manifest = manifest(3, 64, 64, 64);
+    let input = cropped(3, 64, 64, 64);
     let jpeg = jpeg(&gradient(200, 150).into());
-    assert!(preprocess_image(&jpeg, &manifest).is_ok());
+    assert!(preprocess_image(&jpeg, &input).is_ok());
     for length in (2..jpeg.len()).step_by(7) {
-        assert!(preprocess_image(&jpeg[..length], &manifest).is_err(), "{length} bytes of JPEG");
+        assert!(preprocess_image(&jpeg[..length], &input).is_err(), "{length} bytes of JPEG");
     }
-    let half = preprocess_image(&jpeg[..jpeg.len() / 2], &manifest).expect_err("truncated");
+    let half = preprocess_image(&jpeg[..jpeg.len() / 2], &input).expect_err("truncated");
     assert_eq!(half, ImageError::Truncated("JPEG"));
     let png = png(gradient(200, 150));
-    let half = preprocess_image(&png[..png.len() / 2], &manifest).expect_err("truncated");
+    let half = preprocess_image(&png[..png.len() / 2], &input).expect_err("truncated");
     assert_eq!(half, ImageError::Truncated("PNG"));
 }
 
@@ -191,14 +193,14 @@ fn all_eight_orientations_are_applied() {
     let upright = DynamicImage::from(textured(61, 40));
     // `inverse[n - 1]` is the orientation that undoes orientation n.
     let inverse = [1, 2, 3, 4, 5, 8, 7, 6];
-    let manifest = manifest(3, 17, 24, 28);
-    let expected = preprocess_image(&png(upright.clone()), &manifest).expect("accepted");
+    let input = cropped(3, 17, 24, 28);
+    let expected = preprocess_image(&png(upright.clone()), &input).expect("accepted");
     for (orientation, inverse) in (1..=8).zip(inverse) {
         let mut stored = upright.clone();
         stored.apply_orientation(Orientation::from_exif(inverse).expect("1 to 8"));
         let file = png_with_orientation(&stored, orientation);
         assert_eq!(decode(&file), Ok(upright.clone()), "{orientation}");
-        let tensor = preprocess_image(&file, &manifest).expect("accepted");
+        let tensor = preprocess_image(&file, &input).expect("accepted");
         // The two resize passes run in the opposite order, and each one rounds.
         assert!(max_difference(&tensor, &expected) < 1.01, "{orientation}");
         let mut rotated = decode(&jpeg(&stored)).expect("accepted");
@@ -223,7 +225,7 @@ fn size_and_crop_rounding_matches_torchvision() {
         ((100, 100), 28, (28, 28)),
         ((1, 16_384), 256, (256, 4_194_304)),
     ] {
-        assert_eq!(manifest(3, 1, 1, side).input.resized_size(size), expected);
+        assert_eq!(cropped(3, 1, 1, side).resized_size(size), expected);
     }
     // Python: round(0.5) = 0, round(1.5) = 2, round(2.5) = 2, round(58.5) = 58.
     for (whole, expected_offset) in [(224, 0), (225, 0), (226, 1), (227, 2), (229, 2), (341, 58)] {
@@ -235,16 +237,16 @@ fn size_and_crop_rounding_matches_torchvision() {
 fn resizing_only_the_crop_matches_resizing_the_full_image() {
     for (width, height) in [(61, 40), (40, 61), (27, 28), (90, 33), (29, 300), (28, 28), (7, 5)] {
         let image = DynamicImage::from(textured(width, height));
-        let manifest = manifest(3, 20, 23, 28);
-        let (scaled_width, scaled_height) = manifest.input.resized_size((width, height));
+        let input = cropped(3, 20, 23, 28);
+        let (scaled_width, scaled_height) = input.resized_size((width, height));
         let all = [width, height].map(Span::full);
         let size = (scaled_width, scaled_height);
         let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
         let left = crop_offset(scaled_width, 23);
         let top = crop_offset(scaled_height, 20);
         let expected = whole.crop_imm(left, top, 23, 20).into_rgb8();
-        let tensor = preprocess_image(&png(image), &manifest).expect("accepted");
-        let expected = normalize(&expected, &manifest.mean, &manifest.std);
+        let tensor = preprocess_image(&png(image), &input).expect("accepted");
+        let expected = normalize(&expected, &[0.5; 3], &[0.25; 3]);
         assert!(max_difference(&tensor, &expected) < 1.01, "{width}x{height}");
     }
 }
@@ -256,20 +258,20 @@ fn grayscale_jpegs_work_with_one_and_three_channels() {
     let pixels = decode(&file).expect("accepted");
     assert_eq!(pixels.color(), image::ColorType::L8);
     let expected: Vec<f32> = pixels.as_bytes().iter().map(|byte| value(*byte)).collect();
-    assert_eq!(preprocess_image(&file, &manifest(1, 28, 28, 28)), Ok(expected.clone()));
-    let planes = preprocess_image(&file, &manifest(3, 28, 28, 28)).expect("accepted");
+    assert_eq!(preprocess_image(&file, &cropped(1, 28, 28, 28)), Ok(expected.clone()));
+    let planes = preprocess_image(&file, &cropped(3, 28, 28, 28)).expect("accepted");
     assert!(planes.chunks(784).all(|plane| plane == expected));
 }
 
 #[test]
 fn grayscale_conversion_matches_jpeg_luma() {
-    let manifest = manifest(1, 28, 28, 28);
+    let input = cropped(1, 28, 28, 28);
     // Use solid colors, because JPEG blurs chroma. The JPEG stores luma directly, whereas the PNG
     // is converted.
     for color in [[200, 30, 60], [10, 220, 90], [40, 50, 230]] {
         let image = DynamicImage::from(RgbImage::from_pixel(30, 40, Rgb(color)));
-        let from_jpeg = preprocess_image(&jpeg(&image), &manifest).expect("accepted");
-        let from_png = preprocess_image(&png(image), &manifest).expect("accepted");
+        let from_jpeg = preprocess_image(&jpeg(&image), &input).expect("accepted");
+        let from_png = preprocess_image(&png(image), &input).expect("accepted");
         assert!(max_difference(&from_jpeg, &from_png) < 2.01, "{color:?}");
     }
 }
@@ -330,8 +332,7 @@ fn progressive_and_subsampled_jpegs_work_with_one_and_three_channels() {
         (flat.components[0].0, flat.components[0].1) = sampling;
         let file = flat.encode();
         for channels in [1, 3] {
-            let tensor =
-                preprocess_image(&file, &manifest(channels, 28, 28, 28)).expect("accepted");
+            let tensor = preprocess_image(&file, &cropped(channels, 28, 28, 28)).expect("accepted");
             let is_uniform = tensor.iter().all(|element| *element == value(168));
             assert!(is_uniform, "{progressive} {sampling:?} {channels}");
         }
@@ -354,9 +355,9 @@ fn jpeg_and_its_decoded_pixels_yield_the_same_tensor() {
         let file = jpeg(&textured(width, height).into());
         let pixels = png(decode(&file).expect("accepted"));
         for (channels, tolerance) in [(3, 1.01), (1, 3.01)] {
-            let manifest = manifest(channels, 28, 28, 28);
-            let tensor = preprocess_image(&file, &manifest).expect("accepted");
-            let expected = preprocess_image(&pixels, &manifest).expect("accepted");
+            let input = cropped(channels, 28, 28, 28);
+            let tensor = preprocess_image(&file, &input).expect("accepted");
+            let expected = preprocess_image(&pixels, &input).expect("accepted");
             let found = max_difference(&tensor, &expected);
             assert!(found < tolerance, "{width}x{height}: {found}");
         }
@@ -420,25 +421,23 @@ fn nonconforming_jpegs_decode_like_conforming_ones() {
 fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
     let file = jpeg(&image);
-    let manifest = manifest(3, 90, 90, 100);
-    let small = decode::decode_as_stored(&file, Some(&manifest.input)).expect("small");
+    let input = cropped(3, 90, 90, 100);
+    let small = decode::decode_as_stored(&file, Some(&input)).expect("small");
     assert_eq!((small.image.width(), small.image.height()), (300, 200));
-    let tensor = preprocess_image(&file, &manifest).expect("accepted");
-    let whole =
-        preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    let tensor = preprocess_image(&file, &input).expect("accepted");
+    let whole = preprocess_image(&png(decode(&file).expect("accepted")), &input).expect("accepted");
     assert!(max_difference(&tensor, &whole) < 2.01);
     // The crop is based on the original size: 333 is not divisible by 4.
     let file = jpeg(&gradient(500, 333).into());
-    let manifest = self::manifest(3, 28, 28, 28);
-    let tensor = preprocess_image(&file, &manifest).expect("accepted");
-    let whole =
-        preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    let input = cropped(3, 28, 28, 28);
+    let tensor = preprocess_image(&file, &input).expect("accepted");
+    let whole = preprocess_image(&png(decode(&file).expect("accepted")), &input).expect("accepted");
     assert!(max_difference(&tensor, &whole) < 3.01);
     // A 108-megapixel phone photo.
     let mut flat = forge::FlatJpeg::new(12_000, 9_000, &[40, 0, 0]);
     flat.components[0].0 = 2;
     flat.components[0].1 = 2;
-    assert!(preprocess_image(&flat.encode(), &manifest).is_ok());
+    assert!(preprocess_image(&flat.encode(), &input).is_ok());
 }
 
 #[test]
@@ -450,9 +449,9 @@ fn rows_below_the_crop_are_not_decoded() {
         let whole = jpeg_with_orientation(&textured(300, 600).into(), orientation);
         let truncated = &whole[..whole.len() * 85 / 100];
         assert_eq!(decode(truncated), Err(ImageError::Truncated("JPEG")));
-        let mut manifest = manifest(3, 64, 64, 64);
-        manifest.input.filter = filter;
-        assert_eq!(preprocess_image(truncated, &manifest), preprocess_image(&whole, &manifest));
+        let mut input = cropped(3, 64, 64, 64);
+        input.filter = filter;
+        assert_eq!(preprocess_image(truncated, &input), preprocess_image(&whole, &input));
     }
 }
 
@@ -536,9 +535,9 @@ fn other_files_are_not_taken_for_pnm_or_tga() {
 #[test]
 fn a_jpeg_compressed_tiff_gives_its_first_page() {
     let files: [&[u8]; 3] = [
-        include_bytes!("../../../data/fixtures/jpeg_tiled.tif"),
-        include_bytes!("../../../data/fixtures/jpeg_rgb.tif"),
-        include_bytes!("../../../data/fixtures/jpeg_ycbcr.tif"),
+        include_bytes!("../../data/fixtures/jpeg_tiled.tif"),
+        include_bytes!("../../data/fixtures/jpeg_rgb.tif"),
+        include_bytes!("../../data/fixtures/jpeg_ycbcr.tif"),
     ];
     for file in files {
         assert_eq!(extract_preview(file), None);
@@ -553,7 +552,7 @@ fn a_jpeg_compressed_tiff_gives_its_first_page() {
 
 #[test]
 fn sixteen_bit_images_that_use_twelve_bits_are_recognized() {
-    let input = manifest(1, 4, 4, 4).input;
+    let input = cropped(1, 4, 4, 4);
     let is_twelve_bit = |file: Vec<u8>| crop(&file, &input).expect("accepted").1.is_twelve_bit;
     for (brightest, expected) in [(4_095u16, true), (4_096, false)] {
         let pixel = |x, y| Rgba([9, 9, if (x, y) == (3, 3) { brightest } else { 9 }, u16::MAX]);
@@ -579,14 +578,12 @@ fn cropping_elsewhere_yields_exactly_the_same_tensor() {
     ];
     for (index, file) in files.iter().enumerate() {
         let fitted = [Fit::Letterbox, Fit::Variable].map(|fit| fitted(fit, 16, 20));
-        for manifest in [manifest(3, 24, 20, 32), manifest(1, 24, 20, 32)].into_iter().chain(fitted)
-        {
-            let (pixels, geometry) = crop_pixels(file, &manifest.input).expect("cropped");
-            let (direct, _) = preprocess(file, &manifest).expect("decoded");
-            let wrap =
-                |pixels: &[u8]| InputImage::of_crop(pixels.into(), geometry, &manifest.input);
+        for input in [cropped(3, 24, 20, 32), cropped(1, 24, 20, 32)].into_iter().chain(fitted) {
+            let (pixels, geometry) = crop_pixels(file, &input).expect("cropped");
+            let (direct, _) = preprocess(file, &input).expect("decoded");
+            let wrap = |pixels: &[u8]| InputImage::of_crop(pixels.into(), geometry, &input);
             let image = wrap(&pixels).expect("the right size");
-            assert_eq!(Normalization::of(&manifest).tensor(&image), direct, "file {index}");
+            assert_eq!(normalization(&input).tensor(&image), direct, "file {index}");
             assert_eq!(wrap(&pixels[1..]), None);
         }
     }
@@ -604,7 +601,7 @@ fn a_letterbox_centers_the_whole_upright_image_on_gray() {
 
 #[test]
 fn a_variable_input_has_the_size_of_transformers() {
-    let detr = fitted(Fit::Variable, 800, 1333).input;
+    let detr = fitted(Fit::Variable, 800, 1333);
     let yolos = InputSpec { multiple_of: Some(16), ..detr };
     for (input, image, expected) in [
         (detr, (640, 480), (1066, 800)),

@@ -39,4 +39,4 @@ done
 for machine in first second; do
     [ "$(stat -c %a $machine/dlc/data)" = 700 ]
 done
-run second 'dlc/bin/dlc classify --model lenet ../first/digits'
+run second 'dlc/bin/dlc infer lenet ../first/digits --out -'

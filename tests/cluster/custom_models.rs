@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use image::{Rgb, RgbImage};
 use test_support::onnx::columns;
-use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+use test_support::{Cluster, TIMEOUT, dlc_command, wait_until, write_examples};
 
 /// Writes four 4x4 images, each with a different bright column.
 pub fn draw_bars(dir: &Path) {
@@ -36,7 +36,7 @@ fn an_onnx_file_is_published_on_its_first_use() {
     write_model(&dir.join("second"), r#"{"3": "z", "2": "y", "1": "x", "0": "w"}"#);
     let mut cluster = Cluster::with_nodes(dir, 3);
     let labels = |node: &str, model: &str, cluster: &Cluster| -> String {
-        let rows = cluster.ok(node, &["classify", "--model", model, "bars"]);
+        let rows = cluster.ok(node, &["infer", model, "bars", "--out", "-"]);
         let labels = rows.lines().skip(1).map(|row| row.split(',').nth(1).unwrap());
         labels.collect()
     };
@@ -122,25 +122,27 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));
-    let cluster = Cluster::with_nodes(dir, 1);
+    let cluster = Cluster::sharing(dir, "bars");
     for name in ["models/mine.onnx", "models/mine.onnx", "models/mine.toml"] {
         cluster.ok("n1", &["put", "bars/bar0.png", name]);
     }
     let files = || cluster.json("n1", &["ls"])["files"].as_array().unwrap().clone();
     let before = files();
+    let infer = ["infer", "mine.onnx", "bars", "--out", "-"];
     // This passes the client's checks, and fails on the node: the model has four outputs.
     std::fs::write(dir.join("mine.onnx"), columns(3, 4)).unwrap();
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
-    let error = cluster.refused("n1", &["classify", "--model", "mine.onnx", "bars"]);
+    let error = cluster.refused("n1", &infer);
     assert!(error.contains("has 3 labels, but its output \"columns\" has 4"), "{error}");
     assert_eq!(files(), before, "a failed import leaves nothing, and deletes nothing else");
 
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\nd\n").unwrap();
-    cluster.ok("n1", &["classify", "--model", "mine.onnx", "bars"]);
+    cluster.ok("n1", &infer);
+    cluster.ok("n1", &["delete", "0.csv"]);
     let published = files();
     // This import shares its weights with the published model.
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
-    cluster.refused("n1", &["classify", "--model", "mine.onnx", "bars"]);
+    cluster.refused("n1", &infer);
     assert_eq!(files(), published);
     assert_eq!(published.len(), before.len() + 2);
     let model_file = published.iter().find(|file| !before.contains(file)).unwrap();
@@ -149,8 +151,8 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
 
     // Publishing it with other labels replaces the manifest, and removing it frees the disk.
     std::fs::write(dir.join("labels.txt"), "e\nf\ng\nh\n").unwrap();
-    cluster.ok("n1", &["classify", "--model", "mine.onnx", "bars"]);
-    // The job of `classify` ends shortly after the command.
+    cluster.ok("n1", &infer);
+    cluster.ok("n1", &["delete", "1.csv"]);
     wait_until("the old manifest is deleted", TIMEOUT, || files().len() == published.len());
     assert_ne!(files(), published);
     cluster.ok("n1", &["models", "remove", "mine"]);
@@ -158,6 +160,33 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
     assert_eq!(files(), before);
     let versions = cluster.json("n1", &["get-versions", "models/mine.onnx", "5", "copy"]);
     assert_eq!(versions["versions"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn a_directory_of_examples_trains_a_model() {
+    if !test_support::models::has_pretrained_resnet() {
+        return test_support::skipped(
+            "the pretrained ResNet-50 is missing; `make models` fetches it",
+        );
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    write_examples("sunflowers", 10, &at("my flowers/big yellow"));
+    let alone = cluster.refused("n1", &["train", "mine", "my flowers"]);
+    assert!(alone.contains("at least 2"), "{alone}");
+    write_examples("roses", 10, &at("my flowers/red"));
+    std::fs::write(at("my flowers/red/notes.txt"), "smell good").unwrap();
+    let taken = cluster.refused("n1", &["train", "imagenet", "my flowers"]);
+    assert!(taken.contains("is the name of a built-in model"), "{taken}");
+    let trained = cluster.json("n1", &["train", "mine", "my flowers"]);
+    assert_eq!(trained["labels"], serde_json::json!(["big yellow", "red"]));
+    assert_eq!(trained["images"], 20);
+    assert!(trained["accuracy"].as_f64().unwrap() > 0.8, "{trained}");
+    write_examples("roses", 20, &at("new"));
+    let rows = cluster.ok("n1", &["infer", "mine", "new", "--out", "-"]);
+    let correct = rows.lines().filter(|row| row.contains(",red,")).count();
+    assert!(correct >= 19, "{rows}");
 }
 
 #[test]
@@ -174,9 +203,8 @@ fn extended_any_model_can_be_the_backbone_of_a_probe() {
         }
     }
     std::fs::write(dir.join("columns.onnx"), columns(3, 4)).unwrap();
-    let outer = ["bars/bar0.png", "bars/bar3.png"];
     let labels = |cluster: &Cluster, model: &str| -> Vec<String> {
-        let args = [&["classify", "--model", model][..], &outer].concat();
+        let args = ["infer", model, "./bars/bar{0,3}.png", "--out", "-"];
         let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &args);
         assert_eq!(output.status, 0, "{output:?}");
         output.stdout.lines().skip(1).map(|row| row.split(',').nth(1).unwrap().into()).collect()
@@ -214,7 +242,7 @@ fn check_that_retraining_asks(cluster: &Cluster) {
         let mut dlc = dlc_command(cluster.nodes["n1"].addr, &cluster.dir, &train);
         let output = dlc.stdin(std::fs::File::open(at("answer")).unwrap()).output().unwrap();
         assert_eq!(output.status.code(), Some(status), "{answer:?}: {output:?}");
-        let rows = cluster.ok("n1", &["classify", "--model", "on-onnx", "bars/bar0.png"]);
+        let rows = cluster.ok("n1", &["infer", "on-onnx", "./bars/bar0.png", "--out", "-"]);
         assert!(rows.contains(label), "{answer:?}: {rows}");
     }
 }
@@ -265,8 +293,8 @@ fn a_model_is_fetched_by_name_from_hugging_face() {
             .unwrap();
     }
     let cluster = Cluster::with_nodes(dir, 1);
-    let classify = |endpoint: &str, model: &str| {
-        let args = ["classify", "--provenance", "--model", model, "bars"];
+    let infer = |endpoint: &str, model: &str| {
+        let args = ["infer", model, "bars", "--out", "-"];
         let mut command = dlc_command(cluster.nodes["n1"].addr, dir, &args);
         let output = command.env("HF_ENDPOINT", endpoint).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -280,16 +308,14 @@ fn a_model_is_fetched_by_name_from_hugging_face() {
         (&hub[..], "huge/bars", "the limit is 2 GB"),
         (nowhere, "some/bars", "is unreachable"),
     ] {
-        let (rows, error) = classify(endpoint, model);
+        let (rows, error) = infer(endpoint, model);
         assert!(rows.is_empty() && error.contains(expected), "{model}: {rows}{error}");
         assert_eq!(error.lines().count(), 1, "{error}");
     }
-    let (rows, notice) = classify(&hub, "some/bars");
-    assert!(
-        rows.starts_with("file,label,confidence,error,model,digest\nbars/bar0.png,a,"),
-        "{rows}{notice}"
-    );
-    assert!(rows.contains(",bars,") && rows.lines().count() == 5, "{rows}");
+    let (rows, notice) = infer(&hub, "some/bars");
+    assert!(rows.starts_with("file,label,confidence,error\nbar0.png,a,"), "{rows}{notice}");
+    assert_eq!(rows.lines().count(), 5, "{rows}");
+    assert_eq!(cluster.json("n1", &["models"])["models"][0]["name"], "bars");
     // The model is now published, so the hub is no longer needed.
-    assert_eq!(classify(nowhere, "some/bars").0, rows);
+    assert_eq!(infer(nowhere, "some/bars").0, rows);
 }

@@ -82,7 +82,8 @@ fn the_read_only_api_matches_the_commands() {
     let mut cluster = Cluster::new(dir);
     let (addr, token) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
     wait_until("the node is healthy", TIMEOUT, || get(addr, "/healthz").0 == 200);
-    assert_eq!(cluster.dlc("n1", &["classify", "--model", "lenet", "digits"]).status, 0);
+    cluster.ok("n1", &["upload_data", "digits"]);
+    cluster.ok("n1", &["infer", "lenet", "digits", "--out", "-"]);
     cluster.ok("n1", &["put", "digits/digit0.png", "a b/1.png"]);
 
     let values = || parse_metrics(&get(addr, "/metrics").1);

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use test_support::detectors::{red_rectangle, yolov8};
 use test_support::{Browser, Cluster, TIMEOUT, dlc_command, skipped, wait_until};
 
-use crate::long_runs::Stall;
+use crate::stall::Stall;
 
 /// Would add an element to the report if it were not escaped.
 const MARKUP: &str = "\"><hr id='injected'>";

@@ -171,10 +171,11 @@ fn each_model_gets_the_preprocessing_and_labels_of_its_exporter() {
         |x, _| Rgb(COLOUR.map(|level| if (64..192).contains(&x) { level as u8 } else { 0 }));
     RgbImage::from_fn(256, 100, pixel).save(dir.path().join("image.png")).unwrap();
     let cluster = Cluster::with_nodes(dir.path(), 1);
+    cluster.ok("n1", &["put", "image.png", "image.png"]);
     for (number, (file, side_files, labels, probabilities)) in cases().into_iter().enumerate() {
         let model_path = write_case(&dir.path().join(format!("case{number}")), &file, &side_files);
         let row =
-            cluster.json("n1", &["classify", "--top", "3", "--model", &model_path, "image.png"]);
+            cluster.json("n1", &["infer", &model_path, "image.png", "--top", "3", "--out", "-"]);
         for (label, probability) in labels.split(',').zip(probabilities) {
             let mut found =
                 row["top"].as_array().unwrap().iter().filter(|entry| entry["label"] == label);
@@ -185,34 +186,4 @@ fn each_model_gets_the_preprocessing_and_labels_of_its_exporter() {
             );
         }
     }
-}
-
-#[test]
-fn a_model_that_predicts_the_same_for_all_images_causes_a_warning() {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::create_dir(dir.path().join("reds")).unwrap();
-    for red in [120, 140, 160, 200, 250] {
-        RgbImage::from_pixel(8, 8, Rgb([red, 0, 0]))
-            .save(dir.path().join(format!("reds/{red}.png")))
-            .unwrap();
-    }
-    let cluster = Cluster::with_nodes(dir.path(), 1);
-    // This model needs pixel values from 0 to 255, but nothing in its file says so.
-    let tail = [node("Mul", &["m", "small"], &["y"], &[])];
-    let file =
-        model(value("x", 1, &NCHW), &[2, 3], ("Mul", 1.0), &tail, &[value("y", 1, &[-1, 3])]);
-    let model_path = write_case(&dir.path().join("net"), &file, &[]);
-    let classify = || {
-        test_support::dlc(
-            cluster.nodes["n1"].addr,
-            dir.path(),
-            &["classify", "--model", &model_path, "reds"],
-        )
-    };
-    let notice = classify().stderr;
-    let advice =
-        notice.lines().find_map(|line| line.strip_prefix("  from 0 to 255: ")).expect(&notice);
-    std::fs::write(dir.path().join("net/preprocessor_config.json"), advice).unwrap();
-    let output = classify();
-    assert!(output.status == 0 && !output.stderr.contains("nearly the same"), "{output:?}");
 }

@@ -91,8 +91,8 @@ impl Fixture {
         self.write("prepared/reference.json", reference.to_string());
     }
 
-    fn classify(&self, model: &str, endpoint: &str) -> Command {
-        self.command(&["classify", "--model", model, "bars"], endpoint)
+    fn infer(&self, model: &str, endpoint: &str) -> Command {
+        self.command(&["infer", model, "bars", "--out", "-"], endpoint)
     }
 
     fn command(&self, arguments: &[&str], endpoint: &str) -> Command {
@@ -106,7 +106,7 @@ impl Fixture {
 
     /// Publishes `model`, whose name must be `name`, and removes it again.
     fn identity(&self, model: &str, name: &str, endpoint: &str) -> ModelIdentity {
-        let output = self.classify(model, endpoint).output().unwrap();
+        let output = self.infer(model, endpoint).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let mut client = Client::new(self.cluster.nodes["n1"].addr, test_support::keyring());
         let published = registry::find(&mut client, name).unwrap();
@@ -155,23 +155,23 @@ fn expect_refusal(command: &mut Command, expected: &str) -> String {
 fn a_hub_model_is_exported_once_and_then_needs_no_network() {
     let fixture = Fixture::new("logits");
     let hub = serve_hub(fixture.path("hub"));
-    expect_refusal(fixture.classify("some/bars", &hub).env("HF_HUB_OFFLINE", "1"), "OFFLINE");
-    let messages = expect_bars(&mut fixture.classify("some/bars", &hub));
+    expect_refusal(fixture.infer("some/bars", &hub).env("HF_HUB_OFFLINE", "1"), "OFFLINE");
+    let messages = expect_bars(&mut fixture.infer("some/bars", &hub));
     assert!(messages.contains("agrees with the original on 1 test images"), "{messages}");
     fixture.cluster.ok("n1", &["models", "remove", "bars"]);
-    expect_bars(&mut fixture.classify("some/bars", NOWHERE));
+    expect_bars(&mut fixture.infer("some/bars", NOWHERE));
     assert_eq!(fixture.calls().len(), 1);
 
     // A damaged export is made again.
     fixture.cluster.ok("n1", &["models", "remove", "bars"]);
     fs::write(fixture.cached_exports()[0].join("bars.onnx"), "").unwrap();
-    expect_bars(&mut fixture.classify("some/bars", &hub));
+    expect_bars(&mut fixture.infer("some/bars", &hub));
     // A directory is exported again only if it has changed.
-    expect_bars(&mut fixture.classify("hub/some/bars", NOWHERE));
-    expect_bars(&mut fixture.classify("./hub/some/bars/", NOWHERE));
+    expect_bars(&mut fixture.infer("hub/some/bars", NOWHERE));
+    expect_bars(&mut fixture.infer("./hub/some/bars/", NOWHERE));
     assert_eq!(fixture.calls().len(), 3);
     fixture.write("hub/some/bars/model.safetensors", "trained");
-    expect_bars(&mut fixture.classify("hub/some/bars", NOWHERE));
+    expect_bars(&mut fixture.infer("hub/some/bars", NOWHERE));
     assert_eq!(fixture.calls().len(), 4);
 }
 
@@ -182,7 +182,7 @@ fn an_interrupted_or_concurrent_export_leaves_nothing_broken() {
     fixture.write("hold", "");
     let start = |model| {
         let earlier = fixture.calls().len();
-        let command = fixture.classify(model, NOWHERE).spawn().unwrap();
+        let command = fixture.infer(model, NOWHERE).spawn().unwrap();
         wait_until("the exporter runs", TIMEOUT, || fixture.calls().len() > earlier);
         command
     };
@@ -198,7 +198,7 @@ fn an_interrupted_or_concurrent_export_leaves_nothing_broken() {
 
     let first = start("hub/some/bars");
     let log = fs::File::create(fixture.path("second.log")).unwrap();
-    let second = fixture.classify("hub/some/bars", NOWHERE).stderr(log).spawn().unwrap();
+    let second = fixture.infer("hub/some/bars", NOWHERE).stderr(log).spawn().unwrap();
     wait_until("the second command waits", TIMEOUT, || {
         fs::read_to_string(fixture.path("second.log")).unwrap().contains("waiting for another")
     });
@@ -222,7 +222,7 @@ fn an_export_that_differs_from_the_original_is_refused() {
     ] {
         fixture.prepare_export("logits");
         fixture.write(name, content);
-        let messages = expect_refusal(&mut fixture.classify("hub/some/bars", NOWHERE), expected);
+        let messages = expect_refusal(&mut fixture.infer("hub/some/bars", NOWHERE), expected);
         assert!(!messages.contains("Traceback") && fixture.cached_exports().is_empty());
     }
     let log = fs::read_to_string(fixture.path("cache/dlc/export/logs/bars.log")).unwrap();
@@ -252,7 +252,7 @@ fn an_unsupported_model_gets_one_sentence_without_python() {
         ("weights.pt", "torch.onnx.export"),
         ("./bars", "no model.onnx"),
     ] {
-        let messages = expect_refusal(&mut fixture.classify(model, &hub), expected);
+        let messages = expect_refusal(&mut fixture.infer(model, &hub), expected);
         assert_eq!(messages.lines().count(), 1, "{messages}");
     }
     assert!(fixture.calls().is_empty());
@@ -264,7 +264,7 @@ fn only_new_zero_shot_labels_need_python() {
     let embeddings = json!({"embeddings": [[1, 0, 0, 0], [0, 0, 0, 1]], "scale": 4, "bias": -2});
     fixture.write("prepared/embeddings.json", embeddings.to_string());
     for (list, calls) in [("left, right", 2), ("left, right", 2), ("left, other", 3)] {
-        let mut command = fixture.classify("hub/some/bars", NOWHERE);
+        let mut command = fixture.infer("hub/some/bars", NOWHERE);
         let output = command.args(["--labels", list]).output().unwrap();
         let rows = String::from_utf8_lossy(&output.stdout);
         // The cosine is 0.997, and the sigmoid of 4 * 0.997 - 2 is 0.879.
@@ -325,13 +325,13 @@ fn a_standing_cluster_never_runs_old_weights_silently() {
     let hub = serve_hub(fixture.path("hub"));
     for (digit, exports) in [("a", 1), ("a", 1), ("b", 2)] {
         fixture.write("hub/COMMIT", digit.repeat(40));
-        expect_bars(&mut fixture.classify("some/bars", &hub));
+        expect_bars(&mut fixture.infer("some/bars", &hub));
         assert_eq!(fixture.calls().len(), exports);
     }
-    let messages = expect_bars(&mut fixture.classify("some/bars", NOWHERE));
+    let messages = expect_bars(&mut fixture.infer("some/bars", NOWHERE));
     assert!(messages.contains("cannot check for a newer commit"), "{messages}");
     fixture.write("bars/model.safetensors", "fine-tuned");
-    expect_refusal(&mut fixture.classify("bars", &hub), "write ./bars");
+    expect_refusal(&mut fixture.infer("bars", &hub), "write ./bars");
     let commit = fixture.identity("some/bars", "bars", NOWHERE).commit.unwrap();
     assert_eq!(commit.commit, "b".repeat(40));
 }
@@ -376,10 +376,10 @@ fn a_download_must_have_the_digest_that_the_hub_announces() {
     fixture.write("hub/storage.head", format!("200 OK\r\nETag: \"{}\"", "0".repeat(64)));
     for (file, original) in [("hub/storage", "weights"), (processor, "{}")] {
         fixture.write(file, "[]");
-        expect_refusal(&mut fixture.classify("some/bars", &hub), "does not have the digest");
+        expect_refusal(&mut fixture.infer("some/bars", &hub), "does not have the digest");
         fixture.write(file, original);
     }
-    expect_bars(&mut fixture.classify("some/bars", &hub));
+    expect_bars(&mut fixture.infer("some/bars", &hub));
 }
 
 #[test]
@@ -392,24 +392,24 @@ fn a_model_directory_neither_reads_nor_writes_other_files() {
     for name in files {
         symlink(format!("../../blobs/{name}"), fixture.path(snapshot).join(name)).unwrap();
     }
-    expect_bars(&mut fixture.classify(snapshot, NOWHERE));
+    expect_bars(&mut fixture.infer(snapshot, NOWHERE));
     assert!(fs::read_to_string(fixture.path("visible")).unwrap().lines().eq(files));
     fixture.write("notes.json", "{}");
     let notes = fixture.path("notes.json");
     symlink(&notes, fixture.path(snapshot).join("processor_config.json")).unwrap();
-    expect_refusal(&mut fixture.classify(snapshot, NOWHERE), "points outside");
+    expect_refusal(&mut fixture.infer(snapshot, NOWHERE), "points outside");
 
     // This is how `from_torch` hands over its export.
     fs::create_dir(fixture.path("module")).unwrap();
     fs::rename(fixture.path("prepared"), fixture.path("module/unverified")).unwrap();
     symlink(&notes, fixture.path("module/module.onnx")).unwrap();
-    expect_bars(&mut fixture.classify("./module", NOWHERE));
+    expect_bars(&mut fixture.infer("./module", NOWHERE));
     assert_eq!(fs::read(notes).unwrap(), b"{}");
     assert_eq!(fs::read_dir(fixture.path("module")).unwrap().count(), 2);
     let reference = fixture.path("module/unverified/reference.json");
     let text = fs::read_to_string(&reference).unwrap();
     fs::write(reference, text.replace("test.png", "../../bars/bar0.png")).unwrap();
-    expect_refusal(&mut fixture.classify("./module", NOWHERE), "points outside");
+    expect_refusal(&mut fixture.infer("./module", NOWHERE), "points outside");
 }
 
 #[test]
@@ -418,7 +418,7 @@ fn no_installer_starts_in_the_working_directory() {
     // This Python lacks the exporter's packages, and claims to create environments.
     let script = "#!/bin/sh\npwd -P >>\"$0.log\"\n[ \"$2\" != dlc_export ]\n";
     fixture.write("python", script);
-    let mut command = fixture.classify("hub/some/bars", NOWHERE);
+    let mut command = fixture.infer("hub/some/bars", NOWHERE);
     expect_refusal(command.env_remove("DLC_PYTHON").env("PATH", fixture.path("")), "cannot run");
     let log = fs::read_to_string(fixture.path("python.log")).unwrap();
     assert!(log.lines().all(|directory| directory.contains("/cache/dlc/export/")), "{log}");

@@ -11,7 +11,7 @@ use serde_json::Value;
 use test_support::onnx::columns;
 use test_support::{Cluster, TIMEOUT, dlc_command, key_file, wait_until};
 
-use crate::long_runs::Stall;
+use crate::stall::Stall;
 use crate::standalone::{directories, dlc, nodes, text};
 
 pub const IMAGES: usize = 20;

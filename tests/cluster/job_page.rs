@@ -10,8 +10,8 @@ use test_support::onnx::columns;
 use test_support::{Browser, Cluster, TIMEOUT, skipped, wait_until};
 
 use crate::dashboard::{get, send};
-use crate::long_runs::Stall;
 use crate::shards::{parquet_shard, png, tar_shard};
+use crate::stall::Stall;
 
 /// Would add an element to the page if it were taken for HTML.
 const MARKUP: &str = "\"><hr id='injected'>";
@@ -165,7 +165,6 @@ fn a_token_of_the_dashboard_shows_images_of_rows_but_submits_nothing() {
         send(addr, &format!("{method} {path} HTTP/1.1\r\n{head}\r\n\r\n")).0
     };
     assert_eq!(status("POST", "/api/jobs", &token), 403);
-    assert_eq!(status("POST", "/api/classify", &token), 403);
     assert_eq!(status("GET", "/api/dashboard", &token), 404);
     let (expiry, mac) = token.split_once('_').unwrap();
     let prolonged = format!("{}_{mac}", expiry.parse::<u64>().unwrap() + 1);

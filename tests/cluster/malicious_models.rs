@@ -3,10 +3,10 @@
 use std::os::unix::fs::symlink;
 
 use image::{Rgb, RgbImage};
-use test_support::Cluster;
 use test_support::onnx::{
     columns, external, file, floats, graph, integer, integers, node, subgraph, value, weights,
 };
+use test_support::{Cluster, TIMEOUT};
 
 use crate::custom_models::draw_bars;
 
@@ -83,6 +83,8 @@ fn extended_a_model_that_fails_after_warm_up_fails_only_the_triggering_images() 
         let dir = dir.path();
         draw_bars(&dir.join("bars"));
         RgbImage::from_pixel(4, 4, Rgb([255; 3])).save(dir.join("white.png")).unwrap();
+        draw_bars(&dir.join("mixed"));
+        std::fs::copy(dir.join("white.png"), dir.join("mixed/bar1white.png")).unwrap();
         let cluster = Cluster::with_nodes(dir, count);
         for (name, file, reason) in [
             ("endless.onnx", endless_loop("evil"), "took too long"),
@@ -90,9 +92,7 @@ fn extended_a_model_that_fails_after_warm_up_fails_only_the_triggering_images() 
         ] {
             std::fs::write(dir.join(name), file).unwrap();
             // All in one task, so that the first attempt fails for the whole batch.
-            let bars =
-                ["bars/bar0.png", "bars/bar1.png", "white.png", "bars/bar2.png", "bars/bar3.png"];
-            let args = [&["classify", "--model", name][..], &bars].concat();
+            let args = ["infer", name, "mixed", "5", "--out", "-"];
             let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &args);
             let rows: Vec<&str> = output.stdout.lines().skip(1).collect();
             let labels: Vec<&str> = rows.iter().map(|row| row.split(',').nth(1).unwrap()).collect();
@@ -105,8 +105,8 @@ fn extended_a_model_that_fails_after_warm_up_fails_only_the_triggering_images() 
         cluster.ok("n1", &["upload_data", "white.png", "500"]);
         cluster.ok("n1", &["infer", "endless", "white.png", "100"]);
         std::fs::write(dir.join("good.onnx"), columns(3, 4)).unwrap();
-        cluster.ok("n1", &["classify", "--model", "good.onnx", "bars"]);
-        assert_ne!(cluster.json("n1", &["job_info"])["jobs"][0]["status"], "COMPLETED");
+        cluster.ok("n1", &["infer", "good.onnx", "bars", "--out", "-"]);
+        assert_eq!(cluster.json("n1", &["job_info"])["jobs"][2]["status"], "IN_PROGRESS");
         cluster.wait_for_members(count);
     }
 }
@@ -124,7 +124,7 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
     let addr = cluster.nodes["n1"].addr;
     let assert_rejected = |name: &str, content: &[u8], reason: &str| {
         std::fs::write(dir.join(name), content).unwrap();
-        let output = test_support::dlc(addr, dir, &["classify", "--model", name, "bars"]);
+        let output = test_support::dlc(addr, dir, &["infer", name, "bars", "--out", "-"]);
         assert_eq!(output.status, 1, "{output:?}");
         let error = output.stderr;
         // Ignore the notice about a slow warm-up.
@@ -180,14 +180,14 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         assert_rejected("spy/spy.onnx", &valid, "is a link that points outside");
         let huge = std::fs::File::create(dir.join("huge.onnx")).unwrap();
         huge.set_len(3 << 30).unwrap();
-        let error = cluster.refused("n1", &["classify", "--model", "huge.onnx", "bars"]);
+        let error = cluster.refused("n1", &["infer", "huge.onnx", "bars", "--out", "-"]);
         assert!(error.contains("3.2 GB"), "{error}");
         // Other models keep working while the endless one is warming up.
         std::fs::write(dir.join("good.onnx"), &valid).unwrap();
-        cluster.ok("n2", &["classify", "--model", "good.onnx", "bars"]);
+        cluster.ok("n2", &["infer", "good.onnx", "bars", "--out", "-"]);
     });
     cluster.wait_for_members(2);
     let models = cluster.json("n2", &["models"]);
     assert_eq!(models["models"].as_array().unwrap().len(), 1, "{models}");
-    assert_eq!(cluster.json("n2", &["job_info"])["jobs"], serde_json::json!([]));
+    assert_eq!(cluster.wait_for_jobs("n2", TIMEOUT), 1, "only the valid model got a job");
 }

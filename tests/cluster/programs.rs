@@ -33,7 +33,7 @@ fn both_kinds_of_help_and_the_completions_list_the_commands() {
     let usage = output("dlc", &["--help"]);
     assert!(usage.contains(sections) && usage.contains("--node"), "{usage}");
     let script = output("dlc", &["completions", "bash"]);
-    let complete = "COMP_WORDS=(dlc classify --emb); COMP_CWORD=2; _dlc dlc --emb classify; \
+    let complete = "COMP_WORDS=(dlc infer --emb); COMP_CWORD=2; _dlc dlc --emb infer; \
                     echo $COMPREPLY";
     let mut bash = std::process::Command::new("bash");
     let completed = bash.args(["-c", &format!("{script}\n{complete}")]).output().unwrap();

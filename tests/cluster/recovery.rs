@@ -37,7 +37,7 @@ fn the_catalog_is_rebuilt_after_permanent_quorum_loss() {
     assert_eq!(std::fs::read(dir.join("out")).unwrap(), b"1");
 
     let plan = cluster.refused("n1", &["rebuild"]);
-    assert!(plan.starts_with("`classify` and `find` work without"), "{plan}");
+    assert!(plan.contains("only if machines or disks"), "{plan}");
     assert!(plan.contains("files in its catalog: 2"), "{plan}");
     assert!(plan.contains("nothing was changed"), "{plan}");
     // If n1 was the coordinator, its log may end with the removal of the first voter that it lost.

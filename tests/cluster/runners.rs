@@ -17,8 +17,8 @@ use test_support::{Cluster, Process, TIMEOUT, executable, repeat_files, root, wa
 
 use crate::custom_models::draw_bars;
 
-const CLASSIFY_ONNX: [&str; 4] = ["classify", "--model", "columns.onnx", "bars"];
-const CLASSIFY_LENET: [&str; 4] = ["classify", "--model", "lenet", "bars"];
+const INFER_ONNX: [&str; 5] = ["infer", "columns.onnx", "bars", "--out", "-"];
+const INFER_LENET: [&str; 5] = ["infer", "lenet", "bars", "--out", "-"];
 
 fn write_inputs(dir: &Path) {
     draw_bars(&dir.join("bars"));
@@ -55,8 +55,8 @@ fn every_subprocess_is_confined_and_dies_with_its_node() {
     write_inputs(dir);
     let mut cluster = Cluster::with_nodes(dir, 1);
     let node = cluster.nodes["n1"].child.id();
-    cluster.ok("n1", &CLASSIFY_ONNX);
-    cluster.ok("n1", &CLASSIFY_LENET);
+    cluster.ok("n1", &INFER_ONNX);
+    cluster.ok("n1", &INFER_LENET);
     let mut workloads = vec!["onnx", "lenet"];
     if dlc_image::heif::check_installed().is_ok() {
         fs::copy(root().join("data/fixtures/half-red.heic"), dir.join("red0.heic")).unwrap();
@@ -99,8 +99,8 @@ fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
     write_inputs(dir);
     let cluster = Cluster::with_nodes(dir, 1);
     let node = &cluster.nodes["n1"];
-    cluster.ok("n1", &CLASSIFY_ONNX);
-    cluster.ok("n1", &CLASSIFY_LENET);
+    cluster.ok("n1", &INFER_ONNX);
+    cluster.ok("n1", &INFER_LENET);
     let lenet = runners(node, "lenet");
     repeat_files(&dir.join("bars/bar.png"), 4, INPUTS);
     cluster.ok("n1", &["upload_data", "bars/bar.png", &INPUTS.to_string()]);
@@ -193,8 +193,8 @@ fn a_node_without_libtorch_runs_onnx_models_and_says_what_lenet_needs() {
     node.args(cluster.node_command("n1", &["--join"]).get_args());
     cluster.nodes.insert("n1".into(), Process::start(node, &dir.join("n1.log")).unwrap());
     cluster.wait_for_members(1);
-    cluster.ok("n1", &CLASSIFY_ONNX);
-    let error = cluster.refused("n1", &CLASSIFY_LENET);
+    cluster.ok("n1", &INFER_ONNX);
+    let error = cluster.refused("n1", &INFER_LENET);
     assert!(error.contains("and libtorch") && error.contains("libtorch_not.so"), "{error}");
 }
 

@@ -1,10 +1,11 @@
-//! Reading in place: jobs and `classify` over shares that change, hang, or are mounted wrongly.
+//! Reading in place: jobs over shares that change, hang, or are mounted wrongly.
 
 use std::ffi::CString;
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::process::Stdio;
 use std::ptr::null;
 
 use dlc_client::{Client, jobs};
@@ -12,14 +13,13 @@ use dlc_model::postprocess::classification::prediction;
 use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
 use dlc_transport::secure::Keyring;
-use image::imageops::FilterType;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 use test_support::digits::{Split, read_digits, write_digits};
-use test_support::{Cluster, Process, TIMEOUT, wait_until};
+use test_support::{Cluster, Process, TIMEOUT, dlc_command, wait_until};
 
-use crate::long_runs::Stall;
+use crate::stall::Stall;
 
 /// A cluster whose nodes share the directories `share` and `second`.
 struct Lab {
@@ -147,7 +147,7 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
 }
 
 #[test]
-fn infer_classify_and_upload_data_find_the_same_inputs_and_report_the_rest() {
+fn infer_and_upload_data_find_the_same_inputs_and_report_the_rest() {
     let mut lab = Lab::new();
     let Some(digits) = read_digits(Split::Test, 1) else { return };
     for directory in ["share/real", "share/mount point", "second"] {
@@ -164,15 +164,10 @@ fn infer_classify_and_upload_data_find_the_same_inputs_and_report_the_rest() {
     lab.cluster.wait_for_members(1);
     let expected = ["one/b.png", "real/a.png", "real/no extension", "two/b.png"];
 
-    let classified = lab.cluster.dlc("n1", &["classify", "--model", "lenet", "share"]);
-    let files = classified.stdout.lines().skip(1).map(|row| row.split(',').next().unwrap());
-    assert!(files.eq(expected.map(|file| format!("share/{file}"))), "{classified:?}");
     let uploaded = lab.cluster.dlc("n1", &["upload_data", "share"]);
-    for output in [classified, uploaded] {
-        assert_eq!(output.status, 0, "{output:?}");
-        for skipped in ["alias: symbolic link", "mount point: empty", "notes.txt: not an image"] {
-            assert!(output.stderr.contains(&format!("skipped share/{skipped}")), "{output:?}");
-        }
+    assert_eq!(uploaded.status, 0, "{uploaded:?}");
+    for skipped in ["alias: symbolic link", "mount point: empty", "notes.txt: not an image"] {
+        assert!(uploaded.stderr.contains(&format!("skipped share/{skipped}")), "{uploaded:?}");
     }
     for (dataset, skipped) in [(lab.text("share"), 3), ("share".into(), 0)] {
         let job = lab.cluster.json("n1", &["infer", "lenet", &dataset])["job"].take();
@@ -255,53 +250,43 @@ fn each_file_has_its_row_after_a_worker_and_the_coordinator_are_killed() {
 }
 
 #[test]
-fn classify_reads_in_place_and_sends_the_images_that_a_node_cannot_read() {
-    const DIGITS: usize = 60;
+fn infer_writes_its_table_although_its_model_is_removed_and_its_node_is_killed() {
+    const DIGITS: usize = 200;
     let mut lab = Lab::new();
-    let Some(digits) = read_digits(Split::Test, DIGITS + 1) else { return };
-    // Both directories have two copies of each image, with the same sizes and times.
-    for (directory, digits) in [("share", &digits[..DIGITS]), ("wrong", &digits[1..])] {
-        fs::create_dir(lab.at(directory)).unwrap();
-        for (number, (_, png)) in digits.iter().chain(digits).enumerate() {
-            let path = lab.at(&format!("{directory}/{number}.bmp"));
-            let digit = image::load_from_memory(png).unwrap();
-            digit.resize(56, 56, FilterType::Nearest).into_rgb8().save(&path).unwrap();
-            File::open(path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-        }
+    if write_digits(&lab.at("share"), Split::Test, DIGITS).is_none() {
+        return;
     }
-    let classify = |lab: &Lab| {
-        let output = lab.cluster.dlc("n1", &["classify", "--model", "lenet", "share"]);
-        assert_eq!((output.status, output.stdout.lines().count()), (0, 1 + 2 * DIGITS));
-        let label = |row: &str| row.split(',').nth(1).unwrap().to_string();
-        (output.stdout.lines().map(label).collect::<Vec<_>>(), output.stderr)
-    };
-    lab.start("n1");
-    lab.cluster.wait_for_members(1);
-    let (expected, _) = classify(&lab);
-    assert_eq!(lab.classified(), DIGITS as u64, "with one node, the client finds the duplicates");
+    (1..=3).for_each(|number| lab.start(&format!("n{number}")));
+    lab.cluster.wait_for_voters();
+    let stall = Stall::new([lab.at("share/digit101.png")].into_iter());
+    let infer = ["infer", "lenet", "share", "--out", "-"];
+    let mut command = dlc_command(lab.cluster.nodes["n1"].addr, lab.dir.path(), &infer);
+    let client = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_until("the job runs", TIMEOUT, || stall.is_reached());
+    lab.cluster.ok("n2", &["models", "remove", "lenet"]);
+    lab.cluster.kill("n1");
+    drop(stall);
+    let output = client.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 1 + DIGITS);
+}
 
-    lab.start("n2");
-    lab.cluster.wait_for_members(2);
-    crate::long_runs::wait_for_fingerprint(&lab.at("share"));
-    wait_until("the client leaves all reading to the nodes", TIMEOUT, || {
-        fs::remove_dir_all(lab.at("cache/dlc/results")).unwrap();
-        let before = lab.classified();
-        assert_eq!(classify(&lab).0, expected);
-        lab.classified() >= before + 2 * DIGITS as u64
-    });
-    fs::copy(lab.at("share/0.bmp"), lab.at("copy.bmp")).unwrap();
-    let before = lab.classified();
-    lab.cluster.ok("n1", &["classify", "--model", "lenet", "copy.bmp"]);
-    assert_eq!(classify(&lab).0, expected);
-    // A speculative task of the earlier run may still finish.
-    assert!(lab.classified() < before + DIGITS as u64 / 2, "the rows are cached by content");
-
-    if lab.start_with_wrong_mount("n3") {
-        wait_until("the client gives up references", TIMEOUT, || {
-            fs::remove_dir_all(lab.at("cache/dlc/results")).unwrap();
-            let (labels, notices) = classify(&lab);
-            assert_eq!(labels, expected);
-            notices.contains("cannot be read in place (on n3")
-        });
-    }
+#[test]
+fn damaged_images_get_error_rows_and_hidden_files_and_loops_get_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let share = dir.path().join("my ü");
+    let Some(labels) = write_digits(&share, Split::Test, 1) else { return };
+    let heic = include_bytes!("../../data/fixtures/half-red.heic");
+    fs::write(share.join("truncated.heic"), &heic[..heic.len() / 2]).unwrap();
+    fs::write(share.join("text.jpg"), "this is not a picture").unwrap();
+    fs::write(share.join("empty.png"), "").unwrap();
+    fs::write(share.join(".preview.png"), "of another program").unwrap();
+    symlink(&share, share.join("loop")).unwrap();
+    let cluster = Cluster::sharing(dir.path(), "my ü");
+    let output = cluster.dlc("n1", &["infer", "lenet", "my ü", "--out", "-"]);
+    assert!(output.status == 3 && output.stderr.contains("loop"), "{output:?}");
+    let mut rows = cluster.result("n1", 0);
+    assert_eq!(rows.remove("digit0.png"), Some(Ok(labels[0].to_string())));
+    assert!(rows.keys().eq(["empty.png", "text.jpg", "truncated.heic"]), "{rows:?}");
+    assert!(rows.values().all(Result::is_err), "{rows:?}");
 }

@@ -8,14 +8,14 @@ use test_support::digits::{Split, write_digits};
 use test_support::{TIMEOUT, wait_until};
 
 use crate::infer::{IMAGES, start_stalled, write_model_and_photos};
-use crate::long_runs::Stall;
+use crate::stall::Stall;
 use crate::standalone::{directories, dlc, nodes, text};
 
 const DIGITS: usize = 60;
 const TASKS: usize = 4;
 
 fn start_task(home: &Path, rank: usize, table: &str) -> Child {
-    task(home, rank, &["classify", "--model", "lenet", "--out", table, "digits"]).spawn().unwrap()
+    task(home, rank, &["infer", "lenet", "digits", "--out", table]).spawn().unwrap()
 }
 
 fn task(home: &Path, rank: usize, arguments: &[&str]) -> Command {

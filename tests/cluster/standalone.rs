@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::digits::{Split, write_digits};
-use test_support::{Browser, TIMEOUT, executable, in_new_session, wait_until};
+use test_support::{TIMEOUT, executable, in_new_session, wait_until};
 
 /// `dlc` for a user whose home is `home`, which is also the working directory and `TMPDIR`.
 pub fn dlc(home: &Path, args: &[&str]) -> Command {
@@ -36,22 +36,22 @@ pub fn directories(home: &Path) -> usize {
     names.filter(|name| name.to_string_lossy().starts_with("dlc-node-")).count()
 }
 
-/// A `classify` that keeps its node, because its rows do not fit into the pipe that nobody reads.
+/// An `infer` that keeps its node, because its rows do not fit into the pipe that nobody reads.
 struct BlockedCommand {
     command: Child,
     node: Pid,
 }
 
 impl BlockedCommand {
-    /// Needs 100 images in `home/digits`.
+    /// Needs 300 images in `home/digits`.
     fn start(home: &Path) -> BlockedCommand {
         let others = nodes(home);
-        let long_path = format!("{}digits", "./".repeat(1000));
-        let mut command = dlc(home, &["classify", "--model", "lenet", &long_path]).spawn().unwrap();
-        // The header follows the start of the node.
-        let header = command.stdout.as_mut().unwrap().read_exact(&mut [0]);
+        let infer = ["--json", "infer", "lenet", "digits", "--embeddings", "--out", "-"];
+        let mut command = dlc(home, &infer).spawn().unwrap();
+        // The first row follows the start of the node.
+        let first_byte = command.stdout.as_mut().unwrap().read_exact(&mut [0]);
         let node = nodes(home).into_iter().find(|node| !others.contains(node));
-        let (Ok(()), Some(node)) = (header, node) else {
+        let (Ok(()), Some(node)) = (first_byte, node) else {
             let _ = command.kill().and_then(|()| command.wait());
             panic!("the command did not start a temporary node");
         };
@@ -83,9 +83,9 @@ fn one_command_is_enough_and_nothing_is_left_running() {
     }
     std::fs::create_dir(home.join("few")).unwrap();
     std::fs::copy(home.join("digits/digit0.png"), home.join("few/seven.png")).unwrap();
-    let classify =
-        |directory| dlc(home, &["classify", "--model", "lenet", directory]).spawn().unwrap();
-    let commands = ["digits", "few"].map(classify);
+    let infer =
+        |directory| dlc(home, &["infer", "lenet", directory, "--out", "-"]).spawn().unwrap();
+    let commands = ["digits", "few"].map(infer);
     let outputs = commands.map(|command| command.wait_with_output().unwrap());
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
     let rows = outputs.each_ref().map(|output| {
@@ -93,12 +93,11 @@ fn one_command_is_enough_and_nothing_is_left_running() {
         text(&output.stdout).lines().count()
     });
     assert_eq!(rows, [2001, 2]);
-    assert!(text(&outputs[1].stdout).contains("few/seven.png,7,"));
+    assert!(text(&outputs[1].stdout).contains("\nseven.png,7,"));
 
-    // The results are cached, so other images are needed. Their rows do not fit into the pipe, so
-    // the command cannot end before the signal.
+    // These rows do not fit into the pipe, so the command cannot end before the signal.
     write_digits(&home.join("digits"), Split::Test, 10_000).unwrap();
-    let command = classify("digits");
+    let command = infer("digits");
     wait_until("a node runs", TIMEOUT, || nodes(home).len() == 1);
     kill_process(Pid::from_child(&command), Signal::INT).unwrap();
     let output = command.wait_with_output().unwrap();
@@ -110,7 +109,7 @@ fn one_command_is_enough_and_nothing_is_left_running() {
 fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    if write_digits(&home.join("digits"), Split::Test, 100).is_none() {
+    if write_digits(&home.join("digits"), Split::Test, 300).is_none() {
         return;
     }
     let [mut first, mut second, mut survivor] = [(); 3].map(|()| BlockedCommand::start(home));
@@ -133,13 +132,13 @@ fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
 
     assert_eq!(nodes(home), [survivor.node]);
     let rows = std::io::read_to_string(survivor.command.stdout.take().unwrap()).unwrap();
-    assert_eq!(rows.lines().count(), 101);
+    assert_eq!(rows.lines().count(), 300);
     assert!(survivor.command.wait().unwrap().success());
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
 }
 
 #[test]
-fn classify_works_without_a_usable_home_directory() {
+fn infer_works_without_a_usable_home_directory() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(&dir.join("digits"), Split::Test, 3).is_none() {
@@ -147,7 +146,7 @@ fn classify_works_without_a_usable_home_directory() {
     }
     // Not even root can create a directory below these two.
     for home in [None, Some("/proc/nonexistent"), Some("/dev/null")] {
-        let mut command = dlc(dir, &["classify", "--model", "lenet", "digits"]);
+        let mut command = dlc(dir, &["infer", "lenet", "digits", "--out", "-"]);
         match home {
             Some(home) => command.env("HOME", home),
             None => command.env_remove("HOME"),
@@ -155,7 +154,6 @@ fn classify_works_without_a_usable_home_directory() {
         let output = command.output().unwrap();
         assert!(output.status.success(), "{home:?}: {output:?}");
         assert_eq!(text(&output.stdout).lines().count(), 4, "{output:?}");
-        assert_eq!(text(&output.stderr).matches("not cached").count(), 1, "{output:?}");
     }
     // The trained model would be lost with the node.
     let output = dlc(dir, &["train", "mine", "digits"]).env_remove("HOME").output().unwrap();
@@ -164,96 +162,12 @@ fn classify_works_without_a_usable_home_directory() {
 }
 
 #[test]
-fn the_report_shows_every_image_on_phones_and_on_large_screens() {
-    let home = tempfile::tempdir().unwrap();
-    let home = home.path();
-    let unusual_path = "a # ü/<b>1</b>";
-    let Some(labels) = write_digits(&home.join(unusual_path), Split::Test, 300) else {
-        return;
-    };
-    std::fs::write(home.join(unusual_path).join("broken.png"), "\u{89}").unwrap();
-    let classify = |report| {
-        let args = ["classify", "--model", "lenet", "--report", report, "a # ü"];
-        dlc(home, &args).output().unwrap()
-    };
-    let output = classify("report.html");
-    assert_eq!(output.status.code(), Some(3), "{output:?}");
-    std::fs::write(home.join("mine.html"), "<!doctype html>").unwrap();
-    let refused = classify("mine.html");
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-
-    let ones = labels.iter().filter(|label| **label == 1).count();
-    let url = format!("file://{}", home.join("report.html").display());
-    for width in [390, 1600] {
-        let Some(mut page) = Browser::open(&url, width) else {
-            return test_support::skipped("chromium is not installed");
-        };
-        page.wait_for("document.querySelectorAll('a').length === 301");
-        page.wait_for("document.querySelector('img')?.naturalWidth === 144");
-        page.wait_for("document.documentElement.scrollWidth <= innerWidth");
-        let columns = "new Set([...document.querySelectorAll('a')].map(it => it.offsetLeft)).size";
-        assert!(page.evaluate(columns).as_u64() >= Some(3));
-        let link = page.evaluate("document.querySelector('a').pathname");
-        assert!(link.as_str().unwrap().contains("/a%20%23%20%C3%BC/%3Cb%3E1%3C"));
-        page.evaluate("[...document.querySelectorAll('button')].forEach(it => it.click())");
-        let shown = |text: &str| {
-            format!(
-                "[...document.querySelectorAll('a')].filter(it => \
-                 it.checkVisibility(){text}).length"
-            )
-        };
-        assert_eq!(page.evaluate(&shown("")), 301);
-        page.evaluate("words.value = 'BROKEN'; words.oninput()");
-        assert_eq!(page.evaluate(&shown("")), 1);
-        let of_ones = " && it.closest('section').querySelector('h2').title === '1'";
-        page.evaluate("words.value = ''; words.oninput()");
-        let found = page.evaluate(&shown(of_ones)).as_u64().unwrap() as usize;
-        assert!(found.abs_diff(ones) < 3, "{found} of {ones}");
-        assert!(page.console.is_empty(), "{:?}", page.console);
-    }
-    check_report_groups(&home.join("report.html"));
-}
-
-/// Replaces the images of a report with some that have groups, and checks the list of its parts.
-fn check_report_groups(report: &Path) {
-    let image = |group: Option<&str>, label| {
-        serde_json::json!({
-            "file": "a.jpg", "group": group, "label": label, "confidence": 0.7,
-        })
-    };
-    let mut images = vec![serde_json::json!({ "file": "a.jpg", "error": "broken" }); 5];
-    images.extend(vec![image(None, "not sure"); 4]);
-    images.push(image(None, "animals"));
-    images.extend(["cat", "dog", "dog"].map(|label| image(Some("animals"), label)));
-    let html = std::fs::read_to_string(report).unwrap();
-    let (start, rest) = html.split_once(r#""images":"#).unwrap();
-    let (_, end) = rest.split_once("</script>").unwrap();
-    let images = serde_json::json!(images);
-    std::fs::write(report, format!(r#"{start}"images":{images}}}</script>{end}"#)).unwrap();
-    let mut page = Browser::open(&format!("file://{}", report.display()), 1280).unwrap();
-    let texts = |selector: &str| {
-        format!(
-            "[...document.querySelectorAll('{selector}')].filter(it => it.checkVisibility())
-                .map(it => it.textContent).join()"
-        )
-    };
-    let all = "animals 3,dog 2,cat 1,animals 1,not sure 4,Without a label 5";
-    assert_eq!(page.evaluate(&texts("nav button")), all);
-    assert_eq!(page.evaluate(&texts("h2, h3")), all);
-    page.check_accessibility("a report with groups");
-    page.click("nav [title=cat]");
-    assert_eq!(page.evaluate("document.activeElement.matches('h3[title=cat]')"), true);
-    page.evaluate("words.value = 'dog'; words.oninput()");
-    assert_eq!(page.evaluate(&texts("nav button")), "animals 2,dog 2");
-}
-
-#[test]
 fn no_temporary_node_replaces_an_explicitly_chosen_one() {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("image.png"), "").unwrap();
     for args in [
-        &["--node", "127.0.0.1:1", "classify", "image.png"][..],
-        &["--cluster-key", "key", "classify", "image.png"],
+        &["--node", "127.0.0.1:1", "infer", "lenet", "./image.png", "--out", "-"][..],
+        &["--cluster-key", "key", "infer", "lenet", "./image.png", "--out", "-"],
         &["ls"],
     ] {
         let output = dlc(home.path(), args).output().unwrap();

@@ -1,4 +1,4 @@
-//! The tables of `classify` and `results`: formats, pipes, top-k labels and embeddings.
+//! The tables of `infer` and `results`: formats, pipes, top-k labels and embeddings.
 
 use std::fs::File;
 use std::path::Path;
@@ -33,8 +33,8 @@ fn model(outputs: &[&str]) -> Vec<u8> {
     file(graph(&nodes, &[], &[value("x", 1, &[-1, 3, 4, 4])], &outputs))
 }
 
-/// Starts a node. The local directory `bars` and the dataset `bar.png` have four images, of which
-/// image N is bright in column N, and then a corrupt one.
+/// Starts a node. The dataset `bar.png` has four images, of which image N is bright in column N,
+/// and then a corrupt one.
 fn start(dir: &Path) -> Cluster {
     draw_bars(&dir.join("bars"));
     std::fs::write(dir.join("bars/bar4.png"), "corrupt").unwrap();
@@ -70,24 +70,22 @@ fn smallest(row: &Value) -> usize {
 }
 
 #[test]
-fn classify_and_infer_give_labels_and_embeddings_from_one_pass() {
+fn a_job_gives_labels_and_embeddings_from_one_pass() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let cluster = start(dir.path());
     std::fs::write(at("net.onnx"), model(&["pooler_output", "columns"])).unwrap();
     std::fs::write(at("labels.txt"), "a\nb\nc\nd\n").unwrap();
-    let classify = "classify --model net.onnx --top 2 --embeddings bars";
-    assert_refused(&cluster, classify, "CSV cannot hold embeddings");
-    assert_refused(&cluster, &format!("{classify} --out rows.txt"), ".csv, .jsonl or .parquet");
+    let infer = "infer net.onnx bar.png --top 2 --embeddings";
+    assert_refused(&cluster, &format!("{infer} --out -"), "CSV cannot hold embeddings");
+    assert_refused(&cluster, &format!("{infer} --out rows.txt"), ".csv, .jsonl or .parquet");
     assert_eq!(cluster.json("n1", &["models"])["models"], json!([]), "nothing was done");
 
-    run(&cluster, "infer net.onnx bar.png --top 2 --embeddings");
-    run(&cluster, "wait 0");
-    let printed = parse_lines(&run(&cluster, &format!("--json {classify}")));
-    // This run reads the cache, and the next one replaces its file.
-    run(&cluster, &format!("{classify} --out local.parquet"));
-    run(&cluster, &format!("{classify} --out local.parquet"));
-    assert_eq!(cluster.json("n1", &["stats"])["images_classified"], 8);
+    let printed = parse_lines(&run(&cluster, &format!("--json {infer} --out -")));
+    assert_eq!(cluster.json("n1", &["stats"])["images_classified"], 4);
+    // The second run replaces the file of the first.
+    run(&cluster, &format!("{infer} --out local.parquet"));
+    run(&cluster, &format!("{infer} --out local.parquet"));
     let written = cluster.json("n1", &["results", "0", "job.jsonl"]);
     assert_eq!(written, json!({ "job": 0, "rows": 5, "complete": true }));
     let stored = parse_lines(&std::fs::read_to_string(at("job.jsonl")).unwrap());
@@ -117,7 +115,7 @@ fn classify_and_infer_give_labels_and_embeddings_from_one_pass() {
     assert!(csv.starts_with("file,label,confidence,error\nbar0.png,a,"), "{csv}");
 
     // libtorch computes both from one pass too.
-    let digit = parse_lines(&run(&cluster, "--json classify --model lenet --embeddings bars"));
+    let digit = parse_lines(&run(&cluster, "--json infer lenet bar.png --embeddings --out -"));
     assert!(digit[0]["label"].is_string(), "{}", digit[0]);
     assert_eq!(digit[0]["embedding"].as_array().unwrap().len(), 84);
 }
@@ -129,13 +127,11 @@ fn an_embedding_model_is_not_given_labels() {
     std::fs::write(dir.path().join("net.onnx"), model(&["tokens", "pooler_output"])).unwrap();
     // These belong to the classifier that the model was cut from.
     std::fs::write(dir.path().join("labels.txt"), "cat\ndog\n").unwrap();
-    assert_refused(&cluster, "classify --model net.onnx bars", "\"pooler_output\" as an embedding");
+    assert_refused(&cluster, "infer net.onnx bar.png --out -", "\"pooler_output\" as an embedding");
     assert_refused(&cluster, "infer net bar.png --top 2", "--top does not apply");
-    let sort = "--json classify --model net --embeddings --sort-into sorted bars";
-    assert_refused(&cluster, sort, "has no labels");
     run(&cluster, "infer net bar.png");
     run(&cluster, "wait 0");
-    for line in ["--json classify --model net --embeddings bars", "--json results 0 -"] {
+    for line in ["--json infer net bar.png --embeddings --out -", "--json results 0 -"] {
         let rows = parse_lines(&run(&cluster, line));
         for (number, row) in rows[..4].iter().enumerate() {
             assert!(row.get("label").is_none() && row["error"].is_null(), "{row}");
@@ -151,10 +147,8 @@ fn tables_flow_through_pipes_and_standard_output() {
     let at = |name: &str| dir.path().join(name);
     let cluster = start(dir.path());
     std::fs::write(at("net.onnx"), columns(3, 4)).unwrap();
-    let classify = "classify --model net.onnx bars";
-    run(&cluster, "infer net.onnx bar.png");
-    run(&cluster, "wait 0");
-    let printed = run(&cluster, classify);
+    let infer = "infer net.onnx bar.png";
+    let printed = run(&cluster, &format!("{infer} --out -"));
     run(&cluster, "results 0 rows.parquet");
     let through_pipe = |name: &str, command: &str| {
         assert!(Command::new("mkfifo").arg(at(name)).status().unwrap().success());
@@ -163,13 +157,12 @@ fn tables_flow_through_pipes_and_standard_output() {
         run(&cluster, &format!("{command} {name}"));
         reader.join().unwrap()
     };
-    assert_eq!(through_pipe("pipe", &format!("{classify} --out")).trim_ascii(), printed.as_bytes());
+    assert_eq!(through_pipe("pipe", &format!("{infer} --out")).trim_ascii(), printed.as_bytes());
     assert_eq!(
         through_pipe("pipe.parquet", "results 0"),
         std::fs::read(at("rows.parquet")).unwrap()
     );
-    assert_refused(&cluster, &format!("{classify} --report pipe"), "not a regular file");
-    assert_eq!(run(&cluster, &format!("{classify} --out -")), printed);
+    assert_refused(&cluster, &format!("{infer} --out new.csv --report pipe"), "not a regular file");
 
     // Standard output may be a regular file, and gets nothing but the table.
     let addr = cluster.nodes["n1"].addr;
@@ -188,7 +181,7 @@ fn only_an_empty_file_or_an_unedited_table_is_replaced() {
     std::fs::write(dir.path().join("net.onnx"), columns(3, 4)).unwrap();
     run(&cluster, "infer net.onnx bar.png");
     run(&cluster, "wait 0");
-    for (number, command) in ["classify --model net bars --out", "results 0"].iter().enumerate() {
+    for (number, command) in ["infer net bar.png --out", "results 0"].iter().enumerate() {
         for (name, text) in [
             ("labels.csv", "file,label\nbar0.png,cat\n"),
             ("checked.csv", "file,label,confidence,error,checked\n"),
@@ -209,7 +202,7 @@ fn only_an_empty_file_or_an_unedited_table_is_replaced() {
             assert_refused(&cluster, &format!("{command} {name}"), "has changed since");
         }
     }
-    let report = "classify --model net bars --report labels.csv";
+    let report = "infer net bar.png --out new.csv --report labels.csv";
     assert_refused(&cluster, report, "not an earlier output");
 }
 

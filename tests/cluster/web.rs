@@ -1,4 +1,4 @@
-//! The HTTP API: authentication, limits, remote access over HTTPS, and `/api/classify`.
+//! The HTTP API: authentication, limits, and remote access over HTTPS.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,7 +6,6 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use test_support::digits::{Split, write_digits};
 use test_support::namespaces::{command_in, run_in_hub};
 use test_support::{Cluster, Process, TIMEOUT, executable, namespaces, wait_until};
 
@@ -44,64 +43,41 @@ impl Post<'_> {
 }
 
 /// Posts `body` to `target`, and returns the status code and the JSON body (or `Null`).
-pub fn send(addr: &str, target: String, headers: &str, body: &[u8]) -> (u16, Value) {
+fn send(addr: &str, target: String, headers: &str, body: &[u8]) -> (u16, Value) {
     let headers = format!("Content-Length: {}\r\n{headers}", body.len());
     let post = Post { addr, target, headers, body };
     post.send()
 }
 
 #[test]
-fn classifying_over_http_requires_a_token() {
+fn a_post_needs_a_token_its_own_origin_and_a_small_body() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let Some(labels) = write_digits(&dir.join("digits"), Split::Test, 40) else {
-        return;
-    };
     let mut cluster = Cluster::new(dir);
     let (addr, token) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
     let addr = &addr.to_string();
     cluster.wait_for_members(1);
-    let image = |number: usize| {
-        std::fs::read(dir.join(format!("digits/digit{number}.png"))).expect("a digit")
-    };
-    let post = |query: &str, headers: &str, body: &[u8]| {
-        let target = format!("/api/classify?model=lenet&{query}");
-        send(addr, target, headers, body)
+    image::GrayImage::new(28, 28).save(dir.join("a.png")).unwrap();
+    cluster.ok("n1", &["put", "a.png", "a.png"]);
+    let post = |query: &str, headers: &str, body: &str| {
+        send(addr, format!("/api/jobs?{query}"), headers, body.as_bytes())
     };
     let with_token = format!("token={token}");
-
-    // Concurrently, so that the requests are batched.
-    let classify = |number: &usize| post(&with_token, "", &image(*number));
-    let indices: Vec<usize> = (0..labels.len()).collect();
-    let rows = std::thread::scope(|scope| {
-        let threads: Vec<_> = indices.iter().map(|index| scope.spawn(|| classify(index))).collect();
-        let rows = threads.into_iter().map(|thread| thread.join().unwrap());
-        rows.collect::<Vec<_>>()
-    });
-    let is_correct = |((status, row), label): &(&(u16, Value), &u8)| {
-        assert_eq!(*status, 200, "{row}");
-        row["label"] == label.to_string()
-    };
-    let correct = rows.iter().zip(&labels).filter(is_correct).count();
-    assert!(correct > 35, "{correct} of {}", labels.len());
-    let best = post("top=3", &format!("Authorization: Bearer {token}\r\n"), &image(0)).1;
-    assert_eq!(best["top"].as_array().map(Vec::len), Some(3), "{best}");
+    let job = r#"{"model": "lenet", "dataset": "a.png"}"#;
 
     for (query, headers, body, status) in [
-        ("", "", &image(0)[..], 401),
-        ("token=x", "", &image(0), 401),
-        (&with_token, "Origin: http://attacker.example\r\n", &image(0), 403),
-        (&with_token, "", b"no image", 400),
-        (&with_token, "", b"", 400),
-        (&format!("{with_token}&top=0"), "", &image(0), 400),
-        (&format!("{with_token}&model=none"), "", &image(0), 404),
-        (&format!("{with_token}&model=../x"), "", &image(0), 400),
+        ("", "", job, 401),
+        ("token=x", "", job, 401),
+        ("", &format!("Authorization: Bearer {token}\r\n"), job, 200),
+        (&with_token, "Origin: http://attacker.example\r\n", job, 403),
+        (&with_token, "", "no JSON", 400),
+        (&with_token, "", "", 400),
     ] {
         assert_eq!(post(query, headers, body).0, status, "{query} {headers}");
     }
     let large = Post {
         addr,
-        target: format!("/api/classify?{with_token}"),
+        target: format!("/api/jobs?{with_token}"),
         headers: "Content-Length: 10000000000\r\n".into(),
         body: &[],
     };
@@ -109,21 +85,10 @@ fn classifying_over_http_requires_a_token() {
     // Stalled uploads do not block other clients.
     let slow = Post { headers: "Content-Length: 1000000\r\n".into(), ..large };
     let slow: Vec<TcpStream> = (0..400).map(|_| slow.begin()).collect();
-    let (status, response) = post(&with_token, "", &image(1));
+    let (status, response) = post(&with_token, "", job);
     assert_eq!(status, 200, "{response}");
     drop(slow);
 
-    // HEIC is decoded in a subprocess, so a truncated file cannot harm the node.
-    let heic = include_bytes!("../../data/fixtures/half-red.heic");
-    let (status, truncated) = post(&with_token, "", &heic[..heic.len() / 2]);
-    if truncated["code"] == "heif_unavailable" {
-        assert_eq!(status, 500);
-        test_support::skipped("libheif is not installed");
-    } else {
-        assert_eq!(status, 400, "{truncated}");
-        let (status, row) = post(&with_token, "", heic);
-        assert_eq!(status, 200, "{row}");
-    }
     assert_eq!(send(addr, format!("/api/nothing?{with_token}"), "", b"").0, 404);
 }
 

@@ -8,7 +8,8 @@ cd "$(dirname "$0")/../.."
 if [ -z "${DLC_PYTHON:-}" ]; then
     DLC_PYTHON=python3
     if ! python3 -c 'import onnxscript, timm, transformers' 2>/dev/null; then
-        "$DLC_BIN/dlc" classify --model timm/resnet18.a1_in1k data/photographs >/dev/null
+        "$DLC_BIN/dlc" --node private infer timm/resnet18.a1_in1k ./data/photographs --out - \
+            >/dev/null
         for DLC_PYTHON in "$(cache_dir)"/export/environments/*/environment/bin/python; do :; done
     fi
 fi

@@ -1,4 +1,4 @@
-"""`srun -N3 dlc classify` on a real Slurm cluster, as the user `nobody` with a shared home."""
+"""`srun -N3 dlc infer` on a real Slurm cluster, as the user `nobody` with a shared home."""
 
 import json
 import os
@@ -13,8 +13,10 @@ import pytest
 from helpers import ARCHIVE, ROOT, TIMEOUT, WORK, run, start, wait_until
 
 HOME = WORK / "home"
-# With SigLIP they take long enough for the other tasks to join, and for a fault.
-IMAGES = 100
+# With ResNet-50 they take long enough for the other tasks to join, and for a fault.
+IMAGES = 200
+# These outlast the first part of a table, which is written after 35 s.
+MANY_IMAGES = 1600
 AS_USER = [
     *["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env", "-i", "-C", HOME],
     *[f"HOME={HOME}", f"PATH={ARCHIVE}/bin:/usr/bin:/bin", f"SLURM_CONF={WORK}/slurm.conf"],
@@ -26,10 +28,10 @@ AS_USER = [
 def slurm():
     assert start("slurm", ROOT / "tests/platform/slurm.sh").wait() == 0
     photographs = sorted((ROOT / "data/flowers").glob("*/*.jpg"))
-    assert len(photographs) >= 2 * IMAGES, "run `make data-flowers`"
-    for name, first in ("a", 0), ("b", IMAGES):
+    assert len(photographs) >= MANY_IMAGES, "run `make data-flowers`"
+    for name, first, count in ("a", 0, IMAGES), ("b", IMAGES, IMAGES), ("many", 0, MANY_IMAGES):
         (HOME / name).mkdir(parents=True)
-        for path in photographs[first : first + IMAGES]:
+        for path in photographs[first : first + count]:
             shutil.copy(path, HOME / name)
     run("chown", "-R", "nobody", HOME)
     wait_until("three machines are idle", lambda: run(*AS_USER, "sinfo", "-ho%A") == "0/3\n")
@@ -71,8 +73,8 @@ class Node:
         return self.ask("stats")["images_classified"]
 
 
-def classify(directory):
-    return f"srun -N3 dlc classify --out {directory}.parquet {HOME / directory}"
+def infer(directory, out):
+    return f"srun -N3 dlc --json infer resnet50 {HOME / directory} --out {out}"
 
 
 def wait_for_work(count):
@@ -86,9 +88,9 @@ def wait_for_work(count):
     return Node.all()
 
 
-def check_result(directory, log):
-    table = pyarrow.parquet.read_table(HOME / f"{directory}.parquet").to_pydict()
-    assert sorted(table["file"]) == sorted(map(str, (HOME / directory).iterdir()))
+def check_result(directory, out, log):
+    table = pyarrow.parquet.read_table(HOME / out).to_pydict()
+    assert sorted(table["file"]) == sorted(os.listdir(HOME / directory))
     assert None not in table["label"]
     # A key or a token would be a long word, or a list of numbers.
     assert not re.search(r"[A-Za-z0-9+=]{32}|(\d+, ?){8}", log), log
@@ -99,11 +101,11 @@ def finish(job, name, directory):
     log = (WORK / f"{name}.log").read_text()
     print(log)
     assert status == 0
-    check_result(directory, log)
+    check_result(directory, f"{directory}.parquet", log)
 
 
 def test_two_jobs_at_once_form_two_clusters():
-    jobs = {name: start(name, *AS_USER, *classify(name).split()) for name in "ab"}
+    jobs = {name: start(name, *AS_USER, *infer(name, f"{name}.parquet").split()) for name in "ab"}
     wait_for_work(6)
     for meeting in (HOME / ".cache/dlc/slurm").iterdir():
         assert meeting.stat().st_mode & 0o777 == 0o700
@@ -113,7 +115,7 @@ def test_two_jobs_at_once_form_two_clusters():
 
 @pytest.mark.parametrize("victim", ["n1-0", "n3-2"])
 def test_a_killed_node(victim):
-    job = start(victim, *AS_USER, *classify("a").split())
+    job = start(victim, *AS_USER, *infer("a", "a.parquet").split())
     [node] = [node for node in wait_for_work(3) if node.name == victim]
     wait_until("the cluster has worked for a while", lambda: node.classified() >= 6)
     os.kill(node.pid, signal.SIGKILL)
@@ -121,22 +123,23 @@ def test_a_killed_node(victim):
     finish(job, victim, "a")
 
 
-def test_a_requeued_job_continues_from_the_cache():
-    script = ["sbatch", "--parsable", "-N3", "--open-mode=append", "--wrap", classify("a")]
-    job = run(*AS_USER, *script).strip()
-    nodes = wait_for_work(3)
-    wait_until("half is done", lambda: sum(node.classified() for node in nodes) > IMAGES / 2)
+def test_a_requeued_job_continues_its_parts():
+    def parts():
+        return list(HOME.glob("parts/part-*.parquet"))
+
+    script = ["sbatch", "--parsable", "-N3", "--open-mode=append"]
+    job = run(*AS_USER, *script, "--wrap", infer("many", "parts/")).strip()
+    wait_for_work(3)
+    wait_until("a part is written", parts)
     run(*AS_USER, "scontrol", "requeue", job)
     wait_until("the first run has ended", lambda: not Node.all())
-    assert not (HOME / "a.parquet").exists()
-    counts = {}
+    written = sum(pyarrow.parquet.read_metadata(part).num_rows for part in parts())
+    missing = len(os.listdir(HOME / "many")) - written
+    assert written > 0 and missing > 0
 
-    def count_until_completed():
-        counts.update({node.name: node.classified() for node in Node.all()})
-        return "JobState=COMPLETED" in run(*AS_USER, "scontrol", "show", "job", job)
-
-    wait_until("the second run has ended", count_until_completed)
+    show = [*AS_USER, "scontrol", "show", "job", job]
+    wait_until("the second run has ended", lambda: "JobState=COMPLETED" in run(*show))
     log = (HOME / f"slurm-{job}.out").read_text()
-    print(log, counts)
-    assert 0 < sum(counts.values()) < 0.75 * IMAGES
-    check_result("a", log)
+    print(log)
+    assert f'"computed":{missing},' in log
+    check_result("many", "parts", log)

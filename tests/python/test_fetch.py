@@ -76,11 +76,3 @@ def test_a_node_fetches_weights_on_first_use_and_refuses_others(hub, empty_cache
     assert dlc.infer("resnet50", "photos")["error"].null_count == 12
     assert "downloading timm/resnet50.a1_in1k/model.safetensors (102 MB)" in capsys.readouterr().err
     assert list(Path("cache/dlc").glob("resnet50-*/imagenet.safetensors"))
-
-
-def test_labels_with_commas_reach_the_text_encoder():
-    require_file("models/siglip.onnx", "make models")
-    directory = require_file("data/photographs", "make data")
-    labels = ["a cat, close up", "a cup of coffee"]
-    photographs = [directory / name for name in ["chelsea.png", "coffee.png"]]
-    assert dlc.infer("siglip", photographs, labels=labels)["label"].to_pylist() == labels

@@ -1,4 +1,4 @@
-"""Exports models with real frameworks, and compares `dlc classify` with each one's own pipeline.
+"""Exports models with real frameworks, and compares `dlc infer` with each one's own pipeline.
 
 Usage: exporters.py DLC FLOWERS_DIR OUTPUT_DIR EXPORTER...
 
@@ -214,13 +214,15 @@ EXPORTERS = {
 
 
 def labels_above_half(row):
-    """Returns the multi-label prediction in a CSV row of `classify --top 5`."""
+    """Returns the multi-label prediction in a CSV row of `infer --top 5`."""
     pairs = zip([row[1], *row[4::2]], [row[2], *row[5::2]])
     return "|".join(sorted(label for label, probability in pairs if float(probability) > 0.5))
 
 
 def agrees(name, expected):
-    command = [DLC, "classify", "--top", "5", "--model", model_path(name), *FILES]
+    images = OUT / "images.txt"
+    images.write_text("".join(f"{file}\n" for file in FILES))
+    command = [DLC, "--node=private", "infer", model_path(name), images, "--top=5", "--out=-"]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True).stdout
     rows = list(csv.reader(io.StringIO(output)))[1:]
     actual = [labels_above_half(row) if name == "several-labels" else row[1] for row in rows]

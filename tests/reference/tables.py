@@ -90,15 +90,16 @@ def read_table(path):
 def check_table(path, model, expected):
     rows = {Path(row["file"]).name: row for row in read_table(path)}
     error = rows.pop(CORRUPT.name)
-    assert error["error"] and error["top"] == []
-    assert error["label"] is error["confidence"] is error["embedding"] is None
+    assert error["error"] and error["embedding"] is None
+    if model == "classifier":
+        assert error["top"] == [] and error["label"] is error["confidence"] is None
     assert sorted(rows) == [photo.name for photo in PHOTOS]
     for row in rows.values():
-        best = {"label": row["label"], "confidence": row["confidence"]}
         if model == "classifier":
+            best = {"label": row["label"], "confidence": row["confidence"]}
             assert len(row["top"]) == 3 and row["top"][0] == best
         else:
-            assert row["label"] is row["confidence"] is row["error"] is None and row["top"] == []
+            assert sorted(row) == ["embedding", "error", "file"] and row["error"] is None
     assert polars.read_parquet_schema(path)["embedding"] == polars.List(polars.Float32)
     metadata = pyarrow.parquet.read_metadata(path).metadata
     digests = {it["name"]: it["digest"] for it in json.loads(dlc("--json", "models"))["models"]}
@@ -116,19 +117,11 @@ def main():
     CORRUPT.write_text("not an image")
     for photo in [*PHOTOS, CORRUPT]:
         dlc("put", photo, photo)
-    options = ["--top", 3, "--embeddings", "--normalize"]
-    for model in ["classifier", "backbone"]:
+    for model, options in ("classifier", ["--top", 3]), ("backbone", []):
         file = f"{model}.onnx"
-        dlc("classify", "--model", file, *options, "--out", "classify.parquet", "photos")
-        job = json.loads(dlc("--json", "infer", file, "photos/.jpg", *options))["job"]
-        dlc("wait", job)
-        dlc("results", job, "infer.parquet")
-        expected = reference_embeddings(file)
-        for path in ["classify.parquet", "infer.parquet"]:
-            check_table(path, model, expected)
-    # No other image is similar.
-    dlc("find", "--like", PHOTOS[0], "--out", "empty.parquet", PHOTOS[0])
-    assert read_table("empty.parquet") == []
+        table = f"{model}.parquet"
+        dlc("infer", file, "photos/.jpg", *options, "--embeddings", "--normalize", "--out", table)
+        check_table(table, model, reference_embeddings(file))
 
 
 if __name__ == "__main__":

@@ -76,6 +76,15 @@ impl Cluster {
         cluster
     }
 
+    /// Starts a cluster of one node, `n1`, which reads the subdirectory `share` of `dir` in place.
+    pub fn sharing(dir: &Path, share: &str) -> Cluster {
+        let mut cluster = Cluster::new(dir);
+        let share = dir.join(share).display().to_string();
+        cluster.start_with("n1", &["--join", "--share", &share]).expect("the node starts");
+        cluster.wait_for_members(1);
+        cluster
+    }
+
     /// Starts the nodes `n1` to `n<count>` and waits until the cluster has all its voters.
     pub fn start_nodes(&mut self, count: usize) {
         for number in 1..=count {

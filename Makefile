@@ -16,7 +16,7 @@ TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 FETCH := . bin/scripts/common.sh && fetch >/dev/null
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
-BENCHMARKS := bench-peers bench-exports bench-scale bench-membership bench-sdfs bench-network bench-takeover bench-models bench-jobs
+BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
@@ -156,8 +156,8 @@ train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist
 train-resnet50: build data-flowers resnet50-weights ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
 	@models/train-resnet50.sh $(BIN)
 
-# `ip`, `tc`, `nft` and `mkfs` are there.
-bench-network bench-scale bench-takeover bench-membership: export PATH := $(PATH):/usr/sbin:/sbin
+# `ip`, `tc` and `nft` are there.
+bench-scale bench-membership: export PATH := $(PATH):/usr/sbin:/sbin
 
 bench: ## runs all benchmarks, also after one has failed, and then bench-report (takes hours; needs root)
 	@$(MAKE) --keep-going $(BENCHMARKS); status=$$?; $(MAKE) bench-report && exit $$status
@@ -165,34 +165,20 @@ bench: ## runs all benchmarks, also after one has failed, and then bench-report 
 bench-report: ## writes tests/bench/README.md, the charts and the README's figures from tests/bench/figures.json
 	@$(or $(PYTHON),python3) -B tests/bench/report/generate.py
 
-bench-models: build models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); PARTS= (lenet resnet50 resnet18), MODEL=FILE.onnx, BATCHES=, THREADS=
-	-@tests/bench/resnet18.sh
-	@$(CARGO) build --quiet $(FLAGS) --example bench-models
-	@PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models
-
-bench-jobs: build models data ## accuracy, fairness, and jobs compared with the same work without a cluster; PARTS= (accuracy lenet resnet50 feed limits fairness siege photographs zero-shot held-out cold-cache warm-cache large-cache large many unreadable shards rerun many-rows lost-cluster), NODES=, BATCHES=, ROUNDS=
-	-@tests/bench/resnet18.sh
-	-@$(MAKE) --silent data/scenes data/held-out
-	@PATH="$$PATH:$$(tests/bench/minio.sh)" PEERS_PYTHON="$$(tests/bench/runtimes.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
+bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed fairness shards rerun many-rows), NODES=, ROUNDS=
+	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" tests/bench/peers/run.sh $(PARTS)
 
-bench-exports: build data-flowers ## hub models with a cached export, compared with a script of transformers; PARTS= (vit detr), ROUNDS=
-	@tests/models/python.sh tests/bench/peers/exports.py $(PARTS)
-
-bench-sdfs: build data ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair jobs-during-repair restart), ROUNDS=, and for restart FILES=, COLD=1
+bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs
 
-bench-network: build models data ## SDFS between hosts with links of 1 Gbit; PARTS= (put first-put many classify killed frozen partition slow-link), ROUNDS= (needs root and tc)
-	-@tests/bench/resnet18.sh
-	@$(CARGO) run --quiet $(FLAGS) --example bench-network
+bench-scale: build ## speedup and traffic on up to 20 simulated machines; PARTS= (in-place busy traffic), SLOWDOWN= (needs root, tc and cc)
+	@$(CARGO) run --quiet $(FLAGS) --example bench-scale
 
-bench-scale: build ## speedup and traffic on up to 30 simulated machines; PARTS= (camera in-place bucket busy locality takeover traffic), SLOWDOWN= (needs root, tc and cc)
-	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-scale
-
-bench-takeover: build models data ## time to recover after one of seven nodes fails while jobs run; PARTS= (none killed stopped worker-killed worker-stopped cut), ROUNDS=
+bench-takeover: build models data ## time to recover after one of seven nodes fails while jobs run; PARTS= (none killed stopped worker-killed), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-takeover
 
-bench-membership: build ## failure detection time, false removals and idle traffic; PARTS= (killed stopped cut loss traffic), ROUNDS=
+bench-membership: build ## failure detection time, false removals and idle traffic; PARTS= (stopped cut loss traffic), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-membership

@@ -1,9 +1,9 @@
 //! `make bench-membership`: failure detection time (guarantee P1) on real processes, measured until
 //! all other members know of the failure.
 //!
-//! One node, or three neighbours on the ring, are `killed` or `stopped`, or their links are `cut`
+//! One node, or three neighbours on the ring, are `stopped`, or their links are `cut`
 //! between network namespaces. `ROUNDS` (default 12) is the number of failures of each kind.
-//! `PARTS` selects from these three, `loss` (guarantee P2) and `traffic`.
+//! `PARTS` selects from these two, `loss` (guarantee P2) and `traffic`.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -34,7 +34,6 @@ fn main() -> ExitCode {
         ]);
     }
     run_parts(&[
-        ("killed", |dir| measure(&mut start_cluster(dir, NODES), "killed", Failure::Killed)),
         ("stopped", |dir| measure(&mut start_cluster(dir, NODES), "stopped", Failure::Stopped)),
         ("cut", |_| run_in_hub("A cut link", "cut", NODES)),
         ("loss", |_| run_in_hub("Packet loss", "loss", FEW_NODES)),

@@ -2,8 +2,7 @@
 //! worker fails.
 //!
 //! `ROUNDS` (default 12) is the number of failures of each kind. `PARTS` selects from `none`,
-//! `killed`, `stopped`, `worker-killed`, `worker-stopped` and `cut`. Links are cut between network
-//! namespaces.
+//! `killed`, `stopped` and `worker-killed`.
 
 mod recovery;
 
@@ -13,9 +12,8 @@ use std::time::Duration;
 
 use test_support::digits::{Split, write_digits};
 use test_support::measurements::env_number;
-use test_support::namespaces::{is_in_hub, run_in_hub};
 use test_support::parts::run_parts;
-use test_support::{Cluster, Failure, namespaces};
+use test_support::{Cluster, Failure};
 
 use crate::recovery::Recovery;
 
@@ -38,16 +36,11 @@ enum Victim {
 
 fn main() -> ExitCode {
     use Victim::{Coordinator, Nobody, Worker};
-    if is_in_hub() {
-        return run_parts(&[("cut", |dir| run(dir, "cut", Coordinator, Failure::LinkDown))]);
-    }
     run_parts(&[
         ("none", |dir| run(dir, "none", Nobody, Failure::Killed)),
         ("killed", |dir| run(dir, "killed", Coordinator, Failure::Killed)),
         ("stopped", |dir| run(dir, "stopped", Coordinator, Failure::Stopped)),
         ("worker-killed", |dir| run(dir, "worker-killed", Worker, Failure::Killed)),
-        ("worker-stopped", |dir| run(dir, "worker-stopped", Worker, Failure::Stopped)),
-        ("cut", |_| run_in_hub("A cut link", "cut", NODES)),
     ])
 }
 
@@ -55,10 +48,7 @@ fn run(dir: &Path, name: &str, victim: Victim, failure: Failure) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
         return;
     }
-    let mut cluster = match failure {
-        Failure::LinkDown => namespaces::cluster(dir, NODES),
-        _ => Cluster::with_nodes(dir, NODES),
-    };
+    let mut cluster = Cluster::with_nodes(dir, NODES);
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", &INPUTS.to_string()]);
     let mut jobs = 0;

@@ -33,7 +33,7 @@ impl Attackers {
     }
 
     /// Like [`Attackers::attack`], without the datagrams.
-    pub fn besiege(targets: &[SocketAddr], connections: usize) -> Attackers {
+    fn besiege(targets: &[SocketAddr], connections: usize) -> Attackers {
         raise_descriptor_limit();
         let is_stopped = Arc::new(AtomicBool::new(false));
         let targets = targets.to_vec();

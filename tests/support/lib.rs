@@ -52,9 +52,7 @@ pub use self::cluster::{
 };
 pub use self::disk::{Disk, FreezeGuard};
 pub use self::numbered_files::repeat_files;
-pub use self::photographs::{
-    flowers_dir, sample_images, test_split, upscale_to_camera_size, write_examples,
-};
+pub use self::photographs::{flowers_dir, sample_images, test_split, write_examples};
 pub use self::process::{Process, TIMEOUT, executable, in_new_session, root, wait_until};
 pub use self::terminal::Terminal;
 

@@ -56,11 +56,6 @@ pub fn record_spread(id: &str, values: &[f64], unit: &str) {
     record(&format!("{id}.max"), max(values), unit);
 }
 
-/// Keeps the figures that this process records from now on out of the report.
-pub fn mark_as_trial() {
-    IS_TRIAL.store(true, Ordering::Relaxed);
-}
-
 /// Returns the checked-out commit, with `-dirty` if Rust sources differ from it.
 fn commit() -> String {
     let git = |arguments: &[&str]| {
@@ -89,30 +84,13 @@ fn machine() -> String {
 /// Parses the environment variable `name`, which makes the run a trial, or returns `default` if it
 /// is unset or empty.
 pub fn env_number<T: FromStr>(name: &str, default: T) -> T {
-    env_parameter(name).map_or(default, |text| parse(name, &text))
-}
-
-/// Like [`env_number`], for a comma-separated list.
-pub fn env_numbers(name: &str, default: &[usize]) -> Vec<usize> {
-    let text = env_parameter(name);
-    text.map_or(default.to_vec(), |text| text.split(',').map(|word| parse(name, word)).collect())
-}
-
-fn env_parameter(name: &str) -> Option<String> {
-    env_text(name).inspect(|_| mark_as_trial())
+    let Some(text) = env_text(name) else { return default };
+    IS_TRIAL.store(true, Ordering::Relaxed);
+    text.parse().unwrap_or_else(|_| panic!("{name}: {text:?} is not a number"))
 }
 
 fn env_text(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
-}
-
-fn parse<T: FromStr>(name: &str, text: &str) -> T {
-    text.parse().unwrap_or_else(|_| panic!("{name}: {text:?} is not a number"))
-}
-
-/// Returns the word that reports whether a target that is not in the report was met.
-pub fn verdict(is_met: bool) -> &'static str {
-    if is_met { "met" } else { "MISSED" }
 }
 
 /// Returns the median of a non-empty list: the upper middle value if its length is even.
@@ -122,7 +100,7 @@ pub fn median(mut values: Vec<f64>) -> f64 {
 }
 
 /// Returns the largest of `values`, or minus infinity if there is none.
-pub fn max(values: &[f64]) -> f64 {
+fn max(values: &[f64]) -> f64 {
     values.iter().copied().fold(f64::NEG_INFINITY, f64::max)
 }
 

@@ -10,8 +10,6 @@ use serde_json::{Map, json};
 
 use crate::root;
 
-/// The dimension of SigLIP's embeddings.
-pub const EMBEDDING_DIM: usize = 768;
 const RESNET_WEIGHTS: &str = "imagenet.safetensors";
 
 /// Manifest of the `imagenet` model with random weights, without its labels.
@@ -50,16 +48,6 @@ pub fn directory() -> PathBuf {
         directory
     });
     DIRECTORY.clone()
-}
-
-/// Returns the ONNX classifier exported by `tests/bench/resnet18.sh`, or prints a skip notice.
-pub fn resnet18_onnx() -> Option<PathBuf> {
-    let file = root().join("target/resnet18/resnet18.onnx");
-    if !file.exists() {
-        println!("SKIPPED: ResNet-18 could not be fetched from the Hugging Face hub");
-        return None;
-    }
-    Some(file)
 }
 
 /// Fills `directory` with random ResNet-50 weights and symlinks to the other models.

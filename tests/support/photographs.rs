@@ -2,9 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dlc_resize::{FilterType, Image, Rect, ResizeAlg, Size};
 use image::ImageFormat;
-use jpeg_encoder::{ColorType, Encoder};
 
 use crate::root;
 use crate::synthetic_flowers::draw_flower;
@@ -74,31 +72,4 @@ pub fn sample_images(count: usize) -> Vec<PathBuf> {
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "jpg"));
     let step = paths.len().div_ceil(count).max(1);
     paths.into_iter().step_by(step).collect()
-}
-
-/// Upscales the image at `path` to a 12-megapixel JPEG that resembles a camera's output, by adding
-/// sensor noise with a standard deviation of 4/255.
-pub fn upscale_to_camera_size(path: &Path) -> Vec<u8> {
-    let small = image::open(path).expect("failed to open the image").into_rgb8();
-    let region =
-        Rect { left: 0.0, top: 0.0, width: small.width().into(), height: small.height().into() };
-    let scale = (12e6 / (region.width * region.height)).sqrt();
-    let size =
-        Size { width: (region.width * scale) as u32, height: (region.height * scale) as u32 };
-    let small_size = Size { width: small.width(), height: small.height() };
-    let image = Image { pixels: &small, channels: 3, size: small_size };
-    let filter = ResizeAlg::Convolution(FilterType::CatmullRom);
-    let scaled = dlc_resize::resize(&image, region, filter, size);
-    let mut large = scaled.expect("the sizes are valid");
-    let mut state = 1u32;
-    for byte in &mut large {
-        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        let noise = (state >> 24) % 15;
-        *byte = byte.saturating_add(noise as u8).saturating_sub(7);
-    }
-    let mut bytes = Vec::new();
-    Encoder::new(&mut bytes, 92)
-        .encode(&large, size.width as u16, size.height as u16, ColorType::Rgb)
-        .expect("encoded");
-    bytes
 }

@@ -1,4 +1,4 @@
-//! A LeNet job joins a running ResNet-50 job, on 4 and on 10 nodes (guarantee P9).
+//! A LeNet job joins a running ResNet-50 job, on 10 nodes (guarantee P9).
 //!
 //! Rates are compared over a sliding window in which each node finishes ten batches of the first
 //! job. A shorter one would mostly measure which tasks happen to be in flight.
@@ -9,10 +9,8 @@ use std::time::{Duration, Instant};
 use dlc_client::Client;
 use dlc_protocol::client::{JobStats, ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::{env_numbers, record};
+use test_support::measurements::{env_number, record};
 use test_support::{Cluster, wait_until};
-
-use crate::throughput::write_flowers;
 
 const INPUTS: usize = 3_000;
 const BATCH: u64 = 2;
@@ -35,18 +33,30 @@ pub fn measure(dir: &Path) {
     if write_flowers(&files, INPUTS).and(write_digits(&files, Split::Test, INPUTS)).is_none() {
         return;
     }
-    for nodes in env_numbers("NODES", &[4, 10]) {
-        let cluster = Cluster::with_nodes(&dir.join(nodes.to_string()), nodes);
-        for (model, pattern) in
-            [("imagenet", "../files/flower.jpg"), ("lenet", "../files/digit.png")]
-        {
-            cluster.ok("n1", &["train", model]);
-            cluster.ok("n1", &["upload_data", pattern, &INPUTS.to_string()]);
-        }
-        let window = 10 * nodes as u64 * BATCH;
-        let samples = run_both(&cluster, WINDOWS * window);
-        record_samples(&format!("jobs.fairness.{nodes}"), &samples, window);
+    let nodes = env_number("NODES", 10);
+    let cluster = Cluster::with_nodes(&dir.join("cluster"), nodes);
+    for (model, pattern) in [("imagenet", "../files/flower.jpg"), ("lenet", "../files/digit.png")] {
+        cluster.ok("n1", &["train", model]);
+        cluster.ok("n1", &["upload_data", pattern, &INPUTS.to_string()]);
     }
+    let window = 10 * nodes as u64 * BATCH;
+    let samples = run_both(&cluster, WINDOWS * window);
+    record_samples(&format!("jobs.fairness.{nodes}"), &samples, window);
+}
+
+/// Writes `count` images as `flower0.jpg`, `flower1.jpg` and so on. Returns `None` if the dataset
+/// is missing.
+fn write_flowers(dir: &Path, count: usize) -> Option<()> {
+    let Some(dataset_dir) = test_support::flowers_dir() else {
+        test_support::skipped("data/flowers is missing; `make data-flowers` fetches it");
+        return None;
+    };
+    std::fs::create_dir_all(dir).expect("create the directory");
+    let flowers = test_support::test_split(&dataset_dir);
+    for (number, (_, file)) in (0..count).zip(flowers.iter().cycle()) {
+        std::fs::write(dir.join(format!("flower{number}.jpg")), file).expect("write the file");
+    }
+    Some(())
 }
 
 /// Starts both jobs, and samples them until the first has finished `queries` beside the second.

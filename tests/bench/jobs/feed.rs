@@ -1,12 +1,11 @@
-//! How well a node feeds a fast model, and whether a job names the stage that limits it.
+//! How well a node feeds a fast model.
 //!
 //! The model takes 224 x 224 pixels and costs nothing. `ROUNDS` defaults to 3.
 
 use std::fs;
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use dlc_image::prepare;
 use dlc_model::manifest::{Filter, InputSpec, Resize};
@@ -14,10 +13,9 @@ use rayon::prelude::*;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use test_support::measurements::{env_number, median, record};
-use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
 use test_support::onnx::{file, graph, integers, node, value};
 use test_support::simulated_gpu::SimulatedGpus;
-use test_support::{Cluster, Process, TIMEOUT, sample_images, upscale_to_camera_size, wait_until};
+use test_support::{Cluster, Process, TIMEOUT, sample_images, wait_until};
 
 const IMAGES: usize = 16_000;
 const SHORT_IMAGES: usize = 1_600;
@@ -58,12 +56,11 @@ impl Rig {
         rig
     }
 
-    /// Runs a job over a subdirectory or a bucket, and returns its statistics.
+    /// Runs a job over a subdirectory, and returns its statistics.
     fn run(&self, dataset: &str) -> Value {
         let model = self.dir.join("model/free.onnx").display().to_string();
         let path = self.dir.join(dataset).display().to_string();
-        let dataset = if dataset.contains("://") { dataset } else { &path };
-        let job = self.cluster.json("n1", &["infer", &model, dataset])["job"].to_string();
+        let job = self.cluster.json("n1", &["infer", &model, &path])["job"].to_string();
         let summary = self.cluster.ok("n1", &["wait", &job]);
         let mut stats = self.cluster.json("n1", &["job_stats"]);
         let stats = stats["jobs"].as_array_mut().and_then(Vec::pop).expect("a job");
@@ -157,28 +154,4 @@ pub fn measure(dir: &Path) {
     let slow = gpus(1, gpu_rate / SLOW_NODE_FACTOR);
     let together = Rig::start(dir, &[&gpus(1, gpu_rate), &slow]).seconds("all");
     record("jobs.feed.slow-node", together / alone, "");
-}
-
-pub fn measure_limits(dir: &Path) {
-    let Some(flowers) = prepare_directory(dir) else { return };
-    let Some(store) = Minio::start(&dir.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
-    (0..1_000).for_each(|number| store.put(&format!("{number}.jpg"), &flowers[number % 100]));
-    write_images(&dir.join("large"), &[upscale_to_camera_size(&sample_images(5)[0])], 100);
-    write_images(&dir.join("small"), &flowers, 500);
-    let endpoint = minio::add_latency(store.addr, Duration::from_millis(300));
-    let bucket = format!("s3://{BUCKET}");
-    let fast = |command: &mut Command, dir: &Path| {
-        gpus(1, 2_000.0)(command, dir);
-        minio::configure(command.args(["--share", &bucket]), endpoint, SECRET_KEY);
-    };
-    let fast = Rig::start(dir, &[&fast]);
-    let slow = Rig::start(dir, &[&gpus(1, 100.0)]);
-    let cases = [
-        (&fast, &bucket[..], "reading"),
-        (&fast, "large", "decoding"),
-        (&slow, "small", "inference"),
-    ];
-    let right =
-        cases.into_iter().filter(|(rig, dataset, stage)| rig.run(dataset)["limited_by"] == *stage);
-    record("jobs.limits.right", right.count() as f64, "");
 }

@@ -1,24 +1,20 @@
-//! Jobs that write parts, and the same command again: over a million inputs with a few new ones, over
-//! many rows of shards, and on a new cluster after the first one is lost.
+//! Jobs that write parts, and the same command again: over a million inputs with a few new ones,
+//! and over many rows of shards.
 //!
-//! `INPUTS` sets the number of inputs of the first, in multiples of 1,000, and `ROWS` that of the second.
+//! `INPUTS` sets the size of the first job, in multiples of 1,000, and `ROWS` that of the second.
 
 use std::fs;
-use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::Value;
 use test_support::measurements::{env_number, memory_kib, record};
-use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
-use test_support::{Cluster, Process, TIMEOUT, dlc_command, sample_images, wait_until};
+use test_support::{Cluster, Process, dlc_command};
 
-use crate::large::{IMAGES, link_images, write_images, write_models};
+use crate::linked_images::{IMAGES, link_images, write_images, write_model};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
-const SHARDS: usize = 24;
-const SHARD_IMAGES: usize = 150;
 
 /// Runs `infer` to its end. Returns its `--json` object and its time in seconds.
 fn infer(cluster: &Cluster, arguments: &[&str]) -> (Value, f64) {
@@ -34,7 +30,7 @@ pub fn measure_rerun(dir: &Path) {
     let share = dir.join("rerun-share");
     write_images(&share.join("images"));
     let mut cluster = Cluster::without_models(&dir.join("rerun"));
-    write_models(&cluster.dir);
+    write_model(&cluster.dir);
     let path = share.to_string_lossy();
     for name in NODES {
         let arguments = ["--join", "--share", &path, "--writable", &path];
@@ -107,60 +103,10 @@ pub fn measure_many_rows(dir: &Path) {
     record("jobs.many_rows.memory", (peak * 1_024 / 1_000_000) as f64, "MB");
 }
 
-pub fn measure_lost_cluster(dir: &Path) {
-    let Some(store) = Minio::start(&dir.join("lost-minio"), Ipv4Addr::LOCALHOST.into()) else {
-        return;
-    };
-    let shard = tar_of(sample_images(100).iter().cycle().take(SHARD_IMAGES));
-    (0..SHARDS).for_each(|number| store.put(&format!("shards/{number}.tar"), &shard));
-    let dataset = format!("s3://{BUCKET}/shards/*.tar");
-    let command = ["resnet50", &dataset, "--out", &format!("s3://{BUCKET}/table/")];
-    let total = (SHARDS * SHARD_IMAGES) as u64;
-
-    let mut cluster = start_cluster(&dir.join("lost"), &store);
-    cluster.ok("n1", &[&["infer", "--detach"], &command[..]].concat());
-    let mut stats = Value::Null;
-    wait_until("half of the inputs are computed", 20 * TIMEOUT, || {
-        std::thread::sleep(Duration::from_millis(500));
-        stats = cluster.json("n1", &["job_stats"])["jobs"][0].take();
-        stats["count"].as_u64().is_some_and(|count| count >= total / 2)
-    });
-    cluster.kill_all(&NODES);
-    drop(cluster);
-    fs::remove_dir_all(dir.join("lost")).expect("remove the disks");
-
-    let (second, _) = infer(&start_cluster(&dir.join("successor"), &store), &command);
-    assert_eq!([&second["rows"], &second["errors"], &second["removed"]], [total, 0, 0]);
-    let number = |value: &Value| value.as_f64().expect("a number");
-    let repeated = number(&stats["count"]) - number(&second["unchanged"]);
-    println!("{} rows were sealed, and {} in parts", stats["count"], second["unchanged"]);
-    // Rows count once they are sealed, which takes up to this long.
-    let unsealed_seconds = 10.0;
-    record(
-        "jobs.lost_cluster.repeated",
-        repeated / number(&stats["rate_total"]) + unsealed_seconds,
-        "s",
-    );
-}
-
 fn tar_of<'a>(images: impl Iterator<Item = &'a PathBuf>) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (number, path) in images.enumerate() {
         builder.append_path_with_name(path, format!("{number}.jpg")).expect("read the image");
     }
     builder.into_inner().expect("it is in memory")
-}
-
-fn start_cluster(dir: &Path, store: &Minio) -> Cluster {
-    let mut cluster = Cluster::new(dir);
-    let bucket = format!("s3://{BUCKET}");
-    for name in NODES {
-        let options = ["--join", "--share", &bucket, "--writable", &bucket];
-        let mut command = cluster.node_command(name, &options);
-        minio::configure(&mut command, store.addr, SECRET_KEY);
-        let node = Process::start(command, &dir.join(format!("{name}.log")));
-        cluster.nodes.insert(name.into(), node.expect("it starts"));
-    }
-    cluster.wait_for_members(NODES.len());
-    cluster
 }

@@ -13,15 +13,14 @@ WIDTH = 840
 MARGIN = 20
 STYLE = """
 svg { --paper: #fff; --ink: #1f2328; --muted: #59636e; --grid: #d1d9e0; --peer: #8c959f;
-  --first: #0969da; --second: #bc4c00; font: 14px sans-serif }
+  --first: #0969da; font: 14px sans-serif }
 @media (prefers-color-scheme: dark) {
   svg { --paper: #0d1117; --ink: #f0f6fc; --muted: #9198a1; --grid: #3d444d; --peer: #6e7681;
-    --first: #4493f8; --second: #f0883e }
+    --first: #4493f8 }
 }
 text { fill: var(--ink) }
 .title { font-size: 17px; font-weight: bold }
 .first { fill: var(--first) }
-.second { fill: var(--second) }
 .heading { font-weight: bold }
 .note { fill: var(--muted); font-size: 13px }
 """
@@ -34,11 +33,6 @@ METRICS = {
 }
 BAR_PITCH = 22
 
-# The part of `make bench-scale`, its colour and its legend.
-SERIES = [
-    ("in-place", "first", "infer: nodes read a share, up to its 10 Gbit/s"),
-    ("camera", "second", "classify: one client decodes and sends all files"),
-]
 PLOT_LEFT = 70
 PLOT_RIGHT = WIDTH - 40
 PLOT_TOP = 90
@@ -111,10 +105,9 @@ def bars(left, top, width, values):
 
 def scale(figures):
     """Draws the steady throughput over the number of nodes."""
-    rates = {part: steady_rates(figures, part) for part, _, _ in SERIES}
-    points = [point for series in rates.values() for point in series]
+    points = steady_rates(figures)
     if points:
-        elements = plot(rates, sorted({nodes for nodes, _ in points}), max(y for _, y in points))
+        elements = plot(points)
     else:
         elements = [text(WIDTH / 2, (PLOT_TOP + PLOT_BOTTOM) / 2, ABSENT, "note", "middle")]
     note = (
@@ -125,14 +118,16 @@ def scale(figures):
     return document(title, note, PLOT_BOTTOM + 54, elements)
 
 
-def steady_rates(figures, part):
-    """Returns the sorted pairs of nodes and images/s, from the ids scale.PART.NODES.steady."""
-    ids = [it for it in figures if it.startswith(f"scale.{part}.") and it.endswith(".steady")]
+def steady_rates(figures):
+    """Returns sorted pairs of nodes and images/s, from the ids scale.in-place.NODES.steady."""
+    ids = [it for it in figures if it.startswith("scale.in-place.") and it.endswith(".steady")]
     return sorted((int(it.split(".")[2]), figures[it]["value"]) for it in ids)
 
 
-def plot(rates, node_counts, highest):
-    """Yields the axes, and a labelled line for each series."""
+def plot(points):
+    """Yields the axes, and a labelled line."""
+    node_counts = [nodes for nodes, _ in points]
+    highest = max(rate for _, rate in points)
     step = 10 ** math.floor(math.log10(highest))
     ceiling = step * (math.floor(highest / step) + 1)
 
@@ -148,16 +143,9 @@ def plot(rates, node_counts, highest):
         yield text(position(nodes, 0)[0], PLOT_BOTTOM + 20, str(nodes), "note", "middle")
     yield text(MARGIN, PLOT_TOP - 14, "images/s in the steady state", "note")
     yield text((PLOT_LEFT + PLOT_RIGHT) / 2, PLOT_BOTTOM + 40, "nodes", "note", "middle")
-    for index, (part, colour, legend) in enumerate(SERIES):
-        yield line([position(*point) for point in rates[part]], colour, 2.5)
-        for nodes, rate in rates[part]:
-            x, y = position(nodes, rate)
-            yield f'<circle cx="{x:.0f}" cy="{y:.0f}" r="4" style="fill: var(--{colour})"/>'
-            # The series start at the same points, so one is labelled above and one below.
-            if index == 0:
-                yield text(x - 4, y - 9, f"{rate:.0f}", colour, "end")
-            else:
-                yield text(x + 6, y + 16, f"{rate:.0f}", colour)
-        y = PLOT_BOTTOM - 38 + 20 * index
-        yield rectangle(WIDTH / 2, y - 7, 18, 4, colour)
-        yield text(WIDTH / 2 + 26, y, legend)
+    yield line([position(*point) for point in points], "first", 2.5)
+    for nodes, rate in points:
+        x, y = position(nodes, rate)
+        yield f'<circle cx="{x:.0f}" cy="{y:.0f}" r="4" style="fill: var(--first)"/>'
+        yield text(x - 4, y - 9, f"{rate:.0f}", "first", "end")
+    yield text(WIDTH / 2, PLOT_BOTTOM - 20, "The nodes read a share, up to its 10 Gbit/s.")

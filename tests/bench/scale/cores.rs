@@ -10,7 +10,7 @@ use test_support::root;
 
 /// The cores of each machine.
 pub const CORES: usize = 8;
-/// Core-seconds that the model needs for one image, as SigLIP does.
+/// Core-seconds that the model needs for one image, about as much as ResNet-50.
 pub const INFERENCE_SECONDS: f64 = 0.170;
 /// Core-seconds to decode one byte of a JPEG file: 55 ms for 4 MB.
 pub const DECODING_SECONDS_PER_BYTE: f64 = 0.055 / 4e6;

@@ -1,13 +1,11 @@
 //! `make bench-scale`: whether more machines are faster. It runs the real `node` and `dlc` on up to
-//! 30 simulated machines.
+//! 20 simulated machines.
 //!
-//! `PARTS` selects from `camera`, `in-place`, `bucket`, `busy`, `locality`, `takeover` and
-//! `traffic`. They are in [`parts`], and the other modules are the rig.
+//! `PARTS` selects from `in-place`, `busy` and `traffic`. They are in [`parts`], and the other
+//! modules are the rig.
 
 mod cores;
 mod parts;
-#[path = "../recovery.rs"]
-mod recovery;
 mod rig;
 mod stand_ins;
 mod timeline;
@@ -26,12 +24,8 @@ fn main() -> ExitCode {
     }
     print_what_is_simulated();
     run_parts(&[
-        ("camera", |_| parts::camera()),
         ("in-place", |_| parts::in_place()),
-        ("bucket", |_| parts::bucket()),
         ("busy", |_| parts::busy()),
-        ("locality", |_| parts::locality()),
-        ("takeover", |_| parts::takeover()),
         ("traffic", |_| parts::traffic()),
     ])
 }

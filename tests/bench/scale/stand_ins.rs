@@ -1,30 +1,26 @@
-//! Models and photographs of realistic sizes that need almost no real CPU time.
+//! A model and photographs of realistic sizes that need almost no real CPU time.
 
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::types::Rng;
 use jpeg_encoder::{ColorType, Encoder};
 use rayon::prelude::*;
-use test_support::models::EMBEDDING_DIM;
 use test_support::onnx::{file, graph, integers, node, value};
 
-/// A model with a linear head, so that `classify` asks the cluster for embeddings.
-pub const EMBEDDER: &str = "siglip";
-/// The same weights without a head: `classify` gets rankings of 768 labels, and `infer` labels.
-pub const RANKER: &str = "ranker";
+/// The name of the model.
+pub const MODEL: &str = "grid";
+const EMBEDDING_DIM: usize = 768;
 
-/// Width and height of the models' input and of the photographs, in pixels.
+/// Width and height of the model's input and of the photographs, in pixels.
 const SIDE: usize = 224;
 /// Width and height of a JPEG block, in pixels.
 const BLOCK: usize = 8;
-const HEAD_LABELS: usize = 10;
 
-/// Writes both models into `dir`. Their 768 outputs are the colors of 16 x 16 pixels.
-pub fn write_models(dir: &Path) {
+/// Writes the model into `dir`. Its 768 outputs are the colors of 16 x 16 pixels.
+pub fn write_model(dir: &Path) {
     let grid = [integers("kernel_shape", &[1, 1]), integers("strides", &[14, 14])];
     let nodes = [
         node("MaxPool", &["images"], &["grid"], &grid),
@@ -34,30 +30,23 @@ pub fn write_models(dir: &Path) {
     let output = value("features", 1, &[-1, EMBEDDING_DIM as i64]);
     let write = |name: String, bytes| std::fs::write(dir.join(name), bytes).expect("write a model");
     std::fs::create_dir(dir).expect("create the directory");
-    write(format!("{EMBEDDER}.onnx"), file(graph(&nodes, &[], &[input], &[output])));
-    write(format!("{RANKER}.toml"), manifest(RANKER, EMBEDDING_DIM).to_bytes());
-    let mut rng = Rng::new(1);
-    let row = |_| (0..EMBEDDING_DIM).map(|_| rng.next_f32()).collect();
-    let rows: Vec<Vec<f32>> = (0..HEAD_LABELS).map(row).collect();
-    let weights = stack_rows(&rows).expect("rows of equal length");
-    let head = Some(LinearHead { weights, biases: vec![0.0; HEAD_LABELS] });
-    let embedder = Manifest { head, ..manifest(EMBEDDER, HEAD_LABELS) };
-    write(format!("{EMBEDDER}.toml"), embedder.to_bytes());
+    write(format!("{MODEL}.onnx"), file(graph(&nodes, &[], &[input], &[output])));
+    write(format!("{MODEL}.toml"), manifest().to_bytes());
 }
 
-fn manifest(name: &str, labels: usize) -> Manifest {
-    let labels: Vec<String> = (0..labels).map(|class| format!("class {class:03}")).collect();
+fn manifest() -> Manifest {
+    let labels: Vec<String> = (0..EMBEDDING_DIM).map(|class| format!("class {class:03}")).collect();
     let text = format!(
-        r#"name = "{name}"
+        r#"name = "{MODEL}"
         architecture = "onnx"
-        weights = "{EMBEDDER}.onnx"
+        weights = "{MODEL}.onnx"
         input = {{ channels = 3, height = {SIDE}, width = {SIDE} }}
         mean = [0.5, 0.5, 0.5]
         std = [0.5, 0.5, 0.5]
         outputs = [{{ name = "features", role = "scores", activation = "softmax" }}]
         labels = {labels:?}"#
     );
-    Manifest::parse(text.as_bytes(), name).expect("a valid manifest")
+    Manifest::parse(text.as_bytes(), MODEL).expect("a valid manifest")
 }
 
 /// A directory of distinct JPEG files `photo0.jpg`, `photo1.jpg` and so on.

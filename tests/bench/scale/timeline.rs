@@ -67,7 +67,7 @@ impl Timeline {
     }
 
     /// Returns the time from the command to the table.
-    pub fn seconds(&self) -> f64 {
+    fn seconds(&self) -> f64 {
         self.last().seconds
     }
 
@@ -76,12 +76,7 @@ impl Timeline {
         self.needed.total() / self.last().work.total()
     }
 
-    /// Returns the mean number of cores that do needed work, from the command to the table.
-    pub fn overall_cores(&self) -> f64 {
-        self.needed.total() / self.seconds()
-    }
-
-    /// Returns the same for the steady state.
+    /// Returns the mean number of cores that do needed work in the steady state.
     pub fn steady_cores(&self) -> f64 {
         let first = |is_reached: &dyn Fn(Work) -> bool| {
             self.samples.iter().find(|sample| is_reached(sample.work)).expect("all work was done")

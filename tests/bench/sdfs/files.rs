@@ -1,4 +1,4 @@
-//! Large files: the time of `put`, `get` and `get-versions`, and the nodes' memory growth.
+//! Large files: the time of `put`, `get` and `get-versions`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use test_support::Cluster;
 use test_support::measurements::{median, record};
 
-use crate::{baseline, memory, memory_growth, rounds, start_cluster, time};
+use crate::{baseline, rounds, start_cluster, time};
 
 const SMALL: usize = 25_000_000;
 const LARGE: usize = 500_000_000;
@@ -18,7 +18,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(4);
 
 pub fn measure(dir: &Path) {
     let cluster = start_cluster(dir);
-    let before = memory(&cluster);
     for (bytes, size) in [(SMALL, "25mb"), (LARGE, "500mb")] {
         let source = dir.join("source");
         write_random(&source, bytes);
@@ -50,7 +49,6 @@ pub fn measure(dir: &Path) {
         record(&format!("sdfs.get.{size}.seconds"), median(gets), "s");
         record(&format!("sdfs.get.{size}.baseline"), median(get_baselines), "s");
     }
-    record("sdfs.memory-growth.500mb", memory_growth(&cluster, &before), "MiB");
     measure_versions(&cluster, dir);
 }
 

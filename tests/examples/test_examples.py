@@ -99,6 +99,49 @@ def test_search_shards(store, sample):
         assert float(similarity) == pytest.approx(expected, abs=0.01)
 
 
+@pytest.fixture
+def photos():
+    """A directory with four photographs and a damaged file."""
+    shutil.copytree(ROOT / "data/photographs", "photos/june")
+    Path("photos/damaged.jpg").write_text("no image")
+    return Path("photos")
+
+
+def read_files(directory):
+    files = (path for path in Path(directory).rglob("*") if path.is_file())
+    return {str(path.relative_to(directory)): path.read_bytes() for path in files}
+
+
+def test_search_table(photos):
+    model = "google/siglip2-base-patch16-224"
+    embed = ["dlc", "infer", model, photos, "--normalize", "--out", "embeddings/"]
+    assert subprocess.run(embed, check=False).returncode == 3
+
+    for text, expected in ("A rocket at night", "june/rocket.jpg"), ("a cat", "june/chelsea.png"):
+        files = [line.split()[1] for line in run("search_table.py", "embeddings/", text)]
+        assert len(files) == 4 and files[0] == expected
+
+
+def test_sort_photographs(photos):
+    originals = read_files(photos)
+    Path("sorted/a rocket/june").mkdir(parents=True)
+    Path("sorted/a rocket/june/rocket.jpg").write_text("mine")
+    labels = ["a cat, close up", "coffee/tea", "a rocket", "a photographer"]
+
+    output = run("sort_photographs.py", photos, "sorted", *labels)
+
+    assert output[0].startswith("damaged.jpg: ")
+    assert read_files("sorted") == {
+        "a cat, close up/june/chelsea.png": originals["june/chelsea.png"],
+        "coffee_tea/june/coffee.png": originals["june/coffee.png"],
+        "a rocket/june/rocket.jpg": b"mine",
+        "a photographer/june/camera.png": originals["june/camera.png"],
+    }
+    with pytest.raises(subprocess.CalledProcessError):
+        run("sort_photographs.py", photos, photos / "sorted", *labels)
+    assert read_files(photos) == originals
+
+
 def test_near_duplicates(store, sample):
     upload_all(store, "data/album", sample)
     originals = list(sample)[::8]

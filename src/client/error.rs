@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dlc_import::{HubError, ImportError};
 use dlc_model::manifest::ManifestError;
 use dlc_model::postprocess::RequestError;
 use dlc_protocol::WireError;
@@ -20,18 +21,12 @@ use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
-pub use self::export::{ExportError, Mismatch};
-pub use self::import::{HubError, ImportError, ModelFileError, TaskError};
-pub use self::preprocessing::PreprocessingError;
 use crate::evaluation::TooManyClasses;
 use crate::evaluation::detection::AnnotationsError;
 use crate::evaluation::job::EvaluationError;
 use crate::images::files::InputError;
 
 mod dataset;
-mod export;
-mod import;
-mod preprocessing;
 
 /// An error from a client operation.
 #[derive(Debug, thiserror::Error)]
@@ -104,6 +99,9 @@ pub enum ClientError {
     /// A model could not be resolved, published or removed.
     #[error(transparent)]
     Registry(#[from] RegistryError),
+    /// A user's model could not be imported.
+    #[error(transparent)]
+    Import(ImportError),
     /// A job did not deliver its results.
     #[error(transparent)]
     Job(#[from] JobError),
@@ -180,12 +178,6 @@ pub enum RegistryError {
         /// What it lacks.
         cause: RequestError,
     },
-    /// `--model` names a local file of another format.
-    #[error(
-        "{0} is not an ONNX file: name the directory that `save_pretrained` has written, or export \
-         the model with `torch.onnx.export` to NAME.onnx"
-    )]
-    NotOnnx(PathBuf),
     /// A bare name stands for two models.
     #[error(
         "the name {directory} is ambiguous, because it is a local directory and also a model of \
@@ -197,38 +189,6 @@ pub enum RegistryError {
         directory: PathBuf,
         /// Where the cluster's model comes from.
         origin: ModelOrigin,
-    },
-    /// A user's ONNX file, or one of its companion files, is unusable.
-    #[error("cannot import {model}: {cause}")]
-    Import {
-        /// The path or repository, as the user gave it.
-        model: String,
-        /// The underlying error.
-        cause: ImportError,
-    },
-    /// A transformers or timm model is unsupported, or its export has failed.
-    #[error("cannot export {model}: {cause}")]
-    Export {
-        /// The directory or repository, as the user gave it.
-        model: String,
-        /// The underlying error.
-        cause: ExportError,
-    },
-    /// The text tower of an exported model cannot be run.
-    #[error("cannot embed the labels with {model}: {cause}")]
-    EmbedLabels {
-        /// The directory or repository.
-        model: String,
-        /// The underlying error.
-        cause: ExportError,
-    },
-    /// A model could not be downloaded from Hugging Face.
-    #[error("cannot download {repository}: {cause}")]
-    Download {
-        /// `OWNER/NAME`, with any revision.
-        repository: String,
-        /// The underlying error.
-        cause: HubError,
     },
     /// The manifest of a published, saved or built-in model is invalid.
     #[error(transparent)]
@@ -506,6 +466,13 @@ impl ClientError {
             ClientError::Dataset(_) => ErrorKind::InvalidInput,
             ClientError::Transfer(error) => error.kind(),
             ClientError::Registry(error) => error.kind(),
+            ClientError::Import(ImportError::Download(error)) => match error.cause {
+                HubError::NoRepository { .. } | HubError::NoModel => ErrorKind::NotFound,
+                HubError::TooLarge { .. } => ErrorKind::InvalidInput,
+                HubError::Write(_) => ErrorKind::Internal,
+                _ => ErrorKind::Unavailable,
+            },
+            ClientError::Import(_) => ErrorKind::InvalidInput,
             ClientError::Job(error) => error.kind(),
             ClientError::Evaluation(_)
             | ClientError::Annotations(_)
@@ -529,6 +496,15 @@ impl From<Interrupted> for ClientError {
     }
 }
 
+impl From<ImportError> for ClientError {
+    fn from(error: ImportError) -> ClientError {
+        match error {
+            ImportError::Interrupted => ClientError::Interrupted,
+            error => ClientError::Import(error),
+        }
+    }
+}
+
 impl TransferError {
     fn kind(&self) -> ErrorKind {
         use TransferError::*;
@@ -546,22 +522,12 @@ impl RegistryError {
     fn kind(&self) -> ErrorKind {
         use RegistryError::*;
         match self {
-            NotOnnx(_)
-            | AmbiguousName { .. }
-            | Import { .. }
-            | Export { .. }
-            | EmbedLabels { .. }
+            AmbiguousName { .. }
             | Request { .. }
             | NoZeroShot(_)
             | ReservedLabel
             | PromptTooLong(_)
             | PromptWithoutWords(_) => ErrorKind::InvalidInput,
-            Download { cause, .. } => match cause {
-                HubError::NoRepository { .. } | HubError::NoModel => ErrorKind::NotFound,
-                HubError::TooLarge { .. } => ErrorKind::InvalidInput,
-                HubError::Write(_) => ErrorKind::Internal,
-                _ => ErrorKind::Unavailable,
-            },
             NotInModelDirectory(_) | NothingToRemove(_) | NoDefaultBackbone { .. } => {
                 ErrorKind::NotFound
             }

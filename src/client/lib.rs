@@ -7,7 +7,7 @@
 //! | [`jobs`] | submits jobs, waits for them and reads their results |
 //! | [`datasets`] | uploads, lists and downloads datasets |
 //! | [`transfer`] | uploads and downloads SDFS files |
-//! | [`registry`] | resolves, imports and publishes models |
+//! | [`registry`] | finds and publishes models |
 //! | [`images`] | runs inference on local images, caches the results and assigns labels |
 //! | [`probe`] | training data and validation for linear probes |
 //! | [`evaluation`] | accuracy, precision, recall and the confusion matrix |

@@ -69,6 +69,8 @@ pub fn interrupt() -> bool {
 }
 
 /// The error of a command that the user canceled with Ctrl-C.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted")]
 pub struct Interrupted;
 
 /// A guard that marks the running command as cancelable by [`interrupt`].

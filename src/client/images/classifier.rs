@@ -98,7 +98,11 @@ impl Classifier {
         let origin = origin.ok_or_else(|| RegistryError::NoZeroShot(name.clone()))?;
         Ok(Classifier(Manifest {
             task: OutputKind::Classification,
-            head: Some(registry::export::labels::head(&origin, encoder, &entries)?),
+            head: Some(dlc_import::zero_shot_head(
+                &origin,
+                encoder,
+                &Vec::from_iter(entries.iter().map(|entry| entry.prompts.join(", "))),
+            )?),
             groups: labels::groups(&entries),
             labels: entries.into_iter().map(|entry| entry.label).collect(),
             ..self.0.clone()

@@ -1,8 +1,9 @@
-//! Publishes a user's ONNX file on its first use.
+//! Publishes an imported model under a free name.
 
 use std::ffi::OsStr;
 use std::path::Path;
 
+use dlc_import::{ImportError, ImportedModel};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{PublishedModel, Refusal};
@@ -11,54 +12,32 @@ use dlc_protocol::model::{Model, ModelOrigin};
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 
-use super::prepare::{PreparedModel, prepare};
-use super::preprocessor::Strictness;
 use super::stored::ModelContent;
-use super::{IfTaken, identity, publish, published};
-use crate::error::RegistryError;
+use super::{IfTaken, identify, publish, published};
 use crate::{Client, ClientError};
 
 /// Maximum length of a derived name, which leaves room for the suffix.
 const NAME_LENGTH_MAX: usize = 55;
 
-/// Reads a user's ONNX file. `request` decides the task if the files leave a choice.
-///
-/// # Errors
-/// The file or its metadata is invalid. The message calls the model `display_name`.
-pub(super) fn read(
-    client: &mut Client,
-    path: &Path,
-    display_name: &str,
-    request: &OutputRequest,
-) -> Result<PreparedModel, ClientError> {
-    let import_error = |cause| RegistryError::Import { model: display_name.into(), cause };
-    let mut prepared = prepare(client, path, request, Strictness::Strict).map_err(import_error)?;
-    let source = identity::of_onnx(&prepared.file);
-    prepared.manifest.source = source.map_err(|error| import_error(error.into()))?;
-    Ok(prepared)
-}
-
 /// Publishes a model, or returns the identical model that is already published.
 ///
-/// `display_name` appears in messages to this user; `origin` is recorded in the registry.
+/// `display_name` appears in messages to this user.
 ///
 /// # Errors
 /// The manifest is invalid, or the model fails its warm-up.
-pub(super) fn import(
+pub(super) fn publish_imported(
     client: &mut Client,
-    prepared: PreparedModel,
+    model: ImportedModel,
     display_name: &str,
-    origin: &ModelOrigin,
 ) -> Result<PublishedModel, ClientError> {
-    let PreparedModel { path, file, mut manifest, note, is_chosen } = prepared;
-    let content = ModelContent::new(file, "onnx");
-    let weights = content.digest();
-    manifest.digest = Some(weights.to_string());
+    let ImportedModel { weights: file, mut manifest, origin, path, note, is_chosen } = model;
+    let weights = manifest.weights_digest().expect("an imported model has a digest");
+    let content = ModelContent::with_digest(file, weights, "onnx");
     loop {
         let models = published(client)?;
         // A branch on the hub has one published model, which follows its commits.
         let earlier_commit = match origin {
-            ModelOrigin::Hub(_) => models.iter().find(|entry| entry.model.origin == *origin),
+            ModelOrigin::Hub(_) => models.iter().find(|entry| entry.model.origin == origin),
             _ => None,
         };
         let earlier_name = earlier_commit.map(|entry| entry.model.name.clone());
@@ -67,7 +46,7 @@ pub(super) fn import(
             manifest.weights = name.file("onnx");
             manifest.name = name;
             let bytes = manifest.to_bytes();
-            Manifest::parse(&bytes, display_name).map_err(|error| RegistryError::Import {
+            Manifest::parse(&bytes, display_name).map_err(|error| ImportError::Onnx {
                 model: display_name.into(),
                 cause: error.into(),
             })?;
@@ -80,10 +59,10 @@ pub(super) fn import(
             }
             // The options of one job must not change the model for the others.
             let has_new_companions = existing.weights.blob.digest == weights
-                && existing.model.origin == *origin
+                && existing.model.origin == origin
                 && !is_chosen;
             let lacks_identity =
-                existing.model.digest == identity::legacy_digest(&manifest, weights);
+                existing.model.digest == identify::legacy_digest(&manifest, weights);
             if earlier_commit.is_some() || has_new_companions || lacks_identity {
                 if_taken = IfTaken::Replace;
                 break;
@@ -104,7 +83,7 @@ pub(super) fn import(
 /// Imports a model without labels again if a label file has since been added beside its file.
 ///
 /// # Errors
-/// As for [`import`].
+/// As for [`publish_imported`].
 pub(crate) fn refresh_labels(
     client: &mut Client,
     existing: PublishedModel,
@@ -114,11 +93,12 @@ pub(crate) fn refresh_labels(
     if *labels == 0
         && matches!(task, OutputKind::Classification | OutputKind::Detection)
         && let ModelOrigin::OnnxFile(path) = origin
-        && let Ok(prepared) = read(client, Path::new(path), path, &request)
-        && !prepared.manifest.labels.is_empty()
-        && Digest::of(&prepared.file) == existing.weights.blob.digest
+        && dlc_import::is_onnx_path(path)
+        && let Ok(Some(model)) = dlc_import::resolve(path, &request)
+        && !model.manifest.labels.is_empty()
+        && model.manifest.weights_digest() == Some(existing.weights.blob.digest)
     {
-        return import(client, prepared, path, origin);
+        return publish_imported(client, model, path);
     }
     Ok(existing)
 }

@@ -2,41 +2,28 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`import`] | publishes a user's ONNX file |
-//! | `prepare` | derives its manifest |
-//! | `export` | exports a transformers or timm model to ONNX, and verifies it |
-//! | `identity` | says what determines the rows of a model |
-//! | `commits` | decides which commit a name on Hugging Face stands for |
-//! | `hub` | downloads files from Hugging Face |
-//! | `directory` | reads an untrusted model and its companion files, within size limits |
-//! | `exporters` | collects the metadata that each exporter writes |
-//! | `preprocessor` | derives the image preprocessing from that metadata |
-//! | `tasks`, `detectors` | decide what the outputs mean |
+//! | [`import`] | publishes what [`dlc_import`] has made of a user's model |
+//! | `commits` | reuses a published commit of a repository on Hugging Face |
+//! | `identify` | finds the identity by which tables know a model |
 //! | [`saved_probes`] | saves the linear probes that this user has trained |
 //! | [`local`] | publishes models from a node's model directory |
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 
 mod commits;
-mod detectors;
-mod directory;
-pub(crate) mod export;
-mod exporters;
-mod hub;
-mod identity;
+mod identify;
 pub(crate) mod import;
 pub(crate) mod local;
-mod prepare;
-mod preprocessor;
 pub mod probes;
 pub mod saved_probes;
 mod stored;
-mod tasks;
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use dlc_import::Snapshot;
+pub use dlc_import::is_onnx_path;
 use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::OutputRequest;
 use dlc_model::postprocess::classification::LabelSet;
@@ -47,11 +34,9 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
-use self::export::DirectoryModel;
-use self::hub::Repository;
-pub use self::identity::{IdentifiedModel, identify};
+pub use self::identify::{IdentifiedModel, identify};
 use self::stored::{ModelContent, during_publication};
-use crate::error::{ImportError, RegistryError};
+use crate::error::RegistryError;
 use crate::{Client, ClientError, ask, transfer};
 
 /// Interval between polls while a node warms up a model.
@@ -71,18 +56,10 @@ pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError
     ask!(client.request(ReadRequest::Models), Reply::Models)
 }
 
-/// Returns whether `name` has the extension `.onnx`, in any case.
-pub fn is_onnx_path(name: &str) -> bool {
-    let extension = Path::new(name).extension();
-    extension.is_some_and(|extension| extension.eq_ignore_ascii_case("onnx"))
-}
-
 /// Resolves a `--model` argument, and publishes the model if this is its first use.
 ///
-/// `name` is a file `NAME.onnx`, a repository on Hugging Face, a directory that `save_pretrained`
-/// has written, or the name of a model: a published one, a probe that this user has trained, or one
-/// in the node's model directory. To verify an export, the calling program must start with
-/// [`dlc_inference::run_if_sandboxed`].
+/// `name` is what [`dlc_import::resolve()`] takes, or the name of a model: a published one, a probe
+/// that this user has trained, or one in the node's model directory.
 ///
 /// # Errors
 /// [`Refusal::UnknownModel`], with the available names, if nothing matches, and
@@ -115,38 +92,29 @@ pub fn find_pinned(
     request: &OutputRequest,
     recorded: Option<&HubCommit>,
 ) -> Result<PublishedModel, ClientError> {
-    let path = Path::new(name);
-    if is_onnx_path(name) {
-        let absolute = std::path::absolute(path).map_err(|error| RegistryError::Import {
-            model: name.into(),
-            cause: ImportError::File(error.into()),
-        })?;
-        let origin = ModelOrigin::OnnxFile(absolute.to_string_lossy().into());
-        let prepared = import::read(client, path, name, request)?;
-        return import::import(client, prepared, name, &origin);
-    }
-    if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
-        return match recorded.filter(|recorded| recorded.repository == name) {
-            Some(recorded) => commits::find_recorded(client, repository, &recorded.commit, request),
+    if let Some(repository) = dlc_import::hub_repository(name) {
+        let recorded = recorded.filter(|recorded| recorded.repository == name);
+        return match recorded.and_then(|recorded| Snapshot::recorded(repository, &recorded.commit))
+        {
+            Some(snapshot) => commits::find_snapshot(client, &snapshot, request),
             None => commits::find_newest(client, repository, request),
         };
     }
-    let has_model = export::has_model(path);
-    if let Ok(model_name) = ModelName::resolve(name) {
-        if has_model {
+    let path = Path::new(name);
+    let mut request = request.clone();
+    if !is_onnx_path(name)
+        && let Ok(model_name) = ModelName::resolve(name)
+    {
+        if dlc_import::has_model(path) {
             if let Some(earlier) = published_from(client, &model_name, path)? {
-                let choice = choice_of(&read_manifest(client, &earlier)?);
-                return find_directory(client, name, &choice);
+                request = choice_of(&read_manifest(client, &earlier)?);
             }
         } else if let Some(model) = find_named(client, &model_name)? {
             return Ok(model);
         }
     }
-    if path.is_dir() && (name.contains('/') || has_model || path.join("config.json").exists()) {
-        return find_directory(client, name, request);
-    }
-    if path.is_file() {
-        return Err(RegistryError::NotOnnx(path.into()).into());
+    if let Some(model) = dlc_import::resolve(name, &request)? {
+        return import::publish_imported(client, model, name);
     }
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
 }
@@ -200,7 +168,7 @@ fn published_from(
     let is_from_directory = match &origin {
         ModelOrigin::Checkpoint(path) => is_same(directory, path),
         ModelOrigin::OnnxFile(path) => {
-            export::ONNX_FILES.iter().any(|file| is_same(&directory.join(file), path))
+            dlc_import::ONNX_FILES.iter().any(|file| is_same(&directory.join(file), path))
         }
         _ => false,
     };
@@ -208,28 +176,6 @@ fn published_from(
         return Err(RegistryError::AmbiguousName { directory: directory.into(), origin }.into());
     }
     Ok(entry)
-}
-
-fn find_directory(
-    client: &mut Client,
-    name: &str,
-    request: &OutputRequest,
-) -> Result<PublishedModel, ClientError> {
-    let directory = Path::new(name).canonicalize().map_err(|error| RegistryError::Import {
-        model: name.into(),
-        cause: ImportError::File(error.into()),
-    })?;
-    match export::of_directory(client, &directory, name)? {
-        DirectoryModel::Exported(prepared) => {
-            let origin = ModelOrigin::Checkpoint(directory.to_string_lossy().into());
-            import::import(client, *prepared, name, &origin)
-        }
-        DirectoryModel::Onnx(path) => {
-            let origin = ModelOrigin::OnnxFile(path.to_string_lossy().into());
-            let prepared = import::read(client, &path, name, request)?;
-            import::import(client, prepared, name, &origin)
-        }
-    }
 }
 
 fn find_named(

@@ -25,6 +25,10 @@ pub(super) enum ModelContent {
 impl ModelContent {
     pub(super) fn new(bytes: Vec<u8>, extension: &str) -> ModelContent {
         let digest = Digest::of(&bytes);
+        ModelContent::with_digest(bytes, digest, extension)
+    }
+
+    pub(super) fn with_digest(bytes: Vec<u8>, digest: Digest, extension: &str) -> ModelContent {
         let name = FileName::for_model(digest, extension);
         ModelContent::New { name, bytes: bytes.into(), digest }
     }
@@ -33,13 +37,6 @@ impl ModelContent {
         match self {
             ModelContent::New { name, .. } => name,
             ModelContent::Stored(file) => &file.blob.name,
-        }
-    }
-
-    pub(super) fn digest(&self) -> Digest {
-        match self {
-            ModelContent::New { digest, .. } => *digest,
-            ModelContent::Stored(file) => file.blob.digest,
         }
     }
 

@@ -1,0 +1,297 @@
+//! Reads the files of an untrusted model. Nothing is ever written to its directory.
+//!
+//! Whatever is read here gets published to the whole cluster. Neither a path nor a link may
+//! therefore lead to the user's other files, and every size is bounded. Those files may be in the
+//! same directory, because people download models into their home.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use dlc_model::onnx;
+use dlc_model::onnx::{ExternalData, FILE_BYTES_MAX, OnnxError};
+use serde_json::Value;
+
+/// Size limit of a configuration or label file, in bytes.
+pub(crate) const CONFIG_BYTES_MAX: u64 = 32 << 20;
+/// The extensions that exporters give to external data, beside `onnx_data` and `onnx_data_N`.
+const WEIGHTS_EXTENSIONS: [&str; 4] = ["data", "bin", "pb", "weights"];
+/// Such a file is refused unless it describes a model. Labels and external data can be any bytes.
+const PARSED_EXTENSIONS: [&str; 4] = ["json", "toml", "onnx", "safetensors"];
+/// The permission bits that let other users read a file.
+const SHARED_READ: u32 = 0o044;
+
+/// The directory of a checkpoint or of an ONNX file. All paths are canonical.
+pub(crate) struct ModelDirectory {
+    /// The directory itself. If it is named `onnx`, as on Hugging Face, its parent follows.
+    directories: Vec<PathBuf>,
+    /// Where the ONNX file really is, if the user has named a link to it.
+    link_target: Option<PathBuf>,
+    /// The number of hard links of the main file. `cp -al` gives the other files as many.
+    hard_links: u64,
+}
+
+impl ModelDirectory {
+    /// Resolves the path of a directory that holds one model.
+    pub(crate) fn new(directory: &Path) -> io::Result<ModelDirectory> {
+        let config = directory.join("config.json").symlink_metadata();
+        Ok(ModelDirectory {
+            directories: vec![directory.canonicalize()?],
+            link_target: None,
+            hard_links: config.map_or(1, |metadata| metadata.nlink()),
+        })
+    }
+
+    /// Resolves the path of an ONNX file.
+    pub(crate) fn locate(model_path: &Path) -> Result<ModelDirectory, ModelFileError> {
+        let directory = Path::new(".").join(model_path).with_file_name("").canonicalize()?;
+        let parent = directory.parent().filter(|_| directory.ends_with("onnx")).map(PathBuf::from);
+        Ok(ModelDirectory {
+            directories: [directory].into_iter().chain(parent).collect(),
+            link_target: model_path.canonicalize()?.parent().map(PathBuf::from),
+            hard_links: model_path.metadata()?.nlink(),
+        })
+    }
+
+    /// Reads the ONNX file that was located, and inlines its external data.
+    pub(crate) fn read_model(&self, model_path: &Path) -> Result<Vec<u8>, ReadError> {
+        let mut total = 0;
+        let mut add_to_total = |length: u64| {
+            total = length.saturating_add(total);
+            (total <= FILE_BYTES_MAX).then(Vec::new).ok_or(ReadError::TooLarge { bytes: total })
+        };
+        let (file, length) = open(model_path)?;
+        add_to_total(length)?;
+        let file = read(file, length)?;
+        // Sum the sizes before reading anything: a model can reference the same data many times.
+        onnx::inline_external_data::<ReadError>(&file, &mut |external| {
+            add_to_total(self.open_external_data(&external)?.1)
+        })?;
+        let packed = onnx::inline_external_data::<ReadError>(&file, &mut |external| {
+            let (file, length) = self.open_external_data(&external)?;
+            Ok(read(file, length)?)
+        });
+        Ok(packed?.map(|parts| parts.concat()).unwrap_or(file))
+    }
+
+    /// Returns the external data file, positioned at the tensor, and the tensor's length in bytes.
+    fn open_external_data(
+        &self,
+        ExternalData { file: name, offset, length }: &ExternalData,
+    ) -> Result<(File, u64), ReadError> {
+        let is_inside =
+            |part: Component<'_>| matches!(part, Component::Normal(_) | Component::CurDir);
+        if !Path::new(name).components().all(is_inside) {
+            return Err(ReadError::WeightsOutside(name.to_string()));
+        }
+        if !is_named_like_weights(name.as_ref()) {
+            return Err(ReadError::ForeignWeights(name.to_string()));
+        }
+        let failed = |cause| ReadError::ExternalData { name: name.to_string(), cause };
+        let path = self.resolve_in(&self.directories[0], name).map_err(failed)?;
+        let (mut file, file_length) = open(&path).map_err(failed)?;
+        file.seek(SeekFrom::Start(*offset)).map_err(|error| failed(error.into()))?;
+        Ok((file, length.unwrap_or(file_length.saturating_sub(*offset))))
+    }
+
+    /// Returns whether the file `name` exists.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.directories.iter().any(|directory| directory.join(name).exists())
+    }
+
+    /// Returns the canonical path of `name`, if that is a regular file of this model.
+    pub(crate) fn resolve(&self, name: &str) -> Result<PathBuf, ModelFileError> {
+        let directory = self.directories.iter().find(|directory| directory.join(name).exists());
+        self.resolve_in(directory.unwrap_or(&self.directories[0]), name)
+    }
+
+    fn resolve_in(&self, directory: &Path, name: &str) -> Result<PathBuf, ModelFileError> {
+        let name = Path::new(name);
+        let target = directory.join(name).canonicalize()?;
+        let metadata = target.metadata()?;
+        if !metadata.is_file() {
+            return Err(ModelFileError::NotRegular);
+        }
+        if is_blob_of_snapshot(&target, directory) {
+            return Ok(target);
+        }
+        let roots = self.directories.iter().chain(&self.link_target);
+        let mut relative_paths = roots.filter_map(|root| target.strip_prefix(root).ok());
+        if !relative_paths.any(|relative| may_lead_to(name, relative)) {
+            return Err(ModelFileError::LinkOutside);
+        }
+        // An archive can link to a file that was there before it was unpacked.
+        let links_max = if metadata.mode() & SHARED_READ == 0 { 1 } else { self.hard_links };
+        if metadata.nlink() > links_max && !is_parsed(name) {
+            return Err(ModelFileError::HardLink);
+        }
+        Ok(target)
+    }
+
+    /// Reads the file `name`, of at most `bytes_max`.
+    pub(crate) fn read(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, ModelFileError> {
+        let (file, length) = open(&self.resolve(name)?)?;
+        if length > bytes_max {
+            return Err(ModelFileError::TooLarge { bytes_max });
+        }
+        read(file, length)
+    }
+
+    /// Reads the companion file `name` as UTF-8, if it exists.
+    pub(crate) fn read_text(&self, name: &str) -> Result<Option<String>, ReadError> {
+        if !self.has(name) {
+            return Ok(None);
+        }
+        let failed = |cause| ReadError::Companion { name: name.into(), cause };
+        let bytes = self.read(name, CONFIG_BYTES_MAX).map_err(failed)?;
+        let text = String::from_utf8(bytes).map_err(|_| failed(ModelFileError::NotUtf8))?;
+        Ok(Some(text.trim_start_matches('\u{feff}').into()))
+    }
+
+    /// Parses the companion file `name` as JSON. Returns `Null` if it does not exist.
+    pub(crate) fn read_json(&self, name: &str) -> Result<Value, ReadError> {
+        let parsed =
+            self.read_text(name)?.map_or(Ok(Value::Null), |text| serde_json::from_str(&text));
+        parsed.map_err(|cause| ReadError::InvalidJson { name: name.into(), cause })
+    }
+}
+
+/// Returns whether the file `name` may be, or be a link to, the file `target` in the same directory.
+fn may_lead_to(name: &Path, target: &Path) -> bool {
+    let is_hidden = target.iter().any(|part| part.as_encoded_bytes().starts_with(b"."));
+    target == name
+        || (is_named_like_weights(name) && is_named_like_weights(target))
+        || (is_parsed(name) && is_parsed(target) && !is_hidden)
+}
+
+fn is_parsed(path: &Path) -> bool {
+    PARSED_EXTENSIONS.iter().any(|extension| path.extension() == Some(extension.as_ref()))
+}
+
+/// Accepts paths such as `model.onnx.data` and `weights/0.bin`. Only its name shows that a file
+/// holds weights.
+fn is_named_like_weights(path: &Path) -> bool {
+    path.iter().filter(|part| *part != ".").all(|part| {
+        let part = part.to_string_lossy();
+        let ending = part.rsplit('.').next().unwrap_or_default();
+        !part.starts_with('.')
+            && (WEIGHTS_EXTENSIONS.contains(&ending) || ending.starts_with("onnx_data"))
+    })
+}
+
+/// The Hugging Face cache links the files in `CACHE/REPOSITORY/snapshots/COMMIT` into the directory
+/// `blobs` of the repository, or of the whole cache.
+fn is_blob_of_snapshot(target: &Path, directory: &Path) -> bool {
+    let from_snapshots =
+        directory.ancestors().skip_while(|ancestor| !ancestor.ends_with("snapshots"));
+    from_snapshots.skip(1).take(2).any(|owner| target.starts_with(owner.join("blobs")))
+}
+
+/// Opens a regular file, and returns it with its length in bytes.
+fn open(path: &Path) -> Result<(File, u64), ModelFileError> {
+    // A pipe would block, and a device may never end.
+    let metadata = path.metadata()?;
+    if !metadata.is_file() {
+        return Err(ModelFileError::NotRegular);
+    }
+    Ok((File::open(path)?, metadata.len()))
+}
+
+fn read(file: File, length: u64) -> Result<Vec<u8>, ModelFileError> {
+    let mut bytes = Vec::new();
+    file.take(length).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 != length {
+        return Err(ModelFileError::Truncated);
+    }
+    Ok(bytes)
+}
+
+/// Why an ONNX file, its external data or a file beside it cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The ONNX file itself cannot be read.
+    #[error(transparent)]
+    File(#[from] ModelFileError),
+    /// The graph is malformed or unsupported.
+    #[error(transparent)]
+    Onnx(#[from] OnnxError),
+    /// The model and its external data exceed the size limit.
+    #[error(
+        "the model is {:.1} GB or more, but the limit for a model is 2 GB: export it with 16-bit \
+         or 8-bit weights",
+        *.bytes as f64 / 1e9
+    )]
+    TooLarge {
+        /// The size that was counted until the limit was reached.
+        bytes: u64,
+    },
+    /// The path of the external data leaves the model's directory.
+    #[error(
+        "the model has its weights in {0:?}, outside its directory: export it again with both \
+         files in one directory"
+    )]
+    WeightsOutside(String),
+    /// The external data may be one of the user's other files.
+    #[error(
+        "the model takes its external weights from {0:?}, which may be one of your other files: if \
+         you trust it, save it again as one file, or with its weights in NAME.onnx.data"
+    )]
+    ForeignWeights(String),
+    /// The external data cannot be read.
+    #[error("the model needs {name:?} beside it, but {cause}")]
+    ExternalData {
+        /// The path that the model gives.
+        name: String,
+        /// The underlying error.
+        cause: ModelFileError,
+    },
+    /// A configuration or label file cannot be read.
+    #[error("the model has a {name} beside it, but {cause}. Correct or remove that file")]
+    Companion {
+        /// The file's name.
+        name: String,
+        /// The underlying error.
+        cause: ModelFileError,
+    },
+    /// A configuration file is not JSON.
+    #[error("the model has an invalid {name} beside it ({cause}): correct or remove that file")]
+    InvalidJson {
+        /// The file's name.
+        name: String,
+        /// The underlying error.
+        cause: serde_json::Error,
+    },
+}
+
+/// Why a file in a model's directory cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ModelFileError {
+    /// An I/O error.
+    #[error("the file cannot be read ({0})")]
+    Io(#[from] io::Error),
+    /// It is a directory, a pipe or a device.
+    #[error("the file is not a regular file")]
+    NotRegular,
+    /// It is a symbolic link to one of the user's other files.
+    #[error(
+        "the file is a link that points outside the model's own files: if you trust it, replace \
+         it with a copy"
+    )]
+    LinkOutside,
+    /// It has a second name, under which it may be one of the user's other files.
+    #[error("the file is a hard link to another file: if you trust it, replace it with a copy")]
+    HardLink,
+    /// It is shorter than the model says.
+    #[error("the file has truncated weights: copy it again")]
+    Truncated,
+    /// A text file has another encoding.
+    #[error("the file is not valid UTF-8")]
+    NotUtf8,
+    /// A text file exceeds the size limit.
+    #[error("the file is too large (the limit is {} MiB)", .bytes_max >> 20)]
+    TooLarge {
+        /// The limit.
+        bytes_max: u64,
+    },
+}

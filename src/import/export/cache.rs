@@ -1,0 +1,145 @@
+//! Directories in the user's cache that are either complete or ignored.
+//!
+//! An entry is built in place, under a lock, because a Python environment cannot be moved. It
+//! becomes complete when its inventory, which lists the sizes of its files, is renamed into it. An
+//! incomplete entry that nobody has locked was abandoned, and is removed when another one is built.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use dlc_protocol::types::Digest;
+use dlc_util::file_lock::FileLock;
+use dlc_util::signals::Interruptible;
+use dlc_util::{atomic_file, dirs, progress};
+
+use super::error::ExportError;
+
+/// The directory in dlc's cache that has one subdirectory per kind of entry.
+const ROOT: &str = "export";
+const INVENTORY: &str = ".complete";
+const LOCK_POLL_PERIOD: Duration = Duration::from_millis(100);
+const KEY_DIGITS: usize = 12;
+const NAME_CHARS_MAX: usize = 40;
+
+/// Returns the path of a plain file in the cache, whose directory exists.
+pub(super) fn file(kind: &str, name: &str) -> Result<PathBuf, ExportError> {
+    let root = dirs::cache_dir(ROOT).ok_or(ExportError::NoCache)?;
+    dirs::create_private(&root).map_err(ExportError::io(&root))?;
+    let directory = root.join(kind);
+    fs::create_dir_all(&directory).map_err(ExportError::io(&directory))?;
+    Ok(directory.join(name))
+}
+
+/// A directory in the cache.
+pub(super) struct Entry(PathBuf);
+
+impl Entry {
+    /// Names the entry whose contents are determined by `name` and `key`.
+    pub(super) fn new(kind: &str, name: &str, key: &[&str]) -> Result<Entry, ExportError> {
+        let digest = Digest::of(format!("{name}\0{}", key.join("\0")).as_bytes()).to_string();
+        let name: String = name.chars().take(NAME_CHARS_MAX).collect();
+        file(kind, &format!("{name}-{}", &digest[..KEY_DIGITS])).map(Entry)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns whether the entry was built, and none of its files has been removed or truncated.
+    pub(super) fn is_complete(&self) -> bool {
+        let Ok(inventory) = fs::read(self.0.join(INVENTORY)) else {
+            return false;
+        };
+        let is_intact = |(name, length): &(String, u64)| {
+            self.0.join(name).metadata().is_ok_and(|metadata| metadata.len() == *length)
+        };
+        serde_json::from_slice::<Vec<_>>(&inventory).is_ok_and(|files| files.iter().all(is_intact))
+    }
+
+    /// Calls `build` with the empty directory, unless the entry is complete. If another process is
+    /// building it, this waits for that one.
+    pub(super) fn ensure(
+        &self,
+        build: impl FnOnce(&Path) -> Result<(), ExportError>,
+    ) -> Result<(), ExportError> {
+        if self.is_complete() {
+            return Ok(());
+        }
+        let _lock = self.lock()?;
+        if self.is_complete() {
+            return Ok(());
+        }
+        self.remove();
+        self.remove_abandoned_siblings();
+        fs::create_dir(&self.0).map_err(ExportError::io(&self.0))?;
+        let result =
+            build(&self.0).and_then(|()| self.write_inventory().map_err(ExportError::io(&self.0)));
+        result.inspect_err(|_| self.remove())
+    }
+
+    /// Removes as much as it can. What remains is incomplete.
+    pub(super) fn remove(&self) {
+        let _ = fs::remove_file(self.0.join(INVENTORY));
+        let _ = fs::remove_dir_all(&self.0);
+    }
+
+    fn write_inventory(&self) -> io::Result<()> {
+        let mut files = Vec::new();
+        for file in fs::read_dir(&self.0)? {
+            let file = file?;
+            let metadata = file.metadata()?;
+            if metadata.is_file() {
+                File::open(file.path())?.sync_all()?;
+                files.push((file.file_name().to_string_lossy().into_owned(), metadata.len()));
+            }
+        }
+        atomic_file::write(self.0.join(INVENTORY), &serde_json::to_vec(&files)?)
+            .map_err(io::Error::other)
+    }
+
+    /// Returns `None` if another process holds the lock. The lock's file is never removed, because
+    /// two processes could then lock different files.
+    fn try_lock(&self) -> Result<Option<FileLock>, ExportError> {
+        let path = self.0.with_added_extension("lock");
+        let file = File::create(&path).map_err(ExportError::io(&path))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(FileLock(file))),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(cause)) => Err(ExportError::Io { path, cause }),
+        }
+    }
+
+    fn lock(&self) -> Result<FileLock, ExportError> {
+        if let Some(lock) = self.try_lock()? {
+            return Ok(lock);
+        }
+        let interruptible = Interruptible::begin();
+        progress::notice(&format!(
+            "waiting for another dlc, which is writing {}",
+            self.0.display()
+        ));
+        loop {
+            std::thread::sleep(LOCK_POLL_PERIOD);
+            interruptible.check()?;
+            if let Some(lock) = self.try_lock()? {
+                return Ok(lock);
+            }
+        }
+    }
+
+    fn remove_abandoned_siblings(&self) {
+        let siblings = fs::read_dir(self.0.with_file_name("")).into_iter().flatten().flatten();
+        for sibling in siblings.map(|sibling| Entry(sibling.path())) {
+            let is_abandoned = || sibling.0.is_dir() && !sibling.is_complete();
+            // It may have been completed just before the lock was free.
+            if is_abandoned()
+                && let Ok(Some(_lock)) = sibling.try_lock()
+                && is_abandoned()
+            {
+                sibling.remove();
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Hashes the contents of a checkpoint, regardless of how its files are formatted and sharded.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+
+use dlc_protocol::model::ModelIdentity;
+use serde_json::{Value, json};
+
+use super::{ADAPTER_FILES, CONFIG_FILES, Checkpoint, TOKENIZER_FILES, hash};
+use crate::export::ExportError;
+use crate::identity::digest_of;
+
+/// The limit of a safetensors header, which also suffices for a tokenizer.
+const JSON_BYTES_MAX: u64 = 100_000_000;
+/// Settings that do not count, like those that begin with an underscore.
+const IGNORED_SETTINGS: [&str; 11] = [
+    // Where and by what the files were saved.
+    "name_or_path",
+    "base_model_name_or_path",
+    "transformers_version",
+    "peft_version",
+    // Every export computes in float32.
+    "dtype",
+    "torch_dtype",
+    // The manifest has the labels and the preprocessing that result from these.
+    "id2label",
+    "label2id",
+    "label_names",
+    "label_descriptions",
+    "pretrained_cfg",
+];
+
+impl Checkpoint {
+    /// Returns the aspects of the model that its manifest does not show.
+    pub(crate) fn identity(&self) -> Result<ModelIdentity, ExportError> {
+        let mut contents: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
+        for (name, path) in &self.files {
+            let aspect = match name.as_str() {
+                name if name == CONFIG_FILES[0] => "configuration",
+                name if ADAPTER_FILES.contains(&name) => "adapters",
+                name if TOKENIZER_FILES.contains(&name) => "tokenizer",
+                name if name.ends_with(".safetensors") => "weights",
+                _ => continue,
+            };
+            for (item, digest) in hash_items(name, path).map_err(ExportError::io(path))? {
+                // Two shards may have a tensor of the same name.
+                contents.entry(aspect).or_default().entry(item).or_default().push_str(&digest);
+            }
+        }
+        let aspects =
+            contents.into_iter().map(|(aspect, items)| (aspect.into(), digest_of(&items)));
+        Ok(ModelIdentity { aspects: aspects.collect(), commit: None })
+    }
+}
+
+/// Returns the name and the digest of each tensor, or of the whole file. It is left to the exporter
+/// to refuse a malformed file.
+fn hash_items(name: &str, path: &Path) -> io::Result<Vec<(String, String)>> {
+    if name.ends_with(".safetensors")
+        && let Ok(tensors) = hash_tensors(&File::open(path)?)
+    {
+        return Ok(tensors);
+    }
+    let reader = BufReader::new(File::open(path)?.take(JSON_BYTES_MAX));
+    let digest = match serde_json::from_reader::<_, Value>(reader) {
+        Ok(mut json) => {
+            // In a vocabulary, every key counts.
+            if name.ends_with("config.json") {
+                normalize_settings(&mut json);
+            }
+            json.sort_all_objects();
+            digest_of(&json)
+        }
+        Err(_) => hash(File::open(path)?)?,
+    };
+    Ok(vec![(name.into(), digest)])
+}
+
+/// A safetensors file is the length of a JSON header, that header, and the data of the tensors.
+fn hash_tensors(mut file: &File) -> io::Result<Vec<(String, String)>> {
+    let mut length = [0; 8];
+    file.read_exact(&mut length)?;
+    let header = BufReader::new(file.take(u64::from_le_bytes(length).min(JSON_BYTES_MAX)));
+    let mut header: BTreeMap<String, Value> = serde_json::from_reader(header)?;
+    header.remove("__metadata__");
+    let data_start = file.stream_position()?;
+    let mut digests = Vec::new();
+    for (name, tensor) in header {
+        let [start, end]: [u64; 2] = serde_json::from_value(tensor["data_offsets"].clone())?;
+        file.seek(SeekFrom::Start(data_start.saturating_add(start)))?;
+        let data = hash(file.take(end.saturating_sub(start)))?;
+        digests.push((name, digest_of(&(&tensor["dtype"], &tensor["shape"], data))));
+    }
+    Ok(digests)
+}
+
+fn normalize_settings(value: &mut Value) {
+    match value {
+        Value::Object(settings) => {
+            settings.retain(|key, _| {
+                !key.starts_with('_') && !IGNORED_SETTINGS.contains(&key.as_str())
+            });
+            settings.values_mut().for_each(normalize_settings);
+        }
+        Value::Array(items) => items.iter_mut().for_each(normalize_settings),
+        // Formatters turn 1.0 into 1.
+        Value::Number(number) => *value = json!(number.as_f64()),
+        _ => {}
+    }
+}

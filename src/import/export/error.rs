@@ -1,0 +1,168 @@
+//! Why an export has failed. [`crate::ImportError`] adds the model's name to these messages.
+
+use std::io;
+use std::path::PathBuf;
+
+use dlc_model::backend::BackendError;
+use dlc_util::signals::Interrupted;
+
+use super::verify::Mismatch;
+use crate::directory::ModelFileError;
+use crate::hub::DownloadError;
+use crate::prepare::PrepareError;
+use crate::preprocessor::{InputError, PreprocessingError};
+
+/// Why a model cannot be exported to ONNX, or cannot embed labels.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    /// The checkpoint cannot be downloaded.
+    #[error(transparent)]
+    Download(#[from] DownloadError),
+    /// The user has pressed Ctrl-C.
+    #[error(transparent)]
+    Interrupted(#[from] Interrupted),
+    /// The directory has no weights in a known format.
+    #[error(
+        "the directory has no model.onnx, and no config.json with model.safetensors: name the \
+         directory that `save_pretrained` has written"
+    )]
+    NoModel,
+    /// The weights exist only as a pickle.
+    #[error(
+        "its weights are only in a pickle (pytorch_model.bin), which can run code: use a copy or a \
+         revision with safetensors, such as OWNER/NAME@refs/pr/NUMBER"
+    )]
+    Pickle,
+    /// The configuration refers to Python files of the repository.
+    #[error(
+        "it needs remote code (`auto_map` in {0}), which dlc never runs: if you trust it, export \
+         it yourself with `torch.onnx.export`"
+    )]
+    RemoteCode(&'static str),
+    /// The model's class has another task.
+    #[error(
+        "{0} is not supported: choose an image classifier, an object detector or an image \
+         embedding model"
+    )]
+    UnsupportedTask(String),
+    /// Nothing says how images are preprocessed.
+    #[error(
+        "it has no preprocessor_config.json: choose a model for images, or save its image \
+         processor beside it with `save_pretrained`"
+    )]
+    NoProcessor,
+    /// A file of the checkpoint, or of the exporter, is unusable.
+    #[error("{name} is invalid ({reason}): save the model again")]
+    InvalidFile {
+        /// The file's name.
+        name: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// A file of the model must not or cannot be read.
+    #[error("it needs {name:?}, but {cause}")]
+    File {
+        /// The path within the model's directory.
+        name: String,
+        /// The underlying error.
+        cause: ModelFileError,
+    },
+    /// The checkpoint was written while the exporter read it.
+    #[error("its files changed during the export: run the command again when they are complete")]
+    ChangedMeanwhile,
+    /// The directory of a published model no longer has the files that were exported.
+    #[error(
+        "the directory is missing, or has changed since the model was published: run `models \
+         remove NAME`, and name the model by its path again"
+    )]
+    Changed,
+    /// There is no cache directory.
+    #[error("there is no cache directory for the export: set HOME or XDG_CACHE_HOME")]
+    NoCache,
+    /// A file in the checkpoint or the cache cannot be read or written.
+    #[error("cannot access {path}: {cause}")]
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// Python or a package manager cannot be started.
+    #[error("cannot run {program} ({cause}): set DLC_PYTHON to a Python that has torch")]
+    Spawn {
+        /// The program.
+        program: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// There is nothing to create the environment with.
+    #[error(
+        "that needs Python 3.11 or later, micromamba or conda on the PATH: install one of them, or \
+         set DLC_PYTHON"
+    )]
+    NoInstaller,
+    /// The environment cannot be created.
+    #[error(
+        "the Python environment cannot be created (see {0}): check the network and the free disk \
+         space, or set DLC_PYTHON to a Python with torch, transformers, timm and onnxscript"
+    )]
+    Install(PathBuf),
+    /// The exporter's own sentence.
+    #[error("{0}")]
+    Refused(String),
+    /// The exporter raised an exception, or was killed.
+    #[error("the exporter failed ({reason}): see {log}")]
+    Failed {
+        /// The first line of the exception, or the exit status.
+        reason: String,
+        /// The exporter's output.
+        log: PathBuf,
+    },
+    /// The exported files are not understood.
+    #[error(transparent)]
+    Prepare(PrepareError),
+    /// The model's processor does something that a manifest cannot express.
+    #[error("{0}. Choose another model, or export it to ONNX yourself and write its manifest")]
+    Preprocessing(PreprocessingError),
+    /// The exported graph does not run.
+    #[error("the exported model does not run in ONNX Runtime: {0}")]
+    Runtime(#[from] BackendError),
+    /// The verification has failed.
+    #[error(
+        "dlc would not give the results of the original model, because {mismatch} for the test \
+         image {image}: choose another model, or export it to ONNX yourself"
+    )]
+    Mismatch {
+        /// The test image.
+        image: String,
+        /// What differs.
+        mismatch: Mismatch,
+    },
+}
+
+impl From<PrepareError> for ExportError {
+    fn from(error: PrepareError) -> ExportError {
+        match error {
+            // Its own advice is about files that the user does not have.
+            PrepareError::Input(InputError::Preprocessing(cause)) => {
+                ExportError::Preprocessing(cause)
+            }
+            error => ExportError::Prepare(error),
+        }
+    }
+}
+
+impl ExportError {
+    pub(crate) fn file(name: &str) -> impl FnOnce(ModelFileError) -> ExportError {
+        move |cause| ExportError::File { name: name.into(), cause }
+    }
+
+    /// Returns a function for `map_err` that names `path`.
+    pub(crate) fn io(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> ExportError {
+        |cause| ExportError::Io { path: path.into(), cause }
+    }
+}
+
+pub(super) fn invalid(name: &str, reason: impl ToString) -> ExportError {
+    ExportError::InvalidFile { name: name.into(), reason: reason.to_string() }
+}

@@ -1,0 +1,251 @@
+//! The comparisons of the verification. Each returns how close the two sides are, or a
+//! [`Mismatch`] beyond its tolerance. NaN is beyond every tolerance.
+
+use dlc_model::postprocess::detection::{DEFAULT_THRESHOLD, Detection};
+use serde::Deserialize;
+
+/// The mean difference of two input tensors, in 8-bit levels. Pillow and torchvision round
+/// differently, which stays below this. Another filter does not.
+const LEVELS_MAX: f64 = 0.5;
+/// The relative error of an output, for the same input.
+const OUTPUT_ERROR_MAX: f64 = 0.005;
+/// Vectors that are shorter than this are rounding noise. Untrained models produce them.
+const NEGLIGIBLE_LENGTH: f64 = 1e-15;
+const CONFIDENCE_DIFFERENCE_MAX: f64 = 0.02;
+const COSINE_MIN: f64 = 0.999;
+const BOX_PIXELS_MAX: f64 = 4.0;
+/// At a threshold of 0, this share of the boxes may differ: rounding decides between equal scores.
+const UNMATCHED_SHARE_MAX: f64 = 0.05;
+
+/// A class of a classifier, or a box of a detector.
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct Prediction {
+    label: String,
+    confidence: f64,
+    #[serde(default)]
+    corners: [f64; 4],
+}
+
+impl From<Detection> for Prediction {
+    fn from(Detection { label, confidence, corners }: Detection) -> Prediction {
+        Prediction { label, confidence: confidence.into(), corners: corners.map(f64::from) }
+    }
+}
+
+/// Compares input tensors of the same shape. `std` has the divisor of each channel.
+pub(super) fn pixels(actual: &[f32], expected: &[f32], std: &[f32]) -> Result<f64, Mismatch> {
+    let plane = actual.len() / std.len();
+    let differences = actual.iter().zip(expected).enumerate();
+    let differences = differences.map(|(index, (a, b))| ((a - b) * std[index / plane]).abs());
+    let levels = 255.0 * differences.map(f64::from).sum::<f64>() / actual.len() as f64;
+    if levels <= LEVELS_MAX { Ok(levels) } else { Err(Mismatch::Pixels(levels)) }
+}
+
+fn dot(a: &[f32], b: &[f32]) -> f64 {
+    a.iter().zip(b).map(|(a, b)| f64::from(*a) * f64::from(*b)).sum()
+}
+
+fn length(vector: &[f32]) -> f64 {
+    dot(vector, vector).sqrt()
+}
+
+/// Returns the distance of two outputs, relative to the length of the expected one.
+pub(super) fn output(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
+    let difference: Vec<f32> = actual.iter().zip(expected).map(|(a, b)| a - b).collect();
+    let error = match actual.len() == expected.len() {
+        true => length(&difference) / length(expected).max(NEGLIGIBLE_LENGTH),
+        false => 1.0,
+    };
+    let mismatch = || Mismatch::Output { name: name.into(), error };
+    if error <= OUTPUT_ERROR_MAX { Ok(error) } else { Err(mismatch()) }
+}
+
+/// Returns the cosine similarity of two embeddings.
+pub(super) fn embedding(actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
+    let cosine = match [length(actual), length(expected)] {
+        _ if actual.len() != expected.len() => 0.0,
+        lengths if lengths.iter().all(|length| *length < NEGLIGIBLE_LENGTH) => 1.0,
+        [a, b] => dot(actual, expected) / (a * b),
+    };
+    if cosine >= COSINE_MIN { Ok(cosine) } else { Err(Mismatch::Embedding(cosine)) }
+}
+
+/// Compares the best labels with all `expected` ones, and returns the largest difference of a
+/// confidence. Classes with similar confidences may change places, and may share a label.
+pub(super) fn ranking(actual: &[(String, f32)], expected: &[Prediction]) -> Result<f64, Mismatch> {
+    let best = expected.iter().map(|class| class.confidence).fold(0.0, f64::max);
+    let actual_best = actual.first().map_or(-1.0, |(_, confidence)| f64::from(*confidence));
+    let difference = |(label, confidence): &(String, f32)| {
+        let classes = expected.iter().filter(|class| class.label == *label);
+        classes.map(|class| (class.confidence - f64::from(*confidence)).abs()).fold(1.0, f64::min)
+    };
+    let largest = actual.iter().map(difference).fold((best - actual_best).abs(), f64::max);
+    let is_close = largest <= CONFIDENCE_DIFFERENCE_MAX;
+    if is_close { Ok(largest) } else { Err(Mismatch::Confidence(largest)) }
+}
+
+/// How well two sets of boxes match.
+#[derive(Debug, Default)]
+pub(super) struct BoxMatch {
+    /// The expected boxes that have a counterpart.
+    pub(super) count: usize,
+    /// The largest differences between counterparts.
+    pub(super) pixels: f64,
+    pub(super) confidence: f64,
+    /// The boxes of both sides that were compared, and those without a counterpart.
+    total: usize,
+    unmatched: usize,
+}
+
+impl BoxMatch {
+    /// Looks for a counterpart of each box above `threshold`, among all boxes of the other side.
+    fn new(actual: &[Prediction], expected: &[Prediction], threshold: f64) -> BoxMatch {
+        let mut result = BoxMatch::default();
+        result.add(actual, expected, threshold);
+        result.count = result.add(expected, actual, threshold);
+        result
+    }
+
+    /// Returns how many of `boxes` have a counterpart.
+    fn add(&mut self, boxes: &[Prediction], others: &[Prediction], threshold: f64) -> usize {
+        let mut matched = 0;
+        for one in boxes.iter().filter(|one| one.confidence > threshold) {
+            let candidates = others.iter().filter_map(|other| distance(one, other));
+            self.total += 1;
+            match candidates.min_by(|a, b| a.0.total_cmp(&b.0)) {
+                Some((pixels, confidence)) => {
+                    matched += 1;
+                    self.pixels = self.pixels.max(pixels);
+                    self.confidence = self.confidence.max(confidence);
+                }
+                None => self.unmatched += 1,
+            }
+        }
+        matched
+    }
+
+    fn allow(self, unmatched_share: f64) -> Result<BoxMatch, Mismatch> {
+        let BoxMatch { unmatched, total, .. } = self;
+        let is_close = unmatched as f64 <= unmatched_share * total as f64;
+        if is_close { Ok(self) } else { Err(Mismatch::Boxes { unmatched, total }) }
+    }
+}
+
+/// Returns the differences in pixels and in confidence, if both are within their tolerances.
+fn distance(one: &Prediction, other: &Prediction) -> Option<(f64, f64)> {
+    let differences = [0, 1, 2, 3].map(|index| (one.corners[index] - other.corners[index]).abs());
+    let confidence = (one.confidence - other.confidence).abs();
+    let is_same = one.label == other.label
+        && differences.iter().all(|pixels| *pixels <= BOX_PIXELS_MAX)
+        && confidence <= CONFIDENCE_DIFFERENCE_MAX;
+    is_same.then(|| (differences.into_iter().fold(0.0, f64::max), confidence))
+}
+
+/// Compares all boxes that a detector computes from the same input.
+pub(super) fn all_boxes(
+    actual: &[Prediction],
+    expected: &[Prediction],
+) -> Result<BoxMatch, Mismatch> {
+    let mut result = BoxMatch::new(actual, expected, 0.0);
+    // A surplus box may resemble one that both sides have.
+    result.unmatched = result.unmatched.max(actual.len().abs_diff(expected.len()));
+    result.allow(UNMATCHED_SHARE_MAX)
+}
+
+/// Compares the boxes that a user gets by default, except those so close to the threshold, or to
+/// the last box that the detector keeps, that a slightly different input could drop them.
+pub(super) fn confident_boxes(
+    actual: &[Prediction],
+    expected: &[Prediction],
+) -> Result<BoxMatch, Mismatch> {
+    let last = expected.iter().map(|found| found.confidence).reduce(f64::min).unwrap_or(0.0);
+    let threshold = last.max(DEFAULT_THRESHOLD.into()) + CONFIDENCE_DIFFERENCE_MAX;
+    BoxMatch::new(actual, expected, threshold).allow(0.0)
+}
+
+/// How dlc differs from the original pipeline on one image.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum Mismatch {
+    /// The input tensors have different shapes, `[channels, height, width]`.
+    #[error("its preprocessing makes a tensor of {actual:?} instead of {expected:?}")]
+    InputShape {
+        /// In dlc.
+        actual: [usize; 3],
+        /// In Python.
+        expected: [usize; 3],
+    },
+    /// The mean difference of the input tensors, in 8-bit levels.
+    #[error("its preprocessing (resize, crop or normalization) differs by {0:.1} of 255 levels")]
+    Pixels(f64),
+    /// An output differs although the input is the same.
+    #[error("the output {name} differs by {:.1} %", 100.0 * .error)]
+    Output {
+        /// The output's name.
+        name: String,
+        /// The relative error.
+        error: f64,
+    },
+    /// The largest difference of a confidence.
+    #[error("a confidence differs by {0:.3}")]
+    Confidence(f64),
+    /// The cosine similarity of the embeddings.
+    #[error("the embedding has a cosine similarity of only {0:.4}")]
+    Embedding(f64),
+    /// Some boxes have no counterpart.
+    #[error("{unmatched} of {total} boxes differ")]
+    Boxes {
+        /// The boxes of either side that the other side lacks.
+        unmatched: usize,
+        /// The boxes of both sides.
+        total: usize,
+    },
+    /// dlc has an error instead of a result.
+    #[error("it fails ({0})")]
+    NoResult(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(label: &str, confidence: f64, left: f64) -> Prediction {
+        Prediction { label: label.into(), confidence, corners: [left, 0.0, 100.0, 100.0] }
+    }
+
+    #[test]
+    fn boxes_are_sets_without_those_near_the_threshold() {
+        let expected = [found("cat", 0.9, 0.0), found("dog", 0.51, 9.0), found("cat", 0.1, 50.0)];
+        let reordered = [found("cat", 0.1, 51.0), found("dog", 0.5, 9.0), found("cat", 0.91, 3.0)];
+        assert_eq!(all_boxes(&reordered, &expected).unwrap().count, 3);
+        let only_best = &expected[..1];
+        assert_eq!(confident_boxes(only_best, &expected).unwrap().count, 1);
+        assert!(all_boxes(only_best, &expected).is_err());
+        for wrong in [found("dog", 0.9, 0.0), found("cat", 0.87, 0.0), found("cat", 0.9, 5.0)] {
+            let mismatch = confident_boxes(&[wrong], &expected).unwrap_err();
+            assert_eq!(mismatch, Mismatch::Boxes { unmatched: 2, total: 2 });
+        }
+    }
+
+    #[test]
+    fn a_ranking_needs_the_right_labels_and_the_best_class() {
+        let expected = [found("a", 0.2, 0.0), found("b", 0.7, 0.0), found("a", 0.1, 0.0)];
+        assert!(ranking(&[("b".into(), 0.69), ("a".into(), 0.21)], &expected).is_ok());
+        for (label, confidence) in [("a", 0.7), ("a", 0.2), ("c", 0.7), ("b", 0.75)] {
+            assert!(ranking(&[(label.into(), confidence)], &expected).is_err(), "{label}");
+        }
+        assert!(ranking(&[], &expected).is_err());
+    }
+
+    #[test]
+    fn small_values_are_compared_relatively_and_nan_never_agrees() {
+        assert!(output("logits", &[1e-6, 2e-6], &[2e-6, 1e-6]).is_err());
+        assert!(output("logits", &[1.0, f32::NAN], &[1.0, 2.0]).is_err());
+        assert!(embedding(&[1.0, f32::NAN], &[1.0, 2.0]).is_err());
+        assert!(embedding(&[0.0, 0.0], &[1.0, 2.0]).is_err());
+        assert!(embedding(&[0.0, 0.0], &[0.0, 0.0]).is_ok());
+        assert!(pixels(&[f32::NAN], &[0.0], &[1.0]).is_err());
+        assert!(
+            pixels(&[0.01], &[0.0], &[0.1]).is_ok() && pixels(&[0.01], &[0.0], &[1.0]).is_err()
+        );
+    }
+}

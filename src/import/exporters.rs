@@ -1,0 +1,290 @@
+//! Collects the preprocessing settings and labels that ONNX exporters write.
+//!
+//! For each group of settings, the first source in this list that has it wins:
+//!
+//! - **Hugging Face**: size, crop, filter, normalization and channel order in
+//!   `processor_config.json` or `preprocessor_config.json`; `id2label` and `problem_type`
+//!   (multi-label) in `config.json`.
+//! - **timm**: size, crop, filter and normalization in `pretrained_cfg` of `config.json`; labels in
+//!   `label_names`.
+//! - **KerasHub**: size, crop and normalization in `image_converter.json`.
+//! - **Teachable Machine, Custom Vision, users**: one label per line in `labels.txt`, `classes.txt`
+//!   or `class_names.txt`.
+//! - **Ultralytics**: `imgsz`, `names` and `task` in `metadata_props`. Its own pipeline takes a
+//!   square crop or a letterbox, with values from 0 to 1.
+//! - **Custom Vision**: pixel range and channel order in the `Image.…` entries of `metadata_props`;
+//!   without them, BGR from 0 to 255. The labels are the keys of the output map. Its sample code
+//!   resizes without cropping (bicubic).
+//! - **The graph**: a byte input, or a leading division or mean subtraction, implies a pixel range
+//!   of 0 to 255 or 0 to 1.
+//! - **Keras through `tf2onnx`**: no metadata, but recognizable by `producer_name`. Keras datasets
+//!   resize without cropping (linear). The name of the first layer gives the `keras.applications`
+//!   family, and thus the normalization.
+//! - **torchvision and all others**: no metadata. The default is a shorter side of 256, a center
+//!   crop of 224, and ImageNet normalization.
+//!
+//! A detector without any settings gets those of its family. [`tasks`](super::tasks) interprets the
+//! outputs.
+
+use dlc_model::manifest::{Layout, Output};
+use dlc_model::onnx::{GraphInfo, PixelRange};
+use serde_json::{Value, json};
+
+use crate::directory::{ModelDirectory, ReadError};
+use crate::preprocessor::{Sourced, read_processor_file};
+
+const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
+const KERAS_GUESS: &str = "a guess, as usual in Keras";
+/// The side of the input of YOLO, in pixels, if neither the graph nor its metadata gives one.
+const YOLO_SIDE: u32 = 640;
+
+/// The metadata found in and beside an ONNX file.
+pub(crate) struct ExportMetadata {
+    /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
+    pub(crate) preprocessing: Vec<Sourced<Value>>,
+    /// Lists of labels in class order, each with its source, by precedence.
+    pub(crate) label_lists: Vec<Sourced<Vec<String>>>,
+    /// The content of `config.json`, or null.
+    pub(crate) config: Value,
+}
+
+impl ExportMetadata {
+    /// Reads all sources. Fails on an invalid companion file.
+    pub(crate) fn collect(
+        model: &GraphInfo,
+        directory: &ModelDirectory,
+    ) -> Result<ExportMetadata, MetadataError> {
+        let config = directory.read_json("config.json")?;
+        let keras_hub = directory.read_json("image_converter.json")?;
+        let preprocessing = [
+            read_processor_file(directory)?,
+            Sourced::new(Some(config["pretrained_cfg"].clone()), "config.json"),
+            Sourced::new(keras_hub_settings(&keras_hub["config"]), "image_converter.json"),
+            Sourced::new(ultralytics_settings(model), "as in Ultralytics"),
+            Sourced::new(custom_vision_settings(model), "as in Custom Vision"),
+            Sourced::new(
+                model.pixel_range.map(scaling_settings),
+                "from the input's type and first operators",
+            ),
+            Sourced::new(keras_settings(model), KERAS_GUESS),
+        ];
+        let mut lists = vec![Sourced::new(configured_labels(&config)?, "config.json")];
+        for name in LABEL_FILES {
+            lists.push(Sourced::new(directory.read_text(name)?.map(|text| lines(&text)), name));
+        }
+        let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
+        lists.push(Sourced::new(embedded.or(Some(model.class_names.clone())), "the file"));
+        Ok(ExportMetadata {
+            preprocessing: preprocessing.into_iter().flatten().collect(),
+            label_lists: lists
+                .into_iter()
+                .flatten()
+                .filter(|list| !list.value.is_empty())
+                .collect(),
+            config,
+        })
+    }
+
+    /// Returns the labels of a model with `count` classes. The directory may also hold another
+    /// model's labels, so a list of that length is preferred.
+    pub(crate) fn labels(&self, count: Option<u64>) -> Option<&Sourced<Vec<String>>> {
+        self.label_lists.iter().min_by_key(|list| Some(list.value.len() as u64) != count)
+    }
+
+    /// Returns whether some source has exactly `count` labels.
+    pub(crate) fn has_labels(&self, count: u64) -> bool {
+        self.label_lists.iter().any(|list| list.value.len() as u64 == count)
+    }
+
+    /// Returns whether some source has one label per value of `output`.
+    pub(crate) fn has_labels_for(&self, output: &Output) -> bool {
+        output.length().is_some_and(|length| self.has_labels(length))
+    }
+
+    /// Adds the usual settings of a detector's family, below all others.
+    pub(crate) fn add_family_settings(&mut self, layout: Layout, model: &GraphInfo) {
+        let (value, source) = match layout {
+            Layout::Detr => {
+                let is_yolos = self.config["model_type"] == "yolos";
+                let class = if is_yolos { "YolosImageProcessor" } else { "DetrImageProcessor" };
+                self.preprocessing.iter_mut().for_each(|file| name_class(&mut file.value, class));
+                (json!({ "image_processor_type": class }), "a guess, as for DETR")
+            }
+            Layout::RtDetr => (
+                json!({ "image_processor_type": "RTDetrImageProcessor" }),
+                "a guess, as for RT-DETR",
+            ),
+            Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd => {
+                (letterbox_settings(image_size(model).unwrap_or(json!(YOLO_SIDE))), "as in YOLO")
+            }
+        };
+        // The guess for Keras applies to any graph whose channels come last.
+        self.preprocessing.retain(|settings| settings.source != KERAS_GUESS);
+        self.preprocessing.push(Sourced { value, source });
+    }
+}
+
+/// Settings with a `longest_edge` have a meaning only for a processor class.
+fn name_class(settings: &mut Value, class: &str) {
+    let keys = ["image_processor_type", "feature_extractor_type"];
+    if settings["size"]["longest_edge"].is_u64() && keys.iter().all(|key| settings[key].is_null()) {
+        settings[keys[0]] = class.into();
+    }
+}
+
+fn keras_hub_settings(config: &Value) -> Option<Value> {
+    let [height, width] = parse_floats(&config["image_size"]).try_into().ok()?;
+    let [mut scales, mut offsets] = ["scale", "offset"].map(|key| parse_floats(&config[key]));
+    scales.resize(3, scales.first().copied().unwrap_or(1.0));
+    offsets.resize(3, offsets.first().copied().unwrap_or(0.0));
+    let mean: Vec<f64> =
+        offsets.iter().zip(&scales).map(|(offset, scale)| -offset / scale).collect();
+    let std: Vec<f64> = scales.iter().map(|scale| scale.recip()).collect();
+    let filter = config["interpolation"].as_str().filter(|filter| *filter != "bilinear");
+    Some(json!({
+        "size": [height as u32, width as u32], "crop_pct": (config["crop_to_aspect_ratio"] != false).then_some(1.0),
+        "interpolation": filter.unwrap_or("linear"), "do_rescale": false, "mean": mean, "std": std,
+    }))
+}
+
+/// Parses a scalar or an array of numbers.
+fn parse_floats(value: &Value) -> Vec<f64> {
+    let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    all.iter().flat_map(Value::as_f64).collect()
+}
+
+/// Returns the `[height, width]` that Ultralytics has written.
+fn image_size(model: &GraphInfo) -> Option<Value> {
+    serde_json::from_str(model.metadata.get("imgsz")?).ok()
+}
+
+fn ultralytics_settings(model: &GraphInfo) -> Option<Value> {
+    let size = image_size(model)?;
+    match model.metadata.get("task")?.as_str() {
+        "classify" => {
+            let crop_fraction = (size[0] == size[1]).then_some(1.0);
+            Some(json!({ "size": size, "crop_pct": crop_fraction, "do_normalize": false }))
+        }
+        _ => Some(letterbox_settings(size)),
+    }
+}
+
+fn letterbox_settings(size: Value) -> Value {
+    json!({ "size": size, "letterbox": true, "interpolation": "linear", "do_normalize": false })
+}
+
+fn custom_vision_settings(model: &GraphInfo) -> Option<Value> {
+    let property = |key| model.metadata.get(key).map(String::as_str);
+    let (order, range) =
+        match (property("Image.BitmapPixelFormat"), property("Image.NominalPixelRange")) {
+            (None, None) if model.class_names.is_empty() => return None,
+            (None, None) => ("Bgr8", "NominalRange_0_255"),
+            (order, range) => (order.unwrap_or_default(), range.unwrap_or_default()),
+        };
+    Some(json!({
+        "size": 224, "interpolation": "bicubic", "do_flip_channel_order": order == "Bgr8",
+        "do_rescale": range != "NominalRange_0_255", "do_normalize": range == "Normalized_1_1", "mean": 0.5, "std": 0.5,
+    }))
+}
+
+fn scaling_settings(scaling: PixelRange) -> Value {
+    match scaling {
+        PixelRange::SignedBytes => json!({ "do_rescale": false, "mean": 128, "std": 1 }),
+        _ => json!({ "do_rescale": scaling == PixelRange::Unit, "do_normalize": false }),
+    }
+}
+
+fn keras_settings(model: &GraphInfo) -> Option<Value> {
+    if !model.is_channels_last && !["tf2onnx", "keras2onnx"].contains(&&model.producer[..]) {
+        return None;
+    }
+    let layer = model.first_convolution.to_lowercase();
+    let is_family = |families: &[&str]| families.iter().any(|family| layer.contains(family));
+    let mut settings = if is_family(&[
+        "mobilenet",
+        "xception",
+        "inception",
+        "nasnet",
+        "50v2",
+        "101v2",
+        "152v2",
+    ]) {
+        json!({ "mean": 0.5, "std": 0.5 })
+    } else if is_family(&["resnet", "vgg"]) {
+        json!({ "do_rescale": false, "do_flip_channel_order": true, "mean": [103.939, 116.779, 123.68] })
+    } else {
+        json!({ "do_normalize": is_family(&["densenet"]) })
+    };
+    settings["size"] = json!(224);
+    settings["interpolation"] = json!("linear");
+    Some(settings)
+}
+
+fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, MetadataError> {
+    let text = |label: &Value| label.as_str().map_or_else(|| label.to_string(), Into::into);
+    let numbered = &config["id2label"];
+    if let Some(labels) = numbered.as_object() {
+        let label = |number: usize| labels.get(&number.to_string()).map(text);
+        let labels: Option<_> = (0..labels.len()).map(label).collect();
+        return labels.map(Some).ok_or(MetadataError::LabelGap);
+    }
+    let lists = [numbered, &config["label_names"], &config["pretrained_cfg"]["label_names"]];
+    let list = lists.into_iter().find_map(Value::as_array);
+    Ok(list.map(|labels| labels.iter().map(text).collect()))
+}
+
+/// Parses one label per line, and strips the indexes that Teachable Machine puts before them.
+fn lines(text: &str) -> Vec<String> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let numbered =
+        lines.clone().enumerate().map(|(number, line)| line.strip_prefix(&format!("{number} ")));
+    let labels: Vec<&str> = numbered.collect::<Option<_>>().unwrap_or_else(|| lines.collect());
+    labels.into_iter().map(String::from).collect()
+}
+
+/// Extracts the strings from the `repr` of a Python dictionary: `{0: 'rose', 1: "cat's ear"}`.
+fn parse_quoted_strings(text: &str) -> Vec<String> {
+    let mut characters = text.chars();
+    let mut texts = Vec::new();
+    while let Some(quote) = characters.find(|next| ['\'', '"'].contains(next)) {
+        let mut text = String::new();
+        while let Some(character) = characters.next().filter(|next| *next != quote) {
+            text.extend(if character == '\\' { characters.next() } else { Some(character) });
+        }
+        texts.push(text);
+    }
+    texts
+}
+
+/// Why the metadata of a model is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum MetadataError {
+    /// A file beside the model cannot be read.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// `id2label` skips an output.
+    #[error(
+        "the model has a gap in `id2label` of config.json: label every output, starting at \"0\""
+    )]
+    LabelGap,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_are_read_as_their_exporters_write_them() {
+        assert_eq!(
+            parse_quoted_strings(r#"{0: 'a, b', 1: "cat's", 2: 'x\'"\\', 3: 'ü'}"#),
+            ["a, b", "cat's", "x'\"\\", "ü"]
+        );
+        assert_eq!(lines("0 Class 1\r\n1 Class 2\r\n\r\n"), ["Class 1", "Class 2"]);
+        assert_eq!(lines("0 euros\n5 euros"), ["0 euros", "5 euros"]);
+        let labels = |config: Value| configured_labels(&config).unwrap().unwrap();
+        let gap = configured_labels(&json!({"id2label": {"10": "k", "0": "a"}}));
+        assert!(matches!(gap, Err(MetadataError::LabelGap)));
+        assert_eq!(labels(json!({"id2label": {"1": "b", "0": "a"}})), ["a", "b"]);
+        assert_eq!(labels(json!({"label_names": ["x", "y"]})), ["x", "y"]);
+    }
+}

@@ -1,0 +1,382 @@
+//! Downloads files from the Hugging Face Hub, with the user's [`settings`] for it.
+
+mod digest;
+mod error;
+mod settings;
+
+use std::fmt;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::bounded;
+use dlc_model::onnx::FILE_BYTES_MAX;
+use dlc_protocol::model::HubCommit;
+use dlc_util::progress;
+use dlc_util::signals::Interruptible;
+use indicatif::ProgressBar;
+use tempfile::TempDir;
+use ureq::http::{Method, Request, Response, StatusCode};
+use ureq::tls::{RootCerts, TlsConfig};
+use url::Url;
+
+use self::digest::FileDigest;
+pub use self::error::{DownloadError, HubError};
+use crate::directory::CONFIG_BYTES_MAX;
+use crate::file_names::{CONFIG_FILES, MODEL_FILE, has_model};
+
+/// Interval between checks for Ctrl-C during a download.
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// Optional ONNX external data.
+const EXTERNAL_DATA_FILE: &str = "onnx/model.onnx_data";
+const REDIRECTS_MAX: usize = 10;
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// `OWNER/NAME` or `OWNER/NAME@REVISION`.
+#[derive(Clone, Copy)]
+pub struct Repository<'a> {
+    owner: &'a str,
+    name: &'a str,
+    revision: &'a str,
+}
+
+impl fmt::Display for Repository<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.id())?;
+        if self.revision == "main" {
+            return Ok(());
+        }
+        write!(f, "@{}", self.revision)
+    }
+}
+
+impl<'a> Repository<'a> {
+    /// Returns `None` if `text` is not a valid repository name.
+    pub(crate) fn parse(text: &'a str) -> Option<Repository<'a>> {
+        let (path, revision) = text.split_once('@').unwrap_or((text, "main"));
+        let is_plain = |part: &str| {
+            let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+            !part.is_empty() && !part.starts_with('.') && part.chars().all(allowed)
+        };
+        let (owner, name) = path.split_once('/')?;
+        let is_valid = is_plain(owner) && is_plain(name) && revision.split('/').all(is_plain);
+        is_valid.then_some(Repository { owner, name, revision })
+    }
+
+    /// Returns `OWNER/NAME`.
+    pub fn id(&self) -> String {
+        format!("{}/{}", self.owner, self.name)
+    }
+
+    /// Returns `NAME`.
+    pub(crate) fn name(&self) -> &'a str {
+        self.name
+    }
+
+    /// Returns the same repository at another revision.
+    pub(crate) fn at(self, revision: &'a str) -> Repository<'a> {
+        Repository { revision, ..self }
+    }
+
+    /// Returns the revision if it is a commit, which never changes.
+    pub(crate) fn pinned_commit(&self) -> Option<HubCommit> {
+        Some(HubCommit { repository: self.id(), commit: parse_commit(self.revision)? })
+    }
+
+    /// Asks the hub for the commit of the revision. Returns `None` if it names no commit.
+    /// With `HF_HUB_OFFLINE`, the cache of the Hugging Face libraries answers.
+    pub(crate) fn commit(&self, timeout: Option<Duration>) -> Result<Option<String>, HubError> {
+        if let Some(commit) = parse_commit(self.revision) {
+            return Ok(Some(commit));
+        }
+        if settings::is_offline() {
+            return self.cached_commit().map(Some).ok_or(HubError::Offline);
+        }
+        for name in [CONFIG_FILES[0], MODEL_FILE] {
+            if let Some(file) = self.head(name, timeout)? {
+                return Ok(file.commit);
+            }
+        }
+        Err(HubError::NoModel)
+    }
+
+    /// Returns the commit of the revision in the libraries' cache, if that has its weights.
+    fn cached_commit(&self) -> Option<String> {
+        let cache = self.library_cache()?;
+        let commit = std::fs::read_to_string(cache.join("refs").join(self.revision)).ok()?;
+        parse_commit(commit.trim())
+            .filter(|commit| has_model(&cache.join("snapshots").join(commit)))
+    }
+
+    /// Returns whether the file `name` exists.
+    pub(crate) fn has(&self, name: &str) -> Result<bool, DownloadError> {
+        if self.cached_file(name).is_some() {
+            return Ok(true);
+        }
+        Ok(!settings::is_offline()
+            && self.head(name, None).map_err(|cause| self.error(cause))?.is_some())
+    }
+
+    fn head(&self, name: &str, timeout: Option<Duration>) -> Result<Option<RemoteFile>, HubError> {
+        let timeout = timeout.unwrap_or_else(settings::stall_timeout);
+        request(&Method::HEAD, &self.url(name), Some(timeout))
+    }
+
+    fn url(&self, file: &str) -> String {
+        let Repository { owner, name, revision } = self;
+        let revision = revision.replace('/', "%2F");
+        format!("{}/{owner}/{name}/resolve/{revision}/{file}", settings::endpoint())
+    }
+
+    fn library_cache(&self) -> Option<PathBuf> {
+        Some(settings::library_cache()?.join(format!("models--{}--{}", self.owner, self.name)))
+    }
+
+    /// Returns the file `name` of a commit if transformers or timm has downloaded it before.
+    fn cached_file(&self, name: &str) -> Option<PathBuf> {
+        let snapshot = self.library_cache()?.join("snapshots").join(parse_commit(self.revision)?);
+        snapshot.join(name).canonicalize().ok()
+    }
+
+    pub(crate) fn error(&self, cause: HubError) -> DownloadError {
+        DownloadError { repository: self.to_string(), cause }
+    }
+
+    /// Downloads the ONNX model and its companion files. Returns the temporary directory that holds
+    /// them and the path of the ONNX file.
+    pub(crate) fn download_onnx(&self) -> Result<(TempDir, PathBuf), DownloadError> {
+        let Repository { owner, name, .. } = self;
+        let io_error = |error| self.error(HubError::Write(error));
+        let directory = TempDir::new().map_err(io_error)?;
+        // Publishing falls back to this directory's name if the model's own name is taken.
+        let files = directory.path().join(format!("{owner}-{name}"));
+        std::fs::create_dir_all(files.join("onnx")).map_err(io_error)?;
+        let model_path = files.join("onnx").join(format!("{name}.onnx"));
+        if !self.fetch(MODEL_FILE, &model_path, FILE_BYTES_MAX)? {
+            let cause = if settings::is_offline() { HubError::Offline } else { HubError::NoModel };
+            return Err(self.error(cause));
+        }
+        for name in CONFIG_FILES {
+            self.fetch(name, &files.join(name), CONFIG_BYTES_MAX)?;
+        }
+        let remaining = FILE_BYTES_MAX - model_path.metadata().map_err(io_error)?.len();
+        self.fetch(EXTERNAL_DATA_FILE, &files.join(EXTERNAL_DATA_FILE), remaining)?;
+        Ok((directory, model_path))
+    }
+
+    /// Downloads the file `name`, of at most `bytes_max`, to `path`. Returns whether it exists.
+    pub(crate) fn fetch(
+        &self,
+        name: &str,
+        path: &Path,
+        bytes_max: u64,
+    ) -> Result<bool, DownloadError> {
+        if let Some(cached) = self.cached_file(name) {
+            return copy_cached(&cached, path).map(|()| true).map_err(|cause| self.error(cause));
+        }
+        if settings::is_offline() {
+            return Ok(false);
+        }
+        self.download(self.url(name), path, bytes_max).map_err(|cause| self.error(cause))
+    }
+
+    fn download(&self, url: String, path: &Path, bytes_max: u64) -> Result<bool, HubError> {
+        let interruptible = Interruptible::begin();
+        let stall_timeout = settings::stall_timeout();
+        let bar = progress::bytes(0, "download");
+        let (sender, receiver) = bounded(1);
+        let download = Arc::new(Download {
+            url,
+            commit: parse_commit(self.revision),
+            path: path.into(),
+            bytes_max,
+            bar: bar.clone(),
+            is_cancelled: AtomicBool::new(false),
+        });
+        let shared = download.clone();
+        // A read can block forever and cannot be interrupted, so it gets its own thread.
+        std::thread::spawn(move || sender.send(shared.save()).is_ok());
+        let mut bytes = 0;
+        let mut last_progress = Instant::now();
+        let result = loop {
+            if let Ok(result) = receiver.recv_timeout(POLL_PERIOD) {
+                break result;
+            } else if bar.position() > bytes {
+                bytes = bar.position();
+                last_progress = Instant::now();
+            }
+            if last_progress.elapsed() > stall_timeout || interruptible.check().is_err() {
+                download.is_cancelled.store(true, Ordering::Relaxed);
+                break Err(HubError::Stalled(stall_timeout));
+            }
+        };
+        bar.finish_and_clear();
+        interruptible.check()?;
+        let Transfer::Saved(digest) = result? else {
+            return Ok(false);
+        };
+        // On the download's thread, hashing a large file would count as a stall.
+        if let Some(digest) = digest
+            && !digest.matches(path).map_err(HubError::Write)?
+        {
+            return Err(HubError::WrongDigest(download.url.clone()));
+        }
+        Ok(true)
+    }
+}
+
+/// Copies a file from the libraries' cache, in which its name is its digest.
+fn copy_cached(cached: &Path, path: &Path) -> Result<(), HubError> {
+    std::fs::copy(cached, path).map_err(HubError::Write)?;
+    if let Some(digest) = cached.file_name().and_then(|name| FileDigest::parse(name.to_str()?))
+        && !digest.matches(path).map_err(HubError::Write)?
+    {
+        return Err(HubError::DamagedCache(cached.into()));
+    }
+    Ok(())
+}
+
+/// The download of one file.
+struct Download {
+    url: String,
+    /// The commit that the URL names, if any.
+    commit: Option<String>,
+    path: PathBuf,
+    bytes_max: u64,
+    /// Counts the bytes received.
+    bar: ProgressBar,
+    /// Set once nobody waits for the result.
+    is_cancelled: AtomicBool,
+}
+
+/// How a download has ended.
+enum Transfer {
+    Missing,
+    /// With the digest that the hub has announced.
+    Saved(Option<FileDigest>),
+}
+
+impl Download {
+    /// Writes the file to `path`.
+    fn save(&self) -> Result<Transfer, HubError> {
+        let Some(RemoteFile { mut body, commit, digest }) = request(&Method::GET, &self.url, None)?
+        else {
+            return Ok(Transfer::Missing);
+        };
+        if let (Some(wanted), Some(served)) = (&self.commit, commit)
+            && !wanted.eq_ignore_ascii_case(&served)
+        {
+            return Err(HubError::OtherCommit(served));
+        }
+        let announced = body.content_length().unwrap_or(0);
+        self.bar.set_length(announced);
+        let mut file = File::create(&self.path).map_err(HubError::Write)?;
+        let mut reader = body.as_reader();
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut received = 0;
+        while !self.is_cancelled.load(Ordering::Relaxed)
+            && let count @ 1.. = reader.read(&mut chunk).map_err(HubError::Read)?
+        {
+            received += count as u64;
+            if announced.max(received) > self.bytes_max {
+                return Err(HubError::TooLarge {
+                    url: self.url.clone(),
+                    bytes_max: self.bytes_max,
+                });
+            }
+            file.write_all(&chunk[..count]).map_err(HubError::Write)?;
+            self.bar.set_position(received);
+        }
+        Ok(Transfer::Saved(digest))
+    }
+}
+
+/// Returns `text` if it is the hash of a commit.
+fn parse_commit(text: &str) -> Option<String> {
+    (text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| text.into())
+}
+
+/// A response, with what the hub has announced on the way to it.
+struct RemoteFile {
+    body: ureq::Body,
+    commit: Option<String>,
+    digest: Option<FileDigest>,
+}
+
+/// Requests a file. Returns `None` if the repository does not have it.
+///
+/// This follows the redirects itself, because they carry the digests of large files.
+fn request(
+    method: &Method,
+    url: &str,
+    timeout: Option<Duration>,
+) -> Result<Option<RemoteFile>, HubError> {
+    let unreachable =
+        |cause| HubError::Unreachable { endpoint: settings::endpoint(), cause: Box::new(cause) };
+    let invalid = |error: url::ParseError| unreachable(ureq::Error::BadUri(error.to_string()));
+    let hub = Url::parse(url).map_err(invalid)?;
+    let mut url = hub.clone();
+    let mut commit = None;
+    let mut digest = None;
+    for _ in 0..=REDIRECTS_MAX {
+        // The hub redirects to itself, also for private repositories.
+        let is_hub =
+            url.origin() == hub.origin() || (url.host() == hub.host() && url.scheme() == "https");
+        let token = if is_hub { settings::token() } else { None };
+        let Some(response) = request_once(method, &url, token, timeout)? else {
+            return Ok(None);
+        };
+        let header = |name| response.headers().get(name)?.to_str().ok();
+        commit = commit.or_else(|| parse_commit(header("x-repo-commit")?));
+        digest = digest.or_else(|| FileDigest::parse(header("x-linked-etag")?));
+        // The ETag of a storage server is another kind of hash.
+        if is_hub {
+            digest = digest.or_else(|| FileDigest::parse(header("etag")?));
+        }
+        if !response.status().is_redirection() {
+            return Ok(Some(RemoteFile { body: response.into_body(), commit, digest }));
+        }
+        url = url.join(header("location").unwrap_or_default()).map_err(invalid)?;
+    }
+    Err(unreachable(ureq::Error::TooManyRedirects))
+}
+
+fn request_once(
+    method: &Method,
+    url: &Url,
+    token: Option<String>,
+    timeout: Option<Duration>,
+) -> Result<Option<Response<ureq::Body>>, HubError> {
+    let endpoint = settings::endpoint();
+    let mut request = Request::builder().method(method).uri(url.as_str());
+    if let Some(token) = token {
+        request = request.header("Authorization", format!("Bearer {token}"));
+    }
+    let request = request.body(()).map_err(ureq::Error::from);
+    let response = match request.and_then(|request| agent(timeout).run(request)) {
+        Ok(response) => response,
+        Err(error) => return Err(HubError::Unreachable { endpoint, cause: error.into() }),
+    };
+    let error_code = response.headers().get("x-error-code");
+    match (response.status(), error_code.map(|error_code| error_code.as_bytes())) {
+        (status, _) if status == StatusCode::OK || status.is_redirection() => Ok(Some(response)),
+        (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => Ok(None),
+        (_, Some(b"GatedRepo")) => Err(HubError::Gated { endpoint }),
+        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
+            Err(HubError::NoRepository { endpoint })
+        }
+        (status, _) => Err(HubError::Status { endpoint, status }),
+    }
+}
+
+#[expect(deprecated, reason = "the other provider needs cmake and takes minutes to compile")]
+fn agent(timeout: Option<Duration>) -> ureq::Agent {
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .root_certs(RootCerts::PlatformVerifier);
+    let agent = ureq::Agent::config_builder().tls_config(tls.build()).max_redirects(0);
+    agent.http_status_as_error(false).timeout_global(timeout).build().into()
+}

@@ -1,0 +1,106 @@
+//! Why a download from Hugging Face has failed.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use dlc_util::signals::Interrupted;
+
+/// A file of a repository cannot be downloaded.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot download {repository}: {cause}")]
+pub struct DownloadError {
+    /// `OWNER/NAME`, with any revision.
+    pub repository: String,
+    /// The underlying error.
+    pub cause: HubError,
+}
+
+/// Why a download from Hugging Face failed.
+#[derive(Debug, thiserror::Error)]
+pub enum HubError {
+    /// The request got no response.
+    #[error(
+        "{endpoint} is unreachable ({cause}): check the network connection, or set HF_ENDPOINT to \
+         a mirror"
+    )]
+    Unreachable {
+        /// The hub's URL.
+        endpoint: String,
+        /// The underlying error.
+        cause: Box<ureq::Error>,
+    },
+    /// The repository or revision is missing, or needs a token.
+    #[error(
+        "the repository does not exist at {endpoint}, or is private: check the name and the \
+         revision, or set HF_TOKEN"
+    )]
+    NoRepository {
+        /// The hub's URL.
+        endpoint: String,
+    },
+    /// The user has not been granted access.
+    #[error(
+        "the repository is gated: accept its terms at {endpoint}, and then set HF_TOKEN or run `hf \
+         auth login`"
+    )]
+    Gated {
+        /// The hub's URL.
+        endpoint: String,
+    },
+    /// The repository has neither an ONNX export nor a checkpoint.
+    #[error(
+        "the repository has no file onnx/model.onnx, and no config.json with model.safetensors: \
+         check the name and the revision, which must be those of a transformers, timm or ONNX model"
+    )]
+    NoModel,
+    /// The model is in no cache, and must not be downloaded.
+    #[error("HF_HUB_OFFLINE is set: unset it to get what is not in the cache")]
+    Offline,
+    /// The hub responded with an unexpected status.
+    #[error("{endpoint} returned {status}: try again later")]
+    Status {
+        /// The hub's URL.
+        endpoint: String,
+        /// The HTTP status.
+        status: ureq::http::StatusCode,
+    },
+    /// A file exceeds its size limit.
+    #[error(
+        "{url} is too large: the limit is {}. Choose a smaller model",
+        match .bytes_max >> 20 {
+            megabytes @ ..1000 => format!("{megabytes} MB"),
+            megabytes => format!("{} GB", megabytes / 1000),
+        }
+    )]
+    TooLarge {
+        /// The file's URL.
+        url: String,
+        /// The limit.
+        bytes_max: u64,
+    },
+    /// The file at this URL is not the one that the hub has announced.
+    #[error(
+        "{0} does not have the digest that the hub announces, so it was damaged or replaced on the \
+         way: run the command again, or check HF_ENDPOINT and your proxy"
+    )]
+    WrongDigest(String),
+    /// This file in the cache of the Hugging Face libraries has changed since its download.
+    #[error("the cached file {0} no longer has the hub's digest: delete it, and try again")]
+    DamagedCache(PathBuf),
+    /// The response belongs to this commit, and not to the requested one.
+    #[error("the hub serves commit {0} instead: set HF_ENDPOINT to a hub that has earlier commits")]
+    OtherCommit(String),
+    /// No data arrived for this long.
+    #[error("the download stalled for {} s: run the same command again", .0.as_secs())]
+    Stalled(Duration),
+    /// The connection failed in the middle of a file.
+    #[error("the download was interrupted: {0}. Run the same command again")]
+    Read(io::Error),
+    /// The temporary directory is not writable.
+    #[error("the model cannot be stored on this machine: {0}")]
+    Write(io::Error),
+    /// The user has pressed Ctrl-C.
+    #[error(transparent)]
+    Interrupted(#[from] Interrupted),
+}

@@ -1,0 +1,56 @@
+//! Identifies a model by what determines its rows, so that a table can be continued anywhere.
+//!
+//! | aspects | computed from |
+//! |---|---|
+//! | `weights`, `graph` | an ONNX file or an exported module, when it is imported |
+//! | `weights`, `configuration`, `adapters`, `tokenizer` | a checkpoint, when it is exported |
+//! | `preprocessing`, `labels`, `outputs`, `head` | the manifest |
+//! | `decoder` | this release |
+//!
+//! Tables store the aspects, so a change to their definition makes every table refuse its model.
+
+use std::collections::BTreeMap;
+
+use dlc_image::DECODER_VERSION;
+use dlc_model::manifest::{InputSpec, Manifest};
+use dlc_model::onnx::{self, Fingerprint, OnnxError};
+use dlc_protocol::model::ModelIdentity;
+use dlc_protocol::types::Digest;
+use serde::Serialize;
+
+/// Returns the identity of a model whose file has the digest `weights`.
+pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
+    let input = InputSpec { resize: Some(manifest.input.effective_resize()), ..manifest.input };
+    // The declared shapes depend on the exporter's version.
+    let outputs = manifest.outputs.iter();
+    let outputs = outputs.map(|output| (&output.name, (output.role, output.activation)));
+    let outputs = BTreeMap::from_iter(outputs);
+    let mut aspects = BTreeMap::from([
+        ("weights".into(), weights.to_string()),
+        ("preprocessing".into(), digest_of(&(input, &manifest.mean, &manifest.std))),
+        ("labels".into(), digest_of(&(&manifest.labels, &manifest.groups))),
+        ("outputs".into(), digest_of(&(outputs, manifest.detector))),
+        ("decoder".into(), DECODER_VERSION.to_string()),
+    ]);
+    if let Some(head) = &manifest.head {
+        let digest = digest_of(&(head, &manifest.support, &manifest.zero_shot));
+        aspects.insert("head".into(), digest);
+    }
+    // The source's digest of the weights replaces that of the whole file.
+    aspects.extend(manifest.source.aspects.clone());
+    ModelIdentity { aspects, commit: manifest.source.commit.clone() }
+}
+
+/// Returns the [`Manifest::source`] of an ONNX file.
+///
+/// # Errors
+/// The file is malformed.
+pub fn of_onnx(file: &[u8]) -> Result<ModelIdentity, OnnxError> {
+    let Fingerprint { graph, weights } = onnx::fingerprint(file)?;
+    let aspects = [("graph".into(), graph.to_string()), ("weights".into(), weights.to_string())];
+    Ok(ModelIdentity { aspects: aspects.into(), commit: None })
+}
+
+pub(crate) fn digest_of(value: &impl Serialize) -> String {
+    Digest::of(&serde_json::to_vec(value).expect("plain values serialize to JSON")).to_string()
+}

@@ -1,0 +1,48 @@
+//! Turns a user's model into the weights and the manifest that a runner loads. It needs no cluster.
+//!
+//! ```no_run
+//! # fn main() -> Result<(), dlc_import::ImportError> {
+//! if let Some(model) = dlc_import::resolve("timm/resnet18.a1_in1k", &Default::default())? {
+//!     println!("{} has {} labels", model.origin, model.manifest.labels.len());
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Each module uses only those below it:
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `resolve` | decides whether a name is an ONNX file, a directory or a repository |
+//! | `commits` | decides which commit a name on Hugging Face stands for |
+//! | `export` | exports a transformers or timm model to ONNX, and verifies it |
+//! | `hub` | downloads files from Hugging Face |
+//! | [`identity`] | says what determines the rows of a model |
+//! | `prepare` | derives the manifest of an ONNX file |
+//! | `tasks`, `detectors` | decide what the outputs mean |
+//! | `exporters` | collects the metadata that each exporter writes |
+//! | `preprocessor` | derives the image preprocessing from that metadata |
+//! | `directory`, `file_names` | find and read the files of an untrusted model |
+
+mod commits;
+mod detectors;
+mod directory;
+mod export;
+mod exporters;
+mod file_names;
+mod hub;
+pub mod identity;
+mod prepare;
+mod preprocessor;
+mod resolve;
+mod tasks;
+
+pub use self::commits::{RefreshError, Snapshot};
+pub use self::export::ExportError;
+pub use self::file_names::{ONNX_FILES, has_model};
+pub use self::hub::{DownloadError, HubError, Repository};
+pub use self::prepare::PrepareError;
+pub use self::resolve::{
+    ImportError, ImportedModel, hub_repository, is_onnx_path, resolve, resolve_snapshot,
+    zero_shot_head,
+};

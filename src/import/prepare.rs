@@ -1,0 +1,219 @@
+//! Turns an ONNX file and the files beside it into the weights and the manifest that nodes run.
+
+use std::ffi::OsStr;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+
+use dlc_model::manifest::{
+    Activation, Architecture, Layout, MANIFEST_VERSION, Manifest, ManifestError, Role,
+};
+use dlc_model::onnx::{self, GraphInfo, OnnxError};
+use dlc_model::postprocess::OutputRequest;
+use dlc_protocol::job::OutputKind;
+use dlc_protocol::types::ModelName;
+
+use crate::directory::{ModelDirectory, ReadError};
+use crate::exporters::{ExportMetadata, MetadataError};
+use crate::preprocessor::{InputError, Preprocessing, Sourced, Strictness};
+use crate::tasks::{self, Meaning, UnclearTask};
+
+const IMAGENET_CLASSES: u64 = 1_000;
+/// Has the labels for a classifier with that many classes and no labels of its own.
+const IMAGENET_MANIFEST: &[u8] = include_bytes!("../../models/imagenet.toml");
+
+/// A model that has been adapted for the runners.
+pub(crate) struct PreparedModel {
+    /// The published name is derived from this path.
+    pub(crate) path: PathBuf,
+    pub(crate) file: Vec<u8>,
+    /// With placeholders for the name and the weights.
+    pub(crate) manifest: Manifest,
+    /// Tells the user which preprocessing, outputs and labels were assumed.
+    pub(crate) note: String,
+    /// Whether the request has decided the task or the output.
+    pub(crate) is_chosen: bool,
+}
+
+/// Reads the ONNX file at `path`. A manifest of the same name beside it replaces all inference from
+/// other files. `request` decides the task if the files leave a choice.
+pub(crate) fn prepare(
+    path: &Path,
+    request: &OutputRequest,
+    strictness: Strictness,
+) -> Result<PreparedModel, PrepareError> {
+    let directory = ModelDirectory::locate(path).map_err(ReadError::from)?;
+    let file = directory.read_model(path)?;
+    let graph = onnx::describe(&file)?;
+    let manifest_path = path.with_extension("toml");
+    let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
+    // `models show > NAME.toml` creates the file before it has any content.
+    let text = directory.read_text(name)?.filter(|text| !text.is_empty());
+    let (manifest, mut note, is_chosen) = match text {
+        Some(text) => {
+            let note = format!("its manifest is {}", manifest_path.display());
+            (Manifest::parse(text.as_bytes(), name)?, note, false)
+        }
+        None => derive_manifest(&graph, &directory, request, strictness)?,
+    };
+    if !graph.unusable_outputs.is_empty() && manifest.task == OutputKind::Raw {
+        note += &format!(", without {:?}, which are not numbers", graph.unusable_outputs);
+    }
+    if let Some(range) = &graph.integer_range {
+        check_pixel_range(&manifest, range)?;
+    }
+    let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
+    Ok(PreparedModel { path: path.into(), file, manifest, note, is_chosen })
+}
+
+/// Returns the manifest, the note about it, and whether `request` has made a choice.
+fn derive_manifest(
+    graph: &GraphInfo,
+    directory: &ModelDirectory,
+    request: &OutputRequest,
+    strictness: Strictness,
+) -> Result<(Manifest, String, bool), PrepareError> {
+    let mut metadata = ExportMetadata::collect(graph, directory)?;
+    let meaning = tasks::interpret(graph, &metadata, request)?;
+    if let Some(detector) = meaning.detector {
+        metadata.add_family_settings(detector.layout, graph);
+    }
+    let Preprocessing { input, mean, std, description } =
+        Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape, strictness)?;
+    let labels = choose_labels(&meaning, &metadata);
+    let note = format!("{description}, {}", describe(&meaning, labels.as_ref()));
+    let name = ModelName::new("model").expect("a valid name");
+    let manifest = Manifest {
+        version: MANIFEST_VERSION,
+        weights: name.file("onnx"),
+        name,
+        architecture: Architecture::Onnx,
+        digest: None,
+        task: meaning.task,
+        input,
+        mean,
+        std,
+        labels: labels.map(|labels| labels.value).unwrap_or_default(),
+        outputs: meaning.outputs,
+        detector: meaning.detector,
+        text_encoder: None,
+        backbone: None,
+        head: None,
+        support: None,
+        zero_shot: None,
+        groups: Default::default(),
+        source: Default::default(),
+    };
+    Ok((manifest, note, meaning.is_chosen))
+}
+
+/// Normalized values would wrap around in an 8-bit input, or be rounded to a few levels.
+fn check_pixel_range(manifest: &Manifest, range: &RangeInclusive<i32>) -> Result<(), PrepareError> {
+    for (mean, std) in manifest.mean.iter().zip(&manifest.std) {
+        let [black, white] = [0.0, 1.0].map(|value| ((value - mean) / std).round() as i32);
+        if !range.contains(&black) || !range.contains(&white) || white - black < 64 {
+            return Err(PrepareError::PixelRange { holds: range.clone(), gets: black..=white });
+        }
+    }
+    Ok(())
+}
+
+fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced<Vec<String>>> {
+    let classes = count_classes(meaning);
+    let found = match meaning.task {
+        OutputKind::Embedding => return None,
+        // A job may choose another task than raw.
+        _ => metadata.labels(classes),
+    };
+    let is_classifier = meaning.task == OutputKind::Classification;
+    match found {
+        Some(Sourced { value, source }) => {
+            let mut value = value.clone();
+            if let ([only], Some(2), true) = (&value[..], classes, is_classifier) {
+                value.insert(0, format!("not {only}"));
+            }
+            Some(Sourced { value, source })
+        }
+        None if is_classifier && classes == Some(IMAGENET_CLASSES) => {
+            let manifest =
+                Manifest::parse(IMAGENET_MANIFEST, "imagenet.toml").expect("it is valid");
+            Some(Sourced { value: manifest.labels, source: "ImageNet" })
+        }
+        None => None,
+    }
+}
+
+fn count_classes(meaning: &Meaning) -> Option<u64> {
+    let Some(detector) = meaning.detector else {
+        // A single score stands for two classes.
+        return Some(meaning.output(Role::Scores)?.length()?.max(2));
+    };
+    let size = |role, axis: usize| meaning.output(role)?.shape.as_ref()?.get(axis).copied();
+    let classes = match detector.layout {
+        Layout::Detr => size(Role::Scores, 1)? - 1,
+        Layout::RtDetr => size(Role::Scores, 1)?,
+        Layout::Yolov5 => size(Role::Boxes, 1)? - 5,
+        Layout::Yolov8 => size(Role::Boxes, 0)? - 4,
+        Layout::EndToEnd => return None,
+    };
+    classes.try_into().ok()
+}
+
+fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String {
+    let name = |role| meaning.output(role).map(|output| format!("{:?}", output.name));
+    let labels = match labels {
+        Some(labels) => format!("the labels from {}", labels.source),
+        None => {
+            "class indices as labels: add a labels.txt beside it, with one label per line".into()
+        }
+    };
+    let embedding = name(Role::Embedding).unwrap_or("the same".into());
+    match (meaning.task, meaning.output(Role::Scores), meaning.detector) {
+        (_, _, Some(detector)) => format!("boxes in the layout of {}, {labels}", detector.layout),
+        (OutputKind::Classification, Some(scores), _) => {
+            let activation = match scores.activation {
+                Some(Activation::None) => "as probabilities",
+                Some(Activation::Sigmoid) => "after a sigmoid",
+                _ => "after a softmax",
+            };
+            let name = &scores.name;
+            format!("its output {name:?} {activation}, {embedding} as its embedding, {labels}")
+        }
+        (OutputKind::Embedding, ..) => format!("its output {embedding} as an embedding"),
+        _ => "its outputs unchanged".into(),
+    }
+}
+
+/// Why an ONNX file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum PrepareError {
+    /// A file cannot be read.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The graph is malformed or unsupported.
+    #[error(transparent)]
+    Onnx(#[from] OnnxError),
+    /// The files beside it are invalid.
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    /// Its input or its preprocessing is unsupported.
+    #[error(transparent)]
+    Input(#[from] InputError),
+    /// The files do not show what the outputs mean.
+    #[error(transparent)]
+    Task(#[from] UnclearTask),
+    /// The labels or the preprocessing settings are invalid.
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    /// The preprocessing does not suit an 8-bit input.
+    #[error(
+        "its 8-bit input holds {} to {}, but its settings give pixel values from {} to {}: correct \
+         or remove their mean and standard deviation",
+        holds.start(), holds.end(), gets.start(), gets.end()
+    )]
+    PixelRange {
+        /// The range of the input's type.
+        holds: RangeInclusive<i32>,
+        /// The values of black and white.
+        gets: RangeInclusive<i32>,
+    },
+}

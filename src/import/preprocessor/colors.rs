@@ -1,0 +1,38 @@
+//! The pixel values that a model takes.
+
+use super::settings::{PreprocessingError, Settings};
+
+/// The normalization and the channel order. `mean` and `std` are in that order.
+pub(super) struct Colors {
+    pub(super) mean: Vec<f32>,
+    pub(super) std: Vec<f32>,
+    pub(super) is_bgr: bool,
+}
+
+impl Colors {
+    /// Leaves the values as they are.
+    pub(super) fn identity(channels: usize) -> Colors {
+        Colors { mean: vec![0.0; channels], std: vec![1.0; channels], is_bgr: false }
+    }
+
+    /// Converts statistics for the pixel range of `do_rescale` and `rescale_factor` to those of a
+    /// manifest, whose pixel range is 0 to 1.
+    pub(super) fn rescaled(mut self, settings: &Settings) -> Result<Colors, PreprocessingError> {
+        let factor = if settings.flag("do_rescale", true)? {
+            settings.factor("rescale_factor", None)?.unwrap_or(1.0 / 255.0)
+        } else {
+            1.0
+        };
+        let white = (255.0 * factor) as f32;
+        self.mean.iter_mut().chain(&mut self.std).for_each(|value| *value /= white);
+        Ok(self)
+    }
+
+    /// Describes the values of the first channel for the user.
+    pub(super) fn describe(&self) -> String {
+        let [black, white] =
+            [0.0, 1.0].map(|value| ((value - self.mean[0]) / self.std[0] * 10.0).round() / 10.0);
+        let order = if self.is_bgr { ", BGR" } else { "" };
+        format!("pixel values from {black} to {white}{order}")
+    }
+}

@@ -1,0 +1,201 @@
+use dlc_model::manifest::Resize::{Exact, Shorter};
+use dlc_model::manifest::{Filter, Fit};
+use serde_json::json;
+
+use super::*;
+
+const DYNAMIC: [Option<u64>; 4] = [None, Some(3), None, None];
+
+fn fixed(side: u64) -> [Option<u64>; 4] {
+    [Some(1), Some(3), Some(side), Some(side)]
+}
+
+fn resolve(settings: &Value, graph: [Option<u64>; 4]) -> Result<Preprocessing, InputError> {
+    let sources = [Sourced { value: settings.clone(), source: HUGGING_FACE_CONFIG }];
+    Preprocessing::resolve(&sources, &graph, Strictness::Strict)
+}
+
+fn with_class(name: &str, mut settings: Value) -> Value {
+    settings["image_processor_type"] = format!("{name}ImageProcessor").into();
+    settings
+}
+
+fn assert_close(actual: &[f32], expected: [f32; 3]) {
+    let is_close = |(actual, expected): (&f32, f32)| (actual - expected).abs() < 1e-6;
+    assert!(actual.len() == 3 && actual.iter().zip(expected).all(is_close), "{actual:?}");
+}
+
+#[test]
+fn resizing_without_a_class_follows_the_settings() {
+    let square = |side| json!({"height": side, "width": side});
+    for (settings, graph, side, resize) in [
+        (Value::Null, DYNAMIC, 224, Shorter(256)),
+        (Value::Null, fixed(288), 288, Shorter(329)),
+        (json!({"size": square(224)}), DYNAMIC, 224, Exact([224; 2])),
+        (json!({"size": 224}), DYNAMIC, 224, Exact([224; 2])),
+        (json!({"size": 224, "crop_pct": 0.875}), DYNAMIC, 224, Shorter(256)),
+        (json!({"size": 384, "crop_pct": 0.875}), DYNAMIC, 384, Shorter(438)),
+        (json!({"size": 224, "crop_size": 224}), DYNAMIC, 224, Shorter(224)),
+        (json!({"size": square(256), "crop_size": square(224)}), DYNAMIC, 224, Exact([256; 2])),
+        (json!({"size": {"shortest_edge": 224}, "crop_pct": 0.875}), DYNAMIC, 224, Shorter(256)),
+        (json!({"size": {"shortest_edge": 256}, "crop_size": 224}), DYNAMIC, 224, Shorter(256)),
+        (json!({"size": {"shortest_edge": 256}, "crop_size": 224}), fixed(112), 112, Shorter(128)),
+        // As in timm.
+        (json!({"input_size": [3, 224, 224], "crop_pct": 0.95}), DYNAMIC, 224, Shorter(235)),
+        (json!({"input_size": [3, 224, 224], "crop_pct": 0.95}), fixed(288), 288, Shorter(303)),
+        (json!({"input_size": [3, 240, 240]}), DYNAMIC, 240, Shorter(274)),
+        (
+            json!({"input_size": [3, 224, 224], "crop_mode": "squash"}),
+            DYNAMIC,
+            224,
+            Exact([256; 2]),
+        ),
+    ] {
+        let input = resolve(&settings, graph).unwrap().input;
+        let expected = (side, side, Some(resize));
+        assert_eq!((input.height, input.width, input.resize), expected, "{settings}");
+    }
+}
+
+#[test]
+fn the_same_size_means_something_else_for_each_class() {
+    for (class, size, side, resize) in [
+        ("ViT", 256, 256, Exact([256; 2])),
+        ("DeiT", 256, 224, Exact([256; 2])),
+        ("CLIP", 256, 224, Shorter(256)),
+        ("Levit", 256, 224, Shorter(292)),
+        ("PoolFormer", 256, 224, Shorter(284)),
+        ("ConvNext", 256, 256, Shorter(292)),
+        ("ConvNext", 384, 384, Exact([384; 2])),
+    ] {
+        let input = resolve(&with_class(class, json!({"size": size})), DYNAMIC).unwrap().input;
+        let expected = (side, side, Some(resize));
+        assert_eq!((input.height, input.width, input.resize), expected, "{class}");
+    }
+}
+
+#[test]
+fn every_spelling_of_a_class_gives_its_defaults() {
+    for settings in [
+        json!({"image_processor_type": "CLIPImageProcessorFast"}),
+        json!({"image_processor_type": "CLIPImageProcessorPil", "data_format": "channels_first"}),
+        json!({"feature_extractor_type": "CLIPFeatureExtractor", "something_new": null}),
+        with_class("CLIP", json!({"feature_extractor_type": "ViTFeatureExtractor"})),
+    ] {
+        let Preprocessing { input, mean, .. } = resolve(&settings, DYNAMIC).unwrap();
+        assert_eq!((input.resize, input.filter), (Some(Shorter(224)), Filter::Bicubic));
+        assert_close(&mean, [0.481_455, 0.457_827, 0.408_211]);
+    }
+}
+
+#[test]
+fn classes_have_their_own_pixel_values() {
+    let colors = |class, settings| resolve(&with_class(class, settings), DYNAMIC).unwrap();
+    let efficientnet = colors("EfficientNet", json!({"rescale_offset": true}));
+    assert_close(&efficientnet.mean, [1.5; 3]);
+    assert_close(&efficientnet.std, [0.25; 3]);
+    let mobilevit = colors("MobileViT", json!({"size": 288, "image_mean": 0.5}));
+    assert!(mobilevit.input.is_bgr);
+    assert_close(&mobilevit.mean, [0.0; 3]);
+    assert_close(&colors("RTDetr", json!({"image_std": 0.2})).std, [1.0; 3]);
+    assert_close(&colors("ViT", json!({"do_normalize": null})).std, [1.0; 3]);
+}
+
+#[test]
+fn a_detector_keeps_the_aspect_ratio_unless_its_graph_has_fixed_sides() {
+    let settings = with_class("Yolos", json!({"size": 512, "max_size": 864}));
+    let input = resolve(&settings, DYNAMIC).unwrap().input;
+    assert_eq!((input.fit, input.height, input.width), (Fit::Variable, 512, 864));
+    assert_eq!(input.multiple_of, Some(16));
+    let Preprocessing { input, description, .. } = resolve(&settings, fixed(640)).unwrap();
+    assert_eq!((input.fit, input.resize), (Fit::Crop, Some(Exact([640; 2]))));
+    assert!(description.contains("stretched to the model's fixed size"), "{description}");
+}
+
+#[test]
+fn the_description_says_if_the_graph_overrides_the_size() {
+    let describe = |side| resolve(&with_class("DeiT", json!({})), fixed(side)).unwrap().description;
+    assert_eq!(
+        describe(112),
+        "images resized to 128x128 (bicubic), center crop of 112x112 (preprocessor_config.json, \
+         scaled from 224x224 to the model's fixed size), pixel values from -1 to 1 \
+         (preprocessor_config.json)"
+    );
+    assert!(!describe(224).contains("scaled"));
+}
+
+#[test]
+fn a_refusal_names_the_file_the_cause_the_choices_and_the_way_out() {
+    let bounded = json!({"shortest_edge": 800, "longest_edge": 1333});
+    for (settings, cause, choice) in [
+        (with_class("Donut", json!({})), "DonutImageProcessor", "ConvNext, "),
+        (with_class("ViT", json!({"include_top": true})), "include_top", "image_mean"),
+        (with_class("ViT", json!({"do_resize": false})), "do_resize", "true"),
+        (with_class("ViT", json!({"resample": 6})), "resample", "3 (bicubic)"),
+        (with_class("ViT", json!({"image_std": [1, 2]})), "image_std", "each channel"),
+        (with_class("ViT", json!({"size": {"max_height": 9, "max_width": 9}})), "size", "height"),
+        (with_class("CLIP", json!({"do_center_crop": false})), "size", "before a crop"),
+        (with_class("CLIP", json!({"use_square_size": true})), "use_square_size", "size"),
+        (with_class("MobileViT", json!({})), "crop_size", "no larger"),
+        (with_class("Detr", json!({"pad_size": 1333})), "pad_size", "null"),
+        (with_class("DPT", json!({"keep_aspect_ratio": true})), "keep_aspect_ratio", "false"),
+        (json!({"image_means": 0.5}), "image_means", "image_mean, "),
+        (json!({"size": "224"}), "size", "integer"),
+        (json!({"size": bounded}), "longest_edge", "image_processor_type"),
+        (json!({"do_normalize": "no"}), "do_normalize", "true or false"),
+        (json!({"interpolation": "cubic"}), "interpolation", "bicubic"),
+        (json!({"input_size": [3, 8, 8], "crop_mode": "border"}), "crop_mode", "squash"),
+        (json!({"size": 8, "crop_pct": 1.15}), "crop_pct", "no larger"),
+    ] {
+        let message = resolve(&settings, DYNAMIC).unwrap_err().to_string();
+        for part in [HUGGING_FACE_CONFIG, cause, choice, "models show"] {
+            assert!(message.contains(part), "{settings}: no {part:?} in {message:?}");
+        }
+    }
+}
+
+#[test]
+fn a_verified_export_may_have_an_unknown_class_and_unknown_settings() {
+    let resolve = |value| {
+        let sources = [Sourced { value, source: HUGGING_FACE_CONFIG }];
+        Preprocessing::resolve(&sources, &DYNAMIC, Strictness::Verified)
+    };
+    let settings = json!({"size": 96, "crop_size": 64, "crop_pct": 0.5, "novelty": 1});
+    let Preprocessing { input, std, .. } = resolve(with_class("New", settings)).unwrap();
+    assert_eq!((input.height, input.resize), (96, Some(Exact([96; 2]))));
+    assert_close(&std, [1.0; 3]);
+    assert!(resolve(with_class("New", json!({}))).is_err());
+    assert!(resolve(with_class("New", json!({"size": 96, "do_resize": false}))).is_err());
+}
+
+#[test]
+fn normalization_comes_from_the_first_source_that_sets_it() {
+    let resolve = |settings: Value| {
+        let sources = [json!({"size": 9}), settings, json!({"mean": 7, "std": 7})]
+            .map(|value| Sourced { value, source: "" });
+        Preprocessing::resolve(&sources, &DYNAMIC, Strictness::Strict).unwrap()
+    };
+    assert_close(&resolve(json!({"do_normalize": false})).std, [1.0; 3]);
+    assert_close(&resolve(json!({})).std, [7.0; 3]);
+    assert_close(&resolve(with_class("ViT", json!({}))).std, [0.5; 3]);
+    let bytes = resolve(json!({"image_mean": [51], "image_std": [102], "do_rescale": false}));
+    assert_close(&bytes.mean, [0.2; 3]);
+    assert_close(&bytes.std, [0.4; 3]);
+}
+
+#[test]
+fn the_nested_processor_replaces_the_separate_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name, text| std::fs::write(directory.path().join(name), text).unwrap();
+    write("model.onnx", "");
+    let model = ModelDirectory::locate(&directory.path().join("model.onnx")).unwrap();
+    let size = || read_processor_file(&model).unwrap().map(|file| file.value["size"].clone());
+    assert_eq!(size(), None);
+    write(HUGGING_FACE_CONFIG, r#"{"size": 1}"#);
+    write(PROCESSOR_CONFIG, r#"{"processor_class": "CLIPProcessor"}"#);
+    assert_eq!(size(), Some(json!(1)));
+    write(PROCESSOR_CONFIG, r#"{"image_processor": {"size": 2}}"#);
+    assert_eq!(size(), Some(json!(2)));
+    write(PROCESSOR_CONFIG, r#"{"image_processor": "CLIPImageProcessor"}"#);
+    assert!(matches!(read_processor_file(&model), Err(ReadError::InvalidJson { .. })));
+}

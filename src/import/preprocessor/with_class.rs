@@ -1,0 +1,184 @@
+//! The meaning of the settings in a processor file that names its class: that of `transformers`.
+
+use dlc_model::manifest::{Fit, Resize};
+
+use super::classes::{Class, Family};
+use super::colors::Colors;
+use super::layout::{GraphSides, Layout, enlarge};
+use super::settings::{PreprocessingError, Settings, Size};
+
+/// ConvNeXt does not crop from this size on.
+const CONVNEXT_STRETCH_SIDE: u32 = 384;
+const CONVNEXT_CROP_FRACTION: f64 = 0.875;
+const POOLFORMER_CROP_FRACTION: f64 = 0.9;
+const LEVIT_ENLARGEMENT: f64 = 256.0 / 224.0;
+/// The default of `max_size`.
+const DETR_LONGER_SIDE: u32 = 1333;
+const YOLOS_PATCH_SIDE: u32 = 16;
+
+/// Derives the resize and the crop.
+pub(super) fn layout(
+    settings: &Settings,
+    class: &Class,
+    graph: GraphSides,
+) -> Result<Layout, PreprocessingError> {
+    let size = read_size(settings, class)?;
+    let crop = read_crop(settings, class, size)?;
+    let size = match class.family {
+        Family::ConvNext => return convnext_layout(settings, size, graph),
+        Family::Dpt => check_dpt(settings, size).map(|()| size)?,
+        Family::Levit => levit_size(size),
+        Family::PoolFormer => poolformer_size(settings, size)?,
+        _ => size,
+    };
+    match (size, crop, graph) {
+        (Size::Exact(sides), crop, _) => {
+            Ok(Layout::crop(Resize::Exact(sides), crop.unwrap_or(sides), graph))
+        }
+        (Size::Shorter(side), Some(crop), _) => {
+            Ok(Layout::crop(Resize::Shorter(side), crop, graph))
+        }
+        (_, Some(_), _) => Err(settings.refuse("size", "without `longest_edge` before a crop")),
+        (_, None, [Some(height), Some(width)]) => {
+            Ok(Layout { configured: None, ..Layout::stretch([height, width], graph) })
+        }
+        (Size::Bounded { shorter, longer }, None, [None, None]) if shorter <= longer => {
+            Ok(Layout {
+                sides: [shorter, longer],
+                fit: Fit::Variable,
+                resize: None,
+                multiple_of: (class.family == Family::Yolos).then_some(YOLOS_PATCH_SIDE),
+                configured: None,
+            })
+        }
+        _ => Err(settings.refuse(
+            "size",
+            "`height` and `width`, `shortest_edge` before a crop, or `shortest_edge` and a larger \
+             `longest_edge` for a model with two dynamic sides",
+        )),
+    }
+}
+
+/// Reads `size`, and gives an integer the meaning that it has for the class.
+fn read_size(settings: &Settings, class: &Class) -> Result<Size, PreprocessingError> {
+    let size = settings.size("size", class.size)?;
+    let size = size.ok_or_else(|| settings.refuse("size", "a size in pixels"))?;
+    let Size::Integer(side) = size else {
+        return Ok(size);
+    };
+    if class.family.is_detr() {
+        let longer = settings.pixels("max_size", Some(DETR_LONGER_SIDE))?;
+        return Ok(
+            longer.map_or(Size::Shorter(side), |longer| Size::Bounded { shorter: side, longer })
+        );
+    }
+    let is_square = settings.flag("default_to_square", class.default_to_square)?;
+    Ok(if is_square { Size::Exact([side; 2]) } else { Size::Shorter(side) })
+}
+
+/// Returns the sides of the generic center crop, if there is one.
+fn read_crop(
+    settings: &Settings,
+    class: &Class,
+    size: Size,
+) -> Result<Option<[u32; 2]>, PreprocessingError> {
+    if !settings.flag("do_center_crop", class.do_center_crop)? {
+        return Ok(None);
+    }
+    if class.family.is_detr() || class.family == Family::Uncropped {
+        return Ok(None);
+    }
+    let crop = settings.sides("crop_size", class.crop_size)?;
+    let crop = crop.ok_or_else(|| settings.refuse("crop_size", "a size in pixels"))?;
+    // ConvNeXt has already cropped by then.
+    if class.family == Family::ConvNext && !matches!(size, Size::Shorter(side) if crop == [side; 2])
+    {
+        return Err(settings.refuse("crop_size", "the same as `size`"));
+    }
+    Ok(Some(crop))
+}
+
+fn convnext_layout(
+    settings: &Settings,
+    size: Size,
+    graph: GraphSides,
+) -> Result<Layout, PreprocessingError> {
+    let Size::Shorter(side) = size else {
+        return Err(settings.refuse("size", "a positive integer, or `shortest_edge`"));
+    };
+    let stretched = Layout::stretch([side; 2], graph);
+    if stretched.longer_side() >= CONVNEXT_STRETCH_SIDE {
+        return Ok(stretched);
+    }
+    let fraction = settings.factor("crop_pct", None)?.unwrap_or(CONVNEXT_CROP_FRACTION);
+    Ok(stretched.with_crop_fraction(fraction))
+}
+
+/// Fails unless DPT's own settings leave a plain resize.
+fn check_dpt(settings: &Settings, size: Size) -> Result<(), PreprocessingError> {
+    for key in ["keep_aspect_ratio", "do_pad"] {
+        if settings.flag(key, false)? {
+            return Err(settings.refuse(key, "false"));
+        }
+    }
+    let multiple = settings.pixels("ensure_multiple_of", None)?.unwrap_or(1);
+    match size {
+        Size::Exact(sides) if sides.iter().all(|side| side % multiple == 0) => Ok(()),
+        _ => {
+            Err(settings.refuse("size", "`height` and `width`, multiples of `ensure_multiple_of`"))
+        }
+    }
+}
+
+fn levit_size(size: Size) -> Size {
+    match size {
+        Size::Shorter(shorter) | Size::Bounded { shorter, .. } => {
+            Size::Shorter((LEVIT_ENLARGEMENT * f64::from(shorter)) as u32)
+        }
+        _ => size,
+    }
+}
+
+fn poolformer_size(settings: &Settings, size: Size) -> Result<Size, PreprocessingError> {
+    let Some(fraction) = settings.factor("crop_pct", Some(POOLFORMER_CROP_FRACTION))? else {
+        return Ok(size);
+    };
+    Ok(match size {
+        Size::Exact(sides) if sides[0] != sides[1] => {
+            Size::Exact(sides.map(|side| enlarge(side, fraction)))
+        }
+        Size::Integer(side)
+        | Size::Exact([side, _])
+        | Size::Shorter(side)
+        | Size::Bounded { shorter: side, .. } => Size::Shorter(enlarge(side, fraction)),
+    })
+}
+
+/// Derives the normalization and the channel order.
+pub(super) fn colors(
+    settings: &Settings,
+    class: &Class,
+    channels: usize,
+) -> Result<Colors, PreprocessingError> {
+    let read = |key, default| {
+        let values = settings.per_channel(key, default, channels)?;
+        values.ok_or_else(|| settings.refuse(key, "a number for each channel"))
+    };
+    let read_std = || read("image_std", class.statistics.map(|statistics| statistics.std));
+    let mut colors = Colors::identity(channels);
+    if class.family == Family::MobileVit {
+        colors.is_bgr = settings.flag("do_flip_channel_order", true)?;
+    } else if settings.flag("do_normalize", class.do_normalize)? {
+        colors.mean = read("image_mean", class.statistics.map(|statistics| statistics.mean))?;
+        colors.std = read_std()?;
+    }
+    if class.family == Family::EfficientNet {
+        if settings.flag("do_rescale", true)? && settings.flag("rescale_offset", false)? {
+            colors.mean.iter_mut().for_each(|mean| *mean += 1.0);
+        }
+        if settings.flag("include_top", true)? {
+            colors.std.iter_mut().zip(read_std()?).for_each(|(std, again)| *std *= again);
+        }
+    }
+    colors.rescaled(settings)
+}

@@ -1,0 +1,110 @@
+//! The meaning of settings that come without a processor class: those of timm, of a hand-written
+//! `preprocessor_config.json`, and the hints that [`super::super::exporters`] collects.
+
+use dlc_model::manifest::{Fit, Resize};
+
+use super::classes::IMAGENET;
+use super::colors::Colors;
+use super::layout::{GraphSides, Layout, enlarge};
+use super::settings::{PreprocessingError, Settings, Size};
+
+/// Input size in pixels if neither the graph nor the settings give one.
+const DEFAULT_SIDE: u32 = 224;
+/// The usual center crop, as a fraction of the shorter side (224 / 256).
+const DEFAULT_CROP_FRACTION: f64 = 0.875;
+
+/// Derives the resize and the crop.
+pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, PreprocessingError> {
+    if settings.is_empty() {
+        return Ok(guess_layout(graph));
+    }
+    let is_cropped = settings.flag("do_center_crop", true)?;
+    let crop = if is_cropped { settings.sides("crop_size", None)? } else { None };
+    let resize = read_resize(settings, crop.is_some())?;
+    let resized_sides = resize.map(|resize| match resize {
+        Resize::Shorter(side) => [side; 2],
+        Resize::Exact(sides) => sides,
+    });
+    let configured = crop.or(resized_sides).unwrap_or([DEFAULT_SIDE; 2]);
+    let stretched = Layout::stretch(configured, graph);
+    if settings.flag("letterbox", false)? {
+        return Ok(Layout { fit: Fit::Letterbox, resize: None, ..stretched });
+    }
+    // timm omits `crop_pct` if it has the default value.
+    let default_fraction = settings.has("input_size").then_some(DEFAULT_CROP_FRACTION);
+    match (settings.factor("crop_pct", None)?.or(default_fraction), is_squashed(settings)?) {
+        (Some(fraction), true) => {
+            let sides = stretched.sides.map(|side| enlarge(side, fraction));
+            Ok(Layout { resize: Some(Resize::Exact(sides)), ..stretched })
+        }
+        (Some(fraction), false) if crop.is_none() => {
+            // timm and Keras scale an image until it covers a rectangle, which `Resize` cannot do.
+            if configured[0] != configured[1] && !settings.is_processor_file() {
+                let key = if settings.has("size") { "size" } else { "input_size" };
+                return Err(settings.refuse(key, "a square, because the image is cropped"));
+            }
+            Ok(stretched.with_crop_fraction(fraction))
+        }
+        _ => Ok(resize.map_or(stretched, |resize| Layout::crop(resize, configured, graph))),
+    }
+}
+
+fn guess_layout(graph: GraphSides) -> Layout {
+    let layout = Layout::stretch(graph.map(|side| side.unwrap_or(DEFAULT_SIDE)), graph);
+    // Models with a rectangular input are usually trained on stretched, uncropped images.
+    if layout.sides[0] != layout.sides[1] {
+        return layout;
+    }
+    layout.with_crop_fraction(DEFAULT_CROP_FRACTION)
+}
+
+fn read_resize(settings: &Settings, has_crop: bool) -> Result<Option<Resize>, PreprocessingError> {
+    Ok(match settings.size("size", None)? {
+        Some(Size::Integer(side)) if has_crop => Some(Resize::Shorter(side)),
+        Some(Size::Integer(_)) if !settings.flag("default_to_square", true)? => {
+            return Err(settings.refuse("default_to_square", "true, unless there is a `crop_size`"));
+        }
+        Some(Size::Integer(side)) => Some(Resize::Exact([side; 2])),
+        Some(Size::Exact(sides)) => Some(Resize::Exact(sides)),
+        Some(Size::Shorter(side)) => Some(Resize::Shorter(side)),
+        // The classes round such a size differently.
+        Some(Size::Bounded { .. }) => {
+            return Err(settings.refuse(
+                "size",
+                "without `longest_edge`, unless the file has `image_processor_type`",
+            ));
+        }
+        None => settings.sides("input_size", None)?.map(Resize::Exact),
+    })
+}
+
+fn is_squashed(settings: &Settings) -> Result<bool, PreprocessingError> {
+    match settings.get("crop_mode") {
+        mode if mode == "squash" => Ok(true),
+        mode if mode == "center" || mode.is_null() => Ok(false),
+        _ => Err(settings.refuse("crop_mode", "center or squash")),
+    }
+}
+
+/// Derives the normalization and the channel order.
+pub(super) fn colors(settings: &Settings, channels: usize) -> Result<Colors, PreprocessingError> {
+    let mut colors = Colors::identity(channels);
+    colors.is_bgr = settings.flag("do_flip_channel_order", false)?;
+    if !settings.flag("do_normalize", true)? {
+        return colors.rescaled(settings);
+    }
+    // ImageNet's statistics are for RGB values from 0 to 1.
+    if channels == 3
+        && !settings.has("do_flip_channel_order")
+        && settings.flag("do_rescale", true)?
+    {
+        colors.mean = IMAGENET.mean.into();
+        colors.std = IMAGENET.std.into();
+    }
+    let read = |key, timm_key| {
+        settings.per_channel(if settings.has(key) { key } else { timm_key }, None, channels)
+    };
+    colors.mean = read("image_mean", "mean")?.unwrap_or(colors.mean);
+    colors.std = read("image_std", "std")?.unwrap_or(colors.std);
+    colors.rescaled(settings)
+}

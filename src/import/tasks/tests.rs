@@ -1,0 +1,142 @@
+//! Which task a file gets, by its outputs, labels, configuration and metadata.
+
+use serde_json::{Value, json};
+use test_support::onnx::{file, graph, value, with_metadata};
+
+use super::*;
+use crate::preprocessor::Sourced;
+
+/// The files of a model whose input is 640 x 640 pixels, and the options of its import.
+#[derive(Default)]
+struct Case {
+    /// Their names and shapes per image.
+    outputs: Vec<(&'static str, Vec<i64>)>,
+    labels: usize,
+    config: Value,
+    metadata: Vec<(&'static str, &'static str)>,
+    request: OutputRequest,
+}
+
+fn model(outputs: &[(&'static str, &[i64])]) -> Case {
+    let outputs = outputs.iter().map(|(name, shape)| (*name, shape.to_vec())).collect();
+    Case { outputs, ..Case::default() }
+}
+
+impl Case {
+    fn labels(self, labels: usize) -> Case {
+        Case { labels, ..self }
+    }
+
+    fn config(self, config: Value) -> Case {
+        Case { config, ..self }
+    }
+
+    fn metadata(mut self, key: &'static str, value: &'static str) -> Case {
+        self.metadata.push((key, value));
+        self
+    }
+
+    fn task(mut self, task: OutputKind) -> Case {
+        self.request.task = Some(task);
+        self
+    }
+
+    fn output(mut self, name: &str) -> Case {
+        self.request.outputs.push(name.into());
+        self
+    }
+
+    /// Checks that the task with its layout and its outputs, or else the error, contains `expected`.
+    #[track_caller]
+    fn gives(self, expected: &str) {
+        let outputs = self.outputs.iter();
+        let outputs = outputs.map(|(name, shape)| value(name, 1, &[&[-1], &shape[..]].concat()));
+        let input = value("x", 1, &[-1, 3, 640, 640]);
+        let file = file(graph(&[], &[], &[input], &Vec::from_iter(outputs)));
+        let file = with_metadata(file, &self.metadata);
+        let labels = Some(vec![String::from("a"); self.labels]).filter(|list| !list.is_empty());
+        let metadata = ExportMetadata {
+            preprocessing: Vec::new(),
+            label_lists: Sourced::new(labels, "").into_iter().collect(),
+            config: self.config,
+        };
+        let graph = dlc_model::onnx::describe(&file).expect("valid");
+        let actual = match interpret(&graph, &metadata, &self.request) {
+            Ok(Meaning { detector: Some(detector), .. }) => format!("={:?}", detector.layout),
+            Ok(meaning) => {
+                let name = |role| meaning.output(role).map_or("-", |output| &output.name);
+                format!("={} {} {}", meaning.task, name(Role::Scores), name(Role::Embedding))
+            }
+            Err(error) => error.to_string(),
+        };
+        assert!(actual.contains(expected), "{actual}");
+    }
+}
+
+#[test]
+fn one_vector_is_class_scores_unless_it_may_be_something_else() {
+    model(&[("y", &[1000])]).gives("=classification y -");
+    model(&[("logits", &[256])]).gives("=classification logits -");
+    model(&[("y", &[256])]).labels(256).gives("=classification y -");
+    model(&[("features", &[512]), ("y", &[9])]).gives("=classification y features");
+    model(&[("map", &[512, 7, 7]), ("y", &[9])]).gives("=classification y -");
+    model(&[("y", &[768])]).gives("--embeddings if");
+    model(&[("y", &[768])]).task(OutputKind::Classification).gives("=classification y -");
+    model(&[("y", &[2048, 1, 1])]).task(OutputKind::Embedding).gives("=embedding - y");
+    model(&[("y", &[1])]).labels(1).gives("--task raw if");
+    model(&[("y", &[1])]).labels(2).gives("=classification y -");
+    model(&[("y", &[3])]).labels(3).config(json!({ "problem_type": "regression" })).gives("=raw");
+}
+
+#[test]
+fn several_heads_need_a_choice() {
+    let heads = || model(&[("age", &[1]), ("species", &[2])]).labels(2);
+    heads().gives("\"age\" [1], \"species\" [2]. Choose one");
+    heads().task(OutputKind::Classification).gives("Choose one");
+    heads().output("species").gives("=classification species -");
+    heads().output("age").gives("=raw");
+    heads().output("sex").gives("no output \"sex\"");
+    heads().task(OutputKind::Raw).gives("=raw");
+    model(&[("embed_a", &[8]), ("embed_b", &[8])]).gives("Choose one");
+}
+
+#[test]
+fn an_embedding_is_a_named_vector_or_the_class_token() {
+    let tokens = ("last_hidden_state", &[-1, -1][..]);
+    let pooled = ("pooler_output", &[-1][..]);
+    model(&[("Embedding", &[10])]).labels(1000).gives("=embedding - Embedding");
+    model(&[tokens, pooled]).gives("=embedding - pooler_output");
+    model(&[pooled, ("image_embeds", &[512])]).gives("=embedding - image_embeds");
+    model(&[tokens]).gives("=embedding - last_hidden_state");
+    model(&[tokens]).config(json!({ "model_type": "siglip_vision_model" })).gives("None is");
+    model(&[("y", &[197, 768])]).gives("None is");
+    model(&[("y", &[197, 768])]).task(OutputKind::Embedding).gives("=embedding - y");
+    model(&[("y", &[512, 7, 7])]).task(OutputKind::Embedding).gives("None is");
+}
+
+#[test]
+fn a_detector_has_the_only_layout_that_fits() {
+    let detr = |columns| model(&[("logits", &[100, columns]), ("pred_boxes", &[100, 4])]);
+    detr(92).labels(91).gives("=Detr");
+    detr(80).labels(80).gives("=RtDetr");
+    detr(80).config(json!({ "model_type": "rt_detr" })).gives("=RtDetr");
+    detr(80).gives("not clearly");
+    let yolo = |rows, columns| model(&[("output0", &[rows, columns])]);
+    yolo(84, 8400).gives("=Yolov8");
+    yolo(25_200, 85).gives("=Yolov5");
+    yolo(25_200, 6).labels(1).gives("=Yolov5");
+    yolo(100, 7).labels(2).gives("=Yolov5");
+    yolo(100, 6).labels(1).metadata("stride", "32").gives("=Yolov5");
+    yolo(6, 100).labels(2).metadata("task", "detect").gives("=Yolov8");
+    yolo(84, -1).labels(80).metadata("task", "detect").gives("=Yolov8");
+    yolo(300, 6).labels(1).metadata("task", "detect").gives("=EndToEnd");
+    yolo(6, 6).labels(2).metadata("task", "detect").metadata("end2end", "True").gives("=EndToEnd");
+    yolo(300, 6).labels(80).gives("--task detection");
+    yolo(300, 6).labels(80).task(OutputKind::Detection).gives("=EndToEnd");
+    yolo(100, 6).labels(1).task(OutputKind::Detection).gives("not clearly");
+    // YOLOX, the RT-DETR of Ultralytics, and a pose model.
+    yolo(8400, 85).labels(80).task(OutputKind::Detection).gives("not clearly");
+    yolo(300, 84).labels(80).metadata("task", "detect").gives("not clearly");
+    yolo(56, 8400).labels(1).metadata("task", "pose").gives("\"pose\" is not supported");
+    yolo(56, 8400).metadata("task", "pose").task(OutputKind::Raw).gives("=raw");
+}

@@ -20,14 +20,14 @@ BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
-.PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples resnet50-weights models default-labels \
+.PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples models \
 	test extended-test test-inputs cluster-test python-test rerun-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: libtorch resnet50-weights ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
+demo: libtorch models ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
 	@FLOWERS="$(FLOWERS)" data/fetch.sh mnist flowers-optional
 	@$(CARGO) build $(FLAGS) --bin introducer --bin node --bin torch-runner --bin dlc --example demo
 	@$(BIN)/examples/demo
@@ -37,7 +37,7 @@ run-introducer: libtorch ## starts an introducer; LISTEN=127.0.0.1:6000
 	@$(CARGO) build $(FLAGS) --bin introducer --bin dlc
 	@exec $(BIN)/introducer --listen $(or $(LISTEN),127.0.0.1:6000) $(ARGS)
 
-run-node: build samples resnet50-weights ## starts a node with its console; NAME=, LISTEN=, INTRODUCER=127.0.0.1:6000, DATA_DIR=, ARGS=
+run-node: build samples models ## starts a node with its console; NAME=, LISTEN=, INTRODUCER=127.0.0.1:6000, DATA_DIR=, ARGS=
 	@exec $(BIN)/node $(if $(NAME),--name '$(NAME)') $(if $(LISTEN),--listen $(LISTEN)) \
 		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir '$(DATA_DIR)') $(ARGS)
 
@@ -69,23 +69,11 @@ data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and 
 samples:
 	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh samples
 
-resnet50-weights:
-	@models/fetch.sh resnet50
-
 data-flowers: ## like `data`, for the flowers only; fails if they cannot be downloaded
 	@FLOWERS="$(FLOWERS)" data/fetch.sh flowers
 
-models: ## downloads ResNet-50 and SigLIP (920 MB) from the Hugging Face hub if possible, and verifies models/
+models: ## downloads ResNet-50 (100 MB) from the Hugging Face hub if possible, and verifies models/
 	@models/fetch.sh
-
-default-labels: build models data/scenes ## recomputes SigLIP's calibration and its head for models/default-labels.txt
-	$(BIN)/dlc classify --embeddings --normalize --out data/scenes.jsonl data/scenes
-	$(BIN)/train embed-labels data/scenes.jsonl
-	@$(RM) data/scenes.jsonl
-	@models/fetch.sh siglip
-
-data/scenes data/held-out: data/%: data/%.tsv
-	@data/collect.sh $*
 
 # The tests on real processes often wait, so many run at once, and those of Python beside them. Unlike
 # a background job, both sides of a pipe end on Ctrl-C.
@@ -100,9 +88,9 @@ extended-test: test-inputs ## runs what `test` leaves out: rarer faults, a minut
 	$(CARGO) test $(FLAGS) --doc
 	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
 
-# Converting SigLIP and packing the archive use one core, so the tests are compiled meanwhile.
-test-inputs: build data
-	@set -o pipefail; { models/fetch.sh && bin/scripts/dist.sh $(BIN); } >&2 | $(CARGO) test $(FLAGS) --no-run --tests
+# Packing the archive uses one core, so the tests are compiled meanwhile.
+test-inputs: build data models
+	@set -o pipefail; bin/scripts/dist.sh $(BIN) >&2 | $(CARGO) test $(FLAGS) --no-run --tests
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 
@@ -153,7 +141,7 @@ train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist
 	@$(TRAIN) lenet --data $(or $(DATA),data/mnist) $(if $(EPOCHS),--epochs $(EPOCHS)) $(ARGS)
 	@cd models && sha256sum lenet.safetensors >SHA256SUMS
 
-train-resnet50: build data-flowers resnet50-weights ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
+train-resnet50: build data-flowers models ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
 	@models/train-resnet50.sh $(BIN)
 
 # `ip`, `tc` and `nft` are there.

@@ -17,14 +17,15 @@ use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, list_commands};
 use dlc_cli::slurm::{self, Leader};
 use dlc_cli::temporary_node::{TemporaryNode, TemporaryNodeError};
-use dlc_cli::{Caller, CommandError, CommandOutput, NodeKind, console, run, temporary_node};
+use dlc_cli::{
+    Caller, CommandError, CommandOutput, NodeKind, console, retired, run, temporary_node,
+};
+use dlc_client::Client;
 use dlc_client::ErrorKind::{Internal, InvalidInput, Unavailable};
-use dlc_client::registry::saved_probes;
-use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
 use dlc_daemon::config::KeyArgument;
 use dlc_protocol::WireError;
-use dlc_protocol::client::{EventFilter, ReadRequest, Refusal};
+use dlc_protocol::client::EventFilter;
 use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
@@ -87,6 +88,9 @@ fn main() -> ExitCode {
         return become_server(program.as_ref());
     }
     let arguments = match Arguments::try_parse() {
+        Err(error) if let Some(advice) = retired::explain(&error) => {
+            return fail(2, InvalidInput, advice);
+        }
         Err(error) if parent::is_program() => {
             return fail(2, InvalidInput, error.to_string().lines().next().unwrap_or_default());
         }
@@ -115,7 +119,7 @@ fn main() -> ExitCode {
     // The other tasks of a step would run their own Python, with other temporary files.
     if arguments.node.as_deref().is_none_or(|node| node == PRIVATE)
         && !parent::is_program()
-        && !command.input_paths().is_empty()
+        && command.dataset_root().is_some()
         && let Some(task) = slurm::Task::current()
     {
         return match task.take_part(command) {
@@ -163,13 +167,7 @@ fn execute(
         events: EventFilter::All,
         node: if node.is_some() { NodeKind::Temporary } else { NodeKind::Lasting },
     };
-    let result = match node {
-        // Once the temporary node exits, the saved manifest is all that remains of a probe.
-        Some(_) if matches!(command, Command::Train { .. }) => saved_probes::check_writable()
-            .map_err(CommandError::from)
-            .and_then(|()| run::run(&mut client, command, &mut caller)),
-        _ => run::run(&mut client, command, &mut caller),
-    };
+    let result = run::run(&mut client, command, &mut caller);
     if let (Some(_), Err(error)) = (node, &result)
         && let Some(cause) = TemporaryNodeError::behind(error)
     {
@@ -271,14 +269,7 @@ fn connect(
         arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
     match (running, keyring) {
         (Some(addr), Ok(keyring)) => {
-            let mut client = Client::new(addr, keyring);
-            if command.uses_only_local_images() && lacks_coordinator(&mut client) {
-                notice(
-                    "the cluster has no coordinator, so this machine works alone: `list_mem` \
-                     shows the live members",
-                );
-                return start_standalone(command);
-            }
+            let client = Client::new(addr, keyring);
             if command.can_run_standalone() && std::env::var_os("DLC_DEVICE").is_some() {
                 notice(&format!(
                     "warning: DLC_DEVICE has no effect, because the node at {addr} runs this \
@@ -295,9 +286,8 @@ fn connect(
             start_standalone(command)
         }
         (None, Err(error @ KeyError::Missing(_))) => bail!(
-            "no node is running on this machine. `infer --out FILE`, `classify`, `find`, `models` \
-             and `train NAME FOLDER` work without one, but the other commands need a cluster: \
-             {error}"
+            "no node is running on this machine. `infer --out FILE`, `models` and `train NAME \
+             FOLDER` work without one, but the other commands need a cluster: {error}"
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(
@@ -316,13 +306,6 @@ fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<Tempora
     );
     let (node, client) = TemporaryNode::start(command)?;
     Ok((client, Some(node)))
-}
-
-/// Returns whether the cluster has no coordinator. The node first waits a few seconds for an
-/// election.
-fn lacks_coordinator(client: &mut Client) -> bool {
-    let reply = client.request(ReadRequest::Retention);
-    matches!(reply, Err(ClientError::Refused(Refusal::NoQuorum(_) | Refusal::Joining(_))))
 }
 
 /// Lists the candidate data directories of local nodes, in search order:

@@ -72,7 +72,6 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     }
     dlc_daemon::stop_on_signals(running.stop_handle())?;
     let addr = running.addr();
-    running.set_encoder(dlc_inference::text_encoder()?);
     start_http(arguments, keyring.clone(), &running);
     let is_temporary = arguments.temporary;
     let stopper = running.stop_handle();

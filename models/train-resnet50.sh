@@ -13,14 +13,7 @@ cd "$(dirname "$0")"
     "Try again with access to the Hugging Face hub."
 
 work=$(mktemp -d)
-
-clean_up() {
-    # shellcheck disable=SC2046  # split into process IDs
-    kill $(jobs -p) 2>/dev/null || true
-    wait
-    rm -rf "$work"
-}
-trap clean_up EXIT
+trap 'rm -rf "$work"' EXIT
 
 for file in "$PWD"/../data/flowers/*/*.jpg; do
     name=${file##*/}
@@ -31,25 +24,11 @@ for file in "$PWD"/../data/flowers/*/*.jpg; do
         *) split=train ;;
     esac
     mkdir -p "$work/flowers/$split/$class"
-    ln -s "$file" "$work/flowers/$split/$class/"
+    cp "$file" "$work/flowers/$split/$class/"
 done
 
-# start PROGRAM ARGUMENT...: starts PROGRAM in the background, and sets `address` once it listens.
-start() {
-    mkfifo "$work/$1.out"
-    "$BIN/$1" "${@:2}" --listen 127.0.0.1:0 --cluster-key "$work/cluster.key" \
-        </dev/null >"$work/$1.out" 2>"$work/$1.log" &
-    read -r _ address <"$work/$1.out" || fail "$1 did not start: $(tail -n 1 "$work/$1.log")"
-}
-
-start introducer
-start node --introducer "$address" --name trainer --data-dir "$work/node" --models . --http off
-# Isolate the run from the user's embedding cache and saved probes.
-export XDG_CACHE_HOME=$work/cache
-export XDG_DATA_HOME=$work/data
-dlc=("$BIN/dlc" --node "$address" --cluster-key "$work/cluster.key")
-"${dlc[@]}" join >/dev/null
-(cd "$work" && "${dlc[@]}" train flowers flowers --model imagenet)
+# The probe must not replace one of the user's.
+XDG_DATA_HOME=$work/data DLC_MODELS=$PWD "$BIN/dlc" --node private train flowers "$work/flowers"
 
 {
     echo "# ResNet-50 with a linear head for five kinds of flowers. See resnet50.md."

@@ -15,10 +15,8 @@ if [ -n "${WHEEL_GLIBC:-}" ]; then
     check_symbols GLIBCXX "${WHEEL_GLIBCXX:?}" "$root"/{bin,lib}/*
 fi
 mkdir -p "$root/models/export"
-cp models/{lenet.toml,lenet.safetensors,resnet50.toml,lenet.md,resnet50.md,siglip.md} "$root/models"
-cp models/export/{graph,imagenet,siglip}.py "$root/models/export"
-"$PYTHON" -B models/export/siglip_manifest.py models/default-labels.safetensors \
-    >"$root/models/siglip.toml"
+cp models/{lenet.toml,lenet.safetensors,resnet50.toml,lenet.md,resnet50.md} "$root/models"
+cp models/export/imagenet.py "$root/models/export"
 if manifest=$(fetch imagenet-manifest); then
     cp "$manifest/imagenet.toml" "$root/models"
 elif [ -n "${WHEEL_GLIBC:-}" ]; then

@@ -39,7 +39,7 @@ cp "$libtorch"/lib/*.so.* "$libtorch"/lib/lib{torch_cpu,c10}.so "$root/lib"
 strip --strip-unneeded "$root"/lib/*
 check_symbols GLIBC $GLIBC "$root"/bin/{introducer,node,torch-runner,dlc} "$root"/lib/*
 stage_licences "$libtorch" "$root"
-(shopt -s nullglob && cp models/*.{toml,safetensors,onnx,tokens,md,txt} "$root/models")
+(shopt -s nullglob && cp models/*.{toml,safetensors,md} "$root/models")
 
 # A fixed order, owner and modification time make the archive reproducible. Weights hardly compress, so
 # a higher level would take twice as long for a twentieth less.

@@ -109,38 +109,3 @@ class Safetensors:
         if tensor["dtype"] == "F16":
             data = struct.unpack(f"<{len(data) // 2}e", data)
         return tensor["shape"], array("f", data)
-
-
-class Transformer(Graph):
-    """A graph whose weights come from a safetensors file.
-
-    Nodes that depend only on weights, such as casts, are constant-folded when the model is loaded.
-    """
-
-    def __init__(self, tensors):
-        super().__init__()
-        self.tensors = tensors
-        self.int_constants = set()
-
-    def weight(self, name):
-        """Adds an f32 weight. Large ones are stored as f16, to halve the file size."""
-        shape, values = self.tensors.read(name)
-        if len(values) <= 4096:
-            return self.constant(name, FLOAT, shape, values.tobytes())
-        data = struct.pack(f"<{len(values)}e", *values)
-        return self.node("Cast", [self.constant(name, FLOAT16, shape, data)], to=FLOAT)
-
-    def ints(self, *values):
-        """Returns a deduplicated int64 vector, such as a shape or a list of axes."""
-        name = "integers " + " ".join(map(str, values))
-        if name not in self.int_constants:
-            self.int_constants.add(name)
-            self.constant(name, INT64, [len(values)], struct.pack(f"<{len(values)}q", *values))
-        return name
-
-    def reshape(self, x, *shape):
-        return self.node("Reshape", [x, self.ints(*shape)])
-
-    def layer_norm(self, x, name):
-        inputs = [x, self.weight(f"{name}.weight"), self.weight(f"{name}.bias")]
-        return self.node("LayerNormalization", inputs, epsilon=1e-6)

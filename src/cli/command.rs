@@ -5,15 +5,14 @@
 use std::str::FromStr;
 
 use clap::{ArgAction, CommandFactory as _, Parser};
-use dlc_client::images::labels::{LabelPrompts, LabelsError, parse_labels};
 use dlc_model::postprocess::{self, OutputRequest, parse_threshold};
 use dlc_protocol::job::{OutputKind, OutputSpec};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 
 use crate::error::UsageError;
-use crate::images::{classify, find};
 use crate::infer::InferArguments;
+use crate::retired;
 
 /// The sections of `help`, each with the name of its first command.
 const HELP_SECTIONS: [(&str, &str); 4] = [
@@ -111,7 +110,7 @@ pub enum Command {
         /// Train a linear probe with one class for each subdirectory of FOLDER. Asks before it
         /// replaces a model, unless standard input is empty
         folder: Option<String>,
-        /// The model whose embeddings the probe classifies [default: siglip]
+        /// The model whose embeddings the probe classifies [default: imagenet]
         #[arg(long, value_name = "BACKBONE", requires = "folder")]
         model: Option<String>,
     },
@@ -136,12 +135,6 @@ pub enum Command {
         #[arg(long)]
         partial: bool,
     },
-    /// Classify the images under the paths, one row per image
-    #[command(after_help = "Example: classify --out table.csv ~/photos")]
-    Classify(classify::ClassifyArguments),
-    /// Search images by a text or by a similar image
-    #[command(after_help = "Example: find 'a dog on a beach' ~/photos")]
-    Find(find::FindArguments),
     /// List all jobs
     JobInfo,
     /// Show the latency, throughput and nodes of all jobs
@@ -192,7 +185,7 @@ pub enum Command {
         /// The true boxes for a detection job, in the COCO format. Run the job with --threshold 0
         #[arg(long, value_name = "FILE.json")]
         annotations: Option<String>,
-        /// Write an HTML report: a classifier's confusion matrix and mistakes, or a detector's boxes
+        /// Write an HTML report: a sample of the results, and any accuracy and mistakes
         #[arg(long, value_name = "FILE.html")]
         report: Option<String>,
     },
@@ -248,11 +241,11 @@ pub enum Command {
     },
 }
 
-/// The options that `infer` and `classify` share.
+/// The options of `infer` that decide what the rows hold.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub struct InferenceOptions {
-    /// Zero-shot labels in place of the model's own, as in "rose, tulip", or a file NAME.txt with
-    /// one label per line
+    /// Zero-shot labels for a CLIP or SigLIP model, as in "rose, tulip". Or a file NAME.txt with one
+    /// label per line, which may contain commas
     #[arg(long, value_name = "LIST")]
     pub(crate) labels: Option<String>,
     /// What the rows hold: classification, embedding, detection or raw [default: the model's own]
@@ -267,8 +260,7 @@ pub struct InferenceOptions {
     /// List all labels or boxes whose confidence exceeds T [default for boxes: 0.5]
     #[arg(long, value_name = "T", value_parser = parse_threshold)]
     pub(crate) threshold: Option<f32>,
-    /// Add each image's embedding to its row. The table must be Parquet or JSON Lines. The built-in
-    /// siglip is quantized and merges tokens: google/siglip-base-patch16-224 is exact
+    /// Add each image's embedding to its row. The table must be Parquet or JSON Lines.
     #[arg(long)]
     pub(crate) embeddings: bool,
     /// Scale embeddings to length 1
@@ -298,11 +290,6 @@ impl InferenceOptions {
             ..Default::default()
         })
     }
-
-    /// Returns the zero-shot labels, if any.
-    pub(crate) fn prompts(&self) -> Result<Option<Vec<LabelPrompts>>, LabelsError> {
-        self.labels.as_deref().map(parse_labels).transpose()
-    }
 }
 
 /// The argument of `cancel`. `None` means all jobs.
@@ -322,46 +309,24 @@ impl Command {
     /// Checks what the argument parser cannot. It needs no node.
     ///
     /// # Errors
-    /// An argument is empty, missing or not supported.
+    /// The arguments do not fit together.
     pub fn check_usage(&self) -> Result<(), UsageError> {
-        match self {
-            Command::Classify(_) => {}
-            Command::Find(find) => find.check_usage()?,
-            Command::Infer(infer) => infer.check_usage()?,
-            _ => return Ok(()),
-        }
-        if self.input_paths().iter().any(|path| path.as_os_str().is_empty()) {
-            return Err(UsageError::EmptyPath);
-        }
-        Ok(())
-    }
-
-    /// Returns whether the command works only on the user's own images. Such a command need not
-    /// wait for a cluster that has no coordinator.
-    pub fn uses_only_local_images(&self) -> bool {
-        matches!(self, Command::Classify(_) | Command::Find(_))
+        if let Command::Infer(infer) = self { infer.check_usage() } else { Ok(()) }
     }
 
     /// Returns whether the command needs no existing cluster state, so that a temporary node can
     /// run it.
     pub fn can_run_standalone(&self) -> bool {
-        self.uses_only_local_images()
-            || matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
+        matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
             || matches!(self, Command::Infer(infer) if infer.out.is_some() && !infer.detach)
     }
 
-    /// Returns the files, directories and S3 addresses that a temporary node must be able to read.
-    pub fn input_paths(&self) -> Vec<std::path::PathBuf> {
+    /// Returns the directory or the S3 address that a temporary node must be able to read.
+    pub fn dataset_root(&self) -> Option<String> {
         match self {
-            Command::Classify(classify) => classify.output.paths.clone(),
-            Command::Find(find) => {
-                find.output.paths.iter().skip(find.like.is_none().into()).cloned().collect()
-            }
-            Command::Train { folder: Some(folder), .. } => vec![folder.into()],
-            Command::Infer(infer) if infer.out.is_some() && !infer.detach => {
-                vec![infer.root().into()]
-            }
-            _ => Vec::new(),
+            Command::Train { folder, .. } => folder.clone(),
+            Command::Infer(infer) if self.can_run_standalone() => Some(infer.root()),
+            _ => None,
         }
     }
 
@@ -372,12 +337,7 @@ impl Command {
 
     /// Returns whether the command has `--out FILE` or `DIR/`, so that a second run replaces its rows.
     pub(crate) fn writes_table_to_file(&self) -> bool {
-        let out = match self {
-            Command::Classify(classify) => &classify.output.out,
-            Command::Find(find) => &find.output.out,
-            Command::Infer(infer) => &infer.out,
-            _ => return false,
-        };
+        let Command::Infer(InferArguments { out, .. }) = self else { return false };
         // Standard output and pipes need no extension.
         let is_file = |path: &String| std::path::Path::new(path).extension().is_some();
         out.as_ref().is_some_and(is_file) || self.destination().is_some()
@@ -470,6 +430,9 @@ pub fn parse_line(line: &str) -> Result<Option<Command>, String> {
     // clap expects the program name as the first argument.
     let words = std::iter::once(String::new()).chain(words.into_iter().map(expand));
     Command::try_parse_from(words).map(Some).map_err(|error| {
+        if let Some(advice) = retired::explain(&error) {
+            return format!("error: {advice}");
+        }
         let text = error.to_string();
         if !error.use_stderr() {
             return text.trim_end().into();
@@ -487,7 +450,8 @@ fn help(name: &str) -> Result<String, &'static str> {
         return Ok(format!("`help COMMAND` shows its arguments.\n\n{}", list_commands()));
     }
     let mut commands = Command::command();
-    let command = commands.find_subcommand_mut(name).ok_or("`help` lists the commands")?;
+    let advice = retired::replacement(name).unwrap_or("`help` lists the commands");
+    let command = commands.find_subcommand_mut(name).ok_or(advice)?;
     Ok(command.render_help().to_string().trim_end().into())
 }
 
@@ -508,7 +472,6 @@ pub fn list_commands() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::output::OutputOptions;
 
     fn parse(line: &str) -> Command {
         let command = parse_line(line).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -555,9 +518,12 @@ mod tests {
             ("keep-versions 0", "whole number"),
             ("keep-versions some", "whole number"),
             ("infer lenet lenet.png --top 0", "positive integer"),
-            ("classify --threshold 50 a", "from 0 to 1"),
+            ("infer a b --threshold 50", "from 0 to 1"),
+            ("classify --top 3 photos", "dlc infer"),
+            ("help classify", "dlc infer"),
+            ("find dog photos", "search_table.py"),
+            ("infer a b --sort-into c", "sort_photographs.py"),
             ("infer a b --task segment", "detection or raw"),
-            ("classify --top 3", "<PATH>"),
             ("put 'a b", "quote"),
         ] {
             let error = parse_line(line).expect_err(line);
@@ -573,18 +539,13 @@ mod tests {
     #[test]
     fn arguments_that_do_not_fit_together_are_a_wrong_usage() {
         for (line, expected) in [
-            ("find dog", "name the directory"),
-            ("find '' a", "text to search for"),
-            ("find dog ''", "PATH"),
-            ("find --like a ''", "PATH"),
-            ("classify a ''", "PATH"),
+            ("infer lenet a --out rows.csv --report ./rows.csv", "two files"),
             ("infer lenet a --out s3://tables/rows.parquet", "s3://tables/rows.parquet"),
         ] {
             let error = crate::CommandError::from(parse(line).check_usage().expect_err(line));
             assert!(error.to_string().contains(expected), "{line}: {error}");
             assert_eq!(error.exit_status(), 2);
         }
-        parse("find --like a b").check_usage().expect("valid");
     }
 
     #[test]
@@ -605,18 +566,5 @@ mod tests {
         assert_eq!(parse("put 'a b.txt' \"-c d\""), put);
         let get = Command::Get { stale: true, sdfs: sdfs("-a"), local: "-b".into() };
         assert_eq!(parse("get -a --stale -b"), get);
-        let classify = Command::Classify(classify::ClassifyArguments {
-            model: Some("lenet".into()),
-            options: InferenceOptions { top: Some(3), ..InferenceOptions::default() },
-            provenance: false,
-            output: OutputOptions {
-                sort_into: None,
-                link: false,
-                report: None,
-                out: None,
-                paths: vec!["a".into(), "b".into(), "--c".into()],
-            },
-        });
-        assert_eq!(parse("classify a --top 3 b --model lenet -- --c"), classify);
     }
 }

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::PathBuf;
 
-use dlc_client::images::files::InputError;
-use dlc_client::images::labels::LabelsError;
-use dlc_client::probe::examples::ExamplesError;
 use dlc_client::{ClientError, ErrorKind};
+use dlc_evaluation::EvaluationError;
+use dlc_evaluation::detection::AnnotationsError;
+use dlc_evaluation::probe::ExamplesError;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, NodeId};
 use dlc_table::TableError;
@@ -15,6 +15,7 @@ use dlc_util::terminal::counted;
 use indicatif::HumanCount;
 
 use crate::infer::LocalDatasetError;
+use crate::labels::LabelsError;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -45,9 +46,6 @@ pub enum CommandError {
     /// The encoder of a table failed.
     #[error("cannot encode the table: {0}: report this as a bug")]
     EncodeTable(io::Error),
-    /// A path does not yield input files.
-    #[error(transparent)]
-    Input(#[from] InputError),
     /// The local path that `infer` got is not a usable dataset.
     #[error(transparent)]
     LocalDataset(#[from] LocalDatasetError),
@@ -57,9 +55,12 @@ pub enum CommandError {
     /// The directory of `train` is not a usable dataset.
     #[error(transparent)]
     Examples(#[from] ExamplesError),
-    /// `classify` or `find` failed.
+    /// A file of true boxes is unusable.
     #[error(transparent)]
-    Images(#[from] ImagesError),
+    Annotations(#[from] AnnotationsError),
+    /// A job cannot be evaluated.
+    #[error(transparent)]
+    Evaluation(#[from] EvaluationError),
     /// `upload_data` has no count, and this argument is not a directory.
     #[error("{0} is not a directory: name one, or give a COUNT of files that match this pattern")]
     NotADirectory(PathBuf),
@@ -208,15 +209,9 @@ pub enum CommandError {
 /// A wrong usage that the argument parser cannot detect.
 #[derive(Debug, thiserror::Error)]
 pub enum UsageError {
-    /// `find` got a text, but no path.
-    #[error("name the directory too, as in: find \"a dog on a beach\" ~/photos")]
-    NoSearchPath,
-    /// The text of `find` is empty.
-    #[error("the text to search for is empty: describe in words what the image shows")]
-    EmptyText,
-    /// An input path is empty.
-    #[error("a PATH is empty: name an image or a directory")]
-    EmptyPath,
+    /// The report would replace the table.
+    #[error("{0} is given for both --out and --report: name two files")]
+    SameOutput(String),
     /// `infer --out` names a directory or an S3 address.
     #[error(
         "--out cannot write to {0}: name a directory or s3://BUCKET/PREFIX/ with a final slash, or a \
@@ -226,62 +221,6 @@ pub enum UsageError {
     /// This option was given for a table that the command itself must write.
     #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
     NeedsParts(&'static str),
-}
-
-/// Why `classify` or `find` failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ImagesError {
-    /// These paths contain files, but no images.
-    #[error("there are no images in {0}")]
-    NoImages(String),
-    /// All images in these paths have errors.
-    #[error("no image in {0} could be searched: run `classify` to see why")]
-    NothingSearched(String),
-    /// The argument of `--like` is a directory.
-    #[error("{0} is a directory: --like takes a single image")]
-    ExampleIsDirectory(PathBuf),
-    /// The argument of `--like` has no embedding.
-    #[error("cannot search for images like {path}: {reason}")]
-    UnusableExample {
-        /// The file or directory.
-        path: PathBuf,
-        /// The message of its error row.
-        reason: String,
-    },
-    /// Two outputs have the same path.
-    #[error("{0} is given for both --out and --report: name two files")]
-    SameOutput(PathBuf),
-    /// An output that needs labels was requested from this model, which has none.
-    #[error(
-        "model {0} has no labels, which --sort-into and --report need: omit these options, or \
-         use a classifier"
-    )]
-    NoLabels(ModelName),
-    /// The directory of `--sort-into` contains one of the input paths.
-    #[error("{0} contains the images to be sorted: choose another directory for --sort-into")]
-    SortedContainsInput(PathBuf),
-    /// The directory of `--sort-into` is not writable, or its disk is full.
-    #[error("cannot sort into {path}: {cause}: choose another directory, or fix this one")]
-    Sort {
-        /// The directory.
-        path: PathBuf,
-        /// The underlying error.
-        cause: io::Error,
-    },
-    /// All rows were written, but this many images were not sorted.
-    #[error("{} could not be sorted: see above", counted(*.0 as u64, "image"))]
-    NotSorted(usize),
-    /// All rows were written, but some of them are error rows.
-    #[error(
-        "{errors} of {} {} no label: see the `error` column",
-        counted(*.images as u64, "image"), if *.errors == 1 { "has" } else { "have" }
-    )]
-    ErrorRows {
-        /// Number of error rows.
-        errors: usize,
-        /// Total number of rows.
-        images: usize,
-    },
 }
 
 /// Why `rebuild` did not start.
@@ -321,8 +260,7 @@ impl CommandError {
         match self {
             Self::Usage(_) => 2,
             Self::Client(ClientError::NoNode { .. } | ClientError::KeyRefused { .. }) => 2,
-            Self::Images(ImagesError::ErrorRows { .. })
-            | Self::JobErrorRows { .. }
+            Self::JobErrorRows { .. }
             | Self::PartsErrorRows { .. }
             | Self::StaleRows { .. }
             | Self::TableErrorRows { .. } => 3,
@@ -344,11 +282,11 @@ impl CommandError {
             | Self::Table(_)
             | Self::ForeignOutput(_)
             | Self::OutputEdited(_)
-            | Self::Input(_)
             | Self::LocalDataset(_)
             | Self::Labels(_)
             | Self::Examples(_)
-            | Self::Images(_)
+            | Self::Annotations(_)
+            | Self::Evaluation(_)
             | Self::NotADirectory(_) => ErrorKind::InvalidInput,
             Self::Rebuild(_)
             | Self::ModelKept(_)

@@ -3,7 +3,7 @@
 //! Preparing a model can take minutes, and a job hours. Each argument is therefore checked as soon
 //! as that is possible.
 
-mod dataset;
+pub(crate) mod dataset;
 pub(crate) mod destination;
 
 use std::io::IsTerminal as _;
@@ -23,8 +23,9 @@ use serde_json::{Value, json};
 pub use self::dataset::LocalDatasetError;
 use crate::command::{self, InferenceOptions, positive};
 use crate::error::UsageError;
+use crate::report::ReportFile;
 use crate::table_output::{TableOutput, TablePath};
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, results, wait};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, labels, results, wait};
 
 /// The arguments of `infer`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
@@ -45,6 +46,10 @@ pub struct InferArguments {
     /// computes only what they lack. If no node runs, start one for this command
     #[arg(long, value_name = "FILE|DIR/")]
     pub(crate) out: Option<String>,
+    /// With --out, also write a page with a sample of the results, and with the accuracy if the
+    /// dataset has true labels
+    #[arg(long, value_name = "PAGE.html", requires = "out", conflicts_with = "detach")]
+    report: Option<String>,
     /// With --out DIR/, return without waiting for the job
     #[arg(long, requires = "out")]
     pub(crate) detach: bool,
@@ -83,6 +88,11 @@ impl InferArguments {
 
     /// See [`Command::check_usage`](command::Command::check_usage).
     pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
+        if let (Some(out), Some(report)) = (&self.out, &self.report)
+            && std::path::absolute(out).ok() == std::path::absolute(report).ok()
+        {
+            return Err(UsageError::SameOutput(out.clone()));
+        }
         match &self.out {
             Some(out) if destination::is_destination(out) => destination::roots(out).map(drop),
             Some(out) if Path::new(out).is_dir() => {
@@ -111,6 +121,7 @@ pub(crate) fn infer(
     let Some(out) = &arguments.out else {
         return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
     };
+    let report = arguments.report.as_deref().map(ReportFile::open).transpose()?;
     if destination::is_destination(out) {
         let root = destination::resolve(client, out)?;
         let sink = jobs::parts_sink(root, arguments.append, arguments.allow_change.clone());
@@ -121,7 +132,7 @@ pub(crate) fn infer(
         if caller.node == NodeKind::Lasting {
             notice(&format!("submitted job {job}"));
         }
-        return destination::wait_for_parts(client, job, out, caller);
+        return destination::wait_for_parts(client, job, out, report, caller);
     }
     let path = TablePath::new(out, caller)?;
     path.check(arguments.options.known_columns())?;
@@ -131,14 +142,16 @@ pub(crate) fn infer(
     if caller.node == NodeKind::Lasting {
         notice(&format!("submitted job {job}"));
     }
-    wait_and_write(client, job, output, caller).map_err(|error| match (error, caller.node) {
-        (CommandError::Client(ClientError::Interrupted), NodeKind::Lasting) => {
-            CommandError::JobLeftRunning { job, out: out.clone() }
+    wait_and_write(client, job, output, report, caller).map_err(|error| {
+        match (error, caller.node) {
+            (CommandError::Client(ClientError::Interrupted), NodeKind::Lasting) => {
+                CommandError::JobLeftRunning { job, out: out.clone() }
+            }
+            (CommandError::Client(ClientError::Interrupted), NodeKind::Temporary) => {
+                CommandError::JobDiscarded
+            }
+            (error, _) => error,
         }
-        (CommandError::Client(ClientError::Interrupted), NodeKind::Temporary) => {
-            CommandError::JobDiscarded
-        }
-        (error, _) => error,
     })
 }
 
@@ -157,7 +170,7 @@ fn prepare(
     node: NodeKind,
 ) -> Result<PreparedJob, CommandError> {
     let InferArguments { model, dataset, batch, column, keep, options, weight, .. } = arguments;
-    let labels = options.prompts()?;
+    let labels = options.labels.as_deref().map(labels::parse).transpose()?;
     let request = options.request();
     // A mere name needs no export, so its error can come first, in the order of the arguments.
     let is_name = ModelName::resolve(model).is_ok()
@@ -185,6 +198,7 @@ fn wait_and_write(
     client: &mut Client,
     job: JobId,
     output: TableOutput,
+    report: Option<ReportFile>,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let ended = wait::follow(client, job, caller.node)?;
@@ -204,6 +218,10 @@ fn wait_and_write(
             ("the table".into(), String::new())
         }
     };
+    // The table comes first, so that a failure of the report loses no rows.
+    if let Some(report) = report {
+        report.write_job(client, job)?;
+    }
     let text = match ended.stats.errors {
         0 => Ok(text),
         errors => Err(CommandError::TableErrorRows { path, errors, rows: ended.stats.count }),

@@ -13,14 +13,16 @@ pub(crate) mod error;
 mod evaluate;
 mod files;
 mod fsck;
-mod images;
 mod infer;
 mod jobs;
+mod labels;
 mod members;
 mod models;
 mod output_file;
 mod rebuild;
+mod report;
 mod results;
+pub mod retired;
 pub mod run;
 pub mod slurm;
 mod status;
@@ -29,6 +31,7 @@ mod tables;
 pub mod temporary_node;
 #[cfg(test)]
 mod tests;
+mod train;
 mod wait;
 
 use dlc_protocol::client::EventFilter;

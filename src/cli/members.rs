@@ -134,7 +134,7 @@ pub(crate) fn list_members(client: &mut Client) -> Result<CommandOutput, Command
         }
     }
     if !members.iter().any(|member| member.role == Role::Coordinator) {
-        text += "\nNo coordinator is known: only `classify`, `find` and `get --stale` work";
+        text += "\nNo coordinator is known: only `get --stale` and `--node private` work";
     }
     command_output(text, json!({ "members": members }))
 }

@@ -5,7 +5,6 @@
 //! cache also records the digest of each output.
 
 use std::fs::File;
-use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
@@ -37,17 +36,6 @@ pub(crate) fn prepare(
     }
     AtomicFile::new(path)?.create()?;
     Ok(AtomicFile::new(path)?)
-}
-
-/// Prepares an HTML report, which may replace an earlier one that begins with `signature`.
-///
-/// # Errors
-/// As for [`prepare`].
-pub(crate) fn open_report(path: &str, signature: &str) -> Result<AtomicFile, CommandError> {
-    prepare(path, |mut file| {
-        let mut start = vec![0; signature.len()];
-        file.read_exact(&mut start).is_ok() && start == signature.as_bytes()
-    })
 }
 
 /// Records the digest of an output file, so that a later run does not overwrite the user's edits.

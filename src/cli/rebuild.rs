@@ -157,7 +157,7 @@ fn describe_plan(
         ),
     };
     format!(
-        "`classify` and `find` work without `rebuild`. Use it only if machines or disks \
+        "Use `rebuild` only if machines or disks \
          are permanently lost.\nLive nodes: {count}. {name} has the most complete log; files in \
          its catalog: {files}. It would become the coordinator. Uploads on the nodes' disks that \
          are missing from its catalog ({lost} at most) become the newest versions of their files. \

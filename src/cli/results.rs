@@ -15,7 +15,7 @@ use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 use serde_json::{Value, json};
 
-use crate::table_output::{IfClosed, TableOutput, TablePath, WrittenTable};
+use crate::table_output::{TableOutput, TablePath, WrittenTable};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// `results`: writes the table of an ended job, with the columns that `infer` asked for.
@@ -57,8 +57,7 @@ pub(crate) fn write_table(
     caller: &mut Caller,
 ) -> Result<Option<WrittenTable>, CommandError> {
     let interruptible = Interruptible::begin();
-    let mut table =
-        output.with_schema(rows.schema.clone())?.begin(&rows.model, IfClosed::Stop, caller)?;
+    let mut table = output.with_schema(rows.schema.clone())?.begin(&rows.model, caller)?;
     let bar = progress::files(summary.rows, "writing");
     for row in bar.wrap_iter(rows) {
         interruptible.check().map_err(ClientError::from)?;

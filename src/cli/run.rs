@@ -10,11 +10,9 @@ use serde_json::json;
 use crate::command::{CancelTarget, Command, ModelsCommand};
 use crate::dashboard::dashboard;
 use crate::evaluate::evaluate;
-use crate::images::classify::classify;
-use crate::images::find::find;
-use crate::images::train::train_probe;
 use crate::infer::infer;
 use crate::members::JoinMode;
+use crate::train::train_probe;
 use crate::wait::wait;
 use crate::{
     Caller, CommandError, CommandOutput, datasets, files, fsck, jobs, members, models, rebuild,
@@ -69,7 +67,7 @@ pub fn run(
         Command::Datasets => datasets::list(client),
 
         Command::Train { name: Some(name), folder: Some(folder), model } => {
-            train_probe(client, name, folder, model.as_deref(), caller.prompt)
+            train_probe(client, name, folder, model.as_deref(), caller)
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
         Command::Models { action } => match action {
@@ -82,8 +80,6 @@ pub fn run(
             let if_incomplete = if *partial { IfIncomplete::Accept } else { IfIncomplete::Refuse };
             results::results(client, *job, file, if_incomplete, caller)
         }
-        Command::Classify(arguments) => classify(client, arguments, caller),
-        Command::Find(arguments) => find(client, arguments, caller),
         Command::JobInfo => jobs::job_info(client),
         Command::JobStats => jobs::job_stats(client),
         Command::Tail { job, rows } => results::tail(client, *job, *rows),

@@ -1,5 +1,5 @@
-//! Where `infer`, `results`, `classify` and `find` write their table: to standard output, a pipe, or
-//! a file that appears complete or not at all.
+//! Where `infer` and `results` write their table: to standard output, a pipe, or a file that
+//! appears complete or not at all.
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Write};
@@ -8,7 +8,6 @@ use std::path::Path;
 
 use dlc_model::postprocess::known_schemas;
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
@@ -110,14 +109,6 @@ enum Destination {
     File(Box<AtomicFile>),
 }
 
-/// What a command does if the reader of standard output exits, as `| head` does.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfClosed {
-    Stop,
-    /// The command has other outputs to finish.
-    Continue,
-}
-
 /// A destination that is ready for a table.
 pub(crate) struct TableOutput {
     layout: TableLayout,
@@ -140,23 +131,20 @@ impl TableOutput {
     pub(crate) fn begin<'a>(
         self,
         model: &ModelKey,
-        if_closed: IfClosed,
         caller: &'a mut Caller,
     ) -> Result<RowWriter<'a>, CommandError> {
         let sink = match self.destination {
-            Destination::Stdout => Sink::Stdout { print: &mut *caller.print, if_closed },
+            Destination::Stdout => Sink::Stdout { print: &mut *caller.print },
             Destination::Pipe { path, pipe } => Sink::Pipe { path, pipe },
             Destination::File(target) => Sink::File { file: target.create()?, target },
         };
-        let mut rows = RowWriter { table: TableWriter::new(sink, self.layout, model) };
-        rows.flush()?;
-        Ok(rows)
+        Ok(RowWriter { table: TableWriter::new(sink, self.layout, model) })
     }
 }
 
 /// An open destination. Its I/O errors wrap a [`CommandError`].
 enum Sink<'a> {
-    Stdout { print: &'a mut dyn FnMut(&[u8]) -> io::Result<()>, if_closed: IfClosed },
+    Stdout { print: &'a mut dyn FnMut(&[u8]) -> io::Result<()> },
     Pipe { path: String, pipe: File },
     File { target: Box<AtomicFile>, file: File },
 }
@@ -164,11 +152,10 @@ enum Sink<'a> {
 impl Sink<'_> {
     fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), CommandError> {
         match self {
-            Sink::Stdout { print, if_closed } => match progress::suspend(|| print(bytes)) {
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => match if_closed {
-                    IfClosed::Stop => Err(CommandError::OutputClosed),
-                    IfClosed::Continue => Ok(()),
-                },
+            Sink::Stdout { print } => match progress::suspend(|| print(bytes)) {
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+                    Err(CommandError::OutputClosed)
+                }
                 result => result.map_err(CommandError::Stdout),
             },
             Sink::Pipe { path, pipe } => {
@@ -215,18 +202,10 @@ impl WrittenTable {
 }
 
 impl RowWriter<'_> {
-    /// Appends the row of `file`.
-    ///
-    /// # Errors
-    /// The destination fails. That is [`CommandError::OutputClosed`] for [`IfClosed::Stop`].
-    pub(crate) fn write(&mut self, file: &Path, outcome: &Outcome) -> Result<(), CommandError> {
-        self.table.write(file, outcome).map_err(unwrap_error)
-    }
-
     /// Appends a row of a job.
     ///
     /// # Errors
-    /// As for [`RowWriter::write`].
+    /// The destination fails, or its reader has exited.
     pub(crate) fn write_row(&mut self, row: &Row) -> Result<(), CommandError> {
         self.table.write_row(row).map_err(unwrap_error)
     }
@@ -236,18 +215,10 @@ impl RowWriter<'_> {
         self.table.describe_coverage(skipped, is_complete);
     }
 
-    /// Lets the reader of a stream see the rows so far.
-    ///
-    /// # Errors
-    /// As for [`RowWriter::write`].
-    pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
-        self.table.flush().map_err(unwrap_error)
-    }
-
     /// Completes the table. Returns `None` for standard output, where nothing may follow it.
     ///
     /// # Errors
-    /// As for [`RowWriter::write`].
+    /// The destination fails, or its reader has exited.
     pub(crate) fn finish(self) -> Result<Option<WrittenTable>, CommandError> {
         let rows = self.table.row_count();
         let path = match self.table.finish().map_err(unwrap_error)? {

@@ -12,7 +12,6 @@
 //! | the command is killed | the node, whose standard input is a pipe from the command |
 //! | both are killed | this user's next temporary node on the same machine, until a reboot |
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -43,8 +42,6 @@ const BYTES_MIN: u64 = 300 << 20;
 const BYTES_LOW: u64 = 128 << 20;
 /// With this much free space, in bytes, the node can store the largest model.
 const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
-/// Maximum number of shares. The command sends the images of further directories itself.
-const SHARES_MAX: usize = 64;
 /// An unused port. A node that starts its own cluster needs no introducer.
 const NO_INTRODUCER_PORT: u16 = 1;
 /// Settings of a deployed node that a temporary one must not inherit.
@@ -312,9 +309,9 @@ fn node_command(cluster: &Cluster, served: &command::Command) -> Command {
     if std::env::var_os("DLC_MODELS").is_none() {
         command.arg("--models").arg(install_root().join("models"));
     }
-    let shares: BTreeSet<String> =
-        served.input_paths().iter().filter_map(|input| share_of(input)).collect();
-    command.args(shares.iter().take(SHARES_MAX).flat_map(|share| ["--share", share]));
+    if let Some(share) = served.dataset_root().and_then(|root| share_of(root.as_ref())) {
+        command.args(["--share", &share]);
+    }
     command.args(served.destination().iter().flat_map(|root| ["--writable", root]));
     for name in IGNORED_VARIABLES {
         command.env_remove(name);

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use dlc_import::{HubError, ImportError};
 use dlc_model::manifest::ManifestError;
@@ -12,7 +11,6 @@ use dlc_protocol::WireError;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::DatasetRefusal;
 use dlc_protocol::model::ModelOrigin;
-use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::stored::FormatError;
 use dlc_protocol::types::{FileName, JobId, ModelName, NameError, Version};
@@ -21,10 +19,6 @@ use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
-use crate::evaluation::TooManyClasses;
-use crate::evaluation::detection::AnnotationsError;
-use crate::evaluation::job::EvaluationError;
-use crate::images::files::InputError;
 
 mod dataset;
 
@@ -87,9 +81,6 @@ pub enum ClientError {
     /// A local file could not be written.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The local files of a run are no longer available.
-    #[error(transparent)]
-    Input(#[from] InputError),
     /// An upload or download failed.
     #[error(transparent)]
     Transfer(#[from] TransferError),
@@ -105,15 +96,6 @@ pub enum ClientError {
     /// A job did not deliver its results.
     #[error(transparent)]
     Job(#[from] JobError),
-    /// A job cannot be evaluated.
-    #[error(transparent)]
-    Evaluation(#[from] EvaluationError),
-    /// A file of true boxes is unusable.
-    #[error(transparent)]
-    Annotations(#[from] AnnotationsError),
-    /// The ground truth has too many classes to evaluate.
-    #[error(transparent)]
-    TooManyClasses(#[from] TooManyClasses),
 }
 
 /// Why an upload or download failed.
@@ -211,22 +193,11 @@ pub enum RegistryError {
     #[error("there is no model {0} to remove: `models` lists them")]
     NothingToRemove(ModelName),
     /// The model with this name has no text encoder.
-    #[error("model {0} does not support zero-shot labels: use it without --labels")]
-    NoZeroShot(ModelName),
-    /// A zero-shot label has the name of the abstention label.
-    #[error("the label `not sure` is reserved for images that match no label: remove or rename it")]
-    ReservedLabel,
-    /// A prompt for the text encoder has this many bytes, which is too long.
     #[error(
-        "a label or query makes a prompt of {0} bytes, and the limit is {TEXT_MAX}: shorten it"
+        "model {0} does not support zero-shot labels: use it without --labels, or use a CLIP or \
+         SigLIP model such as google/siglip-base-patch16-224"
     )]
-    PromptTooLong(usize),
-    /// This label or query has neither letters nor digits.
-    #[error("{0:?} has no letters: describe in words what the image shows")]
-    PromptWithoutWords(String),
-    /// The node's text encoder changed between two requests.
-    #[error("the node's text encoder was replaced while it embedded the labels: try again")]
-    TextEncoderReplaced,
+    NoZeroShot(ModelName),
     /// The default backbone of probes is not available.
     #[error(
         "cannot train {name}: this node does not have the model {backbone}: run `make models`, or \
@@ -278,19 +249,6 @@ pub enum RegistryError {
 /// Why a job did not deliver its results.
 #[derive(Debug, thiserror::Error)]
 pub enum JobError {
-    /// Someone cancelled this ephemeral job.
-    #[error("job {0} was cancelled: run the same command again to continue")]
-    Cancelled(JobId),
-    /// Some images had no result after this time.
-    #[error(
-        "timed out waiting for inference results after {} s: `status` shows what the nodes are \
-         doing",
-        .0.as_secs()
-    )]
-    TimedOut(Duration),
-    /// A background thread of the pipeline panicked.
-    #[error("an image reader thread failed: report this as a bug")]
-    ThreadFailed,
     /// The job is still running.
     #[error(
         "job {0} has not ended: `wait {0}` waits for it, and `get {0}.csv LOCAL` has its rows so far"
@@ -461,7 +419,7 @@ impl ClientError {
             | ClientError::Interrupted => ErrorKind::Unavailable,
             ClientError::Refused(refusal) => refusal.into(),
             ClientError::UnexpectedReply { .. } | ClientError::Write(_) => ErrorKind::Internal,
-            ClientError::Name(_) | ClientError::Input(_) => ErrorKind::InvalidInput,
+            ClientError::Name(_) => ErrorKind::InvalidInput,
             ClientError::Dataset(DatasetError::Replaced(_)) => ErrorKind::Conflict,
             ClientError::Dataset(_) => ErrorKind::InvalidInput,
             ClientError::Transfer(error) => error.kind(),
@@ -474,9 +432,6 @@ impl ClientError {
             },
             ClientError::Import(_) => ErrorKind::InvalidInput,
             ClientError::Job(error) => error.kind(),
-            ClientError::Evaluation(_)
-            | ClientError::Annotations(_)
-            | ClientError::TooManyClasses(_) => ErrorKind::InvalidInput,
         }
     }
 
@@ -522,16 +477,11 @@ impl RegistryError {
     fn kind(&self) -> ErrorKind {
         use RegistryError::*;
         match self {
-            AmbiguousName { .. }
-            | Request { .. }
-            | NoZeroShot(_)
-            | ReservedLabel
-            | PromptTooLong(_)
-            | PromptWithoutWords(_) => ErrorKind::InvalidInput,
+            AmbiguousName { .. } | Request { .. } | NoZeroShot(_) => ErrorKind::InvalidInput,
             NotInModelDirectory(_) | NothingToRemove(_) | NoDefaultBackbone { .. } => {
                 ErrorKind::NotFound
             }
-            NameTaken(_) | BackboneChanged(_) | TextEncoderReplaced => ErrorKind::Conflict,
+            NameTaken(_) | BackboneChanged(_) => ErrorKind::Conflict,
             Manifest(_)
             | IncompleteModel { .. }
             | NoDataDirectory
@@ -544,18 +494,15 @@ impl RegistryError {
 impl JobError {
     fn kind(&self) -> ErrorKind {
         match self {
-            JobError::Cancelled(_)
-            | JobError::NotEnded(_)
+            JobError::NotEnded(_)
             | JobError::Incomplete { .. }
             | JobError::PartsReplaced { .. }
             | JobError::PartDamaged { .. }
             | JobError::PartUndecodable { .. }
             | JobError::RowsLost { .. } => ErrorKind::Conflict,
             JobError::NoResults(_) => ErrorKind::NotFound,
-            JobError::TimedOut(_) | JobError::ResultsUnavailable(_) => ErrorKind::Unavailable,
-            JobError::ThreadFailed | JobError::InvalidFile(..) | JobError::RowsMissing { .. } => {
-                ErrorKind::Internal
-            }
+            JobError::ResultsUnavailable(_) => ErrorKind::Unavailable,
+            JobError::InvalidFile(..) | JobError::RowsMissing { .. } => ErrorKind::Internal,
         }
     }
 }

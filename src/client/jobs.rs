@@ -7,19 +7,21 @@ mod thumbnails;
 
 use std::time::{Duration, Instant};
 
-use dlc_model::postprocess::{OutputRequest, embedding};
+use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::classification::LabelSet;
+use dlc_model::postprocess::{self, OutputRequest, embedding};
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputKind, OutputSpec, SinkSpec};
 use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
+use dlc_util::terminal::notice;
 
 pub use self::parts::{find_model, find_writers};
 pub use self::results::{IfIncomplete, JobResults, Rows, await_summary, results, rows_so_far};
 pub use self::thumbnails::thumbnail;
+use crate::error::RegistryError;
 use crate::failover::Failover;
-use crate::images::classifier::{Classifier, ZeroShot};
-use crate::images::labels::LabelPrompts;
 use crate::{Client, ClientError, ask, registry};
 
 /// Bounds of the interval between polls for a job's progress.
@@ -32,8 +34,8 @@ const WAIT_PER_POLL_PERIOD: u32 = 50;
 pub struct PreparedJob {
     /// Its parameters, apart from [`OutputSpec::parameters`].
     pub spec: JobSpec,
-    /// Has the zero-shot labels that replace the model's own.
-    zero_shot: Option<Classifier>,
+    /// The zero-shot labels that replace the model's own.
+    zero_shot: Option<LabelSet>,
     /// The content of its dataset, if that is a list that the nodes cannot see.
     pub list: Option<Vec<u8>>,
 }
@@ -49,7 +51,7 @@ impl PreparedJob {
         model: &PublishedModel,
         mut spec: JobSpec,
         request: &OutputRequest,
-        labels: Option<Vec<LabelPrompts>>,
+        labels: Option<Vec<String>>,
     ) -> Result<PreparedJob, ClientError> {
         if let SinkSpec::Parts(parts) = &mut spec.sink {
             parts.labels = labels.as_deref().map(digest_of_labels);
@@ -62,12 +64,15 @@ impl PreparedJob {
         if is_ordinary && model.model.task == OutputKind::Classification {
             return Ok(PreparedJob { spec, zero_shot: None, list: None });
         }
-        let own = Classifier::load(client, model)?;
-        let zero_shot = labels.map(|labels| own.zero_shot(client, labels)).transpose()?;
-        let zero_shot = zero_shot.map(ZeroShot::with_notices);
-        let output = zero_shot.as_ref().unwrap_or(&own).resolve_output(request)?;
+        let mut manifest = registry::read_manifest(client, model)?;
+        let zero_shot = labels.map(|labels| embed_labels(model, &manifest, labels)).transpose()?;
+        if let Some(LabelSet { labels, head }) = zero_shot.clone() {
+            let task = OutputKind::Classification;
+            manifest = Manifest { task, labels, head: Some(head), ..manifest };
+        }
+        let output = resolve_output(request, &manifest)?;
         if let SinkSpec::Parts(parts) = &mut spec.sink {
-            parts.embedding_length = embedding::declared_length(&output, own.manifest());
+            parts.embedding_length = embedding::declared_length(&output, &manifest);
         }
         let output = OutputSpec { kept: spec.output.kept.clone(), ..output };
         Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, list: None })
@@ -86,19 +91,47 @@ impl PreparedJob {
             });
         }
         let PreparedJob { mut spec, zero_shot, .. } = self;
-        let Some(classifier) = zero_shot else {
+        let Some(labels) = zero_shot else {
             return submit(client, spec);
         };
-        registry::with_stored_labels(client, classifier.manifest(), |client, file| {
+        registry::with_stored_file(client, labels.to_bytes(), "toml", |client, file| {
             spec.output.parameters = Some(file);
             submit(client, spec)
         })
     }
 }
 
-fn digest_of_labels(labels: &[LabelPrompts]) -> Digest {
-    let texts =
-        Vec::from_iter(labels.iter().map(|entry| (&entry.label, &entry.prompts, &entry.group)));
+/// Builds the head that scores `labels` as transformers does. New labels start Python.
+fn embed_labels(
+    model: &PublishedModel,
+    manifest: &Manifest,
+    labels: Vec<String>,
+) -> Result<LabelSet, ClientError> {
+    let origin = &model.model.origin;
+    match &manifest.text_encoder {
+        Some(encoder) if origin.may_be_exported() => {
+            let head = dlc_import::zero_shot_head(origin, encoder, &labels)?;
+            Ok(LabelSet { labels, head })
+        }
+        _ => Err(RegistryError::NoZeroShot(manifest.name.clone()).into()),
+    }
+}
+
+/// Chooses the postprocessor and the columns for what a user has asked.
+fn resolve_output(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, ClientError> {
+    let model = &manifest.name;
+    let output = postprocess::resolve(request, manifest)
+        .map_err(|cause| RegistryError::Request { model: model.clone(), cause })?;
+    let is_implied = request.task.is_none() && request.outputs.is_empty();
+    if is_implied && output.kind != manifest.task {
+        notice(&format!("{model} has no labels, so the rows have only embeddings"));
+    }
+    Ok(output)
+}
+
+fn digest_of_labels(labels: &[String]) -> Digest {
+    // Tables of 0.1 have this digest too. A label then had a list of prompts, and an optional group.
+    let texts = Vec::from_iter(labels.iter().map(|label| (label, vec![label], None::<String>)));
     Digest::of(&dlc_protocol::encode(&texts))
 }
 

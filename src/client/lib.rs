@@ -8,9 +8,6 @@
 //! | [`datasets`] | uploads, lists and downloads datasets |
 //! | [`transfer`] | uploads and downloads SDFS files |
 //! | [`registry`] | finds and publishes models |
-//! | [`images`] | runs inference on local images, caches the results and assigns labels |
-//! | [`probe`] | training data and validation for linear probes |
-//! | [`evaluation`] | accuracy, precision, recall and the confusion matrix |
 //! | [`failover`] | fails over to another node |
 //! | [`error`] | [`ClientError`], its causes and its [`ErrorKind`] |
 //!
@@ -44,11 +41,8 @@
 
 pub mod datasets;
 pub mod error;
-pub mod evaluation;
 pub mod failover;
-pub mod images;
 pub mod jobs;
-pub mod probe;
 pub mod registry;
 mod skipped;
 pub mod transfer;

@@ -34,7 +34,6 @@
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
 //! | `compute-N` | Rayon pool for `preprocess`, one thread per core. Each runner has its own | `start` |
 //! | `sandbox` | one per subprocess, which the kernel kills when this thread ends | [`dlc_sandbox`] |
-//! | `text-encoder` | ends the subprocess of the text encoder when it is idle | `dlc_inference` |
 //! | `http`, `http-client` | serve browsers and scripts | `dlc_http` |
 //! | `users` | stops a temporary node once no `dlc` command uses it | `bin/node.rs` |
 //! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |

@@ -13,13 +13,11 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dlc_model::backend::TEXT_ENCODER_FILE;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
-    Request, TEXTS_MAX, UploadRequest, Verified,
+    Request, UploadRequest, Verified,
 };
-use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
 use dlc_protocol::types::{BlobId, ServerId};
 use dlc_protocol::{
@@ -220,7 +218,6 @@ impl NodeService {
             ConnectionRequest::ListShard(shard) => self.survey(shard),
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
-            ConnectionRequest::EmbedTexts(texts) => self.encode(&texts),
             ConnectionRequest::Thumbnail { location, file, side } => {
                 self.thumbnails.make(location, file, side)
             }
@@ -231,21 +228,6 @@ impl NodeService {
                 parts::reading::read(&self.writable, &root, name, offset)
             }
         }))
-    }
-
-    fn encode(&self, texts: &[String]) -> Reply {
-        let failed = |reason: &str| Reply::Refused(Refusal::Failed(reason.into()));
-        let Some(encode) = self.shared.encoder.get() else {
-            return failed("this node has no text encoder: use another node");
-        };
-        if texts.len() > TEXTS_MAX || texts.iter().any(|text| text.len() > TEXT_MAX) {
-            return failed("the prompts are too long or too many: shorten them");
-        }
-        let embeddings = match self.models.directory_of(TEXT_ENCODER_FILE.as_ref()) {
-            Ok(directory) => encode(&directory, texts),
-            Err(reply) => return *reply,
-        };
-        embeddings.map_or_else(|error| failed(&error.to_string()), Reply::Embeddings)
     }
 
     fn dashboard(&self) -> Reply {

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::TextEncoderFn;
 use dlc_protocol::client::{DashboardAddress, NodeRequest, RequestHandler};
 use dlc_util::process::exit;
 use dlc_util::signals;
@@ -89,11 +88,6 @@ impl Daemon {
     /// The IP address at which other machines reach this one, or `None` if it is offline.
     pub fn external_ip(&self) -> Option<IpAddr> {
         external_ip(self.shared.advertised_addr.read().ip())
-    }
-
-    /// Registers the text encoder. Later calls are ignored.
-    pub fn set_encoder(&self, encoder: TextEncoderFn) {
-        let _ = self.shared.encoder.set(encoder);
     }
 
     /// Records where the web server listens. Later calls are ignored.

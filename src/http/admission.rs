@@ -10,14 +10,13 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use dlc_image::FILE_BYTES_MAX;
 use parking_lot::Mutex;
 
 const CONNECTIONS_MAX: usize = 256;
-/// Slots reserved for the dashboard: requests that wait for inference cannot occupy them.
+/// Slots reserved for the dashboard: submissions that wait for the cluster cannot occupy them.
 const RESERVED_SLOTS: usize = 56;
 /// The limit on all buffered request bodies together, in bytes.
-const BUFFERED_BYTES_MAX: u64 = 8 * FILE_BYTES_MAX;
+const BUFFERED_BYTES_MAX: u64 = 64 << 20;
 /// The minimum transfer rate, in bytes per second.
 const BYTES_PER_SECOND_MIN: u32 = 2_000;
 /// The time a client has to send the request head, and later to start reading the response.

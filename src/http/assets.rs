@@ -14,12 +14,7 @@ use serde_json::json;
 use crate::message::Response;
 
 /// The line of a page's HTML that is replaced by the elements that load its assets.
-pub const ASSETS_PLACEHOLDER: &str = "<!-- assets -->";
-/// The style sheets that the dashboard shares with the report of `classify`.
-pub const GALLERY_STYLE: &str =
-    concat!(include_str!("web/base.css"), include_str!("web/gallery.css"));
-/// The modules that it shares.
-pub const GALLERY_MODULES: [&str; 2] = [include_str!("web/dom.js"), include_str!("web/gallery.js")];
+const ASSETS_PLACEHOLDER: &str = "<!-- assets -->";
 
 const HTML: &str = include_str!("web/dashboard/index.html");
 

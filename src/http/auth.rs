@@ -10,7 +10,7 @@
 //! | expiring token | anyone who was given the address of `dlc dashboard` | until the time in it, but not to submit work |
 //!
 //! Without a token, local clients have read-only access to metrics and statistics, and others only
-//! to the probes. Jobs and inference always need a token. The dashboard withholds it until
+//! to the probes. Jobs always need a token. The dashboard withholds it until
 //! the server has proved that it knows it, by an HMAC challenge-response; see `web/api.js`.
 
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -6,24 +6,22 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::num::NonZero;
 
-use dlc_client::images::labels::{LABELS_MAX, LabelPrompts, parse_label_list};
 use dlc_client::jobs::{self, IfIncomplete, JobResults, PreparedJob, stages};
-use dlc_client::{Client, ClientError, ask};
-use dlc_model::manifest::{InvalidLabel, check_label};
+use dlc_client::{Client, ClientError, ask, registry};
 use dlc_model::postprocess::{OutputRequest, parse_threshold};
-use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
+use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
 use dlc_protocol::listing::normalize_root;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
-use dlc_protocol::types::{Digest, JobId};
+use dlc_protocol::types::{Digest, JobId, ModelName, NameError};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::HttpError;
 use crate::gallery::Filter;
-use crate::inference::Inference;
 use crate::message::{Method, Request};
 
 /// The maximum size of a submission, in bytes.
@@ -62,15 +60,13 @@ enum JobsError {
     InvalidThreshold,
     #[error("below must be a number from 0 to 1")]
     InvalidBelow,
-    #[error("labels must list 1 to {LABELS_MAX} labels")]
-    LabelCount,
     #[error(
-        "labels for an imported model are embedded in Python, which the server never starts: use \
-         the model siglip, or submit the job with `dlc infer --labels`"
+        "labels are embedded in Python, which the server never starts: submit the job with `dlc \
+         infer --labels`"
     )]
     LabelsNeedPython,
-    #[error(transparent)]
-    InvalidLabel(#[from] InvalidLabel),
+    #[error("model {0:?} is not published: publish it with `dlc models show`, and use its name")]
+    NotAModelName(String),
     #[error(
         "CSV cannot hold embeddings, boxes or other lists: ask for results.parquet or results.jsonl"
     )]
@@ -184,30 +180,6 @@ impl Fields {
     }
 }
 
-/// Zero-shot labels. Unlike `--labels`, a text never names a file.
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "labels must be a list of texts, or one text with commas")]
-enum LabelList {
-    Text(String),
-    Items(Vec<String>),
-}
-
-impl LabelList {
-    fn into_prompts(self) -> Result<Vec<LabelPrompts>, JobsError> {
-        let prompts = match self {
-            LabelList::Text(text) => parse_label_list(&text),
-            LabelList::Items(items) => {
-                items.iter().map(|item| LabelPrompts::new(item.trim())).collect()
-            }
-        };
-        if !(1..=LABELS_MAX).contains(&prompts.len()) {
-            return Err(JobsError::LabelCount);
-        }
-        prompts.iter().try_for_each(|entry| check_label(&entry.label))?;
-        Ok(prompts)
-    }
-}
-
 /// The values of `--output`.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "output must be a name, or a list of names")]
@@ -227,7 +199,7 @@ impl OutputNames {
 
 /// `POST /api/jobs`. The body has the arguments of `infer`.
 pub(crate) fn submit(
-    inference: &Inference,
+    client: &mut Client,
     request: &Request,
     body: &[u8],
 ) -> Result<Value, HttpError> {
@@ -238,7 +210,9 @@ pub(crate) fn submit(
     let dataset: String = fields.required("dataset")?;
     let batch_size = fields.optional("batch_size")?.or(fields.optional("batch")?).map(NonZero::get);
     let weight = fields.optional("weight")?.map_or(1, NonZero::get);
-    let labels = fields.optional("labels")?.map(LabelList::into_prompts).transpose()?;
+    if fields.optional::<Value>("labels")?.is_some() {
+        return Err(JobsError::LabelsNeedPython.into());
+    }
     let output = read_output_request(&mut fields)?;
     let column = fields.optional("column")?;
     let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
@@ -247,17 +221,13 @@ pub(crate) fn submit(
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
     }
-    let mut client = inference.client();
     // The model may be gone by now. Concurrent repetitions are recognized when the log is applied.
     if let Some(key) = idempotency_key
-        && let Some(job) = jobs::find_submitted(&mut client, key)?
+        && let Some(job) = jobs::find_submitted(client, key)?
     {
         return Ok(json!({ "job": job }));
     }
-    let model = inference.find_model(&model)?;
-    if labels.is_some() && model.model.origin.may_be_exported() {
-        return Err(JobsError::LabelsNeedPython.into());
-    }
+    let model = find_model(client, &model)?;
     let spec = JobSpec {
         batch_size,
         weight,
@@ -265,8 +235,23 @@ pub(crate) fn submit(
         sink,
         ..JobSpec::new(model.model.key(), &dataset).with_columns(column, &keep)
     };
-    let job = PreparedJob::new(&mut client, &model, spec, &output, labels)?;
-    Ok(json!({ "job": job.submit(&mut client)? }))
+    let job = PreparedJob::new(client, &model, spec, &output, None)?;
+    Ok(json!({ "job": job.submit(client)? }))
+}
+
+/// Looks up a model, and publishes it first if it is built in. A request must not make the node read
+/// a local file or download from Hugging Face.
+fn find_model(client: &mut Client, name: &str) -> Result<PublishedModel, HttpError> {
+    // Concurrent requests would each upload the weights.
+    static PUBLISHING: Mutex<()> = Mutex::new(());
+    match ModelName::resolve(name) {
+        Ok(resolved) if !registry::is_onnx_path(name) => {
+            let _guard = PUBLISHING.lock();
+            Ok(registry::find_by_name(client, &resolved)?)
+        }
+        Err(error @ NameError::RetiredModel) => Err(ClientError::from(error).into()),
+        _ => Err(JobsError::NotAModelName(name.into()).into()),
+    }
 }
 
 fn read_sink(fields: &mut Fields) -> Result<SinkSpec, JobsError> {

@@ -11,23 +11,18 @@
 //! | `routes`, `metrics` | the read-only `GET` endpoints |
 //! | `jobs`, `openapi.json` | `/api/jobs`, and the description of the API |
 //! | `gallery` | the latest rows of a job, and their images |
-//! | `classify`, `upload`, `inference`, `batcher` | `POST /api/classify`, with dynamic batching |
 //! | `assets`, `web/` | the dashboard and its static assets |
 
 mod admission;
-pub mod assets;
+mod assets;
 mod auth;
-mod batcher;
-mod classify;
 mod error;
 mod gallery;
-mod inference;
 mod jobs;
 mod message;
 mod metrics;
 mod routes;
 mod server;
-mod upload;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};

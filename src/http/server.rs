@@ -8,16 +8,13 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use dlc_client::Client;
-use dlc_image::FILE_BYTES_MAX;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::HttpError;
 use crate::admission::{INITIAL_TIMEOUT, STALL_MAX, Slot, Slots};
 use crate::assets;
 use crate::auth::{Authenticator, Clearance, ConnectionInfo};
-use crate::classify::classify;
 use crate::gallery::Gallery;
-use crate::inference::Inference;
 use crate::jobs::{self, JobRoute, TableRequest};
 use crate::message::{ChunkedBody, HeadError, Method, Request, Response, read_head};
 use crate::routes::{CommandRunner, Routes};
@@ -31,7 +28,7 @@ const LINGER_TIME: Duration = Duration::from_millis(500);
 /// The first byte of a TLS connection: the record type `handshake`.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Describes `/api/jobs` and `/api/classify`.
+/// Describes `/api/jobs`.
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// What is sent for a request.
@@ -47,8 +44,8 @@ struct Server {
     auth: Authenticator,
     /// The read-only endpoints.
     routes: Routes,
-    /// Runs the jobs of `POST` requests.
-    inference: Inference,
+    /// Each request clones it.
+    client: Client,
     gallery: Gallery,
     slots: Slots,
 }
@@ -65,7 +62,7 @@ pub(crate) fn start(
         tls,
         auth: Authenticator::new(client.keyring().clone()),
         routes: Routes::new(client.clone(), commands),
-        inference: Inference::new(client),
+        client,
         gallery: Gallery::new(),
         slots: Slots::default(),
     });
@@ -136,9 +133,7 @@ impl Server {
         let is_head = request.as_ref().is_ok_and(|request| request.method == Method::Head);
         let answer = request.and_then(|request| {
             let clearance = self.auth.authorize(&request, info)?;
-            // Pausing and resuming take no body.
-            let is_control = request.path.len() == 4 && request.path[1] == "jobs";
-            if request.method == Method::Post && !is_control {
+            if request.method == Method::Post && request.path == ["api", "jobs"] {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
             slot.set_timeout(None);
@@ -146,7 +141,7 @@ impl Server {
         });
         let response = match answer {
             Ok(Answer::Buffered(response)) | Err(response) => response,
-            Ok(Answer::Table(table)) => match table.open(&mut self.inference.client()) {
+            Ok(Answer::Table(table)) => match table.open(&mut self.client.clone()) {
                 Ok(table) => {
                     let mut output = StallLimited { stream, slot };
                     let head = Response::table_head(table.content_type(), table.is_complete());
@@ -176,28 +171,25 @@ impl Server {
         port: u16,
         clearance: Clearance,
     ) -> Result<Answer, HttpError> {
-        let inference = &self.inference;
+        let client = &mut self.client.clone();
         let json = |value| Response::json(200, &value);
         let response = match (JobRoute::of(request)?, request.method) {
             (Some(JobRoute::Results(table)), _) => return Ok(Answer::Table(table)),
-            (Some(JobRoute::Submit), _) => json(jobs::submit(inference, request, &body)?),
-            (Some(JobRoute::List), _) => json(jobs::list(&mut inference.client())?),
-            (Some(JobRoute::Status(job)), _) => json(jobs::status(&mut inference.client(), job)?),
+            (Some(JobRoute::Submit), _) => json(jobs::submit(client, request, &body)?),
+            (Some(JobRoute::List), _) => json(jobs::list(client)?),
+            (Some(JobRoute::Status(job)), _) => json(jobs::status(client, job)?),
             (Some(JobRoute::Control(job, control)), _) => {
-                json(jobs::control(&mut inference.client(), job, control)?)
+                json(jobs::control(client, job, control)?)
             }
             (Some(JobRoute::Gallery(job, filter)), _) => {
-                json(self.gallery.describe(&mut inference.client(), job, &filter)?)
+                json(self.gallery.describe(client, job, &filter)?)
             }
             (Some(JobRoute::Image(job, row)), _) => {
-                let jpeg = self.gallery.image(&mut inference.client(), job, &row)?;
+                let jpeg = self.gallery.image(client, job, &row)?;
                 Response::new(200, "image/jpeg", jpeg)
             }
-            (None, Method::Post) if request.path == ["api", "classify"] => {
-                json(classify(inference, request, body)?)
-            }
             (None, Method::Post) => {
-                let reason = "no such endpoint: POST to /api/classify or /api/jobs";
+                let reason = "no such endpoint: POST a model and a dataset to /api/jobs";
                 return Err(HttpError::new(404, "not_found", reason));
             }
             (None, Method::Get | Method::Head) => self.get(request, port, clearance),
@@ -228,10 +220,7 @@ impl Server {
         let missing_length =
             "the Content-Length header is missing: chunked bodies are not supported\n";
         let length = request.content_length.ok_or_else(|| Response::text(411, missing_length))?;
-        let limit = match request.path == ["api", "jobs"] {
-            true => jobs::BODY_BYTES_MAX,
-            false => FILE_BYTES_MAX,
-        };
+        let limit = jobs::BODY_BYTES_MAX;
         if length > limit {
             let reason = format!("the body is larger than the limit of {} MiB\n", limit >> 20);
             return Err(Response::text(413, &reason));
@@ -255,7 +244,7 @@ impl Server {
             }
             body.extend_from_slice(&chunk[..count]);
         }
-        Err(Response::text(503, "too many uploads at once: send it again\n"))
+        Err(Response::text(503, "too many submissions at once: send it again\n"))
     }
 }
 

@@ -28,13 +28,12 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     let mut aspects = BTreeMap::from([
         ("weights".into(), weights.to_string()),
         ("preprocessing".into(), digest_of(&(input, &manifest.mean, &manifest.std))),
-        ("labels".into(), digest_of(&(&manifest.labels, &manifest.groups))),
+        ("labels".into(), digest_of(&manifest.labels)),
         ("outputs".into(), digest_of(&(outputs, manifest.detector))),
         ("decoder".into(), DECODER_VERSION.to_string()),
     ]);
     if let Some(head) = &manifest.head {
-        let digest = digest_of(&(head, &manifest.support, &manifest.zero_shot));
-        aspects.insert("head".into(), digest);
+        aspects.insert("head".into(), digest_of(head));
     }
     // The source's digest of the weights replaces that of the whole file.
     aspects.extend(manifest.source.aspects.clone());

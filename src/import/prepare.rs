@@ -98,9 +98,6 @@ fn derive_manifest(
         text_encoder: None,
         backbone: None,
         head: None,
-        support: None,
-        zero_shot: None,
-        groups: Default::default(),
         source: Default::default(),
     };
     Ok((manifest, note, meaning.is_chosen))

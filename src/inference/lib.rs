@@ -7,7 +7,7 @@
 //!
 //! A model has one runner on the CPU, or one for each GPU (`device`, `gpu`).
 //!
-//! The text encoder and the HEIF decoder run in sandboxes too. Manifests are in `dlc_model`.
+//! The HEIF decoder runs in a sandbox too. Manifests are in `dlc_model`.
 
 mod agreement;
 mod device;
@@ -17,7 +17,6 @@ mod loader;
 mod onnx;
 pub mod runner;
 mod runner_pool;
-mod text_encoder;
 mod warm_up;
 mod workloads;
 
@@ -25,5 +24,4 @@ pub use self::device::DeviceError;
 pub use self::error::first_line;
 pub use self::gpu::{Gpu, Provider};
 pub use self::loader::ModelLoader;
-pub use self::text_encoder::text_encoder;
 pub use self::workloads::run_if_sandboxed;

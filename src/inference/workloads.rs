@@ -5,7 +5,6 @@
 //! | `model` | an ONNX file | a round of images | derived from the warm-up |
 //! | `gpu-probe` | a request for the names of the GPUs | | none |
 //! | `cuda-init` | | | none |
-//! | `text` | the text encoder's files | a text to embed | fixed |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
 //! | `decode` | an image file to decode and crop | the same | fixed |
 
@@ -23,7 +22,6 @@ use serde::Serialize;
 use crate::gpu;
 use crate::onnx::{self, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
-use crate::text_encoder::{self, TextModel};
 
 /// Limits for all workloads but `model`, enough for an image of 64 megapixels.
 const FIXED_TIME: Duration = Duration::from_secs(60);
@@ -42,7 +40,6 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
             gpu::cuda::list().map(drop).map_err(io::Error::other)
         }
-        [SANDBOX_FLAG, text_encoder::WORKLOAD, threads] => serve_text(threads),
         [SANDBOX_FLAG, heif::WORKLOAD] => serve_heif(),
         [SANDBOX_FLAG, isolated::WORKLOAD] => serve_decoder(),
         _ => return,
@@ -62,19 +59,6 @@ fn serve_onnx(options: &str) -> io::Result<()> {
     onnx::preload();
     let server = Server::enter(Hardware::Cpu)?;
     serve_model(server, &options, |file| CpuModel::load_with_limits(file, options.input))
-}
-
-fn serve_text(threads: &str) -> io::Result<()> {
-    let threads = threads.parse().map_err(io::Error::other)?;
-    onnx::preload();
-    let mut loaded: Option<TextModel> = None;
-    serve_with_fixed_limits(|request| match &mut loaded {
-        Some(model) => model.embed(request),
-        None => {
-            loaded = Some(TextModel::load(request, threads)?);
-            Ok(Vec::new())
-        }
-    })
 }
 
 fn serve_heif() -> io::Result<()> {

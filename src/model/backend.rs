@@ -6,12 +6,10 @@
 mod device;
 mod error;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_image::InputImage;
-use dlc_protocol::client::TextEmbeddings;
 
 pub use self::device::{Device, GPU_UNUSED, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
@@ -83,10 +81,3 @@ pub trait Backend: Send + Sync {
         false
     }
 }
-
-/// The weights of the text encoder. Its vocabulary is in the same directory.
-pub const TEXT_ENCODER_FILE: &str = "siglip-text.onnx";
-
-/// Embeds texts in the image embedding space, one vector per text, with the encoder in a directory.
-pub type TextEncoderFn =
-    Box<dyn Fn(&Path, &[String]) -> Result<TextEmbeddings, BackendError> + Send + Sync>;

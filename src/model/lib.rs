@@ -1,5 +1,5 @@
-//! Everything about models that needs no inference runtime: manifests, ONNX
-//! inspection, tokenization, linear heads, and postprocessing of outputs.
+//! Everything about models that needs no inference runtime: manifests, ONNX inspection, linear
+//! heads, and postprocessing of outputs.
 //!
 //! The backends, which need ONNX Runtime and libtorch, are in `dlc_inference` and `dlc_torch`.
 
@@ -8,8 +8,5 @@ pub mod linear;
 pub mod manifest;
 pub mod onnx;
 pub mod postprocess;
-pub mod probe;
 pub mod tensor;
-pub mod tokenizer;
 pub mod vector;
-pub mod zero_shot;

@@ -17,9 +17,6 @@ const ITERATIONS: usize = 100;
 /// the top label, but raises the probabilities: on the flowers dataset, 99.7 % of the predictions
 /// above 0.9 are correct.
 const LOSS_WEIGHT: f32 = 0.02;
-/// How strongly embeddings are stretched along the directions in which the label embeddings differ.
-/// This raises one-shot accuracy on the flowers dataset from 80 % to 93 %.
-const STRETCH: f32 = 10.0;
 /// Lower bound on a feature's standard deviation, so that near-constant features are not amplified.
 const STD_MIN: f32 = 1e-3;
 
@@ -130,31 +127,21 @@ impl LinearHead {
     /// Trains a linear probe.
     ///
     /// `embeddings` has one row per sample, and `labels` holds each sample's class index. The loss
-    /// is class-balanced. `label_embeddings` has one row per class, the text embedding of its name.
-    /// It acts as a prior on which directions matter, and does no harm if the names are wrong. Pass
-    /// zeros for no prior.
+    /// is class-balanced.
     ///
     /// # Panics
     ///
-    /// Panics if the matrices have different numbers of columns, if there is not one label per
-    /// sample, or if a class index is out of bounds.
-    pub fn train(
-        embeddings: &Array2<f32>,
-        labels: &[usize],
-        label_embeddings: &Array2<f32>,
-    ) -> LinearHead {
+    /// Panics if there is not one label per sample, or if a class index is not below `classes`.
+    pub fn train(embeddings: &Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
         assert_eq!(embeddings.nrows(), labels.len());
-        let directions = label_embeddings - mean_row(label_embeddings);
-        let stretched = stretch(embeddings, &directions);
-        let mean = mean_row(&stretched);
-        let centered = stretched - &mean;
+        let mean = mean_row(embeddings);
+        let centered = embeddings - &mean;
         let std = mean_row(&centered.pow2()).mapv(|variance| variance.sqrt().max(STD_MIN));
-        let head = LinearHead::fit(&(centered / &std), labels, directions.nrows());
-        // Fold the standardization and the stretch into the head, so that it accepts unmodified
-        // embeddings.
+        let head = LinearHead::fit(&(centered / &std), labels, classes);
+        // Fold the standardization into the head, so that it accepts unmodified embeddings.
         let weights = head.weights / &std;
         let biases = Array1::from(head.biases) - weights.dot(&mean);
-        LinearHead { weights: stretch(&weights, &directions), biases: biases.to_vec() }
+        LinearHead { weights, biases: biases.to_vec() }
     }
 
     /// Fits a head to samples whose columns have mean 0 and variance 1.
@@ -180,16 +167,6 @@ impl LinearHead {
             biases.advance(&residuals.sum_axis(Axis(0)), 1.0, momentum);
         }
         LinearHead { weights: weights.value, biases: biases.value.to_vec() }
-    }
-
-    /// Appends an output.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `weights` has another length than the existing rows.
-    pub(crate) fn push(&mut self, weights: ArrayView1<f32>, bias: f32) {
-        self.weights.push_row(weights).expect("all rows have the same length");
-        self.biases.push(bias);
     }
 
     /// Returns the logits of `embeddings`, with the shape `[embeddings, classes]`.
@@ -257,12 +234,6 @@ fn mean_row(matrix: &Array2<f32>) -> Array1<f32> {
     matrix.sum_axis(Axis(0)) / matrix.nrows() as f32
 }
 
-/// Computes `matrix * (I + STRETCH * directionsᵀ * directions)`, which amplifies each row's
-/// components along the rows of `directions`.
-fn stretch(matrix: &Array2<f32>, directions: &Array2<f32>) -> Array2<f32> {
-    matrix.dot(&directions.t()).dot(directions) * STRETCH + matrix
-}
-
 /// Estimates the largest eigenvalue of the weighted covariance matrix by power iteration. `weights`
 /// must sum to 1.
 fn largest_eigenvalue(samples: &Array2<f32>, weights: &Array1<f32>) -> f32 {
@@ -313,7 +284,7 @@ mod tests {
             embeddings
         });
         let embeddings = Array2::from_shape_vec((300, 5), values.collect()).unwrap();
-        let head = LinearHead::train(&embeddings, &labels, &Array2::zeros((3, 5)));
+        let head = LinearHead::train(&embeddings, &labels, 3);
         for (probabilities, label) in head.probabilities(&embeddings).iter().zip(&labels) {
             let best = probabilities.iter().copied().fold(0.0, f32::max);
             assert_eq!(probabilities[*label], best, "{probabilities:?}");

@@ -7,8 +7,8 @@
 
 mod error;
 mod outputs;
+mod v1;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 pub use dlc_image::{Filter, Fit, InputSpec, Resize};
@@ -21,14 +21,11 @@ use serde::{Deserialize, Serialize};
 pub use self::error::{FieldError, InvalidLabel, ManifestError};
 pub use self::outputs::{Activation, Detector, Layout, Output, Role, TextEncoder};
 use crate::linear::LinearHead;
-use crate::zero_shot::Calibration;
 
 /// The version of the manifests that this release writes.
 pub const MANIFEST_VERSION: u32 = 1;
 /// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
-/// The abstention label, predicted when no other label matches an image.
-pub const NOT_SURE: &str = "not sure";
 /// Maximum number of labels of a model.
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
@@ -114,15 +111,6 @@ pub struct Manifest {
     /// key is `layer`.
     #[serde(rename = "layer", default, skip_serializing_if = "Option::is_none")]
     pub head: Option<LinearHead>,
-    /// For a linear probe: an image is [`NOT_SURE`] unless an output of this head is positive.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub support: Option<LinearHead>,
-    /// Present if the head is made of text embeddings. Heads for other labels are built from it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub zero_shot: Option<Calibration>,
-    /// The labels of each group, a broader category such as `animals`.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub groups: BTreeMap<String, Vec<String>>,
     /// The part of the model's identity that the other fields do not show: that of its checkpoint
     /// or ONNX file. Publishing computes it, and ignores what a user's manifest claims.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -160,6 +148,9 @@ impl Manifest {
         };
         if version != MANIFEST_VERSION {
             return Err(ManifestError::UnknownVersion { path: path.into(), version });
+        }
+        if v1::needs_siglip(text) {
+            return Err(ManifestError::Retired { path: path.into() });
         }
         let manifest = parsed.map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
@@ -219,9 +210,6 @@ impl Manifest {
             ("detector", self.check_detector()),
             ("task", self.check_task()),
             ("layer", self.check_head()),
-            ("support", self.check_support()),
-            ("zero_shot", self.check_zero_shot()),
-            ("groups", self.check_groups()),
         ];
         for (field, check) in checks {
             check.map_err(|problem| ManifestError::InvalidField {
@@ -364,37 +352,6 @@ impl Manifest {
             }
             _ => Ok(()),
         }
-    }
-
-    fn check_support(&self) -> Result<(), FieldError> {
-        match &self.support {
-            Some(support) if !support.is_valid() || !self.head_takes(support.weights.ncols()) => {
-                Err(FieldError::HeadMismatch)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn check_zero_shot(&self) -> Result<(), FieldError> {
-        let mut means = self
-            .zero_shot
-            .iter()
-            .flat_map(|calibration| [&calibration.image_mean, &calibration.text_mean]);
-        if means
-            .all(|mean| self.head_takes(mean.len()) && mean.iter().all(|value| value.is_finite()))
-        {
-            Ok(())
-        } else {
-            Err(FieldError::HeadMismatch)
-        }
-    }
-
-    fn head_takes(&self, dimensions: usize) -> bool {
-        self.head.as_ref().is_some_and(|head| head.weights.ncols() == dimensions)
-    }
-
-    fn check_groups(&self) -> Result<(), FieldError> {
-        Ok(self.groups.keys().try_for_each(|name| check_label(name))?)
     }
 
     /// Returns the output with this role.

@@ -93,10 +93,6 @@ pub enum ConnectionRequest {
         /// The byte offset to read from.
         offset: u64,
     },
-    /// Computes text embeddings in the image embedding space. Takes at most [`TEXTS_MAX`] texts of
-    /// at most [`TEXT_MAX`](crate::outcome::TEXT_MAX) bytes each. Without texts, it only
-    /// identifies the encoder.
-    EmbedTexts(Vec<String>),
     /// Lists the blobs in one of the [`BLOB_SHARDS`] shard directories on this node's disk.
     ListShard(u8),
     /// Reads and verifies all replicas on this node's disk. The replies are `Verifying` about once
@@ -280,26 +276,6 @@ pub const UNDER_REPLICATED_MAX: usize = 10_000;
 /// Maximum number of versions in the reply to `LostReplicas`.
 pub const LOST_REPLICAS_MAX: usize = 1_000;
 
-/// The output of a node's text encoder.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct TextEmbeddings {
-    /// Identifies the encoder's weights and vocabulary.
-    pub encoder: Digest,
-    /// One embedding per text.
-    pub embeddings: Vec<TextEmbedding>,
-}
-
-/// The embedding of one text.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct TextEmbedding {
-    /// A unit vector.
-    pub vector: Vec<f32>,
-    /// Whether the end of the text exceeded the encoder's context, and was ignored.
-    pub is_truncated: bool,
-}
-
-/// Maximum number of texts in one `EmbedTexts`.
-pub const TEXTS_MAX: usize = 16;
 /// The number of shard directories that the blobs on a node's disk are spread over.
 pub const BLOB_SHARDS: u16 = 256;
 /// Maximum number of files in the reply to `LocateMatching`, `LocateDataset` or `Segments`.
@@ -713,13 +689,11 @@ pub enum Reply {
     /// To `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of the file.
     /// To `Thumbnail`: the JPEG.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// To `ReadLocalModel` and `EmbedTexts`: the node is downloading what that needs. Send the request
+    /// To `ReadLocalModel`: the node is downloading what that needs. Send the request
     /// again. It has the latest line of progress, which may be empty.
     Fetching(String),
     /// To `Dashboard`.
     Dashboard(DashboardAddress),
-    /// To `EmbedTexts`.
-    Embeddings(TextEmbeddings),
     /// To `Locate` and `LocateStale`: newest first. To `LocateMatching`: empty after the last file.
     /// To `Replicas`: the newest version. To `Put`: in the order of the files.
     Located(Vec<LocatedVersion>),

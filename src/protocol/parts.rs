@@ -39,7 +39,7 @@ pub struct PartsSpec {
     pub root: String,
     /// Tells this job from all others that write there, in any cluster.
     pub run: RunId,
-    /// The digest of the zero-shot labels and their prompts. Their embeddings would differ between
+    /// The digest of the zero-shot labels. Their embeddings would differ between
     /// processors.
     pub labels: Option<Digest>,
     /// What determines the rows of the job's model.

@@ -147,7 +147,7 @@ impl Labels {
             Origin::Subdirectories { are_splits } => {
                 let (first, rest) = key.split_once('/')?;
                 match rest.split_once('/') {
-                    _ if !is_split_name(first) || !**are_splits => Some(first.into()),
+                    _ if Split::of(first).is_none() || !**are_splits => Some(first.into()),
                     Some((class, _)) => Some(class.into()),
                     // A training set has classes, so these are probably pictures of trains.
                     None => first.eq_ignore_ascii_case("train").then(|| first.into()),
@@ -165,26 +165,27 @@ impl Labels {
     }
 }
 
-/// Returns whether `name` is like `train`, `Validation`, `val2017` or `seg_test`.
-fn is_split_name(name: &str) -> bool {
-    const WORDS: [&str; 14] = [
-        "dev",
-        "eval",
-        "evaluation",
-        "extra",
-        "holdout",
-        "test",
-        "testing",
-        "testset",
-        "train",
-        "training",
-        "trainset",
-        "val",
-        "valid",
-        "validation",
-    ];
-    let mut words = name.split(|letter: char| !letter.is_alphabetic());
-    words.any(|word| WORDS.iter().any(|known| word.eq_ignore_ascii_case(known)))
+/// A part of a dataset in the layout `SPLIT/CLASS/`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Split {
+    /// Models are trained on it.
+    Training,
+    /// It is held out for evaluation.
+    Test,
+}
+
+impl Split {
+    /// Recognizes a directory's `name` such as `train`, `Validation`, `val2017` or `seg_test`.
+    pub fn of(name: &str) -> Option<Split> {
+        // Whole words only: "festival" and "devices" are not splits.
+        let mut words = name.split(|letter: char| !letter.is_alphabetic());
+        words.find_map(|word| match word.to_ascii_lowercase().as_str() {
+            "extra" | "train" | "training" | "trainset" => Some(Split::Training),
+            "dev" | "eval" | "evaluation" | "holdout" | "test" | "testing" | "testset" | "val"
+            | "valid" | "validation" => Some(Split::Test),
+            _ => None,
+        })
+    }
 }
 
 /// Returns whether the first images of `store` are in no other subdirectories than splits. Beside
@@ -193,8 +194,9 @@ fn has_only_splits(store: Arc<dyn Store>) -> bool {
     let entries = store.list(None, None).into_iter().flatten().map_while(Result::ok);
     let paths = entries.take(EXAMINED_ENTRIES).map(|entry| entry.path);
     let mut images = paths.filter(|path| has_image_extension(path.as_path()));
-    images
-        .all(|path| path.to_string().split_once('/').is_none_or(|(first, _)| is_split_name(first)))
+    images.all(|path| {
+        path.to_string().split_once('/').is_none_or(|(first, _)| Split::of(first).is_some())
+    })
 }
 
 /// Returns whether [`Labels::load`] reads `path`, which therefore does not count as skipped.

@@ -48,7 +48,7 @@ pub use self::error::{
 };
 pub use self::glob::{Glob, GlobError};
 pub use self::image_files::local_images;
-pub use self::labels::{LABELS_FILE, Labels, LabelsError, is_labels_file};
+pub use self::labels::{LABELS_FILE, Labels, LabelsError, Split, is_labels_file};
 pub use self::listing::Listing;
 pub use self::lookup::Lookup;
 pub use self::read_ahead::ReadAhead;

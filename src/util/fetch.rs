@@ -26,8 +26,6 @@ pub enum Component {
     Libtorch,
     /// Has `imagenet.safetensors`.
     Resnet50,
-    /// Has the image encoder, the text encoder and the vocabulary.
-    Siglip,
 }
 
 impl Component {
@@ -35,7 +33,6 @@ impl Component {
         match self {
             Component::Libtorch => "libtorch",
             Component::Resnet50 => "resnet50",
-            Component::Siglip => "siglip",
         }
     }
 }

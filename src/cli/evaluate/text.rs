@@ -1,8 +1,7 @@
 //! Formats an [`Evaluation`] for a terminal. The length does not depend on the number of classes.
 
-use dlc_client::evaluation::{Class, Evaluation, Mistake};
-use dlc_model::manifest::NOT_SURE;
-use dlc_util::terminal::{self, counted};
+use dlc_evaluation::metrics::{Evaluation, Mistake, OTHER, percent};
+use dlc_util::terminal;
 use indicatif::HumanCount;
 
 use crate::tables;
@@ -12,25 +11,6 @@ const CLASSES_SHOWN_MAX: usize = 20;
 const MISTAKES_SHOWN_MAX: usize = 10;
 /// Longer labels are cut in tables.
 pub(super) const LABEL_CHARS_MAX: usize = 20;
-/// The title of the confusion matrix's last column.
-pub(super) const OTHER: &str = "other";
-
-/// Formats a ratio from 0 to 1.
-pub(super) fn percent(ratio: f64) -> String {
-    format!("{:.1} %", 100.0 * ratio)
-}
-
-/// Formats a class's precision, which may be undefined.
-pub(super) fn precision(class: &Class) -> String {
-    class.precision().map_or("-".into(), percent)
-}
-
-/// Formats the accuracy with its denominator. `noun` names what was evaluated, in the singular.
-pub(crate) fn accuracy(evaluation: &Evaluation, noun: &str) -> String {
-    let accuracy = 100.0 * evaluation.accuracy();
-    let correct = HumanCount(evaluation.correct());
-    format!("Accuracy: {accuracy:.2} % ({correct} of {})", counted(evaluation.labelled(), noun))
-}
 
 /// Renders the metrics of each class, or of the weakest ones if there are many.
 pub(crate) fn class_table(evaluation: &Evaluation) -> String {
@@ -39,12 +19,11 @@ pub(crate) fn class_table(evaluation: &Evaluation) -> String {
     let classes =
         if is_cut { evaluation.weakest_first() } else { evaluation.classes.iter().collect() };
     let rows = classes.into_iter().take(CLASSES_SHOWN_MAX).map(|class| {
-        let abstained = (class.not_sure > 0).then_some(NOT_SURE);
-        let mistaken_for = class.confused_with.as_deref().or(abstained);
+        let mistaken_for = class.confused_with.as_deref();
         vec![
             shorten(&class.label, LABEL_CHARS_MAX),
             class.support.to_string(),
-            precision(class),
+            percent(class.precision()),
             percent(class.recall()),
             shorten(mistaken_for.unwrap_or_default(), LABEL_CHARS_MAX),
         ]
@@ -61,8 +40,8 @@ pub(crate) fn class_table(evaluation: &Evaluation) -> String {
 pub(super) fn matrix(evaluation: &Evaluation) -> String {
     match fit_matrix(evaluation, terminal::width().unwrap_or(usize::MAX)) {
         Some(matrix) => format!(
-            "Confusion matrix (rows: true class; columns: prediction; {OTHER}: `not sure`, an \
-             error, or a label that is no true class):\n{matrix}"
+            "Confusion matrix (rows: true class; columns: prediction; {OTHER}: an error, or \
+             a label that is no true class):\n{matrix}"
         ),
         None => {
             "The confusion matrix is too large to show: use --report FILE.html or --json".into()
@@ -102,7 +81,7 @@ pub(crate) fn mistakes<'a>(
 ) -> Option<String> {
     let line = |Mistake { file, truth, label, confidence }: &Mistake| {
         let line =
-            format!("{file}: {truth}, predicted {label} ({})", percent((*confidence).into()));
+            format!("{file}: {truth}, predicted {label} ({})", percent(f64::from(*confidence)));
         format!("\n  {}", single_line(&line))
     };
     let lines: String = mistakes.into_iter().take(MISTAKES_SHOWN_MAX).map(line).collect();
@@ -123,7 +102,7 @@ pub(super) fn shorten(label: &str, chars_max: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dlc_client::evaluation::{Evaluator, Prediction};
+    use dlc_evaluation::metrics::{Evaluator, Prediction};
 
     use super::*;
 
@@ -147,13 +126,6 @@ mod tests {
         ];
         assert_eq!(fit_matrix(&evaluation, 30), Some(expected.join("\n")));
         assert_eq!(fit_matrix(&evaluation, 27), None);
-    }
-
-    #[test]
-    fn a_class_whose_misses_are_abstentions_is_mistaken_for_not_sure() {
-        let mut evaluator = Evaluator::new(1);
-        evaluator.add("a.png", "cat", Prediction::NotSure).unwrap();
-        assert!(class_table(&evaluator.finish()).contains(NOT_SURE));
     }
 
     #[test]

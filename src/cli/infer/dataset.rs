@@ -43,6 +43,9 @@ pub enum LocalDatasetError {
     /// It cannot be listed, or has no entries.
     #[error(transparent)]
     Root(#[from] RootError),
+    /// Its table of true labels is unusable.
+    #[error(transparent)]
+    Labels(#[from] dlc_source::LabelsError),
     /// It has entries, but no images.
     #[error(
         "there are no images in {path}: {}",
@@ -93,18 +96,18 @@ fn quote(word: &str) -> String {
 }
 
 /// The dataset of a job.
-pub(super) struct Dataset {
+pub(crate) struct Dataset {
     /// Its name or its absolute path.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Its content, if it is a list that must be uploaded.
-    pub(super) list: Option<Vec<u8>>,
+    pub(crate) list: Option<Vec<u8>>,
 }
 
 /// Finds `dataset`.
 ///
 /// # Errors
 /// It names no inputs that the nodes may read, or a request fails.
-pub(super) fn resolve(
+pub(crate) fn resolve(
     client: &mut Client,
     dataset: &str,
     node: NodeKind,

@@ -13,6 +13,7 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 
 use crate::error::UsageError;
+use crate::report::ReportFile;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, wait};
 
 /// How long `--detach` waits to learn whether the destination is refused. That includes seeing the
@@ -81,6 +82,7 @@ pub(super) fn wait_for_parts(
     client: &mut Client,
     job: JobId,
     out: &str,
+    report: Option<ReportFile>,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let ended = match (wait::follow(client, job, caller.node), caller.node) {
@@ -102,6 +104,9 @@ pub(super) fn wait_for_parts(
             let _ = jobs::await_summary(client, job);
         }
         return wait::finish(Err(error), json, caller);
+    }
+    if let Some(report) = report {
+        report.write_job(client, job)?;
     }
     let error = match (check_stale(&ended, out), ended.stats.errors) {
         (Ok(()), 0) => return command_output(describe(&ended, out), json),

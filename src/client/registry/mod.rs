@@ -26,12 +26,11 @@ use dlc_import::Snapshot;
 pub use dlc_import::is_onnx_path;
 use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::OutputRequest;
-use dlc_model::postprocess::classification::LabelSet;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::model::{FileRef, HubCommit, Model, ModelFiles, ModelOrigin};
 use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::ModelName;
+use dlc_protocol::types::{ModelName, NameError};
 use dlc_util::terminal;
 
 pub use self::identify::{IdentifiedModel, identify};
@@ -43,8 +42,6 @@ use crate::{Client, ClientError, ask, transfer};
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Number of polls after which the user is told about the wait.
 const SILENT_POLLS: usize = 250;
-/// SigLIP, the default model for zero-shot classification and the default backbone for probes.
-pub const DEFAULT_MODEL: &str = "siglip";
 /// ResNet-50 with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 
@@ -115,6 +112,9 @@ pub fn find_pinned(
     }
     if let Some(model) = dlc_import::resolve(name, &request)? {
         return import::publish_imported(client, model, name);
+    }
+    if let Err(error @ NameError::RetiredModel) = ModelName::resolve(name) {
+        return Err(error.into());
     }
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
 }
@@ -252,22 +252,6 @@ pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Mani
     let name = model.manifest.blob.name.as_str();
     let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
     Ok(manifest.map_err(RegistryError::Manifest)?)
-}
-
-/// Stores the labels and the head of a zero-shot `manifest`, and calls `submit` with that file. It
-/// remains for as long as an unfinished job has it as its parameters.
-///
-/// # Errors
-/// A label is invalid, the file cannot be stored, or `submit` fails.
-pub(crate) fn with_stored_labels<T>(
-    client: &mut Client,
-    manifest: &Manifest,
-    submit: impl FnOnce(&mut Client, FileRef) -> Result<T, ClientError>,
-) -> Result<T, ClientError> {
-    let Manifest { name, labels, head, .. } = manifest.clone();
-    manifest.validate(name.as_str()).map_err(RegistryError::Manifest)?;
-    let labels = LabelSet { labels, head: head.ok_or(RegistryError::NoZeroShot(name))? };
-    with_stored_file(client, labels.to_bytes(), "toml", submit)
 }
 
 /// Stores a file that a job needs, and calls `submit` with it. It remains for as long as an

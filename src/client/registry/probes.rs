@@ -1,20 +1,20 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
+use dlc_model::linear::LinearHead;
 use dlc_model::manifest::Manifest;
-use dlc_model::postprocess::OutputRequest;
+use dlc_model::postprocess::{self, OutputRequest};
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::types::ModelName;
 
 use super::stored::ModelContent;
-use super::{DEFAULT_MODEL, IfTaken, saved_probes};
+use super::{IMAGENET, IfTaken, saved_probes};
 use crate::error::RegistryError;
-use crate::images::classifier::Classifier;
 use crate::{Client, ClientError};
 
-/// Finds the backbone for a new probe `name`: the model that `backbone` names, or SigLIP. A probe
-/// stands for its own backbone.
+/// Finds the backbone for a new probe `name`: the model that `backbone` names, or `imagenet`. A
+/// probe stands for its own backbone.
 ///
 /// # Errors
 /// A model that is not a probe has this name, or the backbone is not available.
@@ -23,17 +23,16 @@ pub fn find_backbone(
     name: &ModelName,
     backbone: Option<&str>,
 ) -> Result<PublishedModel, ClientError> {
-    let found = match find_embedding_model(client, backbone.unwrap_or(DEFAULT_MODEL)) {
+    let found = match find_embedding_model(client, backbone.unwrap_or(IMAGENET)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
             return Err(RegistryError::NoDefaultBackbone {
                 name: name.clone(),
-                backbone: DEFAULT_MODEL,
+                backbone: IMAGENET,
             }
             .into());
         }
         found => found?,
     };
-    let found = resolve_probe(client, found)?;
     // Checked last, because publishing the backbone may have taken the name.
     let is_conflict = |entry: &PublishedModel| {
         entry.model.name == *name && !matches!(entry.model.origin, ModelOrigin::LinearProbe { .. })
@@ -53,28 +52,10 @@ pub(super) fn find_embedding_model(
     let model = super::find_for(client, name, &request)?;
     if matches!(model.model.task, OutputKind::Detection | OutputKind::Raw) {
         let request = OutputRequest { task: Some(OutputKind::Embedding), ..request };
-        Classifier::load(client, &model)?.resolve_output(&request)?;
+        postprocess::resolve(&request, &super::read_manifest(client, &model)?)
+            .map_err(|cause| RegistryError::Request { model: model.model.name.clone(), cause })?;
     }
     Ok(model)
-}
-
-/// Returns the backbone of `model` if it is a probe, and otherwise `model`. A probe has the same
-/// embeddings, but lacks the calibration for the class-name prior and for `not sure`.
-fn resolve_probe(
-    client: &mut Client,
-    model: PublishedModel,
-) -> Result<PublishedModel, ClientError> {
-    if !matches!(model.model.origin, ModelOrigin::LinearProbe { .. }) {
-        return Ok(model);
-    }
-    let Some(backbone) = super::read_manifest(client, &model)?.backbone else {
-        return Ok(model);
-    };
-    // The file from which a published backbone was imported may be gone.
-    match super::published(client)?.into_iter().find(|entry| reference(entry) == backbone) {
-        Some(published) => Ok(published),
-        None => find_embedding_model(client, &backbone),
-    }
 }
 
 /// Returns whether a published model, or a probe that this user has saved, has this name.
@@ -86,7 +67,7 @@ pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientErr
     Ok(is_saved || super::published(client)?.iter().any(|entry| entry.model.name == *name))
 }
 
-/// Publishes `classifier`, a new head on `backbone`, as `name`, and saves it for this user.
+/// Publishes `backbone` with a new `head` for these `labels` as `name`, and saves it for this user.
 ///
 /// `trained_on` tells users where the examples were.
 ///
@@ -97,13 +78,18 @@ pub fn publish(
     name: &ModelName,
     trained_on: &str,
     backbone: PublishedModel,
-    classifier: &Classifier,
+    labels: Vec<String>,
+    head: LinearHead,
 ) -> Result<(), ClientError> {
-    let original = classifier.manifest().clone();
+    let original = super::read_manifest(client, &backbone)?;
     let manifest = Manifest {
         name: name.clone(),
         digest: Some(backbone.weights.blob.digest.to_string()),
         backbone: original.backbone.or_else(|| Some(reference(&backbone).into())),
+        task: OutputKind::Classification,
+        labels,
+        head: Some(head),
+        text_encoder: None,
         ..original
     };
     let origin = ModelOrigin::LinearProbe { trained_on: Some(trained_on.into()) };

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::Receiver;
-use dlc_model::backend::TextEncoderFn;
 use dlc_protocol::WireError;
 use dlc_protocol::client::DashboardAddress;
 use dlc_protocol::types::{ClusterId, ServerId};
@@ -39,7 +38,6 @@ pub(crate) struct Shared {
     /// `None` until this node has joined a cluster.
     pub(crate) cluster: RwLock<Option<ClusterId>>,
     pub(crate) keyring: Keyring,
-    pub(crate) encoder: OnceLock<TextEncoderFn>,
     pub(crate) dashboard: OnceLock<DashboardAddress>,
 }
 
@@ -64,7 +62,6 @@ impl Shared {
             advertised_addr: RwLock::new(advertised_addr),
             cluster: RwLock::new(cluster),
             keyring,
-            encoder: OnceLock::new(),
             dashboard: OnceLock::new(),
         };
         (Arc::new(shared), exit_reasons)

@@ -9,7 +9,6 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use dlc_model::backend::TEXT_ENCODER_FILE;
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
@@ -59,7 +58,7 @@ impl LocalModels {
     }
 
     /// Returns the directory that has `file`, or else the reply that says how far fetching it is.
-    pub(crate) fn directory_of(&self, file: &Path) -> Result<PathBuf, Box<Reply>> {
+    fn directory_of(&self, file: &Path) -> Result<PathBuf, Box<Reply>> {
         match fetch::wheel_python().zip(component_of(file)) {
             Some((python, component)) if !self.0.join(file).exists() => poll(&python, component),
             _ => Ok(self.0.clone()),
@@ -100,7 +99,6 @@ impl LocalModels {
 fn component_of(file: &Path) -> Option<Component> {
     match file.file_name()?.to_str()? {
         "imagenet.safetensors" => Some(Component::Resnet50),
-        "siglip.onnx" | TEXT_ENCODER_FILE => Some(Component::Siglip),
         _ => None,
     }
 }

@@ -1,5 +1,4 @@
-// The tiles of a gallery: an image with its label or its boxes. The page of a job shows them, and
-// `classify --report` inlines this module.
+// The tiles of a gallery: an image with its label or its boxes.
 
 import { element, svgElement } from "./dom.js";
 
@@ -61,15 +60,14 @@ function createPicture({ loadImage, size, boxes }) {
 
 /**
  * Creates the tile of a `file`. It shows its `error`, or else the image whose URL `loadImage`
- * resolves with. `boxes` are in the pixels of `size`. A tile with an `href` is a link.
+ * resolves with. `boxes` are in the pixels of `size`.
  */
-export function createTile({ file, error, loadImage, badge = "", href, size, boxes = [] }) {
+export function createTile({ file, error, loadImage, badge = "", size, boxes = [] }) {
   const picture =
     error || !loadImage
       ? element("span", { className: "picture" }, element("i", {}, error ?? "no preview"))
       : createPicture({ loadImage, size, boxes });
   const properties = { className: "tile", title: error ? `${file}: ${error}` : file };
-  if (href) Object.assign(properties, { href, target: "_blank" });
   const caption = element("div", {}, file.split("/").pop());
-  return element(href ? "a" : "div", properties, picture, element("b", {}, badge), caption);
+  return element("div", properties, picture, element("b", {}, badge), caption);
 }

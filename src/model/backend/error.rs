@@ -1,8 +1,6 @@
 //! The errors of inference backends. They are serializable, so that they keep their type when they
 //! leave a sandbox process.
 
-use std::path::PathBuf;
-
 use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
 use serde::{Deserialize, Serialize};
@@ -25,17 +23,6 @@ pub enum BackendError {
     /// The model's input or output is unusable.
     #[error(transparent)]
     Signature(#[from] SignatureError),
-    /// A file of the text encoder cannot be read.
-    #[error("cannot read {}: {reason}: run `make models`, or reinstall", path.display())]
-    TextEncoderUnreadable {
-        /// The file.
-        path: PathBuf,
-        /// The operating system's message.
-        reason: String,
-    },
-    /// The text encoder's vocabulary, in this file, cannot be parsed.
-    #[error("{} is corrupt: run `make models`, or reinstall", .0.display())]
-    CorruptVocabulary(PathBuf),
     /// The ONNX Runtime library cannot be loaded, for the dynamic linker's reason.
     #[error("cannot load ONNX Runtime ({0}): run `make libtorch`, or reinstall this node")]
     OnnxRuntimeMissing(String),

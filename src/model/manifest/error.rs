@@ -20,6 +20,15 @@ pub enum ManifestError {
         /// The operating system's error.
         cause: io::Error,
     },
+    /// It needs the built-in `siglip` of release 0.1.
+    #[error(
+        "{path}: this model needs the built-in siglip, which was removed in 0.2: train it again \
+         with `train NAME FOLDER --model google/siglip-base-patch16-224`"
+    )]
+    Retired {
+        /// Names the manifest.
+        path: String,
+    },
     /// The file is too large.
     #[error(
         "{}: the file has {length} bytes, but the limit is {limit}: correct the manifest",
@@ -175,12 +184,6 @@ pub enum FieldError {
          FOLDER`"
     )]
     Head,
-    /// A field that belongs to the linear head has another dimension, or is not finite.
-    #[error(
-        "it does not match the dimension of the linear head, or is not finite: create the \
-         manifest again with `make models` or `train NAME FOLDER`"
-    )]
-    HeadMismatch,
 }
 
 /// A label that is empty, is too long, or contains control characters.

@@ -26,8 +26,8 @@ pub enum OnnxError {
     TooManyItems(usize),
     /// A tensor refers to this other file, which a node must not read.
     #[error(
-        "the weights are in an external file, {0:?}: publish the model with `classify --model \
-         FILE.onnx`, which inlines them"
+        "the weights are in an external file, {0:?}: publish the model with `infer FILE.onnx \
+         DATASET`, which inlines them"
     )]
     ExternalData(String),
 }

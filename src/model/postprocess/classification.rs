@@ -15,13 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::embedding::{self, Embedding};
 use super::{OutputError, Postprocessor, label_of, tensor};
 use crate::linear::LinearHead;
-use crate::manifest::{Activation, Manifest, NOT_SURE, Output, Role, check_label};
-use crate::probe::detect_outliers;
+use crate::manifest::{Activation, Manifest, Output, Role, check_label};
 use crate::tensor::NamedTensors;
 use crate::vector::{normalize, top_k};
 
-/// Rows with this many labels in the column `top` serve most requests, so they are the ones that
-/// are cached and shared.
+/// The usual value of `--top`, as in top-5 accuracy.
 pub const USUAL_TOP: u32 = 5;
 
 // The positions of the values in a row. The embedding follows them.
@@ -103,17 +101,6 @@ impl<'a> Classification<'a> {
         }
     }
 
-    /// Converts rows of [`OutputSpec::embedding`], such as cached ones, to exactly the rows that a
-    /// node computes with the linear head. Without a head, and for errors, nothing changes.
-    pub fn apply_head(&self, rows: &[Outcome]) -> Vec<Outcome> {
-        let Some(head) = self.head else {
-            return rows.into();
-        };
-        let to_error = |reason: &str| Outcome::Error(reason.into());
-        let embeddings = rows.iter().map(|row| embedding::of_row(row).map_err(to_error));
-        self.rows_from_embeddings(head, embeddings.collect())
-    }
-
     fn rows_from_embeddings(
         &self,
         head: &LinearHead,
@@ -127,27 +114,22 @@ impl<'a> Classification<'a> {
             row.iter_mut().zip(embedding.iter().flatten()).for_each(|(slot, value)| *slot = *value);
             normalize(row);
         }
-        let support = self.manifest.support.as_ref();
-        let support = support.filter(|support| support.weights.ncols() == expected);
         let logits = head.logits(&matrix);
-        let scores = logits.outer_iter().zip(detect_outliers(support, &matrix));
         let text_encoder = self.manifest.text_encoder.as_ref();
         let activation = text_encoder.map_or(Activation::Softmax, |encoder| encoder.activation);
-        let outcomes = embeddings.into_iter().zip(scores).map(|(embedding, (logits, outlier))| {
-            let embedding = embedding?;
-            let ranking = match (embedding.len(), outlier) {
-                (actual, _) if actual != expected => {
-                    return Err(OutputError::Dimensions { actual, expected }.into());
+        let outcomes =
+            embeddings.into_iter().zip(logits.outer_iter()).map(|(embedding, logits)| {
+                let embedding = embedding?;
+                if embedding.len() != expected {
+                    return Err(
+                        OutputError::Dimensions { actual: embedding.len(), expected }.into()
+                    );
                 }
-                (_, Some(confidence)) => vec![(NOT_SURE.into(), confidence)],
-                (_, None) => {
-                    let mut confidences = logits.to_vec();
-                    activation.apply(&mut confidences);
-                    self.rank("layer", &confidences)?
-                }
-            };
-            Ok(row(self.spec, ranking, Some(self.embedding.to_value(embedding))))
-        });
+                let mut confidences = logits.to_vec();
+                activation.apply(&mut confidences);
+                let ranking = self.rank("layer", &confidences)?;
+                Ok(row(self.spec, ranking, Some(self.embedding.to_value(embedding))))
+            });
         outcomes.map(|outcome| outcome.unwrap_or_else(|error| error)).collect()
     }
 
@@ -172,8 +154,7 @@ impl<'a> Classification<'a> {
         Ok(row(self.spec, self.rank(name, &confidences)?, embedding))
     }
 
-    /// Returns the top labels in descending order, at least one. If there is the class
-    /// [`NOT_SURE`], the list has only the labels that rank above it, or that class alone.
+    /// Returns the top labels in descending order, at least one.
     fn rank(&self, output: &str, confidences: &[f32]) -> Result<Vec<Prediction>, OutputError> {
         if !self.labels.is_empty() && self.labels.len() != confidences.len() {
             let expected = self.labels.len();
@@ -187,9 +168,6 @@ impl<'a> Classification<'a> {
         let mut ranking = Vec::new();
         for (class, confidence) in classes? {
             ranking.push((label_of(self.labels, class)?, confidence));
-        }
-        if let Some(position) = ranking.iter().position(|(label, _)| label == NOT_SURE) {
-            ranking.truncate(position.max(1));
         }
         Ok(ranking)
     }
@@ -283,6 +261,6 @@ pub fn can_predict(labels: &[String]) -> impl Fn(&str) -> bool {
     let known: HashSet<&str> = labels.iter().map(String::as_str).collect();
     move |label| match known.is_empty() {
         true => label.parse::<u32>().is_ok_and(|number| number.to_string() == label),
-        false => label != NOT_SURE && known.contains(label),
+        false => known.contains(label),
     }
 }

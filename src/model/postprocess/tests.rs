@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use super::classification::{accuracy, prediction};
 use super::*;
 use crate::linear::LinearHead;
-use crate::manifest::NOT_SURE;
 use crate::tensor::{EMBEDDING, Elements, PROBABILITIES};
 
 /// Returns a manifest with the labels `x` and `y`, in which `lines` of TOML are added or replaced.
@@ -47,7 +46,7 @@ fn matrix<const N: usize>(rows: &[[f32; N]]) -> Tensor {
 fn label_set() -> LabelSet {
     let weights = array![[10.0, 0.0], [0.0, 10.0], [0.0, 0.0]];
     let head = LinearHead { weights, biases: vec![0.0, 0.0, 4.0] };
-    LabelSet { labels: ["a", "b", NOT_SURE].map(String::from).into(), head }
+    LabelSet { labels: ["a", "b", "c"].map(String::from).into(), head }
 }
 
 fn run(postprocessor: &dyn Postprocessor, name: &str, images: &[&[f32]]) -> Vec<Outcome> {
@@ -65,28 +64,25 @@ fn top_labels(outcome: &Outcome) -> String {
 }
 
 #[test]
-fn a_label_set_ranks_only_the_labels_above_not_sure() {
+fn a_label_set_replaces_the_labels_of_the_model() {
     let spec = OutputSpec { top: Some(3), ..OutputSpec::default() };
     let manifest = manifest("");
     let labels = LabelSet::parse(&label_set().to_bytes()).expect("valid");
     let classification = Classification::new(&spec, &manifest, Some(&labels));
     let rows = run(&classification, EMBEDDING, &[&[0.6, 0.8], &[0.9, 0.1], &[-1.0, 0.0]]);
-    assert_eq!(Vec::from_iter(rows.iter().map(top_labels)), ["b,a", "a", NOT_SURE]);
+    assert_eq!(Vec::from_iter(rows.iter().map(top_labels)), ["b,a,c", "a,c,b", "c,b,a"]);
 }
 
 #[test]
-fn an_embedding_of_another_length_gets_an_error_on_the_node_and_on_the_client() {
+fn an_embedding_of_another_length_gets_an_error() {
     let spec = OutputSpec { has_embedding: true, ..OutputSpec::default() };
     let manifest = manifest("");
     let labels = label_set();
     let classification = Classification::new(&spec, &manifest, Some(&labels));
     let images: [&[f32]; 4] = [&[1.0], &[0.0, 1.0], &[1.0, 0.0, 0.0], &[f32::NAN, 1.0]];
-    let on_node = run(&classification, EMBEDDING, &images);
-    let cached =
-        run(&*postprocessor(&OutputSpec::embedding(), &manifest, None), EMBEDDING, &images);
-    assert_eq!(classification.apply_head(&cached), on_node);
-    assert_eq!(Vec::from_iter(on_node.iter().map(Outcome::is_error)), [true, false, true, true]);
-    let error = on_node[2].row().expect_err("too long");
+    let rows = run(&classification, EMBEDDING, &images);
+    assert_eq!(Vec::from_iter(rows.iter().map(Outcome::is_error)), [true, false, true, true]);
+    let error = rows[2].row().expect_err("too long");
     assert!(error.contains("has 3 dimensions") && error.contains("takes 2"), "{error}");
 }
 

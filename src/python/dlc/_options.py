@@ -64,11 +64,8 @@ def _labels_argument(labels: Any, scratch: Path) -> str:
     if isinstance(labels, (str, Path)):
         return str(labels)
     for label in labels:
-        # These have a meaning in a file of labels.
-        if "\n" in label or "=" in label or label.lstrip().startswith("["):
-            raise InvalidInputError(
-                f"the label {label!r} has a line break or an =, or begins with [: rename it"
-            )
+        if "\n" in label or not label.strip():
+            raise InvalidInputError(f"the label {label!r} is empty or has a line break: rename it")
     file = scratch / "labels.txt"
     file.write_text("".join(f"{label}\n" for label in labels), encoding="utf-8")
     return str(file)

@@ -1,4 +1,4 @@
-//! The one directory walk, for `infer`, `upload_data`, `classify`, `find` and `train`.
+//! The one directory walk, for jobs and uploads.
 
 use std::cell::RefCell;
 use std::collections::HashSet;

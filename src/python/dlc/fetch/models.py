@@ -8,25 +8,10 @@ import sys
 from pathlib import Path
 
 from .._programs import BUNDLE
-from . import FetchError, report
+from . import FetchError
 from .cache import Component
 from .download import HubFile, die_with_parent
 
-_SIGLIP = "google/siglip-base-patch16-224"
-_SIGLIP_FILES = [
-    HubFile(
-        _SIGLIP,
-        "tokenizer.json",
-        2,
-        "c6e405cb7c670d56636a9402c81023a55bc6c3c53d89cf02b92f5c5005bfe920",
-    ),
-    HubFile(
-        _SIGLIP,
-        "model.safetensors",
-        813,
-        "2c63cb7d1f2e95ba501893cbb8faeb4ea9a3af295498d35097126228659c2af8",
-    ),
-]
 _RESNET50_WEIGHTS = HubFile(
     "timm/resnet50.a1_in1k",
     "model.safetensors",
@@ -76,13 +61,6 @@ def _build_imagenet_manifest(directory: Path, downloads: Path) -> None:
     (directory / "imagenet.toml").write_bytes(manifest)
 
 
-def _build_siglip(directory: Path, downloads: Path) -> None:
-    for file in _SIGLIP_FILES:
-        file.download(downloads)
-    report("converting SigLIP to ONNX, which takes a few minutes, once")
-    _convert("siglip.py", downloads, directory)
-
-
 def _build_resnet18(directory: Path, downloads: Path) -> None:
     for file in _RESNET18_FILES:
         shutil.copy(file.download(downloads), directory)
@@ -100,12 +78,6 @@ ALL = [
         "1ebf02dbe7ab233595e9f513dea1434baa46b3909b01f9ce246eb466754783cc",
         1,
         _build_imagenet_manifest,
-    ),
-    Component(
-        "siglip",
-        "91c4f68c36c63ea33270372f9bdaf859e5c7882e303c2ed624e649f042d77461",
-        1100,
-        _build_siglip,
     ),
     # For the benchmarks.
     Component(

@@ -1,0 +1,72 @@
+//! The argument of `--labels`: the `candidate_labels` of transformers' zero-shot pipeline.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use dlc_model::manifest::{InvalidLabel, check_label};
+
+/// Maximum number of labels in a user's list.
+const LABELS_MAX: usize = 1_000;
+
+/// Why the argument of `--labels` is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum LabelsError {
+    #[error("{0} is a file, but its name does not end in .txt: rename it")]
+    Extension(PathBuf),
+    #[error("cannot read {path}: {cause}")]
+    Read { path: PathBuf, cause: io::Error },
+    #[error("{0} is not valid UTF-8: save it as UTF-8")]
+    NotUtf8(PathBuf),
+    #[error(
+        "{argument:?} has {count} labels: give 1 to {LABELS_MAX}, as in --labels \"rose, tulip\""
+    )]
+    Count { argument: String, count: usize },
+    #[error(transparent)]
+    Invalid(#[from] InvalidLabel),
+}
+
+/// Parses a list with commas, or reads a `.txt` file in which each line is one label.
+///
+/// # Errors
+/// The file is unusable, a label is invalid, or there are none or more than [`LABELS_MAX`].
+pub(crate) fn parse(argument: &str) -> Result<Vec<String>, LabelsError> {
+    let path = Path::new(argument);
+    let labels = if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("txt"))
+    {
+        let text =
+            std::fs::read(path).map_err(|cause| LabelsError::Read { path: path.into(), cause })?;
+        let text = String::from_utf8(text).map_err(|_| LabelsError::NotUtf8(path.into()))?;
+        trim(text.trim_start_matches('\u{feff}').lines())
+    } else if path.is_file() {
+        return Err(LabelsError::Extension(path.into()));
+    } else {
+        trim(argument.split([',', ';', '，', '、']))
+    };
+    if !(1..=LABELS_MAX).contains(&labels.len()) {
+        return Err(LabelsError::Count { argument: argument.into(), count: labels.len() });
+    }
+    labels.iter().try_for_each(|label| check_label(label))?;
+    Ok(labels)
+}
+
+fn trim<'a>(labels: impl Iterator<Item = &'a str>) -> Vec<String> {
+    labels.map(str::trim).filter(|label| !label.is_empty()).map(String::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_split_at_commas_and_a_file_only_at_line_breaks() {
+        assert_eq!(parse("rose，a = b ,").expect("valid"), ["rose", "a = b"]);
+        let directory = tempfile::tempdir().expect("created");
+        let path = directory.path().join("words.TXT").display().to_string();
+        let labels = ["a large, yellow sunflower", "E = mc²", "[sic]", "not sure"];
+        std::fs::write(&path, format!("\u{feff}{}\n", labels.join("\r\n\r\n"))).expect("written");
+        assert_eq!(parse(&path).expect("valid"), labels);
+        for invalid in ["", " , ", "nowhere.txt", "a\tb"] {
+            assert!(parse(invalid).is_err(), "{invalid:?}");
+        }
+    }
+}

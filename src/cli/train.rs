@@ -1,0 +1,181 @@
+//! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
+//!
+//! An ordinary job computes the backbone's embeddings of all images. The client then fits a linear
+//! head to them, which takes seconds, and publishes it with the backbone's weights.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
+use dlc_client::registry::probes::{find_backbone, is_taken, publish};
+use dlc_client::registry::saved_probes;
+use dlc_client::{Client, ClientError};
+use dlc_evaluation::metrics::Evaluation;
+use dlc_evaluation::probe::{self, Example, Examples, FOLDS, mislabeled};
+use dlc_model::postprocess::{OutputRequest, embedding};
+use dlc_protocol::client::PublishedModel;
+use dlc_protocol::job::{JobSpec, OutputKind};
+use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::{JobCommand, JobControl};
+use dlc_protocol::types::{JobId, ModelName};
+use dlc_source::{Entry, EntryKind, Labels, Root, Split};
+use dlc_util::terminal::{self, counted, notice};
+use serde_json::{Value, json};
+
+use crate::evaluate::{class_json, mistake_json, text};
+use crate::infer::dataset::{self, Dataset, LocalDatasetError};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, wait};
+
+/// Trains, evaluates and publishes the probe `name` on `backbone`, or on the default model.
+///
+/// # Errors
+/// The name is invalid or taken, the user declines to replace a probe, there are too few examples,
+/// or inference or publishing fails.
+pub(crate) fn train_probe(
+    client: &mut Client,
+    name: &str,
+    folder: &str,
+    backbone: Option<&str>,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let name = &ModelName::for_user_model(name)?;
+    if caller.node == NodeKind::Temporary {
+        // Once the node exits, the saved manifest is all that remains of the probe.
+        saved_probes::check_writable()?;
+    }
+    let dataset = find_dataset(client, folder, caller.node)?;
+    let backbone = find_backbone(client, name, backbone)?;
+    if is_taken(client, name)? {
+        confirm_replacement(name, caller.prompt)?;
+    }
+    let started = Instant::now();
+    let job = embed(client, &backbone, dataset, caller.node)?;
+    let examples = Examples::new(folder, read_examples(client, job)?)?;
+    let Examples { classes, images, .. } = &examples;
+    let evaluation = probe::validate(&examples)?;
+    publish(client, name, folder, backbone, classes.clone(), probe::fit(&examples))?;
+    let seconds = started.elapsed().as_secs_f64();
+    let accuracy = if images.iter().any(|image| image.split() == Split::Test) {
+        evaluation.describe_accuracy("held-out image")
+    } else {
+        format!("{} in {FOLDS}-fold cross-validation", evaluation.describe_accuracy("image"))
+    };
+    let mut lines = vec![format!("{name} is ready. {accuracy}"), text::class_table(&evaluation)];
+    lines.extend(text::mistakes("Probably mislabeled", mislabeled(&evaluation)));
+    lines.push(format!(
+        "Training took {seconds:.0} s. Use it with `infer {name} DATASET --out FILE`"
+    ));
+    let mut json = evaluation_json(&evaluation);
+    json["model"] = json!(name);
+    json["labels"] = json!(classes);
+    json["images"] = json!(images.len());
+    json["seconds"] = json!(seconds);
+    command_output(lines.join("\n"), json)
+}
+
+/// Resolves `folder`. If this machine can list it, unusable classes are refused before the job.
+fn find_dataset(
+    client: &mut Client,
+    folder: &str,
+    node: NodeKind,
+) -> Result<Dataset, CommandError> {
+    if !Path::new(folder).is_dir() {
+        return dataset::resolve(client, folder, node);
+    }
+    let Examples { classes, .. } = Examples::new(folder, list_examples(folder.as_ref())?)?;
+    notice(&format!("{} classes: {}", classes.len(), classes.join(", ")));
+    // Without `./`, an uploaded dataset of the same name would take precedence.
+    dataset::resolve(client, &Path::new(".").join(folder).to_string_lossy(), node)
+}
+
+fn list_examples(folder: &Path) -> Result<Vec<Example>, LocalDatasetError> {
+    let labels = Labels::load(Arc::new(Root::local(folder)?))?;
+    let mut examples = Vec::new();
+    for entry in dlc_source::local_images(folder, Arc::default())? {
+        let Entry { path, kind } = entry?;
+        let file = path.to_string();
+        if !matches!(kind, EntryKind::Skipped(_))
+            && let Some(truth) = labels.get(&file)
+        {
+            examples.push(Example { file, truth, embedding: Vec::new() });
+        }
+    }
+    Ok(examples)
+}
+
+/// Runs the job that computes the embeddings, to its end.
+fn embed(
+    client: &mut Client,
+    backbone: &PublishedModel,
+    dataset: Dataset,
+    node: NodeKind,
+) -> Result<JobId, CommandError> {
+    // Nodes apply a head to unit vectors.
+    let task = Some(OutputKind::Embedding);
+    let request = OutputRequest { task, is_normalized: true, ..OutputRequest::default() };
+    let spec = JobSpec::new(backbone.model.key(), &dataset.name);
+    let mut prepared = PreparedJob::new(client, backbone, spec, &request, None)?;
+    prepared.list = dataset.list;
+    let job = prepared.submit(client)?;
+    let ended = wait::follow(client, job, node);
+    if let Err(CommandError::Client(ClientError::Interrupted)) = ended {
+        // Nobody would read its rows.
+        client.change(JobCommand::Control { job, control: JobControl::Cancel })?;
+    }
+    wait::check_completed(&ended?)?;
+    Ok(job)
+}
+
+fn read_examples(client: &mut Client, job: JobId) -> Result<Vec<Example>, ClientError> {
+    let mut results = jobs::results(client, job)?;
+    results.check_complete(IfIncomplete::Refuse)?;
+    let mut examples = Vec::new();
+    let mut unlabelled = 0;
+    for row in results.rows {
+        let Row { file, truth, outcome, .. } = row?;
+        match (truth, embedding::of_row(&outcome)) {
+            (Some(truth), Ok(embedding)) => examples.push(Example { file, truth, embedding }),
+            (None, Ok(_)) => unlabelled += 1,
+            // The user has seen the error rows when the job ended.
+            (_, Err(_)) => {}
+        }
+    }
+    if unlabelled > 0 {
+        notice(&format!("skipped {} without a class", counted(unlabelled, "image")));
+    }
+    Ok(examples)
+}
+
+/// Asks whether to replace the probe `name`.
+///
+/// A script without any input cannot be asked, and retrains under the name that it has given. On a
+/// terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.
+fn confirm_replacement(
+    name: &ModelName,
+    prompt: &mut dyn FnMut(&str) -> String,
+) -> Result<(), CommandError> {
+    let answer = prompt(&format!("The model {name} exists. Replace it? [y/N]"));
+    if answer.is_empty() && !terminal::is_open() {
+        notice(&format!("standard input is empty, so {name} will be replaced"));
+        return Ok(());
+    }
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CommandError::ModelKept(name.clone())),
+    }
+}
+
+fn evaluation_json(evaluation: &Evaluation) -> Value {
+    let classes = evaluation.classes.iter().map(|class| {
+        let mut json = class_json(class);
+        json["images"] = json!(class.support);
+        json["right"] = json!(class.correct);
+        json
+    });
+    json!({
+        "accuracy": evaluation.accuracy(),
+        "classes": classes.collect::<Value>(),
+        "doubtful": mislabeled(evaluation).map(mistake_json).collect::<Value>(),
+    })
+}

@@ -1,0 +1,136 @@
+//! Evaluates the stored rows of a job, which hold the true labels of its dataset.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use dlc_model::postprocess::classification;
+use dlc_protocol::job::OutputKind;
+use dlc_protocol::results::{FileLocation, ResultSummary, SharedLocation};
+use dlc_source::{Labels, Root};
+use dlc_util::progress;
+use dlc_util::terminal::counted;
+use indicatif::HumanCount;
+
+use crate::job::{EndedJob, EvaluationError, incomplete_warning};
+use crate::metrics::{Evaluation, Evaluator, Prediction};
+use crate::spelling::list_labels;
+
+/// The number of mistakes that the evaluation of a job keeps.
+const MISTAKES_MAX: usize = 48;
+
+/// Evaluates the rows that have a true label. Returns `None` if there are none, or the job has not
+/// run a classifier.
+///
+/// # Errors
+/// There are too many classes, or the rows cannot be read.
+pub fn evaluate<J: EndedJob>(
+    job: &mut J,
+    summary: &ResultSummary,
+) -> Result<Option<Evaluation>, J::Error> {
+    if summary.spec.output.kind != OutputKind::Classification {
+        return Ok(None);
+    }
+    let mut evaluator = Evaluator::new(MISTAKES_MAX);
+    job.for_each_row("evaluate", |row| {
+        if let Some(truth) = row.truth.filter(|truth| !truth.trim().is_empty()) {
+            let best = classification::prediction(&row.outcome).ok().flatten();
+            evaluator.add(&row.file, &truth, prediction(best.as_ref()))?;
+        }
+        Ok(())
+    })?;
+    let evaluation = evaluator.finish();
+    Ok(if evaluation.classes.is_empty() { None } else { Some(evaluation) })
+}
+
+/// Says why [`evaluate`] has found nothing to evaluate.
+pub fn explain_absence(summary: &ResultSummary) -> EvaluationError {
+    let job = summary.job;
+    if summary.spec.output.kind != OutputKind::Classification {
+        return EvaluationError::NoPredictions { job, model: summary.spec.model.name.clone() };
+    }
+    if let FileLocation::Shared(SharedLocation { root, .. }) = &summary.location {
+        let path = Path::new(root);
+        let _watch = progress::watch(path);
+        if let Ok(Err(cause)) = Root::local(path).map(|root| Labels::load(Arc::new(root))) {
+            return EvaluationError::UnusableLabels { job, root: root.clone(), cause };
+        }
+    }
+    EvaluationError::NoTruth { job, dataset: summary.spec.dataset.clone() }
+}
+
+fn prediction(best: Option<&classification::Prediction>) -> Prediction<'_> {
+    match best {
+        Some((label, confidence)) => Prediction::Label { label, confidence: *confidence },
+        None => Prediction::Error,
+    }
+}
+
+/// Returns the true labels that a model with these labels cannot predict, in sorted order.
+pub fn unknown_labels<'a>(evaluation: &'a Evaluation, model_labels: &[String]) -> Vec<&'a str> {
+    let is_known = classification::can_predict(model_labels);
+    let labels = evaluation.classes.iter().map(|class| class.label.as_str());
+    labels.filter(|label| !is_known(label)).collect()
+}
+
+/// Returns the accuracy, unless the model knows none of the true labels. They are then probably the
+/// names of directories that are no classes.
+pub fn accuracy(summary: &ResultSummary, evaluation: &Evaluation) -> Option<f64> {
+    let unknown = unknown_labels(evaluation, &summary.labels);
+    let has_known_label = evaluation.correct() > 0 || unknown.len() < evaluation.classes.len();
+    has_known_label.then(|| evaluation.accuracy())
+}
+
+/// Returns the first line of the evaluation.
+pub fn headline(summary: &ResultSummary, evaluation: &Evaluation) -> String {
+    match accuracy(summary, evaluation) {
+        Some(_) => evaluation.describe_accuracy("labelled image"),
+        None => "No accuracy: the model knows none of the dataset's labels.".into(),
+    }
+}
+
+/// Says how the rows without a true or a predicted label were counted.
+pub fn remarks(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
+    let mut remarks = Vec::new();
+    if let count @ 1.. = evaluation.total(|class| class.errors) {
+        remarks.push(format!("Counted as wrong: {}.", counted(count, "error row")));
+    }
+    if let count @ 1.. = unlabelled(summary, evaluation) {
+        remarks.push(format!("Not counted: {} without a true label.", counted(count, "row")));
+    }
+    remarks
+}
+
+/// Returns the number of rows without a true label.
+pub fn unlabelled(summary: &ResultSummary, evaluation: &Evaluation) -> u64 {
+    summary.rows.saturating_sub(evaluation.labelled())
+}
+
+/// Returns the number of labelled files that the dataset lacked. It is unknown for a job that has
+/// not reached all its inputs.
+pub fn missing(summary: &ResultSummary, evaluation: &Evaluation) -> Option<u64> {
+    summary.is_complete.then(|| summary.labelled_files.saturating_sub(evaluation.labelled()))
+}
+
+/// Says why the accuracy may not be that of the model on the dataset.
+pub fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
+    let mut warnings = Vec::from_iter(incomplete_warning(summary));
+    if let Some(count @ 1..) = missing(summary, evaluation) {
+        warnings.push(format!(
+            "Missing: {} of the {} in labels.csv had no image in the dataset. This evaluation \
+             covers only the others.",
+            HumanCount(count),
+            counted(summary.labelled_files, "labelled file")
+        ));
+    }
+    let unknown = unknown_labels(evaluation, &summary.labels);
+    if !unknown.is_empty() {
+        let list = list_labels(&unknown, &summary.labels);
+        warnings.push(format!(
+            "The model {} lacks {}: {list}. Labels must match exactly, so these images \
+             count as wrong.",
+            summary.spec.model.name,
+            counted(unknown.len() as u64, "true label")
+        ));
+    }
+    warnings
+}

@@ -1,0 +1,132 @@
+//! Puts the evaluation of a detection job into words, for the terminal and for the report.
+
+use dlc_protocol::results::ResultSummary;
+use dlc_util::terminal::counted;
+
+use super::{
+    Annotations, ClassPrecision, Comparison, Metrics, Mismatches, Overview, THRESHOLD_MAX, Tally,
+    drawn_confidence_min, threshold,
+};
+use crate::job::incomplete_warning;
+use crate::spelling::list_labels;
+
+/// Says how much a job without annotations has detected.
+pub fn overview_headline(summary: &ResultSummary, overview: &Overview) -> String {
+    format!(
+        "{} with a confidence of at least {} in {}",
+        counted(overview.boxes.values().sum(), "detection"),
+        drawn_confidence_min(summary),
+        counted(summary.rows - overview.errors.count, "image"),
+    )
+}
+
+/// Says what an overview leaves out.
+pub fn overview_warnings(summary: &ResultSummary, overview: &Overview) -> Vec<String> {
+    let mut warnings = Vec::from_iter(incomplete_warning(summary));
+    warnings.extend(describe(&overview.errors, "Not shown", "error row", ""));
+    warnings
+}
+
+/// Formats an average precision from 0 to 1, which may be undefined.
+pub fn ratio(value: impl Into<Option<f64>>) -> String {
+    value.into().map_or("-".into(), |value| format!("{value:.3}"))
+}
+
+/// Returns the first line of the evaluation.
+pub fn headline(comparison: &Comparison) -> String {
+    match comparison.metrics.map {
+        Some(map) => format!("mAP: {} (COCO, IoU 0.50 to 0.95)", ratio(map)),
+        None => "No mAP: the images of this job have no annotated objects.".into(),
+    }
+}
+
+/// Returns the lines below the headline.
+pub fn details(comparison: &Comparison) -> Vec<String> {
+    let Metrics { map50, map75, small, medium, large, .. } = comparison.metrics;
+    let [map50, map75, small, medium, large] = [map50, map75, small, medium, large].map(ratio);
+    vec![
+        format!("AP50: {map50}, AP75: {map75}; small: {small}, medium: {medium}, large: {large}"),
+        format!(
+            "Evaluated: {} with {} and {}.",
+            counted(comparison.images, "image"),
+            counted(objects(comparison), "annotated object"),
+            counted(comparison.detections, "detection"),
+        ),
+    ]
+}
+
+/// Returns the number of true boxes that count.
+pub fn objects(comparison: &Comparison) -> u64 {
+    comparison.classes.iter().map(|class| class.support).sum()
+}
+
+/// Says why the mAP may not be that of the model on the dataset.
+pub fn warnings(
+    summary: &ResultSummary,
+    annotations: &Annotations,
+    comparison: &Comparison,
+) -> Vec<String> {
+    let mut warnings = Vec::from_iter(incomplete_warning(summary));
+    let threshold = threshold(summary);
+    if threshold > THRESHOLD_MAX {
+        warnings.push(format!(
+            "The mAP is understated, because the job kept only boxes with a confidence of at least \
+             {threshold}: run `infer` with --threshold 0."
+        ));
+    }
+    warnings.extend(image_warnings(&comparison.mismatches));
+    if annotations.orphans > 0 {
+        warnings.push(format!(
+            "Not counted: {} whose image_id or category_id the file does not list.",
+            counted(annotations.orphans, "annotation")
+        ));
+    }
+    warnings.extend(label_warnings(summary, comparison));
+    warnings
+}
+
+fn image_warnings(mismatches: &Mismatches) -> impl Iterator<Item = String> {
+    let Mismatches { missing, unannotated, ambiguous, errors, resized, .. } = mismatches;
+    let warnings = [
+        describe(missing, "Not counted", "annotated image", " without a row"),
+        describe(unannotated, "Not counted", "row", " without an entry in the annotations"),
+        describe(ambiguous, "Not counted", "row", " with another path and a repeated base name"),
+        describe(errors, "Counted as no detections", "error row", ""),
+        describe(resized, "Possibly resized or rotated", "image", " not of the annotated size"),
+    ];
+    warnings.into_iter().flatten()
+}
+
+fn describe(tally: &Tally, effect: &str, noun: &str, cause: &str) -> Option<String> {
+    let Tally { count, example } = tally;
+    (*count > 0)
+        .then(|| format!("{effect}: {}{cause}, such as {example:?}.", counted(*count, noun)))
+}
+
+fn label_warnings(summary: &ResultSummary, comparison: &Comparison) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let unknown = unknown_labels(summary, comparison);
+    if !unknown.is_empty() {
+        warnings.push(format!(
+            "The model {} lacks {}: {}. Labels must match exactly, so their AP is 0.",
+            summary.spec.model.name,
+            counted(unknown.len() as u64, "true label"),
+            list_labels(&unknown, &summary.labels)
+        ));
+    }
+    let foreign = &comparison.mismatches.foreign_labels;
+    if !foreign.is_empty() {
+        warnings.push(format!(
+            "Not counted: {} with a label that is no category of the annotations: {}.",
+            counted(foreign.values().sum(), "detection"),
+            list_labels(&Vec::from_iter(foreign.keys().map(String::as_str)), &[])
+        ));
+    }
+    warnings
+}
+
+/// Returns the classes with true boxes that the model cannot predict.
+pub fn unknown_labels<'a>(summary: &ResultSummary, comparison: &'a Comparison) -> Vec<&'a str> {
+    let is_unknown = |class: &&ClassPrecision| !summary.labels.contains(&class.label);
+    comparison.classes.iter().filter(is_unknown).map(|class| class.label.as_str()).collect()
+}

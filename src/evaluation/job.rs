@@ -1,0 +1,118 @@
+//! What an evaluation needs of a job, and why a job may not have it.
+
+use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::types::{JobId, ModelName};
+use dlc_source::LabelsError;
+use dlc_util::terminal::counted;
+
+use crate::metrics::TooManyClasses;
+
+/// The rows and the images of a job that has ended.
+pub trait EndedJob {
+    /// Why its rows cannot be read or evaluated.
+    type Error: From<EvaluationError>;
+
+    /// Calls `visit` with each row in order. `action` describes the pass in a progress bar.
+    ///
+    /// # Errors
+    /// A row cannot be read, or `visit` fails.
+    fn for_each_row(
+        &mut self,
+        action: &'static str,
+        visit: impl FnMut(Row) -> Result<(), EvaluationError>,
+    ) -> Result<(), Self::Error>;
+
+    /// Returns the image of the row `file` as a JPEG whose longer side has `side` pixels, or `None`
+    /// if it cannot be read.
+    fn thumbnail(&mut self, file: &str, side: u32) -> Option<Vec<u8>>;
+}
+
+/// Why a job cannot be evaluated.
+#[derive(Debug, thiserror::Error)]
+pub enum EvaluationError {
+    /// The job was cancelled or has failed before its first row.
+    #[error("job {0} ended without any rows, so there is nothing to evaluate: see `job_info`")]
+    NoRows(JobId),
+    /// The true labels are hardly classes.
+    #[error(transparent)]
+    TooManyClasses(#[from] TooManyClasses),
+    /// The rows have embeddings, but no predicted labels.
+    #[error(
+        "job {job} has only embeddings and no predictions to evaluate, because the model {model} \
+         has no labels: run `infer` with a classifier"
+    )]
+    NoPredictions {
+        /// The job.
+        job: JobId,
+        /// Its model.
+        model: ModelName,
+    },
+    /// A detection job was given neither true boxes nor a report to write.
+    #[error(
+        "job {0} has detected objects: give their true boxes with --annotations FILE.json, in the \
+         COCO format, or draw the detections with --report FILE.html"
+    )]
+    NoAnnotations(JobId),
+    /// True boxes were given for a job of another task.
+    #[error(
+        "job {job} has no boxes to compare with --annotations, because it did not run the model \
+         {model} as a detector: omit the option, or run `infer` with a detector"
+    )]
+    NoBoxes {
+        /// The job.
+        job: JobId,
+        /// Its model.
+        model: ModelName,
+    },
+    /// The annotations are those of other images.
+    #[error(
+        "no row of job {job} is of an annotated image: it has files such as {row:?}, and the \
+         annotations {}. A `file_name` must be the path below the dataset's directory, or end in a \
+         base name that only one image has",
+        if .image.is_empty() { "have none".into() } else { format!("such as {:?}", .image) }
+    )]
+    NoAnnotatedRow {
+        /// The job.
+        job: JobId,
+        /// The `file` of one of its rows.
+        row: String,
+        /// The name of an annotated image, or empty if there is none.
+        image: String,
+    },
+    /// No row has a true label.
+    #[error(
+        "job {job} cannot be evaluated, because the dataset {dataset:?} had no true labels for its \
+         rows. They come from `labels.csv` in the dataset's directory (columns `file` and \
+         `label`), or else from the names of its subdirectories. A job keeps the labels that it \
+         began with: add them, upload the dataset again unless it is read in place, and run \
+         `infer` again. A `labels.csv` that is malformed or names other paths is ignored"
+    )]
+    NoTruth {
+        /// The job.
+        job: JobId,
+        /// Its dataset.
+        dataset: String,
+    },
+    /// No row has a true label, and this machine can see why.
+    #[error("job {job} has no true labels: {cause}. Correct it in {root}, and run `infer` again")]
+    UnusableLabels {
+        /// The job.
+        job: JobId,
+        /// The directory that it read in place.
+        root: String,
+        /// What is wrong with the labels there.
+        cause: LabelsError,
+    },
+}
+
+/// Says that the job has not reached all its inputs, if so.
+pub(crate) fn incomplete_warning(summary: &ResultSummary) -> Option<String> {
+    (!summary.is_complete).then(|| {
+        format!(
+            "Job {} was cancelled or has failed. This evaluation covers only its {}, which may \
+             not represent the dataset.",
+            summary.job,
+            counted(summary.rows, "row")
+        )
+    })
+}

@@ -1,0 +1,23 @@
+//! Compares the rows of an ended job with the ground truth. It reads them through [`EndedJob`], and
+//! knows nothing else of the cluster.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`metrics`] | accuracy, precision, recall and the confusion matrix |
+//! | [`classification`] | applies them to a job, and puts the result into words |
+//! | [`detection`] | COCO's mean average precision (mAP) |
+//! | [`report`] | the HTML page of `evaluate --report` and `infer --report` |
+//! | [`probe`] | fits a linear probe to labelled embeddings, and validates it |
+//! | `spelling` | finds the label that a user has probably meant |
+
+pub mod classification;
+pub mod detection;
+mod job;
+pub mod metrics;
+pub mod probe;
+pub mod report;
+mod spelling;
+#[cfg(test)]
+mod tests;
+
+pub use self::job::{EndedJob, EvaluationError};

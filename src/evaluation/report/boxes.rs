@@ -1,0 +1,151 @@
+//! The report of a detection job: thumbnails with their boxes.
+
+use dlc_protocol::results::ResultSummary;
+use dlc_util::progress;
+use dlc_util::terminal::counted;
+use indicatif::HumanCount;
+
+use super::html::{self, escape, paragraphs, table_row};
+use crate::detection::findings::{details, headline, overview_headline, overview_warnings, ratio};
+use crate::detection::{
+    BoxKind, ClassPrecision, Comparison, DrawnBox, DrawnImage, Gallery, Overview, Rectangle,
+    drawn_confidence_min,
+};
+use crate::job::EndedJob;
+
+/// Maximum length of a thumbnail's longer side, in pixels.
+const THUMBNAIL_SIDE: u32 = 640;
+/// The label of a box that begins further right, in percent, ends at the box's right edge.
+const LABEL_START_MAX: f64 = 70.0;
+const LEGEND: [(BoxKind, &str); 6] = [
+    (BoxKind::Correct, "correct detection"),
+    (BoxKind::Wrong, "wrong detection"),
+    (BoxKind::Detected, "detection that is not counted"),
+    (BoxKind::Found, "true box, found"),
+    (BoxKind::Missed, "true box, missed"),
+    (BoxKind::Crowd, "crowd"),
+];
+
+/// Renders the report of a job with annotations.
+pub fn render_comparison(
+    job: &mut impl EndedJob,
+    summary: &ResultSummary,
+    comparison: &Comparison,
+    warnings: &[String],
+) -> String {
+    let headline = headline(comparison);
+    let details = paragraphs("dim", &details(comparison));
+    let warnings = paragraphs("warning", warnings);
+    let confidence_min = drawn_confidence_min(summary);
+    let legend: String = LEGEND.iter().map(|(kind, text)| legend_entry(*kind, text)).collect();
+    let cards = cards(job, &comparison.gallery, |image| {
+        let [correct, wrong, missed] =
+            [BoxKind::Correct, BoxKind::Wrong, BoxKind::Missed].map(|kind| image.count(kind));
+        format!("{correct} correct, {wrong} wrong, {missed} missed")
+    });
+    let class_row = |ClassPrecision { label, support, ap, ap50 }: &ClassPrecision| {
+        table_row(label, &[HumanCount(*support).to_string(), ratio(*ap), ratio(*ap50)])
+    };
+    let classes: String = comparison.classes.iter().map(class_row).collect();
+    let body = format!(
+        r#"<p class="accuracy">{headline}</p>
+{details}{warnings}<h2>Images with the most mistakes</h2>
+<p class="dim">Detections are drawn from a confidence of {confidence_min}. A correct one has the
+label of a true box, and an IoU of at least 0.5 with it.</p>
+<ul class="legend">{legend}</ul>
+{cards}<h2>Classes</h2>
+<div class="scroll" tabindex="0"><table class="classes numbers">
+<tr><th>Class</th><th>Support</th><th>AP</th><th>AP50</th></tr>
+{classes}</table></div>
+"#
+    );
+    html::page(summary, &body)
+}
+
+/// Renders the report of a job without annotations.
+pub(super) fn render_overview(
+    job: &mut impl EndedJob,
+    summary: &ResultSummary,
+    overview: &Overview,
+) -> String {
+    let headline = overview_headline(summary, overview);
+    let warnings = paragraphs("warning", &overview_warnings(summary, overview));
+    let cards =
+        cards(job, &overview.gallery, |image| counted(image.boxes.len() as u64, "detection"));
+    let class_row =
+        |(label, count): (&String, &u64)| table_row(label, &[HumanCount(*count).to_string()]);
+    let classes: String = overview.boxes.iter().map(class_row).collect();
+    let body = format!(
+        r#"<p class="accuracy">{headline}</p>
+{warnings}<h2>The first images</h2>
+<p class="dim">Images with detections come before those without.</p>
+{cards}<h2>Classes</h2>
+<div class="scroll" tabindex="0"><table class="classes numbers">
+<tr><th>Class</th><th>Detections</th></tr>
+{classes}</table></div>
+"#
+    );
+    html::page(summary, &body)
+}
+
+fn css_class(kind: BoxKind) -> &'static str {
+    match kind {
+        BoxKind::Detected => "box-detected",
+        BoxKind::Correct => "box-correct",
+        BoxKind::Wrong => "box-wrong",
+        BoxKind::Found => "box-found",
+        BoxKind::Missed => "box-missed",
+        BoxKind::Crowd => "box-crowd",
+    }
+}
+
+fn legend_entry(kind: BoxKind, text: &str) -> String {
+    format!(
+        "<li><svg aria-hidden=\"true\" class=\"{}\"><rect x=\"4\" y=\"4\" width=\"28\" \
+         height=\"14\"/></svg>{text}</li>",
+        css_class(kind)
+    )
+}
+
+fn cards(
+    job: &mut impl EndedJob,
+    gallery: &Gallery,
+    caption: impl Fn(&DrawnImage) -> String,
+) -> String {
+    let bar = progress::files(gallery.images.len() as u64, "report");
+    let cards = bar.wrap_iter(gallery.images.iter()).map(|image| {
+        let DrawnImage { file, width, height, boxes } = image;
+        let thumbnail = html::thumbnail(job, file, THUMBNAIL_SIDE);
+        // In reverse, so that the most confident detection is on top.
+        let shapes: String = boxes.iter().rev().map(|drawn| shape(drawn, image)).collect();
+        format!(
+            "<figure><div class=\"frame\" style=\"--ratio:{width}/{height}\">{thumbnail}\
+             <svg>{shapes}</svg></div><figcaption><b>{}</b><br><span class=\"dim\">{}</span>\
+             </figcaption></figure>\n",
+            caption(image),
+            escape(file)
+        )
+    });
+    format!("<div class=\"detections\">\n{}</div>\n", cards.collect::<String>())
+}
+
+/// Draws a box in percent of its image, so that lines and labels keep their size on any screen. A
+/// detection has its label at the top, and a true box at the bottom.
+fn shape(drawn: &DrawnBox, image: &DrawnImage) -> String {
+    let Rectangle { x, y, width, height } = drawn.rectangle;
+    let [x, width] = [x, width].map(|pixels| 100.0 * pixels / f64::from(image.width));
+    let [y, height] = [y, height].map(|pixels| 100.0 * pixels / f64::from(image.height));
+    let label = escape(&drawn.label);
+    let (text, text_y, dy) = match drawn.confidence {
+        Some(confidence) => (format!("{label} {confidence:.2}"), y, 13),
+        None => (label, y + height, -4),
+    };
+    let (anchor, text_x, dx) =
+        if x > LABEL_START_MAX { ("end", x + width, -3) } else { ("start", x, 3) };
+    format!(
+        "<g class=\"{}\"><title>{text}</title><rect x=\"{x:.2}%\" y=\"{y:.2}%\" \
+         width=\"{width:.2}%\" height=\"{height:.2}%\"/><text x=\"{text_x:.2}%\" \
+         y=\"{text_y:.2}%\" dx=\"{dx}\" dy=\"{dy}\" text-anchor=\"{anchor}\">{text}</text></g>",
+        css_class(drawn.kind)
+    )
+}

@@ -1,0 +1,87 @@
+//! What all reports share: each is a self-contained HTML file without scripts.
+//!
+//! Labels and file names are untrusted, and pass through [`escape`].
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use dlc_protocol::job::JobSpec;
+use dlc_protocol::results::ResultSummary;
+use dlc_util::progress;
+
+use crate::job::EndedJob;
+
+/// The first bytes of every report. They identify a file as a report that may be overwritten.
+pub const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluate` -->";
+/// The longer side of a card's image, in pixels.
+const CARD_SIDE: u32 = 256;
+const STYLE: &str = include_str!("style.css");
+/// A second line of defence: the browser runs no script, and makes no request.
+const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:";
+
+/// Wraps `body` into the whole file.
+pub(super) fn page(summary: &ResultSummary, body: &str) -> String {
+    let ResultSummary { job, spec: JobSpec { model, dataset, .. }, .. } = summary;
+    let title = escape(&format!("Job {job}: {} on {dataset}", model.name));
+    let digest = model.digest;
+    format!(
+        r#"{SIGNATURE}
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="{CONTENT_POLICY}">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>{title}</title>
+<style>{STYLE}</style>
+</head>
+<body>
+<h1>{title}</h1>
+<p class="dim">Model digest: {digest}</p>
+{body}</body>
+</html>
+"#
+    )
+}
+
+/// Escapes text for an element's content or a quoted attribute.
+pub(super) fn escape(text: &str) -> String {
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    text.replace('"', "&quot;").replace('\'', "&#39;").replace(char::is_control, "\u{fffd}")
+}
+
+/// Returns a paragraph of this CSS `class` for each of `texts`.
+pub(super) fn paragraphs(class: &str, texts: &[String]) -> String {
+    texts.iter().map(|text| format!("<p class=\"{class}\">{}</p>\n", escape(text))).collect()
+}
+
+/// Returns an element that shows the image of a row with a longer side of `side` pixels, or
+/// says that it cannot be read.
+pub(super) fn thumbnail(job: &mut impl EndedJob, file: &str, side: u32) -> String {
+    match job.thumbnail(file, side).map(|jpeg| BASE64_STANDARD.encode(jpeg)) {
+        Some(data) => {
+            format!("<img alt=\"{}\" src=\"data:image/jpeg;base64,{data}\">", escape(file))
+        }
+        None => "<div class=\"missing dim\">The image is not available</div>".into(),
+    }
+}
+
+/// Returns a row of a table of classes. `cells` are HTML.
+pub(super) fn table_row(label: &str, cells: &[String]) -> String {
+    format!(
+        "<tr><th scope=\"row\">{}</th><td>{}</td></tr>\n",
+        escape(label),
+        cells.join("</td><td>")
+    )
+}
+
+/// Returns a grid of images. Each entry has the `file` of a row, and its caption in HTML.
+pub(super) fn cards(job: &mut impl EndedJob, entries: &[(&str, String)]) -> String {
+    let bar = progress::files(entries.len() as u64, "report");
+    let cards = bar.wrap_iter(entries.iter()).map(|(file, caption)| {
+        format!(
+            "<figure>{}<figcaption>{caption}<span class=\"dim\">{}</span></figcaption></figure>\n",
+            thumbnail(job, file, CARD_SIDE),
+            escape(file)
+        )
+    });
+    format!("<div class=\"cards\">\n{}</div>\n", cards.collect::<String>())
+}

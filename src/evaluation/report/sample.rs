@@ -1,0 +1,67 @@
+//! The part of a report that needs no ground truth: some results, and the first errors.
+
+use dlc_model::postprocess::{classification, embedding};
+use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::results::ResultSummary;
+use dlc_util::terminal::counted;
+
+use super::html::{self, escape, paragraphs};
+use crate::job::EndedJob;
+use crate::metrics::percent;
+
+const IMAGES_MAX: u64 = 48;
+const ERRORS_MAX: usize = 10;
+/// Maximum number of labels below an image.
+const LABELS_MAX: usize = 5;
+
+/// Renders evenly spaced rows, because the first ones often come from a single directory.
+pub(super) fn render<J: EndedJob>(
+    job: &mut J,
+    summary: &ResultSummary,
+) -> Result<String, J::Error> {
+    let mut sample = Vec::new();
+    let mut errors = Vec::new();
+    let mut error_count = 0;
+    let mut position = 0;
+    job.for_each_row("sampling", |row| {
+        position += 1;
+        if let Err(error) = row.outcome.row() {
+            error_count += 1;
+            if errors.len() < ERRORS_MAX {
+                errors.push(format!("{}: {error}", row.file));
+            }
+        } else if (sample.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
+            sample.push(row);
+        }
+        Ok(())
+    })?;
+    let output = &summary.spec.output;
+    let entries = sample.iter().map(|row| (row.file.as_str(), caption(output, &row.outcome)));
+    let mut body = format!(
+        "<h2>Sample of the results</h2>\n<p class=\"dim\">{} of {}, evenly spaced.</p>\n{}",
+        sample.len(),
+        counted(summary.rows, "row"),
+        html::cards(job, &Vec::from_iter(entries))
+    );
+    if error_count > 0 {
+        body += &format!("<h2>{}</h2>\n", counted(error_count, "error row"));
+        body += &paragraphs("warning", &errors);
+    }
+    Ok(body)
+}
+
+fn caption(output: &OutputSpec, outcome: &Outcome) -> String {
+    if output.kind != OutputKind::Classification {
+        let length = embedding::length(output, outcome);
+        return length.map_or(String::new(), |length| format!("{length} dimensions<br>"));
+    }
+    let mut ranking = classification::ranking(outcome).unwrap_or_default();
+    if ranking.is_empty() {
+        ranking.extend(classification::prediction(outcome).unwrap_or_default());
+    }
+    let lines = ranking.iter().take(LABELS_MAX).map(|(label, confidence)| {
+        format!("<b>{}</b> ({})<br>", escape(label), percent(f64::from(*confidence)))
+    });
+    lines.collect()
+}

@@ -1,0 +1,177 @@
+//! Hand-computed cases. `tests/cluster/evaluation.rs` has the comparison with scikit-learn.
+
+use dlc_model::postprocess::classification;
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::results::{FileLocation, ResultSummary, Row};
+use dlc_protocol::types::{Digest, JobId, ModelName};
+
+use crate::classification::{evaluate, explain_absence, unknown_labels};
+use crate::metrics::{CLASSES_MAX, Evaluation, Evaluator, Prediction};
+use crate::spelling::similar_label;
+use crate::{EndedJob, EvaluationError, report};
+
+impl EndedJob for Vec<Row> {
+    type Error = EvaluationError;
+
+    fn for_each_row(
+        &mut self,
+        _: &'static str,
+        visit: impl FnMut(Row) -> Result<(), EvaluationError>,
+    ) -> Result<(), EvaluationError> {
+        self.iter().cloned().try_for_each(visit)
+    }
+
+    fn thumbnail(&mut self, _: &str, _: u32) -> Option<Vec<u8>> {
+        Some(Vec::new())
+    }
+}
+
+fn summary(rows: usize) -> ResultSummary {
+    let model = ModelKey { name: ModelName::new("pets").unwrap(), digest: Digest::of(b"") };
+    ResultSummary {
+        job: JobId(3),
+        spec: JobSpec::new(model, "val"),
+        labels: Vec::new(),
+        labelled_files: 0,
+        location: FileLocation::Stored("val/".into()),
+        rows: rows as u64,
+        table: None,
+        skipped: 0,
+        is_complete: true,
+    }
+}
+
+/// `-` is a missing true label, and `!` an error row.
+fn row(truth: &str, label: &str) -> Row {
+    let outcome = match label {
+        "!" => Outcome::Error("not an image".into()),
+        label => classification::row(&OutputSpec::default(), vec![(label.into(), 0.5)], None),
+    };
+    Row {
+        index: 0,
+        file: "a.png".into(),
+        truth: (truth != "-").then(|| truth.into()),
+        kept: None,
+        identity: None,
+        outcome,
+    }
+}
+
+fn evaluate_pairs(pairs: &[(&str, &str)]) -> Option<Evaluation> {
+    let mut rows = Vec::from_iter(pairs.iter().map(|(truth, label)| row(truth, label)));
+    evaluate(&mut rows, &summary(pairs.len())).unwrap()
+}
+
+fn strings(labels: &[&str]) -> Vec<String> {
+    labels.iter().map(|label| label.to_string()).collect()
+}
+
+#[test]
+fn everything_but_a_true_class_is_wrong_in_the_last_column() {
+    let evaluation = evaluate_pairs(&[
+        ("dog", "dog"),
+        ("dog", "cat"),
+        ("dog", "wolf"),
+        ("dog", "wolf"),
+        ("cat", "cat"),
+        ("cat", "cat"),
+        ("cat", "!"),
+        ("cat", "!"),
+        ("owl", "cat"),
+        ("-", "owl"),
+        ("", "cat"),
+        (" ", "!"),
+    ]);
+    let evaluation = evaluation.unwrap();
+    assert_eq!((evaluation.correct(), evaluation.labelled()), (3, 9));
+    assert_eq!(evaluation.accuracy(), 3.0 / 9.0);
+    let classes = &evaluation.classes;
+    let metrics = classes
+        .iter()
+        .map(|class| (&class.label[..], class.support, class.precision(), class.recall()));
+    let expected = [("cat", 4, Some(0.5), 0.5), ("dog", 4, Some(1.0), 0.25), ("owl", 1, None, 0.0)];
+    assert_eq!(metrics.collect::<Vec<_>>(), expected);
+    let matrix: Vec<_> = classes.iter().map(|class| evaluation.confusion_row(class)).collect();
+    assert_eq!(matrix, [[2, 0, 0, 2], [1, 1, 0, 2], [1, 0, 0, 0]]);
+    assert_eq!(classes[0].errors, 2);
+    let confused: Vec<_> = classes.iter().map(|class| class.confused_with.as_deref()).collect();
+    assert_eq!(confused, [None, Some("wolf"), Some("cat")]);
+    assert_eq!(evaluation.mistakes.len(), 4);
+    assert_eq!(evaluation.weakest_first(), [&classes[2], &classes[1], &classes[0]]);
+}
+
+#[test]
+fn only_the_most_confident_mistakes_are_kept() {
+    let mut evaluator = Evaluator::new(3);
+    for number in 0..1000 {
+        let confidence = (number % 400) as f32 / 400.0;
+        let wrong = Prediction::Label { label: "dog", confidence };
+        evaluator.add(&number.to_string(), "cat", wrong).unwrap();
+        evaluator.add("right", "cat", Prediction::Label { label: "cat", confidence: 1.0 }).unwrap();
+        assert!(evaluator.mistakes.len() <= 8);
+    }
+    let files: Vec<String> =
+        evaluator.finish().mistakes.into_iter().map(|mistake| mistake.file).collect();
+    assert_eq!(files, ["399", "799", "398"]);
+}
+
+#[test]
+fn the_number_of_classes_is_bounded() {
+    let mut evaluator = Evaluator::new(0);
+    let mut add = |class: usize| evaluator.add("a.png", &class.to_string(), Prediction::Error);
+    (0..CLASSES_MAX).try_for_each(&mut add).unwrap();
+    assert!(add(CLASSES_MAX).is_err());
+    assert!(add(0).is_ok());
+}
+
+#[test]
+fn a_job_that_cannot_be_evaluated_says_why() {
+    assert_eq!(evaluate_pairs(&[("-", "cat"), ("", "cat")]), None);
+    assert!(explain_absence(&summary(2)).to_string().contains("labels.csv"));
+    let mut embeddings = summary(1);
+    embeddings.spec.output = OutputSpec::embedding();
+    assert_eq!(evaluate(&mut vec![row("cat", "!")], &embeddings).unwrap(), None);
+    assert!(explain_absence(&embeddings).to_string().contains("only embeddings"));
+}
+
+#[test]
+fn the_sample_of_a_report_spans_the_job_and_does_not_hide_a_rare_error() {
+    let mut rows = vec![row("-", "first"); 900];
+    rows.extend(vec![row("-", "<last>"); 100]);
+    rows[7] = row("-", "!");
+    let html = report::render(&mut rows, &summary(1000)).unwrap();
+    assert_eq!(html.matches("<img ").count(), 48);
+    assert_eq!(html.matches("<b>&lt;last&gt;</b>").count(), 5);
+    assert!(html.contains("not an image") && !html.contains("Accuracy"), "{html}");
+}
+
+#[test]
+fn true_labels_that_the_model_lacks_are_named() {
+    let truths = ["07", "7", "Daisy", "rose"];
+    let evaluation = evaluate_pairs(&truths.map(|truth| (truth, "!"))).unwrap();
+    let labels = strings(&["daisy", "rose"]);
+    assert_eq!(unknown_labels(&evaluation, &labels), ["07", "7", "Daisy"]);
+    assert_eq!(unknown_labels(&evaluation, &[]), ["07", "Daisy", "rose"]);
+}
+
+#[test]
+fn another_spelling_gets_a_hint_and_another_word_does_not() {
+    let labels = strings(&["daisy", "roses", "sea lion", "café", "car", "7", "n01440764", "?"]);
+    for (label, expected) in [
+        ("Daisy", Some("daisy")),
+        ("daisies", Some("daisy")),
+        ("dasiy", Some("daisy")),
+        ("rose", Some("roses")),
+        ("Sea_Lion ", Some("sea lion")),
+        ("cafe", Some("café")),
+        ("7.0", Some("7")),
+        ("cat", None),
+        ("8", None),
+        ("n01440765", None),
+        ("!", None),
+    ] {
+        assert_eq!(similar_label(label, &labels), expected, "{label}");
+    }
+}

@@ -1,9 +1,5 @@
-//! The faults of a file, and those of this machine's access to a directory.
-
-mod s3;
-mod shard;
-mod web;
-pub(crate) mod write;
+//! The errors that every [`Store`](crate::Store) raises: the faults of a file, and those of this
+//! machine's access to a share.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,13 +8,11 @@ use dlc_protocol::listing::{Access, RelativePath};
 use dlc_sandbox::SandboxError;
 use rustix::io::Errno;
 
-pub(crate) use self::s3::is_full;
-pub use self::s3::{ConfigError, PaginationError, RoleError, S3Error};
-pub use self::shard::ContentError;
-pub(crate) use self::shard::ShardError;
-pub use self::web::WebError;
-pub(crate) use self::write::WriteFault;
+use crate::content::ContentError;
 use crate::glob::GlobError;
+use crate::http::HttpConfigError;
+use crate::s3::{ConfigError, S3Error};
+use crate::web::WebError;
 
 /// Why a directory cannot be shared.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +45,9 @@ pub enum ShareError {
     /// The AWS variables or files are unusable.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// The settings of connections to web servers are unusable.
+    #[error(transparent)]
+    Http(#[from] HttpConfigError),
 }
 
 /// Why one file or subdirectory cannot be an input. The message is meant for its error row.

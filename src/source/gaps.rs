@@ -10,8 +10,8 @@ use dlc_protocol::selection::{join_glob, literal_start};
 
 use crate::error::RootError;
 use crate::glob::{compile, each_number};
+use crate::progress::record_progress;
 use crate::source::Source;
-use crate::threads::record_progress;
 
 /// Any further gaps share one row.
 const GAPS_MAX: usize = 1_000;

@@ -1,6 +1,7 @@
 //! The connections to S3, to the services that issue credentials, and to web servers: TLS, timeouts and proxies.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +10,6 @@ use ureq::config::Config;
 use ureq::http::Uri;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Proxy, ProxyProtocol};
-
-use crate::error::ConfigError;
 
 /// How long a server may be silent while this node connects, sends or receives, as in boto3.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,7 +21,7 @@ pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Configures an agent that uses a proxy only for requests that name one. `ca_bundle` is a PEM file
 /// that replaces the system's root certificates.
-pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<Config, ConfigError> {
+pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<Config, HttpConfigError> {
     let roots = ca_bundle.map(read_certificates).transpose()?;
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(tls_provider()))
@@ -41,8 +40,8 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<Config, ConfigError> {
     Ok(config.build())
 }
 
-fn read_certificates(path: &Path) -> Result<RootCerts, ConfigError> {
-    let unreadable = |error: std::io::Error| ConfigError::Unreadable(path.into(), error.kind());
+fn read_certificates(path: &Path) -> Result<RootCerts, HttpConfigError> {
+    let unreadable = |error: io::Error| HttpConfigError::Unreadable(path.into(), error.kind());
     let pem = std::fs::read(path).map_err(unreadable)?;
     let certificate = |item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),
@@ -50,7 +49,7 @@ fn read_certificates(path: &Path) -> Result<RootCerts, ConfigError> {
     };
     let certificates: Vec<_> = parse_pem(&pem).filter_map(certificate).collect();
     if certificates.is_empty() {
-        return Err(ConfigError::Malformed(path.into()));
+        return Err(HttpConfigError::Malformed(path.into()));
     }
     Ok(RootCerts::new_with_certs(&certificates))
 }
@@ -77,7 +76,7 @@ impl Proxies {
     }
 
     /// Returns the proxy for requests to `url`.
-    pub(crate) fn select(&self, url: &Uri) -> Result<Option<Proxy>, ConfigError> {
+    pub(crate) fn select(&self, url: &Uri) -> Result<Option<Proxy>, HttpConfigError> {
         let (variable, address) = match url.scheme_str() {
             Some("https") => ("HTTPS_PROXY", &self.https),
             _ => ("HTTP_PROXY", &self.http),
@@ -88,7 +87,7 @@ impl Proxies {
         let is_supported =
             |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
         let proxy = Proxy::new(address).ok().filter(is_supported);
-        proxy.map(Some).ok_or(ConfigError::InvalidProxy(variable))
+        proxy.map(Some).ok_or(HttpConfigError::InvalidProxy(variable))
     }
 
     /// An entry of `NO_PROXY` matches a host and its subdomains, with or without the port.
@@ -129,11 +128,25 @@ pub(crate) fn describe(error: ureq::Error) -> String {
     }
 }
 
+/// Why the settings of a connection are unusable.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HttpConfigError {
+    /// The bundle of certificates cannot be read.
+    #[error("cannot read {0}: {1}")]
+    Unreadable(PathBuf, io::ErrorKind),
+    /// The bundle has no certificate.
+    #[error("{0} is malformed: check it with the AWS command-line tool")]
+    Malformed(PathBuf),
+    /// This variable names no HTTP or HTTPS proxy.
+    #[error("{0} is invalid: set it to a URL such as http://HOST:3128. SOCKS is not supported")]
+    InvalidProxy(&'static str),
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn select(url: &str, variables: &[(&str, &str)]) -> Result<Option<String>, ConfigError> {
+    fn select(url: &str, variables: &[(&str, &str)]) -> Result<Option<String>, HttpConfigError> {
         let find = |name: &str| variables.iter().find(|pair| pair.0 == name);
         let proxies = Proxies::read(&|name| find(name).map(|pair| pair.1.into()));
         Ok(proxies.select(&url.parse().unwrap())?.as_ref().map(proxy_name))
@@ -148,7 +161,10 @@ mod tests {
         assert_eq!(select("http://store", &both_cases), Ok(Some("b:2".into())));
         assert_eq!(select("http://store", &[("HTTP_PROXY", "a:1"), ("http_proxy", "")]), Ok(None));
         let socks = [("HTTP_PROXY", "socks5://a:1")];
-        assert_eq!(select("http://store", &socks), Err(ConfigError::InvalidProxy("HTTP_PROXY")));
+        assert_eq!(
+            select("http://store", &socks),
+            Err(HttpConfigError::InvalidProxy("HTTP_PROXY"))
+        );
     }
 
     #[test]

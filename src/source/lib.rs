@@ -18,6 +18,8 @@
 //! cannot read an input, the kind of error does not matter: the scheduler finds out who is to blame.
 
 mod address;
+mod bucket;
+mod content;
 mod directory;
 mod error;
 mod gaps;
@@ -29,6 +31,7 @@ mod listing;
 mod lookup;
 mod memory;
 pub mod names;
+mod progress;
 mod read_ahead;
 mod revisions;
 mod s3;
@@ -41,11 +44,9 @@ mod web;
 pub mod witnesses;
 mod writable;
 
+pub use self::content::ContentError;
 pub use self::directory::{Root, file_stamp};
-pub use self::error::{
-    ConfigError, ContentError, FileError, PaginationError, RoleError, RootError, S3Error,
-    ShareError, SourceError, WebError,
-};
+pub use self::error::{FileError, RootError, ShareError, SourceError};
 pub use self::glob::{Glob, GlobError};
 pub use self::image_files::local_images;
 pub use self::labels::{LABELS_FILE, Labels, LabelsError, Split, is_labels_file};
@@ -59,6 +60,7 @@ pub use self::shares::Shares;
 pub use self::source::Source;
 pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
 pub use self::threads::{IoThreads, Operation};
+pub use self::web::WebError;
 pub use self::writable::Writable;
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ use dlc_protocol::listing::{Cursor, ListedPage};
 
 use crate::error::RootError;
 use crate::listing::Listing;
-use crate::threads::{IoThreads, Operation, record_progress};
+use crate::progress::record_progress;
+use crate::threads::{IoThreads, Operation};
 
 /// How often a waiting thread checks whether the listing has stalled.
 const POLL_PERIOD: Duration = Duration::from_millis(200);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use dlc_protocol::listing::{FileStamp, ListedFile, ListedPage, Locator, is_in_bucket, is_url};
 
 use crate::error::{RootError, SourceError};
+use crate::progress::record_progress;
 use crate::shares::Shares;
-use crate::threads::record_progress;
 
 /// The number of objects that are examined at once, each on a thread.
 const EXAMINED_AT_ONCE: usize = 64;

@@ -11,13 +11,14 @@ use dlc_protocol::listing::{
     FileStamp, RelativePath, S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root,
 };
 
+use crate::bucket::Prefix;
 use crate::directory::{Root, SharedDirectories, check_privacy};
-use crate::error::{FileError, RootError, ShareError, SourceError, WebError};
+use crate::error::{FileError, RootError, ShareError, SourceError};
 use crate::http::Proxies;
-use crate::s3::{Client, Prefix};
+use crate::s3::Client;
 use crate::store::Store;
 use crate::threads::{IoThreads, Limits};
-use crate::web::{UrlPrefix, Web};
+use crate::web::{UrlPrefix, Web, WebError};
 
 /// How long a starting node waits for its shares. One that takes longer is checked on each use.
 const START_TIMEOUT: Duration = Duration::from_secs(1);

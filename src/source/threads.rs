@@ -5,16 +5,16 @@
 //! progress, so a large file on a slow link is not silent. The share has *stalled* when all of its
 //! threads are stuck.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::Errno;
 
 use crate::error::RootError;
+use crate::progress::{CURRENT, Phase, SharedPhase, record_progress};
 
 /// A thread ends after this long without work.
 const IDLE_TIME: Duration = Duration::from_secs(60);
@@ -36,30 +36,6 @@ impl Limits {
 }
 
 type Work = Box<dyn FnOnce() + Send>;
-
-#[derive(Clone, Copy)]
-enum Phase {
-    Queued,
-    /// With the time of its last progress.
-    Running(Instant),
-    Finished,
-}
-
-type SharedPhase = Arc<Mutex<Phase>>;
-
-thread_local! {
-    /// The operation that a thread of [`IoThreads`] runs.
-    static CURRENT: RefCell<Option<SharedPhase>> = const { RefCell::new(None) };
-}
-
-/// Records that the calling thread is not stuck.
-pub(crate) fn record_progress() {
-    CURRENT.with_borrow(|phase| {
-        if let Some(phase) = phase {
-            *phase.lock() = Phase::Running(Instant::now());
-        }
-    });
-}
 
 /// An operation that was submitted to [`IoThreads`].
 pub struct Operation {

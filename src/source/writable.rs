@@ -7,9 +7,10 @@ use dlc_protocol::listing::{ByteRange, is_below, is_in_bucket, normalize_root};
 use dlc_protocol::parts::DestinationFile;
 use dlc_sink::{Storage, StorageError};
 
-use crate::directory::{DirectoryDestination, SharedDirectories};
-use crate::error::{ShareError, WriteFault};
-use crate::s3::{BucketDestination, Client};
+use crate::bucket::BucketDestination;
+use crate::directory::{DirectoryDestination, SharedDirectories, WriteFault};
+use crate::error::ShareError;
+use crate::s3::Client;
 use crate::shares::{Resolved, resolve_directories};
 
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;

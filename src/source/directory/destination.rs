@@ -16,7 +16,7 @@ use rustix::io::Errno;
 
 use super::confinement::{Confinement, SharedDirectories};
 use super::open;
-use crate::error::write::{of_errno, of_root};
+use crate::error::RootError;
 
 /// The umask decides, as for any other program.
 const FILE_MODE: Mode = Mode::from_raw_mode(0o666);
@@ -160,5 +160,58 @@ impl Storage for DirectoryDestination {
             Ok(()) | Err(Errno::NOENT) => sync(&directory),
             Err(cause) => Err(of_errno(cause)),
         }
+    }
+}
+
+/// Why a destination cannot be used. Each message can follow "cannot write to DESTINATION: ".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WriteFault {
+    #[error(
+        "it is outside the writable directories, or a symbolic link leads there: see --writable"
+    )]
+    NotWritable,
+    #[error("its disk is full, or a quota is reached: free some space, and the job continues")]
+    Full,
+    #[error(
+        "{0}: check that this node's user may read, create and delete all files in and below it"
+    )]
+    Forbidden(Errno),
+    #[error("{0}: check its disk or mount")]
+    Io(Errno),
+    #[error(transparent)]
+    Root(RootError),
+}
+
+impl From<WriteFault> for StorageError {
+    fn from(fault: WriteFault) -> StorageError {
+        match fault {
+            WriteFault::Full | WriteFault::Io(_) => StorageError::Failed(fault.into()),
+            _ => StorageError::Denied(fault.into()),
+        }
+    }
+}
+
+fn of_errno(cause: Errno) -> StorageError {
+    match cause {
+        Errno::EXIST => StorageError::Exists,
+        Errno::NOENT => StorageError::Missing,
+        Errno::NOSPC | Errno::DQUOT => WriteFault::Full.into(),
+        Errno::XDEV => WriteFault::NotWritable.into(),
+        Errno::ACCESS
+        | Errno::PERM
+        | Errno::ROFS
+        | Errno::NOTDIR
+        | Errno::ISDIR
+        | Errno::LOOP
+        | Errno::NAMETOOLONG => WriteFault::Forbidden(cause).into(),
+        _ => WriteFault::Io(cause).into(),
+    }
+}
+
+fn of_root(error: RootError) -> StorageError {
+    match error {
+        RootError::NotShared(_) => WriteFault::NotWritable.into(),
+        RootError::Open { cause, .. } | RootError::Unavailable { cause, .. } => of_errno(cause),
+        error => WriteFault::Root(error).into(),
     }
 }

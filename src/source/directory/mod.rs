@@ -12,7 +12,7 @@ use std::sync::Arc;
 use dlc_protocol::listing::{FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::confinement::{SharedDirectories, check_privacy};
-pub(crate) use self::destination::DirectoryDestination;
+pub(crate) use self::destination::{DirectoryDestination, WriteFault};
 pub use self::root::{Root, file_stamp};
 pub(crate) use self::walk::Walk;
 use crate::error::{FileError, RootError, SourceError};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use crate::threads::record_progress;
+use crate::progress::record_progress;
 
 /// Names a file without opening it, so it has no effect on a pipe or a device.
 pub(super) const HANDLE: OFlags = OFlags::PATH;

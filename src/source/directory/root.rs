@@ -16,8 +16,8 @@ use rustix::io::Errno;
 use super::confinement::{Confinement, SharedDirectories};
 use super::open;
 use crate::error::{FileError, RootError, SourceError};
+use crate::progress::record_progress;
 use crate::store::RootId;
-use crate::threads::record_progress;
 
 /// A read is split into parts of this size, each of which counts as progress.
 const READ_BYTES_MAX: usize = 1 << 20;

@@ -16,8 +16,8 @@ use super::root::{Root, as_path, stamp_of};
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
 use crate::names::is_ignored_name;
+use crate::progress::record_progress;
 use crate::store::{Entry, EntryKind, Skip};
-use crate::threads::record_progress;
 
 /// The longest path that the kernel opens.
 const PATH_BYTES_MAX: usize = 4095;

@@ -12,13 +12,13 @@ use ureq::http::{Response, StatusCode};
 use ureq::typestate::WithoutBody;
 use ureq::{Agent, Body, BodyReader, Proxy, RequestBuilder};
 
-use super::config::{Config, Provider};
+use super::config::{Config, ConfigError, Provider};
+use super::error::S3Error;
 use super::pagination::ListFrom;
 use super::renewal::SessionCache;
 use super::responses::{Action, ObjectPage, Refusal, error_code, is_identifier, parse_page};
-use crate::error::{ConfigError, S3Error};
 use crate::http::{self, TIMEOUT};
-use crate::threads::record_progress;
+use crate::progress::record_progress;
 
 /// The pauses before further attempts. None follows an attempt that has timed out.
 const BACKOFF_MS: [u64; 3] = [50, 200, 800];
@@ -41,8 +41,8 @@ type Environment = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 const PROGRESS_BYTES: usize = 16 << 10;
 
 /// The content of an object while it arrives.
-pub(super) struct Download {
-    pub(super) etag: String,
+pub(crate) struct Download {
+    pub(crate) etag: String,
     body: BodyReader<'static>,
     /// The bytes since the last recorded progress.
     unrecorded_bytes: usize,
@@ -74,7 +74,7 @@ impl Client {
         Client::new(Box::new(|name| std::env::var(name).ok()))
     }
 
-    pub(super) fn new(environment: Environment) -> Result<Client, ConfigError> {
+    pub(crate) fn new(environment: Environment) -> Result<Client, ConfigError> {
         let config = Config::load(&environment)?;
         Ok(Client {
             agent: http::config(config.ca_bundle.as_deref())?.into(),
@@ -107,7 +107,7 @@ impl Client {
     }
 
     /// Lists up to `count` objects whose keys begin with `prefix`.
-    pub(super) fn list(
+    pub(crate) fn list(
         &self,
         bucket: &str,
         prefix: &str,
@@ -133,7 +133,7 @@ impl Client {
 
     /// Downloads an object, or a `range` that is not empty, with `read`. An error of `read` counts
     /// as one of the connection.
-    pub(super) fn get<T>(
+    pub(crate) fn get<T>(
         &self,
         bucket: &str,
         key: &str,
@@ -162,12 +162,12 @@ impl Client {
     }
 
     /// Writes an object, unless it exists.
-    pub(super) fn create(&self, bucket: &str, key: &str, content: &[u8]) -> Result<(), S3Error> {
+    pub(crate) fn create(&self, bucket: &str, key: &str, content: &[u8]) -> Result<(), S3Error> {
         self.put(bucket, key, ("if-none-match", "*"), content)
     }
 
     /// Copies an object inside the store.
-    pub(super) fn copy(&self, bucket: &str, from: &str, to: &str) -> Result<(), S3Error> {
+    pub(crate) fn copy(&self, bucket: &str, from: &str, to: &str) -> Result<(), S3Error> {
         let source = format!("/{bucket}/{}", utf8_percent_encode(from, ESCAPED_IN_KEY));
         self.put(bucket, to, ("x-amz-copy-source", &source), &[])
     }
@@ -195,7 +195,7 @@ impl Client {
     }
 
     /// Deletes an object.
-    pub(super) fn delete(&self, bucket: &str, key: &str) -> Result<(), S3Error> {
+    pub(crate) fn delete(&self, bucket: &str, key: &str) -> Result<(), S3Error> {
         self.with_retries(bucket, |target| {
             let action = target.bucket.delete_object(target.credentials.as_ref(), key);
             let request = self.agent.delete(action.sign(SIGNATURE_TTL).as_str());

@@ -4,6 +4,7 @@
 //! See "Standardized credential providers" and "Service-specific endpoints" in the AWS SDKs and
 //! Tools Reference Guide.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
@@ -13,8 +14,7 @@ use ureq::http::Uri;
 
 use super::profile::Profile;
 use super::roles::{Container, Role, WebIdentity};
-use crate::error::ConfigError;
-use crate::http::Proxies;
+use crate::http::{HttpConfigError, Proxies};
 
 const DEFAULT_REGION: &str = "us-east-1";
 const DEFAULT_SESSION_NAME: &str = "dlc";
@@ -85,7 +85,7 @@ impl Config {
     /// Returns the proxy through which `bucket` is reached.
     pub(super) fn proxy(&self, bucket: &Bucket) -> Result<Option<Proxy>, ConfigError> {
         let url = bucket.base_url().as_str().parse().map_err(|_| ConfigError::InvalidEndpoint)?;
-        self.proxies.select(&url)
+        Ok(self.proxies.select(&url)?)
     }
 }
 
@@ -226,6 +226,58 @@ fn read_keys(value: Variables) -> Result<Option<Credentials>, ConfigError> {
         (None, None) => Ok(None),
         _ => Err(ConfigError::Incomplete),
     }
+}
+
+/// Why the AWS configuration is unusable. No message repeats a value that could be a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// A file exists, but cannot be read.
+    #[error("cannot read {0}: {1}")]
+    Unreadable(PathBuf, io::ErrorKind),
+    /// A file is not in the INI format.
+    #[error("{0} is malformed: check it with the AWS command-line tool")]
+    Malformed(PathBuf),
+    /// Neither file has the profile that `AWS_PROFILE` names.
+    #[error("the AWS profile {0:?} does not exist: check AWS_PROFILE")]
+    UnknownProfile(String),
+    /// The profile names a `services` section that does not exist.
+    #[error("the AWS configuration has no section [services {0}]: check the profile's `services`")]
+    UnknownServices(String),
+    /// The profile gets its credentials by single sign-on, or from another profile.
+    #[error(
+        "the AWS profile uses {0}, which is not supported: use another profile with \
+         `credential_process = aws configure export-credentials --profile NAME`"
+    )]
+    Unsupported(&'static str),
+    /// There is a web identity token, but no role to assume with it.
+    #[error(
+        "the AWS web identity token needs a role: set AWS_ROLE_ARN, or role_arn in the profile"
+    )]
+    NoRoleArn,
+    /// `credential_process` cannot be split into words.
+    #[error("credential_process in the AWS profile is not a command: check its quotes")]
+    InvalidCommand,
+    /// The URL that this variable or its setting gives is invalid.
+    #[error("{0}, or the setting that stands for it, does not give a valid HTTP or HTTPS URL")]
+    InvalidUrl(&'static str),
+    /// The token and the credentials would cross the network unencrypted.
+    #[error(
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI must use HTTPS, a loopback address, or the address of \
+         the ECS or EKS agent"
+    )]
+    InsecureContainerUrl,
+    /// The proxy or the bundle of certificates is unusable.
+    #[error(transparent)]
+    Http(#[from] HttpConfigError),
+    /// There is an access key without its secret, or the reverse.
+    #[error("the AWS credentials need both an access key id and a secret access key")]
+    Incomplete,
+    /// The endpoint is no HTTP URL, or the region cannot be part of a host name.
+    #[error(
+        "the S3 endpoint is invalid: set AWS_ENDPOINT_URL to a URL such as http://HOST:9000, or \
+         check AWS_REGION"
+    )]
+    InvalidEndpoint,
 }
 
 #[cfg(test)]

@@ -13,10 +13,11 @@ use std::collections::HashSet;
 
 use dlc_protocol::types::Digest;
 
-use super::FIRST_KEYS;
+use super::error::S3Error;
 use super::responses::{ListedObject, ObjectPage};
-use crate::error::{PaginationError, S3Error};
 
+/// A listing first asks only for what a fingerprint needs.
+pub(crate) const FIRST_KEYS: usize = 32;
 /// The most keys that S3 returns for one request.
 const KEYS_PER_REQUEST: usize = 1_000;
 /// A listing remembers between one and two times as many recent keys.
@@ -28,7 +29,7 @@ const IDLE_PAGES_MAX: usize = 10_000;
 
 /// Where a page begins.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) enum ListFrom {
+pub(crate) enum ListFrom {
     Start,
     AfterKey(String),
     /// The continuation token of the previous page.
@@ -95,7 +96,7 @@ enum Phase {
 }
 
 /// The state of one listing.
-pub(super) struct Pagination {
+pub(crate) struct Pagination {
     /// `None` after the last page, and after an error.
     next: Option<ListFrom>,
     phase: Phase,
@@ -106,7 +107,7 @@ pub(super) struct Pagination {
 
 impl Pagination {
     /// Starts at the beginning, or after a key that an earlier listing has returned.
-    pub(super) fn new(after: Option<String>) -> Pagination {
+    pub(crate) fn new(after: Option<String>) -> Pagination {
         let mut seen = SeenKeys::default();
         seen.current.extend(after.as_deref().map(hash));
         Pagination {
@@ -120,7 +121,7 @@ impl Pagination {
 
     /// Gets a page of up to a given number of keys from `request`, and returns its new objects,
     /// which may be none. Returns `None` at the end.
-    pub(super) fn next_page(
+    pub(crate) fn next_page(
         &mut self,
         request: impl FnOnce(&ListFrom, usize) -> Result<ObjectPage, S3Error>,
     ) -> Option<Result<Vec<ListedObject>, S3Error>> {
@@ -175,6 +176,23 @@ impl Pagination {
         self.next = Some(next);
         Ok(())
     }
+}
+
+/// Why a listing cannot be completed, although the store answers.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PaginationError {
+    /// Its pages bring no new keys, or keys from long ago.
+    #[error(
+        "the store's pagination is faulty, as it repeats its pages instead of continuing: update \
+         the store or its gateway, or run jobs over smaller prefixes"
+    )]
+    Loop,
+    /// The key after which the listing resumes is gone, and the order does not show its place.
+    #[error(
+        "the store cannot resume the listing, because the last listed object was deleted: submit \
+         the job again"
+    )]
+    CursorLost,
 }
 
 #[cfg(test)]

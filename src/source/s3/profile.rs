@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 
 use configparser::ini::Ini;
 
-use super::config::Variables;
-use crate::error::ConfigError;
+use super::config::{ConfigError, Variables};
 
 const DEFAULT_PROFILE: &str = "default";
 

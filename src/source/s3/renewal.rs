@@ -8,8 +8,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use rusty_s3::Credentials;
 
-use super::roles::{Role, Session};
-use crate::error::RoleError;
+use super::roles::{Role, RoleError, Session};
 
 /// The least time between two attempts.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

@@ -3,8 +3,6 @@
 use percent_encoding::percent_decode_str;
 use roxmltree::{Document, Node};
 
-use crate::error::is_full;
-
 /// The error codes that concern the credentials, whatever was requested.
 const CREDENTIAL_CODES: [&str; 7] = [
     "AuthorizationQueryParametersError",
@@ -16,22 +14,22 @@ const CREDENTIAL_CODES: [&str; 7] = [
     "SignatureDoesNotMatch",
 ];
 
-pub(super) struct ListedObject {
-    pub(super) key: String,
-    pub(super) bytes: u64,
-    pub(super) etag: String,
+pub(crate) struct ListedObject {
+    pub(crate) key: String,
+    pub(crate) bytes: u64,
+    pub(crate) etag: String,
 }
 
-pub(super) struct ObjectPage {
+pub(crate) struct ObjectPage {
     /// May be empty although more follow.
-    pub(super) objects: Vec<ListedObject>,
-    pub(super) is_truncated: bool,
+    pub(crate) objects: Vec<ListedObject>,
+    pub(crate) is_truncated: bool,
     /// The continuation token, which a faulty store omits.
-    pub(super) token: Option<String>,
+    pub(crate) token: Option<String>,
 }
 
 /// Parses a response to `ListObjectsV2`. `rusty_s3` would reject a truncated page without a token.
-pub(super) fn parse_page(text: &str) -> Option<ObjectPage> {
+pub(crate) fn parse_page(text: &str) -> Option<ObjectPage> {
     let document = Document::parse(text).ok()?;
     let page =
         Some(document.root_element()).filter(|root| root.has_tag_name("ListBucketResult"))?;
@@ -60,41 +58,41 @@ fn decode_key(key: &str) -> Option<String> {
 }
 
 /// Returns the text of the first element `name` below `parent`.
-pub(super) fn find_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
+pub(crate) fn find_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
     let element = parent.descendants().find(|node| node.has_tag_name(name))?;
     Some(element.text().unwrap_or_default())
 }
 
 /// Extracts the code from an AWS error. Its other fields may repeat the access key or the signature.
-pub(super) fn error_code(body: &str) -> Option<String> {
+pub(crate) fn error_code(body: &str) -> Option<String> {
     let document = Document::parse(body).ok()?;
     find_text(document.root(), "Code").filter(|code| is_identifier(code)).map(String::from)
 }
 
-pub(super) fn is_identifier(text: &str) -> bool {
+pub(crate) fn is_identifier(text: &str) -> bool {
     text.len() <= 48 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-.:".contains(c))
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     List,
     Download,
     Write,
 }
 
 /// A response with an error status.
-pub(super) struct Refusal<'a> {
-    pub(super) action: Action,
-    pub(super) is_signed: bool,
-    pub(super) status: u16,
-    pub(super) code: &'a str,
+pub(crate) struct Refusal<'a> {
+    pub(crate) action: Action,
+    pub(crate) is_signed: bool,
+    pub(crate) status: u16,
+    pub(crate) code: &'a str,
     /// The bucket's region, if it is not the configured one.
-    pub(super) region: Option<&'a str>,
+    pub(crate) region: Option<&'a str>,
 }
 
 impl Refusal<'_> {
     /// Says what to do. It names no object, because error rows are grouped by their message.
-    pub(super) fn advice(&self) -> String {
+    pub(crate) fn advice(&self) -> String {
         if let (301 | 400, Some(region)) = (self.status, self.region) {
             return format!("set AWS_REGION={region} for this node");
         }
@@ -146,4 +144,9 @@ impl Refusal<'_> {
             _ => "try to download the object with another S3 client",
         }
     }
+}
+
+/// Returns whether a response means that the store or the bucket is full.
+pub(super) fn is_full(status: u16, code: &str) -> bool {
+    status == 507 || code.contains("Quota")
 }

@@ -16,7 +16,6 @@ use ureq::http::{Response, Uri};
 use ureq::{Agent, Body, Proxy, RequestBuilder};
 
 use super::responses::{error_code, find_text};
-use crate::error::RoleError;
 use crate::http::{TIMEOUT, describe, origin, proxy_name};
 
 /// The timeouts of boto3. Outside EC2, an unsigned request may have to wait for the first one.
@@ -204,4 +203,46 @@ fn parse_session<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Session,
     let expiration = field("Expiration").map(str::parse::<jiff::Timestamp>).transpose();
     let expires_at = expiration.map_err(|_| RoleError::Malformed)?.map(SystemTime::from);
     Ok(Session { credentials, expires_at })
+}
+
+/// Why a provider has issued no credentials. Each message can follow the name of the provider.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RoleError {
+    /// The file with the token that identifies this node cannot be read.
+    #[error("needs the token in {0}, which cannot be read: {1}")]
+    TokenFile(PathBuf, std::io::ErrorKind),
+    /// No complete response has arrived.
+    #[error("does not answer ({0}): check that this node can reach it")]
+    Unreachable(String),
+    /// The response has an error status.
+    #[error("answers {}: check the role and this node's token", format!("{status} {code}").trim_end())]
+    Status {
+        /// The HTTP status.
+        status: u16,
+        /// The AWS error code, which is empty if the response has none.
+        code: String,
+    },
+    /// The program cannot be started, has failed or has not ended in time.
+    #[error("has failed ({0}): run it as the node's user to see why")]
+    Process(String),
+    /// The response or the output is not in the documented format.
+    #[error("returns no valid credentials: check it with the AWS command-line tool")]
+    Malformed,
+    /// The instance metadata service does not exist, or names no role.
+    #[error(transparent)]
+    NoInstanceRole(Box<RoleError>),
+}
+
+impl RoleError {
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            RoleError::Unreachable(_) => true,
+            RoleError::Status { status, code } => {
+                matches!(status, 408 | 429 | 500..)
+                    || matches!(code.as_str(), "Throttling" | "IDPCommunicationError")
+            }
+            RoleError::NoInstanceRole(cause) => cause.is_transient(),
+            RoleError::TokenFile(..) | RoleError::Process(_) | RoleError::Malformed => false,
+        }
+    }
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use dlc_protocol::listing::Access;
 use parking_lot::Mutex;
 
-use super::{Client, Prefix};
+use super::Client;
+use crate::bucket::{Prefix, stamp};
 use crate::error::{FileError, RootError};
 use crate::store::{Entry, EntryKind, Skip, Store as _};
 
@@ -202,7 +203,7 @@ fn dots_and_empty_names_in_a_key_do_not_hide_it() {
     let expected = [
         EntryKind::Failed(FileError::DotsInKey),
         EntryKind::Failed(FileError::DotsInKey),
-        EntryKind::File(super::stamp(1, "e")),
+        EntryKind::File(stamp(1, "e")),
         EntryKind::Skipped(Skip::Unusable(FileError::DotsInKey)),
         EntryKind::Skipped(Skip::Hidden),
     ];

@@ -13,12 +13,13 @@ use dlc_protocol::listing::{ByteRange, FilePart, RelativePath};
 use dlc_protocol::selection::Selection;
 use dlc_table::Value;
 
+use super::error::ShardError;
 use super::piece::{
     Content, HELD_BYTES_MAX, KEPT_BYTES_MAX, NAME_BYTES_MAX, Name, PIECE_BYTES, Piece, Position,
     SAMPLE_INPUTS_MAX, Sample, truth,
 };
 use super::reader::PieceReader;
-use crate::error::{ContentError, ShardError};
+use crate::content::ContentError;
 use crate::image_files::{HEADER_BYTES, is_image_header};
 use crate::names::{has_data_extension, has_image_extension, is_ignored_name};
 use crate::store::{Skip, Store};

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
 
-use crate::error::ContentError;
+use crate::content::ContentError;
 use crate::image_files::is_image_header;
 use crate::names::has_image_extension;
 

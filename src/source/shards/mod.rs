@@ -12,6 +12,7 @@
 
 mod archive;
 mod columns;
+mod error;
 mod page;
 pub(crate) mod parquet;
 mod piece;
@@ -25,9 +26,11 @@ use dlc_protocol::selection::{Format, KeptType, Selection};
 use dlc_protocol::{decode, encode};
 use serde::{Deserialize, Serialize};
 
+use self::error::ShardError;
 pub use self::page::ShardPage;
 use self::piece::{Content, Piece, Position};
-use crate::error::{ContentError, FileError, RootError, ShardError, SourceError};
+use crate::content::ContentError;
+use crate::error::{FileError, RootError, SourceError};
 use crate::source::Source;
 use crate::store::Store;
 

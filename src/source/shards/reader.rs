@@ -4,8 +4,9 @@ use std::io::{self, Read, Seek, SeekFrom};
 
 use dlc_protocol::listing::FilePart;
 
+use super::error::ShardError;
 use super::piece::{HELD_BYTES_MAX, PIECE_BYTES, Position};
-use crate::error::{ShardError, SourceError};
+use crate::error::SourceError;
 use crate::store::Store;
 
 /// The size of a request within the budget.

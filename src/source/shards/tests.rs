@@ -17,7 +17,7 @@ use dlc_table::{Record, Value};
 
 use super::parquet::{Answer, Query, Task, decode};
 use super::*;
-use crate::error::ContentError;
+use crate::content::ContentError;
 use crate::store::{Entries, RootId};
 use crate::{Glob, Listing};
 

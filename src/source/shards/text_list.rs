@@ -8,9 +8,10 @@ use dlc_protocol::selection::{Format, Selection};
 use dlc_table::Value;
 
 use super::columns::{self, LABEL_COLUMN, Likeness, SURVEY_ROWS};
+use super::error::ShardError;
 use super::piece::{Content, Piece, Position, Sample, truth};
 use super::reader::PieceReader;
-use crate::error::{ContentError, ShardError};
+use crate::content::ContentError;
 use crate::store::Store;
 
 /// Enough for a header and the rows that choose the column.

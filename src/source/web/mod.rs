@@ -3,6 +3,7 @@
 //! A list may come from anywhere, so each URL and each redirect must be below a shared prefix. A
 //! private node has no shares, and downloads from public addresses instead.
 
+mod error;
 mod prefix;
 mod public;
 #[cfg(test)]
@@ -19,11 +20,11 @@ use ureq::unversioned::transport::DefaultConnector;
 use ureq::{Agent, Body};
 use url::Url;
 
+pub use self::error::WebError;
 pub(crate) use self::prefix::UrlPrefix;
 use self::public::PublicResolver;
-use crate::error::{ConfigError, WebError};
-use crate::http::{self, Proxies};
-use crate::threads::record_progress;
+use crate::http::{self, HttpConfigError, Proxies};
+use crate::progress::record_progress;
 
 /// The limit for one URL, with its redirects and its wait for a connection.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(30);
@@ -50,7 +51,7 @@ impl Web {
         prefixes: Vec<UrlPrefix>,
         allows_public: bool,
         proxies: Proxies,
-    ) -> Result<Web, ConfigError> {
+    ) -> Result<Web, HttpConfigError> {
         let config = http::config(None)?;
         let public = || Agent::with_parts(config.clone(), DefaultConnector::new(), PublicResolver);
         Ok(Web {

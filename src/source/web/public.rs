@@ -10,7 +10,7 @@ use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver
 use ureq::unversioned::transport::NextTimeout;
 use url::Url;
 
-use crate::error::WebError;
+use super::error::WebError;
 
 /// Refuses a host with any address that is not public. The connection uses exactly the addresses
 /// that were checked, so a name that changes its answer gains nothing.

@@ -14,7 +14,7 @@ use super::column::{Cell, Cells};
 use super::layout::Layout;
 use super::remote_file::RemoteFile;
 use super::{Answer, Query, Task};
-use crate::error::ContentError;
+use crate::content::ContentError;
 use crate::shards::columns::decode_image;
 use crate::shards::piece::{
     Content, HELD_BYTES_MAX, Name, PIECE_BYTES, PIECE_INPUTS, Piece, Position, Sample,

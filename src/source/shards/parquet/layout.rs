@@ -7,7 +7,7 @@ use parquet::file::reader::FileReader;
 use parquet::schema::types::SchemaDescriptor;
 
 use super::column::{Cell, Cells, kept_type};
-use crate::error::ContentError;
+use crate::content::ContentError;
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SURVEY_ROWS};
 use crate::shards::piece::truth;
 

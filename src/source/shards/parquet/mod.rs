@@ -23,7 +23,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::server::run_if_sandboxed;
 use super::piece::{Piece, Position};
-use crate::error::{ContentError, ShardError};
+use crate::content::ContentError;
+use crate::shards::error::ShardError;
 use crate::store::Store;
 
 /// The name of the sandbox workload.

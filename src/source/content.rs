@@ -1,37 +1,13 @@
-//! Why a shard cannot be listed.
+//! What can be wrong with the content of a shard. It is below `shards`, whose formats all raise it,
+//! because the errors of a source contain it.
 
-use dlc_sandbox::SandboxError;
 use parquet::errors::ParquetError;
 use serde::{Deserialize, Serialize};
-
-use super::{FileError, SourceError};
 
 /// An error names at most this many columns.
 const NAMES_MAX: usize = 30;
 /// It quotes at most this many characters of a library's message.
 const DETAIL_CHARS_MAX: usize = 200;
-
-/// Why a piece of a shard was not read.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ShardError {
-    #[error(transparent)]
-    Read(#[from] SourceError),
-    #[error(transparent)]
-    Content(#[from] ContentError),
-    /// The file or this machine may be at fault.
-    #[error(transparent)]
-    Sandbox(#[from] SandboxError),
-}
-
-impl From<ShardError> for SourceError {
-    fn from(error: ShardError) -> SourceError {
-        match error {
-            ShardError::Read(error) => error,
-            ShardError::Content(error) => FileError::Content(error.into()).into(),
-            ShardError::Sandbox(error) => FileError::Sandbox(error).into(),
-        }
-    }
-}
 
 /// What is wrong with the content of a shard. Each message can follow the shard's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

@@ -2,7 +2,7 @@
 
 use dlc_image::FILE_BYTES_MAX;
 
-use super::ConfigError;
+use crate::http::HttpConfigError;
 
 /// The message is meant for an error row, which has the URL. Without it, equal causes form a group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +33,7 @@ pub enum WebError {
     Unreachable(String),
     /// A proxy variable is unusable.
     #[error(transparent)]
-    Proxy(ConfigError),
+    Proxy(HttpConfigError),
 }
 
 fn describe_status(status: u16) -> String {

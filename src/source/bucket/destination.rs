@@ -9,10 +9,7 @@ use dlc_protocol::parts::DestinationFile;
 use dlc_sink::{Listing, Storage, StorageError, StoredFile};
 
 use super::Prefix;
-use super::client::{Client, Download};
-use super::pagination::Pagination;
-use super::responses::ListedObject;
-use crate::error::write::of_s3;
+use crate::s3::{Client, Download, ListedObject, Pagination, S3Error};
 
 pub(crate) struct BucketDestination(Prefix);
 
@@ -79,5 +76,14 @@ impl Storage for BucketDestination {
             Err(StorageError::Missing) => Ok(()),
             result => result,
         }
+    }
+}
+
+fn of_s3(error: S3Error) -> StorageError {
+    match error {
+        S3Error::Status { status: 409 | 412, .. } => StorageError::Exists,
+        _ if error.code() == Some("NoSuchKey") => StorageError::Missing,
+        _ if error.is_transient() || error.is_full() => StorageError::Failed(error.into()),
+        _ => StorageError::Denied(error.into()),
     }
 }

@@ -1,0 +1,84 @@
+//! Why a request to an S3 store has failed.
+
+use super::config::ConfigError;
+use super::pagination::PaginationError;
+use super::responses::is_full;
+use super::roles::RoleError;
+
+/// Why a request to the store has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum S3Error {
+    /// The configuration has become unusable.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The node has no valid credentials of its role.
+    #[error("no AWS credentials, because {provider} {cause}")]
+    Role {
+        /// What issues them.
+        provider: String,
+        /// Why it has not.
+        cause: RoleError,
+    },
+    /// The pages of a listing do not fit together.
+    #[error(transparent)]
+    Pagination(#[from] PaginationError),
+    /// No complete response has arrived through a proxy.
+    #[error(
+        "the store at {endpoint} does not answer through the proxy {proxy} ({cause}): check the \
+         proxy, or add the store to NO_PROXY"
+    )]
+    Proxy {
+        /// The scheme, host and port of the store.
+        endpoint: String,
+        /// The host and port of the proxy.
+        proxy: String,
+        /// What has failed.
+        cause: String,
+    },
+    /// No complete response has arrived.
+    #[error("the store at {endpoint} does not answer ({cause}): check that it is running")]
+    Unreachable {
+        /// The scheme, host and port.
+        endpoint: String,
+        /// What has failed.
+        cause: String,
+    },
+    /// The response has an error status.
+    #[error("the store at {endpoint} answers {}: {advice}", format!("{status} {code}").trim_end())]
+    Status {
+        /// The scheme, host and port.
+        endpoint: String,
+        /// The HTTP status.
+        status: u16,
+        /// The S3 error code, which is empty if the response has none.
+        code: String,
+        /// What to do about it.
+        advice: String,
+    },
+    /// The server at this endpoint reports success, but not as S3 does.
+    #[error("the server at {0} does not answer like an S3 store: check AWS_ENDPOINT_URL")]
+    NotS3(String),
+}
+
+impl S3Error {
+    /// Returns whether the same request may succeed later, without a change on this node.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            S3Error::Unreachable { .. } | S3Error::Proxy { .. } => true,
+            S3Error::Role { cause, .. } => cause.is_transient(),
+            S3Error::Status { status, code, .. } => {
+                matches!(status, 408 | 429 | 500..) || code == "RequestTimeout"
+            }
+            S3Error::Config(_) | S3Error::Pagination(_) | S3Error::NotS3(_) => false,
+        }
+    }
+
+    /// Returns whether the store has refused a write for lack of space or quota.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, S3Error::Status { status, code, .. } if is_full(*status, code))
+    }
+
+    pub(crate) fn code(&self) -> Option<&str> {
+        if let S3Error::Status { code, .. } = self { Some(code) } else { None }
+    }
+}

@@ -1,0 +1,28 @@
+//! Why a piece of a shard was not read.
+
+use dlc_sandbox::SandboxError;
+
+use crate::content::ContentError;
+use crate::error::{FileError, SourceError};
+
+/// Why a piece of a shard was not read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ShardError {
+    #[error(transparent)]
+    Read(#[from] SourceError),
+    #[error(transparent)]
+    Content(#[from] ContentError),
+    /// The file or this machine may be at fault.
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
+}
+
+impl From<ShardError> for SourceError {
+    fn from(error: ShardError) -> SourceError {
+        match error {
+            ShardError::Read(error) => error,
+            ShardError::Content(error) => FileError::Content(error.into()).into(),
+            ShardError::Sandbox(error) => FileError::Sandbox(error).into(),
+        }
+    }
+}

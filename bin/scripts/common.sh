@@ -46,33 +46,29 @@ make_work_dir() {
     trap 'rm -rf "${WORK_DIRS[@]}"' EXIT
 }
 
-# move_files FROM TO FILE...: replaces each file atomically, and leaves other files in TO alone.
-# Both directories must be on the same file system.
-move_files() {
-    local from=$1
-    local to=$2
-    local file
-    shift 2
-    mkdir -p "$to"
-    for file; do
-        mv -f "$from/$file" "$to/$file"
-    done
-}
-
-# digest_of FILE: prints the SHA-256 digest.
-digest_of() {
-    sha256sum <"$1" | cut -d' ' -f1
-}
-
 need_python() {
     "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 8))' 2>/dev/null ||
         fail "Python 3.8 or newer is required" "Install it, or set PYTHON=/path/to/python3."
 }
 
-# fetch COMPONENT...: installs libraries or models in the user's cache, and prints their directories.
+# fetch COMPONENT...: installs pinned files in the user's cache, and prints their directories.
 fetch() {
     need_python
     PYTHONPATH=$CLONE/src/python${PYTHONPATH:+:$PYTHONPATH} "$PYTHON" -B -m dlc.fetch "$@"
+}
+
+# fetch_into DIRECTORY COMPONENT: copies its files there. Returns 1 if it cannot be downloaded.
+fetch_into() {
+    local cached file
+    cached=$(fetch "$2") || return 1
+    mkdir -p "$1"
+    for file in "$cached"/*; do
+        if ! cmp -s "$file" "$1/${file##*/}"; then
+            # With a rename, a running node never reads a partial file.
+            make_work_dir "$1/copy"
+            cp "$file" "$WORK" && mv -f "$WORK"/* "$1" || exit 1
+        fi
+    done
 }
 
 # python_environment NAME REQUIREMENTS: prints the directory of a virtual environment that has them.
@@ -99,14 +95,6 @@ conda_install() {
     rm -rf "$prefix"
     micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$@" >&2 &&
         echo "$*" >"$prefix/packages"
-}
-
-# need_space DIRECTORY MEGABYTES
-need_space() {
-    local free
-    free=$(df -Pm "$1" | awk 'NR == 2 { print $4 }')
-    [ "$free" -ge "$2" ] || fail "$1 has $free MB free, but $2 MB are needed" \
-        "Free some space, or set XDG_CACHE_HOME to a directory on a larger disk."
 }
 
 # take_lock FILE: blocks until it has an exclusive lock, which is held until the process exits.

@@ -23,7 +23,7 @@ write_cargo_config() {
     make_work_dir .cargo/config
     printf '%s\n' "$CONFIG_HEADER" "[build]" 'rustc-workspace-wrapper = "bin/scripts/rustc.sh"' \
         "[env]" "$@" >"$WORK/config.toml"
-    cmp -s "$WORK/config.toml" $CARGO_CONFIG || move_files "$WORK" .cargo config.toml
+    cmp -s "$WORK/config.toml" $CARGO_CONFIG || mv -f "$WORK/config.toml" $CARGO_CONFIG
 }
 
 lines=()

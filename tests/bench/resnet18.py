@@ -8,8 +8,7 @@ Source: He et al., "Deep Residual Learning for Image Recognition", 2015, table 1
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "models" / "export"))
-from graph import FLOAT, Graph, Safetensors  # noqa: E402
+from graph import FLOAT, Graph, Safetensors
 
 
 class ResNet18(Graph):

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 MODELS = Path(__file__).parents[3] / "models"
-sys.path.insert(0, str(MODELS / "export"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from graph import FLOAT, Graph, Safetensors, value_info  # noqa: E402
 
 

@@ -3,9 +3,9 @@
 import argparse
 import sys
 
-from . import FetchError, cache, libraries, models
+from . import FetchError, cache, datasets, libraries, models
 
-COMPONENTS = {component.name: component for component in libraries.ALL + models.ALL}
+COMPONENTS = {component.name: component for component in libraries.ALL + models.ALL + datasets.ALL}
 
 
 def main() -> None:

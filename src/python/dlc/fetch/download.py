@@ -10,17 +10,18 @@ import sys
 import tempfile
 import time
 import urllib.request
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
+from typing import Iterator
 
 from . import FetchError, report
 from .cache import digest_of
 
 _REPORT_SECONDS = 3
 # Short, because the machine may be offline.
-_HUB_TIMEOUT_SECONDS = 20
+_TIMEOUT_SECONDS = 20
 _PR_SET_PDEATHSIG = 1
 
 
@@ -38,7 +39,7 @@ class _Progress:
             report(f"downloading {self._name}: {done} of {self._megabytes} MB")
 
 
-def die_with_parent() -> None:
+def _die_with_parent() -> None:
     """A `preexec_fn`: a node kills this process if it stops, and children must not go on."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -81,7 +82,7 @@ class Wheel:
                 env=environment,
                 stdout=output,
                 stderr=output,
-                preexec_fn=die_with_parent,
+                preexec_fn=_die_with_parent,
             )
         while pip.poll() is None:
             time.sleep(0.1)
@@ -106,34 +107,93 @@ class HubFile:
 
     def download(self, directory: Path) -> Path:
         """Returns the file in `directory`. An interrupted download is resumed."""
-        file = directory / self.name
-        if file.exists() and digest_of(file) == self.digest:
-            return file
         endpoint = os.environ.get("HF_ENDPOINT", "https://huggingface.co").rstrip("/")
         url = f"{endpoint}/{self.repository}/resolve/main/{self.name}"
+        remedy = "set HF_ENDPOINT to a mirror"
+        title = f"{self.repository}/{self.name}"
+        return WebFile(title, url, self.megabytes, self.digest, remedy).download(directory)
+
+
+@dataclass(frozen=True)
+class WebFile:
+    """A file at a URL."""
+
+    title: str
+    url: str
+    megabytes: int
+    # None if mirrors compress it differently. The digest of its component still applies.
+    digest: str | None
+    # What the user can do if the server is unreachable.
+    remedy: str
+
+    def download(self, directory: Path) -> Path:
+        """Returns the file in `directory`. An interrupted download is resumed."""
+        file = directory / os.path.basename(self.url)
+        if file.exists() and digest_of(file) == self.digest:
+            return file
         try:
-            self._resume(url, file)
+            self._resume(file)
         except (OSError, HTTPException) as error:
             raise FetchError(
-                f"cannot download {url} ({error}): try again, or set HF_ENDPOINT to a mirror"
+                f"cannot download {self.url} ({error}): try again, or {self.remedy}"
             ) from None
-        _check(file, self.digest, url)
+        if self.digest:
+            _check(file, self.digest, self.url)
         return file
 
-    def _resume(self, url: str, file: Path) -> None:
+    def _resume(self, file: Path) -> None:
         # One byte less, because a server refuses a range that begins at the end.
-        offset = max(file.stat().st_size - 1, 0) if file.exists() else 0
+        offset = max(file.stat().st_size - 1, 0) if self.digest and file.exists() else 0
         headers = {"Range": f"bytes={offset}-"} if offset else {}
-        request = urllib.request.Request(url, headers=headers)
-        with urllib.request.urlopen(request, timeout=_HUB_TIMEOUT_SECONDS) as response:
-            progress = _Progress(f"{self.repository}/{self.name}", self.megabytes)
-            with file.open("ab") as output:
-                done = output.truncate(offset if response.status == 206 else 0)
-                while chunk := response.read(1 << 20):
-                    done += output.write(chunk)
-                    progress.update(done)
+        request = urllib.request.Request(self.url, headers=headers)
+        with _deadline():
+            response = urllib.request.urlopen(request, timeout=_TIMEOUT_SECONDS)
+        with response, file.open("ab") as output:
+            progress = _Progress(self.title, self.megabytes)
+            done = output.truncate(offset if response.status == 206 else 0)
+            while chunk := response.read(1 << 20):
+                done += output.write(chunk)
+                progress.update(done)
             if response.length:
                 raise HTTPException("the connection closed early")
+
+
+@contextmanager
+def _deadline() -> Iterator[None]:
+    """Behind a silent firewall, urllib would wait for each address of a host in turn."""
+
+    def expire(*_: object) -> None:
+        raise HTTPException("timed out")
+
+    signal.signal(signal.SIGALRM, expire)
+    signal.alarm(_TIMEOUT_SECONDS)
+    try:
+        yield
+    finally:
+        signal.alarm(0)
+
+
+@dataclass(frozen=True)
+class NpmPackage:
+    """A package on the registry that npm is configured to use."""
+
+    name: str
+    version: str
+    digest: str
+
+    def download(self, directory: Path) -> Path:
+        """Returns its archive in `directory`."""
+        package = f"{self.name}@{self.version}"
+        report(f"downloading {package}")
+        command = ["npm", "pack", "--ignore-scripts", "--cache=npm", "--fetch-retries=0"]
+        command += [f"--fetch-timeout={1000 * _TIMEOUT_SECONDS}", package]
+        try:
+            subprocess.run(command, cwd=directory, capture_output=True, check=True)
+        except (OSError, subprocess.CalledProcessError):
+            raise FetchError(f"npm cannot download {package}: install or configure npm") from None
+        file = directory / f"{self.name}-{self.version}.tgz"
+        _check(file, self.digest, package)
+        return file
 
 
 def _check(file: Path, digest: str, source: str) -> None:

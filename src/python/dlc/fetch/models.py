@@ -1,28 +1,18 @@
-"""The pretrained weights of the built-in models. The scripts in `models/export` convert them."""
+"""The pretrained weights of the built-in models."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
-from .._programs import BUNDLE
-from . import FetchError
 from .cache import Component
-from .download import HubFile, die_with_parent
+from .download import HubFile
 
 _RESNET50_WEIGHTS = HubFile(
     "timm/resnet50.a1_in1k",
     "model.safetensors",
     102,
     "773525d5821de224f8f30c33377b7a795d7863e08522698200d3217d3f2a41bb",
-)
-_IMAGENET_LABELS = HubFile(
-    "microsoft/resnet-50",
-    "config.json",
-    1,
-    "a1be0f56d516d0b55f9844ce0fbfe5fb359195cba6c6c102d41ae6c202c84d5e",
 )
 _RESNET18 = "timm/resnet18.a1_in1k"
 _RESNET18_FILES = [
@@ -41,24 +31,8 @@ _RESNET18_FILES = [
 ]
 
 
-def _convert(script: str, *arguments: Path) -> bytes:
-    """Runs a script of the wheel, or else of the clone, and returns its output."""
-    root = BUNDLE if BUNDLE.is_dir() else Path(__file__).resolve().parents[4]
-    command = [sys.executable, "-B", str(root / "models/export" / script), *map(str, arguments)]
-    result = subprocess.run(command, capture_output=True, preexec_fn=die_with_parent)
-    if result.returncode != 0:
-        reason = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise FetchError(f"{script} has failed: {reason or 'it may have run out of memory'}")
-    return result.stdout
-
-
 def _build_resnet50(directory: Path, downloads: Path) -> None:
     shutil.copy(_RESNET50_WEIGHTS.download(downloads), directory / "imagenet.safetensors")
-
-
-def _build_imagenet_manifest(directory: Path, downloads: Path) -> None:
-    manifest = _convert("imagenet.py", _IMAGENET_LABELS.download(downloads))
-    (directory / "imagenet.toml").write_bytes(manifest)
 
 
 def _build_resnet18(directory: Path, downloads: Path) -> None:
@@ -72,12 +46,6 @@ ALL = [
         "a38bf3b48de109834e462e1294723fac44073a639af4cf10f1a2d0d33a21192c",
         250,
         _build_resnet50,
-    ),
-    Component(
-        "imagenet-manifest",
-        "1ebf02dbe7ab233595e9f513dea1434baa46b3909b01f9ce246eb466754783cc",
-        1,
-        _build_imagenet_manifest,
     ),
     # For the benchmarks.
     Component(

@@ -1,7 +1,6 @@
 """A minimal ONNX writer and safetensors reader that need only Python's standard library.
 
-Protobuf field numbers are those of `onnx.proto`. Tensor and node names end up in the exported
-files, whose digests are pinned in `dlc.fetch`.
+Protobuf field numbers are those of `onnx.proto`.
 """
 
 import json

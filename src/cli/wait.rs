@@ -5,7 +5,6 @@ use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::omissions::{Group, Omissions};
-use dlc_protocol::scheduler::TwelveBitImages;
 use dlc_protocol::types::JobId;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
@@ -126,6 +125,7 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
     let mut json = json!({
         "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
+        "warnings": info.warnings.total(),
     });
     stages::add_to_json(&mut json, stages);
     if let Some((parts, progress)) = &info.parts {
@@ -185,8 +185,8 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
 }
 
 /// Returns one line for each cause of error rows, stale rows or skipped paths, below a heading for each
-/// kind, and the notices about removed rows and about images that are nearly black.
-fn describe_account(JobSummary { info, stats, omissions, .. }: &JobSummary) -> Vec<String> {
+/// kind, and the notices about removed rows and warnings.
+fn describe_account(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<String> {
     let job = info.job;
     let Omissions { errors, skipped } = omissions;
     let line = |group: &Group, cause: &str| {
@@ -218,13 +218,9 @@ fn describe_account(JobSummary { info, stats, omissions, .. }: &JobSummary) -> V
         lines.extend(skipped.others.groups().into_iter().map(|group| line(group, &group.cause)));
         lines.extend(skipped.shard_hint());
     }
-    if let TwelveBitImages { count: count @ 1.., example } = &info.twelve_bit_images {
-        let images = counted(stats.count.min(*count), "16-bit image");
-        let example = example.as_ref().map_or(String::new(), |file| format!(" (such as {file})"));
-        lines.push(format!(
-            "job {job} has {images} with at most 12 bits in use{example}. The model sees such \
-             images as nearly black: scale their values to the full range"
-        ));
+    if info.warnings.total() > 0 {
+        lines.push(format!("job {job} has {}:", counted(info.warnings.total(), "warning")));
+        lines.extend(info.warnings.groups().into_iter().map(|group| line(group, &group.cause)));
     }
     lines
 }

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
-use dlc_protocol::client::{NodeRequest, Reply, Request};
+use dlc_protocol::client::{Reply, Request};
 use dlc_protocol::peer::AuditEntry;
-use dlc_protocol::staging::{StagedId, StagedImage};
 use dlc_protocol::types::BlobId;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,18 +30,4 @@ pub(crate) fn call_driver(
     let (reply, replies) = bounded(1);
     driver.send_timeout(make_request(reply), SEND_TIMEOUT).ok()?;
     replies.recv_timeout(REPLY_TIMEOUT).ok()
-}
-
-/// Returns images that are staged on this node. An image is `None` if the node lacks it, or does not
-/// reply in time.
-pub(crate) fn read_staged(
-    driver: &Sender<DriverRequest>,
-    ids: &[StagedId],
-) -> Vec<Option<StagedImage>> {
-    let request = NodeRequest::ReadStaged(ids.to_vec()).into();
-    match call_driver(driver, |reply| DriverRequest::Request { request: Box::new(request), reply })
-    {
-        Some(Reply::Staged(images)) => images,
-        _ => vec![None; ids.len()],
-    }
 }

@@ -30,7 +30,7 @@ use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
 use crate::audit;
 use crate::disk::{BlobBatch, BlobStore, DiskError};
-use crate::driver_request::{DriverRequest, call_driver, read_staged};
+use crate::driver_request::{DriverRequest, call_driver};
 use crate::history::Topic;
 use crate::net::bandwidth;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
@@ -346,12 +346,6 @@ impl NodeService {
                     }
                     connection.channel.flush()?;
                 }
-                BlobRequest::ReadStaged(ids) if ids.len() <= PUT_FILES_MAX => {
-                    for image in read_staged(&self.driver_requests, &ids) {
-                        write_message(&mut connection.channel, &image)?;
-                    }
-                    connection.channel.flush()?;
-                }
                 BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => {
                     self.verify_replicas(&blobs)?
                 }
@@ -359,7 +353,7 @@ impl NodeService {
                 BlobRequest::BandwidthTest => {
                     return bandwidth::send_sample(&mut connection.channel).or(Ok(()));
                 }
-                BlobRequest::Read(_) | BlobRequest::ReadStaged(_) | BlobRequest::Check(_) => {
+                BlobRequest::Read(_) | BlobRequest::Check(_) => {
                     return Err(too_many_files());
                 }
             }

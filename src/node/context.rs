@@ -130,7 +130,6 @@ impl Context {
         let versions = self.state.catalog.versions(name, max_versions);
         if versions.is_empty() {
             return match name.job().and_then(|id| self.state.jobs.job(id)) {
-                Some(job) if job.is_ephemeral() => Reply::Refused(Refusal::JobEphemeral(job.id)),
                 Some(job) if !self.state.catalog.has_been_put(name) => Reply::LocatedJob(job.id),
                 _ => Reply::Refused(Refusal::NotFound(name.clone())),
             };

@@ -14,7 +14,6 @@
 //! | `gateway` | forwards requests to the coordinator, with retries and timeouts |
 //! | `coordinator` | everything that only the leader does |
 //! | `replicas` | executes the coordinator's replication commands |
-//! | `staging` | holds the images of this node's clients for the workers |
 //! | `writers` | drives this node's writers of Parquet parts |
 //! | `salvage` | salvages the files of a log that `rebuild` has replaced |
 //! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
@@ -41,7 +40,6 @@ mod replicas;
 mod requests;
 mod salvage;
 mod shutdown;
-mod staging;
 pub mod state;
 mod stored_refusal;
 #[cfg(test)]
@@ -57,8 +55,7 @@ use dlc_protocol::listing::{ListRequest, ListedPage};
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedVersion;
-use dlc_protocol::staging::{StagedId, StagedImage};
-use dlc_protocol::stored::Stored as _;
+use dlc_protocol::stored::{self, Stored as _};
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };
@@ -72,7 +69,6 @@ use self::health::Loss;
 use self::io::{NodeEvent, Output, RequestToken, StartupState};
 use self::joining::Joining;
 use self::leaving::Leaving;
-use self::staging::Staging;
 use self::state::ReplicatedState;
 use self::writers::Writers;
 use crate::coordinator::Coordinator;
@@ -89,7 +85,6 @@ pub struct Node {
     worker: Worker,
     writers: Writers,
     gateway: Gateway,
-    staging: Staging,
     replicas: LocalReplicas,
     /// When to next report missing and unlisted replicas to the leader.
     report_at: Time,
@@ -122,6 +117,7 @@ fn decode_snapshot(snapshot: &dlc_raft::Snapshot) -> ReplicatedState {
     match ReplicatedState::from_stored(&snapshot.state) {
         Ok(mut state) => {
             state.catalog.intern_all();
+            state.needs_upgrade |= stored::is_outdated(&snapshot.state);
             state
         }
         Err(error) => panic!(
@@ -159,7 +155,6 @@ impl Node {
             worker,
             writers: Writers::default(),
             gateway: Gateway::new(seeds.next_u64(), now),
-            staging: Staging::default(),
             replicas,
             report_at: now,
             report_id: seeds.next_u64(),
@@ -280,7 +275,6 @@ impl Node {
             self.worker.poll_timeout(),
             self.writers.poll_timeout(),
             self.gateway.poll_timeout(raft.leader().is_some()),
-            self.staging.poll_timeout(),
             self.joining.poll_timeout(),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
             self.ctx.stopping.map(|client| client.deadline),
@@ -298,16 +292,6 @@ impl Node {
     /// Returns the Raft instance, for invariant checkers and metrics.
     pub fn raft(&self) -> &Raft {
         &self.ctx.raft
-    }
-
-    /// Returns an image that a client has staged on this node.
-    pub fn staged_image(&self, id: StagedId) -> Option<&StagedImage> {
-        self.staging.get(id)
-    }
-
-    /// Returns whether this node holds anything for an ephemeral job, for invariant checkers.
-    pub fn has_staged_jobs(&self) -> bool {
-        !self.staging.is_empty()
     }
 
     /// Returns the number of client requests pending here, in the gateway and in the coordinator.
@@ -377,7 +361,6 @@ impl Node {
         }
         self.announce_health();
         self.forward_requests();
-        self.staging.prune(self.ctx.now, &self.ctx.state.jobs);
         self.report_replicas();
         self.unload_idle_models();
         self.load_next_model();

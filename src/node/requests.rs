@@ -46,13 +46,6 @@ impl Node {
             Request::Node(NodeRequest::LostReplicas { skip }) => {
                 Reply::LostReplicas(self.list_losses(skip))
             }
-            Request::Node(NodeRequest::ReadStaged(ids)) => {
-                Reply::Staged(ids.into_iter().map(|id| self.staged_image(id).cloned()).collect())
-            }
-            Request::Exchange(exchange) => match self.staging.add(self.ctx.now, exchange) {
-                Ok(without_images) => return self.forward(token, without_images.into()),
-                Err(refusal) => Reply::Refused(refusal),
-            },
             Request::Upload(_) | Request::Read(_) | Request::Change(..) => {
                 return self.forward(token, request);
             }

@@ -4,6 +4,8 @@
 //! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
 //! retried request is executed only once (Raft, section 8).
 
+mod v1;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -20,7 +22,7 @@ use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::selection::{Selection, has_shards, split_root};
-use dlc_protocol::stored::{FormatError, Stored, StoredFormat};
+use dlc_protocol::stored::{self, FormatError, Stored, StoredFormat, since_v2};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
@@ -102,6 +104,10 @@ pub struct ReplicatedState {
     outcome_order: VecDeque<RequestId>,
     /// The total weight of `outcomes`.
     outcomes_weight: usize,
+    /// Whether an earlier release has written a part of this state, and no [`Change::Upgrade`] has
+    /// followed.
+    #[serde(deserialize_with = "since_v2")]
+    pub(crate) needs_upgrade: bool,
 }
 
 impl Stored for ReplicatedState {
@@ -115,7 +121,11 @@ impl ReplicatedState {
     /// The command cannot be decoded. The state is unchanged, and no later entry may be applied.
     pub fn apply(&mut self, entry: &Entry) -> Result<Option<AppliedRequest>, FormatError> {
         let command: Option<LogCommand> = match &entry.payload {
-            Payload::Command(bytes) => Some(LogCommand::from_stored(bytes)?),
+            Payload::Command(bytes) => {
+                let command = LogCommand::from_stored(bytes)?;
+                self.needs_upgrade |= stored::is_outdated(bytes);
+                Some(command)
+            }
             Payload::Empty | Payload::Voters(_) => None,
         };
         self.applied = entry.index;
@@ -144,6 +154,10 @@ impl ReplicatedState {
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
             Change::Dataset(change) => self.apply_dataset(change),
+            Change::Upgrade => {
+                self.upgrade_from_v1();
+                Ok(ApplyOutcome::Done)
+            }
             Change::Publication(change) => {
                 let applied = self.publications.apply(change);
                 self.delete_unneeded_model_files();
@@ -267,9 +281,6 @@ impl ReplicatedState {
             }
             JobCommand::DropRows { job, file } => self.drop_rows(job, file),
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
-            JobCommand::AddInputs { job, holder, total } => {
-                self.jobs.add_inputs(job, &holder, total)
-            }
             JobCommand::TasksFinished(tasks) => {
                 for task in &tasks {
                     self.jobs.record_rows(task);
@@ -277,13 +288,6 @@ impl ReplicatedState {
             }
             JobCommand::Control { job, control } => {
                 return self.jobs.control(job, control).map(ApplyOutcome::Controlled);
-            }
-            JobCommand::Release(job) => {
-                self.jobs
-                    .job(job)
-                    .filter(|record| record.is_ephemeral())
-                    .ok_or(Refusal::UnknownJob(job))?;
-                self.jobs.control(job, JobControl::Cancel)?;
             }
             JobCommand::CancelAll => {
                 for job in Vec::from_iter(self.jobs.unfinished().map(|job| job.id)) {
@@ -318,7 +322,6 @@ impl ReplicatedState {
             return Err(Refusal::NoColumns(spec.dataset));
         }
         let inputs = match (spec.source, split_root(&spec.dataset)) {
-            (SourceSpec::Client { .. }, _) => Inputs::Staged { holder: None },
             (SourceSpec::Share, Some((root, glob))) => {
                 let JobSpec { column, uploaded, output, .. } = spec.clone();
                 Inputs::selected(
@@ -493,7 +496,6 @@ mod tests {
         Model {
             name: model_name("m"),
             digest: Digest::of(&manifest.blob.counter.to_le_bytes()),
-            embedding_digest: Digest::of(&[]),
             origin: ModelOrigin::ModelDirectory,
             task: Default::default(),
             labels: 0,

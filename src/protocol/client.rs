@@ -8,7 +8,6 @@ mod refusal;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +17,12 @@ use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::job::{IdempotencyKey, OutputSpec};
 use crate::log::Change;
 use crate::model::{HubCommit, Model, ModelFiles};
-use crate::omissions::Omissions;
+use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
 use crate::results::{FileLocation, Row, SharedLocation};
-use crate::scheduler::{Accuracy, TwelveBitImages};
+use crate::scheduler::Accuracy;
 use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::stages::JobStages;
-use crate::staging::{Delivery, Exchange, StagedId, StagedImage};
 use crate::task_times::TaskTimes;
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
@@ -54,8 +52,6 @@ pub enum Request {
     /// A write. The coordinator adds its timestamp, appends the change to the log, and replies once
     /// it is durable. A retry has the same id and is not executed twice.
     Change(RequestId, Change),
-    /// Images for an ephemeral job, in return for its rows. The coordinator replies immediately.
-    Exchange(Exchange),
 }
 
 impl Request {
@@ -163,8 +159,6 @@ pub enum NodeRequest {
         /// The number of earlier losses to leave out: a previous [`LostReplicas::total`].
         skip: u64,
     },
-    /// Returns these images, if this node holds them.
-    ReadStaged(Vec<StagedId>),
     /// Prepares a graceful shutdown. The reply is `Done` once the cluster no longer needs this
     /// node's vote, or after 3 s.
     PrepareStop,
@@ -267,8 +261,7 @@ impl_from_groups!(
     Connection(ConnectionRequest),
     Node(NodeRequest),
     Upload(UploadRequest),
-    Read(ReadRequest),
-    Exchange(Exchange)
+    Read(ReadRequest)
 );
 
 /// Maximum number of files in the reply to `UnderReplicated`.
@@ -282,10 +275,6 @@ pub const BLOB_SHARDS: u16 = 256;
 pub const LOCATED_MAX: usize = 1_000;
 /// Maximum number of files in one `PutBegin`, `Put` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
-
-/// An ephemeral job is cancelled if its client has sent no [`Exchange`] for this long. The client
-/// sends several a second, but may have to fail over to another node first.
-pub const LEASE_TTL: Duration = Duration::from_secs(15);
 
 /// A row of `list_mem`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -520,8 +509,8 @@ pub struct JobInfo {
     pub problem: Option<String>,
     /// Of the rows that are sealed so far, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
-    /// The inputs so far that its model has seen as nearly black.
-    pub twelve_bit_images: TwelveBitImages,
+    /// The inputs so far whose rows may mislead. One that is computed again counts again.
+    pub warnings: Tally,
     /// Set if the cluster writes its parts.
     pub parts: Option<(PartsSpec, PartsProgress)>,
 }
@@ -580,7 +569,7 @@ pub struct JobSummary {
     pub stages: JobStages,
     /// What the job has left out. Only the reply to [`ReadRequest::Progress`] has it.
     pub omissions: Omissions,
-    /// Where its files are. Only that reply has it, and not for an ephemeral job.
+    /// Where its files are. Only that reply has it.
     pub location: Option<FileLocation>,
 }
 
@@ -732,10 +721,6 @@ pub enum Reply {
     Rows(Vec<Row>),
     /// To `Segments`: empty after the last one.
     Segments(Vec<FileName>),
-    /// To `Exchange`.
-    Delivery(Delivery),
-    /// To `ReadStaged`, in the order of the request.
-    Staged(Vec<Option<StagedImage>>),
     /// The request failed.
     Refused(Refusal),
 }

@@ -68,14 +68,6 @@ pub enum Failpoint {
     RetentionOffByOne,
     /// A job on a dataset gets the files of an unfinished upload.
     DraftVisible,
-    /// An ephemeral job keeps running after its lease has expired.
-    LeaseNeverExpires,
-    /// A row of an ephemeral job is done before its client has it, so that a takeover loses it
-    /// (violates P7).
-    DoneBeforeDelivery,
-    /// A coordinator takes a cursor of its predecessor for an acknowledgement of its own rows
-    /// (violates P7).
-    CursorSurvivesTakeover,
     /// The log's record of a segment omits its last row, which a later segment then repeats
     /// (violates P7).
     OverlappingSegments,

@@ -16,7 +16,7 @@ use crate::types::Digest;
 /// The parameters of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// The dataset as the user typed it, or a title for images that a client supplies.
+    /// The dataset as the user typed it.
     pub dataset: String,
     /// Where the inputs come from.
     pub source: SourceSpec,
@@ -56,11 +56,6 @@ pub enum SourceSpec {
     Sdfs,
     /// The path or address [`JobSpec::dataset`], which the nodes read in place.
     Share,
-    /// Images that the client stages while the job runs: see [`staging`](crate::staging).
-    Client {
-        /// How many it expects to stage, for progress displays.
-        expected: u32,
-    },
 }
 
 /// Where the rows of a job go.
@@ -68,8 +63,6 @@ pub enum SourceSpec {
 pub enum SinkSpec {
     /// Into segments in SDFS: see [`results`](crate::results).
     Sdfs,
-    /// To the client that stages the inputs. The cluster keeps nothing of such an *ephemeral* job.
-    Client,
     /// Into Parquet parts, by way of such segments: see [`parts`](crate::parts).
     Parts(Box<PartsSpec>),
 }
@@ -141,12 +134,6 @@ impl JobSpec {
         }
     }
 
-    /// Describes a job whose client supplies the images and takes the rows.
-    pub fn ephemeral(model: ModelKey, title: &str, output: OutputSpec) -> JobSpec {
-        let source = SourceSpec::Client { expected: 0 };
-        JobSpec { source, output, sink: SinkSpec::Client, ..JobSpec::new(model, title) }
-    }
-
     /// Names the `column` of a table that has the inputs, and those to `keep`.
     pub fn with_columns(mut self, column: Option<String>, keep: &[String]) -> JobSpec {
         self.output.kept = keep.iter().map(|name| KeptColumn::new(name.trim())).collect();
@@ -162,12 +149,6 @@ impl JobSpec {
     /// are sealed only with their whole page, which would be too late for parts.
     pub fn logs_rows(&self) -> bool {
         self.sink == SinkSpec::Sdfs && self.output.has_small_rows()
-    }
-
-    /// Returns whether the source and the sink go together. A client that stages the inputs must
-    /// take the rows, because only it knows their names.
-    pub fn is_consistent(&self) -> bool {
-        matches!(self.source, SourceSpec::Client { .. }) == (self.sink == SinkSpec::Client)
     }
 }
 

@@ -15,11 +15,11 @@
 //! | [`outcome`] | the opaque row or the error of one input |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`publication`] | the commands that keep a model's files while it is being published |
-//! | [`staging`] | the images and rows of ephemeral jobs |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
 //! | [`stored`] | the versions of values in the log and in SDFS |
+//! | [`v1`] | the log commands and job summaries of release 0.1 |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
@@ -57,11 +57,11 @@ pub mod scheduler;
 pub mod sdfs;
 pub mod selection;
 pub mod stages;
-pub mod staging;
 pub mod stored;
 pub mod task_times;
 mod text;
 pub mod types;
+pub mod v1;
 
 pub use self::counter::Counter;
 pub use self::frame::{

@@ -104,8 +104,6 @@ pub struct Model {
     pub weights: FileRef,
     /// See [`Model::digest_of`]. Nodes reload the model when it changes.
     pub digest: Digest,
-    /// Equal for models that compute the same embeddings.
-    pub embedding_digest: Digest,
     /// Where it comes from.
     pub origin: ModelOrigin,
     /// What a job computes with it, unless the job asks for something else.

@@ -38,9 +38,6 @@ pub enum Outcome {
     /// The worker was not ready for the input, or is still reading it. The coordinator assigns it
     /// again later, and holds nothing against it.
     Postponed(String),
-    /// The worker cannot use a [`FileReference`](crate::staging::FileReference), for this reason.
-    /// The coordinator does not retry it: the client stages the image itself.
-    Declined(String),
     /// No task was needed, because the table keeps its earlier results for this path. The row tells
     /// the writer of a new true label or new kept values, or of a directory that is now empty.
     Retained,
@@ -54,10 +51,9 @@ impl Outcome {
     pub fn row(&self) -> Result<&RowBytes, &str> {
         match self {
             Outcome::Row(row) => Ok(row),
-            Outcome::Error(reason)
-            | Outcome::Unavailable(reason)
-            | Outcome::Postponed(reason)
-            | Outcome::Declined(reason) => Err(reason),
+            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Postponed(reason) => {
+                Err(reason)
+            }
             Outcome::Retained => Err("the table has its earlier result"),
         }
     }
@@ -83,10 +79,7 @@ impl Outcome {
                     bytes.len()
                 ));
             }
-            Outcome::Error(reason)
-            | Outcome::Unavailable(reason)
-            | Outcome::Postponed(reason)
-            | Outcome::Declined(reason)
+            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Postponed(reason)
                 if reason.len() > TEXT_MAX =>
             {
                 reason.truncate(reason.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));

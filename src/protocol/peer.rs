@@ -10,7 +10,6 @@ use crate::client::{Reply, Request};
 use crate::raft;
 use crate::scheduler::SchedulerMessage;
 use crate::sdfs::SdfsMessage;
-use crate::staging::StagedId;
 use crate::types::{BlobId, ClusterId, FileName, NodeId, ServerId, WallTime};
 
 /// The first frame of every TCP connection, sent by the connecting side.
@@ -130,9 +129,6 @@ pub enum BlobRequest {
     /// Reads blobs. For each one, in order, the reply is either [`BlobReply::Sending`] followed by
     /// chunks, or [`BlobReply::Refused`].
     Read(Vec<BlobId>),
-    /// Reads staged images. For each one, in order, the reply is an `Option` of a
-    /// [`StagedImage`](crate::staging::StagedImage).
-    ReadStaged(Vec<StagedId>),
     /// Asks the receiver to verify its replicas of these blobs, which arrived with a wrong digest.
     /// There is no reply.
     Check(Vec<BlobId>),

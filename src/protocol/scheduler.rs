@@ -1,7 +1,7 @@
 //! Inference jobs: the log commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,9 @@ use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::stages::StageTimes;
-use crate::staging::StagedId;
-use crate::types::{
-    Blob, BlobId, Digest, JobId, Member, ModelName, NodeId, ServerId, Term, WallTime,
-};
+use crate::stored::from_v1;
+use crate::types::{Blob, BlobId, JobId, Member, ModelName, NodeId, Term, WallTime};
+use crate::v1;
 
 /// What the log records of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -33,11 +32,6 @@ pub enum LoggedRow {
         /// Its last bytes.
         suffix: [u8; 4],
     },
-    /// The job's client has acknowledged the row, and the cluster does not keep it.
-    Delivered {
-        /// Whether it was an error row.
-        is_error: bool,
-    },
     /// A large row waits for its segment on the coordinator. It counts towards the job's latency and
     /// rate, but its input is not done: a successor computes it again.
     Buffered,
@@ -48,7 +42,6 @@ impl LoggedRow {
     pub fn is_error(&self) -> bool {
         match self {
             LoggedRow::Small(outcome) => outcome.is_error(),
-            LoggedRow::Delivered { is_error } => *is_error,
             LoggedRow::Compressed { .. } | LoggedRow::Buffered => false,
         }
     }
@@ -65,8 +58,8 @@ pub struct FinishedTask {
     pub elapsed: u64,
     /// Where that time has gone, and the time since the node's previous task of this job.
     pub stages: StageTimes,
-    /// Those of its inputs that are nearly black. Only a job's first such tasks name an example.
-    pub twelve_bit_images: TwelveBitImages,
+    /// The [warnings](TaskResult::warnings) about its rows.
+    pub warnings: Tally,
     /// The rows by input index. A row for an input that already has one is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
     /// Some inputs that it has read, to become the job's newest controls. Usually there are none.
@@ -80,6 +73,7 @@ pub struct ControlInput {
     /// Its index in the job.
     pub index: u32,
     /// Its content. The page that has it may be closed.
+    #[serde(deserialize_with = "from_v1::<v1::InputRef, _, _>")]
     pub content: InputRef,
 }
 
@@ -165,26 +159,15 @@ pub enum JobCommand {
         /// The action.
         control: JobControl,
     },
-    /// Ends a job whose rows are all sealed or delivered. Only the coordinator proposes it.
+    /// Ends a job whose rows are all sealed. Only the coordinator proposes it.
     Completed {
         /// The job.
         job: JobId,
         /// The end time, by the leader's clock.
         at: WallTime,
-        /// Its file `JOB.csv`. Ephemeral jobs have none.
+        /// Its file `JOB.csv`. Only release 0.1 had jobs without one.
         summary: Option<UploadedFile>,
     },
-    /// Records that a client has staged more inputs. Only the coordinator proposes it.
-    AddInputs {
-        /// The ephemeral job.
-        job: JobId,
-        /// The node that holds its inputs. The first one to be recorded stays.
-        holder: ServerId,
-        /// The number of all its inputs so far.
-        total: u32,
-    },
-    /// Ends an ephemeral job, because its client is done or its lease has expired.
-    Release(JobId),
     /// Cancels all unfinished jobs.
     CancelAll,
     /// Records a step in writing the parts of a job. Only the coordinator proposes it.
@@ -224,23 +207,6 @@ impl Accuracy {
     }
 }
 
-/// Counts 16-bit images that use at most 12 bits. A model sees them as nearly black.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TwelveBitImages {
-    /// Their number. An image counts again if its row was lost and is computed again.
-    pub count: u64,
-    /// The `file` of one of their rows.
-    pub example: Option<String>,
-}
-
-impl TwelveBitImages {
-    /// Counts the images of `other`.
-    pub fn merge(&mut self, other: &TwelveBitImages) {
-        self.count += other.count;
-        self.example = self.example.take().or_else(|| other.example.clone());
-    }
-}
-
 /// A user's action on a job that has not ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobControl {
@@ -268,8 +234,6 @@ pub struct AssignmentId {
 pub enum InputRef {
     /// A version of an SDFS file.
     Stored(Blob),
-    /// An image in the memory of one node.
-    Staged(StagedId),
     /// A file below a share.
     Shared(SharedFile),
 }
@@ -304,29 +268,26 @@ pub struct TaskResult {
     /// The outcomes, each with the index of its input in the job. An input without one is returned
     /// for another attempt, because its runner has died, or the task took too long or too many bytes.
     pub rows: Vec<(u32, Outcome)>,
-    /// The digests of the referenced files that it has read, by input index.
-    pub digests: BTreeMap<u32, Digest>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
     /// The time from its arrival to its end.
     pub duration: Duration,
     /// Where that has gone.
     pub stages: StageTimes,
-    /// The indexes of the inputs that are [`TwelveBitImages`].
-    pub twelve_bit_inputs: BTreeSet<u32>,
+    /// Why the row of an input may mislead, and what to do about it, by input index.
+    pub warnings: BTreeMap<u32, String>,
 }
 
 impl TaskResult {
-    /// Creates the result of a task without references.
+    /// Creates the result of a task without warnings or times.
     pub fn new(id: AssignmentId, rows: Vec<(u32, Outcome)>, waited: Duration) -> TaskResult {
         TaskResult {
             id,
             rows,
-            digests: BTreeMap::new(),
             waited,
             duration: Duration::ZERO,
             stages: StageTimes::default(),
-            twelve_bit_inputs: BTreeSet::new(),
+            warnings: BTreeMap::new(),
         }
     }
 

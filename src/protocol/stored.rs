@@ -42,6 +42,28 @@ where
     if DECODED_VERSION.get() < 2 { Ok(T::default()) } else { T::deserialize(deserializer) }
 }
 
+/// Deserializes a field whose type was `Old` in version 1.
+///
+/// # Errors
+/// Those of either type.
+pub fn from_v1<'de, Old, T, D>(deserializer: D) -> Result<T, D::Error>
+where
+    Old: Deserialize<'de> + Into<T>,
+    T: Deserialize<'de>,
+    D: Deserializer<'de>,
+{
+    if DECODED_VERSION.get() < 2 {
+        Old::deserialize(deserializer).map(Old::into)
+    } else {
+        T::deserialize(deserializer)
+    }
+}
+
+/// Returns whether an earlier release has written the stored value `bytes`.
+pub fn is_outdated(bytes: &[u8]) -> bool {
+    matches!(bytes, [_, _, _, version, ..] if *version < VERSION)
+}
+
 /// Identifies a kind of stored value.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFormat {

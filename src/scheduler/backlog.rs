@@ -58,7 +58,7 @@ enum InputState {
     Reserved(NodeId),
     /// Part of this many tasks that are on time.
     Running(u32),
-    /// Its row is accepted but not yet applied: it is buffered for the client or for a segment, or
+    /// Its row is accepted but not yet applied: it is buffered for a segment, or
     /// on its way through the log.
     Computed,
 }

@@ -174,13 +174,7 @@ impl Blame {
     }
 
     /// Returns the node that should retry `input` now, if that is due.
-    pub(crate) fn next_reader(
-        &self,
-        now: Time,
-        job: &Job,
-        readers: &Readers,
-        input: u32,
-    ) -> Option<NodeId> {
+    pub(crate) fn next_reader(&self, now: Time, readers: &Readers, input: u32) -> Option<NodeId> {
         let unknown = History::default();
         let history = self.set_aside.get(&input).unwrap_or(&unknown);
         if now < history.retry_at {
@@ -190,11 +184,9 @@ impl Blame {
         if candidates.is_empty() {
             candidates.extend(&readers.nodes);
         }
-        // The holder of a staged image needs no link to read it.
-        let preferred = job.holder().map(|holder| &holder.node).or(self.rescuer.as_ref());
         let turn = history.attempts as usize + input as usize;
         let in_turn = candidates.get(turn.checked_rem(candidates.len())?).copied();
-        preferred.filter(|node| candidates.contains(node)).or(in_turn).cloned()
+        self.rescuer.as_ref().filter(|node| candidates.contains(node)).or(in_turn).cloned()
     }
 
     /// Forgets the inputs that have got their rows from an earlier leader.

@@ -1,19 +1,17 @@
-//! The leader's buffer for the rows that stay out of the log. A waiting client drains it
-//! (`delivery`). Without one, it is sealed into segments (`sealing`).
+//! The leader's buffer for the rows that stay out of the log, until `sealing` has moved them into
+//! segments.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
-use dlc_protocol::scheduler::{FinishedTask, LoggedRow, TwelveBitImages};
+use dlc_protocol::omissions::Tally;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
 use dlc_protocol::stages::StageTimes;
-use dlc_protocol::staging::{Delivery, RowCursor};
-use dlc_protocol::types::{Digest, JobId, NodeId, Term, Time};
+use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::jobs::Job;
 
-/// A reply takes no further task once it has this many rows, or [`RESULT_BYTES_MAX`].
-const DELIVERY_ROWS: usize = 1_024;
 /// A job gets no new task while its buffer has this many bytes. Running tasks still add theirs.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 20;
 
@@ -28,9 +26,7 @@ pub(crate) struct TaskRows {
     /// When the result arrived.
     pub(crate) arrived: Time,
     pub(crate) rows: Vec<(u32, Outcome)>,
-    /// See [`Delivery::digests`].
-    pub(crate) digests: BTreeMap<u32, Digest>,
-    pub(crate) twelve_bit_images: TwelveBitImages,
+    pub(crate) warnings: Tally,
 }
 
 impl TaskRows {
@@ -48,7 +44,7 @@ impl TaskRows {
             elapsed,
             stages: self.stages,
             rows: rows.collect(),
-            twelve_bit_images: self.twelve_bit_images.clone(),
+            warnings: self.warnings.clone(),
             controls: Vec::new(),
         }
     }
@@ -59,11 +55,9 @@ impl TaskRows {
     }
 }
 
-/// The rows of one job that are neither acknowledged nor sealed, in order of arrival.
+/// The rows of one job that are not sealed yet, in order of arrival.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowBuffer {
-    /// The number of tasks that have left the buffer.
-    acknowledged: u64,
     /// None is empty.
     tasks: VecDeque<TaskRows>,
     /// The number of rows in `tasks`, and their size.
@@ -105,32 +99,5 @@ impl RowBuffer {
         self.tasks.retain(|task| !task.rows.is_empty());
         self.len = self.rows().count();
         self.bytes = self.tasks.iter().map(TaskRows::bytes).sum();
-    }
-
-    /// Removes the tasks before `position`.
-    pub(crate) fn acknowledge(&mut self, position: u64) -> Vec<TaskRows> {
-        let count = position.saturating_sub(self.acknowledged).min(self.tasks.len() as u64);
-        self.acknowledged += count;
-        let tasks: Vec<TaskRows> = self.tasks.drain(..count as usize).collect();
-        self.len -= tasks.iter().map(|task| task.rows.len()).sum::<usize>();
-        self.bytes -= tasks.iter().map(TaskRows::bytes).sum::<usize>();
-        tasks
-    }
-
-    /// Returns the oldest rows, and the position after them in the leader's `term`.
-    pub(crate) fn peek(&self, term: Term) -> Delivery {
-        let cursor = RowCursor { term, tasks: self.acknowledged };
-        let mut delivery = Delivery { cursor, ..Delivery::default() };
-        let mut bytes = 0;
-        for task in &self.tasks {
-            if delivery.rows.len() >= DELIVERY_ROWS || bytes >= RESULT_BYTES_MAX {
-                break;
-            }
-            bytes += task.bytes();
-            delivery.rows.extend_from_slice(&task.rows);
-            delivery.digests.extend(&task.digests);
-            delivery.cursor.tasks += 1;
-        }
-        delivery
     }
 }

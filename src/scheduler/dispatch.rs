@@ -22,7 +22,6 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::StrideState;
 use crate::jobs::{BATCH_MAX, Job, Jobs};
-use crate::pages::Pages;
 use crate::{
     ASSIGN_RESEND_INTERVAL, ActiveJob, Holders, Scheduler, SchedulerOutput, Task, WorkerRecord,
 };
@@ -52,7 +51,7 @@ impl Scheduler {
         jobs: &Jobs,
         holders: Holders,
     ) -> Option<SchedulerOutput> {
-        self.update_competition(now, jobs);
+        self.update_competition(now);
         if let Some((node, job, inputs)) = self.next_recheck(now) {
             return self.assign(now, jobs, node, job, inputs, holders);
         }
@@ -77,7 +76,7 @@ impl Scheduler {
         let size = active.task_size(node, &self.nodes[node], self.nodes.len(), is_alone);
         let holders_of = |input: u32| match job.inputs.stored() {
             Some(list) => holders(list.files[input as usize].id),
-            None => job.holder().map(|holder| holder.node.clone()).into_iter().collect(),
+            None => Vec::new(),
         };
         active.backlog.prepare(job, size * self.nodes.len(), holders_of);
         Some(size)
@@ -138,7 +137,7 @@ impl Scheduler {
     }
 
     /// Updates which jobs are runnable and competing, and admits those that have become so.
-    fn update_competition(&mut self, now: Time, jobs: &Jobs) {
+    fn update_competition(&mut self, now: Time) {
         if !std::mem::take(&mut self.competition_stale) {
             return;
         }
@@ -163,9 +162,7 @@ impl Scheduler {
             }
         }
         for (id, runnable, competing) in entering {
-            if jobs.job(id).is_some_and(|job| !job.is_ephemeral()) {
-                self.last_admission = now;
-            }
+            self.last_admission = now;
             let smallest = self.furthest_behind();
             if let Some(active) = self.jobs.get_mut(&id) {
                 active.fairness.enter(smallest.as_ref());
@@ -223,7 +220,7 @@ impl Scheduler {
         inputs.extend(control.filter(|control| !inputs.contains(control)));
         // The first node of a speculative task may be slow because it has just died.
         let is_speculative = self.jobs[&job].backlog.may_speculate(*inputs.first()?);
-        let isolates_decoder = is_speculative || self.suspects.need_isolation(now, jobs);
+        let isolates_decoder = is_speculative || self.suspects.need_isolation(jobs);
         let idle = self.idle_time(now, &node, job_record);
         // Start the task first, so that the hints exclude its inputs.
         self.begin_task(
@@ -262,8 +259,7 @@ impl Scheduler {
 
     /// Builds the assigned inputs with these indexes. Their holders are left empty.
     fn assigned_inputs(&self, indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
-        let none = Pages::default();
-        let pages = self.files.get(&job.id).map_or(&none, |files| &files.pages);
+        let pages = &self.files[&job.id].pages;
         let content = |index| match job.controls.iter().find(|control| control.index == index) {
             Some(control) => control.content.clone(),
             None => pages.input(job, index),

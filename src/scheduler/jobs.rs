@@ -12,6 +12,7 @@
 mod inputs;
 mod job;
 mod snapshot;
+mod v1;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,12 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::listing::is_below;
 use dlc_protocol::model::Model;
 use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
-use dlc_protocol::types::{BlobId, JobId, ModelName, ServerId, WallTime};
+use dlc_protocol::stored::from_v1;
+use dlc_protocol::types::{BlobId, JobId, ModelName, WallTime};
 use serde::{Deserialize, Serialize};
 
 pub use self::inputs::{Inputs, Listing, PageRecord, StoredInputs};
@@ -52,6 +54,7 @@ pub const MODELS_MAX: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelVersion {
     /// The model's files, digest and metadata.
+    #[serde(deserialize_with = "from_v1::<v1::Model, _, _>")]
     pub model: Model,
     /// Number of earlier publications under this name.
     pub version: u64,
@@ -97,15 +100,21 @@ impl Jobs {
 
     /// Unpublishes a model, and returns whether it existed. Jobs that use it continue.
     pub fn remove_model(&mut self, name: &ModelName) -> bool {
-        if self.models.remove(name).is_none() {
+        if !self.forget_model(name) {
             return false;
         }
-        self.revision += 1;
         if self.removed_models.len() == MODELS_MAX {
             self.removed_models.remove(0);
         }
         self.removed_models.push(name.clone());
         true
+    }
+
+    /// Like [`Jobs::remove_model`], but clients may publish the name again on its first use.
+    pub fn forget_model(&mut self, name: &ModelName) -> bool {
+        let has_existed = self.models.remove(name).is_some();
+        self.revision += u64::from(has_existed);
+        has_existed
     }
 
     /// Returns the names of removed models, which clients must not republish on first use from a
@@ -161,12 +170,6 @@ impl Jobs {
         has_changed
     }
 
-    /// Raises the number of inputs of an ephemeral job to `total`. Does nothing if another node
-    /// than `holder` has its earlier inputs.
-    pub fn add_inputs(&mut self, job: JobId, holder: &ServerId, total: u32) {
-        self.update(job, |job| job.add_staged(holder, total));
-    }
-
     /// Appends a page of inputs to its job. Returns `false` if it is out of date.
     pub fn add_page(&mut self, page: &LoggedPage) -> bool {
         self.update(page.job, |job| job.add_page(page))
@@ -206,11 +209,6 @@ impl Jobs {
     /// Cancels `job` for this `reason`, unless it is cancelled or about to end.
     pub fn fail(&mut self, job: JobId, reason: String) {
         self.update(job, |job| job.fail(reason));
-    }
-
-    /// Returns whether `job` was cancelled or has ended, as opposed to running or not yet known.
-    pub fn is_over(&self, job: JobId) -> bool {
-        job.0 < self.next_id && self.jobs.get(&job).is_none_or(Job::is_final)
     }
 
     /// Returns the equal input list of an unfinished job, for a new job to share.
@@ -275,7 +273,8 @@ impl Jobs {
             return false;
         }
         self.unfinished.remove(&job);
-        if self.jobs[&job].is_ephemeral() {
+        // In the history, it would evict a job that release 0.1 has kept.
+        if v1::is_placeholder(&self.jobs[&job].spec) {
             self.jobs.remove(&job);
             return true;
         }
@@ -317,11 +316,9 @@ impl Jobs {
     }
 
     /// Admission control: returns whether the job `spec` over `inputs` may start.
-    ///
-    /// The limits apply separately to ephemeral jobs, so that a long batch queue cannot lock out
-    /// interactive requests.
     pub fn has_room(&self, spec: &JobSpec, inputs: &Inputs) -> bool {
-        let is_alike = |job: &&Job| job.is_ephemeral() == (spec.sink == SinkSpec::Client);
+        // Release 0.1 counted its two kinds of jobs separately, and its log must keep its effect.
+        let is_alike = |job: &&Job| v1::is_placeholder(&job.spec) == v1::is_placeholder(spec);
         let has_room_for = |new: &Arc<StoredInputs>| {
             let lists = self.stored_inputs().chain([new]);
             lists.map(|list| list.files.len() as u64).sum::<u64>() <= UNFINISHED_INPUTS_MAX

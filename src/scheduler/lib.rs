@@ -20,7 +20,7 @@
 //!   assignment consumes the token from the node's last report, and a worker accepts it only while
 //!   idle. A node whose task is late stays busy until that task ends.
 //! - **One row per input (guarantee P7).** An input without a row is waiting, in a task that is on
-//!   time, buffered for its client or a segment, or proposed to the log. Only the first committed row of an
+//!   time, buffered for a segment, or proposed to the log. Only the first committed row of an
 //!   input counts.
 //! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
 //!   [`fairness`]. Two jobs compete if every node that works on a job with waiting inputs can take
@@ -42,7 +42,6 @@
 mod backlog;
 mod blame;
 mod buffer;
-mod delivery;
 mod dispatch;
 pub(crate) mod fairness;
 mod holdings;
@@ -63,7 +62,6 @@ pub mod sources;
 mod suspects;
 #[cfg(test)]
 mod tests;
-mod twelve_bit;
 pub mod worker;
 mod writers;
 
@@ -100,7 +98,7 @@ const PROPOSAL_DELAY_MIN: Duration = Duration::from_millis(10);
 const PROPOSAL_DELAY_PER_NODE: Duration = Duration::from_millis(1);
 /// Each entry makes the leader visit all jobs, so the delay grows with their number too.
 const PROPOSAL_DELAY_PER_JOB: Duration = Duration::from_micros(100);
-/// The longest delay. It also applies to tasks whose rows the client already has.
+/// The longest delay.
 const PROPOSAL_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The leader visits the files of all jobs at most once per millisecond for each this many jobs.
 const JOBS_PER_MILLISECOND: usize = 20;
@@ -347,8 +345,7 @@ pub struct Scheduler {
     competition_stale: bool,
     /// The number of runnable jobs.
     runnable_count: usize,
-    /// When a job was last admitted, because it started, resumed or changed its weight. Ephemeral
-    /// jobs do not count, because a web client may submit several per second.
+    /// When a job was last admitted, because it started, resumed or changed its weight.
     last_admission: Time,
     /// Set when no free node can get a task until something changes.
     nothing_to_assign: bool,
@@ -385,7 +382,7 @@ impl Scheduler {
             skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),
             problem: job.failure.clone().or_else(|| self.explain_wait(job, now, uptime)),
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
-            twelve_bit_images: job.twelve_bit_images.clone(),
+            warnings: job.warnings.clone(),
             parts: job.spec.parts().cloned().zip(job.parts_progress()),
         }
     }
@@ -480,7 +477,7 @@ impl Scheduler {
         let tracked: Vec<NodeId> = self.nodes.keys().cloned().collect();
         for node in tracked.iter().filter(|node| !staying.contains(*node)) {
             if has_failed(node) {
-                self.handle_node_failure(now);
+                self.handle_node_failure();
             }
             self.drop_task(now, node);
             self.nodes.remove(node);
@@ -508,7 +505,7 @@ impl Scheduler {
             let job = task.job;
             let inputs = task.inputs.clone();
             self.release(now, job, &inputs);
-            self.handle_node_failure(now);
+            self.handle_node_failure();
             self.wake();
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
@@ -666,13 +663,9 @@ impl Scheduler {
     }
 
     fn refresh_job(&mut self, job: &Job) {
-        let open_end = if job.is_ephemeral() {
-            job.total as u32
-        } else {
-            let pages = &mut self.files.entry(job.id).or_default().pages;
-            pages.drop_sealed(job);
-            pages.open_end(job)
-        };
+        let pages = &mut self.files.entry(job.id).or_default().pages;
+        pages.drop_sealed(job);
+        let open_end = pages.open_end(job);
         // A worker may report a task before a new leader knows its job, or its inputs.
         let known = self.jobs.get(&job.id).map_or(0, |active| active.backlog.open_end());
         let mut running: Vec<u32> = Vec::new();
@@ -690,12 +683,10 @@ impl Scheduler {
             active.competing = false;
         }
         let new_rows = job.row_count.saturating_sub(active.row_count);
-        if new_rows > 0 && !job.is_ephemeral() {
+        if new_rows > 0 {
             active.buffer.drop_sealed(job);
         }
-        if let Some(files) = self.files.get(&job.id) {
-            files.holdings.hand_over(job, known..open_end, &mut active.backlog);
-        }
+        self.files[&job.id].holdings.hand_over(job, known..open_end, &mut active.backlog);
         active.backlog.handle_applied(job, new_rows, open_end);
         active.backlog.start(job, &running);
         active.row_count = job.row_count;

@@ -253,7 +253,7 @@ impl Lister {
         let Some(listing) = job.inputs.listing().filter(|_| !self.is_busy(node)) else { return };
         let is_for_node = |id: &CursorId| {
             !self.blame.is_set_aside(id.0)
-                || self.blame.next_reader(now, job, readers, id.0).as_ref() == Some(node)
+                || self.blame.next_reader(now, readers, id.0).as_ref() == Some(node)
         };
         let shards = listing.cursors.keys().filter(|id| **id != CursorId::ROOT);
         let free = shards.filter(|id| !self.pending.contains_key(id) && is_for_node(id));

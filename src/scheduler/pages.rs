@@ -15,7 +15,6 @@ use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::InputRef;
-use dlc_protocol::staging::StagedId;
 use rangemap::RangeSet;
 
 use crate::jobs::{Inputs, Job};
@@ -121,7 +120,6 @@ impl Pages {
     pub(crate) fn input(&self, job: &Job, index: u32) -> InputRef {
         match &job.inputs {
             Inputs::Stored(list) => InputRef::Stored(list.files[index as usize].clone()),
-            Inputs::Staged { .. } => InputRef::Staged(StagedId { job: job.id, index }),
             Inputs::Listed(_) => {
                 let locator = self.listed(index).locator.clone();
                 InputRef::Shared(SharedFile { job: job.id, index, locator, is_control: false })

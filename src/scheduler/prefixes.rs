@@ -49,7 +49,7 @@ impl Prefixes {
                 let bytes = [&self.prefixes[*prefix as usize][..], suffix].concat();
                 Some(Outcome::Row(RowBytes(bytes.into())))
             }
-            LoggedRow::Delivered { .. } | LoggedRow::Buffered => None,
+            LoggedRow::Buffered => None,
         }
     }
 

@@ -27,8 +27,7 @@ impl Scheduler {
         {
             return Some(outage);
         }
-        let is_idle_session = job.is_ephemeral() && active.backlog.uncomputed(job.row_count) == 0;
-        if job.paused || is_idle_session || job.idle_time(uptime) < STALL_TIME {
+        if job.paused || job.idle_time(uptime) < STALL_TIME {
             return None;
         }
         let files = self.files.get(&job.id);

@@ -1,11 +1,13 @@
 //! Handling of worker reports on the leader.
 //!
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
-//! finished tasks into log entries. Large rows, and those of ephemeral jobs, go to the `buffer`.
+//! finished tasks into log entries. Large rows go to the `buffer`.
+
+use std::collections::BTreeMap;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::job::SinkSpec;
+use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
     FinishedTask, LoggedRow, RunningTask, TaskResult, WorkerReport, WorkerStatus,
@@ -61,7 +63,7 @@ impl Scheduler {
             (None, _) => self.handle_idle(now, node, token),
         }
         if has_restarted {
-            self.handle_node_failure(now);
+            self.handle_node_failure();
         }
         self.competition_stale |= competition_stale;
         self.wake();
@@ -112,22 +114,31 @@ impl Scheduler {
             stats.elapsed += elapsed;
             stats.waited = stats.waited.saturating_add(result.waited);
         }
-        let digest = |(input, _): &(u32, Outcome)| Some((*input, *result.digests.get(input)?));
-        let digests = rows.iter().filter_map(digest).collect();
-        let twelve_bit_images = self.count_twelve_bit(job, &rows, &result.twelve_bit_inputs);
-        self.end_task(
-            job,
-            &task,
-            TaskRows {
-                node: node.clone(),
-                elapsed,
-                stages,
-                arrived: now,
-                rows,
-                digests,
-                twelve_bit_images,
-            },
-        );
+        let warnings = self.count_warnings(job, &rows, &result.warnings);
+        let rows = TaskRows { node: node.clone(), elapsed, stages, arrived: now, rows, warnings };
+        self.end_task(job, &task, rows);
+    }
+
+    /// Counts those of a task's `warnings` that concern its accepted `rows`.
+    fn count_warnings(
+        &self,
+        job: &Job,
+        rows: &[(u32, Outcome)],
+        warnings: &BTreeMap<u32, String>,
+    ) -> Tally {
+        let pages = &self.files[&job.id].pages;
+        let mut tally = Tally::default();
+        for (input, outcome) in rows {
+            let Some(warning) = warnings.get(input) else { continue };
+            // A new leader may get a result before it has loaded the page with the names.
+            let example = if pages.has(job, &job.page_of(*input)) {
+                pages.row(job, *input, outcome.clone()).file
+            } else {
+                format!("input {input}")
+            };
+            tally.add(warning, &example);
+        }
+        tally
     }
 
     /// Returns those `outcomes` of a task that become rows.
@@ -160,7 +171,7 @@ impl Scheduler {
         }
     }
 
-    /// Queues the rows of a task for the log or the client, and requeues its other inputs.
+    /// Queues the rows of a task for the log or for a segment, and requeues its other inputs.
     fn end_task(&mut self, job: &Job, task: &Task, rows: TaskRows) {
         let now = rows.arrived;
         // The inputs of a late task were released at its deadline.
@@ -178,29 +189,17 @@ impl Scheduler {
             PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32 + PROPOSAL_DELAY_PER_JOB * job_count;
         let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
         let due = if is_complete { now } else { now + delay };
-        let record = match job.spec.sink {
-            _ if job.spec.logs_rows() => {
-                let record = rows.record(job.id, |outcome| job.prefixes.compress(outcome));
-                return self.queue_for_log(due, FinishedTask { controls, ..record });
-            }
-            SinkSpec::Sdfs | SinkSpec::Parts(_) => {
-                Some(rows.record(job.id, |_| LoggedRow::Buffered))
-            }
-            // The log gets a record when the client has acknowledged the rows.
-            SinkSpec::Client => None,
-        };
-        active.buffer.push(rows);
-        self.competition_stale |= active.sync_share();
-        if let Some(record) = record {
+        let record = if job.spec.logs_rows() {
+            rows.record(job.id, |outcome| job.prefixes.compress(outcome))
+        } else {
+            let record = rows.record(job.id, |_| LoggedRow::Buffered);
+            active.buffer.push(rows);
+            self.competition_stale |= active.sync_share();
             self.files_stale = true;
-            self.queue_for_log(due, FinishedTask { controls, ..record });
-        }
-    }
-
-    /// Adds `task` to the next proposal, which is made no later than `due`.
-    pub(super) fn queue_for_log(&mut self, due: Time, task: FinishedTask) {
+            record
+        };
         self.propose_at = self.proposal_due().map_or(due, |earlier| earlier.min(due));
-        self.finished.push_back(task);
+        self.finished.push_back(FinishedTask { controls, ..record });
     }
 
     /// Releases the inputs of a task that has ended or is late.
@@ -247,7 +246,7 @@ impl ActiveJob {
             return failpoints::is_active(Failpoint::RowTwice);
         }
         let becomes_row = match outcome {
-            Outcome::Row(_) | Outcome::Declined(_) => {
+            Outcome::Row(_) => {
                 self.blame.handle_read(attempt.node, input);
                 true
             }

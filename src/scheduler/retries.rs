@@ -85,7 +85,7 @@ impl Scheduler {
             }
             let ActiveJob { backlog, blame, .. } = active;
             blame.forget_finished(job);
-            backlog.reserve_deferred(|input| blame.next_reader(now, job, &readers, input));
+            backlog.reserve_deferred(|input| blame.next_reader(now, &readers, input));
             self.retry_at = Some(now + RETRY_INTERVAL);
         }
         self.competition_stale = true;
@@ -161,11 +161,7 @@ impl Scheduler {
             record.misses.insert(job.id, Misses { reason, recheck_at });
         }
         self.competition_stale |= was_cut_off != record.cut_off(job.id).is_some();
-        // The client of an ephemeral job takes its images away once they have rows.
-        if has_read_control
-            || job.is_ephemeral()
-            || failpoints::is_active(Failpoint::OutageBlamedOnInputs)
-        {
+        if has_read_control || failpoints::is_active(Failpoint::OutageBlamedOnInputs) {
             Evidence::SourceWorks
         } else if job.controls.is_empty() && !has_read {
             Evidence::NeverRead

@@ -75,7 +75,7 @@ impl Timer {
     }
 }
 
-/// The leader's work on the files of one unfinished job that is not ephemeral.
+/// The leader's work on the files of one unfinished job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobFiles {
     pub(crate) pages: Pages,
@@ -103,7 +103,7 @@ impl Scheduler {
     /// Queues the outputs that list, load and store the files of all jobs, and sets the timer.
     pub(super) fn plan_files(&mut self, now: Time, jobs: &Jobs, holders: Holders) {
         let mut timer = Timer::default();
-        for job in jobs.unfinished().filter(|job| !job.is_ephemeral()) {
+        for job in jobs.unfinished() {
             let active = self.jobs.get(&job.id);
             let files = self.files.entry(job.id).or_default();
             let next_input = active.map_or(0, |active| active.backlog.window_end());
@@ -263,7 +263,7 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
         spec: job.spec.clone(),
         labels: Vec::new(),
         labelled_files: job.inputs.labelled_files(),
-        location: job.inputs.location()?,
+        location: job.inputs.location(),
         rows: if job.writing.is_some() {
             table.as_ref().map_or(0, |table| table.rows)
         } else {

@@ -2,7 +2,6 @@
 
 mod cluster;
 mod endings;
-mod ephemeral;
 mod harness;
 mod jobs;
 mod sealing;
@@ -40,8 +39,7 @@ pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -
         stages: Default::default(),
         arrived: Time(0),
         rows,
-        digests: Default::default(),
-        twelve_bit_images: Default::default(),
+        warnings: Default::default(),
     }
     .record(JobId(job), |outcome| LoggedRow::Small(outcome.clone()))
 }
@@ -649,4 +647,15 @@ fn one_free_node_speculatively_runs_a_straggling_task() {
     leader.finish_task('a', prediction("second"));
     leader.wait(10);
     assert_eq!(leader.rows()[2..], [(0, LoggedRow::Small(prediction("first")))]);
+}
+
+#[test]
+fn a_task_may_be_reported_before_a_new_leader_has_applied_its_inputs() {
+    let mut leader = Leader::elected(Jobs::default(), "ab");
+    let id = AssignmentId { term: Term(0), counter: 1 };
+    let running = Some(RunningTask { id, job: JobId(0), inputs: vec![0] });
+    leader.report('a', WorkerStatus { running, ..leader.status(0) }, None);
+    submit(&mut leader.jobs, 2, 1);
+    leader.report('b', leader.status(0), None);
+    assert_eq!(leader.inputs('b'), [1]);
 }

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use dlc_protocol::peer::{BlobReply, BlobRequest};
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::staging::{StagedId, StagedImage};
 use dlc_protocol::types::{Member, MemberState, ServerId};
 use dlc_protocol::{Frame, WireError, read_frame, read_message, send_message};
 
@@ -208,27 +207,6 @@ impl Puller {
             }
         }
         Ok(())
-    }
-
-    /// Reads staged images from the node at `addr`. An image is `None` if that node lacks it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the connection does.
-    pub fn read_staged(
-        &mut self,
-        addr: SocketAddr,
-        ids: &[StagedId],
-    ) -> Result<Vec<Option<StagedImage>>, WireError> {
-        let mut images = Vec::with_capacity(ids.len());
-        for ids in ids.chunks(BLOBS_PER_REQUEST_MAX) {
-            let mut channel = self.send_request(addr, &BlobRequest::ReadStaged(ids.to_vec()))?;
-            for _ in ids {
-                images.push(read_message(&mut channel)?);
-            }
-            self.keep(addr, channel);
-        }
-        Ok(images)
     }
 
     /// Caches an idle connection.

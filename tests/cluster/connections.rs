@@ -4,19 +4,17 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt as _;
 
 use dlc_protocol::client::{ConnectionRequest, Reply, Request};
-use dlc_protocol::peer::{BlobRequest, Hello, Purpose};
-use dlc_protocol::staging::{StagedId, StagedImage};
-use dlc_protocol::types::{ClusterId, JobId, NodeId, ServerId, StorageId};
+use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, Purpose};
+use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::types::{ClusterId, Member, MemberState, NodeId, ServerId, StorageId};
 use dlc_protocol::{Counter, WireError, read_message, send_message};
 use dlc_transport::Dialer;
-use dlc_transport::pull::Puller;
+use dlc_transport::pull::{PullError, Puller};
 use dlc_transport::secure::Channel;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use test_support::{Cluster, Process, TIMEOUT, accept, keyring, wait_until};
 
 const MEMBERS: usize = 250;
-/// An image that no node has.
-const IMAGE: StagedId = StagedId { job: JobId(1), index: 0 };
 
 fn dial(addr: SocketAddr, purpose: Purpose) -> Channel {
     dlc_transport::dial(addr, purpose, &keyring(), TIMEOUT, TIMEOUT).unwrap()
@@ -36,11 +34,11 @@ fn dial_as_peer(cluster: &Cluster, number: usize) -> Channel {
     dial(cluster.nodes["n1"].addr, purpose)
 }
 
-/// Reads a staged image as a worker does, and returns the connection.
+/// Asks for a blob that no node has, as a worker does, and returns the connection.
 fn read_as_worker(addr: SocketAddr) -> Result<Channel, WireError> {
     let mut channel = dial(addr, Purpose::MemberBlobs);
-    send_message(&mut channel, &BlobRequest::ReadStaged(vec![IMAGE]))?;
-    let _: Option<StagedImage> = read_message(&mut channel)?;
+    send_message(&mut channel, &BlobRequest::Read(vec![test_fixtures::blob(9, 9)]))?;
+    let _: BlobReply = read_message(&mut channel)?;
     Ok(channel)
 }
 
@@ -106,13 +104,16 @@ fn a_read_is_repeated_if_its_cached_connection_is_closed_as_idle() {
             let hello: Hello = read_message(&mut channel).unwrap();
             assert_eq!(hello.purpose, Purpose::MemberBlobs);
             let _: BlobRequest = read_message(&mut channel).unwrap();
-            send_message(&mut channel, &None::<StagedImage>).unwrap();
+            send_message(&mut channel, &BlobReply::Refused("absent".into())).unwrap();
             channel.wait_readable(None).unwrap();
         }
     });
     let mut puller = Puller::new(Dialer::for_member(keyring()), None);
+    let holders = vec![Member { addr, ..test_fixtures::member(0, MemberState::Alive) }];
+    let files = [LocatedBlob { blob: test_fixtures::inputs(1).remove(0), holders }];
     for _ in 0..2 {
-        assert_eq!(puller.read_staged(addr, &[IMAGE]).unwrap(), [None]);
+        let results = puller.read(&files, &mut vec![Vec::new()]).results;
+        assert!(matches!(results[..], [Err(PullError::Refused(_))]), "{results:?}");
     }
     drop(puller);
     holder.join().unwrap();

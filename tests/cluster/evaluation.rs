@@ -163,7 +163,10 @@ fn absent_files_foreign_labels_and_twelve_bit_images_are_reported() {
     let jobs = cluster.json("n1", &["job_info"]).to_string();
     assert_eq!(jobs.matches("\"accuracy\":null").count(), 1, "{jobs}");
     let notices = cluster.dlc("n1", &["wait", "2"]).stderr;
-    assert!(notices.contains("2 16-bit images") && notices.contains("monday/"), "{notices}");
+    assert!(
+        ["2 warnings", "16-bit", "monday/"].iter().all(|text| notices.contains(text)),
+        "{notices}"
+    );
 }
 
 /// The model has labels that are no true class, and lacks some that are.

@@ -39,10 +39,6 @@ pub struct Clients {
     pub dataset: DatasetHistory,
     /// For each job, the highest count of finished queries that any client has seen.
     pub highest_counts: BTreeMap<JobId, u64>,
-    /// Number of ephemeral jobs started.
-    pub ephemeral_jobs: u64,
-    /// Number of `classify` clients that are still waiting for rows.
-    pub classifying: u64,
     request_count: u64,
 }
 
@@ -198,7 +194,6 @@ impl Sim {
                     manifest: (&files[0].blob).into(),
                     weights: (&files[1].blob).into(),
                     digest,
-                    embedding_digest: digest,
                     origin: ModelOrigin::ModelDirectory,
                     task: Default::default(),
                     labels: 0,

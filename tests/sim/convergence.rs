@@ -98,18 +98,6 @@ impl Sim {
                 format!("requests are still pending on node-{id}"),
             ));
         }
-        if self.clients.classifying > 0 {
-            return Some(Failure::new(
-                "P7",
-                "a client of `classify` is still waiting for rows".into(),
-            ));
-        }
-        let has_staged = |id: &HostId| {
-            self.hosts[*id].process().is_some_and(|process| process.node.has_staged_jobs())
-        };
-        if let Some(id) = (0..self.node_count).find(has_staged) {
-            return Some(Failure::new("bounds", format!("node-{id} still holds staged images")));
-        }
         self.find_log_mismatch(leader)
             .or_else(|| self.find_wrong_replica_count(leader))
             .or_else(|| self.find_colocated_replicas(leader))
@@ -266,9 +254,7 @@ impl Sim {
     fn check_histories(&mut self) {
         let files = self.clients.histories.iter();
         let named = files.map(|(name, history)| (name.to_string(), history));
-        // Ephemeral jobs consume job ids too, but are not listed afterwards.
-        let jobs = (self.clients.ephemeral_jobs == 0).then_some(&self.clients.submissions);
-        let all = named.chain(jobs.map(|jobs| ("the jobs".into(), jobs)));
+        let all = named.chain([("the jobs".into(), &self.clients.submissions)]);
         let verdicts: Vec<(String, Verdict)> =
             all.map(|(name, history)| (name, history.check())).collect();
         for (name, verdict) in verdicts {

@@ -26,7 +26,6 @@ mod datasets;
 mod deletions;
 mod disk;
 mod disk_faults;
-mod ephemeral_jobs;
 mod event_loop;
 mod faults;
 mod host;

@@ -246,39 +246,15 @@ impl Sim {
         id: HostId,
         assignment: &Assignment,
     ) -> (Duration, Vec<Option<Arc<[u8]>>>) {
-        let mut stored = Vec::new();
-        let mut staged = Vec::new();
-        let mut holders = Vec::new();
-        for AssignedInput { content, holder_indexes: indexes, .. } in &assignment.inputs {
-            holders = indexes
-                .iter()
-                .map(|index| assignment.holders[usize::from(*index)].clone())
-                .collect();
-            match content {
-                InputRef::Stored(blob) => {
-                    stored.push(LocatedBlob { blob: blob.clone(), holders: holders.clone() })
-                }
-                InputRef::Staged(image) => staged.push(*image),
-                InputRef::Shared(_) => unreachable!("a job has only one kind of input"),
-            }
-        }
-        // A job has only one kind of input, and staged ones have only one holder.
-        if staged.is_empty() {
-            return self.read_blobs(id, &stored);
-        }
-        let holder = holders.first().and_then(|holder| self.host_at(holder.addr));
-        let is_reachable = |holder: &HostId| {
-            self.network.can_connect(id, *holder)
-                && self.hosts[*holder].remaining_pause(self.now) < PROGRESS_TIMEOUT
+        let holder = |index: &u16| assignment.holders[usize::from(*index)].clone();
+        let locate = |input: &AssignedInput| match &input.content {
+            InputRef::Stored(blob) => LocatedBlob {
+                blob: blob.clone(),
+                holders: input.holder_indexes.iter().map(holder).collect(),
+            },
+            InputRef::Shared(_) => unreachable!("a job has only one kind of input"),
         };
-        let Some(holder) = holder.filter(|holder| *holder == id || is_reachable(holder)) else {
-            return (PROGRESS_TIMEOUT, vec![None; staged.len()]);
-        };
-        let node = self.hosts[holder].process().map(|process| &process.node);
-        let read = |image| Some(node?.staged_image(image)?.bytes.clone());
-        let found = staged.into_iter().map(read).collect();
-        let round_trip = self.network.segment_delay() + self.network.segment_delay();
-        (self.hosts[holder].remaining_pause(self.now) + round_trip, found)
+        self.read_blobs(id, &Vec::from_iter(assignment.inputs.iter().map(locate)))
     }
 
     /// Reads the inputs of a task from wherever they are, and predicts their labels.

@@ -18,7 +18,7 @@ use crate::workload::{Operation, Plan};
 
 /// One node may prefetch the input, and a second one may get it before the first death is known.
 const DEATHS_PER_INPUT_MAX: u32 = 2;
-/// One in this many stored or staged images is poisonous.
+/// One in this many stored images is poisonous.
 const RARITY: u8 = 32;
 /// The poisonous file in the shared directory.
 const SHARED_INDEX: u32 = 17;
@@ -28,8 +28,6 @@ const DECODE_TIME_MAX: Duration = Duration::from_millis(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PoisonId {
     Stored(Digest),
-    /// Its client may stage it for several jobs.
-    Staged(Digest),
     Shared(JobId),
 }
 
@@ -56,7 +54,7 @@ impl Poison {
         self.downtime.is_some() && image.0[2].is_multiple_of(RARITY)
     }
 
-    /// Returns the correct row of a stored or staged image.
+    /// Returns the correct row of a stored image.
     pub fn expected_row(&self, image: Digest) -> Outcome {
         if self.is_in(image) { crash_row() } else { expected_outcome(image) }
     }
@@ -73,11 +71,6 @@ impl Sim {
         match &input.content {
             InputRef::Stored(blob) => {
                 self.poison.is_in(blob.digest).then_some(PoisonId::Stored(blob.digest))
-            }
-            InputRef::Staged(id) => {
-                let mut processes = self.hosts.iter().filter_map(|host| host.process());
-                let digest = processes.find_map(|process| process.node.staged_image(*id))?.digest;
-                self.poison.is_in(digest).then_some(PoisonId::Staged(digest))
             }
             InputRef::Shared(file) => {
                 (input.index == SHARED_INDEX).then_some(PoisonId::Shared(file.job))
@@ -128,7 +121,7 @@ impl Sim {
                 let lists = self.checker.inputs.values();
                 lists.filter(|list| list.files.iter().any(|file| file.digest == digest)).count()
             }
-            PoisonId::Staged(_) | PoisonId::Shared(_) => 1,
+            PoisonId::Shared(_) => 1,
         };
         if deaths > DEATHS_PER_INPUT_MAX * jobs as u32 {
             self.report_violation("crash loop", format!("{poison:?} has killed {deaths} nodes"));
@@ -160,11 +153,8 @@ fn run_job(seed: u64, nodes: usize, job: Operation) -> Sim {
 
 #[test]
 fn poisonous_inputs_get_error_rows_after_few_deaths() {
-    let jobs = [
-        Operation::Infer("set.png".into(), 4, 1),
-        Operation::Infer(shares::ROOT.into(), 4, 1),
-        Operation::Classify(100, u64::MAX),
-    ];
+    let jobs =
+        [Operation::Infer("set.png".into(), 4, 1), Operation::Infer(shares::ROOT.into(), 4, 1)];
     for nodes in [1, 3, 5] {
         for job in &jobs {
             // Nodes return at once, and after 4.9 s.

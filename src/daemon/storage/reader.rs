@@ -1,20 +1,15 @@
 //! Reads whole files into memory, from a local or a remote replica, and verifies their digests.
-//! Staged images are read the same way, from the memory of their holder.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::WireError;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::staging::{StagedId, StagedImage};
-use dlc_protocol::types::{Digest, Member, NodeId, Time};
+use dlc_protocol::types::Time;
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, Puller};
 
 use super::scrub::Scrubber;
 use crate::disk::DiskError;
-use crate::driver_request::read_staged;
 
 /// Why a file could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -28,19 +23,6 @@ pub(crate) enum ReadError {
     Local(DiskError),
     #[error("no replica could be read: {0}")]
     Remote(PullError),
-}
-
-/// Why a staged image could not be read. All causes may be transient.
-#[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum StagedError {
-    #[error("the node that received this image has failed: run the same command again")]
-    NoHolder,
-    #[error("cannot read this image from {holder}: {cause}: check the link between the nodes")]
-    Connection { holder: NodeId, cause: Arc<WireError> },
-    #[error("{0} no longer has this image: run the same command again")]
-    Missing(NodeId),
-    #[error("this image changed in the memory of {0}: check its RAM")]
-    Corrupt(NodeId),
 }
 
 pub(crate) struct ReplicaReader {
@@ -73,41 +55,6 @@ impl ReplicaReader {
                 contents.pop().expect("one result per file")
             }
             content => content,
-        }
-    }
-
-    /// Reads staged images from their `holder`, which may be this node.
-    pub(crate) fn read_staged(
-        &mut self,
-        holder: Option<&Member>,
-        ids: &[StagedId],
-    ) -> Vec<Result<StagedImage, StagedError>> {
-        let Some(holder) = holder else {
-            return vec![Err(StagedError::NoHolder); ids.len()];
-        };
-        let name = || holder.node.clone();
-        let shared = &self.scrubber.shared;
-        let images = if holder.server_id() == shared.me {
-            Ok(read_staged(&self.scrubber.driver_requests, ids))
-        } else {
-            let started = shared.clock.now();
-            let images = self.puller.read_staged(holder.addr, ids);
-            self.last_remote_read = started..shared.clock.now();
-            images
-        };
-        let verify = |image: Option<StagedImage>| match image {
-            Some(image) if Digest::of(&image.bytes) == image.digest => Ok(image),
-            Some(_) => Err(StagedError::Corrupt(name())),
-            None => Err(StagedError::Missing(name())),
-        };
-        match images {
-            Ok(images) => images.into_iter().map(verify).collect(),
-            Err(cause) => {
-                vec![
-                    Err(StagedError::Connection { holder: name(), cause: cause.into() });
-                    ids.len()
-                ]
-            }
         }
     }
 

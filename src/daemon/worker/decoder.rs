@@ -32,7 +32,7 @@ pub(crate) fn decode(file: &[u8], input: &InputSpec) -> Result<Prepared, DecodeE
     let decoded = convert_and_prepare(file, input);
     let decoding = started.elapsed();
     TOTAL_TIME.fetch_add(decoding.as_nanos() as u64, Ordering::Relaxed);
-    decoded.map(|(image, geometry)| Prepared { image, geometry, digest: None, decoding })
+    decoded.map(|(image, geometry)| Prepared { image, geometry, decoding })
 }
 
 fn convert_and_prepare(

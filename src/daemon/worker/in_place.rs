@@ -13,18 +13,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
-use dlc_image::InputImage;
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_model::manifest::Manifest;
-use dlc_protocol::listing::{FilePart, Locator, SharedFile};
+use dlc_image::InputImage;
+use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::staging::{FileReference, REFERENCE_HEADER_BYTES};
-use dlc_protocol::types::{Digest, JobId};
-use dlc_source::{FileError, IoThreads, Operation, RootError, Shares, Source, SourceError};
+use dlc_protocol::types::JobId;
+use dlc_source::{IoThreads, Operation, RootError, Shares, Source, SourceError};
 use rayon::prelude::*;
 
 use super::decoder;
-use super::inputs::{Decoded, InPlaceInput, InputKey, Prepared, error_row, unavailable, undecoded};
+use super::inputs::{Decoded, InputKey, error_row, unavailable, undecoded};
 use super::load::LoadedModel;
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
@@ -51,7 +49,7 @@ const SILENCE_FAILURE: Duration = Duration::from_secs(50);
 /// An input to read and decode.
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
-    pub(crate) input: InPlaceInput,
+    pub(crate) input: SharedFile,
     pub(crate) model: Arc<LoadedModel>,
 }
 
@@ -66,17 +64,13 @@ pub(crate) struct FinishedRead {
 enum Origin {
     /// The root of a job, in whatever format.
     Job(VerifiedRoot),
-    /// The directory of a reference, which is always a whole image file.
-    Directory(Arc<str>),
     /// The entry of a list, which needs no root.
     Address(Arc<str>),
 }
 
 impl Origin {
     fn path(&self) -> &str {
-        let (Origin::Job(VerifiedRoot { path, .. })
-        | Origin::Directory(path)
-        | Origin::Address(path)) = self;
+        let (Origin::Job(VerifiedRoot { path, .. }) | Origin::Address(path)) = self;
         path
     }
 
@@ -85,7 +79,6 @@ impl Origin {
         let source = match self {
             _ if inputs.is_empty() => return Vec::new(),
             Origin::Address(address) => return vec![shares.read_address(address); inputs.len()],
-            Origin::Directory(path) => Source::open(shares, path, Arc::default()),
             Origin::Job(VerifiedRoot { path, selection, id }) => {
                 Source::open(shares, path, selection.clone()).and_then(|source| {
                     let is_same = source.store().id() == *id;
@@ -111,8 +104,6 @@ struct ExpectedFile {
     locator: Locator,
     /// The job for which this node may hold the image.
     held_for: Option<JobId>,
-    /// Known for a reference, whose row needs the digest of the whole file in return.
-    header: Option<Digest>,
 }
 
 #[derive(Clone)]
@@ -322,8 +313,9 @@ impl InPlaceReader {
             let contents = read_files(&sources, &reads);
             rayon::spawn(move || {
                 let inputs = reads.par_iter().zip(contents);
-                let inputs = inputs
-                    .map(|(read, content)| decode(&read.file, &content?, &read.model.manifest));
+                let inputs = inputs.map(|(read, content)| {
+                    decoder::decode(&content?, &read.model.manifest.input).map_err(undecoded)
+                });
                 // Fails only during shutdown.
                 let _ = sender.send(DecodedChunk { number, inputs: inputs.collect() });
             });
@@ -357,30 +349,16 @@ fn fail(reads: &[QueuedRead], outcome: Outcome) -> impl Iterator<Item = Finished
         .map(move |read| FinishedRead { key: read.key.clone(), decoded: Err(outcome.clone()) })
 }
 
-fn expect(sources: &JobSources, input: InPlaceInput) -> Result<ExpectedFile, Outcome> {
-    let file = match input {
-        InPlaceInput::Listed(SharedFile { job, locator, is_control, .. }) => {
-            let locator = locator.map_err(error_row)?;
-            let root = sources
-                .verified_root(job)
-                .map_err(|fault| Outcome::Postponed(fault.to_string()))?;
-            let origin = match &locator {
-                Locator::Address(address) => Origin::Address(address.clone()),
-                _ => Origin::Job(root),
-            };
-            let held_for = (locator.shard().is_some() && !is_control).then_some(job);
-            ExpectedFile { origin, locator, held_for, header: None }
-        }
-        InPlaceInput::Referenced(FileReference { directory, name, stamp, header }) => {
-            let locator = Locator::Bytes(FilePart::whole(name, stamp));
-            ExpectedFile {
-                origin: Origin::Directory(directory),
-                locator,
-                held_for: None,
-                header: Some(header),
-            }
-        }
+fn expect(sources: &JobSources, input: SharedFile) -> Result<ExpectedFile, Outcome> {
+    let SharedFile { job, locator, is_control, .. } = input;
+    let locator = locator.map_err(error_row)?;
+    let root = sources.verified_root(job).map_err(|fault| Outcome::Postponed(fault.to_string()))?;
+    let origin = match &locator {
+        Locator::Address(address) => Origin::Address(address.clone()),
+        _ => Origin::Job(root),
     };
+    let held_for = (locator.shard().is_some() && !is_control).then_some(job);
+    let file = ExpectedFile { origin, locator, held_for };
     match file.bytes() {
         0..=UNCONVERTED_BYTES_MAX => Ok(file),
         bytes => Err(error_row(ConvertError::TooLarge(bytes))),
@@ -396,22 +374,5 @@ fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>,
     let others = Vec::from_iter(others.map(|(read, _)| read.file.locator.clone()));
     let mut others = reads[0].file.origin.read(&sources.shares, &others).into_iter();
     let contents = held.into_iter().filter_map(|image| image.map(Ok).or_else(|| others.next()));
-    reads.iter().zip(contents).map(|(read, content)| check_content(&read.file, content)).collect()
-}
-
-fn check_content(
-    expected: &ExpectedFile,
-    content: Result<Vec<u8>, SourceError>,
-) -> Result<Vec<u8>, Outcome> {
-    let content = content.map_err(unavailable)?;
-    let header = &content[..content.len().min(REFERENCE_HEADER_BYTES)];
-    if expected.header.is_some_and(|digest| digest != Digest::of(header)) {
-        return Err(error_row(FileError::Changed));
-    }
-    Ok(content)
-}
-
-fn decode(file: &ExpectedFile, content: &[u8], manifest: &Manifest) -> Decoded {
-    let image = decoder::decode(content, &manifest.input).map_err(undecoded)?;
-    Ok(Prepared { digest: file.header.map(|_| Digest::of(content)), ..image })
+    contents.map(|content| content.map_err(unavailable)).collect()
 }

@@ -155,8 +155,11 @@ impl InferenceTask {
             let Progress { result, decoding, .. } = &mut *progress.lock();
             for (index, image) in &batch {
                 *decoding += image.decoding;
-                result.digests.extend(image.digest.map(|digest| (*index, digest)));
-                result.twelve_bit_inputs.extend(image.geometry.is_twelve_bit.then_some(index));
+                if image.geometry.is_twelve_bit {
+                    let warning = "a 16-bit image uses at most 12 bits, so the model sees it as \
+                                   nearly black: scale its values to the full range";
+                    result.warnings.insert(*index, warning.into());
+                }
             }
         }
         let failed = |reason: String| vec![Outcome::Error(reason); indices.len()];

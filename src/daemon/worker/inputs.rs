@@ -12,12 +12,11 @@ use dlc_protocol::listing::SharedFile;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::staging::{FileReference, ImageEncoding, StagedId, StagedImage};
 use dlc_protocol::types::{BlobId, Digest, Member};
 use rayon::prelude::*;
 
 use super::decoder;
-use crate::storage::reader::{ReadError, ReplicaReader, StagedError, read_local};
+use crate::storage::reader::{ReadError, ReplicaReader, read_local};
 
 /// Limits on the inputs that are read together, in number and in bytes, to bound memory use. There may
 /// always be one per compute thread.
@@ -28,8 +27,6 @@ const BATCH_BYTES_MAX: u64 = 64 << 20;
 pub(crate) struct Prepared {
     pub(crate) image: InputImage<'static>,
     pub(crate) geometry: Geometry,
-    /// The digest of the file, if its client has sent only a reference to it.
-    pub(crate) digest: Option<Digest>,
     /// How long one thread took to decode it.
     pub(crate) decoding: Duration,
 }
@@ -58,23 +55,16 @@ pub(crate) fn undecoded(error: DecodeError) -> Outcome {
     if error.is_missing_decoder() { unavailable(error) } else { error_row(error) }
 }
 
-/// A file on a share.
-pub(crate) enum InPlaceInput {
-    Listed(SharedFile),
-    Referenced(FileReference),
-}
-
 /// What [`read_and_decode`] has made of an input.
 pub(crate) enum Fetched {
     Decoded(Decoded),
-    InPlace(InPlaceInput),
+    InPlace(SharedFile),
 }
 
 /// Identifies the content of an input.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum InputId {
     Stored(BlobId),
-    Staged(StagedId),
     Shared(SharedFile),
 }
 
@@ -89,7 +79,6 @@ pub(crate) struct InputKey {
 /// An input, and the members that hold it.
 pub(crate) enum LocatedInput {
     Stored(LocatedBlob),
-    Staged(StagedId, Option<Member>),
     Shared(SharedFile),
 }
 
@@ -97,13 +86,12 @@ impl LocatedInput {
     /// Resolves `input.holder_indexes`, which are indices into `holders`.
     pub(crate) fn new(input: &AssignedInput, holders: &[Member]) -> LocatedInput {
         let holder = |index: &u16| holders.get(usize::from(*index)).cloned();
-        let mut own_holders = input.holder_indexes.iter().filter_map(holder);
+        let own_holders = input.holder_indexes.iter().filter_map(holder);
         match &input.content {
             InputRef::Stored(blob) => LocatedInput::Stored(LocatedBlob {
                 blob: blob.clone(),
                 holders: own_holders.collect(),
             }),
-            InputRef::Staged(id) => LocatedInput::Staged(*id, own_holders.next()),
             InputRef::Shared(file) => LocatedInput::Shared(file.clone()),
         }
     }
@@ -115,7 +103,6 @@ impl LocatedInput {
     pub(crate) fn id(&self) -> InputId {
         match self {
             LocatedInput::Stored(file) => InputId::Stored(file.blob.id),
-            LocatedInput::Staged(id, _) => InputId::Staged(*id),
             LocatedInput::Shared(file) => InputId::Shared(file.clone()),
         }
     }
@@ -125,7 +112,6 @@ impl From<&InputRef> for InputId {
     fn from(content: &InputRef) -> InputId {
         match content {
             InputRef::Stored(blob) => InputId::Stored(blob.id),
-            InputRef::Staged(id) => InputId::Staged(*id),
             InputRef::Shared(file) => InputId::Shared(file.clone()),
         }
     }
@@ -135,7 +121,7 @@ impl From<&InputRef> for InputId {
 pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -> usize {
     let mut bytes = 0;
     let fits = |(index, input): &(usize, &LocatedInput)| {
-        // A staged image is no larger than its crop, and reads in place have their own limit.
+        // Reads in place have their own limit.
         if let LocatedInput::Stored(file) = input {
             bytes += file.blob.bytes;
         }
@@ -155,7 +141,6 @@ pub(crate) fn read_and_decode(
 ) -> BTreeMap<usize, Fetched> {
     let mut fetched = BTreeMap::new();
     let mut stored = Vec::new();
-    let mut staged = Vec::new();
     for (position, input) in inputs.iter().enumerate() {
         match input {
             LocatedInput::Stored(file) if file.blob.bytes <= FILE_BYTES_MAX => {
@@ -168,20 +153,13 @@ pub(crate) fn read_and_decode(
                 fetched.insert(position, Fetched::Decoded(decoded));
             }
             LocatedInput::Stored(_) => {}
-            LocatedInput::Staged(id, holder) => staged.push((position, *id, holder.as_ref())),
             LocatedInput::Shared(file) => {
-                fetched.insert(position, Fetched::InPlace(InPlaceInput::Listed(file.clone())));
+                fetched.insert(position, Fetched::InPlace(file.clone()));
             }
         }
     }
     let decoded = decode_stored(reader, &stored, manifest, should_continue).into_iter();
     fetched.extend(decoded.map(|(position, decoded)| (position, Fetched::Decoded(decoded))));
-    for of_one_job in staged.chunk_by(|(_, left, _), (_, right, _)| left.job == right.job) {
-        let (_, _, holder) = of_one_job[0];
-        let ids: Vec<StagedId> = of_one_job.iter().map(|(_, id, _)| *id).collect();
-        let positions = of_one_job.iter().map(|(position, ..)| *position);
-        fetched.extend(positions.zip(decode_staged(reader.read_staged(holder, &ids), manifest)));
-    }
     fetched
 }
 
@@ -233,37 +211,4 @@ fn decode_replica(content: Result<Vec<u8>, ReadError>, manifest: &Manifest) -> D
         Err(ReadError::TooLarge { bytes, .. }) => Err(error_row(ConvertError::TooLarge(bytes))),
         Err(error) => Err(unavailable(error)),
     }
-}
-
-fn decode_staged(
-    images: Vec<Result<StagedImage, StagedError>>,
-    manifest: &Manifest,
-) -> Vec<Fetched> {
-    let decode = |image: &Result<StagedImage, StagedError>| {
-        let image = image.as_ref().map_err(unavailable)?;
-        let decoded = match image.encoding {
-            ImageEncoding::File => {
-                decoder::decode(&image.bytes, &manifest.input).map_err(error_row)
-            }
-            ImageEncoding::Pixels { width, height } => {
-                let geometry = Geometry::new(width, height);
-                let image = InputImage::of_crop(image.bytes.to_vec(), geometry, &manifest.input);
-                let image = image.ok_or_else(|| {
-                    error_row("the client cropped this image for another model: update it")
-                })?;
-                Ok(Prepared { image, geometry, digest: None, decoding: Duration::ZERO })
-            }
-            ImageEncoding::Reference => {
-                let reference = dlc_protocol::decode(&image.bytes).map_err(error_row)?;
-                return Ok(Fetched::InPlace(InPlaceInput::Referenced(reference)));
-            }
-        };
-        Ok(Fetched::Decoded(decoded))
-    };
-    let decode = |image| decode(image).unwrap_or_else(|failure| Fetched::Decoded(Err(failure)));
-    if images.iter().flatten().all(|image| image.encoding == ImageEncoding::Reference) {
-        // A parallel iterator would wait for the compute threads, while the share is idle.
-        return images.iter().map(decode).collect();
-    }
-    images.par_iter().map(decode).collect()
 }

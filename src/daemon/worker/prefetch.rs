@@ -118,8 +118,7 @@ impl Prefetcher {
 mod tests {
     use dlc_image::{InputImage, Layout, Samples};
     use dlc_protocol::scheduler::{AssignedInput, AssignmentId, InputRef, PrefetchHint};
-    use dlc_protocol::staging::StagedId;
-    use dlc_protocol::types::{Digest, JobId, Term};
+    use dlc_protocol::types::{Blob, Digest, JobId, Term};
 
     use super::*;
     use crate::worker::inputs::{BATCH_INPUTS_MAX, InputId};
@@ -129,7 +128,10 @@ mod tests {
     fn input(counter: u64) -> AssignedInput {
         AssignedInput {
             index: counter as u32,
-            content: InputRef::Staged(StagedId { job: JobId(0), index: counter as u32 }),
+            content: InputRef::Stored(Blob {
+                id: test_fixtures::blob(1, counter),
+                ..test_fixtures::inputs(1).remove(0)
+            }),
             holder_indexes: Vec::new(),
         }
     }
@@ -158,12 +160,12 @@ mod tests {
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
         let (model, inputs) = prefetcher.next_batch(now, CAPACITY).expect("pending");
         for input in inputs {
-            let InputId::Staged(StagedId { index, .. }) = input.id() else { panic!("not staged") };
+            let InputId::Stored(blob) = input.id() else { panic!("not stored") };
             let key = InputKey { id: input.id(), model: model.digest };
             let layout = Layout { height: 1, width: count as u32, samples: Samples::Pixels(1) };
-            let image = InputImage { layout, bytes: vec![index as u8; count].into() };
+            let image = InputImage { layout, bytes: vec![blob.counter as u8; count].into() };
             let geometry = dlc_image::Geometry::new(1, 1);
-            let prepared = Prepared { image, geometry, digest: None, decoding: Duration::ZERO };
+            let prepared = Prepared { image, geometry, decoding: Duration::ZERO };
             prefetcher.add_decoded(key, now, prepared);
         }
     }

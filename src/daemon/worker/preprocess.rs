@@ -135,7 +135,7 @@ impl PreprocessThread {
     /// Collects finished reads, and begins one batch of new ones. Returns whether there was one.
     pub(crate) fn advance(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let _ = self.drained.1.try_recv();
-        self.in_place.poll().into_iter().for_each(|read| self.deliver(read));
+        self.in_place.poll().into_iter().for_each(|read| self.pass_on(read));
         self.task.take_if(|task| task.awaited.is_empty());
         match &self.task {
             Some(task) if !task.unread.is_empty() => self.read_for_task(),
@@ -267,17 +267,6 @@ impl PreprocessThread {
             }
         }
         requests
-    }
-
-    /// Passes on a read in place. Whatever is wrong with a reference, its client can stage the image
-    /// instead.
-    fn deliver(&mut self, FinishedRead { key, decoded }: FinishedRead) {
-        let node = &self.shared.me.node;
-        let decoded = decoded.map_err(|outcome| match (&key.id, outcome.row()) {
-            (InputId::Staged(_), Err(reason)) => Outcome::Declined(format!("on {node}, {reason}")),
-            _ => outcome,
-        });
-        self.pass_on(FinishedRead { key, decoded });
     }
 
     /// The failure of a prefetch is dropped: the input's task tries again, and reports it.

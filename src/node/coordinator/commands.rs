@@ -101,10 +101,6 @@ impl Coordinator {
                 send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             }
             Request::Read(request) => self.pending.new_reads.push((to, request)),
-            Request::Exchange(exchange) => {
-                let reply = self.exchange(ctx, &to.server, exchange);
-                send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
-            }
             Request::Change(id, mut change) => {
                 if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change
                     && spec.source == SourceSpec::Sdfs
@@ -232,11 +228,11 @@ impl Coordinator {
                 // If a new coordinator cannot tell yet, the job waits and says why.
                 spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
             }
-            Change::Catalog(ChangeReplicas(_) | BeginRebuild)
+            Change::Upgrade
+            | Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
                 | JobCommand::DropRows { .. }
-                | AddInputs { .. }
                 | AddPage(_)
                 | Seal(_)
                 | Fail { .. }
@@ -244,9 +240,7 @@ impl Coordinator {
                 | Completed { .. },
             ) => Err(Refusal::CoordinatorOnly),
             Change::Catalog(EndRebuild | SetRetention(_))
-            | Change::Job(
-                Publish { .. } | RemoveModel(_) | Control { .. } | Release(_) | CancelAll,
-            ) => Ok(()),
+            | Change::Job(Publish { .. } | RemoveModel(_) | Control { .. } | CancelAll) => Ok(()),
         }
     }
 
@@ -360,7 +354,7 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
     let is_normalized = |root: &String| normalize_root(root).as_ref() == Some(root);
-    if !spec.is_consistent() || spec.parts().is_some_and(|parts| !is_normalized(&parts.root)) {
+    if spec.parts().is_some_and(|parts| !is_normalized(&parts.root)) {
         return Err(Refusal::ProtocolViolation);
     }
     spec.batch_size.map_or(Ok(()), check_batch_size)?;

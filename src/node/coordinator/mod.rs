@@ -8,7 +8,6 @@
 //! | this one | drives scheduling, uploads, repair and voter changes |
 //! | [`commands`] | validates and proposes client requests, and replies once that is safe |
 //! | [`reads`] | builds replies from the replicated state |
-//! | [`ephemeral_jobs`] | serves the clients of ephemeral jobs, and tracks their leases |
 //! | [`job_files`] | stores and loads the pages, segments and result files of jobs |
 //! | [`lost_models`] | has the lost files of models restored from model directories |
 //! | [`publications`] | ends the abandoned publications of models |
@@ -19,7 +18,6 @@
 //! sends through it.
 
 mod commands;
-mod ephemeral_jobs;
 mod job_files;
 mod lost_models;
 pub(crate) mod publications;
@@ -31,11 +29,12 @@ use std::time::Duration;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::log::Change;
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{Assignment, InputRef, JobCommand, SchedulerMessage, WorkerReport};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion, SdfsMessage, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, Index, JobId, Member, NodeId, RequestId, ServerId, Term, Time, View,
+    Blob, BlobId, Index, Member, NodeId, RequestId, ServerId, Term, Time, View,
 };
 use dlc_raft::{Entry, Payload, Role};
 use dlc_scheduler::{Scheduler, SchedulerOutput};
@@ -44,7 +43,6 @@ use dlc_sdfs::planner::{NewFiles, Planner, PullCommands};
 use dlc_sdfs::{Candidates, Ring};
 
 use self::commands::PendingRequests;
-use self::ephemeral_jobs::Leases;
 use self::job_files::PendingFiles;
 use self::publications::PublicationDeadlines;
 use crate::context::Context;
@@ -85,11 +83,6 @@ pub(crate) struct Coordinator {
     check_models_at: Time,
     job_files: PendingFiles,
     pending: PendingRequests,
-    leases: Leases,
-    /// The ephemeral jobs whose removal is proposed.
-    ending: BTreeSet<JobId>,
-    /// The revision of the jobs that `ending` and the leases reflect.
-    followed_revision: Option<u64>,
     publications: PublicationDeadlines,
 }
 
@@ -110,9 +103,6 @@ impl Coordinator {
             check_models_at: ctx.now,
             job_files: PendingFiles::default(),
             pending: PendingRequests::default(),
-            leases: Leases::default(),
-            ending: BTreeSet::new(),
-            followed_revision: None,
             publications: PublicationDeadlines::default(),
         };
         coordinator.handle_view(ctx);
@@ -124,12 +114,13 @@ impl Coordinator {
         ctx.raft.role() != Role::Leader || ctx.raft.term() != self.term
     }
 
-    /// Returns whether it may act: it has applied all committed entries, and its node is a member.
+    /// Returns whether it may act: it has applied all committed entries and any upgrade, and its
+    /// node is a member.
     ///
     /// A sole voter leads as soon as it starts. Its view is empty until it has rejoined, and repair
     /// would then accept zero replicas.
     fn is_active(&self, ctx: &Context) -> bool {
-        self.is_ready && ctx.view.live_member(&ctx.me).is_some()
+        self.is_ready && !ctx.state.needs_upgrade && ctx.view.live_member(&ctx.me).is_some()
     }
 
     /// Runs all work that a timer or a newly applied entry has made due.
@@ -142,8 +133,6 @@ impl Coordinator {
         self.uploads.handle_timeout(ctx.now);
         self.planner.handle_timeout(ctx.now);
         self.commit_new_files(ctx);
-        self.follow_ephemeral_jobs(ctx);
-        self.expire_leases(ctx);
         self.publications.advance(ctx);
         self.schedule(ctx);
         self.repair(ctx);
@@ -158,7 +147,6 @@ impl Coordinator {
             self.uploads.poll_timeout(),
             self.new_files.values().map(NewFiles::poll_timeout).min(),
             self.planner.poll_timeout(self.replica_changes_applied(ctx)),
-            self.leases.poll_timeout(),
             self.publications.poll_timeout(),
             Some(self.check_models_at),
         ];
@@ -351,7 +339,10 @@ impl Coordinator {
     ) {
         if matches!(entry.payload, Payload::Empty) && entry.term == self.term {
             if !self.is_ready {
-                self.scheduler.handle_takeover(ctx.now, &ctx.state.jobs);
+                self.scheduler.handle_takeover(&ctx.state.jobs);
+                if ctx.state.needs_upgrade {
+                    ctx.propose(None, Change::Upgrade);
+                }
             }
             self.is_ready = true;
         }
@@ -481,10 +472,6 @@ fn add_sources(assignment: &mut Assignment, state: &ReplicatedState, view: &View
     for input in assignment.inputs.iter_mut().chain(hinted) {
         let servers = match &input.content {
             InputRef::Stored(file) => stored_holders(state, file),
-            InputRef::Staged(id) => {
-                let holder = state.jobs.job(id.job).and_then(|job| job.holder());
-                holder.map_or(&[][..], std::slice::from_ref)
-            }
             InputRef::Shared(_) => &[],
         };
         for member in servers.iter().filter_map(|server| view.live_member(server)) {

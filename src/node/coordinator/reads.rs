@@ -82,7 +82,7 @@ impl Coordinator {
                 self.check_model_loadable(ctx, job)?;
                 Reply::Jobs(vec![JobSummary {
                     omissions: job.omissions(),
-                    location: job.inputs.location(),
+                    location: Some(job.inputs.location()),
                     ..self.describe_job(ctx, job)
                 }])
             }
@@ -156,7 +156,7 @@ impl Coordinator {
     }
 
     /// Fails if a job is stuck because every live node has rejected its model.
-    pub(super) fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
+    fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
         let status = job.status(self.scheduler.has_started(job.id));
         let is_waiting = matches!(status, JobStatus::Queued | JobStatus::InProgress)
             && job.row_count < job.total;

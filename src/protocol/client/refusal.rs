@@ -200,12 +200,6 @@ pub enum Refusal {
     /// The job has all its rows, or was cancelled.
     #[error("job {0} has ended: its rows are final")]
     JobEnded(JobId),
-    /// The rows of an ephemeral job were requested by someone other than its client.
-    #[error("the rows of job {0} go only to the command that started it")]
-    JobEphemeral(JobId),
-    /// This node does not hold the images of an ephemeral job. The client must start a new job.
-    #[error("the node that held the images of job {0} has failed: run the same command again")]
-    InputsLost(JobId),
     /// The request names too many files. Retrying it cannot succeed.
     #[error("the request names {files} files, but the limit is {limit}: split it into several")]
     TooManyFiles {

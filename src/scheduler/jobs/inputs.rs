@@ -13,7 +13,7 @@ use dlc_protocol::parts::Identity;
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::selection::Selection;
 use dlc_protocol::stored::since_v2;
-use dlc_protocol::types::{Blob, BlobId, Digest, ServerId};
+use dlc_protocol::types::{Blob, BlobId, Digest};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
@@ -24,11 +24,6 @@ pub enum Inputs {
     Stored(#[serde(skip)] Arc<StoredInputs>),
     /// The files below a shared directory.
     Listed(Listing),
-    /// Images that a client stages in the memory of a node.
-    Staged {
-        /// That node, once there are any.
-        holder: Option<ServerId>,
-    },
 }
 
 /// An exact list of SDFS file versions.
@@ -183,7 +178,6 @@ impl Inputs {
         match self {
             Inputs::Stored(list) => list.labelled_files,
             Inputs::Listed(listing) => listing.labelled_files,
-            Inputs::Staged { .. } => 0,
         }
     }
 
@@ -192,19 +186,17 @@ impl Inputs {
         match self {
             Inputs::Stored(list) => list.claimed.clone(),
             Inputs::Listed(listing) => listing.claimed.clone(),
-            Inputs::Staged { .. } => RangeSet::new(),
         }
     }
 
-    /// Returns where the files are. `None` for an ephemeral job.
-    pub fn location(&self) -> Option<FileLocation> {
+    /// Returns where the files are.
+    pub fn location(&self) -> FileLocation {
         match self {
-            Inputs::Stored(list) => Some(FileLocation::Stored(list.prefix.clone())),
-            Inputs::Listed(listing) => Some(FileLocation::Shared(SharedLocation {
+            Inputs::Stored(list) => FileLocation::Stored(list.prefix.clone()),
+            Inputs::Listed(listing) => FileLocation::Shared(SharedLocation {
                 root: listing.source.root.to_string(),
                 selection: listing.source.selection.clone(),
-            })),
-            Inputs::Staged { .. } => None,
+            }),
         }
     }
 
@@ -227,7 +219,6 @@ impl Inputs {
                 listing.cursors.clear();
                 listing.claimed.clear();
             }
-            Inputs::Staged { .. } => {}
         }
     }
 }

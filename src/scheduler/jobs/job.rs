@@ -1,6 +1,6 @@
 //! The replicated state of one job.
 //!
-//! An input is *done* once its row is logged, delivered or sealed. It is *sealed* once its row is in
+//! An input is *done* once its row is logged or sealed. It is *sealed* once its row is in
 //! a segment in SDFS, and no member then holds the row in memory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,20 +10,21 @@ use std::time::Duration;
 use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
+use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::Model;
 use dlc_protocol::omissions::{Omissions, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
-    Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment, TwelveBitImages,
+    Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment,
 };
 use dlc_protocol::stages::JobStages;
+use dlc_protocol::stored::from_v1;
 use dlc_protocol::task_times::TaskTimes;
-use dlc_protocol::types::{BlobId, JobId, NodeId, ServerId, SlidingWindowRate, WallTime};
+use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX, Writing};
+use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX, Writing, v1};
 use crate::latency::LatencyHistogram;
 use crate::prefixes::Prefixes;
 
@@ -36,8 +37,10 @@ pub struct Job {
     /// The job's id. Ids increase in order of submission.
     pub id: JobId,
     /// Its parameters, with the current weight. The batch size and the weight are at least 1.
+    #[serde(deserialize_with = "from_v1::<v1::JobSpec, _, _>")]
     pub spec: JobSpec,
     /// The files of its model.
+    #[serde(deserialize_with = "from_v1::<v1::Model, _, _>")]
     pub model: Model,
     /// When the job was submitted, by that leader's wall clock.
     pub submitted: WallTime,
@@ -45,7 +48,9 @@ pub struct Job {
     pub completed: Option<WallTime>,
     /// How the sealed rows compare with the ground truth.
     pub(crate) accuracy: Accuracy,
-    pub(crate) twelve_bit_images: TwelveBitImages,
+    /// See [`JobInfo::warnings`](dlc_protocol::client::JobInfo::warnings).
+    #[serde(deserialize_with = "from_v1::<v1::TwelveBitImages, _, _>")]
+    pub(crate) warnings: Tally,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
     /// Whether the job was cancelled or has failed. It then accepts no further rows.
@@ -53,8 +58,9 @@ pub struct Job {
     /// Why the job has failed.
     pub(crate) failure: Option<String>,
     /// The inputs. Their list is freed when the job ends.
+    #[serde(deserialize_with = "from_v1::<v1::Inputs, _, _>")]
     pub inputs: Inputs,
-    /// Number of inputs. It grows while they are listed or staged.
+    /// Number of inputs. It grows while they are listed.
     pub total: u64,
     /// The inputs that have a row. Empty once the job has ended.
     done: RangeSet<u32>,
@@ -106,19 +112,9 @@ impl Job {
         self.done.get(&input).map_or(input, |done| done.end)
     }
 
-    /// Returns whether a client supplies the inputs and takes the rows. See [`SinkSpec::Client`].
-    pub fn is_ephemeral(&self) -> bool {
-        self.spec.sink == SinkSpec::Client
-    }
-
     /// Returns the first of the logged rows from input `from` on that is not sealed yet.
     pub(crate) fn first_logged_row(&self, from: u32) -> Option<u32> {
         self.rows.range(from..).next().map(|(input, _)| *input)
-    }
-
-    /// Returns the node that holds the inputs of an ephemeral job, once there are any.
-    pub fn holder(&self) -> Option<&ServerId> {
-        if let Inputs::Staged { holder } = &self.inputs { holder.as_ref() } else { None }
     }
 
     /// Returns whether further pages of inputs may come.
@@ -128,7 +124,7 @@ impl Job {
 
     /// Returns whether the job accepts no more rows, because it has all or was cancelled.
     pub fn is_final(&self) -> bool {
-        self.cancelled || self.row_count == self.total && !self.is_ephemeral() && !self.is_listing()
+        self.cancelled || self.row_count == self.total && !self.is_listing()
     }
 
     /// Returns whether the job is final, and none of its rows remains to be sealed or written.
@@ -204,12 +200,10 @@ impl Job {
         assigned.extend(recent.map(|(node, _)| node.clone()));
         let millis = |time: Duration| time.as_millis() as u64;
         let run_time = millis(self.run_time(uptime)).max(1);
-        let expected =
-            if let SourceSpec::Client { expected } = self.spec.source { expected } else { 0 };
         JobStats {
             job: self.id,
             count: self.row_count,
-            total: self.total.max(expected.into()),
+            total: self.total,
             served: self.row_count,
             errors: self.errors,
             mean: self.latency.mean(),
@@ -252,7 +246,7 @@ impl Job {
             submitted: at,
             completed: None,
             accuracy: Accuracy::default(),
-            twelve_bit_images: TwelveBitImages::default(),
+            warnings: Tally::default(),
             paused: false,
             cancelled: false,
             failure: None,
@@ -278,17 +272,6 @@ impl Job {
             largest_task: 0,
             throughput: SlidingWindowRate::default(),
         }
-    }
-
-    pub(super) fn add_staged(&mut self, from: &ServerId, total: u32) -> bool {
-        let Inputs::Staged { holder } = &mut self.inputs else {
-            return false;
-        };
-        if holder.get_or_insert_with(|| from.clone()) != from {
-            return false;
-        }
-        self.total = self.total.max(total.into());
-        true
     }
 
     pub(super) fn add_page(&mut self, page: &LoggedPage) -> bool {
@@ -343,7 +326,7 @@ impl Job {
             self.progress_uptime = uptime;
             self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
             self.allocated.insert(task.node.clone(), uptime);
-            self.twelve_bit_images.merge(&task.twelve_bit_images);
+            self.warnings.merge(&task.warnings);
             self.latency.add(task.elapsed, added + buffered);
             self.task_times.add(Duration::from_nanos(task.elapsed));
             self.stages.add(&task.node, added + buffered, &task.stages);

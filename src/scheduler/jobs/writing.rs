@@ -146,7 +146,7 @@ impl Inputs {
                 });
                 (before - list.files.len()) as u64
             }
-            Inputs::Stored(_) | Inputs::Staged { .. } => 0,
+            Inputs::Stored(_) => 0,
         }
     }
 }

@@ -73,3 +73,15 @@ fn tasks_without_a_batch_size_grow_only_while_their_job_runs_alone() {
     submit(&mut leader);
     assert!((0..5).all(|_| finish(&mut leader) <= 16));
 }
+
+#[test]
+fn tasks_shrink_when_few_inputs_are_left() {
+    for (count, size) in [(1_000, 64), (40, 8), (70, 16)] {
+        let mut leader = Leader::elected(super::Jobs::default(), "ab");
+        leader.parallelism = 8;
+        super::start(&mut leader.jobs, spec("lenet"), inputs(count).into());
+        "ab".chars().for_each(|name| leader.report(name, leader.status(0), None));
+        leader.wait(10);
+        assert_eq!(leader.succeed('a').len(), size, "{count} inputs");
+    }
+}

@@ -176,7 +176,7 @@ fn prepare(
     let is_name = ModelName::resolve(model).is_ok()
         && !registry::is_onnx_path(model)
         && !Path::new(model).exists();
-    let dataset = match dataset::resolve(client, dataset, node) {
+    let dataset = match dataset::resolve(client, dataset, &sink, node) {
         Err(error) if is_name && node == NodeKind::Lasting => {
             registry::find_for(client, model, &request)?;
             return Err(error);
@@ -190,7 +190,7 @@ fn prepare(
     let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
     let spec = JobSpec { batch_size: *batch, weight: *weight, sink, ..spec };
     let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
-    job.list = dataset.list;
+    job.unshared = dataset.unshared;
     Ok(job)
 }
 

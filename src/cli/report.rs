@@ -77,6 +77,10 @@ impl EndedJob for StoredJob<'_> {
     }
 
     fn thumbnail(&mut self, file: &str, side: u32) -> Option<Vec<u8>> {
+        if self.summary.spec.temporary_dataset().is_some() {
+            // The upload has ended with the job.
+            return jobs::local_thumbnail(&self.summary.spec.dataset, file, side);
+        }
         jobs::thumbnail(self.client, &self.summary.location, file, side).ok()
     }
 }

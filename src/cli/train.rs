@@ -15,7 +15,7 @@ use dlc_evaluation::metrics::Evaluation;
 use dlc_evaluation::probe::{self, Example, Examples, FOLDS, mislabeled};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::job::{JobSpec, OutputKind};
+use dlc_protocol::job::{JobSpec, OutputKind, SinkSpec};
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::{JobId, ModelName};
@@ -81,12 +81,12 @@ fn find_dataset(
     node: NodeKind,
 ) -> Result<Dataset, CommandError> {
     if !Path::new(folder).is_dir() {
-        return dataset::resolve(client, folder, node);
+        return dataset::resolve(client, folder, &SinkSpec::Sdfs, node);
     }
     let Examples { classes, .. } = Examples::new(folder, list_examples(folder.as_ref())?)?;
     notice(&format!("{} classes: {}", classes.len(), classes.join(", ")));
     // Without `./`, an uploaded dataset of the same name would take precedence.
-    dataset::resolve(client, &Path::new(".").join(folder).to_string_lossy(), node)
+    dataset::resolve(client, &Path::new(".").join(folder).to_string_lossy(), &SinkSpec::Sdfs, node)
 }
 
 fn list_examples(folder: &Path) -> Result<Vec<Example>, LocalDatasetError> {
@@ -116,7 +116,7 @@ fn embed(
     let request = OutputRequest { task, is_normalized: true, ..OutputRequest::default() };
     let spec = JobSpec::new(backbone.model.key(), &dataset.name);
     let mut prepared = PreparedJob::new(client, backbone, spec, &request, None)?;
-    prepared.list = dataset.list;
+    prepared.unshared = dataset.unshared;
     let job = prepared.submit(client)?;
     let ended = wait::follow(client, job, node);
     if let Err(CommandError::Client(ClientError::Interrupted)) = ended {

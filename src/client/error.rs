@@ -19,6 +19,7 @@ use dlc_util::atomic_file::WriteError;
 use dlc_util::signals::Interrupted;
 
 pub use self::dataset::{DatasetError, UnusableFile};
+use crate::datasets::TemporaryDatasetError;
 
 mod dataset;
 
@@ -87,6 +88,9 @@ pub enum ClientError {
     /// The local side of a dataset is unusable, or the dataset was replaced while it was read.
     #[error(transparent)]
     Dataset(#[from] DatasetError),
+    /// Local images cannot be uploaded for their job.
+    #[error(transparent)]
+    TemporaryDataset(#[from] TemporaryDatasetError),
     /// A model could not be resolved, published or removed.
     #[error(transparent)]
     Registry(#[from] RegistryError),
@@ -395,7 +399,6 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::JoinRefused { .. }
             | Refusal::TooManyModels { .. }
             | Refusal::JobRunning(_)
-            | Refusal::JobEphemeral(_)
             | Refusal::KeyReused(_)
             | Refusal::DestinationBusy { .. }
             | Refusal::JobEnded(_) => ErrorKind::Conflict,
@@ -420,8 +423,9 @@ impl ClientError {
             ClientError::Refused(refusal) => refusal.into(),
             ClientError::UnexpectedReply { .. } | ClientError::Write(_) => ErrorKind::Internal,
             ClientError::Name(_) => ErrorKind::InvalidInput,
-            ClientError::Dataset(DatasetError::Replaced(_)) => ErrorKind::Conflict,
-            ClientError::Dataset(_) => ErrorKind::InvalidInput,
+            ClientError::Dataset(DatasetError::Replaced(_))
+            | ClientError::TemporaryDataset(TemporaryDatasetError::Expired) => ErrorKind::Conflict,
+            ClientError::Dataset(_) | ClientError::TemporaryDataset(_) => ErrorKind::InvalidInput,
             ClientError::Transfer(error) => error.kind(),
             ClientError::Registry(error) => error.kind(),
             ClientError::Import(ImportError::Download(error)) => match error.cause {

@@ -11,7 +11,7 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, embedding};
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputKind, OutputSpec, SinkSpec};
+use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputKind, OutputSpec, SinkSpec, SourceSpec};
 use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
@@ -19,7 +19,8 @@ use dlc_util::terminal::notice;
 
 pub use self::parts::{find_model, find_writers};
 pub use self::results::{IfIncomplete, JobResults, Rows, await_summary, results, rows_so_far};
-pub use self::thumbnails::thumbnail;
+pub use self::thumbnails::{local_thumbnail, thumbnail};
+use crate::datasets::TemporaryDataset;
 use crate::error::RegistryError;
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, registry};
@@ -36,8 +37,16 @@ pub struct PreparedJob {
     pub spec: JobSpec,
     /// The zero-shot labels that replace the model's own.
     zero_shot: Option<LabelSet>,
-    /// The content of its dataset, if that is a list that the nodes cannot see.
-    pub list: Option<Vec<u8>>,
+    /// Its dataset, if the nodes cannot see that.
+    pub unshared: Option<Unshared>,
+}
+
+/// A local dataset that is uploaded with its job.
+pub enum Unshared {
+    /// The content of a list. The nodes must be able to read its entries.
+    List(Vec<u8>),
+    /// A directory or a glob of images.
+    Images(TemporaryDataset),
 }
 
 impl PreparedJob {
@@ -62,7 +71,7 @@ impl PreparedJob {
         // An ordinary job is accepted even while the model's files cannot be read.
         let is_ordinary = labels.is_none() && *request == OutputRequest::default();
         if is_ordinary && model.model.task == OutputKind::Classification {
-            return Ok(PreparedJob { spec, zero_shot: None, list: None });
+            return Ok(PreparedJob { spec, zero_shot: None, unshared: None });
         }
         let mut manifest = registry::read_manifest(client, model)?;
         let zero_shot = labels.map(|labels| embed_labels(model, &manifest, labels)).transpose()?;
@@ -75,21 +84,31 @@ impl PreparedJob {
             parts.embedding_length = embedding::declared_length(&output, &manifest);
         }
         let output = OutputSpec { kept: spec.output.kept.clone(), ..output };
-        Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, list: None })
+        Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, unshared: None })
     }
 
-    /// Submits the job. Its list and the head for its zero-shot labels are stored in SDFS until it
-    /// has ended.
+    /// Submits the job. An unshared dataset and the head for its zero-shot labels are stored in SDFS
+    /// until it has ended.
     ///
     /// # Errors
     /// As for [`submit`].
     pub fn submit(mut self, client: &mut Client) -> Result<JobId, ClientError> {
-        if let Some(list) = self.list.take() {
-            return registry::with_stored_file(client, list, "list", |client, file| {
-                self.spec.uploaded = Some(file);
-                self.submit(client)
-            });
+        match self.unshared.take() {
+            None => self.submit_with_labels(client),
+            Some(Unshared::List(list)) => {
+                registry::with_stored_file(client, list, "list", |client, file| {
+                    self.spec.uploaded = Some(file);
+                    self.submit_with_labels(client)
+                })
+            }
+            Some(Unshared::Images(images)) => {
+                self.spec.source = SourceSpec::Temporary(images.name.clone());
+                images.upload_for(client, |client| self.submit_with_labels(client))
+            }
         }
+    }
+
+    fn submit_with_labels(self, client: &mut Client) -> Result<JobId, ClientError> {
         let PreparedJob { mut spec, zero_shot, .. } = self;
         let Some(labels) = zero_shot else {
             return submit(client, spec);

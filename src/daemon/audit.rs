@@ -5,6 +5,7 @@ use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::log::Change::{Catalog, Dataset, Job};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::FileRole;
 
 /// Describes `request` as a verb phrase, or returns `None` if it is not audited.
 pub(crate) fn describe(request: &Request) -> Option<String> {
@@ -19,7 +20,9 @@ pub(crate) fn describe(request: &Request) -> Option<String> {
             Catalog(CatalogCommand::SetRetention(Some(newest))) => {
                 format!("keep only the newest {newest} versions of each file")
             }
-            Dataset(DatasetCommand::Commit { upload, total, .. }) => {
+            Dataset(DatasetCommand::Commit { upload, total, .. })
+                if upload.name.role() != FileRole::Temporary =>
+            {
                 format!("create or replace dataset {:?} (files: {total})", upload.name)
             }
             Dataset(DatasetCommand::Delete(name)) => format!("delete dataset {name:?}"),

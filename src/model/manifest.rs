@@ -371,14 +371,6 @@ impl Manifest {
         self.weights.is_builtin()
     }
 
-    /// Identifies the embeddings that this model computes with these `weights`. It covers the
-    /// preprocessing, but not the head, so that all probes on a backbone share cached embeddings.
-    pub fn embedding_digest(&self, weights: Digest) -> Digest {
-        let output = self.embedding_output().map(|output| &output.name);
-        let inputs = serde_json::to_vec(&(weights, self.input, &self.mean, &self.std, output));
-        Digest::of(&inputs.expect("plain numbers serialize to JSON"))
-    }
-
     /// Returns the expected digest of the weights, if the manifest specifies one.
     pub fn weights_digest(&self) -> Option<Digest> {
         let hash = blake3::Hash::from_hex(self.digest.as_deref()?).ok()?;

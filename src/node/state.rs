@@ -195,11 +195,8 @@ impl ReplicatedState {
             return Err(Refusal::JobRunning(job));
         }
         let versions = self.catalog.apply(change);
-        // A put may be committed after its publication has ended, and `rebuild` adopts any file.
-        if let CatalogCommand::Put(files) | CatalogCommand::Adopt(files) = change
-            && files.iter().any(|file| file.blob.name.role() == FileRole::Model)
-        {
-            self.delete_unneeded_model_files();
+        if let CatalogCommand::Put(files) | CatalogCommand::Adopt(files) = change {
+            self.delete_ownerless(files);
         }
         match change {
             CatalogCommand::Put(uploads) => {
@@ -225,6 +222,19 @@ impl ReplicatedState {
         Ok(ApplyOutcome::Done)
     }
 
+    /// Deletes those of the new `files` that nothing would delete later. A put may be committed after
+    /// its publication has ended or its temporary dataset has expired, and `rebuild` adopts any file.
+    fn delete_ownerless(&mut self, files: &[UploadedFile]) {
+        let names = || files.iter().map(|file| &file.blob.name);
+        if names().any(|name| name.role() == FileRole::Model) {
+            self.delete_unneeded_model_files();
+        }
+        let expired = names().filter(|name| {
+            name.role() == FileRole::Temporary && !self.datasets.has_temporary(name)
+        });
+        self.catalog.apply(&CatalogCommand::Delete(expired.cloned().collect()));
+    }
+
     fn apply_dataset(&mut self, change: DatasetCommand) -> Result<ApplyOutcome, Refusal> {
         let catalog = &mut self.catalog;
         let deleted = |files: usize| ApplyOutcome::Deleted(files as u64);
@@ -236,8 +246,8 @@ impl ReplicatedState {
             DatasetCommand::Append { upload, offset, files } => {
                 self.datasets.append(catalog, &upload, offset, &files).map(|()| ApplyOutcome::Done)
             }
-            DatasetCommand::Commit { upload, total, labelled_files } => {
-                self.datasets.commit(catalog, &upload, total, labelled_files).map(deleted)
+            DatasetCommand::Commit { upload, total, labelled_files, skipped } => {
+                self.datasets.commit(catalog, &upload, total, labelled_files, skipped).map(deleted)
             }
             DatasetCommand::Delete(name) => {
                 if let Some(files) = self.datasets.delete(catalog, name.as_str()) {
@@ -321,7 +331,10 @@ impl ReplicatedState {
         if (spec.column.is_some() || !spec.output.kept.is_empty()) && !has_shards(&spec.dataset) {
             return Err(Refusal::NoColumns(spec.dataset));
         }
-        let inputs = match (spec.source, split_root(&spec.dataset)) {
+        let inputs = match (&spec.source, split_root(&spec.dataset)) {
+            (SourceSpec::Temporary(name), _) => {
+                Inputs::Stored(self.resolve_inputs(name.as_str())?.into())
+            }
             (SourceSpec::Share, Some((root, glob))) => {
                 let JobSpec { column, uploaded, output, .. } = spec.clone();
                 Inputs::selected(
@@ -382,7 +395,7 @@ impl ReplicatedState {
         self.catalog.apply(&CatalogCommand::Delete(written.into_iter().collect()));
     }
 
-    /// Ends a job, and releases its inputs, its pages and its model.
+    /// Ends a job, and releases its inputs, its pages, its model and any temporary dataset.
     fn complete(&mut self, job: JobId, at: WallTime, summary: Option<UploadedFile>) {
         let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
         let models = self.jobs.model_blobs();
@@ -395,6 +408,9 @@ impl ReplicatedState {
         summary.into_iter().for_each(|file| self.put_job_file(file));
         self.catalog.apply(&CatalogCommand::Delete(pages));
         self.catalog.unpin(&blobs);
+        if let Some(dataset) = self.jobs.job(job).and_then(|job| job.spec.temporary_dataset()) {
+            self.datasets.delete(&mut self.catalog, dataset.as_str());
+        }
         self.pin_models(&models);
     }
 
@@ -464,6 +480,8 @@ impl ReplicatedState {
                 truths,
                 labelled_files,
                 prefix,
+                originals: uploaded.originals.clone(),
+                skipped: uploaded.skipped.clone(),
                 ..Default::default()
             });
         }

@@ -176,6 +176,8 @@ pub enum UploadRequest {
     },
     /// Abandons these uploads.
     PutAbort(Vec<BlobId>),
+    /// Keeps this temporary dataset for another [`TEMPORARY_TTL`](crate::datasets::TEMPORARY_TTL).
+    Renew(FileName),
 }
 
 /// A linearizable read, served by the coordinator.

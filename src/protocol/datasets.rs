@@ -2,16 +2,28 @@
 //!
 //! A list can exceed one log entry, so a client sends `Begin`, then `Append` for each batch of
 //! files that it has stored, and finally `Commit`. Only `Commit` changes what the name stands for.
+//!
+//! A *temporary* dataset holds the local images of one job, and has a
+//! [name that says so](FileName::for_temporary_dataset). It is deleted when that job ends. Until the
+//! job begins, it lives only while its client [renews](crate::client::UploadRequest::Renew) it.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::omissions::Skipped;
 use crate::sdfs::LocatedVersion;
+use crate::stored::since_v2;
 use crate::types::{BlobId, FileName, RequestId};
 
 /// Maximum number of datasets, including those whose first upload is incomplete.
 pub const DATASETS_MAX: usize = 10_000;
 /// Maximum number of files in a dataset.
 pub const DATASET_FILES_MAX: usize = 10_000_000;
+/// A temporary dataset without a job is deleted if it has not been renewed for this long.
+pub const TEMPORARY_TTL: Duration = Duration::from_secs(30);
+/// How often a client renews its temporary dataset. Several renewals in a row may get lost.
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Identifies one run of `upload_data`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +41,19 @@ pub struct DatasetEntry {
     pub blob: BlobId,
     /// Its ground-truth label, of at most [`TEXT_MAX`](crate::outcome::TEXT_MAX) bytes.
     pub truth: Option<String>,
+    /// Set if the version only stands in for a local file.
+    #[serde(deserialize_with = "since_v2")]
+    pub original: Option<Original>,
+}
+
+/// A local file that is unreadable, or whose name SDFS cannot hold. Another file stands in for it in
+/// a temporary dataset, so that it gets the row that it would get on a share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Original {
+    /// The `file` of its row.
+    pub key: String,
+    /// Why it could not be read. The file that stands in for it is empty then.
+    pub error: Option<String>,
 }
 
 /// A change to the datasets. The steps of an upload are idempotent.
@@ -58,6 +83,9 @@ pub enum DatasetCommand {
         total: usize,
         /// The number of its files with a label, plus the absent files that have one.
         labelled_files: u64,
+        /// The local paths that jobs over the dataset report as skipped.
+        #[serde(deserialize_with = "since_v2")]
+        skipped: Skipped,
     },
     /// Deletes a dataset, its draft and their files. Any other name is taken as a pattern.
     Delete(FileName),

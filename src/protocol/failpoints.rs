@@ -68,6 +68,8 @@ pub enum Failpoint {
     RetentionOffByOne,
     /// A job on a dataset gets the files of an unfinished upload.
     DraftVisible,
+    /// A temporary dataset outlives a client that has died before it submitted its job.
+    UploadNeverExpires,
     /// The log's record of a segment omits its last row, which a later segment then repeats
     /// (violates P7).
     OverlappingSegments,

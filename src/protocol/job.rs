@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::{FileRef, ModelKey};
 use crate::parts::PartsSpec;
 use crate::selection::KeptColumn;
-use crate::types::Digest;
+use crate::types::{Digest, FileName};
 
 /// The parameters of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -49,13 +49,16 @@ pub struct IdempotencyKey {
 }
 
 /// Where the inputs of a job come from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SourceSpec {
     /// The SDFS files that [`JobSpec::dataset`] names: an uploaded dataset, or a pattern. The
     /// coordinator changes this to [`SourceSpec::Share`] if a member shares that path.
     Sdfs,
     /// The path or address [`JobSpec::dataset`], which the nodes read in place.
     Share,
+    /// This [temporary dataset](crate::datasets), which the client has uploaded from its own path
+    /// [`JobSpec::dataset`].
+    Temporary(FileName),
 }
 
 /// Where the rows of a job go.
@@ -138,6 +141,11 @@ impl JobSpec {
     pub fn with_columns(mut self, column: Option<String>, keep: &[String]) -> JobSpec {
         self.output.kept = keep.iter().map(|name| KeptColumn::new(name.trim())).collect();
         JobSpec { column, ..self }
+    }
+
+    /// Returns the dataset that ends with the job, if there is one.
+    pub fn temporary_dataset(&self) -> Option<&FileName> {
+        if let SourceSpec::Temporary(name) = &self.source { Some(name) } else { None }
     }
 
     /// Returns the destination, if the cluster writes parts.

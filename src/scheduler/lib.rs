@@ -379,7 +379,7 @@ impl Scheduler {
             dataset: job.spec.dataset.clone(),
             output: job.spec.output.clone(),
             is_listing: job.is_listing(),
-            skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),
+            skipped: job.skipped().total(),
             problem: job.failure.clone().or_else(|| self.explain_wait(job, now, uptime)),
             accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
             warnings: job.warnings.clone(),

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use dlc_protocol::datasets::Original;
 use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
@@ -134,6 +135,11 @@ impl Pages {
             return Row { index, file: key, truth, kept, outcome, identity };
         };
         let at = index as usize;
+        // The worker has only seen the empty file that stands in for an unreadable one.
+        let outcome = match list.original(at) {
+            Some(Original { error: Some(error), .. }) => Outcome::Error(error.clone()),
+            _ => outcome,
+        };
         let truth = list.truth(at).map(String::from);
         let identity = job.writing.is_some().then(|| list.identity(at));
         Row { index, file: list.key(at).into(), truth, kept: None, outcome, identity }

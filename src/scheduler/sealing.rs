@@ -270,7 +270,7 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
             job.row_count
         },
         table,
-        skipped: job.inputs.listing().map_or(0, |listing| listing.skipped.total()),
+        skipped: job.skipped().total(),
         is_complete: !job.cancelled,
     })))
 }

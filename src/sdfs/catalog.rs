@@ -139,7 +139,7 @@ impl Catalog {
 
     /// Returns the newest blob of each file that matches the dataset `pattern`.
     ///
-    /// The blobs are in natural order of their names. Job results and deleted files never match.
+    /// The blobs are in natural order of their names. Only the existing files of users match.
     ///
     /// # Errors
     /// `pattern` is not a pattern, or matches nothing.
@@ -421,7 +421,7 @@ impl Catalog {
     }
 
     /// Deletes a file. A job's result file takes its segments with it.
-    fn delete(&mut self, name: &FileName) -> Vec<Version> {
+    pub(crate) fn delete(&mut self, name: &FileName) -> Vec<Version> {
         if let Some(prefix) = name.job().map(segments_prefix) {
             for segment in Vec::from_iter(self.names_with_prefix(&prefix, None).cloned()) {
                 self.delete(&segment);
@@ -433,7 +433,8 @@ impl Catalog {
         };
         let versions = std::mem::take(&mut file.versions);
         let next = file.next_version.0;
-        if failpoints::is_active(Failpoint::VersionsRestart) {
+        // No temporary name is used twice, and tombstones would pile up with every job.
+        if name.role() == FileRole::Temporary || failpoints::is_active(Failpoint::VersionsRestart) {
             self.files.remove(name);
         }
         self.remove_versions(&versions);

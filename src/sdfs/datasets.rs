@@ -5,14 +5,18 @@
 //! the two atomically. Of two concurrent uploads, the one that began later wins.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, LazyLock};
 
 use dlc_protocol::client::Refusal;
 use dlc_protocol::datasets::{
     DATASET_FILES_MAX, DATASETS_MAX, DatasetEntry, DatasetInfo, DatasetRefusal, DatasetUpload,
+    Original,
 };
 use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::omissions::Skipped;
 use dlc_protocol::outcome::TEXT_MAX;
+use dlc_protocol::stored::since_v2;
 use dlc_protocol::types::{BlobId, FileName, FileRole, RequestId};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +39,12 @@ pub struct Dataset {
     classes: Vec<Arc<str>>,
     /// The total size of the versions.
     bytes: u64,
+    /// The local files for which some versions stand in.
+    #[serde(deserialize_with = "since_v2")]
+    pub originals: BTreeMap<BlobId, Original>,
+    /// The local paths that its jobs report as skipped.
+    #[serde(deserialize_with = "since_v2")]
+    pub skipped: Skipped,
 }
 
 impl Dataset {
@@ -108,6 +118,23 @@ impl Datasets {
         }
     }
 
+    /// Iterates over the names of the temporary datasets, complete or not.
+    pub fn temporary(&self) -> impl Iterator<Item = &FileName> {
+        // The coordinator asks after every event, so this must not visit all datasets.
+        static NAMES: LazyLock<RangeInclusive<FileName>> = LazyLock::new(|| {
+            FileName::for_temporary_dataset(0)..=FileName::for_temporary_dataset(u64::MAX)
+        });
+        let complete = self.complete.range(NAMES.clone()).map(|(name, _)| name);
+        let drafts = self.drafts.range(NAMES.clone()).map(|(name, _)| name);
+        complete.chain(drafts).filter(|name| name.role() == FileRole::Temporary)
+    }
+
+    /// Returns whether `file` belongs to a temporary dataset that still exists.
+    pub fn has_temporary(&self, file: &FileName) -> bool {
+        let directory = file.as_str().split('/').next();
+        self.temporary().any(|name| Some(name.as_str()) == directory)
+    }
+
     /// Describes all datasets, sorted by name.
     pub fn describe(&self) -> Vec<DatasetInfo> {
         let describe = |name: &FileName| {
@@ -154,6 +181,8 @@ impl Datasets {
             truths: Vec::new(),
             classes: Vec::new(),
             bytes: 0,
+            originals: BTreeMap::new(),
+            skipped: Skipped::default(),
         };
         let leftovers = leftovers.unwrap_or_default();
         self.drafts.insert(name, Draft { dataset, class_indices: BTreeMap::new(), leftovers });
@@ -188,7 +217,7 @@ impl Datasets {
         for file in files {
             let deleted = || DatasetRefusal::FileDeleted(upload.name.clone());
             let blob = &catalog.record(&file.blob).ok_or_else(deleted)?.blob;
-            if blob.name.role() != FileRole::User
+            if !matches!(blob.name.role(), FileRole::User | FileRole::Temporary)
                 || !blob.name.as_str().starts_with(&draft.dataset.prefix)
                 || file.truth.as_ref().is_some_and(|truth| truth.len() > TEXT_MAX)
             {
@@ -200,6 +229,9 @@ impl Datasets {
             let truth = file.truth.as_deref().map(|label| draft.intern(label));
             draft.dataset.truths.push(truth);
             draft.dataset.blobs.push(file.blob);
+            if let Some(original) = &file.original {
+                draft.dataset.originals.insert(file.blob, original.clone());
+            }
         }
         draft.dataset.bytes = bytes;
         catalog.pin(&draft.dataset.blobs[length..]);
@@ -217,6 +249,7 @@ impl Datasets {
         upload: &DatasetUpload,
         total: usize,
         labelled_files: u64,
+        skipped: Skipped,
     ) -> Result<usize, Refusal> {
         if self.is_committed(upload) {
             return Ok(0);
@@ -226,6 +259,7 @@ impl Datasets {
         }
         let mut draft = self.drafts.remove(&upload.name).expect("found above");
         draft.dataset.labelled_files = labelled_files;
+        draft.dataset.skipped = skipped;
         let mut obsolete = draft.leftovers;
         if let Some(previous) = self.complete.insert(upload.name.clone(), draft.dataset) {
             catalog.unpin(&previous.blobs);
@@ -246,7 +280,16 @@ impl Datasets {
             catalog.unpin(&dataset.blobs);
             obsolete.append(&mut dataset.blobs.into_iter().collect());
         }
-        self.delete_files(catalog, obsolete);
+        if name.role() == FileRole::Temporary {
+            // Its client may have died between storing some files and appending them.
+            for file in Vec::from_iter(catalog.names_with_prefix(&name, None).cloned()) {
+                if file.role() == FileRole::Temporary {
+                    catalog.delete(&file);
+                }
+            }
+        } else {
+            self.delete_files(catalog, obsolete);
+        }
         Some(count)
     }
 

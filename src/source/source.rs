@@ -1,11 +1,13 @@
 //! The dataset of one job: a selection of the files in a store.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use dlc_protocol::listing::{Locator, RelativePath};
 use dlc_protocol::parts::{DestinationFile, SettingsTag};
 use dlc_protocol::selection::{Format, Selection, literal_start};
 
+use crate::directory::Root;
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
 use crate::image_files::select_images;
@@ -32,6 +34,15 @@ impl Source {
         selection: Arc<Selection>,
     ) -> Result<Source, RootError> {
         Ok(Source { store: shares.store(root)?, selection })
+    }
+
+    /// Opens the files that `glob` selects below a `directory` of the user's own.
+    ///
+    /// # Errors
+    /// The directory cannot be opened.
+    pub fn local(directory: &Path, glob: Option<String>) -> Result<Source, RootError> {
+        let selection = Selection { glob, ..Selection::default() }.into();
+        Ok(Source { store: Arc::new(Root::local(directory)?), selection })
     }
 
     /// Opens a single file with this `content`, as if it were in the directory `root`. The glob of

@@ -42,6 +42,7 @@ mod stall;
 mod standalone;
 mod tables;
 mod tasks;
+mod temporary_datasets;
 mod terminal;
 mod transcript;
 mod transfer_faults;

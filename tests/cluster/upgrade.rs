@@ -146,6 +146,55 @@ fn the_data_of_each_release_is_usable() {
     }
 }
 
+/// Release 0.1 had tiny models `siglip` and `backbone` in its model directory, and the probes
+/// `dropped` and `kept` on them. It was killed after these jobs:
+///
+/// | in the snapshot | in the log | job |
+/// |---|---|---|
+/// | 0 to 2 | 6 | a finished `train` or `classify` |
+/// | 3 | 8 | `infer` on a 12-bit image, with `kept` and with the user's `own/siglip.onnx` |
+/// | | 7 | `infer siglip stripes --out rows.jsonl` |
+/// | 4 | 9 | an unfinished `infer dropped` on a share, with one row |
+/// | 5 | 10 | an unfinished `classify` |
+#[test]
+fn only_the_ephemeral_jobs_and_the_siglip_models_of_0_1_are_dropped() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = root().join("data/fixtures/formats/0.1.0-classify.tgz");
+    tar(dir.path(), &["--extract", "--no-same-owner", "--file", archive.to_str().unwrap()]);
+    let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
+    let mut jobs = vec![3, 4, 7, 8, 9];
+    // The second start applies the old entries again, and the third has only a new snapshot.
+    for next_job in 11..14 {
+        let mut cluster = start(dir.path());
+        let column = |command, table: &str, name: &str| {
+            let output = run(&cluster, command);
+            Vec::from_iter(output[table].as_array().unwrap().iter().map(|row| row[name].clone()))
+        };
+        assert_eq!(column("job_info", "jobs", "job"), jobs);
+        assert_eq!(column("models", "models", "name"), ["backbone", "kept", "own"]);
+        for job in ["3", "8"] {
+            assert_eq!(cluster.json(NODE, &["wait", job])["warnings"], 1);
+        }
+        for job in ["4", "9"] {
+            assert!(cluster.refused(NODE, &["wait", job]).contains("no built-in `siglip`"));
+            run(&cluster, &format!("results {job} partial.csv --partial"));
+            assert!(read("partial.csv").contains("deep.png"));
+        }
+        run(&cluster, "results 7 again.jsonl");
+        assert_eq!(read("again.jsonl"), read("rows.jsonl"));
+        assert_eq!(run(&cluster, "infer kept stripes --out kept.csv")["job"], next_job);
+        assert_eq!(run(&cluster, &format!("evaluate {next_job}"))["correct"], 12);
+        jobs.push(next_job);
+        if next_job == 12 {
+            for dropped in ["job 5", "job 10", "model `siglip`", "model `dropped`"] {
+                assert!(read("n1.log").contains(&format!("{dropped} is dropped")), "{dropped}");
+            }
+            force_snapshot(&cluster);
+        }
+        cluster.kill(NODE);
+    }
+}
+
 /// With `WRITE_FORMATS`, this also writes the archive of this version, unless that exists.
 #[test]
 fn the_data_of_this_version_is_usable() {

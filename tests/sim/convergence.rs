@@ -98,7 +98,8 @@ impl Sim {
                 format!("requests are still pending on node-{id}"),
             ));
         }
-        self.find_log_mismatch(leader)
+        self.find_temporary_leftover(leader)
+            .or_else(|| self.find_log_mismatch(leader))
             .or_else(|| self.find_wrong_replica_count(leader))
             .or_else(|| self.find_colocated_replicas(leader))
             .or_else(|| self.find_surplus_replica(leader))

@@ -158,6 +158,7 @@ impl Sim {
         let entry = |(number, blob): (&u64, BlobId)| DatasetEntry {
             blob,
             truth: (number % 4 > 0).then(|| format!("{index}-{}", number % 2)),
+            original: None,
         };
         let files: Vec<DatasetEntry> = numbers.iter().zip(blobs).map(entry).collect();
         let upload = &mut self.clients.dataset.uploads[index];
@@ -174,7 +175,12 @@ impl Sim {
         }
         upload.is_commit_sent = true;
         let total = upload.files.len();
-        let commit = DatasetCommand::Commit { upload: upload.id.clone(), total, labelled_files: 0 };
+        let commit = DatasetCommand::Commit {
+            upload: upload.id.clone(),
+            total,
+            labelled_files: 0,
+            skipped: Default::default(),
+        };
         self.expect_deleted_files();
         self.send_step(commit, move |sim| {
             sim.count_succeeded("upload_data DIR");
@@ -190,7 +196,11 @@ impl Sim {
     }
 
     /// Sends `command`, and calls `on_success` unless it is refused or never answered.
-    fn send_step(&mut self, command: DatasetCommand, on_success: impl FnOnce(&mut Sim) + 'static) {
+    pub fn send_step(
+        &mut self,
+        command: DatasetCommand,
+        on_success: impl FnOnce(&mut Sim) + 'static,
+    ) {
         let id = self.next_request_id();
         self.send_attempt(id, command, 1, Box::new(on_success));
     }
@@ -226,6 +236,7 @@ impl Sim {
             let entry = |index: usize| DatasetEntry {
                 blob: inputs.files[index].id,
                 truth: inputs.truths.get(index).and_then(Option::as_deref).map(String::from),
+                original: None,
             };
             let is_upload = |upload: &Upload| upload.is((0..inputs.files.len()).map(entry));
             if !history.uploads.iter().any(is_upload) {
@@ -248,6 +259,7 @@ impl Sim {
         let entry = |(index, blob): (usize, &BlobId)| DatasetEntry {
             blob: *blob,
             truth: dataset.truth(index).map(|truth| truth.to_string()),
+            original: None,
         };
         let mut uploads = history.uploads.iter().filter(|upload| upload.id.id == dataset.upload);
         let upload = uploads.find(|upload| upload.is(dataset.blobs.iter().enumerate().map(entry)));

@@ -42,6 +42,7 @@ mod poison;
 mod rebuild;
 mod scenarios;
 mod shares;
+mod temporary_datasets;
 mod trace;
 mod transfers;
 mod workers;

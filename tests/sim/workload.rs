@@ -14,6 +14,7 @@ use crate::job_controls;
 use crate::network::HostId;
 use crate::parts::Night;
 use crate::shares::{self, ShareEvent};
+use crate::temporary_datasets::{LocalInference, STEPS};
 
 /// When clients start. The cluster has formed by then.
 pub const OPERATIONS_FROM: Duration = Duration::from_secs(8);
@@ -51,8 +52,8 @@ pub enum Operation {
     Control(u64, JobControl),
     JobInfo,
     JobStats,
-    /// Classifies this many images. The client crashes after polling for rows this many times.
-    Classify(u64, u64),
+    /// `infer` on images that no node shares.
+    InferLocal(LocalInference),
     /// Submits a job that writes parts.
     Night(Night),
     /// Not a command, but an event in the shared directory.
@@ -151,7 +152,7 @@ impl Plan {
         let faults = Fault::generate(faults, nodes, introducers);
         operations.extend(Plan::leader_bursts(rng, &faults));
         if rng.chance(40) {
-            operations.extend(Plan::classify_commands(rng, &faults));
+            operations.extend(Plan::local_inferences(rng, &faults));
         }
         if rng.chance(50) {
             operations.extend(shares::operations(rng, nodes));
@@ -174,12 +175,9 @@ impl Plan {
         }
     }
 
-    /// Generates one to three `classify` commands. Half of them begin just before a fault, which
-    /// then hits a running job.
-    fn classify_commands(
-        rng: &mut Rng,
-        faults: &[(Duration, Fault)],
-    ) -> Vec<(Duration, Operation)> {
+    /// Generates one to three jobs over local images. Half of them begin just before a fault, which
+    /// then hits the upload or the job.
+    fn local_inferences(rng: &mut Rng, faults: &[(Duration, Fault)]) -> Vec<(Duration, Operation)> {
         let earliest = Duration::from_secs(11);
         let mut operations = Vec::new();
         for _ in 0..1 + rng.below(3) {
@@ -190,8 +188,10 @@ impl Plan {
             } else {
                 rng.duration_between(earliest, HEAL_AT)
             };
-            let polls_left = if rng.chance(30) { rng.below(10) } else { u64::MAX };
-            operations.push((at, Operation::Classify(1 + rng.below(60), polls_left)));
+            let dies_before = rng.chance(30).then(|| STEPS[rng.below(STEPS.len() as u64) as usize]);
+            let pause = rng.duration_between(Duration::ZERO, Duration::from_millis(300));
+            let client = LocalInference { files: 1 + rng.below(30), pause, dies_before };
+            operations.push((at, Operation::InferLocal(client)));
         }
         operations
     }
@@ -291,7 +291,7 @@ impl Sim {
             Operation::Control(pick, control) => self.control_random_job(host, pick, control),
             Operation::JobInfo => self.job_info(host),
             Operation::JobStats => self.job_stats(host),
-            Operation::Classify(count, polls_left) => self.classify(host, count, polls_left),
+            Operation::InferLocal(client) => self.infer_local(client),
             Operation::Night(night) => self.run_night(host, night),
             Operation::Share(event) => self.handle_share_event(event),
         }

@@ -4,14 +4,19 @@
 //! 2. an uploaded dataset;
 //! 3. a pattern that matches SDFS files;
 //! 4. an existing local path, or a glob below an existing directory.
+//!
+//! A local list or local images that no node shares are uploaded with the job.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use dlc_client::datasets::TemporaryDataset;
+use dlc_client::jobs::Unshared;
 use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::client::Refusal;
+use dlc_protocol::job::SinkSpec;
 use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::selection::{Format, UPLOADED_BYTES_MAX, join_glob, split_glob};
@@ -99,31 +104,55 @@ fn quote(word: &str) -> String {
 pub(crate) struct Dataset {
     /// Its name or its absolute path.
     pub(crate) name: String,
-    /// Its content, if it is a list that must be uploaded.
-    pub(crate) list: Option<Vec<u8>>,
+    /// Its content, if that must be uploaded.
+    pub(crate) unshared: Option<Unshared>,
 }
 
-/// Finds `dataset`.
+/// Finds the `dataset` of a job with this `sink`.
 ///
 /// # Errors
 /// It names no inputs that the nodes may read, or a request fails.
 pub(crate) fn resolve(
     client: &mut Client,
     dataset: &str,
+    sink: &SinkSpec,
     node: NodeKind,
 ) -> Result<Dataset, CommandError> {
     if dataset == STDIN {
         return Ok(read_stdin()?);
     }
     let is_list = matches!(Format::of(dataset), Format::Lines | Format::Csv | Format::Parquet);
+    let (_, glob) = split(dataset);
+    let has_images = glob.as_deref().is_none_or(|glob| Format::of(glob) == Format::Images);
     match find_name(client, dataset, node) {
         Err(CommandError::LocalDataset(LocalDatasetError::NotShared { .. }))
             if is_list && Path::new(dataset).is_file() =>
         {
             Ok(read_list(dataset)?)
         }
-        name => Ok(Dataset { name: name?, list: None }),
+        // A table of parts follows its dataset from run to run, so that must outlive the job.
+        Err(CommandError::LocalDataset(LocalDatasetError::NotShared { absolute, .. }))
+            if has_images && *sink == SinkSpec::Sdfs =>
+        {
+            list_images(dataset, &absolute, glob)
+        }
+        name => Ok(Dataset { name: name?, unshared: None }),
     }
+}
+
+/// Lists the images of `dataset`, which is `glob` below the absolute `directory`.
+fn list_images(
+    dataset: &str,
+    directory: &str,
+    glob: Option<String>,
+) -> Result<Dataset, CommandError> {
+    let name = join_glob(directory, glob.as_deref());
+    let images = TemporaryDataset::list(directory, glob).map_err(ClientError::from)?;
+    if images.is_empty() {
+        let hint = images.skipped().shard_hint();
+        return Err(LocalDatasetError::NoImages { path: dataset.into(), hint }.into());
+    }
+    Ok(Dataset { name, unshared: Some(Unshared::Images(images)) })
 }
 
 fn read_list(path: &str) -> Result<Dataset, LocalDatasetError> {
@@ -159,7 +188,7 @@ fn uploaded(
     list: Vec<u8>,
 ) -> Result<Dataset, LocalDatasetError> {
     let directory = absolute_with_links(directory).map_or_else(|| real_directory(directory), Ok)?;
-    Ok(Dataset { name: join_glob(&directory, name), list: Some(list) })
+    Ok(Dataset { name: join_glob(&directory, name), unshared: Some(Unshared::List(list)) })
 }
 
 /// Returns the name or the absolute path under which the nodes find `dataset`.

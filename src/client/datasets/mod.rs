@@ -6,6 +6,7 @@
 mod download;
 mod local;
 mod pages;
+mod temporary;
 mod upload;
 
 use dlc_protocol::client::{ReadRequest, Reply};
@@ -15,6 +16,7 @@ use dlc_protocol::types::FileName;
 pub use self::download::{LabelsFile, download};
 pub use self::local::LocalDataset;
 pub use self::pages::files;
+pub use self::temporary::{TemporaryDataset, TemporaryDatasetError};
 pub use self::upload::{UploadReport, upload};
 use crate::{Client, ClientError, ask};
 

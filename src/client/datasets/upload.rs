@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Refusal, Reply};
-use dlc_protocol::datasets::{DatasetCommand, DatasetEntry, DatasetUpload};
+use dlc_protocol::datasets::{DatasetCommand, DatasetEntry, DatasetUpload, Original};
+use dlc_protocol::omissions::Skipped;
 use dlc_protocol::types::{Blob, BlobId, FileName, Version};
 use indicatif::ProgressBar;
 
@@ -51,11 +52,40 @@ pub fn upload(
     client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed })?;
     let pattern = if is_prefixed { &dataset.prefix } else { dataset.name.as_str() };
     let stored = find_stored(client, pattern)?;
+    let open = |file: &LocalFile| {
+        let content = Content::file(&dataset.path_of(file))?;
+        Ok(NewFile { name: file.name.clone(), content, truth: file.truth.clone(), original: None })
+    };
+    let mut report = append(client, &upload, dataset.files.iter().map(open), &stored, bar)?;
+    let labelled_files = dataset.labelled_count() as u64 + dataset.absent_files;
+    let total = dataset.files.len();
+    let commit =
+        DatasetCommand::Commit { upload, total, labelled_files, skipped: Skipped::default() };
+    report.deleted = ask!(client.change(commit), Reply::Deleted)? as usize;
+    Ok(report)
+}
+
+/// A file to store, with the rest of its [`DatasetEntry`].
+pub(super) struct NewFile {
+    pub(super) name: FileName,
+    pub(super) content: Content,
+    pub(super) truth: Option<String>,
+    pub(super) original: Option<Original>,
+}
+
+/// Fills the draft of `upload` with `files`, and puts those that are not `stored` yet.
+pub(super) fn append(
+    client: &mut Client,
+    upload: &DatasetUpload,
+    mut files: impl ExactSizeIterator<Item = Result<NewFile, ClientError>>,
+    stored: &HashMap<FileName, Blob>,
+    bar: &ProgressBar,
+) -> Result<UploadReport, ClientError> {
     let mut report = UploadReport::default();
     let mut offset = 0;
     let mut bytes_max = BATCH_BYTES_MIN;
-    while offset < dataset.files.len() {
-        let batch = Batch::read(dataset, offset, &stored, bytes_max)?;
+    while files.len() > 0 {
+        let batch = Batch::read(&mut files, stored, bytes_max)?;
         let bytes = batch.bytes;
         let started = Instant::now();
         let files = batch.put(client, &mut report)?;
@@ -68,9 +98,6 @@ pub fn upload(
     }
     // The node logs the commit, on its console to the terminal that shows the bar.
     bar.finish_and_clear();
-    let labelled_files = dataset.labelled_count() as u64 + dataset.absent_files;
-    let commit = DatasetCommand::Commit { upload, total: offset, labelled_files };
-    report.deleted = ask!(client.change(commit), Reply::Deleted)? as usize;
     Ok(report)
 }
 
@@ -90,34 +117,34 @@ fn find_stored(client: &mut Client, pattern: &str) -> Result<HashMap<FileName, B
 }
 
 /// Consecutive files that one put and one `Append` cover.
-struct Batch<'a> {
+struct Batch {
     /// Each file, and its blob if SDFS already has it.
-    files: Vec<(&'a LocalFile, Option<BlobId>)>,
+    files: Vec<(NewFile, Option<BlobId>)>,
     /// The files without a blob.
     missing: Vec<(FileName, Content)>,
     /// Their total size.
     bytes: u64,
 }
 
-impl<'a> Batch<'a> {
-    /// Takes files from `offset` on, until those to send have `bytes_max` bytes.
+impl Batch {
+    /// Takes `files` until those to send have `bytes_max` bytes.
     fn read(
-        dataset: &'a LocalDataset,
-        offset: usize,
+        files: impl Iterator<Item = Result<NewFile, ClientError>>,
         stored: &HashMap<FileName, Blob>,
         bytes_max: u64,
-    ) -> Result<Batch<'a>, ClientError> {
+    ) -> Result<Batch, ClientError> {
         let mut batch = Batch { files: Vec::new(), missing: Vec::new(), bytes: 0 };
-        for file in dataset.files[offset..].iter().take(PUT_FILES_MAX) {
-            let content = Content::file(&dataset.path_of(file))?;
+        for file in files.take(PUT_FILES_MAX) {
+            let file = file?;
+            let content = &file.content;
             let same = stored.get(&file.name).filter(|blob| {
                 blob.bytes == content.bytes() && Some(blob.digest) == content.digest()
             });
-            batch.files.push((file, same.map(|blob| blob.id)));
             if same.is_none() {
                 batch.bytes += content.bytes();
-                batch.missing.push((file.name.clone(), content));
+                batch.missing.push((file.name.clone(), content.clone()));
             }
+            batch.files.push((file, same.map(|blob| blob.id)));
             if batch.bytes >= bytes_max {
                 break;
             }
@@ -139,8 +166,8 @@ impl<'a> Batch<'a> {
         };
         report.replaced += versions.iter().filter(|located| located.version > Version(0)).count();
         let mut blobs = versions.iter().map(|located| located.file.blob.id);
-        let entry = |(file, stored): (&LocalFile, Option<BlobId>)| {
-            Some(DatasetEntry { blob: stored.or_else(|| blobs.next())?, truth: file.truth.clone() })
+        let entry = |(NewFile { truth, original, .. }, stored): (NewFile, Option<BlobId>)| {
+            Some(DatasetEntry { blob: stored.or_else(|| blobs.next())?, truth, original })
         };
         let entries: Option<Vec<DatasetEntry>> = self.files.into_iter().map(entry).collect();
         entries.ok_or_else(|| client.unexpected())

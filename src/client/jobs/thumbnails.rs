@@ -1,9 +1,12 @@
 //! Shows the image of a row.
 
+use std::path::{Component, Path};
+
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_image::isolated;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
 use dlc_protocol::results::{FileLocation, SharedLocation};
+use dlc_protocol::selection::split_root;
 use dlc_protocol::types::FileName;
 
 use crate::{Client, ClientError, ask, transfer};
@@ -24,6 +27,19 @@ pub fn thumbnail(
         FileLocation::Stored(prefix) => of_stored_file(client, &format!("{prefix}{file}"), side),
         FileLocation::Shared(location) => of_shared_file(client, location, file, side),
     }
+}
+
+/// Like [`thumbnail`], for the `dataset` on this machine from which a job's images were uploaded. A
+/// server must not call it, because it reads outside the shares.
+pub fn local_thumbnail(dataset: &str, file: &str, side: u32) -> Option<Vec<u8>> {
+    let (root, _) = split_root(dataset)?;
+    let is_below = Path::new(file).components().all(|part| matches!(part, Component::Normal(_)));
+    let path = Path::new(&root).join(file);
+    let metadata = path.metadata().ok()?;
+    if !is_below || !metadata.is_file() || metadata.len() > UNCONVERTED_BYTES_MAX {
+        return None;
+    }
+    isolated::thumbnail(&std::fs::read(path).ok()?, side).ok()
 }
 
 fn of_stored_file(client: &mut Client, name: &str, side: u32) -> Result<Vec<u8>, ClientError> {

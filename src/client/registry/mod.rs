@@ -303,7 +303,6 @@ fn publish(
             manifest: (&files.manifest.blob).into(),
             weights: (&files.weights.blob).into(),
             digest: files.digest,
-            embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
             origin,
             task: manifest.task,
             labels: manifest.labels.len() as u32,

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
-use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_image::InputImage;
+use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::JobId;

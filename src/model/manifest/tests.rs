@@ -90,19 +90,6 @@ fn parses_the_weights_digest() {
 }
 
 #[test]
-fn embeddings_depend_on_weights_and_preprocessing_but_not_on_labels() {
-    let digest = |text: &str, weights: &[u8]| {
-        let manifest = Manifest::parse(text.as_bytes(), "net.toml").expect("valid");
-        manifest.embedding_digest(Digest::of(weights))
-    };
-    let original = digest(VALID, b"weights");
-    assert_eq!(digest(&VALID.replace("\"a\"", "\"c\""), b"weights"), original);
-    assert_ne!(digest(VALID, b"other weights"), original);
-    assert_ne!(digest(&VALID.replace("0.485", "0.5"), b"weights"), original);
-    assert_ne!(digest(&VALID.replace("resize = 256", "resize = 235"), b"weights"), original);
-}
-
-#[test]
 fn a_manifest_of_a_later_release_is_refused_by_its_version() {
     let lenet = include_str!("../../../models/lenet.toml");
     for added in ["version = 2", "version = 2\nadded = true"] {

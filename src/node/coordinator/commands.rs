@@ -139,6 +139,10 @@ impl Coordinator {
                 let members = Candidates::new(&ctx.view, &self.unreachable);
                 self.uploads.begin(ctx.now, names, failed, from, &members).map(Reply::Placements)
             }
+            UploadRequest::Renew(dataset) => {
+                self.deadlines.renew(ctx.now, dataset);
+                Ok(Reply::Done)
+            }
             UploadRequest::PutAbort(blobs) => {
                 self.uploads.abort(&blobs);
                 Ok(Reply::Done)
@@ -342,7 +346,7 @@ fn check_file_count(files: usize, limit: usize) -> Result<(), Refusal> {
 }
 
 fn is_announced(ctx: &Context, name: &FileName) -> bool {
-    ctx.state.publications.has_announced(name)
+    ctx.state.publications.has_announced(name) || ctx.state.datasets.has_temporary(name)
 }
 
 fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Result<(), Refusal> {
@@ -354,7 +358,9 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
     let is_normalized = |root: &String| normalize_root(root).as_ref() == Some(root);
-    if spec.parts().is_some_and(|parts| !is_normalized(&parts.root)) {
+    if spec.temporary_dataset().is_some_and(|name| name.role() != FileRole::Temporary)
+        || spec.parts().is_some_and(|parts| !is_normalized(&parts.root))
+    {
         return Err(Refusal::ProtocolViolation);
     }
     spec.batch_size.map_or(Ok(()), check_batch_size)?;

@@ -10,7 +10,7 @@
 //! | [`reads`] | builds replies from the replicated state |
 //! | [`job_files`] | stores and loads the pages, segments and result files of jobs |
 //! | [`lost_models`] | has the lost files of models restored from model directories |
-//! | [`publications`] | ends the abandoned publications of models |
+//! | [`expiry`] | ends abandoned publications of models, and abandoned temporary datasets |
 //! | [`voters`] | chooses the voters |
 //!
 //! Placement and repair policies are in `dlc-sdfs`, and fair sharing is in `dlc-scheduler`. The
@@ -18,9 +18,9 @@
 //! sends through it.
 
 mod commands;
+pub(crate) mod expiry;
 mod job_files;
 mod lost_models;
-pub(crate) mod publications;
 mod reads;
 mod voters;
 
@@ -43,8 +43,8 @@ use dlc_sdfs::planner::{NewFiles, Planner, PullCommands};
 use dlc_sdfs::{Candidates, Ring};
 
 use self::commands::PendingRequests;
+use self::expiry::Deadlines;
 use self::job_files::PendingFiles;
-use self::publications::PublicationDeadlines;
 use crate::context::Context;
 use crate::state::{AppliedRequest, ApplyOutcome, ReplicatedState};
 
@@ -83,7 +83,7 @@ pub(crate) struct Coordinator {
     check_models_at: Time,
     job_files: PendingFiles,
     pending: PendingRequests,
-    publications: PublicationDeadlines,
+    deadlines: Deadlines,
 }
 
 impl Coordinator {
@@ -103,7 +103,7 @@ impl Coordinator {
             check_models_at: ctx.now,
             job_files: PendingFiles::default(),
             pending: PendingRequests::default(),
-            publications: PublicationDeadlines::default(),
+            deadlines: Deadlines::default(),
         };
         coordinator.handle_view(ctx);
         coordinator
@@ -133,7 +133,7 @@ impl Coordinator {
         self.uploads.handle_timeout(ctx.now);
         self.planner.handle_timeout(ctx.now);
         self.commit_new_files(ctx);
-        self.publications.advance(ctx);
+        self.deadlines.advance(ctx);
         self.schedule(ctx);
         self.repair(ctx);
         self.restore_lost_models(ctx);
@@ -147,7 +147,7 @@ impl Coordinator {
             self.uploads.poll_timeout(),
             self.new_files.values().map(NewFiles::poll_timeout).min(),
             self.planner.poll_timeout(self.replica_changes_applied(ctx)),
-            self.publications.poll_timeout(),
+            self.deadlines.poll_timeout(),
             Some(self.check_models_at),
         ];
         let next = times.into_iter().flatten().min();

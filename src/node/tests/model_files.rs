@@ -12,7 +12,7 @@ use dlc_protocol::types::{ClusterId, Digest, FileName, RequestId, WallTime};
 use test_fixtures::{model, model_name, name, upload};
 
 use super::{Cluster, SETTLE_TIME, put_begin};
-use crate::coordinator::publications::PUBLICATION_TTL;
+use crate::coordinator::expiry::PUBLICATION_TTL;
 use crate::io::{NodeEvent, RequestToken};
 
 /// Files whose names resemble those of model files.

@@ -78,8 +78,8 @@ pub enum Refusal {
     },
     /// Only jobs, or the publication of a model, may write a file with this name.
     #[error(
-        "{0:?} is reserved for jobs and models: use a name that does not begin with NUMBER.csv, \
-         and is not models/DIGEST.EXTENSION"
+        "{0:?} is reserved for jobs and models: use a name that does not begin with NUMBER.csv \
+         or dlc-temporary-, and is not models/DIGEST.EXTENSION"
     )]
     Reserved(FileName),
     /// The coordinator has changed, or has abandoned the upload.

@@ -17,6 +17,8 @@ pub const REPLICAS: usize = 4;
 const MODELS_PREFIX: &str = "models/";
 const MODEL_NAME_DIGITS: usize = 16;
 const MODEL_EXTENSIONS: [&str; 4] = ["toml", "onnx", "safetensors", "list"];
+/// A temporary dataset is named by this prefix and 16 hexadecimal digits.
+const TEMPORARY_PREFIX: &str = "dlc-temporary-";
 
 /// What a file is for. It determines who may write the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,6 +32,8 @@ pub enum FileRole {
     /// A manifest or weights, `models/DIGEST.EXTENSION`. Only a
     /// [publication](crate::publication) writes it, and it is deleted once nothing needs it.
     Model,
+    /// A [temporary dataset](crate::datasets), or a file below its name. It goes with that dataset.
+    Temporary,
     /// No file may have this name, because it could be mistaken for a result file: `007.csv`.
     Reserved,
 }
@@ -43,6 +47,9 @@ impl FileRole {
         }
         let is_number = |stem: &&str| !stem.is_empty() && stem.bytes().all(|b| b.is_ascii_digit());
         let first = text.split('/').next().unwrap_or_default();
+        if is_temporary_dataset(first) {
+            return FileRole::Temporary;
+        }
         let Some(number) = first.strip_suffix(".csv").filter(is_number) else {
             return FileRole::User;
         };
@@ -52,6 +59,11 @@ impl FileRole {
             None => FileRole::Reserved,
         }
     }
+}
+
+fn is_temporary_dataset(text: &str) -> bool {
+    let id = text.strip_prefix(TEMPORARY_PREFIX);
+    id.is_some_and(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 fn is_model_file(text: &str) -> bool {
@@ -134,6 +146,11 @@ impl FileName {
         FileName { text: MODELS_PREFIX.into(), role: FileRole::User }
     }
 
+    /// Returns the name of the temporary dataset with this random `id`.
+    pub fn for_temporary_dataset(id: u64) -> FileName {
+        FileName { text: format!("{TEMPORARY_PREFIX}{id:016x}").into(), role: FileRole::Temporary }
+    }
+
     /// Returns what the file is for.
     pub fn role(&self) -> FileRole {
         self.role
@@ -148,7 +165,7 @@ impl FileName {
     pub fn owner(&self) -> Option<JobId> {
         match self.role {
             FileRole::JobResult(job) | FileRole::JobPart(job) => Some(job),
-            FileRole::User | FileRole::Model | FileRole::Reserved => None,
+            FileRole::User | FileRole::Model | FileRole::Temporary | FileRole::Reserved => None,
         }
     }
 

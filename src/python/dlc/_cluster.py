@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import tempfile
-import uuid
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator
 
 from . import _command, _inputs
-from ._errors import DlcError, InvalidInputError
+from ._errors import InvalidInputError
 from ._options import Options, to_arguments
 from ._summary import Summary, summarize
 
@@ -62,7 +61,7 @@ class Cluster:
         """
         with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
-            extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
+            extra = [] if out is None else [out_argument(out, dataset), "--detach"]
             submitted = self._infer(model, dataset, extra, Path(scratch), progress)
         return Job(self, submitted["job"])
 
@@ -73,11 +72,6 @@ class Cluster:
     def _run(self, *arguments: str, **settings: Any) -> dict[str, Any]:
         return _command.run([*self._arguments, *arguments], **settings)
 
-    def _is_running(self) -> bool:
-        with suppress(DlcError):
-            return bool(self._run("list_self", progress=False))
-        return False
-
     def _infer(
         self,
         model: PathLike,
@@ -87,16 +81,9 @@ class Cluster:
         progress: bool | None,
     ) -> dict[str, Any]:
         arguments = [*to_arguments(dataset.options, scratch), *extra]
-        source = dataset.argument
         with ExitStack() as stack:
-            # Only a private node can read the temporary directory.
-            if dataset.is_temporary and self._is_running():
-                source = f"table-{uuid.uuid4().hex[:12]}"
-                self._run("upload_data", dataset.argument, f"--name={source}", progress=progress)
-                # A job holds on to its inputs until it ends.
-                stack.callback(self._run, "delete", "--dataset", source, progress=False)
             stdin = dataset.list_file and stack.enter_context(dataset.list_file.open("rb"))
-            arguments = ["infer", os.fspath(model), source, *arguments]
+            arguments = ["infer", os.fspath(model), dataset.argument, *arguments]
             return self._run(*arguments, progress=progress, stdin=stdin)
 
 
@@ -155,15 +142,20 @@ class Job:
             yield from read_batches(Path(scratch, "rows.parquet"), rows)
 
 
-def as_destination(out: PathLike) -> str:
-    """Adds the final slash that marks a directory, and that `pathlib` drops."""
+def out_argument(out: PathLike, dataset: _inputs.Dataset) -> str:
+    """Returns `--out` with the final slash that marks a directory, and that `pathlib` drops."""
+    if dataset.is_temporary:
+        raise InvalidInputError(
+            "`out` recognizes inputs by their paths, which encoded images lack: write the "
+            "table to a Parquet file, and pass its path"
+        )
     text = os.fspath(out)
     if text.endswith((".parquet", ".csv", ".jsonl")):
         raise InvalidInputError(
             f"`out` is a directory for Parquet parts, and {text} names a file: omit it, and use "
             "`Job.write_parquet` or write the table that `infer` returns"
         )
-    return text.rstrip("/") + "/"
+    return f"--out={text.rstrip('/')}/"
 
 
 def read_table(file: Path) -> pa.Table:

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use dlc_protocol::datasets::Original;
 use dlc_protocol::listing::{Cursor, CursorId, Findings, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::Identity;
@@ -43,13 +44,26 @@ pub struct StoredInputs {
     /// See [`Inputs::claimed`].
     #[serde(deserialize_with = "since_v2")]
     pub claimed: RangeSet<u64>,
+    /// The local files for which some of `files` stand in.
+    #[serde(deserialize_with = "since_v2")]
+    pub originals: BTreeMap<BlobId, Original>,
+    /// The local paths that their upload has skipped.
+    #[serde(deserialize_with = "since_v2")]
+    pub skipped: Skipped,
 }
 
 impl StoredInputs {
     /// Returns the `file` of the row of an input.
     pub fn key(&self, index: usize) -> &str {
+        if let Some(original) = self.original(index) {
+            return &original.key;
+        }
         let name = self.files[index].name.as_str();
         name.strip_prefix(&self.prefix).unwrap_or(name)
+    }
+
+    pub(crate) fn original(&self, index: usize) -> Option<&Original> {
+        self.originals.get(&self.files[index].id)
     }
 
     pub(crate) fn truth(&self, index: usize) -> Option<&str> {

@@ -12,13 +12,13 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::Model;
-use dlc_protocol::omissions::{Omissions, Tally};
+use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
     Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment,
 };
 use dlc_protocol::stages::JobStages;
-use dlc_protocol::stored::from_v1;
+use dlc_protocol::stored::{from_v1, since_v2};
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;
@@ -99,6 +99,9 @@ pub struct Job {
     /// The most rows that one of them has added.
     pub(crate) largest_task: u32,
     throughput: SlidingWindowRate,
+    /// What the upload of its dataset has skipped. Unlike the list of inputs, it outlives the job.
+    #[serde(deserialize_with = "since_v2")]
+    skipped_by_upload: Skipped,
 }
 
 impl Job {
@@ -183,12 +186,16 @@ impl Job {
         files.chain(&self.spec.output.parameters).chain(&self.spec.uploaded).map(|file| file.blob)
     }
 
+    /// Returns the entries of its dataset that are no inputs, as far as they are listed.
+    pub fn skipped(&self) -> &Skipped {
+        self.inputs.listing().map_or(&self.skipped_by_upload, |listing| &listing.skipped)
+    }
+
     /// Returns what the job has left out so far.
     pub fn omissions(&self) -> Omissions {
         let mut errors = self.error_causes.clone();
         self.segments.values().for_each(|segment| errors.merge(&segment.errors));
-        let skipped = self.inputs.listing().map(|listing| listing.skipped.clone());
-        Omissions { errors, skipped: skipped.unwrap_or_default() }
+        Omissions { errors, skipped: self.skipped().clone() }
     }
 
     /// Returns the job's statistics at `uptime`.
@@ -250,6 +257,7 @@ impl Job {
             paused: false,
             cancelled: false,
             failure: None,
+            skipped_by_upload: inputs.stored().map(|list| list.skipped.clone()).unwrap_or_default(),
             total: inputs.stored().map_or(0, |list| list.files.len() as u64),
             inputs,
             done: RangeSet::new(),

@@ -141,6 +141,8 @@ impl Inputs {
                     truths: without(&list.truths, &opened.unchanged_files),
                     labelled_files: list.labelled_files,
                     prefix: list.prefix.clone(),
+                    originals: list.originals.clone(),
+                    skipped: list.skipped.clone(),
                     retained: retained.map(|(input, _)| input..input + 1).collect(),
                     claimed: opened.claimed.iter().cloned().collect(),
                 });

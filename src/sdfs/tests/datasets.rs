@@ -29,6 +29,7 @@ impl State {
 
     fn append(&mut self, to: &DatasetUpload, offset: usize, files: &[u64]) -> Result<(), Refusal> {
         let entry = |counter: &u64| DatasetEntry {
+            original: None,
             blob: blob(1, *counter),
             truth: counter.is_multiple_of(2).then(|| "even".into()),
         };
@@ -37,7 +38,7 @@ impl State {
     }
 
     fn commit(&mut self, upload: &DatasetUpload, total: usize) -> Result<usize, Refusal> {
-        self.datasets.commit(&mut self.catalog, upload, total, 0)
+        self.datasets.commit(&mut self.catalog, upload, total, 0, Default::default())
     }
 
     /// Runs a whole upload, and returns the number of deleted files.

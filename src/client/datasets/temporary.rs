@@ -1,0 +1,178 @@
+//! Uploads local images for one job, as a [temporary dataset](dlc_protocol::datasets).
+//!
+//! They are listed and read by the code that reads a share, so the job gets the same rows.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use dlc_protocol::client::{Refusal, UploadRequest};
+use dlc_protocol::datasets::{
+    DatasetCommand, DatasetRefusal, DatasetUpload, Original, RENEWAL_INTERVAL, TEMPORARY_TTL,
+};
+use dlc_protocol::listing::{Cursor, ListedFile, ListedPage};
+use dlc_protocol::omissions::Skipped;
+use dlc_protocol::types::{FileName, JobId};
+use dlc_source::{Listing, RootError, Source};
+use dlc_util::progress;
+use dlc_util::terminal::{counted, notice};
+use indicatif::DecimalBytes;
+
+use super::upload::{NewFile, append};
+use crate::{Client, ClientError};
+
+/// More than this is not uploaded unasked, since every run would send it again.
+const BYTES_MAX: u64 = 1_000_000_000;
+
+/// Why local images cannot be uploaded for a job.
+#[derive(Debug, thiserror::Error)]
+pub enum TemporaryDatasetError {
+    /// Their directory cannot be listed.
+    #[error(transparent)]
+    Root(#[from] RootError),
+    /// The selected images in this directory exceed the limit.
+    #[error(
+        "no live node shares {0}, and its images exceed the 1 GB that is uploaded for a job: restart \
+         the nodes that can read them with `--share DIR`, store them once with `upload_data DIR`, \
+         or run on this machine with `--node private`"
+    )]
+    TooLarge(String),
+    /// The cluster has deleted the upload before its job began.
+    #[error(
+        "the uploaded images were deleted before their job began, as happens when the cluster does \
+         not hear from this command for {} s: run it again",
+        TEMPORARY_TTL.as_secs()
+    )]
+    Expired,
+}
+
+/// The local images that a job will read, before they are uploaded.
+pub struct TemporaryDataset {
+    /// The unique name under which the job finds them.
+    pub(crate) name: FileName,
+    source: Source,
+    files: Vec<ListedFile>,
+    bytes: u64,
+    labelled_files: u64,
+    skipped: Skipped,
+}
+
+impl TemporaryDataset {
+    /// Lists the images below `directory`, or those that match `glob`.
+    ///
+    /// # Errors
+    /// The directory cannot be listed, or the images exceed 1 GB.
+    pub fn list(directory: &str, glob: Option<String>) -> Result<Self, TemporaryDatasetError> {
+        // The kernel's generator does not fail once the machine has booted.
+        let id = getrandom::u64().expect("the kernel provides random bytes");
+        let mut dataset = TemporaryDataset {
+            name: FileName::for_temporary_dataset(id),
+            source: Source::local(Path::new(directory), glob)?,
+            files: Vec::new(),
+            bytes: 0,
+            labelled_files: 0,
+            skipped: Skipped::default(),
+        };
+        let mut listing = Listing::new(dataset.source.clone(), Cursor::default())?;
+        loop {
+            let ListedPage { files, findings, .. } = listing.next_page()?;
+            let sizes = files.iter().filter_map(|file| file.locator.as_ref().ok()?.bytes());
+            dataset.bytes = sizes.fold(dataset.bytes, u64::saturating_add);
+            if dataset.bytes > BYTES_MAX {
+                return Err(TemporaryDatasetError::TooLarge(directory.into()));
+            }
+            dataset.files.extend(files);
+            dataset.skipped.merge(&findings.skipped);
+            if let Some(survey) = findings.survey {
+                dataset.labelled_files = survey.labelled_files;
+            }
+            if findings.next.is_none() {
+                return Ok(dataset);
+            }
+        }
+    }
+
+    /// Returns whether there are no images. Such a dataset cannot be uploaded.
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    /// Returns the paths that are no inputs.
+    pub fn skipped(&self) -> &Skipped {
+        &self.skipped
+    }
+
+    /// Uploads the images, and calls `submit`, whose job then keeps them until it ends. After an
+    /// error they expire.
+    pub(crate) fn upload_for(
+        &self,
+        client: &mut Client,
+        submit: impl FnOnce(&mut Client) -> Result<JobId, ClientError>,
+    ) -> Result<JobId, ClientError> {
+        notice(&format!(
+            "no node shares {}: uploading {} ({}) as {}, which expires after the job",
+            self.source.store().path().display(),
+            counted(self.files.len() as u64, "image"),
+            DecimalBytes(self.bytes),
+            self.name
+        ));
+        let _renewals = keep_renewing(client.clone(), self.name.clone());
+        match self.upload(client).and_then(|()| submit(client)) {
+            // This is how a put, a step of the draft and a submission find the dataset gone.
+            Err(ClientError::Refused(
+                Refusal::Reserved(_)
+                | Refusal::Dataset(DatasetRefusal::Superseded(_))
+                | Refusal::NoInputs(_),
+            )) => Err(TemporaryDatasetError::Expired.into()),
+            result => result,
+        }
+    }
+
+    fn upload(&self, client: &mut Client) -> Result<(), ClientError> {
+        let upload = DatasetUpload { name: self.name.clone(), id: client.next_request_id() };
+        client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed: true })?;
+        let total = self.files.len();
+        let files = (0..total).map(|index| Ok(self.read(index)));
+        append(
+            client,
+            &upload,
+            files,
+            &HashMap::new(),
+            &progress::files(total as u64, "uploading"),
+        )?;
+        let labelled_files = self.labelled_files;
+        let skipped = self.skipped.clone();
+        client.change(DatasetCommand::Commit { upload, total, labelled_files, skipped }).map(drop)
+    }
+
+    /// Reads a whole file before its batch is sent, so that a failure costs only its own row.
+    fn read(&self, index: usize) -> NewFile {
+        let ListedFile { key, truth, locator, .. } = self.files[index].clone();
+        let read = locator.and_then(|locator| {
+            self.source.read(&[locator]).remove(0).map_err(|error| error.to_string())
+        });
+        let error = read.as_ref().err().cloned();
+        let content = read.unwrap_or_default().into();
+        match FileName::new(&format!("{}/{key}", self.name)) {
+            Ok(name) if error.is_none() => NewFile { name, content, truth, original: None },
+            _ => {
+                // No relative path begins with a slash, so this name is free.
+                let name = FileName::new(&format!("{}//{index}", self.name)).expect("a valid name");
+                NewFile { name, content, truth, original: Some(Original { key, error }) }
+            }
+        }
+    }
+}
+
+/// Renews `dataset` until the result is dropped. That needs a thread, because reading or sending one
+/// file can take any time.
+fn keep_renewing(mut client: Client, dataset: FileName) -> Sender<()> {
+    let (guard, dropped) = bounded(0);
+    std::thread::spawn(move || {
+        while dropped.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            // If the failure lasts, the upload's own requests report it.
+            let _ = client.request(UploadRequest::Renew(dataset.clone()));
+        }
+    });
+    guard
+}

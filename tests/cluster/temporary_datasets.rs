@@ -1,0 +1,95 @@
+//! `infer` on local images that no node shares. The simulator covers clients that die at each step.
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+
+use dlc_protocol::datasets::TEMPORARY_TTL;
+use image::{Rgb, RgbImage};
+use test_support::onnx::columns;
+use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+
+/// Starts a node that shares `shared`. The directory `local` has the same files.
+fn start(dir: &Path) -> Cluster {
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    for root in ["shared", "local"].map(|name| dir.join(name)) {
+        for (class, name) in [(0, "0/1.png"), (0, "0/line\nbreak.png"), (1, "1/2.png")] {
+            fs::create_dir_all(root.join(class.to_string())).unwrap();
+            let pixel = |x, _| Rgb([if x == class { 255 } else { 0 }; 3]);
+            RgbImage::from_fn(4, 4, pixel).save(root.join(name)).unwrap();
+        }
+        fs::write(root.join("1/damaged.png"), "text").unwrap();
+        fs::write(root.join("1/notes.txt"), "text").unwrap();
+    }
+    let mut cluster = Cluster::without_models(dir);
+    let share = dir.join("shared").display().to_string();
+    cluster.start_with("n1", &["--join", "--share", &share, "--writable", &share]).unwrap();
+    cluster.wait_for_voters();
+    cluster
+}
+
+fn has_upload(cluster: &Cluster) -> bool {
+    ["datasets", "ls"].iter().any(|command| cluster.ok("n1", &[command]).contains("dlc-temporary"))
+}
+
+#[test]
+fn uploaded_images_get_the_rows_that_they_get_in_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let cluster = start(dir);
+    let infer = |dataset: String| {
+        let output =
+            cluster.dlc("n1", &["--json", "infer", "net.onnx", &dataset, "--out", "o.csv"]);
+        assert_eq!(
+            output.stderr.contains("uploading"),
+            dataset.starts_with("local"),
+            "{}",
+            output.stderr
+        );
+        let summary: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+        let correct =
+            cluster.json("n1", &["evaluate", &summary["job"].to_string()])["correct"].take();
+        (fs::read_to_string(dir.join("o.csv")).unwrap(), summary["omissions"].clone(), correct)
+    };
+    for glob in ["", "/*/[1d]*.png"] {
+        assert_eq!(infer(format!("local{glob}")), infer(format!("shared{glob}")));
+    }
+
+    cluster.ok("n1", &["evaluate", "0", "--report", "page.html"]);
+    assert!(fs::read_to_string(dir.join("page.html")).unwrap().contains("data:image/jpeg"));
+
+    std::os::unix::fs::symlink("nowhere", dir.join("local/1/broken.png")).unwrap();
+    assert_eq!(cluster.json("n1", &["infer", "net", "local"])["job"], 4);
+    let notices = cluster.dlc("n1", &["wait", "4"]).stderr;
+    assert!(notices.contains("2 error rows") && notices.contains("notes.txt"), "{notices}");
+    let error = cluster.result("n1", 4)["1/broken.png"].clone().unwrap_err();
+    assert!(error.contains("link"), "{error}");
+
+    let parts = cluster.refused("n1", &["infer", "net", "local", "--out", "shared/table/"]);
+    assert!(parts.contains("no live node shares"), "{parts}");
+    fs::File::create(dir.join("local/sparse.png")).unwrap().set_len(1_000_000_000).unwrap();
+    let large = cluster.refused("n1", &["infer", "net", "local"]);
+    for advice in ["--share", "upload_data", "--node private"] {
+        assert!(large.contains(advice), "{large}");
+    }
+    assert!(!has_upload(&cluster));
+}
+
+#[test]
+fn extended_the_upload_of_a_killed_client_expires() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let cluster = start(dir);
+    for number in 0..900 {
+        let file = fs::File::create(dir.join(format!("local/sparse-{number}.png"))).unwrap();
+        file.set_len(1_000_000).unwrap();
+    }
+    let mut command = dlc_command(cluster.nodes["n1"].addr, dir, &["infer", "net.onnx", "local"]);
+    let mut client = command.stderr(Stdio::null()).spawn().unwrap();
+    wait_until("some images are stored", TIMEOUT, || cluster.ok("n1", &["ls"]).contains("sparse"));
+    client.kill().unwrap();
+    client.wait().unwrap();
+    assert!(cluster.finished_queries("n1").is_empty(), "the upload has finished");
+    wait_until("the upload expires", TEMPORARY_TTL + TIMEOUT, || !has_upload(&cluster));
+    wait_until("only the model's files remain", TIMEOUT, || cluster.blobs("n1").len() == 2);
+}

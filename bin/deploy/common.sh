@@ -120,12 +120,12 @@ save_key() {
     fi
 }
 
-# print_next_steps JOIN_COMMAND INTRODUCER KEY_FILE CLASSIFY_COMMAND NODE_OPTION...
+# print_next_steps JOIN_COMMAND INTRODUCER KEY_FILE DLC_COMMAND NODE_OPTION...
 print_next_steps() {
     local join_command=$1
     local introducer=$2
     local key_file=$3
-    local classify_command=$4
+    local dlc_command=$4
     local archive
     # With --advertise, other machines reach a local introducer at the advertised host.
     if is_local "${introducer%:*}" && [[ " ${*:5} " =~ \ --advertise[=\ ]([^\ ]+):[0-9]+\  ]]; then
@@ -134,7 +134,7 @@ print_next_steps() {
     archive=$(cat "$here/archive")
     echo "
 To classify a directory of images:
-  $classify_command DIRECTORY
+  $dlc_command infer imagenet DIRECTORY --out rows.csv
 To add a machine, copy $archive to it, and run this in the same directory:
   tar xzf $archive && echo $(base64 -w0 "$key_file") | $join_command $introducer
 "

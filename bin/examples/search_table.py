@@ -1,6 +1,6 @@
 """Finds the images that best match a text, in a table of embeddings.
 
-    dlc infer google/siglip2-base-patch16-224 photos --normalize --out embeddings/
+    dlc infer google/siglip-base-patch16-224 photos --normalize --out embeddings/
     python search_table.py embeddings/ "a field of sunflowers"
 
 The images are embedded once. A search runs only the text encoder of the same model.
@@ -13,7 +13,7 @@ import torch
 from pandas import read_parquet
 from transformers import AutoTokenizer, SiglipTextModel
 
-MODEL = "google/siglip2-base-patch16-224"
+MODEL = "google/siglip-base-patch16-224"
 table, text = sys.argv[1:]
 
 # SigLIP was trained on texts in lower case, padded to 64 tokens.

@@ -16,7 +16,7 @@ labels = sys.argv[3:]
 if target.is_relative_to(source) or source.is_relative_to(target):
     sys.exit(f"{target} overlaps with {source}: choose another directory for the copies")
 
-for row in dlc.infer("google/siglip2-base-patch16-224", source, labels=labels).to_pylist():
+for row in dlc.infer("google/siglip-base-patch16-224", source, labels=labels).to_pylist():
     if row["error"]:
         print(f"{row['file']}: {row['error']}")
         continue

@@ -63,7 +63,7 @@ fn write_pets(dir: &Path) {
     };
     let examples = [
         example("right", "cat", Some(0)),
-        example("unsure", "cat", Some(3)),
+        example("foreign", "cat", Some(3)),
         example("corrupt", "cat", None),
         example("misspelled", "Dog", Some(1)),
         example(MARKUP, MARKUP, Some(0)),
@@ -71,7 +71,7 @@ fn write_pets(dir: &Path) {
         example("wrong", "cat", Some(2)),
         example("unlabelled", "", Some(0)),
     ];
-    write_model_and_dataset(dir, &["cat", "dog", MARKUP, "not sure"], &examples);
+    write_model_and_dataset(dir, &["cat", "dog", MARKUP, "bird"], &examples);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_job_is_evaluated_even_after_its_dataset_is_deleted() {
     assert_eq!(evaluation["confusion"], json!([[1, 0, 1, 0], [0, 0, 0, 1], [1, 0, 1, 2]]));
     let cat = json!({
         "label": "cat", "support": 4, "precision": 0.5, "recall": 0.25,
-        "predicted": 2, "not_sure": 1, "errors": 1,
+        "predicted": 2, "errors": 1,
     });
     assert_eq!(evaluation["classes"][2], cat);
     assert_eq!(evaluation["unknown_labels"], json!(["Dog"]));
@@ -177,7 +177,7 @@ fn the_metrics_match_scikit_learn() {
     };
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let labels = ["2", "10", "ant", "Bee", "élan", "never predicted", "x", "y", "not sure"];
+    let labels = ["2", "10", "ant", "Bee", "élan", "never predicted", "x", "y", "bird"];
     let truths = ["2", "10", "ant", "Bee", "élan", "never predicted", "Ant", ""];
     let mut rng = Rng::new(1);
     let mut draw = |count: usize| (rng.next_f32() * count as f32) as usize;

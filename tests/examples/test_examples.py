@@ -113,7 +113,7 @@ def read_files(directory):
 
 
 def test_search_table(photos):
-    model = "google/siglip2-base-patch16-224"
+    model = "google/siglip-base-patch16-224"
     embed = ["dlc", "infer", model, photos, "--normalize", "--out", "embeddings/"]
     assert subprocess.run(embed, check=False).returncode == 3
 

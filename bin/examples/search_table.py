@@ -11,7 +11,7 @@ import sys
 import numpy
 import torch
 from pandas import read_parquet
-from transformers import AutoTokenizer, SiglipTextModel
+from transformers import AutoModel, AutoTokenizer
 
 MODEL = "google/siglip-base-patch16-224"
 table, text = sys.argv[1:]
@@ -19,7 +19,7 @@ table, text = sys.argv[1:]
 # SigLIP was trained on texts in lower case, padded to 64 tokens.
 tokenizer = AutoTokenizer.from_pretrained(MODEL)
 tokens = tokenizer([text.lower()], padding="max_length", max_length=64, truncation=True)
-encoder = SiglipTextModel.from_pretrained(MODEL)
+encoder = AutoModel.from_pretrained(MODEL).text_model
 query = encoder(torch.tensor(tokens["input_ids"])).pooler_output[0].detach().numpy()
 
 rows = read_parquet(table)

@@ -83,7 +83,7 @@
 //! | `node` | `sources` | checks, pages to list | 64 | `node` queues locally |
 //! | `share`, `compute-N` | `preprocess` | files read in place | 2 per `share` thread | `preprocess` starts no further read |
 //! | `preprocess` | `infer` | tasks | 1 | never full |
-//! | `preprocess` | `infer` | the decoded images of a task (`worker::feed`) | 48 MiB or more | `preprocess` starts no further read |
+//! | `preprocess` | `infer` | the decoded images of a task (`dlc_predictor::Feed`) | 48 MiB or more | `preprocess` starts no further read |
 //! | `log`, `disk`, `fetch-N`, `job-files`, `writer`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
 //! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!

@@ -15,6 +15,7 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
 use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
 use dlc_node::io::NodeEvent;
+use dlc_predictor::LoadedModel;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::Outcome;
@@ -41,7 +42,7 @@ use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;
 use super::worker::in_place::InPlaceReader;
 use super::worker::infer::InferenceTask;
-use super::worker::load::{LoadCommand, LoadThread, LoadedModel, ModelCache};
+use super::worker::load::{LoadCommand, LoadThread, ModelCache};
 use super::worker::local_models::LocalModels;
 use super::worker::preprocess::{AssignedTask, PreprocessThread};
 use super::*;
@@ -280,7 +281,7 @@ fn a_repair_during_inference_also_pauses_for_its_work_after_the_last_chunk() {
 }
 
 /// A 2 x 2 grey PNG of one brightness.
-fn png(brightness: u8) -> Vec<u8> {
+pub(crate) fn png(brightness: u8) -> Vec<u8> {
     let mut bytes = std::io::Cursor::new(Vec::new());
     image::GrayImage::from_pixel(2, 2, image::Luma([brightness]))
         .write_to(&mut bytes, image::ImageFormat::Png)
@@ -494,11 +495,14 @@ fn hinted_inputs_are_prefetched() {
     blobs.remove(&[blob(11), blob(12)]).expect("removed");
     preprocessor.begin(task(assignment(inputs, vec![])));
     while preprocessor.advance(&next) {}
-    let feed = tasks.try_iter().last().expect("a task").feed;
-    let batch = feed.take().expect("two images").into_iter();
-    assert!(batch.map(|(index, decoded)| (index, decoded.image.bytes[0])).eq([(2, 255), (1, 80)]));
-    assert!(feed.take().is_none());
-    assert!(matches!(&feed.take_remainder().failures[..], [(3, Outcome::Unavailable(_))]));
+    let outcomes = tasks.try_iter().last().expect("a task").pass.run(|_| {}).outcomes;
+    let [(2, bright), (1, Outcome::Error(gray)), (3, Outcome::Unavailable(_))] = &outcomes[..]
+    else {
+        panic!("{outcomes:?}");
+    };
+    let ranking = vec![("bright".into(), 0.75)];
+    assert_eq!(*bright, classification::row(&OutputSpec::default(), ranking, None));
+    assert!(gray.contains("contains NaN"), "{gray}");
 }
 
 #[test]

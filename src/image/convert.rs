@@ -1,13 +1,13 @@
-//! Converts the image files that [`preprocess`](crate::preprocess) does not take to JPEG: HEIC and
-//! AVIF, camera raw files, and very large ones.
-//!
-//! Clients and nodes both convert here, so a file gets the same row on every path.
+//! Converts HEIC and AVIF files, camera raw files, and very large files to JPEG.
 
 use std::borrow::Cow;
 
+use crate::decode::{Format, decode};
+use crate::error::ImageError;
 use crate::heif::{self, HeifError};
 use crate::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
-use crate::{FILE_BYTES_MAX, Format, ImageError, decode, extract_preview};
+use crate::limits::FILE_BYTES_MAX;
+use crate::raw::extract_preview;
 
 /// Size limit of an image file in bytes, enough for 64 megapixels in any format. Files between
 /// [`FILE_BYTES_MAX`] and this limit are converted.
@@ -30,26 +30,17 @@ pub enum ConvertError {
     TooLarge(u64),
 }
 
-/// Where libheif runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeifDecoder {
-    /// In this process, for a user's own files.
-    InProcess,
-    /// In a sandbox, so that no file can crash a node.
-    Sandboxed,
-}
-
-/// Returns a file that can be preprocessed: `file` itself, or a JPEG of it.
+/// Returns a file that can be decoded: `file` itself, or a JPEG of it. The program must serve
+/// [`heif::WORKLOAD`].
 ///
 /// # Errors
 /// It is not an image, cannot be converted, or is still too large.
-pub fn convert(file: &[u8], heif: HeifDecoder) -> Result<Cow<'_, [u8]>, ConvertError> {
+pub fn convert(file: &[u8]) -> Result<Cow<'_, [u8]>, ConvertError> {
     let jpeg = match Format::detect(file)? {
-        Format::Heif if heif == HeifDecoder::Sandboxed => heif::to_jpeg_sandboxed(file)?,
-        Format::Heif => heif::to_jpeg(file)?,
+        Format::Heif => heif::to_jpeg_sandboxed(file)?,
         Format::Raw => extract_preview(file).ok_or(ConvertError::NoPreview)?,
         Format::Tiff if let Some(preview) = extract_preview(file) => preview,
-        _ if file.len() as u64 > FILE_BYTES_MAX => match decode(file)? {
+        _ if file.len() as u64 > FILE_BYTES_MAX => match decode(file)?.into_upright() {
             image if image.as_bytes().is_empty() => return Err(ImageError::Empty.into()),
             image => to_jpeg(image, TRANSCODE_QUALITY),
         },

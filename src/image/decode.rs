@@ -18,26 +18,23 @@ use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{DecodingError, Transformations};
 
-use super::orientation::{orientation_from_png_text, orientation_from_tiff};
-use super::pixels::{DecodedImage, composite_on_white, from_pixels};
-use super::{DECODED_BYTES_MAX, ImageError, check_size, corrupt, headers, jpeg, jpeg_tiff, raw};
+use crate::error::{ImageError, corrupt};
 use crate::input_spec::InputSpec;
+use crate::limits::{DECODED_BYTES_MAX, check_size};
+use crate::orientation::{orientation_from_png_text, orientation_from_tiff};
+use crate::pixels::{DecodedImage, composite_on_white, from_pixels};
+use crate::{headers, jpeg, jpeg_tiff, raw};
 
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
 const OVERHEAD_BYTES_MAX: usize = 16 << 20;
 
-/// Decodes an image file and applies its EXIF orientation, using at most [`DECODED_BYTES_MAX`].
-///
-/// The result has 8 bits per channel, and is grayscale or RGB. RGB may have an alpha channel, which
-/// must be ignored because the image is already composited.
+/// Decodes all of an image file at its full size, using at most [`DECODED_BYTES_MAX`].
 ///
 /// # Errors
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
-pub fn decode(bytes: &[u8]) -> Result<DynamicImage, ImageError> {
-    let mut decoded = decode_as_stored(bytes, None)?;
-    decoded.image.apply_orientation(decoded.orientation);
-    Ok(decoded.image)
+pub fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
+    decode_for(file, None)
 }
 
 /// A supported image file format.
@@ -134,7 +131,7 @@ fn is_heif(bytes: &[u8]) -> bool {
 
 /// Decodes an image in its stored orientation. Given an `input`, a JPEG may be decoded at a reduced
 /// scale, and its rows below the crop may be left black.
-pub(super) fn decode_as_stored(
+pub(crate) fn decode_for(
     bytes: &[u8],
     input: Option<&InputSpec>,
 ) -> Result<DecodedImage, ImageError> {

@@ -2,7 +2,7 @@
 
 /// Returns whether `bytes` begin like a PBM, PGM, PPM or PAM file, as far as they go. A text may
 /// begin with `P1` too, but not go on with two numbers.
-pub(super) fn is_pnm(bytes: &[u8]) -> bool {
+pub(crate) fn is_pnm(bytes: &[u8]) -> bool {
     const EXAMINED_BYTES: usize = 32;
     const PAM_KEYWORDS: [&[u8]; 5] = [b"WIDTH", b"HEIGHT", b"DEPTH", b"MAXVAL", b"TUPLTYPE"];
     let start = &bytes[..bytes.len().min(EXAMINED_BYTES)];
@@ -24,7 +24,7 @@ pub(super) fn is_pnm(bytes: &[u8]) -> bool {
 
 /// Returns whether `bytes` begin with a TGA header. It has no signature, so every field must have a
 /// value that the specification allows for its type of image.
-pub(super) fn is_tga(bytes: &[u8]) -> bool {
+pub(crate) fn is_tga(bytes: &[u8]) -> bool {
     const RUN_LENGTH_ENCODED: u8 = 8;
     let Some(header) = bytes.first_chunk::<18>() else {
         return false;
@@ -49,6 +49,6 @@ pub(super) fn is_tga(bytes: &[u8]) -> bool {
 }
 
 /// Returns the number of alpha bits per pixel that a complete TGA header declares.
-pub(super) fn tga_alpha_bits(header: &[u8]) -> u8 {
+pub(crate) fn tga_alpha_bits(header: &[u8]) -> u8 {
     header[17] & 0xf
 }

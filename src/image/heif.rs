@@ -11,7 +11,9 @@ use libloading::Library;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{DecodePermit, ImageError, SIDE_MAX, check_size, composite_on_white};
+use crate::error::ImageError;
+use crate::limits::{DecodePermit, SIDE_MAX, check_size};
+use crate::pixels::composite_on_white;
 
 /// The name of the sandbox workload that calls [`to_jpeg`] on each request.
 pub const WORKLOAD: &str = "heif";
@@ -201,7 +203,7 @@ pub fn check_installed() -> Result<(), HeifError> {
     Ok(())
 }
 
-/// Transcodes the primary image of a HEIC or AVIF file to JPEG, which every node can decode.
+/// Transcodes the primary image of a HEIC or AVIF file to JPEG.
 ///
 /// # Errors
 ///
@@ -220,7 +222,7 @@ pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 /// # Errors
 ///
 /// As for [`to_jpeg`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
-pub fn to_jpeg_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
+pub(crate) fn to_jpeg_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     static SANDBOXES: LazyLock<Vec<Mutex<OnDemandSandbox>>> = LazyLock::new(|| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         (0..cores.min(SANDBOXES_MAX)).map(|_| OnDemandSandbox::new(WORKLOAD).into()).collect()

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Geometry, InputSpec};
+use crate::input_spec::InputSpec;
 
 /// An upright image that is resized, and cropped or padded.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,17 +40,6 @@ pub enum Samples {
 }
 
 impl InputImage<'_> {
-    /// Wraps the result of [`crop_pixels`](crate::crop_pixels). Returns `None` if it has
-    /// another size than `input` needs for an image of this `geometry`.
-    pub fn of_crop(pixels: Vec<u8>, geometry: Geometry, input: &InputSpec) -> Option<Self> {
-        let (width, height) = input.tensor_size(geometry.size());
-        let area = height as usize * width as usize;
-        let channels =
-            [1, 3].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
-        let layout = Layout { height, width, samples: Samples::Pixels(channels) };
-        Some(InputImage { layout, bytes: pixels.into() })
-    }
-
     /// Returns the size in bytes of the largest one that a decoder returns for `input`.
     pub fn decoded_bytes_max(input: &InputSpec) -> usize {
         4 * input.height as usize * input.width as usize

@@ -7,17 +7,20 @@
 use std::borrow::Cow;
 
 use dlc_sandbox::{OnDemandSandbox, SandboxError};
-use image::{GrayImage, RgbImage};
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::convert::{ConvertError, HeifDecoder, convert};
+use crate::convert::{ConvertError, convert};
+use crate::decode::Format;
+use crate::error::ImageError;
+use crate::geometry::Geometry;
 use crate::heif::HeifError;
 use crate::input_image::{InputImage, Layout, Samples};
 use crate::input_spec::{Fit, InputSpec};
 use crate::jpeg_encoder::to_jpeg;
-use crate::{Format, Geometry, ImageError, crop_pixels};
+use crate::pixels::from_pixels;
+use crate::view::View;
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "decode";
@@ -36,19 +39,9 @@ pub enum DecodeError {
     /// This machine cannot decode the file, which says nothing about the file.
     #[error("{0}")]
     NoDecoder(String),
-    /// Like [`DecodeError::NoDecoder`], but libheif is found as soon as it is installed.
-    #[error("{0}")]
-    NoHeifDecoder(String),
     /// The sandbox died while it decoded the file.
     #[error("this image crashes its decoder ({0}): convert it to another format")]
     Crashed(SandboxError),
-}
-
-impl DecodeError {
-    /// Returns whether this machine lacks a decoder, which says nothing about the file.
-    pub fn is_missing_decoder(&self) -> bool {
-        matches!(self, DecodeError::NoDecoder(_) | DecodeError::NoHeifDecoder(_))
-    }
 }
 
 impl From<SandboxError> for DecodeError {
@@ -66,10 +59,10 @@ impl From<ConvertError> for DecodeError {
         let message = error.to_string();
         match error {
             ConvertError::Heif(HeifError::Sandbox(failure)) if !failure.is_death() => {
-                DecodeError::NoHeifDecoder(message)
+                DecodeError::NoDecoder(message)
             }
             ConvertError::Heif(HeifError::NotInstalled | HeifError::MissingFunction(_)) => {
-                DecodeError::NoHeifDecoder(message)
+                DecodeError::NoDecoder(message)
             }
             ConvertError::Image(ImageError::NoDecoder(_)) => DecodeError::NoDecoder(message),
             _ => DecodeError::Rejected(message),
@@ -82,20 +75,25 @@ impl From<ConvertError> for DecodeError {
 ///
 /// # Errors
 /// The file cannot be decoded, it has killed two sandboxes, or no sandbox can start.
-pub fn prepare(
-    file: &[u8],
-    input: &InputSpec,
-) -> Result<(InputImage<'static>, Geometry), DecodeError> {
+pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, DecodeError> {
     // libheif has its own sandboxes, and one sandbox cannot start another.
     let file = match Format::detect(file).map_err(ConvertError::from)? {
-        Format::Heif => convert(file, HeifDecoder::Sandboxed)?,
+        Format::Heif => convert(file)?,
         _ => Cow::Borrowed(file),
     };
     let response = request(&[&header(input), &file])?;
-    let decoded = split_header(&response).and_then(|(geometry, pixels)| {
-        Some((InputImage::of_crop(pixels.into(), geometry, input)?, geometry))
-    });
-    decoded.ok_or_else(|| SandboxError::MalformedMessage.into())
+    parse_view(&response, input).ok_or_else(|| SandboxError::MalformedMessage.into())
+}
+
+/// The response is untrusted, so its pixels must have exactly the size that `input` needs.
+pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
+    let ((geometry, warning), pixels) = split_header::<(Geometry, _)>(response)?;
+    let (width, height) = input.tensor_size(geometry.size());
+    let area = height as usize * width as usize;
+    let channels =
+        [1, 3, 4].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
+    let layout = Layout { height, width, samples: Samples::Pixels(channels) };
+    Some(View { image: InputImage { layout, bytes: pixels.to_vec().into() }, geometry, warning })
 }
 
 /// Returns an upright, uncropped JPEG of an image file, whose longer side has about `side` pixels. Only
@@ -107,10 +105,11 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
     let side = side.clamp(1, THUMBNAIL_SIDE_MAX);
     let fit = Fit::Variable;
     let input = InputSpec { channels: 3, height: side, width: side, fit, ..InputSpec::default() };
-    let InputImage { layout: Layout { width, height, samples }, bytes } = prepare(file, &input)?.0;
-    let image = match samples {
-        Samples::Pixels(1) => GrayImage::from_raw(width, height, bytes.into()).map(Into::into),
-        _ => RgbImage::from_raw(width, height, bytes.into()).map(Into::into),
+    let InputImage { layout, bytes } = prepare(file, &input)?.image;
+    let size = (layout.width, layout.height);
+    let image = match layout.samples {
+        Samples::Pixels(channels) => from_pixels(channels, size, bytes.into()),
+        Samples::Floats => None,
     };
     Ok(to_jpeg(image.ok_or(SandboxError::MalformedMessage)?, THUMBNAIL_QUALITY))
 }
@@ -138,20 +137,18 @@ pub fn stop_idle_sandboxes() {
     drop(idle);
 }
 
-/// Runs in the sandbox. A request is an [`InputSpec`] and a file. The response is the geometry and
-/// the pixels that [`crop_pixels`] returns.
+/// Runs in the sandbox. A request is an [`InputSpec`] and a file. The response is its [`View`].
 ///
 /// # Errors
 /// The file cannot be decoded, or the request is malformed.
 pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let (input, file) = split_header::<InputSpec>(request).ok_or(SandboxError::MalformedMessage)?;
-    let file = convert(file, HeifDecoder::InProcess)?;
-    let (pixels, geometry) = crop_pixels(&file, &input).map_err(ConvertError::from)?;
-    Ok([header(&geometry), pixels].concat())
+    let view = crate::prepare(&convert(file)?, &input).map_err(ConvertError::from)?;
+    Ok([&header(&(view.geometry, view.warning)), &view.image.bytes[..]].concat())
 }
 
 /// Encodes the first part of a message, as one line of JSON.
-fn header(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn header(value: &impl Serialize) -> Vec<u8> {
     let mut line = serde_json::to_vec(value).expect("a header has only numbers and names");
     line.push(b'\n');
     line

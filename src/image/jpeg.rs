@@ -20,12 +20,12 @@ use self::bindings::{
     JWRN_HIT_MARKER, JWRN_HUFF_BAD_CODE, JWRN_JPEG_EOF, JWRN_MUST_RESYNC, Libjpeg, j_common_ptr,
     j_decompress_ptr, jpeg_decompress_struct, jpeg_error_mgr, jpeg_progress_mgr,
 };
-use super::orientation::orientation_from_tiff;
-use super::pixels::{DecodedImage, from_pixels};
-use super::{
-    DecodePermit, ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, region_needed,
-};
+use crate::error::{ImageError, corrupt};
+use crate::geometry::{decoded_side_min, region_needed};
 use crate::input_spec::{Filter, Fit, InputSpec};
+use crate::limits::{DecodePermit, PIXELS_MAX, check_size};
+use crate::orientation::orientation_from_tiff;
+use crate::pixels::{DecodedImage, from_pixels};
 
 mod bindings;
 
@@ -58,7 +58,7 @@ pub fn preload() {
 /// 1/8 at most) and skips what is beside and below the crop.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
-pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
+pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
     let library = LIBRARY.as_ref().map_err(|error| ImageError::NoDecoder(error.to_string()))?;
     let mut decoder = Decoder::read_header(library, bytes);
     decoder.configure(input)?;
@@ -75,7 +75,7 @@ pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
         _ => from_pixels(decoder.state().output_components as u8, size, pixels),
     };
     let image = image.expect("the buffer matches the dimensions");
-    Ok(DecodedImage { image, original_size, orientation, permit, is_twelve_bit: false })
+    Ok(DecodedImage { image, original_size, orientation, _permit: permit, warning: None })
 }
 
 /// Everything that libjpeg and the callbacks share while one file is decoded.
@@ -267,7 +267,7 @@ fn cmyk_to_rgb(pixels: &[u8]) -> Vec<u8> {
         .collect()
 }
 
-/// Aborts decoding by unwinding through libjpeg. `decode_as_stored` catches the payload.
+/// Aborts decoding by unwinding through libjpeg. `decode_for` catches the payload.
 fn reject(error: ImageError) -> ! {
     resume_unwind(Box::new(error))
 }

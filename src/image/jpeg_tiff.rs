@@ -3,19 +3,21 @@
 
 use image::{DynamicImage, RgbImage, imageops};
 
-use super::orientation::{orientation_from_tiff, tiff_integer, tiff_integers, tiff_value};
-use super::pixels::DecodedImage;
-use super::{ImageError, PIXELS_MAX, check_size, corrupt, jpeg, raw};
+use crate::error::{ImageError, corrupt};
+use crate::limits::{PIXELS_MAX, check_size};
+use crate::orientation::{orientation_from_tiff, tiff_integer, tiff_integers, tiff_value};
+use crate::pixels::DecodedImage;
+use crate::{jpeg, raw};
 
 const NAME: &str = "JPEG-compressed TIFF";
 /// Limits that bound the decoding time. No valid file is near them.
 const TILES_MAX: u64 = 1 << 18;
 const TABLES_BYTES_MAX: usize = 4 << 10;
 
-pub(super) const WIDTH: u32 = 0x100;
-pub(super) const HEIGHT: u32 = 0x101;
-pub(super) const COMPRESSION: u32 = 0x103;
-pub(super) const PHOTOMETRIC: u32 = 0x106;
+pub(crate) const WIDTH: u32 = 0x100;
+pub(crate) const HEIGHT: u32 = 0x101;
+pub(crate) const COMPRESSION: u32 = 0x103;
+pub(crate) const PHOTOMETRIC: u32 = 0x106;
 const STRIP_OFFSETS: u32 = 0x111;
 const SAMPLES_PER_PIXEL: u32 = 0x115;
 const ROWS_PER_STRIP: u32 = 0x116;
@@ -28,11 +30,11 @@ const TILE_LENGTHS: u32 = 0x145;
 const JPEG_TABLES: u32 = 0x15b;
 
 /// Returns whether [`decode`] is the decoder for this TIFF file.
-pub(super) fn is_jpeg_compressed(file: &[u8]) -> bool {
+pub(crate) fn is_jpeg_compressed(file: &[u8]) -> bool {
     !raw::is_big_tiff(file) && tiff_integer(file, COMPRESSION) == Some(7)
 }
 
-pub(super) fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
+pub(crate) fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
     let head = jpeg_head(file)?;
     let (width, height) = (side(file, WIDTH)?, side(file, HEIGHT)?);
     // One tile may be as large as the image.

@@ -7,7 +7,7 @@ use png::Info;
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// Reads the orientation from a TIFF file or an EXIF block, which has the same structure.
-pub(super) fn orientation_from_tiff(bytes: &[u8]) -> Orientation {
+pub(crate) fn orientation_from_tiff(bytes: &[u8]) -> Orientation {
     const ORIENTATION: u32 = 0x112;
     let found = tiff_integer(bytes, ORIENTATION).and_then(|value| value.try_into().ok());
     let found = found.and_then(Orientation::from_exif);
@@ -15,7 +15,7 @@ pub(super) fn orientation_from_tiff(bytes: &[u8]) -> Orientation {
 }
 
 /// Reads the orientation from a PNG text chunk, where older software stores hex-encoded EXIF data.
-pub(super) fn orientation_from_png_text(info: &Info) -> Orientation {
+pub(crate) fn orientation_from_png_text(info: &Info) -> Orientation {
     let is_exif = |keyword: &str| {
         ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
     };
@@ -41,13 +41,13 @@ pub(super) fn orientation_from_png_text(info: &Info) -> Orientation {
 }
 
 /// Returns the value of an integer TIFF tag.
-pub(super) fn tiff_integer(bytes: &[u8], tag_id: u32) -> Option<u32> {
+pub(crate) fn tiff_integer(bytes: &[u8], tag_id: u32) -> Option<u32> {
     let value = tiff_value(bytes, tag_id)?;
     (value.len() <= 4).then(|| read_integer(bytes, value))
 }
 
 /// Returns the values of a TIFF tag, if it has `count` integers of 16 or 32 bits.
-pub(super) fn tiff_integers(
+pub(crate) fn tiff_integers(
     bytes: &[u8],
     tag_id: u32,
     count: usize,
@@ -65,7 +65,7 @@ fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
 
 /// Returns the raw value of a TIFF tag, searching the first image file directory (IFD) and then the
 /// EXIF IFD.
-pub(super) fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
+pub(crate) fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
     const EXIF_IFD: u32 = 0x8769;
     let first = read_integer(bytes, bytes.get(4..8)?);
     let value = find_in_ifd(bytes, first, tag_id);

@@ -1,21 +1,44 @@
 //! The common output of all decoders, an image with 8 bits per channel, and alpha compositing.
 
+use std::fmt;
+
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageBuffer, Luma};
+use serde::{Deserialize, Serialize};
 
-use super::DecodePermit;
+use crate::limits::DecodePermit;
 
-/// A decoded image in its stored orientation.
-pub(super) struct DecodedImage {
+/// Why the row of an image may mislead, although the image was decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Warning {
+    /// It has 16-bit samples that are all below 4,096.
+    TwelveBit,
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Warning::TwelveBit => {
+                "a 16-bit image uses at most 12 bits, so the model sees it as nearly black: scale \
+                 its values to the full range"
+            }
+        })
+    }
+}
+
+/// The pixels of an image file, of which [views](DecodedImage::view) are taken.
+///
+/// While a large one exists, other threads wait before they decode another large one.
+pub struct DecodedImage {
+    /// In the stored orientation. A fourth channel must be ignored: it is already composited.
     pub(crate) image: DynamicImage,
     /// Width and height declared in the file. `image` is smaller if decoded at a reduced scale.
     pub(crate) original_size: (u32, u32),
     /// The transform that makes the image upright.
     pub(crate) orientation: Orientation,
     /// Must be held for as long as `image` is in memory.
-    pub(crate) permit: DecodePermit,
-    /// See [`Geometry::is_twelve_bit`](super::Geometry::is_twelve_bit).
-    pub(crate) is_twelve_bit: bool,
+    pub(crate) _permit: DecodePermit,
+    pub(crate) warning: Option<Warning>,
 }
 
 impl DecodedImage {
@@ -26,7 +49,7 @@ impl DecodedImage {
         permit: DecodePermit,
     ) -> DecodedImage {
         let original_size = (image.width(), image.height());
-        DecodedImage { original_size, image, orientation, permit, is_twelve_bit: false }
+        DecodedImage { original_size, image, orientation, _permit: permit, warning: None }
     }
 
     /// Records the size of the file's samples. Of 16-bit ones, `image` must hold the high bytes.
@@ -36,13 +59,18 @@ impl DecodedImage {
         let is_dark = |pixel: &[u8]| pixel[..colors].iter().all(|high_byte| *high_byte < 1 << 4);
         let mut pixels = self.image.as_bytes().chunks_exact(color.channel_count().into());
         let is_twelve_bit = bits == 16 && pixels.all(is_dark);
-        DecodedImage { is_twelve_bit, ..self }
+        DecodedImage { warning: is_twelve_bit.then_some(Warning::TwelveBit), ..self }
+    }
+
+    pub(crate) fn into_upright(mut self) -> DynamicImage {
+        self.image.apply_orientation(self.orientation);
+        self.image
     }
 }
 
 /// Builds an image from interleaved pixels with 1 to 4 channels: gray, gray and alpha, RGB, or
 /// RGBA. Returns `None` if the buffer is too short.
-pub(super) fn from_pixels(
+pub(crate) fn from_pixels(
     channels: u8,
     (width, height): (u32, u32),
     pixels: Vec<u8>,

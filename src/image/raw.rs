@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use image::metadata::Orientation;
 
-use super::jpeg_tiff::{COMPRESSION, HEIGHT, PHOTOMETRIC, WIDTH};
-use super::orientation::{orientation_from_tiff, tiff_integer};
+use crate::jpeg_tiff::{COMPRESSION, HEIGHT, PHOTOMETRIC, WIDTH};
+use crate::orientation::{orientation_from_tiff, tiff_integer};
 
 /// Most raw files contain a TIFF header, which starts within this many bytes.
 const HEADER_SEARCH_BYTES: usize = 64 << 10;
@@ -16,7 +16,7 @@ const SEGMENTS_MAX: usize = 64;
 /// Returns the largest JPEG embedded in a raw file, tagged with the raw file's orientation.
 ///
 /// Returns `None` if there is none, or if the file is an ordinary TIFF or has a larger image.
-pub fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     if is_ordinary_tiff(bytes) {
         return None;
     }
@@ -65,14 +65,14 @@ fn is_ordinary_tiff(bytes: &[u8]) -> bool {
 }
 
 /// Returns whether this is a TIFF file with 64-bit offsets, which no camera writes.
-pub(super) fn is_big_tiff(bytes: &[u8]) -> bool {
+pub(crate) fn is_big_tiff(bytes: &[u8]) -> bool {
     matches!(bytes.get(..4), Some(b"II+\0" | b"MM\0+"))
 }
 
 /// Returns the pixel count of a lossy 8-bit JPEG, or `None` for any other data.
 ///
 /// The marker codes are defined in ITU-T T.81, annex B.
-pub(super) fn pixel_count(jpeg: &[u8]) -> Option<u64> {
+pub(crate) fn pixel_count(jpeg: &[u8]) -> Option<u64> {
     let mut size = None;
     for (marker, payload) in jpeg_segments(jpeg).take(SEGMENTS_MAX) {
         match (marker, &jpeg[payload]) {

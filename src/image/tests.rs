@@ -3,10 +3,19 @@
 use std::io::Cursor;
 
 use image::codecs::jpeg::JpegEncoder;
-use image::{GrayImage, ImageFormat, Luma, Rgb, RgbImage, Rgba, RgbaImage};
+use image::metadata::Orientation;
+use image::{DynamicImage, GrayImage, ImageFormat, Luma, Rgb, RgbImage, Rgba, RgbaImage};
 use test_support::forge;
 
-use super::*;
+use crate::decode::decode_for;
+use crate::geometry::{Span, crop_offset};
+use crate::raw::extract_preview;
+use crate::view::scale;
+use crate::*;
+
+fn decode(file: &[u8]) -> Result<DynamicImage, ImageError> {
+    crate::decode(file).map(DecodedImage::into_upright)
+}
 
 fn cropped(channels: u32, height: u32, width: u32, resize: u32) -> InputSpec {
     let resize = Some(Resize::Shorter(resize));
@@ -23,7 +32,7 @@ fn normalization(input: &InputSpec) -> Normalization {
 }
 
 fn preprocess(file: &[u8], input: &InputSpec) -> Result<(InputTensor, Geometry), ImageError> {
-    let (image, geometry) = prepare(file, input)?;
+    let View { image, geometry, .. } = prepare(file, input)?;
     Ok((normalization(input).tensor(&image), geometry))
 }
 
@@ -422,7 +431,7 @@ fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
     let file = jpeg(&image);
     let input = cropped(3, 90, 90, 100);
-    let small = decode::decode_as_stored(&file, Some(&input)).expect("small");
+    let small = decode_for(&file, Some(&input)).expect("small");
     assert_eq!((small.image.width(), small.image.height()), (300, 200));
     let tensor = preprocess_image(&file, &input).expect("accepted");
     let whole = preprocess_image(&png(decode(&file).expect("accepted")), &input).expect("accepted");
@@ -553,7 +562,9 @@ fn a_jpeg_compressed_tiff_gives_its_first_page() {
 #[test]
 fn sixteen_bit_images_that_use_twelve_bits_are_recognized() {
     let input = cropped(1, 4, 4, 4);
-    let is_twelve_bit = |file: Vec<u8>| crop(&file, &input).expect("accepted").1.is_twelve_bit;
+    let is_twelve_bit = |file: Vec<u8>| {
+        prepare(&file, &input).expect("accepted").warning == Some(Warning::TwelveBit)
+    };
     for (brightest, expected) in [(4_095u16, true), (4_096, false)] {
         let pixel = |x, y| Rgba([9, 9, if (x, y) == (3, 3) { brightest } else { 9 }, u16::MAX]);
         let image = DynamicImage::from(image::ImageBuffer::from_fn(4, 4, pixel));
@@ -565,7 +576,7 @@ fn sixteen_bit_images_that_use_twelve_bits_are_recognized() {
 }
 
 #[test]
-fn cropping_elsewhere_yields_exactly_the_same_tensor() {
+fn a_view_survives_the_messages_of_the_sandbox() {
     let color = DynamicImage::from(textured(300, 200));
     let translucent = RgbaImage::from_fn(90, 120, |x, y| Rgba([x as u8, y as u8, 9, 2 * x as u8]));
     let files = [
@@ -575,17 +586,54 @@ fn cropping_elsewhere_yields_exactly_the_same_tensor() {
         png(color.to_rgb16()),
         png(DynamicImage::from(translucent.clone()).to_luma_alpha8()),
         png(translucent),
+        png(image::ImageBuffer::from_pixel(4, 4, Luma([4_095u16]))),
     ];
     for (index, file) in files.iter().enumerate() {
         let fitted = [Fit::Letterbox, Fit::Variable].map(|fit| fitted(fit, 16, 20));
         for input in [cropped(3, 24, 20, 32), cropped(1, 24, 20, 32)].into_iter().chain(fitted) {
-            let (pixels, geometry) = crop_pixels(file, &input).expect("cropped");
-            let (direct, _) = preprocess(file, &input).expect("decoded");
-            let wrap = |pixels: &[u8]| InputImage::of_crop(pixels.into(), geometry, &input);
-            let image = wrap(&pixels).expect("the right size");
-            assert_eq!(normalization(&input).tensor(&image), direct, "file {index}");
-            assert_eq!(wrap(&pixels[1..]), None);
+            let request = [&isolated::header(&input), &file[..]].concat();
+            let response = isolated::serve_request(&request).expect("decoded");
+            let direct = prepare(file, &input).expect("decoded");
+            assert_eq!(isolated::parse_view(&response, &input), Some(direct), "file {index}");
+            assert_eq!(isolated::parse_view(&response[..response.len() - 1], &input), None);
         }
+    }
+}
+
+#[test]
+fn a_view_of_a_region_equals_cropping_first() {
+    let stored = DynamicImage::from(textured(61, 50));
+    let inputs =
+        [cropped(3, 12, 16, 18), fitted(Fit::Letterbox, 16, 20), fitted(Fit::Variable, 40, 64)];
+    // The second orientation undoes the first.
+    for (orientation, inverse) in (1..=8).zip([1, 2, 3, 4, 5, 8, 7, 6]) {
+        let file = jpeg_with_orientation(&stored, orientation);
+        let upright = decode(&file).expect("accepted");
+        let image = crate::decode(&file).expect("accepted");
+        let whole = image.geometry();
+        let inner = Geometry { left: 3, top: 11, width: 37, height: 22 };
+        let corner = Geometry { left: whole.width - 1, top: whole.height - 2, width: 1, height: 2 };
+        for region in [whole, inner, corner] {
+            let mut crop = upright.crop_imm(region.left, region.top, region.width, region.height);
+            crop.apply_orientation(Orientation::from_exif(inverse).expect("1 to 8"));
+            let crop = png_with_orientation(&crop, orientation);
+            for input in &inputs {
+                let expected =
+                    View { geometry: region, ..prepare(&crop, input).expect("accepted") };
+                assert_eq!(image.view(region, input), Ok(expected), "{orientation} {input:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_region_must_be_within_the_upright_image() {
+    let image = crate::decode(&png_with_orientation(&textured(20, 10).into(), 6)).unwrap();
+    for [left, top, width, height] in
+        [[0, 0, 20, 10], [1, 0, 10, 20], [2, 2, 0, 5], [0, u32::MAX, 1, 2]]
+    {
+        let view = image.view(Geometry { left, top, width, height }, &cropped(3, 4, 4, 4));
+        assert_eq!(view, Err(ImageError::InvalidRegion));
     }
 }
 

@@ -5,7 +5,8 @@ use std::path::Path;
 use dlc_model::backend::{BackendError, Device, GPU_UNUSED};
 use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
-use crate::gpu::{Gpu, PROBE_WORKLOAD, Provider};
+use crate::gpu::{Gpu, Provider};
+use crate::open_gpu::PROBE_WORKLOAD;
 
 /// One of these exists on a machine with an NVIDIA GPU. The last is that of WSL.
 const NVIDIA_FILES: [&str; 3] = ["/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg"];

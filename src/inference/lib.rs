@@ -15,6 +15,7 @@ mod error;
 mod gpu;
 mod loader;
 mod onnx;
+mod open_gpu;
 pub mod runner;
 mod runner_pool;
 mod warm_up;

@@ -19,9 +19,9 @@ use dlc_sandbox::{
 use dlc_util::priority::Priority;
 use serde::Serialize;
 
-use crate::gpu;
 use crate::onnx::{self, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
+use crate::{gpu, open_gpu};
 
 /// Limits for all workloads but `model`, enough for an image of 64 megapixels.
 const FIXED_TIME: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ pub fn run_if_sandboxed() {
     let arguments = Vec::from_iter(arguments.iter().map(|text| text.to_str().unwrap_or_default()));
     exit_after(match arguments[..] {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
-        [SANDBOX_FLAG, gpu::PROBE_WORKLOAD, gpu] => gpu::serve_probe(gpu),
+        [SANDBOX_FLAG, open_gpu::PROBE_WORKLOAD, gpu] => open_gpu::serve_probe(gpu),
         [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
             gpu::cuda::list().map(drop).map_err(io::Error::other)
         }
@@ -50,7 +50,7 @@ fn serve_onnx(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
     if let Some(gpu) = options.gpu {
         Priority::Feeder.apply();
-        let (server, opened) = gpu::enter(gpu)?;
+        let (server, opened) = open_gpu::enter(gpu)?;
         return serve_model(server, &options, |file| {
             opened.as_ref().map_err(BackendError::clone)?;
             GpuModel::load(file, &options)

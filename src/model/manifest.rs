@@ -232,8 +232,8 @@ impl Manifest {
     ///
     /// Fails if the file is not a supported image, is corrupt, or is too large.
     pub fn preprocess(&self, file: &[u8]) -> Result<InputTensor, ImageError> {
-        let (image, _) = dlc_image::prepare(file, &self.input)?;
-        Ok(self.normalization().tensor(&image))
+        let view = dlc_image::prepare(file, &self.input)?;
+        Ok(self.normalization().tensor(&view.image))
     }
 
     fn check_weights(&self) -> Result<(), FieldError> {

@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_image::InputImage;
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
+use dlc_predictor::LoadedModel;
+use dlc_predictor::decoder::{self, Decoded};
 use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::JobId;
 use dlc_source::{IoThreads, Operation, RootError, Shares, Source, SourceError};
 use rayon::prelude::*;
 
-use super::decoder;
-use super::inputs::{Decoded, InputKey, error_row, unavailable, undecoded};
-use super::load::LoadedModel;
+use super::inputs::{InputKey, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
 /// Memory for the files and pixels of the running chunks: at least this much, and this much per
@@ -313,9 +313,8 @@ impl InPlaceReader {
             let contents = read_files(&sources, &reads);
             rayon::spawn(move || {
                 let inputs = reads.par_iter().zip(contents);
-                let inputs = inputs.map(|(read, content)| {
-                    decoder::decode(&content?, &read.model.manifest.input).map_err(undecoded)
-                });
+                let inputs = inputs
+                    .map(|(read, content)| decoder::decode(&content?, &read.model.manifest.input));
                 // Fails only during shutdown.
                 let _ = sender.send(DecodedChunk { number, inputs: inputs.collect() });
             });

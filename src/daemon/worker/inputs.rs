@@ -2,12 +2,11 @@
 //! the compute threads. Files on a share are passed on to [`in_place`](super::in_place).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_image::isolated::DecodeError;
-use dlc_image::{FILE_BYTES_MAX, Geometry, InputImage};
 use dlc_model::manifest::Manifest;
+use dlc_predictor::decoder::{self, Decoded};
 use dlc_protocol::listing::SharedFile;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
@@ -15,30 +14,12 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, Digest, Member};
 use rayon::prelude::*;
 
-use super::decoder;
 use crate::storage::reader::{ReadError, ReplicaReader, read_local};
 
 /// Limits on the inputs that are read together, in number and in bytes, to bound memory use. There may
 /// always be one per compute thread.
 pub(super) const BATCH_INPUTS_MAX: usize = 64;
 const BATCH_BYTES_MAX: u64 = 64 << 20;
-
-/// An input that is ready for the model.
-pub(crate) struct Prepared {
-    pub(crate) image: InputImage<'static>,
-    pub(crate) geometry: Geometry,
-    /// How long one thread took to decode it.
-    pub(crate) decoding: Duration,
-}
-
-impl Prepared {
-    pub(crate) fn bytes(&self) -> usize {
-        self.image.bytes.len()
-    }
-}
-
-/// An input's pixels, or what its task reports instead.
-pub(crate) type Decoded = Result<Prepared, Outcome>;
 
 /// The outcome of an input whose content is at fault.
 pub(crate) fn error_row(reason: impl ToString) -> Outcome {
@@ -48,11 +29,6 @@ pub(crate) fn error_row(reason: impl ToString) -> Outcome {
 /// The outcome of an input that another node, or a later attempt, may be able to read.
 pub(crate) fn unavailable(reason: impl ToString) -> Outcome {
     Outcome::Unavailable(reason.to_string())
-}
-
-/// The outcome of an input that this node has read and cannot decode.
-pub(crate) fn undecoded(error: DecodeError) -> Outcome {
-    if error.is_missing_decoder() { unavailable(error) } else { error_row(error) }
 }
 
 /// What [`read_and_decode`] has made of an input.
@@ -205,8 +181,8 @@ fn decode_stored(
 }
 
 fn decode_replica(content: Result<Vec<u8>, ReadError>, manifest: &Manifest) -> Decoded {
-    match content.map(|content| decoder::decode(&content, &manifest.input)) {
-        Ok(decoded) => decoded.map_err(undecoded),
+    match content {
+        Ok(content) => decoder::decode(&content, &manifest.input),
         // This is permanent. Other reads may succeed once a holder is back.
         Err(ReadError::TooLarge { bytes, .. }) => Err(error_row(ConvertError::TooLarge(bytes))),
         Err(error) => Err(unavailable(error)),

@@ -8,9 +8,10 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{Backend, BackendError, BackendLoader};
+use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_node::io::NodeEvent;
+use dlc_predictor::LoadedModel;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::sdfs::LocatedBlob;
@@ -30,11 +31,6 @@ pub(crate) enum LoadCommand {
     Load { files: Box<ModelFiles>, needed: BTreeSet<ModelKey> },
     /// Unloads an idle model.
     Unload(ModelKey),
-}
-
-pub(crate) struct LoadedModel {
-    pub(crate) backend: Arc<dyn Backend>,
-    pub(crate) manifest: Manifest,
 }
 
 /// The loaded models, with LRU eviction. Clones share the cache.

@@ -1,8 +1,6 @@
-//! The inference pipeline of a node: load models, preprocess images, and run tasks.
+//! Connects [`dlc_predictor`] to the cluster: loads models, reads inputs, and runs tasks.
 
-pub(crate) mod decoder;
 pub(crate) mod download_cache;
-pub(crate) mod feed;
 mod held_images;
 pub(crate) mod in_place;
 pub(crate) mod infer;
@@ -12,5 +10,4 @@ pub(crate) mod load;
 pub(crate) mod local_models;
 pub(crate) mod prefetch;
 pub(crate) mod preprocess;
-pub(crate) mod runner_deaths;
 pub(crate) mod sources;

@@ -3,14 +3,16 @@
 //! It is driven by the scheduler's hints, which list the inputs that this node is likely to be
 //! assigned next.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
+use dlc_predictor::Lookahead;
+use dlc_predictor::decoder::Prepared;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::scheduler::Assignment;
 use dlc_protocol::types::Time;
 
-use super::inputs::{InputKey, LocatedInput, Prepared, batch_length};
+use super::inputs::{InputKey, LocatedInput, batch_length};
 
 /// Maximum number of queued inputs. Further hints are ignored.
 const PENDING_MAX: usize = 8_192;
@@ -20,11 +22,7 @@ const STALE_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct Prefetcher {
-    /// Keyed by content, model digest and sequence number, with the time of decoding.
-    /// An input hinted by two jobs with the same model is decoded and stored twice.
-    decoded: BTreeMap<(InputKey, u64), (Time, Prepared)>,
-    next_sequence: u64,
-    decoded_bytes: usize,
+    decoded: Lookahead<InputKey>,
     pending: VecDeque<Hint>,
 }
 
@@ -66,10 +64,7 @@ impl Prefetcher {
 
     /// Removes and returns a cached input.
     pub(crate) fn take(&mut self, key: &InputKey) -> Option<Prepared> {
-        let copies = (key.clone(), 0)..=(key.clone(), u64::MAX);
-        let (_, (_, decoded)) = self.decoded.extract_if(copies, |_, _| true).next()?;
-        self.decoded_bytes -= decoded.bytes();
-        Some(decoded)
+        self.decoded.take(key)
     }
 
     /// Drops the hints for the inputs that a task reads itself.
@@ -84,10 +79,13 @@ impl Prefetcher {
         now: Time,
         capacity: usize,
     ) -> Option<(ModelKey, Vec<LocatedInput>)> {
-        if self.decoded_bytes >= capacity && !self.is_idle() {
+        if self.decoded.bytes() >= capacity && !self.is_idle() {
             self.drop_stale(now);
         }
-        let first = self.pending.front().filter(|_| self.decoded_bytes < capacity)?;
+        if self.decoded.bytes() >= capacity {
+            return None;
+        }
+        let first = self.pending.front()?;
         let model = first.model.clone();
         let is_alike = |hint: &&Hint| hint.model == model && hint.is_shared() == first.is_shared();
         let count = batch_length(self.pending.iter().take_while(is_alike).map(|hint| &hint.input));
@@ -95,8 +93,7 @@ impl Prefetcher {
     }
 
     fn drop_stale(&mut self, now: Time) {
-        let stale = self.decoded.extract_if(.., |_, (since, _)| *since + STALE_AFTER <= now);
-        self.decoded_bytes -= stale.map(|(_, (_, decoded))| decoded.bytes()).sum::<usize>();
+        self.decoded.drop_expired(now);
         while self.pending.pop_front_if(|hint| hint.received + STALE_AFTER <= now).is_some() {}
     }
 
@@ -108,15 +105,13 @@ impl Prefetcher {
     }
 
     pub(crate) fn add_decoded(&mut self, key: InputKey, decoded_at: Time, decoded: Prepared) {
-        self.decoded_bytes += decoded.bytes();
-        self.decoded.insert((key, self.next_sequence), (decoded_at, decoded));
-        self.next_sequence += 1;
+        self.decoded.insert(key, decoded, decoded_at + STALE_AFTER);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dlc_image::{InputImage, Layout, Samples};
+    use dlc_image::InputSpec;
     use dlc_protocol::scheduler::{AssignedInput, AssignmentId, InputRef, PrefetchHint};
     use dlc_protocol::types::{Blob, Digest, JobId, Term};
 
@@ -162,10 +157,10 @@ mod tests {
         for input in inputs {
             let InputId::Stored(blob) = input.id() else { panic!("not stored") };
             let key = InputKey { id: input.id(), model: model.digest };
-            let layout = Layout { height: 1, width: count as u32, samples: Samples::Pixels(1) };
-            let image = InputImage { layout, bytes: vec![blob.counter as u8; count].into() };
-            let geometry = dlc_image::Geometry::new(1, 1);
-            let prepared = Prepared { image, geometry, decoding: Duration::ZERO };
+            let file = crate::tests::png(blob.counter as u8);
+            let row =
+                InputSpec { channels: 1, height: 1, width: count as u32, ..Default::default() };
+            let prepared = dlc_predictor::decoder::decode(&file, &row).expect("an image");
             prefetcher.add_decoded(key, now, prepared);
         }
     }
@@ -179,7 +174,7 @@ mod tests {
         let key =
             |counter: &u64| InputKey { id: (&input(*counter).content).into(), model: model.digest };
         let taken = counters.iter().map(|counter| prefetcher.take(&key(counter)));
-        taken.map(|entry| entry.map(|decoded| decoded.image.bytes[0].into())).collect()
+        taken.map(|entry| entry.map(|decoded| decoded.view.image.bytes[0].into())).collect()
     }
 
     #[test]
@@ -191,7 +186,7 @@ mod tests {
         let taken = take(&mut prefetcher, &model(1), &[3, 9, 0, 2]);
         assert_eq!(taken, [Some(3.0), None, Some(0.0), Some(2.0)]);
         assert_eq!(take(&mut prefetcher, &model(1), &[3, 1]), [None, Some(1.0)]);
-        assert_eq!(prefetcher.decoded_bytes, 0);
+        assert_eq!(prefetcher.decoded.bytes(), 0);
     }
 
     #[test]
@@ -204,7 +199,7 @@ mod tests {
             let taken = take(&mut prefetcher, &model(1), &[0, 1]);
             assert_eq!(taken, [Some(0.0), Some(1.0)]);
         }
-        assert_eq!(prefetcher.decoded_bytes, 0);
+        assert_eq!(prefetcher.decoded.bytes(), 0);
     }
 
     #[test]
@@ -228,6 +223,7 @@ mod tests {
         assert!(prefetcher.next_batch(second(2), CAPACITY).is_none() && !prefetcher.is_idle());
         prefetcher.add_hints(&mut assignment(9_000..9_003), second(2));
         assert_eq!(prefetcher.next_batch(second(3), CAPACITY).expect("room").1.len(), 3);
-        assert!(prefetcher.decoded_bytes == 0 && prefetcher.decoded.is_empty());
+        assert_eq!(prefetcher.decoded.bytes(), 0);
+        assert_eq!(take(&mut prefetcher, &model(1), &[0]), [None]);
     }
 }

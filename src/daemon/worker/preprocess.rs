@@ -11,22 +11,21 @@
 //! be read or decoded is reported with the reason, and the rest of its task still runs.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
 use dlc_node::io::NodeEvent;
+use dlc_predictor::{Feed, LoadedModel, Pass, RowSpec, decoder};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, TaskResult};
 use dlc_protocol::types::{Digest, Member, Time};
 
-use super::decoder;
-use super::feed::{self, Feed};
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
 use super::infer::InferenceTask;
 use super::inputs::{Fetched, InputId, InputKey, LocatedInput, batch_length, read_and_decode};
 use super::label_sets::LabelSets;
-use super::load::{LoadedModel, ModelCache};
+use super::load::ModelCache;
 use super::prefetch::Prefetcher;
 use crate::shared::Shared;
 use crate::storage::reader::ReplicaReader;
@@ -54,6 +53,8 @@ struct OpenTask {
     first_read: Option<Time>,
     /// See [`TaskResult::waited`].
     waited: Duration,
+    /// Where `infer` finds the final value of `waited`.
+    total_waited: Arc<OnceLock<Duration>>,
     feed: Arc<Feed>,
 }
 
@@ -74,7 +75,8 @@ impl OpenTask {
 
 impl Drop for OpenTask {
     fn drop(&mut self) {
-        self.feed.close(self.waited);
+        self.total_waited.get_or_init(|| self.waited);
+        self.feed.close();
     }
 }
 
@@ -89,8 +91,8 @@ pub(crate) struct PreprocessThread {
     in_place: InPlaceReader,
     task: Option<OpenTask>,
     /// That of the last task, which may still hold images.
-    feed: Arc<Feed>,
-    /// See [`Feed::new`].
+    feed: Option<Arc<Feed>>,
+    /// See [`Pass::new`].
     drained: (Sender<()>, Receiver<()>),
 }
 
@@ -102,7 +104,6 @@ impl PreprocessThread {
         infer: Sender<InferenceTask>,
         results: Sender<NodeEvent>,
     ) -> PreprocessThread {
-        let drained = bounded(1);
         PreprocessThread {
             shared: reader.scrubber.shared.clone(),
             reader,
@@ -113,8 +114,8 @@ impl PreprocessThread {
             prefetcher: Prefetcher::default(),
             in_place,
             task: None,
-            feed: Feed::new(1, drained.0.clone()).into(),
-            drained,
+            feed: None,
+            drained: bounded(1),
         }
     }
 
@@ -168,9 +169,16 @@ impl PreprocessThread {
             Ok(labels) => labels,
             Err(error) => return self.postpone(&assignment, &error.to_string()),
         };
-        let inference =
-            InferenceTask::new(&assignment, loaded.clone(), labels, assigned_at, &self.drained.0);
-        self.feed = inference.feed.clone();
+        let spec = RowSpec { output: assignment.output.clone(), labels };
+        let inference = InferenceTask {
+            id: assignment.id,
+            job: assignment.job,
+            model: assignment.model.clone(),
+            pass: Pass::new(loaded.clone(), spec, assignment.inputs.len(), self.drained.0.clone()),
+            assigned_at,
+            waited: Arc::default(),
+        };
+        self.feed = Some(inference.pass.feed.clone());
         let mut task = OpenTask {
             model: assignment.model.digest,
             loaded,
@@ -178,10 +186,11 @@ impl PreprocessThread {
             unread: VecDeque::new(),
             first_read: None,
             waited: self.reader.waited_since(assigned_at),
-            feed: self.feed.clone(),
+            total_waited: inference.waited.clone(),
+            feed: inference.pass.feed.clone(),
         };
         // The model starts on the first batch while the other inputs are looked up.
-        let first_count = self.feed.batch_size().min(assignment.inputs.len());
+        let first_count = task.feed.batch_size().min(assignment.inputs.len());
         let (first, others) = assignment.inputs.split_at(first_count);
         task.add(first, &assignment.holders, &mut self.prefetcher);
         let _ = self.infer.send(inference);
@@ -206,7 +215,7 @@ impl PreprocessThread {
         let now = self.shared.clock.now();
         let Some(task) = &mut self.task else { return false };
         let is_queued = self.in_place.next_key().is_some_and(|key| task.awaited.contains_key(key));
-        if task.first_read.is_some() && is_queued || task.feed.bytes() >= feed::capacity() {
+        if task.first_read.is_some() && is_queued || task.feed.room() == 0 {
             return false;
         }
         let is_overdue = now.since(*task.first_read.get_or_insert(now)) >= READ_TIME_MAX;
@@ -230,8 +239,9 @@ impl PreprocessThread {
     /// Stops early when a task arrives.
     fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let now = self.shared.clock.now();
-        let room = feed::capacity().saturating_sub(self.feed.bytes());
-        let Some((model, inputs)) = self.prefetcher.next_batch(now, room) else {
+        // Hints come with a task, so there are none before the first feed.
+        let Some(feed) = &self.feed else { return false };
+        let Some((model, inputs)) = self.prefetcher.next_batch(now, feed.room()) else {
             return false;
         };
         let Some(loaded) = self.models.get(&model, now) else {
@@ -271,10 +281,12 @@ impl PreprocessThread {
 
     /// The failure of a prefetch is dropped: the input's task tries again, and reports it.
     fn pass_on(&mut self, FinishedRead { key, decoded }: FinishedRead) {
-        match (self.task.as_mut().and_then(|task| task.awaited.remove(&key)), decoded) {
-            (Some(index), decoded) => self.feed.push(index, decoded),
-            (None, Ok(image)) => self.prefetcher.add_decoded(key, self.shared.clock.now(), image),
-            (None, Err(_)) => {}
+        if let Some(task) = &mut self.task
+            && let Some(index) = task.awaited.remove(&key)
+        {
+            task.feed.push(index, decoded);
+        } else if let Ok(image) = decoded {
+            self.prefetcher.add_decoded(key, self.shared.clock.now(), image);
         }
     }
 }

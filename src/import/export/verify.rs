@@ -6,7 +6,7 @@
 //! 1. Our decoder and resizer give Python's input tensor.
 //! 2. On Python's tensor, a runner gives the same logits and embeddings, or nearly all the same
 //!    boxes at a threshold of 0.
-//! 3. On our tensor, the runner and the postprocessor give the same row.
+//! 3. On the file, the predictor gives the same row. Jobs take this path.
 
 mod compare;
 
@@ -16,11 +16,12 @@ use std::path::Path;
 
 use dlc_image::{Geometry, prepare};
 use dlc_inference::ModelLoader;
-use dlc_model::backend::{Backend, BackendLoader as _, Device};
+use dlc_model::backend::Device;
 use dlc_model::manifest::{Activation, Manifest};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
-use dlc_model::postprocess::{self, OutputRequest, detection, embedding};
+use dlc_model::postprocess::{OutputRequest, detection, embedding};
 use dlc_model::tensor::{InputTensor, NamedTensors};
+use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::job::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use serde::Deserialize;
@@ -57,6 +58,19 @@ struct Sample {
     outputs: BTreeMap<String, Vec<f32>>,
     /// All classes of a classifier, or all boxes of a detector.
     predictions: Vec<Prediction>,
+}
+
+impl Sample {
+    fn read_tensor(&self, directory: &ModelDirectory) -> Result<InputTensor, ExportError> {
+        let bytes = read(directory, &self.tensor)?;
+        let [_, height, width] = self.shape.map(|size| size as u32);
+        let values = bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
+        Ok(InputTensor { height, width, values })
+    }
+
+    fn error(&self, mismatch: Mismatch) -> ExportError {
+        ExportError::Mismatch { image: self.image.clone(), mismatch }
+    }
 }
 
 impl Reference {
@@ -110,6 +124,75 @@ impl fmt::Display for Agreement {
     }
 }
 
+/// Each method compares one of our results with the original, and records the difference.
+impl Agreement {
+    fn add_input(
+        &mut self,
+        sample: &Sample,
+        file: &[u8],
+        theirs: &InputTensor,
+        manifest: &Manifest,
+    ) -> Result<Geometry, Mismatch> {
+        let view = prepare(file, &manifest.input).map_err(no_result)?;
+        let ours = manifest.normalization().tensor(&view.image);
+        let actual = [manifest.input.channels, ours.height, ours.width].map(|size| size as usize);
+        if actual != sample.shape || ours.values.len() != theirs.values.len() {
+            return Err(Mismatch::InputShape { actual, expected: sample.shape });
+        }
+        let pixels = compare::pixels(&ours.values, &theirs.values, &manifest.std)?;
+        self.pixels = self.pixels.max(pixels);
+        self.images += 1;
+        Ok(view.geometry)
+    }
+
+    fn add_outputs(&mut self, sample: &Sample, tensors: &NamedTensors) -> Result<(), Mismatch> {
+        for (name, expected) in &sample.outputs {
+            let actual = tensors[name].clone().into_floats();
+            raise(&mut self.outputs, compare::output(name, &actual, expected)?);
+        }
+        Ok(())
+    }
+
+    fn add_ranking(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
+        let ranking = classification::ranking(row).map_err(no_result)?;
+        raise(&mut self.confidence, compare::ranking(&ranking, &sample.predictions)?);
+        Ok(())
+    }
+
+    fn add_embedding(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
+        let actual = embedding::of_row(row).map_err(no_result)?;
+        let cosine = compare::embedding(&actual, &sample.outputs[EMBEDDING_OUTPUT])?;
+        raise(&mut self.cosine_distance, 1.0 - cosine);
+        Ok(())
+    }
+
+    fn add_all_boxes(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
+        let all = compare::all_boxes(&boxes(row)?, &sample.predictions)?;
+        let (count, distance) = self.boxes.get_or_insert_default();
+        *count += all.count;
+        *distance = distance.max(all.pixels);
+        raise(&mut self.confidence, all.confidence);
+        Ok(())
+    }
+
+    fn add_confident_boxes(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
+        let confident = compare::confident_boxes(&boxes(row)?, &sample.predictions)?;
+        let (_, distance) = self.boxes.get_or_insert_default();
+        *distance = distance.max(confident.pixels);
+        raise(&mut self.confidence, confident.confidence);
+        Ok(())
+    }
+}
+
+fn boxes(row: &Outcome) -> Result<Vec<Prediction>, Mismatch> {
+    let found = detection::of_row(row).map_err(no_result)?;
+    Ok(found.boxes.into_iter().map(Prediction::from).collect())
+}
+
+fn no_result(error: impl ToString) -> Mismatch {
+    Mismatch::NoResult(error.to_string())
+}
+
 fn raise(largest: &mut Option<f64>, value: f64) {
     *largest = Some(largest.unwrap_or(0.0).max(value));
 }
@@ -123,117 +206,92 @@ pub(super) fn verify(
     directory: &ModelDirectory,
 ) -> Result<Agreement, ExportError> {
     let mut loader = ModelLoader::new(Device::Cpu, Path::new("")).expect("there is always a CPU");
-    let backend = loader.load(manifest, file)?;
-    let mut verifier = Verifier { manifest, backend: &*backend, agreement: Agreement::default() };
-    for sample in &reference.samples {
-        let image = read(directory, &sample.image)?;
-        let tensor = read(directory, &sample.tensor)?;
-        let [_, height, width] = sample.shape.map(|size| size as u32);
-        let values = tensor.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
-        verifier
-            .check(sample, &image, InputTensor { height, width, values })
-            .map_err(|mismatch| ExportError::Mismatch { image: sample.image.clone(), mismatch })?;
-    }
+    let predictor = Predictor::load(&mut loader, manifest.clone(), file)?;
+    // The warm-up has decided which outputs are probabilities already.
+    manifest.clone_from(&predictor.model().manifest);
+    let samples = &reference.samples[..];
+    let images = samples.iter().map(|sample| read(directory, &sample.image));
+    let images = images.collect::<Result<_, _>>()?;
+    let mut verifier = Verifier { predictor, samples, images, agreement: Agreement::default() };
+    verifier.check_tensors(directory)?;
+    verifier.check_rows()?;
     Ok(verifier.agreement)
 }
 
 struct Verifier<'a> {
-    manifest: &'a Manifest,
-    backend: &'a dyn Backend,
+    predictor: Predictor<'a>,
+    /// Not empty. All come from one pipeline, so they have the same kinds of results.
+    samples: &'a [Sample],
+    /// The file of each sample.
+    images: Vec<Vec<u8>>,
     agreement: Agreement,
 }
 
-fn no_result(error: impl ToString) -> Mismatch {
-    Mismatch::NoResult(error.to_string())
+impl Verifier<'_> {
+    /// Makes the first two checks.
+    fn check_tensors(&mut self, directory: &ModelDirectory) -> Result<(), ExportError> {
+        let model = self.predictor.model();
+        let mut tensors = Vec::new();
+        let mut geometries = Vec::new();
+        for (sample, image) in self.samples.iter().zip(&self.images) {
+            let theirs = sample.read_tensor(directory)?;
+            let geometry = self.agreement.add_input(sample, image, &theirs, &model.manifest);
+            geometries.push(geometry.map_err(|mismatch| sample.error(mismatch))?);
+            tensors.push(theirs.into());
+        }
+        let names = Vec::from_iter(self.samples[0].outputs.keys().map(String::as_str));
+        let outputs = model.backend.run(&tensors, &names)?;
+        if model.manifest.task != OutputKind::Detection {
+            return self.compare(&outputs, Agreement::add_outputs);
+        }
+        // Queries can change places, so a detector's outputs are compared only as sets of boxes.
+        let rows = model.postprocessor(&self.spec(all_boxes())?).rows(outputs, &geometries);
+        self.compare(&rows, Agreement::add_all_boxes)
+    }
+
+    /// Makes the third check. The row of a regression is the output itself, which has been checked.
+    fn check_rows(&mut self) -> Result<(), ExportError> {
+        let task = self.predictor.model().manifest.task;
+        if task == OutputKind::Detection {
+            let rows = self.predict(all_boxes())?;
+            return self.compare(&rows, Agreement::add_confident_boxes);
+        }
+        if task == OutputKind::Classification || !self.samples[0].predictions.is_empty() {
+            let rows =
+                self.predict(OutputRequest { top: Some(USUAL_TOP), ..Default::default() })?;
+            self.compare(&rows, Agreement::add_ranking)?;
+        }
+        if self.samples[0].outputs.contains_key(EMBEDDING_OUTPUT) {
+            let task = Some(OutputKind::Embedding);
+            let rows = self.predict(OutputRequest { task, ..Default::default() })?;
+            self.compare(&rows, Agreement::add_embedding)?;
+        }
+        Ok(())
+    }
+
+    fn spec(&self, request: OutputRequest) -> Result<RowSpec, ExportError> {
+        RowSpec::new(&request, &self.predictor.model().manifest)
+            .map_err(|error| self.samples[0].error(no_result(error)))
+    }
+
+    fn predict(&mut self, request: OutputRequest) -> Result<Vec<Outcome>, ExportError> {
+        let rows = self.predictor.predict(&self.images, &self.spec(request)?)?;
+        Ok(rows.into_iter().map(|row| row.outcome).collect())
+    }
+
+    /// Compares each sample with our result for it.
+    fn compare<T>(
+        &mut self,
+        results: &[T],
+        add: fn(&mut Agreement, &Sample, &T) -> Result<(), Mismatch>,
+    ) -> Result<(), ExportError> {
+        for (sample, result) in self.samples.iter().zip(results) {
+            add(&mut self.agreement, sample, result).map_err(|mismatch| sample.error(mismatch))?;
+        }
+        Ok(())
+    }
 }
 
-impl Verifier<'_> {
-    fn check(
-        &mut self,
-        sample: &Sample,
-        image: &[u8],
-        theirs: InputTensor,
-    ) -> Result<(), Mismatch> {
-        let (ours, geometry) = prepare(image, &self.manifest.input).map_err(no_result)?;
-        let ours = self.manifest.normalization().tensor(&ours);
-        let actual = [self.manifest.input.channels, ours.height, ours.width];
-        let actual = actual.map(|size| size as usize);
-        if actual != sample.shape || ours.values.len() != theirs.values.len() {
-            return Err(Mismatch::InputShape { actual, expected: sample.shape });
-        }
-        let pixels = compare::pixels(&ours.values, &theirs.values, &self.manifest.std)?;
-        self.agreement.pixels = self.agreement.pixels.max(pixels);
-        self.agreement.images += 1;
-
-        let names: Vec<&str> = sample.outputs.keys().map(String::as_str).collect();
-        let outputs = self.backend.run(&[ours.into(), theirs.into()], &names).map_err(no_result)?;
-        let [from_file, from_tensor] = outputs.try_into().expect("one result per image");
-        if self.manifest.task == OutputKind::Detection {
-            return self.check_boxes(sample, from_file, from_tensor, geometry);
-        }
-        for (name, expected) in &sample.outputs {
-            let actual = from_tensor[name].clone().into_floats();
-            raise(&mut self.agreement.outputs, compare::output(name, &actual, expected)?);
-        }
-        self.check_row(sample, from_file, geometry)
-    }
-
-    fn row(
-        &self,
-        request: OutputRequest,
-        tensors: NamedTensors,
-        geometry: Geometry,
-    ) -> Result<Outcome, Mismatch> {
-        let spec = postprocess::resolve(&request, self.manifest).map_err(no_result)?;
-        let postprocessor = postprocess::postprocessor(&spec, self.manifest, None);
-        Ok(postprocessor.rows(vec![tensors], &[geometry]).remove(0))
-    }
-
-    /// The row of a regression is the output itself, which has been checked.
-    fn check_row(
-        &mut self,
-        sample: &Sample,
-        tensors: NamedTensors,
-        geometry: Geometry,
-    ) -> Result<(), Mismatch> {
-        let is_classifier = self.manifest.task == OutputKind::Classification;
-        if is_classifier || !sample.predictions.is_empty() {
-            let request = OutputRequest { top: Some(USUAL_TOP), ..OutputRequest::default() };
-            let row = self.row(request, tensors.clone(), geometry)?;
-            let ranking = classification::ranking(&row).map_err(no_result)?;
-            let difference = compare::ranking(&ranking, &sample.predictions)?;
-            raise(&mut self.agreement.confidence, difference);
-        }
-        if let Some(expected) = sample.outputs.get(EMBEDDING_OUTPUT) {
-            let task = Some(OutputKind::Embedding);
-            let row = self.row(OutputRequest { task, ..Default::default() }, tensors, geometry)?;
-            let cosine =
-                compare::embedding(&embedding::of_row(&row).map_err(no_result)?, expected)?;
-            raise(&mut self.agreement.cosine_distance, 1.0 - cosine);
-        }
-        Ok(())
-    }
-
-    /// Queries can change places, so the outputs of a detector are compared only as sets of boxes.
-    fn check_boxes(
-        &mut self,
-        sample: &Sample,
-        from_file: NamedTensors,
-        from_tensor: NamedTensors,
-        geometry: Geometry,
-    ) -> Result<(), Mismatch> {
-        let boxes = |tensors| {
-            let request = OutputRequest { threshold: Some(0.0), ..OutputRequest::default() };
-            let row = self.row(request, tensors, geometry)?;
-            let found = detection::of_row(&row).map_err(no_result)?.boxes;
-            Ok::<Vec<_>, Mismatch>(found.into_iter().map(Prediction::from).collect())
-        };
-        let all = compare::all_boxes(&boxes(from_tensor)?, &sample.predictions)?;
-        let confident = compare::confident_boxes(&boxes(from_file)?, &sample.predictions)?;
-        let (count, distance) = self.agreement.boxes.get_or_insert_default();
-        *count += all.count;
-        *distance = distance.max(all.pixels).max(confident.pixels);
-        raise(&mut self.agreement.confidence, all.confidence.max(confident.confidence));
-        Ok(())
-    }
+fn all_boxes() -> OutputRequest {
+    OutputRequest { threshold: Some(0.0), ..OutputRequest::default() }
 }

@@ -22,7 +22,7 @@ const DEPENDENCIES: [&str; 4] =
     ["libcudart.so.13", "libcublas.so.13", "libcurand.so.10", "libcudnn.so.9"];
 
 /// Loads the libraries, while this process may still search for them.
-pub(super) fn preload() -> Result<(), GpuError> {
+pub(crate) fn preload() -> Result<(), GpuError> {
     // After a boot, the driver's first user creates this device, which a confined process cannot do.
     // A child does it, because the driver starts threads. `list` reports any failure later.
     if Path::new("/proc/driver/nvidia").exists() && !Path::new("/dev/nvidia-uvm").exists() {

@@ -17,7 +17,7 @@ const PLUGIN: &str = "libonnxruntime_providers_webgpu.so";
 const NAME: &str = "WebGpuExecutionProvider";
 
 /// Loads the libraries, while this process may still search for them.
-pub(super) fn preload() -> Result<(), GpuError> {
+pub(crate) fn preload() -> Result<(), GpuError> {
     let drivers = vulkan_manifests().into_iter().filter_map(|manifest| driver_of(&manifest));
     let driver = match (load_library(LOADER), drivers.filter(|driver| load_library(driver)).count())
     {
@@ -41,7 +41,7 @@ fn driver_of(manifest: &Path) -> Option<PathBuf> {
 }
 
 /// Makes the plugin known, and returns the vendor of its GPU.
-pub(super) fn register(environment: &Environment) -> Result<String, GpuError> {
+pub(crate) fn register(environment: &Environment) -> Result<String, GpuError> {
     let failed = |error: ort::Error| GpuError::Provider(first_line(error.message()));
     let plugin = find_library(PLUGIN).unwrap_or_default();
     environment.register_ep_library("webgpu", plugin).map_err(failed)?;

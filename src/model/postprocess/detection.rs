@@ -175,12 +175,13 @@ fn to_image_pixels([x0, y0, x1, y1]: [f32; 4], input: &InputSpec, image: Geometr
     };
     let x_offset = cropped(width, input.width) - left as f32;
     let y_offset = cropped(height, input.height) - top as f32;
-    let to_x = |x: f32| (x + x_offset) * (image.width as f32 / width as f32);
-    let to_y = |y: f32| (y + y_offset) * (image.height as f32 / height as f32);
+    let to_x = |x: f32| image.left as f32 + (x + x_offset) * (image.width as f32 / width as f32);
+    let to_y = |y: f32| image.top as f32 + (y + y_offset) * (image.height as f32 / height as f32);
     [to_x(x0), to_y(y0), to_x(x1), to_y(y1)]
 }
 
 fn clip([x0, y0, x1, y1]: [f32; 4], image: Geometry) -> [f32; 4] {
-    let clip = |position: f32, side: u32| position.clamp(0.0, side as f32);
-    [clip(x0, image.width), clip(y0, image.height), clip(x1, image.width), clip(y1, image.height)]
+    let clip_x = |x: f32| x.clamp(image.left as f32, image.left as f32 + image.width as f32);
+    let clip_y = |y: f32| y.clamp(image.top as f32, image.top as f32 + image.height as f32);
+    [clip_x(x0), clip_y(y0), clip_x(x1), clip_y(y1)]
 }

@@ -1,4 +1,4 @@
-//! The bounded queue through which the inputs of one task pass from `preprocess` to `infer`.
+//! The bounded queue through which the images of one pass get from the decoder to the model.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,28 +7,26 @@ use crossbeam_channel::Sender;
 use dlc_protocol::outcome::Outcome;
 use parking_lot::{Condvar, Mutex};
 
-use super::inputs::{Decoded, Prepared};
+use crate::decoder::{Decoded, Prepared};
 
 /// The capacity in bytes is at least this much, and this much per compute thread.
 const BYTES_MIN: usize = 48 << 20;
 const BYTES_PER_THREAD: usize = 10 << 20;
 
 /// Returns how many bytes of decoded images may wait for a model.
-pub(crate) fn capacity() -> usize {
+fn capacity() -> usize {
     BYTES_MIN.max(BYTES_PER_THREAD * rayon::current_num_threads())
 }
 
-/// Decoded images, each with the index of its input in the job.
+/// Decoded images, each with its index.
 pub(crate) type Batch = Vec<(u32, Prepared)>;
 
-/// What is left of a task's inputs when all batches are taken.
+/// What is left of a feed when all batches are taken.
 #[derive(Default)]
 pub(crate) struct Remainder {
-    /// The outcomes of the inputs that could not be read or decoded.
+    /// The outcomes of the images that could not be read or decoded.
     pub(crate) failures: Vec<(u32, Outcome)>,
-    /// See [`TaskResult::waited`](dlc_protocol::scheduler::TaskResult::waited).
-    pub(crate) waited: Duration,
-    /// The time until the last input arrived.
+    /// The time until the last image arrived.
     pub(crate) open_time: Duration,
 }
 
@@ -40,7 +38,8 @@ struct State {
     remainder: Remainder,
 }
 
-pub(crate) struct Feed {
+/// Collects decoded images in any order, and hands them to a [`Pass`](crate::Pass) in batches.
+pub struct Feed {
     batch_size: usize,
     opened: Instant,
     state: Mutex<State>,
@@ -55,17 +54,18 @@ impl Feed {
         Feed { batch_size, opened, state: Mutex::default(), has_batch: Condvar::new(), drained }
     }
 
-    pub(crate) fn batch_size(&self) -> usize {
+    /// Returns the number of images for which the model waits before it starts.
+    pub fn batch_size(&self) -> usize {
         self.batch_size
     }
 
-    /// Returns the size of the waiting images. The producer stops reading at [`capacity`].
-    pub(crate) fn bytes(&self) -> usize {
-        self.state.lock().bytes
+    /// Returns how many more bytes of decoded images may wait. The producer must pause at 0.
+    pub fn room(&self) -> usize {
+        capacity().saturating_sub(self.state.lock().bytes)
     }
 
-    /// Does not block.
-    pub(crate) fn push(&self, index: u32, decoded: Decoded) {
+    /// Adds an image, whose outcome will have this `index`. Does not block.
+    pub fn push(&self, index: u32, decoded: Decoded) {
         let mut state = self.state.lock();
         match decoded {
             Ok(prepared) => {
@@ -80,10 +80,9 @@ impl Feed {
     }
 
     /// Declares that nothing more is pushed.
-    pub(crate) fn close(&self, waited: Duration) {
+    pub fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        state.remainder.waited = waited;
         state.remainder.open_time = self.opened.elapsed();
         self.has_batch.notify_all();
     }
@@ -99,11 +98,12 @@ impl Feed {
         let count = self.batch_size.min(state.images.len());
         let batch = Batch::from_iter(state.images.drain(..count));
         state.bytes -= batch.iter().map(|(_, prepared)| prepared.bytes()).sum::<usize>();
-        if !batch.is_empty() {
-            // If the channel is full, the producer wakes up anyway.
-            let _ = self.drained.try_send(());
+        if batch.is_empty() {
+            return None;
         }
-        Some(batch).filter(|batch| !batch.is_empty())
+        // If the channel is full, the producer wakes up anyway.
+        let _ = self.drained.try_send(());
+        Some(batch)
     }
 
     /// Call it once [`Feed::take`] has returned `None`.

@@ -1,0 +1,75 @@
+//! Why an image gives no pixels. The message ends up in an error row, so it is one short line that
+//! says what to do.
+
+use crate::limits::SIDE_MAX;
+
+/// Decoder messages are truncated to this many characters.
+const REASON_LENGTH_MAX: usize = 80;
+
+/// The reason why an image cannot be decoded or preprocessed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImageError {
+    /// The file has a length of zero.
+    #[error("the file is empty: use an intact copy")]
+    Empty,
+    /// The named format was recognized, but has no decoder.
+    #[error("{0} images are not supported: convert the file to PNG or JPEG")]
+    UnsupportedFormat(&'static str),
+    /// The file uses a feature of the named format that the decoder lacks.
+    #[error("this {0} variant is not supported: convert the file to PNG or JPEG")]
+    UnsupportedVariant(&'static str),
+    /// The file is HEIC or AVIF, and must pass [`crate::convert`] first.
+    #[error("HEIC and AVIF images are not decoded directly: convert the file to JPEG")]
+    Heif,
+    /// libjpeg-turbo could not be loaded, for the given reason.
+    #[error("this node cannot decode JPEG files ({0}): reinstall it")]
+    NoDecoder(String),
+    /// The file has no known image signature.
+    #[error("not an image: use JPEG, PNG, WebP, GIF, BMP, TIFF, PNM, TGA or HEIC")]
+    NotAnImage,
+    /// The image exceeds the limit of a side, of its pixels or of the decoder's memory.
+    #[error(
+        "the image is too large ({width}x{height} pixels): resize it to at most {SIDE_MAX} pixels \
+         per side and 64 megapixels"
+    )]
+    TooLarge {
+        /// Width in pixels.
+        width: u32,
+        /// Height in pixels.
+        height: u32,
+    },
+    /// Decoding needs this many MiB, which are not available at the moment.
+    #[error(
+        "decoding needs {0} MiB of memory, which is more than is free: close other programs, or \
+         convert the file to JPEG"
+    )]
+    OutOfMemory(u64),
+    /// A file of the named format ends before its pixel data is complete.
+    #[error("the {0} file is truncated: use the complete file")]
+    Truncated(&'static str),
+    /// The decoder rejected the file or panicked.
+    #[error("the {format} file is corrupt ({reason}): use an intact copy")]
+    Corrupt {
+        /// Name of the format.
+        format: &'static str,
+        /// The decoder's message, shortened to one line.
+        reason: String,
+    },
+    /// A view was asked of a region that is empty, or not within the image.
+    #[error("the region is empty, or reaches beyond the image: clip it to the image")]
+    InvalidRegion,
+    /// Resizing failed, for the given reason.
+    #[error("the image cannot be resized ({0}): convert it to another size")]
+    ResizeFailed(String),
+}
+
+/// Builds an [`ImageError::Corrupt`], reducing the decoder's message to one short line.
+pub(crate) fn corrupt(format: &'static str, message: &str) -> ImageError {
+    let reason = message
+        .trim()
+        .chars()
+        .map(|c| if c.is_control() || c == '"' { ' ' } else { c })
+        .take(REASON_LENGTH_MAX)
+        .collect();
+    ImageError::Corrupt { format, reason }
+}

@@ -1,0 +1,46 @@
+//! Bounds the memory that an untrusted image file can make a decoder use.
+
+use dlc_util::memory::available_memory;
+use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
+
+use crate::error::ImageError;
+
+/// Maximum size of an image file in bytes.
+pub const FILE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum width or height of an image in pixels.
+pub(crate) const SIDE_MAX: u32 = 65_535;
+/// Maximum number of pixels of a decoded image.
+pub(crate) const PIXELS_MAX: u64 = 64 << 20;
+/// Maximum memory in bytes for a decoded image and the decoder's buffers: two copies of
+/// [`PIXELS_MAX`] pixels at 16 bytes each.
+pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
+/// Images that need more memory than this are decoded one at a time.
+const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
+
+/// Held while a large image is in memory, so that a process has only one at a time. `None` for
+/// small images.
+pub(crate) type DecodePermit = Option<ReentrantMutexGuard<'static, ()>>;
+
+/// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
+/// decoding needs. For a large image, this blocks until no other one is in memory.
+///
+/// # Errors
+///
+/// [`ImageError::TooLarge`] if a limit is exceeded, or [`ImageError::OutOfMemory`] if too little
+/// memory is free.
+pub(crate) fn check_size(
+    (width, height): (u32, u32),
+    bytes: u64,
+) -> Result<DecodePermit, ImageError> {
+    // It is reentrant, because a strip of a large TIFF may be a large JPEG.
+    static LARGE_IMAGE_LOCK: ReentrantMutex<()> = ReentrantMutex::new(());
+    let pixels = u64::from(width) * u64::from(height);
+    if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
+        return Err(ImageError::TooLarge { width, height });
+    }
+    let permit = (bytes > LARGE_IMAGE_BYTES).then(|| LARGE_IMAGE_LOCK.lock());
+    if permit.is_some() && available_memory().is_some_and(|free| free < bytes) {
+        return Err(ImageError::OutOfMemory(bytes >> 20));
+    }
+    Ok(permit)
+}

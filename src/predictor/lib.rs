@@ -1,0 +1,63 @@
+//! Runs a model on this machine: encoded images go in, and rows come out.
+//!
+//! ```no_run
+//! use std::fs::read;
+//!
+//! use dlc_inference::ModelLoader;
+//! use dlc_model::{backend::Device, manifest::Manifest, postprocess::OutputRequest};
+//! use dlc_predictor::{Predictor, RowSpec};
+//!
+//! // The runner of the model is this program, started again.
+//! dlc_inference::run_if_sandboxed();
+//!
+//! let manifest = Manifest::parse(&read("pets.toml")?, "pets.toml")?;
+//! let spec = RowSpec::new(&OutputRequest::default(), &manifest)?;
+//! println!("{:?}", spec.schema());
+//!
+//! let weights = read("pets.onnx")?;
+//! let mut loader = ModelLoader::new(Device::Cpu, "bin".as_ref())?;
+//! let mut predictor = Predictor::load(&mut loader, manifest, &weights)?;
+//! for row in predictor.predict(&[read("cat.jpg")?, read("dog.png")?], &spec)? {
+//!     println!("{:?}", dlc_table::Record::decode(&row.outcome));
+//! }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Stages
+//!
+//! ```text
+//! files ──► decoder ──► Feed ──► Pass: model ──► postprocessor ──► rows
+//!              │         ▲
+//!              └──► Lookahead
+//! ```
+//!
+//! All stages work at once: Rayon's threads decode while the runners compute. [`Predictor`] connects
+//! them for files in memory. A caller that streams its files, and can retry them on other machines,
+//! drives each [`Pass`] itself. It keeps the model busy between passes with a [`Lookahead`].
+//!
+//! # Failures
+//!
+//! | what happens | result |
+//! |---|---|
+//! | A file cannot be decoded. | It gets an error row. |
+//! | A batch fails. | Each of its images runs again alone. |
+//! | A runner dies. | The model is loaded again, and [`RunnerDeaths`] decides about the blame. |
+//! | A decoder kills this process. | Its successor must call [`decoder::set_isolated`]. |
+
+pub mod decoder;
+mod feed;
+mod lookahead;
+mod model;
+mod pass;
+mod predictor;
+mod runner_deaths;
+
+pub use self::feed::Feed;
+pub use self::lookahead::Lookahead;
+pub use self::model::{BatchError, LoadedModel, RowSpec};
+pub use self::pass::{FailedBatch, Pass, PassResult, PassTimes};
+pub use self::predictor::{Predictor, Row};
+pub use self::runner_deaths::RunnerDeaths;
+
+#[cfg(test)]
+mod tests;

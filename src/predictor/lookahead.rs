@@ -1,0 +1,53 @@
+//! Images that are decoded during one pass for a later one, so that the model does not wait for the
+//! first batch of each pass.
+
+use std::collections::BTreeMap;
+
+use dlc_protocol::types::Time;
+
+use crate::decoder::Prepared;
+
+/// Decoded images that wait for their pass. A key `K` must identify the file and the model.
+///
+/// They should take no more than the [room](crate::Feed::room) of the current feed.
+pub struct Lookahead<K> {
+    /// With a sequence number in the key, because two passes may need the same image.
+    images: BTreeMap<(K, u64), (Time, Prepared)>,
+    next_sequence: u64,
+    bytes: usize,
+}
+
+impl<K> Default for Lookahead<K> {
+    fn default() -> Self {
+        Lookahead { images: BTreeMap::new(), next_sequence: 0, bytes: 0 }
+    }
+}
+
+impl<K: Ord + Clone> Lookahead<K> {
+    /// Returns the size of all pixels.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Keeps an image for one pass, at least until `expiry`.
+    pub fn insert(&mut self, key: K, image: Prepared, expiry: Time) {
+        self.bytes += image.bytes();
+        self.images.insert((key, self.next_sequence), (expiry, image));
+        self.next_sequence += 1;
+    }
+
+    /// Removes and returns one image with this key.
+    pub fn take(&mut self, key: &K) -> Option<Prepared> {
+        let copies = (key.clone(), 0)..=(key.clone(), u64::MAX);
+        let (_, (_, image)) = self.images.extract_if(copies, |_, _| true).next()?;
+        self.bytes -= image.bytes();
+        Some(image)
+    }
+
+    /// Drops the images whose pass has not come in time.
+    pub fn drop_expired(&mut self, now: Time) {
+        for (_, (_, image)) in self.images.extract_if(.., |_, (expiry, _)| *expiry <= now) {
+            self.bytes -= image.bytes();
+        }
+    }
+}

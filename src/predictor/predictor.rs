@@ -1,0 +1,158 @@
+//! Repeats passes, and replaces dead runners, until every file has a row.
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+
+use crossbeam_channel::bounded;
+use dlc_image::Warning;
+use dlc_model::backend::{BackendError, BackendLoader};
+use dlc_model::manifest::Manifest;
+use dlc_protocol::outcome::Outcome;
+use dlc_sandbox::SandboxError;
+use rayon::prelude::*;
+
+use crate::decoder::decode;
+use crate::feed::Feed;
+use crate::model::{LoadedModel, RowSpec};
+use crate::pass::{Pass, PassResult};
+use crate::runner_deaths::{DEATHS_MAX, RunnerDeaths};
+
+/// After the death of a runner, the rest of its pass is decoded in vain. This bounds the loss.
+const PASS_IMAGES_MAX: usize = 1_024;
+/// An image gets its error row long before so many passes in a row have achieved nothing, unless
+/// the runners die before they receive it.
+const FUTILE_PASSES_MAX: usize = 4 * DEATHS_MAX;
+
+/// The result for one image file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// Values of the [schema](RowSpec::schema), or the reason why there are none.
+    pub outcome: Outcome,
+    /// Why the values may mislead.
+    pub warning: Option<Warning>,
+}
+
+/// A model that turns image files into rows: see the [example](crate).
+pub struct Predictor<'a> {
+    loader: &'a mut dyn BackendLoader,
+    weights: &'a [u8],
+    model: Arc<LoadedModel>,
+}
+
+impl<'a> Predictor<'a> {
+    /// Starts the runners of a model. It keeps `loader` and `weights` to replace those that die.
+    ///
+    /// # Errors
+    ///
+    /// As for [`BackendLoader::load`].
+    pub fn load(
+        loader: &'a mut dyn BackendLoader,
+        mut manifest: Manifest,
+        weights: &'a [u8],
+    ) -> Result<Predictor<'a>, BackendError> {
+        let backend = loader.load(&mut manifest, weights)?;
+        Ok(Predictor { loader, weights, model: Arc::new(LoadedModel { backend, manifest }) })
+    }
+
+    /// Returns the model with its current runners.
+    pub fn model(&self) -> &LoadedModel {
+        &self.model
+    }
+
+    /// Returns one row per file, in order. A file that cannot be decoded, or on which the model
+    /// fails, gets an error row and does not affect the others.
+    ///
+    /// # Errors
+    ///
+    /// Fails only if a runner has died and cannot be replaced. The next call tries again.
+    pub fn predict(
+        &mut self,
+        files: &[impl AsRef<[u8]>],
+        spec: &RowSpec,
+    ) -> Result<Vec<Row>, BackendError> {
+        let mut rows = Vec::with_capacity(files.len());
+        for files in files.chunks(PASS_IMAGES_MAX) {
+            let files = Vec::from_iter(files.iter().map(AsRef::as_ref));
+            rows.extend(self.run_with_retries(&files, spec)?);
+        }
+        Ok(rows)
+    }
+
+    fn run_with_retries(
+        &mut self,
+        files: &[&[u8]],
+        spec: &RowSpec,
+    ) -> Result<Vec<Row>, BackendError> {
+        let mut outcomes = BTreeMap::new();
+        let mut warnings = BTreeMap::new();
+        let mut deaths = RunnerDeaths::default();
+        let mut futile_passes = 0;
+        let mut passes = vec![Vec::from_iter(0..files.len() as u32)];
+        while let Some(indices) = passes.pop() {
+            self.replace_dead_runners()?;
+            let result = self.run_pass(files, &indices, spec);
+            outcomes.extend(result.outcomes);
+            warnings.extend(result.warnings);
+            let mut excused = Vec::new();
+            for batch in result.failed_batches {
+                if deaths.excuse(0, &batch) {
+                    excused.extend(batch.indices);
+                } else if let [index] = batch.indices[..] {
+                    outcomes.insert(index, Outcome::Error(batch.error.to_string()));
+                } else {
+                    // Only running them alone shows which of them is at fault.
+                    passes.extend(batch.indices.into_iter().map(|index| vec![index]));
+                }
+            }
+            futile_passes = if excused.len() == indices.len() { futile_passes + 1 } else { 0 };
+            if futile_passes == FUTILE_PASSES_MAX {
+                return Err(SandboxError::Gone.into());
+            }
+            if !excused.is_empty() {
+                passes.push(excused);
+            }
+        }
+        let row = |(index, outcome)| Row { outcome, warning: warnings.remove(&index) };
+        Ok(outcomes.into_iter().map(row).collect())
+    }
+
+    fn replace_dead_runners(&mut self) -> Result<(), BackendError> {
+        if self.model.backend.has_exited() {
+            let mut manifest = self.model.manifest.clone();
+            let backend = self.loader.load(&mut manifest, self.weights)?;
+            self.model = Arc::new(LoadedModel { backend, manifest });
+        }
+        Ok(())
+    }
+
+    /// Decodes the files at `indices` while the model runs.
+    fn run_pass(&self, files: &[&[u8]], indices: &[u32], spec: &RowSpec) -> PassResult {
+        let (drained, has_drained) = bounded(1);
+        let pass = Pass::new(self.model.clone(), spec.clone(), indices.len(), drained);
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| pass.run(|_| {}));
+            let open_feed = OpenFeed(&pass.feed);
+            // One thread at a time advances this iterator, so one message wakes up all of them.
+            let admitted = indices.iter().inspect(|_| {
+                while pass.feed.room() == 0 {
+                    has_drained.recv().expect("the feed has the sender");
+                }
+            });
+            admitted.par_bridge().for_each(|&index| {
+                pass.feed.push(index, decode(files[index as usize], &pass.model.manifest.input));
+            });
+            drop(open_feed);
+            running.join().unwrap_or_else(|panic| resume_unwind(panic))
+        })
+    }
+}
+
+/// Closes a feed also after a panic, which would otherwise wait for the pass forever.
+struct OpenFeed<'a>(&'a Feed);
+
+impl Drop for OpenFeed<'_> {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}

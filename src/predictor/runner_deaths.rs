@@ -1,0 +1,69 @@
+//! Decides whether the death of a model's runner counts against the images of its batch.
+//!
+//! An image may have caused it, but so may `kill -9` or the OOM killer. Each image of a failed batch
+//! is retried alone, and only a further failure then becomes an error row. So a batch may count as
+//! failed, which separates its images, but a single image fails only if it keeps killing the runner.
+
+use std::collections::VecDeque;
+
+use dlc_model::backend::BackendError;
+use dlc_sandbox::SandboxError;
+
+use crate::model::BatchError;
+use crate::pass::FailedBatch;
+
+/// An image fails when this many runners have died while it ran alone.
+pub(crate) const DEATHS_MAX: usize = 5;
+/// How many deaths are remembered. Retries go before fresh images, so the deaths of one image are
+/// close together.
+const HISTORY_MAX: usize = 8_192;
+
+/// The images that ran alone when a runner died, oldest first.
+#[derive(Default)]
+pub struct RunnerDeaths(VecDeque<(u64, u32)>);
+
+impl RunnerDeaths {
+    /// Records a failure, and returns whether its images get another attempt as if nothing had
+    /// happened. `dataset` is any number that tells apart the lists to which indices refer.
+    pub fn excuse(&mut self, dataset: u64, batch: &FailedBatch) -> bool {
+        let BatchError::Backend(_, BackendError::Sandbox(failure)) = &batch.error else {
+            return false;
+        };
+        match batch.indices[..] {
+            // The runner has never seen these images.
+            _ if *failure == SandboxError::Gone => true,
+            [index] if failure.is_death() => {
+                if self.0.len() == HISTORY_MAX {
+                    self.0.pop_front();
+                }
+                self.0.push_back((dataset, index));
+                self.0.iter().filter(|death| **death == (dataset, index)).count() < DEATHS_MAX
+            }
+            _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failed(error: impl Into<BackendError>, indices: &[u32]) -> FailedBatch {
+        let error = BatchError::Backend("m".parse().unwrap(), error.into());
+        FailedBatch { indices: indices.into(), error }
+    }
+
+    #[test]
+    fn only_an_image_that_keeps_killing_the_runner_is_blamed() {
+        const KILLED: SandboxError = SandboxError::Crashed(libc::SIGKILL);
+        let mut deaths = RunnerDeaths::default();
+        for death in 1..=2 * DEATHS_MAX {
+            assert!(deaths.excuse(0, &failed(SandboxError::Gone, &[1])));
+            assert!(deaths.excuse(death as u64, &failed(KILLED, &[7])), "another dataset");
+            assert_eq!(deaths.excuse(0, &failed(KILLED, &[7])), death < DEATHS_MAX);
+        }
+        assert!(!deaths.excuse(0, &failed(KILLED, &[1, 2])), "a batch must be split");
+        let reported = BackendError::FailedAfterWarmUp(Box::new(SandboxError::Gone.into()));
+        assert!(!deaths.excuse(0, &failed(reported, &[1])), "a runner could forge this");
+    }
+}

@@ -1,0 +1,194 @@
+//! Tests of the predictor with a fake model, whose embedding is the brightness of an image.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crossbeam_channel::bounded;
+use dlc_image::{InputImage, Warning};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
+use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::{OutputRequest, embedding};
+use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_sandbox::SandboxError;
+
+use crate::runner_deaths::DEATHS_MAX;
+use crate::*;
+
+// The brightnesses on which the model fails.
+const REJECTED: u8 = 251;
+const PANICS: u8 = 252;
+const KILLS_EVERY_RUNNER: u8 = 253;
+const KILLS_FIRST_RUNNERS: u8 = 254;
+
+#[derive(Default)]
+struct FakeLoader {
+    loads: usize,
+    are_runners_dead: bool,
+}
+
+impl BackendLoader for FakeLoader {
+    fn load(&mut self, _: &mut Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
+        self.loads += 1;
+        Ok(Arc::new(FakeRunner { number: self.loads, is_dead: self.are_runners_dead.into() }))
+    }
+
+    fn has_room_for(&self, _: u64) -> bool {
+        true
+    }
+
+    fn parallelism(&self) -> u16 {
+        1
+    }
+}
+
+struct FakeRunner {
+    number: usize,
+    is_dead: AtomicBool,
+}
+
+impl FakeRunner {
+    fn die(&self) -> BackendError {
+        self.is_dead.store(true, Ordering::SeqCst);
+        SandboxError::Crashed(libc::SIGSEGV).into()
+    }
+}
+
+impl Backend for FakeRunner {
+    fn run(
+        &self,
+        images: &[InputImage],
+        names: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        assert!(images.len() <= self.placement().batch_size);
+        if self.has_exited() {
+            return Err(SandboxError::Gone.into());
+        }
+        let embed = |image: &InputImage| match image.bytes[0] {
+            REJECTED => Err(BackendError::Rejected("too bright".into())),
+            PANICS => panic!("the fake model has a bug"),
+            KILLS_EVERY_RUNNER => Err(self.die()),
+            KILLS_FIRST_RUNNERS if self.number < DEATHS_MAX => Err(self.die()),
+            brightness => Ok([(names[0].into(), Tensor::vector(vec![brightness.into()]))].into()),
+        };
+        images.iter().map(embed).collect()
+    }
+
+    fn placement(&self) -> &Placement {
+        static PLACEMENT: Placement =
+            Placement { runners: 2, batch_size: 4, is_on_gpu: false, description: String::new() };
+        &PLACEMENT
+    }
+
+    fn has_exited(&self) -> bool {
+        self.is_dead.load(Ordering::SeqCst)
+    }
+}
+
+fn manifest() -> Manifest {
+    let text = r#"
+        name = "m"
+        architecture = "onnx"
+        weights = "m.onnx"
+        task = "embedding"
+        input = { channels = 1, height = 1, width = 1 }
+        mean = [0.0]
+        std = [1.0]
+        outputs = [{ name = "brightness", role = "embedding" }]
+    "#;
+    Manifest::parse(text.as_bytes(), "m.toml").unwrap()
+}
+
+fn spec() -> RowSpec {
+    RowSpec::new(&OutputRequest::default(), &manifest()).unwrap()
+}
+
+/// Returns a PGM file of one pixel.
+fn image(brightness: u8) -> Vec<u8> {
+    [b"P5 1 1 255\n", &[brightness][..]].concat()
+}
+
+fn predict(loader: &mut FakeLoader, files: &[Vec<u8>]) -> Result<Vec<Row>, BackendError> {
+    Predictor::load(loader, manifest(), b"")?.predict(files, &spec())
+}
+
+fn brightness(row: &Row) -> Result<u8, &str> {
+    embedding::of_row(&row.outcome).map(|embedding| embedding[0] as u8)
+}
+
+/// Returns the row of `file` among good images, and asserts that those are not affected.
+fn row_among_others(loader: &mut FakeLoader, file: Vec<u8>) -> Row {
+    let mut files = Vec::from_iter((0..40).map(image));
+    files.insert(5, file);
+    let mut rows = predict(loader, &files).unwrap();
+    let row = rows.remove(5);
+    assert!(rows.iter().map(brightness).eq((0..40).map(Ok)), "{rows:?}");
+    row
+}
+
+#[test]
+fn rows_have_the_order_of_their_files() {
+    for count in [0, 1, 7, 2_500] {
+        let expected = (0..REJECTED).cycle().take(count);
+        let files = Vec::from_iter(expected.clone().map(image));
+        let mut loader = FakeLoader::default();
+        let rows = predict(&mut loader, &files).unwrap();
+        assert!(rows.iter().map(brightness).eq(expected.map(Ok)), "{count} files");
+        assert_eq!(loader.loads, 1);
+    }
+}
+
+#[test]
+fn a_bad_image_costs_only_its_own_row() {
+    for (file, reason) in [
+        (Vec::new(), "is empty"),
+        (b"some text".into(), "not an image"),
+        (image(REJECTED), "too bright"),
+        (image(PANICS), "panic"),
+        (image(KILLS_EVERY_RUNNER), "crashed"),
+    ] {
+        let row = row_among_others(&mut FakeLoader::default(), file);
+        assert!(brightness(&row).is_err_and(|error| error.contains(reason)), "{row:?}");
+    }
+}
+
+#[test]
+fn dead_runners_are_replaced_without_an_error_row() {
+    let mut loader = FakeLoader::default();
+    let row = row_among_others(&mut loader, image(KILLS_FIRST_RUNNERS));
+    assert_eq!(brightness(&row), Ok(KILLS_FIRST_RUNNERS));
+    assert_eq!(loader.loads, DEATHS_MAX);
+}
+
+#[test]
+fn runners_that_never_work_fail_the_call_instead_of_the_images() {
+    let mut loader = FakeLoader { are_runners_dead: true, loads: 0 };
+    let result = predict(&mut loader, &[image(1), image(2)]);
+    assert!(matches!(result, Err(BackendError::Sandbox(SandboxError::Gone))), "{result:?}");
+}
+
+#[test]
+fn a_warning_comes_with_its_row() {
+    let files = [image(15), b"P5 1 1 65535\n\x0f\xff".into()];
+    let rows = predict(&mut FakeLoader::default(), &files).unwrap();
+    assert_eq!(rows[0].outcome, rows[1].outcome);
+    assert_eq!([rows[0].warning, rows[1].warning], [None, Some(Warning::TwelveBit)]);
+}
+
+#[test]
+fn the_model_starts_before_all_images_are_decoded() {
+    let backend = FakeLoader::default().load(&mut manifest(), b"").unwrap();
+    let model = LoadedModel { backend, manifest: manifest() };
+    let (drained, has_drained) = bounded(1);
+    let pass = Pass::new(model.into(), spec(), 8, drained);
+    let feed = pass.feed.clone();
+    let capacity = feed.room();
+    let running = std::thread::spawn(move || pass.run(|_| {}));
+    for index in 0..5 {
+        feed.push(index, decoder::decode(&image(0), &manifest().input));
+    }
+    has_drained.recv_timeout(Duration::from_secs(60)).expect("the first batch is taken");
+    assert_eq!(feed.room(), capacity - 1, "the fifth image waits for a full batch");
+    feed.close();
+    assert_eq!(running.join().unwrap().outcomes.len(), 5);
+}

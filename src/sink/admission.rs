@@ -41,26 +41,29 @@ impl Admission {
         let storage = environment.storage();
         if let Some((epoch, record)) = self.decided.take() {
             let lease = Lease::acquire(storage, epoch, record)?;
+            // If another writer was faster, the next step judges that writer's lease.
             return Ok(lease.map_or(Decision::Undecided, |lease| Decision::Acquired(lease.into())));
         }
-        if orders.first_epoch.is_none() {
-            check_ancestors(environment)?;
-            storage.prepare()?;
+        let contents = list_destination(orders, environment)?;
+        let manifest = if contents.has_manifest { Manifest::read(storage)? } else { None };
+        // The version comes first, because the files of a later release may look foreign.
+        if let Some(manifest) = &manifest
+            && manifest.version > VERSION
+        {
+            return Err(WriteError::UnknownVersion { found: manifest.version, supported: VERSION });
         }
-        let if_foreign = orders.first_epoch.map_or(IfForeign::Stop, |_| IfForeign::Continue);
-        let contents = Contents::list(storage, "", if_foreign)?;
-        let manifest =
-            contents.has_manifest.then(|| Manifest::read(storage)).transpose()?.flatten();
-        if let Some(manifest) = manifest.as_ref().filter(|manifest| manifest.version > VERSION) {
-            return Err(WriteError::UnknownVersion(manifest.version));
-        }
-        if let Some(name) = contents.foreign.clone().filter(|_| if_foreign == IfForeign::Stop) {
+        // A mistyped `--out` must not put parts among someone else's files.
+        if orders.first_epoch.is_none()
+            && let Some(name) = contents.foreign
+        {
             return Err(WriteError::Foreign(name));
         }
         let latest = LeaseRecord::read_latest(storage, &contents.leases)?;
         let mut record = new_record(orders, contents.next_epoch());
         match latest {
             Some(latest) if latest.run == record.run => record = succeed(latest, orders)?,
+            // The job has held the lease before. Another run may have changed the table since, so
+            // the claims in the job's log no longer hold.
             Some(_) if orders.first_epoch.is_some() => return Err(WriteError::TakenOver),
             None if orders.first_epoch.is_some() => return Err(WriteError::LeaseMissing),
             latest => {
@@ -71,6 +74,7 @@ impl Admission {
                     record.settings = settings.continued(&orders.spec, &orders.parts)?;
                 }
                 check_tags(&contents.parts, &record.settings)?;
+                // This comes last, so that a job does not wait for the lease only to be refused.
                 if let Some(held) = latest.filter(|latest| !latest.is_released)
                     && !self.has_expired(now, &held)?
                 {
@@ -89,11 +93,29 @@ impl Admission {
             if held.is_confirmed {
                 return Err(WriteError::Busy(held.job));
             }
+            // The writer of a job that has ended may wake from a pause and still renew an
+            // unconfirmed lease. It soon stops, so the wait only begins again.
             *first = held.clone();
             *since = now;
         }
         Ok(*since + LEASE_TIME <= now)
     }
+}
+
+/// Lists the destination, and first creates it if the job has not started.
+fn list_destination(
+    orders: &WriterOrders,
+    environment: &dyn Environment,
+) -> Result<Contents, WriteError> {
+    let storage = environment.storage();
+    if orders.first_epoch.is_some() {
+        // A stray file must not fail a running job. Nor is a missing destination created again:
+        // this node may only lack the mount.
+        return Ok(Contents::list(storage, "", IfForeign::Continue)?);
+    }
+    check_ancestors(environment)?;
+    storage.prepare()?;
+    Ok(Contents::list(storage, "", IfForeign::Stop)?)
 }
 
 /// Fails if the destination is inside another one.
@@ -121,6 +143,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
 
 /// Continues the lease of the job's previous writer. The log has deposed it, so nothing must expire.
 fn succeed(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, WriteError> {
+    // This node's log is behind: the lease is that of its own successor.
     if previous.generation > orders.generation {
         return Err(WriteError::Deposed);
     }
@@ -130,6 +153,7 @@ fn succeed(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, 
     Ok(LeaseRecord {
         generation: orders.generation,
         renewals: previous.renewals.wrapping_add(1),
+        // If the run has ended and only the report was lost, this writer just repeats the report.
         is_released: previous.table.is_some(),
         ..previous
     })
@@ -140,11 +164,13 @@ fn recorded_settings(
     storage: &dyn Storage,
     contents: &Contents,
 ) -> Result<Option<Settings>, StorageError> {
+    // A run that has failed before its first part must not bind the next run to its mistake.
     if contents.parts.is_empty() {
         return Ok(None);
     }
     Ok(match LeaseRecord::read_latest(storage, &contents.leases)? {
         Some(lease) => Some(lease.settings),
+        // The table was copied without its lease, or someone has deleted the lease.
         None if contents.has_manifest => {
             Manifest::read(storage)?.and_then(|manifest| manifest.settings)
         }

@@ -53,9 +53,11 @@ impl Closing {
 
 fn finish(Editor { destination, orders, environment }: &mut Editor) -> Result<(), WriteError> {
     let Destination { lease, table, notes, .. } = destination;
+    // No successor needs the notes: either the lease has the summary, or the run is abandoned.
     notes.drain(..).for_each(|file| lease.delete(file));
     let (Goal::Complete(completion), Some(run)) = (&orders.goal, lease.record.summary.clone())
     else {
+        // The parts stay for the next run, but no new manifest may call them complete.
         lease.release(Some(table.summary(None)));
         return Ok(());
     };
@@ -68,6 +70,7 @@ fn finish(Editor { destination, orders, environment }: &mut Editor) -> Result<()
         return Err(WriteError::PartsChanged);
     }
     let manifest = manifest::complete(&lease.record, table, completion.skipped);
+    // The release comes last, because a successor that finds it writes nothing more.
     lease.publish(DestinationFile::Manifest, manifest);
     lease.release(Some(summary));
     Ok(())

@@ -74,6 +74,7 @@ impl Contents {
 
     /// Returns an epoch that no writer has used.
     pub(crate) fn next_epoch(&self) -> u32 {
+        // Parts count too, so that their names stay unique if someone has deleted the leases.
         let epochs = self.parts.iter().map(|part| &part.name.epoch).chain(&self.leases);
         epochs.max().map_or(1, |epoch| epoch + 1)
     }

@@ -107,6 +107,8 @@ impl Editor<'_> {
         name: PartName,
         results: &[Row],
     ) -> Result<(), WriteError> {
+        // A previous writer may have died between the copy and the rewrite of the part. Parts are
+        // pruned in order, so the last name covers all before it.
         let is_saved = self.destination.lease.record.removed.last_part >= Some(name);
         if results.is_empty() || is_saved || failpoints::is_active(Failpoint::RemovedWithoutCopy) {
             return Ok(());
@@ -121,6 +123,7 @@ impl Editor<'_> {
         removed.files += 1;
         removed.results += results.len() as u64;
         removed.last_part = Some(name);
+        // If the writer dies between these two, its successor overwrites the same file.
         lease.publish(file, content);
         lease.save_record();
         Ok(())
@@ -134,6 +137,7 @@ impl Editor<'_> {
     ) -> Result<(), WriteError> {
         let (index, content) = self.encode(columns, rows)?;
         let Destination { lease, table, has_manifest, .. } = self.destination;
+        // Scripts trust `"complete": true`, so that is withdrawn before the first part changes.
         if std::mem::take(has_manifest) {
             lease.publish(DestinationFile::Manifest, manifest::incomplete(&lease.record));
         }

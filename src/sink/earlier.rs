@@ -68,16 +68,19 @@ impl EarlierRows {
         let spans = || earlier.iter().flat_map(|part| &part.index.spans);
         let mut rows = Vec::new();
         let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
+        // No input claims the error row of a fault, because each run finds its faults anew.
         for span in spans().filter(|span| !span.first.kind.is_fault()) {
             match span.shard() {
-                Some(shard) => drop(shards.entry(shard).or_default().insert(span.first.revision)),
+                Some(shard) => {
+                    shards.entry(shard).or_default().insert(span.first.revision);
+                }
                 None => rows.push(*span),
             }
         }
         // A file that a previous writer of this run has written must get the same serial again.
         let written = own.iter().flat_map(|part| &part.index.spans);
         rows.extend(written.filter(|span| span.first.kind == IdentityKind::File));
-        rows.sort_unstable_by_key(|row| (row.first.key, class(row), row.first.number));
+        rows.sort_unstable_by_key(|row| (row.first.key, class(row), row.first.serial()));
         let buckets = rows.len() / BUCKET_ROWS + 1;
         let mut starts = Vec::with_capacity(buckets + 1);
         for (index, row) in rows.iter().enumerate() {
@@ -144,7 +147,7 @@ impl EarlierRows {
     pub(crate) fn find_donor(&self, entry: &Identity) -> Option<u64> {
         let mut rows = self.with_key(entry).iter().take(DONORS_MAX);
         let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
-        Some(row.first.number)
+        Some(row.first.serial())
     }
 
     fn with_key(&self, input: &Identity) -> &[Span] {
@@ -176,6 +179,7 @@ impl EarlierRows {
         ];
         match candidates.into_iter().find_map(|rows| claims.take(rows)) {
             Some(row) => compare(entry, row),
+            // The entry needs a row of its own, but can copy the result of the same image.
             None if self.is_appending && self.find_donor(entry).is_some() => {
                 unclaimed(InputState::Retained)
             }
@@ -184,6 +188,8 @@ impl EarlierRows {
     }
 
     fn lookup_member(&self, member: &Identity) -> Verdict {
+        // The serial depends on the shard's revision, so a member finds only rows of the same
+        // bytes. Pruning replaces the rows of other revisions by name, without a claim.
         let serial = member.serial();
         let mut revisions = self.shards.get(&(member.key, member.variant)).into_iter().flatten();
         if self.results.contains(&serial) {
@@ -200,6 +206,8 @@ impl EarlierRows {
     /// A shard need not be read if it has a result at every position up to its last member.
     fn lookup_shard(&self, shard: &Identity) -> Verdict {
         let first = shard.serial();
+        // If this shard's last member has no row, this finds that of another shard. The range then
+        // has a gap, so the shard is read.
         match self.last_members.range(first..).next().map(|last| first..last + 1) {
             Some(claimed) if covers(&self.results, &claimed) => {
                 Verdict { state: InputState::Unchanged, claimed }
@@ -211,10 +219,12 @@ impl EarlierRows {
 
 /// Compares a file or an entry with the `row` that it claims.
 fn compare(input: &Identity, row: &Span) -> Verdict {
+    // Two failures to examine a file do not show that it has stayed the same.
     let is_same = |new, old| new != Identity::UNKNOWN && new == old;
     let is_same_row = is_same(input.revision, row.first.revision);
     let is_same_image = is_same(input.content, row.first.content);
     let state = if row.is_error {
+        // The cause may be gone even if the file is the same, so every run tries again.
         InputState::Failed
     } else if is_same_row && is_same_image {
         InputState::Unchanged
@@ -222,10 +232,13 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
         // A row of release 0.1 has only its revision, and gets its content in this way.
         InputState::Retained
     } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
+        // The input is read again. If that fails too, as in an outage, `Notes::sift` keeps the
+        // result (guarantee P20).
         InputState::Unknown
     } else {
         InputState::Changed
     };
+    // The input still exists, whatever its state, so its row must not count as vanished.
     Verdict { state, claimed: row.serials() }
 }
 
@@ -243,10 +256,11 @@ struct Claims<'a> {
 impl Claims<'_> {
     /// Claims the first free one of `rows`.
     fn take<'a>(&mut self, rows: &'a [Span]) -> Option<&'a Span> {
-        let taken = self.taken.entry((rows.first()?.first.number, rows.len())).or_default();
+        let taken = self.taken.entry((rows.first()?.first.serial(), rows.len())).or_default();
         while let Some(row) = rows.get(*taken) {
             *taken += 1;
-            if !self.earlier.contains(&row.first.number) && self.own.insert(row.first.number) {
+            let serial = row.first.serial();
+            if !self.earlier.contains(&serial) && self.own.insert(serial) {
                 return Some(row);
             }
         }

@@ -4,7 +4,6 @@ use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::parts::{PartName, WriterActivity};
 
 use crate::environment::{Cause, StorageError};
-use crate::manifest::VERSION;
 use crate::part::DamagedPart;
 
 /// Each message can follow "cannot write to DESTINATION: ".
@@ -17,10 +16,10 @@ pub(crate) enum WriteError {
     )]
     Foreign(String),
     #[error(
-        "its manifest has version {0}, but this program writes version {VERSION}: use the release of \
-         dlc that wrote it, or choose another directory for --out"
+        "its manifest has version {found}, but this program writes version {supported}: use the \
+         release of dlc that wrote it, or choose another directory for --out"
     )]
-    UnknownVersion(u32),
+    UnknownVersion { found: u32, supported: u32 },
     #[error(
         "it is inside the table {0}, whose readers would get its rows too: choose a directory \
          beside that for --out"
@@ -91,12 +90,16 @@ impl WriteError {
         // Parts of the message come from the files in the destination.
         let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
         match self {
+            // Permissions and mounts differ between nodes, so another node may succeed.
             WriteError::Storage(StorageError::Denied(_)) | WriteError::LeaseMissing => {
                 WriterActivity::Denied(reason)
             }
+            // A deposed writer may have lost only a race with a stale predecessor. Its next
+            // admission shows whether it can take the lease back.
             WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
+            // No retry and no other node would get further, so the job fails.
             WriteError::Foreign(_)
-            | WriteError::UnknownVersion(_)
+            | WriteError::UnknownVersion { .. }
             | WriteError::Nested(_)
             | WriteError::OtherModel(_)
             | WriteError::OtherColumns(_)

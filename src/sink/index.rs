@@ -104,6 +104,7 @@ impl PartIndex {
             index.names.extend(span.shard().map(|shard| hash(&(shard, &row.file))));
             index.row_bytes = index.row_bytes.saturating_add(row.bytes() as u32);
             if let Err(cause) = row.outcome.row() {
+                // The examples appear in messages, and the signature of a URL is a credential.
                 index.errors.add(cause, &without_signature(&row.file));
             }
             match index.spans.last_mut() {

@@ -119,6 +119,8 @@ impl Lease {
             Err(StorageError::Exists) => return Ok(None),
             result => result?,
         }
+        // Creating the file is no proof yet: while this writer was paused, others may have used
+        // this epoch and swept its file away.
         let actions = [Action::Check, Action::Sweep].into();
         // The first renewal shows at once whether all permissions are there.
         Ok(Some(Lease { epoch, record, renew_at: Time(0), staged_count: 0, staged: None, actions }))
@@ -146,6 +148,7 @@ impl Lease {
     pub(crate) fn renew(&mut self, now: Time) -> Time {
         if self.renew_at <= now {
             self.renew_at = now + RENEWAL_INTERVAL;
+            // Other runs cannot compare clocks with this node. They only see that the file changes.
             self.record.renewals = self.record.renewals.wrapping_add(1);
             self.save_record();
         }
@@ -169,10 +172,12 @@ impl Lease {
         let is_fenced = !failpoints::is_active(Failpoint::DeposedWriterPublishes);
         let result = match self.actions.pop_front() {
             Some(Action::Stage(file, content)) => {
-                Ok(storage.create(*self.staged.insert(file), &content)?)
+                self.staged = Some(file);
+                Ok(storage.create(file, &content)?)
             }
             Some(Action::Check) if is_fenced => self.check(storage),
             Some(Action::Rename { from, to }) => match storage.rename(from, to) {
+                // A successor has swept the staged file since the check. This is the fence.
                 Err(StorageError::Missing) => Err(WriteError::Deposed),
                 result => Ok(result?),
             },

@@ -40,10 +40,14 @@ impl Notes {
     ) -> Option<Row> {
         v1::complete_entry(&mut row);
         let mut identity = earlier.below_root(identity_of(&row));
+        // A file takes the serial of its earlier row, in order to replace that row. An entry has
+        // got its serial from the lookup, and a member derives its own.
         if identity.kind == IdentityKind::File {
             identity.number = earlier.lookup_file(identity).claimed.start;
         }
         if identity.number == Identity::UNKNOWN && !identity.kind.is_member() {
+            // Every writer of the run derives the same serial, so a row that is written twice
+            // replaces its own copy.
             identity.number = Identity::new_serial(first_epoch, row.index);
         }
         row.identity = Some(identity);
@@ -51,6 +55,8 @@ impl Notes {
         let is_retained = row.outcome == Outcome::Retained;
         let is_unread = matches!(row.outcome, Outcome::Unavailable(_))
             && !failpoints::is_active(Failpoint::UnreadReplacesResult);
+        // A failure to read says nothing about the image, and must not replace a result (guarantee
+        // P20). An image that was read and cannot be decoded does replace its result.
         let may_keep_result = is_retained || is_unread && !earlier.is_empty();
         if !may_keep_result {
             return Some(into_table_row(row));
@@ -58,11 +64,11 @@ impl Notes {
         if !matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
             // Which results it concerns shows only in the names of the rows that nothing claims.
             self.doubts.push(row);
-        } else if earlier.results.contains(&identity.number) {
-            self.carried.push((identity.number, row));
+        } else if earlier.results.contains(&identity.serial()) {
+            self.carried.push((identity.serial(), row));
         } else if is_retained {
             // If its donor's part has been deleted, the run fails when it misses this row.
-            self.carried.push((earlier.find_donor(&identity).unwrap_or(identity.number), row));
+            self.carried.push((earlier.find_donor(&identity).unwrap_or(identity.serial()), row));
         } else {
             // It has never had a result.
             return Some(into_table_row(row));
@@ -83,6 +89,7 @@ pub(crate) fn into_table_row(row: Row) -> Row {
 pub(crate) fn carry(donor: &Row, note: Row) -> Option<Row> {
     let mut identity = identity_of(&note);
     if note.outcome != Outcome::Retained {
+        // An outage must not rewrite the table, unless the dataset has changed these values.
         if (&note.file, &note.truth, &note.kept) == (&donor.file, &donor.truth, &donor.kept) {
             return None;
         }

@@ -40,6 +40,8 @@ impl Opening {
                 {
                     return editor.rewrite(part.file.name, &[]);
                 }
+                // A killed run leaves both a row and its replacement. Inputs must find only the
+                // replacement.
                 *self = Opening::Pruning(Pruning::new(earlier));
             }
             Opening::Pruning(pruning) => pruning.step(editor, None)?,
@@ -54,6 +56,8 @@ fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<Part
     check_tags(&contents.parts, &destination.lease.record.settings)?;
     destination.has_manifest = contents.has_manifest;
     for (epoch, file) in contents.notes {
+        // Notes hold only for the listing of their own run. Those of this run's previous writers
+        // are still needed, because the log counts their segments as written.
         if epoch < destination.lease.record.first_epoch {
             destination.lease.delete(file);
         } else {
@@ -68,6 +72,7 @@ fn load(editor: &mut Editor, file: PartFile, upgrade: &mut Upgrade) -> Result<()
     let index = PartIndex::read(editor.environment.storage(), file)?;
     let names =
         |columns: &SourceColumns| Vec::from_iter(columns.kept.iter().map(|kept| kept.name.clone()));
+    // Only the names are compared, because the job takes the types from these parts.
     if names(&index.columns) != names(&editor.orders.columns) {
         return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
     }

@@ -9,7 +9,7 @@ use rangemap::RangeSet;
 /// The complete instructions of a writer. Newer ones replace older ones, which may be skipped.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WriterOrders {
-    /// The job.
+    /// The job whose parts it writes.
     pub job: JobId,
     /// Counts the assignments of its writers. A writer never takes the lease of a later one.
     pub generation: u32,

@@ -59,6 +59,7 @@ impl Header {
         if ![MAGIC, v1::MAGIC].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
+        // Anyone may have written the file, and these sizes decide how much of it is read.
         let is_valid = header.file_bytes == file_bytes
             && file_bytes <= PART_BYTES_MAX
             && (1..=file_bytes.saturating_sub(INDEX_START as u64)).contains(&header.index_bytes);
@@ -66,8 +67,10 @@ impl Header {
     }
 
     fn parse_index(&self, bytes: &[u8]) -> Result<PartIndex, DamagedPart> {
+        if Digest::of(bytes).0 != self.index_digest {
+            return Err(DamagedPart::Changed);
+        }
         let index = match self.magic {
-            _ if Digest::of(bytes).0 != self.index_digest => None,
             v1::MAGIC => v1::decode_index(bytes),
             _ => decode_large(bytes).ok(),
         };
@@ -126,6 +129,7 @@ impl PartIndex {
     ) -> Result<Vec<u8>, Cause> {
         self.declared_length = layout.embedding_length;
         let index = encode(self);
+        // Parquet has absolute offsets, so the header's space is reserved first and filled in last.
         let preamble = [&[0; INDEX_START - HEADER_START][..], &index].concat();
         let mut file = environment.encode(layout, &preamble, rows)?;
         let header = Header {

@@ -49,6 +49,7 @@ impl Pruning {
                 rivals.extend(others.flat_map(|(_, names)| names));
                 revisions.entry(revision).or_default().push(part.file.name);
             }
+            // Within one part, no row is newer than another.
             rivals.remove(&part.file.name);
             candidates.push(Candidate {
                 file: part.file,
@@ -109,6 +110,7 @@ impl Candidate {
         let name = self.file.name;
         let table = &editor.destination.table;
         let part = table.part(name);
+        // The index alone shows that no row stays, so the part need not be decoded.
         if part.serials.iter().all(|serials| covers(&self.replaced, serials)) {
             return editor.rewrite(name, &[]);
         }
@@ -135,6 +137,7 @@ impl Candidate {
                 Fate::Dropped => {}
             }
         }
+        // The copy is queued first, so that a crash between the two changes loses no result.
         editor.save_removed(name, &removed)?;
         if staying.len() as u64 != row_count || has_other_schema {
             editor.rewrite(name, &staying)?;

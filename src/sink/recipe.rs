@@ -59,9 +59,11 @@ impl Recipe {
     pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
         // Another task implies other options, so it comes first.
         let mut names = vec!["task", "embeddings", "keep", "column"];
+        // These options change the schema only by adding or removing the column `top`.
         if self.has_ranking() != wanted.has_ranking() {
             names.extend(["top", "threshold"]);
         }
+        // Only the task `raw` has one column for each selected output.
         if wanted.raw_outputs.is_some() {
             names.push("output");
         }

@@ -71,7 +71,8 @@ impl Reconciling {
     /// Works on one file. Returns the summary once nothing is left to do.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<Option<RunSummary>, WriteError> {
         if !self.unwritten.is_empty() {
-            return editor.append(&take_part(&mut self.unwritten)).map(|()| None);
+            editor.append(&take_part(&mut self.unwritten))?;
+            return Ok(None);
         }
         let parts = &editor.destination.table.parts;
         match &mut self.stage {
@@ -87,6 +88,7 @@ impl Reconciling {
             },
             Stage::Carrying(names) => match names.pop_front() {
                 Some(name) => self.carry_from(editor, name)?,
+                // A note has relied on a result that no part has any more.
                 None if !self.carried.is_empty() => return Err(WriteError::PartsChanged),
                 None => {
                     let doubts = std::mem::take(&mut self.doubts);
@@ -96,6 +98,7 @@ impl Reconciling {
             },
             Stage::Removing(pruning, unclaimed) if pruning.is_done() => {
                 self.summary.stale.merge(&unclaimed.stale);
+                // Only now is it known which doubts have kept no result.
                 self.unwritten.extend(unclaimed.error_rows());
                 self.summary.computed += self.unwritten.len() as u64;
                 self.stage = Stage::Tidying(None);
@@ -118,6 +121,8 @@ impl Reconciling {
             }
         }
         for doubt in doubts {
+            // A row settles the doubt: another task has read the input, or a previous writer has
+            // written the error row.
             if !self.written.contains(&identity_of(&doubt).serial()) && self.record_note(&doubt) {
                 self.doubts.push(doubt);
             }
@@ -131,6 +136,7 @@ impl Reconciling {
             return false;
         }
         self.noted.insert(serial..serial + 1);
+        // The job has counted the note among its rows, but no model has run for it.
         self.summary.computed = self.summary.computed.saturating_sub(1);
         true
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::parts::{DestinationFile, Opened, PartsSummary};
 use dlc_protocol::results::Row;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, Time};
 
 use crate::closing::Closing;
@@ -87,8 +88,10 @@ impl Session {
         environment: &mut dyn Environment,
     ) -> Result<Progress, WriteError> {
         let lease = &mut self.destination.lease;
+        // Queued changes go first, because everything below assumes that they are durable.
         if !lease.is_idle() {
-            return lease.step(environment.storage()).map(|()| Progress::Busy);
+            lease.step(environment.storage())?;
+            return Ok(Progress::Busy);
         }
         if let Some(progress) = self.promised.take() {
             return Ok(progress);
@@ -96,6 +99,8 @@ impl Session {
         if lease.record.is_released {
             return Ok(Progress::Closed(lease.record.table.clone()));
         }
+        // This node's log was behind when it took the lease. The job had opened the table under
+        // another lease, to which its claims refer.
         if orders.first_epoch.is_some_and(|epoch| epoch != lease.record.first_epoch) {
             return Err(WriteError::TakenOver);
         }
@@ -124,6 +129,7 @@ impl Session {
     fn open(&mut self) -> Progress {
         let Destination { lease, table, .. } = &self.destination;
         let first_epoch = lease.record.first_epoch;
+        // The run's own parts do not count, so that all of its writers report the same.
         let (parts, _) = table.split(first_epoch);
         let opened = Opened {
             first_epoch,
@@ -152,10 +158,10 @@ impl Session {
         let is_new = |id: &BlobId| !written.contains(id) && !pending.segments.contains(id);
         let unread =
             Vec::from_iter(orders.segments.iter().filter(|segment| is_new(&segment.blob.id)));
-        let mut readable = unread.iter().filter(|_| !is_full);
-        if let Some((id, rows)) =
-            readable.find_map(|segment| Some((segment.blob.id, environment.read_segment(segment)?)))
-        {
+        // The order of segments does not matter, so one without a live replica holds up no other.
+        let read =
+            |segment: &&LocatedBlob| Some((segment.blob.id, environment.read_segment(segment)?));
+        if !is_full && let Some((id, rows)) = unread.iter().find_map(read) {
             pending.since.get_or_insert(now);
             pending.segments.insert(id);
             pending.bytes += rows.iter().map(Row::bytes).sum::<usize>();
@@ -167,9 +173,11 @@ impl Session {
             let Pending { rows, segments, .. } = std::mem::take(pending);
             let mut editor = Editor { destination: &mut self.destination, orders, environment };
             write(&mut editor, earlier, rows)?;
+            // The cluster deletes the segments once they are reported, and the part is only queued.
             self.promised = Some(Progress::Written(segments));
             return Ok(None);
         }
+        // An abandoned job does not wait for unreadable segments: the next run computes their rows.
         if let Goal::Complete(_) | Goal::Abandon = orders.goal {
             self.phase = Phase::Closing(Closing::new(&self.destination, &orders.goal));
             return Ok(None);
@@ -185,6 +193,7 @@ fn write(editor: &mut Editor, earlier: &EarlierRows, mut rows: Vec<Row>) -> Resu
     if editor.orders.goal == Goal::Flush && failpoints::is_active(Failpoint::ManifestBeforeParts) {
         lease.publish(DestinationFile::Manifest, manifest::complete(&lease.record, table, 0));
     }
+    // In input order, consecutive members of a shard take one span of the index.
     rows.sort_by_key(|row| row.index);
     let mut notes = Notes::default();
     let sift = |row| notes.sift(row, earlier, lease.record.first_epoch);

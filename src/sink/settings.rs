@@ -68,6 +68,8 @@ impl Settings {
         parts: &PartsSpec,
     ) -> Result<Settings, WriteError> {
         let mut may_add_dataset = self.append || parts.is_appending;
+        // Release 0.1 derived the tag from the recipe. The names of the parts contain the tag, so
+        // it is recorded before the recipe changes.
         if self.tag.is_none() {
             self.tag = Some(format!("{:016x}", self.tag().0));
             self.roots = Vec::from_iter(v1::take_root(&mut self.recipe));
@@ -77,6 +79,7 @@ impl Settings {
                 may_add_dataset = parts.is_appending;
             }
         }
+        // The option sticks. Otherwise one run without it would remove all that it has collected.
         self.append |= parts.is_appending;
         self.change_recipe(Recipe::new(spec, parts), parts)?;
 
@@ -87,6 +90,7 @@ impl Settings {
             && earlier != dataset
             && !replaces_dataset
         {
+            // A table follows its dataset, so a mistyped path would remove all of its rows.
             if !may_add_dataset {
                 return Err(WriteError::OtherDataset(earlier, dataset));
             }
@@ -107,6 +111,7 @@ impl Settings {
             if self.roots.len() > 1 {
                 return Err(WriteError::SeveralRoots);
             }
+            // The new path gets the index of the old path, so its files find their earlier rows.
             self.roots.clear();
         }
         self.root_index = self.roots.iter().take_while(|known| **known != root).count();
@@ -117,6 +122,7 @@ impl Settings {
     }
 
     fn change_recipe(&mut self, mut new: Recipe, parts: &PartsSpec) -> Result<(), WriteError> {
+        // No option overrides this, because readers need one schema for all parts.
         if let Some(difference) = self.recipe.describe_other_columns(&new) {
             return Err(WriteError::OtherColumns(difference));
         }
@@ -135,7 +141,7 @@ impl Settings {
 
 /// Returns the root of the job's dataset, and the dataset in the one spelling that is compared.
 fn normalize(spec: &JobSpec) -> (String, String) {
-    let located = split_root(&spec.dataset).filter(|_| spec.source == SourceSpec::Share);
+    let located = if spec.source == SourceSpec::Share { split_root(&spec.dataset) } else { None };
     match located {
         // Standard input is the same dataset in every working directory.
         Some((_, Some(name))) if spec.uploaded.is_some() && name.starts_with("stdin.") => {

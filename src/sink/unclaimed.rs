@@ -85,6 +85,7 @@ impl Unclaimed {
         if part.file.name.epoch >= self.first_epoch {
             return false;
         }
+        // No result can leave or become stale, so most parts need not be read.
         if self.is_appending && self.doubts.is_empty() {
             return part.index.spans.iter().any(|span| span.first.kind.is_fault());
         }
@@ -107,6 +108,7 @@ impl Unclaimed {
             return if stays { Fate::Stays } else { Fate::Dropped };
         }
         if let Some(index) = self.find_doubt(row) {
+            // The listing could not look where this input was, so the input may still exist.
             let doubt = &self.doubts[index];
             self.used.insert(doubt.file.clone());
             match &doubt.outcome {
@@ -117,6 +119,7 @@ impl Unclaimed {
         } else if self.is_appending {
             Fate::Stays
         } else if self.is_dataset_empty {
+            // A missing mount looks like a dataset whose images were all deleted.
             self.stale.add(EMPTY_DATASET, &without_signature(&row.file));
             Fate::Stays
         } else {
@@ -130,12 +133,15 @@ impl Unclaimed {
         if identity.kind == IdentityKind::Entry {
             return self.hidden_list;
         }
+        // Paths are relative to this run's root, and say nothing about the rows of another root.
         if identity.variant != self.root_index || failpoints::is_active(Failpoint::DoubtIgnored) {
             return None;
         }
         (0..=row.file.len()).rev().find_map(|end| {
             let (path, rest) = row.file.split_at_checked(end)?;
             let index = *self.by_path.get(path)?;
+            // `a` covers `a/1.jpg` and the member `a#1`, but not `ab.jpg`. The path of a gap is the
+            // start of a glob, and may end within a name.
             let is_below = rest.is_empty()
                 || rest.starts_with('/')
                 || rest.starts_with('#') && identity.kind.is_member();

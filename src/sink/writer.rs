@@ -27,7 +27,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// What a writer tells its node.
 #[derive(Clone, Debug)]
 pub struct WriterReport {
-    /// The job.
+    /// The job whose parts it writes.
     pub job: JobId,
     /// What the coordinator needs to know.
     pub status: WriterStatus,
@@ -70,6 +70,8 @@ impl Writer {
 
     /// Replaces the orders with newer ones of the same generation. Make a step afterwards.
     pub fn handle_orders(&mut self, orders: WriterOrders) {
+        // A segment leaves the orders once the log knows that it is written. Until then it must be
+        // reported, and not be written again.
         self.written.retain(|id| orders.segments.iter().any(|segment| segment.blob.id == *id));
         self.orders = orders;
     }
@@ -85,6 +87,7 @@ impl Writer {
             self.retry_at = now + RETRY_DELAY;
             self.retry_at
         });
+        // The node takes a silent writer for stuck, so even an idle writer must be called.
         next.min(now + REPORT_INTERVAL)
     }
 
@@ -109,6 +112,7 @@ impl Writer {
     ) -> Result<Time, WriteError> {
         let orders = &self.orders;
         match &mut self.state {
+            // The job has ended before it could compute a row, so it need not wait for a lease.
             State::Admission(_) if orders.goal == Goal::Abandon && orders.first_epoch.is_none() => {
                 self.end(WriterActivity::Closed(None));
             }
@@ -143,16 +147,20 @@ impl Writer {
         match progress {
             Progress::Busy => {}
             Progress::Idle(until) => {
+                // With nothing left to write, no part could ever show that a failure is over.
                 if self.orders.segments.len() == self.written.len() {
                     self.status.activity = WriterActivity::Working;
                 }
                 return until;
             }
             Progress::Opened(opened, earlier) => {
-                if self.status.opened.replace(opened).is_none() {
+                // A new session after a failure opens the table again. The node has the earlier
+                // rows already, and opening does not show that the failure is over.
+                if self.status.opened.is_none() {
                     self.status.activity = WriterActivity::Working;
                     self.earlier = Some(earlier);
                 }
+                self.status.opened = Some(opened);
             }
             Progress::Written(segments) => {
                 self.written.extend(segments);
@@ -170,6 +178,7 @@ impl Writer {
 
     fn handle_error(&mut self, error: &WriteError, environment: &dyn Environment) {
         let activity = error.to_activity(&self.orders.parts.root);
+        // A failed access may still have taken effect, so the session no longer knows the files.
         let state = std::mem::replace(&mut self.state, State::Admission(Box::default()));
         if !matches!(activity, WriterActivity::Refused(_)) {
             self.status.activity = activity;

@@ -8,7 +8,6 @@ use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use serde::de::IgnoredAny;
 
 use crate::schema::Schema;
-use crate::text::csv_header;
 use crate::writer::{TableFormat, TableLayout};
 
 /// No CSV header of ours is longer.
@@ -59,7 +58,7 @@ fn column_names(schemas: &[Schema], format: TableFormat) -> BTreeSet<Vec<String>
         let schema = Schema { has_provenance, ..schema.clone() };
         all.insert(match format {
             _ if TableLayout::new(format, schema.clone()).is_err() => continue,
-            TableFormat::Csv => sorted(csv_header(&schema)),
+            TableFormat::Csv => sorted(schema.csv_header()),
             _ => sorted(schema.fields().map(|field| field.name())),
         });
     }

@@ -3,8 +3,6 @@
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::selection::{KeptColumn, KeptType};
 
-use crate::text::csv_header;
-
 /// The type of a column, of a list's elements, or of a struct's field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ColumnType {
@@ -66,6 +64,14 @@ impl Column {
         Column { name: name.into(), position, kind, ranks: None, is_exact: false }
     }
 
+    /// Iterates over the CSV columns of a ranking: the rank from 0, and a field's index and name.
+    pub(crate) fn lower_ranks(&self) -> impl Iterator<Item = (usize, usize, &str)> {
+        (1..self.ranks.unwrap_or(0)).flat_map(|rank| {
+            let fields = self.rank_fields().unwrap_or_default().iter().enumerate();
+            fields.map(move |(index, (name, _))| (rank, index, name.as_str()))
+        })
+    }
+
     /// Returns the fields of each rank, or `None` if this is not a ranking.
     pub(crate) fn rank_fields(&self) -> Option<&[(String, ColumnType)]> {
         match &self.kind {
@@ -110,7 +116,7 @@ impl Schema {
         self.kept.clear();
         for (position, KeptColumn { name, kind }) in kept.iter().enumerate() {
             let mut name = name.trim_start_matches('.').to_string();
-            while csv_header(&self).contains(&name)
+            while self.csv_header().contains(&name)
                 || self.fields().any(|field| field.name() == name)
             {
                 name.insert_str(0, "input_");
@@ -132,12 +138,24 @@ impl Schema {
         self
     }
 
+    /// Returns the names of the CSV columns, where a ranking has numbered columns.
+    pub(crate) fn csv_header(&self) -> Vec<String> {
+        let names = |field: Field| match field {
+            Field::Column(column) if column.ranks.is_some() => {
+                column.lower_ranks().map(|(rank, _, name)| format!("{name}{}", rank + 1)).collect()
+            }
+            field => vec![field.name().into()],
+        };
+        self.fields().flat_map(names).collect()
+    }
+
     pub(crate) fn fields(&self) -> impl Iterator<Item = Field<'_>> {
         let columns = |are_scalar| {
             let columns = self.columns.iter();
             columns.filter(move |column| column.kind.is_scalar() == are_scalar).map(Field::Column)
         };
-        let provenance = [Field::Model, Field::Digest].into_iter().filter(|_| self.has_provenance);
+        let provenance = if self.has_provenance { &[Field::Model, Field::Digest][..] } else { &[] };
+        let provenance = provenance.iter().copied();
         let before_error = [Field::File].into_iter().chain(columns(true));
         let kept = self.kept.iter().map(Field::Kept);
         before_error.chain([Field::Error]).chain(columns(false)).chain(kept).chain(provenance)

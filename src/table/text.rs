@@ -7,26 +7,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cells::{Cell, Cells, escape_name};
 use crate::record::Value;
-use crate::schema::{Column, ColumnType, Field, Schema};
-
-/// Returns the names of the CSV columns of `schema`.
-pub(crate) fn csv_header(schema: &Schema) -> Vec<String> {
-    let names = |field: Field| match field {
-        Field::Column(column) if column.ranks.is_some() => {
-            Vec::from_iter(lower_ranks(column).map(|(rank, _, name)| format!("{name}{}", rank + 1)))
-        }
-        field => vec![field.name().into()],
-    };
-    schema.fields().flat_map(names).collect()
-}
-
-/// Iterates over the CSV columns of a ranking: the rank from 0, and a field's index and name.
-fn lower_ranks(column: &Column) -> impl Iterator<Item = (usize, usize, &str)> {
-    (1..column.ranks.unwrap_or(0)).flat_map(|rank| {
-        let fields = column.rank_fields().unwrap_or_default().iter().enumerate();
-        fields.map(move |(index, (name, _))| (rank, index, name.as_str()))
-    })
-}
+use crate::schema::{ColumnType, Schema};
 
 pub(crate) fn append_csv_row(buffer: &mut Vec<u8>, schema: &Schema, cells: &Cells) {
     let mut fields: Vec<Cow<[u8]>> = Vec::new();
@@ -40,7 +21,7 @@ pub(crate) fn append_csv_row(buffer: &mut Vec<u8>, schema: &Schema, cells: &Cell
             }
             Cell::Value(_, value) => fields.push(csv_field(Some(value))),
             Cell::Ranking(column, ranks) => {
-                fields.extend(lower_ranks(column).map(|(rank, index, _)| match ranks.get(rank) {
+                fields.extend(column.lower_ranks().map(|(rank, index, _)| match ranks.get(rank) {
                     Some(Value::Struct(values)) => csv_field(values.get(index)),
                     _ => Cow::default(),
                 }))

@@ -117,7 +117,7 @@ impl<W: Write> TableWriter<W> {
         let mut buffer = Vec::new();
         let encoder = match format {
             TableFormat::Csv => {
-                text::append_csv_record(&mut buffer, text::csv_header(&schema));
+                text::append_csv_record(&mut buffer, schema.csv_header());
                 Encoder::Csv
             }
             TableFormat::JsonLines => Encoder::JsonLines,

@@ -8,7 +8,7 @@
 use tch::{TchError, Tensor};
 
 use crate::layers::Layer;
-use crate::model::Module;
+use crate::module::Module;
 
 pub(super) struct LeNet {
     conv1: Layer,

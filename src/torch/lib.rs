@@ -6,6 +6,7 @@
 mod layers;
 mod lenet;
 mod model;
+mod module;
 mod resnet50;
 pub mod training;
 mod weights;

@@ -11,6 +11,7 @@ use tch::{Cuda, Device, Kind, TchError, Tensor};
 
 use crate::layers::Layer;
 use crate::lenet::LeNet;
+use crate::module::Module;
 use crate::resnet50::ResNet50;
 use crate::torch_error;
 use crate::weights::Weights;
@@ -19,36 +20,6 @@ use crate::weights::Weights;
 const ROUND_IMAGES_PER_THREAD_MIN: usize = 8;
 const GPU_BATCH_SIZE: usize = 32;
 const OUTPUTS: [&str; 2] = [PROBABILITIES, EMBEDDING];
-
-/// A model architecture: a backbone followed by a linear head.
-pub(super) trait Module: Send {
-    /// Computes the embeddings of a batch, which are the input of the head.
-    ///
-    /// Maps `[batch, channels, height, width]` to `[batch, dimensions]`, in the data type of the
-    /// weights.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the batch does not fit in memory.
-    fn embed(&self, images: &Tensor) -> Result<Tensor, TchError>;
-
-    /// Returns the last layer, which maps embeddings to logits.
-    fn head(&self) -> &Layer;
-
-    /// Computes the logits of a batch, with the shape `[batch, classes]`.
-    fn forward(&self, images: &Tensor) -> Result<Tensor, TchError> {
-        self.head().linear(&self.embed(images)?)
-    }
-
-    /// Returns the maximum batch size per compute thread. Larger batches amortize the overhead of
-    /// each operator, but their activations should fit in the CPU cache.
-    fn batch_size_max(&self) -> usize;
-
-    /// Returns how many threads are worth waking for this many images.
-    fn useful_threads(&self, _images: usize) -> usize {
-        usize::MAX
-    }
-}
 
 /// A model that runs on libtorch in this process.
 pub struct TorchModel {

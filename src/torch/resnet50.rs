@@ -7,7 +7,7 @@ use dlc_model::backend::BackendError;
 use tch::{TchError, Tensor};
 
 use crate::layers::{Layer, channels_last};
-use crate::model::Module;
+use crate::module::Module;
 use crate::weights::Weights;
 
 /// Number of blocks in each stage.

@@ -17,7 +17,8 @@ use tch::{Device, TchError, Tensor};
 
 use crate::layers::Layer;
 use crate::lenet::LeNet;
-use crate::model::{Module as _, set_intra_op_threads};
+use crate::model::set_intra_op_threads;
+use crate::module::Module as _;
 
 /// The NCHW shape of a batch of digits.
 const BATCH_SHAPE: [i64; 4] = [-1, 1, 28, 28];

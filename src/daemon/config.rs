@@ -354,9 +354,10 @@ pub enum GrantError {
 /// Returns `paths`, or else those in the variable `name`. clap would also split the values on the
 /// command line, which may contain commas.
 fn paths_or_variable(paths: &[PathBuf], name: &str) -> Vec<PathBuf> {
-    let Some(list) = std::env::var_os(name).filter(|_| paths.is_empty()) else {
+    if !paths.is_empty() {
         return paths.into();
-    };
+    }
+    let list = std::env::var_os(name).unwrap_or_default();
     let paths = list.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
     paths.filter(|path| !path.is_empty()).map(|path| OsStr::from_bytes(path).into()).collect()
 }

@@ -48,8 +48,10 @@ struct Samples {
 impl Samples {
     fn refresh(&mut self, client: &mut Client, job: JobId) -> Result<Arc<Sample>, HttpError> {
         let started = Instant::now();
-        if let Some(latest) = self.latest.clone().filter(|_| Some(started) < self.fresh_until) {
-            return Ok(latest);
+        if let Some(latest) = &self.latest
+            && Some(started) < self.fresh_until
+        {
+            return Ok(latest.clone());
         }
         let sample = Arc::new(Sample::read(client, job)?);
         self.previous = self.latest.replace(sample.clone());

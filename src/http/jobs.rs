@@ -264,9 +264,11 @@ fn read_sink(fields: &mut Fields) -> Result<SinkSpec, JobsError> {
         }
         None => return Ok(SinkSpec::Sdfs),
     };
-    let root =
-        normalize_root(&out).filter(|_| out.ends_with('/') && out.len() <= DATASET_BYTES_MAX);
-    Ok(jobs::parts_sink(root.ok_or(JobsError::InvalidOut)?, is_appending, allowed_changes))
+    if !out.ends_with('/') || out.len() > DATASET_BYTES_MAX {
+        return Err(JobsError::InvalidOut);
+    }
+    let root = normalize_root(&out).ok_or(JobsError::InvalidOut)?;
+    Ok(jobs::parts_sink(root, is_appending, allowed_changes))
 }
 
 fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> {

@@ -157,7 +157,10 @@ impl Server {
         };
         slot.set_timeout(Some(INITIAL_TIMEOUT));
         stream.write_all(response.head().as_bytes())?;
-        for chunk in response.body.chunks(WRITE_CHUNK_BYTES).filter(|_| !is_head) {
+        if is_head {
+            return Ok(());
+        }
+        for chunk in response.body.chunks(WRITE_CHUNK_BYTES) {
             stream.write_all(chunk)?;
             slot.extend_deadline(chunk.len());
         }

@@ -32,8 +32,9 @@ impl Membership {
         if let Some(refusal) = self.reject_duplicate(now, &member) {
             return refusal;
         }
-        let Some(cluster) = self.cluster.filter(|_| self.is_member()) else {
-            return MembershipReply::Absent;
+        let cluster = match self.cluster {
+            Some(cluster) if self.is_member() => cluster,
+            _ => return MembershipReply::Absent,
         };
         if member.state != MemberState::Alive || member.incarnation >= INCARNATION_MAX {
             self.stats.invalid += 1;

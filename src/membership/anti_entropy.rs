@@ -77,10 +77,10 @@ impl Membership {
 
     /// Starts a full state sync with the member at `addr`, unless one is already running.
     pub(super) fn sync_with(&mut self, now: Time, addr: SocketAddr) {
-        let is_running = self.is_exchanging(ExchangePurpose::Sync);
-        let Some(cluster) = self.cluster.filter(|_| !is_running) else {
+        let Some(cluster) = self.cluster else { return };
+        if self.is_exchanging(ExchangePurpose::Sync) {
             return;
-        };
+        }
         self.stats.syncs += 1;
         let request = MembershipRequest::Sync {
             cluster,
@@ -112,7 +112,9 @@ impl Membership {
             self.ping(&failed[chosen], 0);
         }
         let next = self.members.successors_of(&self.me.node).next();
-        if let Some(addr) = next.map(|next| next.addr).filter(|_| !self.receives_datagrams) {
+        if let Some(addr) = next.map(|next| next.addr)
+            && !self.receives_datagrams
+        {
             let request = MembershipRequest::CheckDatagrams(self.me.clone());
             self.start_exchange(now, addr, request, ExchangePurpose::CheckSelf);
         }

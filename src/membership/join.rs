@@ -213,7 +213,9 @@ impl Membership {
         if !std::mem::take(&mut joining.must_wait) {
             // A node that knows other members of its own cluster stays with that cluster.
             let knows_others = self.contacts.knows_others;
-            if let Some(reason) = wrong_cluster.filter(|_| !knows_others) {
+            if let Some(reason) = wrong_cluster
+                && !knows_others
+            {
                 return self.abort_join(reason);
             }
             match self.cluster {
@@ -254,7 +256,8 @@ impl Membership {
         joining.next_at = now;
         // While a member repeats its reachability check, keep reporting the previous result.
         let is_checking = matches!(result, Ok(MembershipReply::Wait(WaitReason::Connecting(_))));
-        let last = joining.reasons.remove(&to).filter(|_| is_checking);
+        let last = joining.reasons.remove(&to);
+        let last = if is_checking { last } else { None };
         if let Ok(MembershipReply::Bootstrap | MembershipReply::Wait(WaitReason::NoMembers)) =
             result
         {

@@ -362,7 +362,7 @@ impl Manifest {
     /// Returns the output that serves as the embedding. A classifier that has none offers its
     /// scores.
     pub fn embedding_output(&self) -> Option<&Output> {
-        let scores = self.output(Role::Scores).filter(|_| self.detector.is_none());
+        let scores = if self.detector.is_none() { self.output(Role::Scores) } else { None };
         self.output(Role::Embedding).or(scores)
     }
 

@@ -198,10 +198,11 @@ impl Raft {
             voters.extend(self.members.live.iter().cloned());
         }
         voters.remove(&self.me);
-        for voter in voters {
-            let same_name = self.members.live.iter().find(|server| server.node == voter.node);
-            let same_name = same_name.filter(|_| failpoints::is_active(Failpoint::WipedVoterVotes));
-            let voter = same_name.cloned().unwrap_or(voter);
+        for mut voter in voters {
+            if failpoints::is_active(Failpoint::WipedVoterVotes) {
+                let same_name = self.members.live.iter().find(|server| server.node == voter.node);
+                voter = same_name.cloned().unwrap_or(voter);
+            }
             self.send(voter, request.clone());
         }
     }

@@ -231,7 +231,7 @@ impl Log {
 
     /// Moves all changes that were not yet handed to the driver into the write `ticket`.
     pub(super) fn take_changes(&mut self, ticket: u64) -> LogWrite {
-        let snapshot = self.snapshot.clone().filter(|_| self.snapshot_due);
+        let snapshot = if self.snapshot_due { self.snapshot.clone() } else { None };
         let after = snapshot.as_ref().map_or(self.written, |new| new.index);
         let entries = self.entries[(after.0 - self.offset.0) as usize..].to_vec();
         let truncate_from = self.truncate_from.take();

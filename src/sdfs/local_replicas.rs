@@ -109,16 +109,14 @@ impl LocalReplicas {
     /// delete them.
     #[must_use]
     pub fn reconcile(&mut self, catalog: &Catalog) -> Vec<BlobId> {
-        let changed = catalog.changed_since(self.revision);
-        let changed: BTreeSet<BlobId> =
-            match changed.filter(|_| !failpoints::is_active(Failpoint::PrematureSweep)) {
-                Some(changed) => changed.collect(),
-                None => {
-                    let listed = catalog.held_by(&self.me).map(|record| record.blob.id);
-                    let known = self.held.iter().chain(&self.lost).copied();
-                    known.chain(listed).collect()
-                }
-            };
+        let changed: BTreeSet<BlobId> = match catalog.changed_since(self.revision) {
+            Some(changed) if !failpoints::is_active(Failpoint::PrematureSweep) => changed.collect(),
+            _ => {
+                let listed = catalog.held_by(&self.me).map(|record| record.blob.id);
+                let known = self.held.iter().chain(&self.lost).copied();
+                known.chain(listed).collect()
+            }
+        };
         self.revision = catalog.revision();
         let deleted = changed.into_iter().filter(|blob| self.reconcile_blob(*blob, catalog));
         deleted.collect()

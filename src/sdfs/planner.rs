@@ -360,8 +360,10 @@ impl Planner {
         {
             self.issue_pull(now, server, &located, pulls);
         }
-        for server in pulling.into_iter().filter(|_| should_resend) {
-            pulls.entry(server).or_default().push(located.clone());
+        if should_resend {
+            for server in pulling {
+                pulls.entry(server).or_default().push(located.clone());
+            }
         }
         Ok(None)
     }
@@ -417,7 +419,9 @@ impl Planner {
                 (member.server_id(), (member.health, is_reachable(&member.server_id())))
             };
             let current = members.view.storage_nodes().map(describe).collect();
-            self.catalog_revision.take_if(|_| current != self.members);
+            if self.members != current {
+                self.catalog_revision = None;
+            }
             self.view_number = members.view.revision;
             self.members = current;
             let failing = self.members.iter().filter(|(server, known)| {
@@ -525,7 +529,7 @@ impl Planner {
         let queued =
             self.queue.iter().take(if idle.is_empty() { 0 } else { DEQUEUES_PER_PLAN_MAX });
         for entry @ (_, blob) in queued.copied().collect::<Vec<_>>() {
-            let record = catalog.record(&blob).filter(|_| !changed.contains(&blob));
+            let record = if changed.contains(&blob) { None } else { catalog.record(&blob) };
             let targets = record.map(|record| self.repair_targets(record, members, ring));
             let mut must_wait = false;
             for (server, record) in targets.into_iter().flatten().zip(record.iter().cycle()) {

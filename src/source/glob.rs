@@ -85,7 +85,7 @@ fn expand_ranges(glob: &str) -> Result<String, GlobError> {
     let mut expanded = parts.next().unwrap_or_default().to_string();
     let mut count: usize = 0;
     for part in parts {
-        let range = parse_range(part).filter(|_| !expanded.ends_with('\\'));
+        let range = if expanded.ends_with('\\') { None } else { parse_range(part) };
         expanded.push('{');
         let Some(NumberRange { first, last, width, rest }) = range else {
             expanded += part;

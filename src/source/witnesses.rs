@@ -83,12 +83,12 @@ pub fn verify(root: &dyn Store, witnesses: &[Witness]) -> Result<Access, RootErr
             Err(error) => mismatch = mismatch.or(Some((path, error))),
         }
     }
-    Ok(mismatch.filter(|_| !has_match).map_or(Access::Ready, |(path, error)| {
+    if !has_match && let Some((path, error)) = mismatch {
         let root = root.path().display();
-        Access::Unconfirmed(format!(
-            "cannot tell that {root} is the listed directory: {path}: {error}"
-        ))
-    }))
+        let reason = format!("cannot tell that {root} is the listed directory: {path}: {error}");
+        return Ok(Access::Unconfirmed(reason));
+    }
+    Ok(Access::Ready)
 }
 
 fn check_stamp(root: &dyn Store, path: &RelativePath, stamp: FileStamp) -> Result<(), SourceError> {

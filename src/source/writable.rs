@@ -52,11 +52,11 @@ impl Writable {
     /// need not be writable: a private node may write only to its destination.
     pub fn read_outer_manifests(&self, root: &str) -> Vec<(String, Vec<u8>)> {
         let range = ByteRange { offset: 0, length: MANIFEST_BYTES_MAX };
-        let read = |path: &str| match self.s3.clone().filter(|_| is_in_bucket(root)) {
-            Some(client) => {
+        let read = |path: &str| match self.s3.clone() {
+            Some(client) if is_in_bucket(root) => {
                 BucketDestination::new(client, path).read(DestinationFile::Manifest, range).ok()
             }
-            None => read_regular_file(&Path::new(path).join(DestinationFile::Manifest.to_string())),
+            _ => read_regular_file(&Path::new(path).join(DestinationFile::Manifest.to_string())),
         };
         let paths = root.match_indices('/').filter_map(|(slash, _)| normalize_root(&root[..slash]));
         paths.filter_map(|path| read(&path).map(|manifest| (path, manifest))).collect()
@@ -71,9 +71,9 @@ impl Writable {
         if !is_normalized || !self.paths().iter().any(|path| is_below(root, path)) {
             return Err(WriteFault::NotWritable.into());
         }
-        Ok(match self.s3.clone().filter(|_| is_in_bucket(root)) {
-            Some(client) => Box::new(BucketDestination::new(client, root)),
-            None => Box::new(DirectoryDestination::new(self.directories.clone(), Path::new(root))),
+        Ok(match self.s3.clone() {
+            Some(client) if is_in_bucket(root) => Box::new(BucketDestination::new(client, root)),
+            _ => Box::new(DirectoryDestination::new(self.directories.clone(), Path::new(root))),
         })
     }
 }

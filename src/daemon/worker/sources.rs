@@ -166,10 +166,12 @@ struct Verified {
 impl JobSource {
     fn open(&self, listed: &listing::Source) -> Result<Source, RootError> {
         let selection = listed.selection.clone();
-        let uploaded = self.state.lock().uploaded.clone().filter(|_| selection.uploaded.is_some());
+        let uploaded = self.state.lock().uploaded.clone();
         match uploaded {
-            Some(content) => Ok(Source::in_memory(&self.root, selection, content)),
-            None => Source::open(&self.shares, &self.root, selection),
+            Some(content) if selection.uploaded.is_some() => {
+                Ok(Source::in_memory(&self.root, selection, content))
+            }
+            _ => Source::open(&self.shares, &self.root, selection),
         }
     }
 

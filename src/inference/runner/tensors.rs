@@ -37,7 +37,8 @@ pub(super) fn decode(mut bytes: &[u8], count: usize, names: &[&str]) -> Option<V
         Some((name.to_string(), Tensor { shape, elements }))
     };
     let images = (0..count).map(|_| names.iter().map(&mut next_tensor).collect());
-    images.collect::<Option<_>>().filter(|_| bytes.is_empty())
+    let images = images.collect();
+    if bytes.is_empty() { images } else { None }
 }
 
 fn take<T: Pod>(bytes: &mut &[u8], count: usize) -> Option<Vec<T>> {

@@ -386,7 +386,10 @@ fn max_abs(tensor: &[u8]) -> Option<f32> {
         data_type::FLOAT16 => bytes.as_chunks().0.iter().map(widen).collect(),
         _ => return None,
     };
-    values.iter().copied().reduce(f32::max).filter(|_| values.len() <= 3)
+    if values.len() > 3 {
+        return None;
+    }
+    values.into_iter().reduce(f32::max)
 }
 
 /// Follows the first input of each operator back from the output `name`.

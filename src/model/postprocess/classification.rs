@@ -175,10 +175,13 @@ impl<'a> Classification<'a> {
 
 impl Postprocessor for Classification<'_> {
     fn outputs(&self) -> Vec<&str> {
-        let scores = self.scores.filter(|_| self.head.is_none());
-        let needs_embedding = self.head.is_some() || self.spec.has_embedding;
-        let mut names = Vec::from_iter(scores.map(|output| output.name.as_str()));
-        names.extend(self.embedding.output.filter(|_| needs_embedding));
+        let mut names = Vec::new();
+        if self.head.is_none() {
+            names.extend(self.scores.map(|output| output.name.as_str()));
+        }
+        if self.head.is_some() || self.spec.has_embedding {
+            names.extend(self.embedding.output);
+        }
         names.dedup();
         names
     }
@@ -203,7 +206,9 @@ pub fn row(spec: &OutputSpec, mut ranking: Vec<Prediction>, embedding: Option<Fl
         true => Value::List(ranking.into_iter().map(values).map(Value::Struct).collect()),
         false => Value::Null,
     });
-    record.extend(embedding.filter(|_| spec.has_embedding).map(Value::Floats));
+    if spec.has_embedding {
+        record.extend(embedding.map(Value::Floats));
+    }
     Record(record).encode()
 }
 
@@ -242,7 +247,10 @@ pub fn ranking(outcome: &Outcome) -> Result<Vec<Prediction>, &str> {
 /// classifier count. Only a correct row shows [`Accuracy::has_known_label`] here.
 pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
     let mut accuracy = Accuracy::default();
-    for row in rows.iter().filter(|_| spec.kind == OutputKind::Classification) {
+    if spec.kind != OutputKind::Classification {
+        return accuracy;
+    }
+    for row in rows {
         if let Some(truth) = &row.truth
             && row.outcome != Outcome::Retained
         {

@@ -25,7 +25,7 @@ pub(super) struct Embedding<'a> {
 
 impl<'a> Embedding<'a> {
     pub(super) fn new(spec: &'a OutputSpec, manifest: &'a Manifest) -> Embedding<'a> {
-        let selected = spec.outputs.first().filter(|_| spec.kind == OutputKind::Embedding);
+        let selected = if spec.kind == OutputKind::Embedding { spec.outputs.first() } else { None };
         let selected = selected.map(|output| output.name.as_str());
         let output = selected.or(manifest.embedding_output().map(|output| output.name.as_str()));
         Embedding { output, is_normalized: spec.is_normalized }
@@ -73,8 +73,10 @@ pub fn row(embedding: Floats) -> Outcome {
 
 /// Returns the length of the embedding in a row that `spec` describes, if it has one.
 pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
-    let is_expected = spec.has_embedding || spec.kind == OutputKind::Embedding;
-    match Record::decode(Some(outcome).filter(|_| is_expected)?).ok()?.get(POSITION) {
+    if !spec.has_embedding && spec.kind != OutputKind::Embedding {
+        return None;
+    }
+    match Record::decode(outcome).ok()?.get(POSITION) {
         Value::Floats(embedding) => Some(embedding.values().len() as u32),
         _ => None,
     }

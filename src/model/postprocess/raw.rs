@@ -59,10 +59,10 @@ fn to_value(output: &SelectedOutput, tensors: &NamedTensors) -> Result<Value, Ou
         Elements::Floats(_) => !output.is_integer,
         Elements::Integers(_) => output.is_integer,
     };
-    let Some(shape) = column_shape(&tensor.shape, output.rank.into()).filter(|_| has_type) else {
-        return Err(OutputError::shape(name, tensor, "what its manifest declares"));
-    };
-    Ok(nest(&Tensor { shape, elements: tensor.elements.clone() }))
+    match column_shape(&tensor.shape, output.rank.into()) {
+        Some(shape) if has_type => Ok(nest(&Tensor { shape, elements: tensor.elements.clone() })),
+        _ => Err(OutputError::shape(name, tensor, "what its manifest declares")),
+    }
 }
 
 /// Returns a shape with `rank` dimensions for the same elements. The column of an output without a

@@ -222,7 +222,7 @@ fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> 
 
 /// Returns the number of classes, or an upper bound of it.
 fn count_classes(scores: Option<&Output>, manifest: &Manifest) -> Result<u32, RequestError> {
-    let scores = scores.filter(|_| manifest.head.is_none());
+    let scores = if manifest.head.is_none() { scores } else { None };
     // The single score of a binary classifier stands for two classes.
     let is_own = scores.is_some_and(|scores| scores.role == Some(Role::Scores));
     let classes = scores.and_then(Output::length).map(|length| length.max(1 + u64::from(is_own)));

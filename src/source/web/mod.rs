@@ -97,9 +97,11 @@ impl Web {
         is_shared: bool,
         deadline: Instant,
     ) -> Result<Response<Body>, WebError> {
-        let is_plain = matches!(url.scheme(), "http" | "https") && url.username().is_empty();
+        if !matches!(url.scheme(), "http" | "https") || !url.username().is_empty() {
+            return Err(WebError::Invalid);
+        }
         let text = &url[..url::Position::AfterQuery];
-        let uri = text.parse::<Uri>().ok().filter(|_| is_plain).ok_or(WebError::Invalid)?;
+        let uri = text.parse::<Uri>().map_err(|_| WebError::Invalid)?;
         let proxy = self.proxies.select(&uri).map_err(WebError::Proxy)?;
         let agent = match &self.public_agent {
             Some(agent) if !is_shared && proxy.is_none() => agent,

@@ -18,7 +18,10 @@ impl UrlPrefix {
             && url.password().is_none()
             && url.query().is_none()
             && url.fragment().is_none();
-        let mut names = names(&url).filter(|_| is_plain)?;
+        if !is_plain {
+            return None;
+        }
+        let mut names = names(&url)?;
         names.pop_if(|last| last.is_empty());
         Some(UrlPrefix { origin: url.origin(), names })
     }

@@ -36,7 +36,10 @@ impl Resolver for PublicResolver {
 pub(super) fn check(url: &Url) -> Result<(), WebError> {
     let unknown = |_| WebError::Unreachable("unknown host".into());
     let addresses = url.socket_addrs(|| None).map_err(unknown)?;
-    addresses.iter().all(|address| is_public(address.ip())).then_some(()).ok_or(WebError::NotPublic)
+    if addresses.iter().any(|address| !is_public(address.ip())) {
+        return Err(WebError::NotPublic);
+    }
+    Ok(())
 }
 
 pub(super) fn is_public(address: IpAddr) -> bool {

@@ -61,8 +61,10 @@ impl Layout {
         let schema = file.metadata().file_metadata().schema_descr();
         let mut resolved = Selection { column: Some(self.input.name.clone()), ..selection.clone() };
         for (kept, (leaf, _)) in resolved.kept.iter_mut().zip(&self.kept) {
-            let kind = kept_type(&schema.column(*leaf)).filter(|_| !has_only_nulls(file, *leaf));
-            kept.kind = kind.unwrap_or(KeptType::Text);
+            kept.kind = match kept_type(&schema.column(*leaf)) {
+                Some(kind) if !has_only_nulls(file, *leaf) => kind,
+                _ => KeptType::Text,
+            };
         }
         resolved
     }

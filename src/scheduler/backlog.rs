@@ -113,6 +113,7 @@ impl Backlog {
             && inputs.remove(&input)
             && inputs.is_empty()
         {
+            // `has_work` and its relatives look only at the keys, so no set may be empty.
             self.by_state.remove(&old);
         }
         if let Some(state) = state {
@@ -172,6 +173,8 @@ impl Backlog {
     pub(super) fn handle_applied(&mut self, job: &Job, new_rows: u64, open_end: u32) {
         if new_rows > 0 {
             let has_row = |input: &u32| job.has_row(*input);
+            // The new rows are normally those that this leader has accepted, which spares a scan of
+            // the whole window for each log entry.
             let mut finished: Vec<u32> = self.inputs(&Computed).filter(has_row).collect();
             if finished.len() as u64 != new_rows {
                 // Some rows come from an earlier leader.
@@ -195,6 +198,7 @@ impl Backlog {
             if self.window_end == self.open_end {
                 return;
             }
+            // An input beyond the window may be held by a node, or run for an earlier leader.
             if !self.states.contains_key(&self.window_end) {
                 self.set(self.window_end, Some(Fresh));
             }
@@ -210,12 +214,14 @@ impl Backlog {
         round: usize,
         holders: impl Fn(u32) -> Vec<NodeId>,
     ) {
+        // The window only grows, because `round` differs from one node's selection to the next.
         self.window = (WINDOW_TASKS * round).clamp(self.window, WINDOW_MAX);
         self.fill_window(job);
         let is_fresh = |input: &u32| self.states.get(input) == Some(&Fresh);
         for input in (self.indexed_end..self.window_end).filter(is_fresh) {
             for holder in holders(input) {
                 let local = self.local.entry(holder).or_default();
+                // Without this, the index would grow with the job and not with the window.
                 while local.pop_front_if(|input| !is_fresh(input)).is_some() {}
                 local.push_back(input);
             }
@@ -232,6 +238,7 @@ impl Backlog {
     pub(super) fn has_new_work_for(&self, node: &NodeId) -> bool {
         self.by_state.keys().any(|state| match state {
             Held(holder) => holder == node,
+            // A node has the images of its shards in memory, and another would read them again.
             Hinted(holder) => holder == node || !self.has_holders,
             _ => is_waiting(state),
         })
@@ -299,14 +306,17 @@ impl Backlog {
             return vec![failed];
         }
         let is_foreign = |state: &InputState| matches!(state, Hinted(other) if other != node);
-        let foreign = self.states.iter().take_while(|_| !self.has_holders);
-        let foreign = foreign.filter(|(_, state)| is_foreign(state));
         let order = (self.inputs(&Reserved(node.clone())))
             .chain(self.inputs(&Requeued))
             .chain(self.inputs(&Hinted(node.clone())))
-            .chain(self.fresh(node))
-            .chain(foreign.map(|(input, _)| *input));
+            .chain(self.fresh(node));
         let mut chosen: Vec<u32> = order.take(count).collect();
+        // Wasting another node's prefetch is better than idling. The inputs of shards move only
+        // through `balance_holdings`.
+        if !self.has_holders {
+            let foreign = self.states.iter().filter(|(_, state)| is_foreign(state));
+            chosen.extend(foreign.map(|(input, _)| *input).take(count - chosen.len()));
+        }
         chosen.sort_unstable();
         chosen
     }
@@ -323,6 +333,8 @@ impl Backlog {
         turn: usize,
         is_spare: impl Fn(u32) -> bool,
     ) -> Option<u32> {
+        // A deferred input may be unreadable for good, and would then never show that the node has
+        // recovered. So deferred inputs come last, and take turns.
         let waiting = self.sets(|state| is_waiting(state) || matches!(state, Failed(_)));
         let deferred = || self.inputs(&Deferred).nth(turn.checked_rem(self.count_of(&Deferred))?);
         waiting.flatten().next().copied().or_else(|| deferred().filter(|input| is_spare(*input)))
@@ -334,6 +346,8 @@ impl Backlog {
         static NONE: VecDeque<u32> = VecDeque::new();
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_)));
         let oldest = waiting.filter_map(BTreeSet::first).min().map_or(0, |input| *input);
+        // Without a horizon, nodes would keep to their own replicas, and the inputs on a slow node
+        // would keep their pages open.
         let horizon = oldest.saturating_add((REORDER_WINDOWS * self.window) as u32);
         let is_near = move |input: &u32| *input < horizon;
         let local = self.local.get(node).unwrap_or(&NONE);
@@ -355,6 +369,7 @@ impl Backlog {
         node_count: usize,
         size: usize,
     ) -> Vec<u32> {
+        // Requeued inputs go to whichever node is free first, so they are never hinted.
         let waiting = self.waiting() - self.count_of(&Requeued);
         // Every other node will probably get a task before this one gets its next.
         let remaining_per_node = waiting.saturating_sub((node_count - 1) * size) / node_count;
@@ -388,6 +403,7 @@ impl Backlog {
     pub(super) fn start(&mut self, job: &Job, inputs: &[u32]) {
         for &input in inputs {
             let state = match self.states.get(&input) {
+                // A control has its row already, and so may an input of an earlier leader's task.
                 _ if !self.needs_row(job, input) => continue,
                 _ if failpoints::is_active(Failpoint::TaskTwice) => Requeued,
                 Some(Running(tasks)) => Running(tasks + 1),
@@ -404,8 +420,11 @@ impl Backlog {
         for input in inputs {
             let history = self.failures.get(input);
             let state = match self.states.get(input) {
+                // An immediate retry of an unreadable input would take the place of readable
+                // inputs.
                 Some(Running(1)) if history.is_some_and(|history| history.is_set_aside) => Deferred,
                 Some(Running(1)) => self.waiting_state(*input),
+                // Another node runs it too, and may still deliver the row.
                 Some(Running(tasks)) => Running(tasks - 1),
                 _ => continue,
             };
@@ -425,6 +444,7 @@ impl Backlog {
 
     /// Reserves each deferred input for the node that `next_reader` returns, if any.
     pub(super) fn reserve_deferred(&mut self, next_reader: impl Fn(u32) -> Option<NodeId>) {
+        // Earlier reservations are decided again, because their nodes may have died or be cut off.
         for input in self.sets(is_deferred).flatten().copied().collect::<Vec<_>>() {
             let state = next_reader(input).map_or(Deferred, Reserved);
             if self.states[&input] != state {
@@ -455,7 +475,10 @@ impl Backlog {
     pub(super) fn confirm_error(&mut self, node: &NodeId, task_size: usize, input: u32) -> bool {
         let history = self.failures.entry(input).or_default();
         history.is_set_aside = false;
-        history.failed_on.replace(node.clone()).is_some() && task_size == 1
+        // The first error may be the node's fault, such as a lack of memory.
+        let has_failed_before = history.failed_on.is_some();
+        history.failed_on = Some(node.clone());
+        has_failed_before && task_size == 1
     }
 
     /// Records that the row of `input` is accepted.

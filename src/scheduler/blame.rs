@@ -92,6 +92,7 @@ struct History {
 impl History {
     /// Returns the nodes whose strike is missing.
     fn untried<'a>(&self, readers: &'a Readers, rescuer: Option<&NodeId>) -> Vec<&'a NodeId> {
+        // The rescuer has read what others could not, so it is asked however many have failed.
         let is_needed = |node: &&NodeId| self.struck_by.len() < NODES_MAX || rescuer == Some(node);
         readers
             .nodes
@@ -127,6 +128,7 @@ impl Blame {
 
     /// Records that `node` has read `input`.
     pub(crate) fn handle_read(&mut self, node: &NodeId, input: u32) {
+        // The strikes were wrong, so the job demands more evidence against its other inputs.
         if self.set_aside.remove(&input).is_some_and(|history| history.strikes > 0) {
             self.rescuer = Some(node.clone());
         }
@@ -144,6 +146,7 @@ impl Blame {
         let history = self.set_aside.entry(input).or_default();
         let first_failure = *history.first_failure.get_or_insert(now);
         history.attempts += 1;
+        // The whole source may be down, and an outage of any length must not cause error rows.
         if evidence == Evidence::Inconclusive {
             return false;
         }
@@ -153,14 +156,18 @@ impl Blame {
         let timing = Timing::of(job);
         let strikes_min = if self.rescuer.is_some() { STRIKES_MIN_IF_FLAKY } else { STRIKES_MIN };
         let have_all_tried = history.untried(readers, self.rescuer.as_ref()).is_empty();
+        // A node that is still starting may be the only one that can read this input.
         let is_one_awaited = readers.is_one_starting && now < first_failure + STARTUP_PATIENCE;
         let (deadline, is_proven) = match evidence {
+            // Without a control there will never be proof, but the job must end. All inputs share
+            // one deadline, so that a large job does not wait again for each page.
             Evidence::NeverRead => (job_first_failure + NEVER_READ_PATIENCE, true),
             _ => (
                 first_failure + timing.patience,
                 have_all_tried && !is_one_awaited && history.strikes >= strikes_min,
             ),
         };
+        // Strikes can add up within seconds, and the deadline gives a brief fault the time to pass.
         if is_proven && deadline <= now && !failpoints::is_active(Failpoint::RetryForever) {
             self.set_aside.remove(&input);
             return true;
@@ -181,9 +188,11 @@ impl Blame {
             return None;
         }
         let mut candidates = history.untried(readers, self.rescuer.as_ref());
+        // A small cluster has fewer nodes than an input needs strikes.
         if candidates.is_empty() {
             candidates.extend(&readers.nodes);
         }
+        // The index spreads the inputs over the nodes, and the attempts move each input on.
         let turn = history.attempts as usize + input as usize;
         let in_turn = candidates.get(turn.checked_rem(candidates.len())?).copied();
         self.rescuer.as_ref().filter(|node| candidates.contains(node)).or(in_turn).cloned()

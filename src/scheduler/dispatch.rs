@@ -52,6 +52,7 @@ impl Scheduler {
         holders: Holders,
     ) -> Option<SchedulerOutput> {
         self.update_competition(now);
+        // Rechecks go first. Otherwise a node that other jobs keep busy would stay cut off.
         if let Some((node, job, inputs)) = self.next_recheck(now) {
             return self.assign(now, jobs, node, job, inputs, holders);
         }
@@ -59,12 +60,15 @@ impl Scheduler {
             .free_nodes()
             .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)));
         let Some((node, id)) = found else {
+            // Only a node with nothing else to do duplicates work.
             return self.speculate(now, jobs, holders);
         };
         let count = self.prepare_selection(jobs.job(id)?, &node, holders)?;
         let active = &self.jobs[&id];
         let is_only_node = || self.is_only_capable_node(&node, active);
         let inputs = active.backlog.select(&node, is_only_node, count);
+        // The job is charged now and not for its result. Otherwise it would keep the smallest pass
+        // while the task runs, and get every other free node too.
         self.jobs.get_mut(&id)?.fairness.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holders)
     }
@@ -111,6 +115,7 @@ impl Scheduler {
         });
         let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
         if now < due {
+            // A straggler causes no event, so only a timer can notice it.
             self.speculate_at = Some(due);
             return None;
         }
@@ -129,6 +134,7 @@ impl Scheduler {
     /// Returns when a free node with this `query_time` may duplicate `task`, if ever.
     fn speculation_due(&self, task: &Task, query_time: Duration) -> Option<Time> {
         let backlog = &self.jobs.get(&task.job)?.backlog;
+        // The inputs of a late task are requeued, and need no speculation.
         if task.late || !task.inputs.iter().any(|input| backlog.may_speculate(*input)) {
             return None;
         }
@@ -138,11 +144,13 @@ impl Scheduler {
 
     /// Updates which jobs are runnable and competing, and admits those that have become so.
     fn update_competition(&mut self, now: Time) {
-        if !std::mem::take(&mut self.competition_stale) {
+        if !self.competition_stale {
             return;
         }
+        self.competition_stale = false;
         let with_work: Vec<&ActiveJob> =
             self.jobs.values().filter(|active| active.has_work()).collect();
+        // A node that can run none of these jobs favors none, and must not end their competition.
         let is_working = |node: &WorkerRecord| with_work.iter().any(|active| node.can_run(active));
         let working = Vec::from_iter(self.nodes.iter().filter(|(_, node)| is_working(node)));
         let mut entering = Vec::new();
@@ -151,8 +159,12 @@ impl Scheduler {
                 .iter()
                 .map(|(name, node)| node.can_run(active) && active.backlog.has_new_work_for(name));
             let runnable = active.has_work() && able.clone().any(|is_able| is_able);
+            // A job that only some nodes can run may fall behind for good, so the fairness bound
+            // cannot hold for it.
             let competing = runnable && able.all(|is_able| is_able);
             if (runnable && !active.runnable) || (competing && !active.competing) {
+                // Its pass is out of date, and must not count as the smallest when it enters below.
+                // Otherwise it would take all nodes until it had caught up (guarantee P9).
                 entering.push((*id, runnable, competing));
                 active.runnable = false;
                 active.competing = false;
@@ -241,6 +253,7 @@ impl Scheduler {
             isolates_decoder,
         };
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
+        // The message may be lost. A duplicate is harmless, because a token is valid only once.
         task.resend = Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone()));
         Some(SchedulerOutput::Assign(node, assignment))
     }
@@ -260,6 +273,7 @@ impl Scheduler {
     /// Builds the assigned inputs with these indexes. Their holders are left empty.
     fn assigned_inputs(&self, indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
         let pages = &self.files[&job.id].pages;
+        // The page of a control may be closed, so the log has its own copy of the input.
         let content = |index| match job.controls.iter().find(|control| control.index == index) {
             Some(control) => control.content.clone(),
             None => pages.input(job, index),
@@ -277,6 +291,7 @@ impl Scheduler {
             active.node_stats.entry(node.clone()).or_default().last_assigned = task.dispatched;
             active.backlog.start(job, &task.inputs);
             self.competition_stale |= active.sync_share();
+            // The node may have used up a page, and then needs the next piece of a shard.
             self.files_stale |= active.backlog.has_holders();
         }
         self.nodes.entry(node.clone()).or_default().task = Some(task);
@@ -291,6 +306,7 @@ impl Scheduler {
         holders: Holders,
     ) -> Vec<PrefetchHint> {
         let record = &self.nodes[node];
+        // Only the best few are kept, to avoid sorting all jobs for every assignment.
         let mut next: Vec<(i128, JobId)> = Vec::with_capacity(PREFETCH_JOBS_MAX + 1);
         for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
             let pass = active.fairness.pass;
@@ -335,6 +351,7 @@ impl ActiveJob {
         if self.batch.is_none() {
             // A task at most doubles what the node has done, because it may be slower than the others.
             let finished = self.node_stats.get(node).map_or(0, |stats| stats.queries as usize);
+            // Beside other jobs tasks stay small, because fairness is only as fine as a task.
             let sole = if is_alone { finished } else { 0 };
             rounds = rounds.min(AUTOMATIC_ROUNDS_MAX.max(sole / parallelism));
             // Guided self-scheduling: when few inputs are left, every node gets some.
@@ -348,6 +365,7 @@ impl ActiveJob {
 
     /// Returns how many inputs a task may have, given the size of their rows.
     fn inputs_within_bytes(&self) -> usize {
+        // Rows are opaque here, so only the earlier rows can tell how large the next will be.
         let row_bytes = self.accepted_bytes.div_ceil(self.accepted_rows.max(1));
         (RESULT_BYTES_MAX / row_bytes.max(1)).max(1)
     }

@@ -100,6 +100,8 @@ impl StrideState {
         self.surplus = 0;
         if let Some(other) = smallest {
             self.pass = other.pass;
+            // Failed tasks may have lowered that pass. The bound allows it only with their credit,
+            // which is converted to this job's weight.
             self.credit = (other.credit * u64::from(self.weight)).div_ceil(other.weight.into());
         }
     }

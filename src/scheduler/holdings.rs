@@ -52,6 +52,7 @@ impl Holdings {
         backlog: &Backlog,
     ) -> Vec<&'a NodeId> {
         self.0.retain(|first, (inputs, holder)| {
+            // The backlog knows nothing of a page that is not open yet, but its images take memory.
             *first >= backlog.open_end() || backlog.holds_any(holder, inputs.clone())
         });
         let mut hungry = Vec::from_iter(nodes);
@@ -71,8 +72,11 @@ impl Scheduler {
             return;
         };
         let mut has_moved = active.backlog.release_all_but(&readers);
+        // A node that is listing a page will soon have inputs of its own.
         for node in readers.iter().filter(|node| !files.lister.is_busy(node)) {
-            has_moved |= !active.backlog.has_new_work_for(node) && active.steal_for(node);
+            if !active.backlog.has_new_work_for(node) {
+                has_moved |= active.steal_for(node);
+            }
         }
         if has_moved {
             self.competition_stale = true;
@@ -89,6 +93,7 @@ impl ActiveJob {
             Some((self.query_time(holder)? * inputs.len() as u32, inputs))
         });
         let longest = backlogs.max_by_key(|(time, _)| *time);
+        // The thief must read the images again, which pays only if their holder would take long.
         let Some((_, inputs)) = longest.filter(|(time, _)| *time >= STEALING_TIME_MIN) else {
             return false;
         };

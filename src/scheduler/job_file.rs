@@ -17,7 +17,7 @@ use rangemap::RangeSet;
 /// A file that belongs to a job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobFile {
-    /// The job.
+    /// The job whose inputs, rows or summary it holds.
     pub job: JobId,
     /// What the file holds.
     pub content: JobFileContent,
@@ -83,6 +83,7 @@ impl JobFile {
 
 fn count_errors(rows: &[Row]) -> Tally {
     let mut errors = Tally::default();
+    // A retained row has no values yet, but is no error: the writer gives it its earlier result.
     for row in rows.iter().filter(|row| row.outcome != Outcome::Retained) {
         if let Err(cause) = row.outcome.row() {
             errors.add(cause, &row.file);

@@ -193,6 +193,7 @@ impl Jobs {
         let Some(record) = self.jobs.get_mut(&job) else { return };
         if record.apply_writer_event(generation, event, uptime) {
             self.revision += 1;
+            // A job that goes from one failing writer to the next must still count as stalled.
             if !matches!(event, WriterEvent::Assigned(_)) {
                 record.progress_uptime = uptime;
             }
@@ -228,6 +229,7 @@ impl Jobs {
             Some(job) => job.record_rows(task, self.uptime),
             None => 0,
         };
+        // A new revision makes the leader visit all jobs, which mere statistics do not need.
         self.revision += u64::from(added > 0);
         added
     }
@@ -254,6 +256,7 @@ impl Jobs {
             JobControl::Pause => record.paused = true,
             JobControl::Resume if record.paused => {
                 record.paused = false;
+                // The pause must not count as a stall.
                 record.progress_uptime = self.uptime;
             }
             JobControl::Resume => {}

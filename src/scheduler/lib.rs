@@ -62,6 +62,7 @@ pub mod sources;
 mod suspects;
 #[cfg(test)]
 mod tests;
+mod timer;
 pub mod worker;
 mod writers;
 
@@ -85,8 +86,9 @@ use self::fairness::StrideState;
 use self::job_file::JobFile;
 use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
 use self::retries::{Controls, Misses};
-use self::sealing::{JobFiles, Timer};
+use self::sealing::JobFiles;
 use self::suspects::Suspects;
+use self::timer::Timer;
 
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
@@ -120,6 +122,9 @@ const PROPOSAL_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the live nodes that have a replica of a file.
 pub(crate) type Holders<'a> = &'a dyn Fn(BlobId) -> Vec<NodeId>;
+
+/// The live members that are not leaving.
+type Nodes = BTreeMap<NodeId, WorkerRecord>;
 
 /// An action for the driver of a [`Scheduler`].
 #[derive(Clone, Debug, PartialEq)]
@@ -185,6 +190,8 @@ impl WorkerRecord {
 
     /// Returns whether the node has loaded the job's model, and has its directory.
     fn is_ready_for(&self, job: &ActiveJob) -> bool {
+        // A node that finds no witness still gets tasks, because witnesses can be deleted. If its
+        // mount is wrong, its misses cut it off.
         let has_access =
             matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
         self.has_loaded(&job.model) && (has_access || !job.is_listed)
@@ -290,6 +297,7 @@ impl ActiveJob {
     /// whether `runnable` or `competing` may be stale.
     fn sync_share(&mut self) -> bool {
         self.fairness.set_served(self.row_count + self.backlog.served());
+        // With holders, a single node can run out of inputs while the job still has some.
         self.runnable != self.has_work() || self.backlog.has_holders()
     }
 
@@ -327,7 +335,7 @@ pub struct Scheduler {
     elected_at: Time,
     counter: u64,
     revision: Option<u64>,
-    nodes: BTreeMap<NodeId, WorkerRecord>,
+    nodes: Nodes,
     jobs: BTreeMap<JobId, ActiveJob>,
     /// Unlike `jobs`, this includes cancelled jobs, whose rows must still be sealed.
     files: BTreeMap<JobId, JobFiles>,
@@ -394,6 +402,7 @@ impl Scheduler {
     /// itself would make a fair schedule look unfair for 10 s.
     pub fn stats(&self, job: &Job, now: Time, uptime: Duration) -> JobStats {
         let mut stats = job.stats(uptime, self.assigned_recently(job.id, now));
+        // The log remembers a node for 10 s after its last task, even if it has died since.
         stats.assigned_nodes.retain(|node| self.nodes.contains_key(node));
         stats.served = self.jobs.get(&job.id).map_or(stats.count, |active| active.fairness.served);
         if !job.is_final() {
@@ -482,6 +491,7 @@ impl Scheduler {
             self.drop_task(now, node);
             self.nodes.remove(node);
             let active = self.jobs.values_mut();
+            // Other nodes take hinted inputs last, so these would keep their pages open.
             active.for_each(|active| active.backlog.clear_hints(node));
         }
         for node in staying {
@@ -501,17 +511,20 @@ impl Scheduler {
             let record = self.nodes.get_mut(&node);
             let task =
                 record.and_then(|record| record.task.as_mut()).expect("the node has a late task");
+            // The node keeps the task: it can run no other (guarantee P8), and its result may still
+            // be the first to arrive.
             task.late = true;
             let job = task.job;
             let inputs = task.inputs.clone();
             self.release(now, job, &inputs);
+            // An input may have hung the decoder, and would hang the next node too.
             self.handle_node_failure();
             self.wake();
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.plan_retries(now, jobs);
         }
-        self.files_stale |= self.files_timer.0.is_some_and(|at| at <= now);
+        self.files_stale |= self.files_timer.deadline().is_some_and(|at| at <= now);
         if self.speculate_at.is_some_and(|at| at <= now) {
             self.wake();
         }
@@ -520,6 +533,7 @@ impl Scheduler {
     /// Returns when `task` becomes late, or `None` if it already is.
     fn deadline(&self, task: &Task) -> Option<Time> {
         let time = match self.jobs.get(&task.job).map(|active| active.slowest_query) {
+            // The slowest query counts and not the mean, so that a slow machine does not look hung.
             Some(Some(query)) => query * task.inputs.len() as u32 * DEADLINE_FACTOR,
             Some(None) => DEADLINE_UNMEASURED,
             // The job has ended without this task.
@@ -539,18 +553,25 @@ impl Scheduler {
         if let Some(tasks) = self.next_proposal(now) {
             return Some(SchedulerOutput::Propose(tasks));
         }
+        // A search visits all free nodes and all jobs, so one that has found nothing is not
+        // repeated until `wake` says that something has changed.
         if !self.nothing_to_assign && self.grace_end().is_none_or(|end| end <= now) {
             if let Some(output) = self.assign_next(now, jobs, holders) {
                 return Some(output);
             }
             self.nothing_to_assign = true;
         }
-        if self.files_stale && self.files_timer.has_passed(now, self.files_allowed_at) {
+        if self.files_stale && now < self.files_allowed_at {
+            // A visit covers all jobs. With many jobs, one visit per event would delay dispatch.
+            self.files_timer.wake_at(self.files_allowed_at);
+        } else if self.files_stale {
             self.files_stale = false;
             let pause = Duration::from_millis((self.files.len() / JOBS_PER_MILLISECOND) as u64);
             self.files_allowed_at = now + pause;
             let was_idle = self.nothing_to_assign;
             self.plan_files(now, jobs, holders);
+            // The visit has moved inputs between nodes, and no further event may come to assign
+            // them.
             if was_idle && !self.nothing_to_assign {
                 return self.poll_output(now, jobs, holders);
             }
@@ -571,9 +592,15 @@ impl Scheduler {
     pub fn poll_timeout(&self) -> Option<Time> {
         let resend_at = |task: &Task| task.resend.as_ref().map(|(at, _)| *at);
         let task_timers = self.tasks().flat_map(|(_, task)| [resend_at(task), self.deadline(task)]);
-        let grace = self.grace_end().filter(|_| !self.nothing_to_assign);
-        let others =
-            [grace, self.retry_at, self.speculate_at, self.proposal_due(), self.files_timer.0];
+        // Once assigning has been tried, the grace is over. A time in the past would spin the driver.
+        let grace = if self.nothing_to_assign { None } else { self.grace_end() };
+        let others = [
+            grace,
+            self.retry_at,
+            self.speculate_at,
+            self.proposal_due(),
+            self.files_timer.deadline(),
+        ];
         task_timers.chain(others).flatten().min()
     }
 
@@ -619,6 +646,8 @@ impl Scheduler {
                 let high = &high.fairness;
                 let low = &low.fairness;
                 assert!(
+                    // Jobs are admitted only at the next dispatch, and the bound holds from then
+                    // on.
                     self.competition_stale || high.is_within_bound(low),
                     "job {ahead} is too far ahead of job {behind}: {high:?}, {low:?}"
                 );
@@ -634,7 +663,8 @@ impl Scheduler {
 
     /// Catches up with the changes that were applied to `jobs` since the last call.
     pub fn handle_applied(&mut self, jobs: &Jobs) {
-        if self.revision.replace(jobs.revision()) != Some(jobs.revision()) {
+        if self.revision != Some(jobs.revision()) {
+            self.revision = Some(jobs.revision());
             self.refresh(jobs);
         }
     }
@@ -643,6 +673,7 @@ impl Scheduler {
     fn refresh(&mut self, jobs: &Jobs) {
         self.files.retain(|id, _| jobs.job(*id).is_some_and(|job| job.completed.is_none()));
         self.files_stale = true;
+        // A cancelled job loses its backlog and its buffer here, so it gets no further task or row.
         let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled);
         let unfinished: BTreeSet<JobId> = active_jobs().map(|job| job.id).collect();
         let count_before = self.jobs.len();
@@ -686,6 +717,7 @@ impl Scheduler {
         if new_rows > 0 {
             active.buffer.drop_sealed(job);
         }
+        // This precedes the refill of the window, which would offer the new inputs to all nodes.
         self.files[&job.id].holdings.hand_over(job, known..open_end, &mut active.backlog);
         active.backlog.handle_applied(job, new_rows, open_end);
         active.backlog.start(job, &running);

@@ -25,8 +25,9 @@ use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs, Listing};
 use crate::lookup::Lookup;
 use crate::retries::RETRY_INTERVAL;
-use crate::sealing::{JobFiles, NextAttempt, Timer};
-use crate::{Scheduler, SchedulerOutput, WorkerRecord};
+use crate::sealing::JobFiles;
+use crate::timer::{NextAttempt, Timer};
+use crate::{Nodes, Scheduler, SchedulerOutput, WorkerRecord};
 
 /// Retransmission interval of a request for a page, and of a proposal that needs no file.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,8 +37,6 @@ const SHARES_GRACE: Duration = Duration::from_secs(2);
 const CHECK_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of nodes whose reasons are named.
 const REASONS_MAX: usize = 3;
-
-pub(crate) type Nodes = BTreeMap<NodeId, WorkerRecord>;
 
 /// The leader's side of listing one job.
 #[derive(Clone, Debug, Default)]
@@ -85,27 +84,42 @@ impl Scheduler {
     /// Commits the next page of `job`, and asks for further ones. Fails the job if no node has its
     /// directory.
     pub(crate) fn plan_listing(&mut self, now: Time, job: &Job, timer: &mut Timer) {
-        let Some(listing) = job.inputs.listing().filter(|_| !job.awaits_destination()) else {
+        let Some(listing) = job.inputs.listing() else { return };
+        // What a listing reports depends on the table: its columns, and whether it has rows.
+        if job.awaits_destination() {
             return;
-        };
-        let active = self.jobs.get(&job.id).filter(|_| job.is_listing());
+        }
+        let active = if job.is_listing() { self.jobs.get(&job.id) } else { None };
         let readers = active.map(|active| self.readers(active)).unwrap_or_default();
         let Some(JobFiles { lister, holdings, .. }) = self.files.get_mut(&job.id) else { return };
         lister.forget_committed(now, listing, timer);
         let is_needed = job.is_listing() || lister.lost_page.is_some();
-        if !is_needed || lister.awaits_checks(now, job, &self.nodes, timer) {
+        if !is_needed {
             return;
+        }
+        // The first page defines the directory. Without a wait, the fastest node would list it, even
+        // if that is the only node with a wrong mount.
+        if listing.is_new() {
+            let grace_end = *lister.grace_end.get_or_insert(now + CHECK_GRACE);
+            if now < grace_end && is_check_missing(job.id, listing, &self.nodes) {
+                timer.wake_at(grace_end);
+                return;
+            }
         }
         let capable = capable_nodes(job.id, listing, &self.nodes);
         self.outputs.extend(lister.remedy(now, job, &capable, &self.nodes, timer));
-        let Some(active) = active.filter(|_| lister.lost_page.is_none()) else { return };
+        // A node lists one page at a time, and no later page can open before the lost one.
+        if lister.lost_page.is_some() {
+            return;
+        }
+        let Some(active) = active else { return };
         self.outputs.extend(lister.commit_next(now, job, holdings, timer));
         lister.drop_requests(now, &capable, &readers, timer);
         lister.request_root(now, listing, &capable);
         for node in holdings.hungry_nodes(&readers.nodes, &active.backlog) {
             lister.request_shard(now, job, &readers, node);
         }
-        self.outputs.extend(lister.send_requests(now, job, timer));
+        self.outputs.extend(lister.send_requests(now, job, listing, timer));
     }
 }
 
@@ -113,11 +127,18 @@ impl Lister {
     fn forget_committed(&mut self, now: Time, listing: &Listing, timer: &mut Timer) {
         self.pending.retain(|id, page| listing.is_at(*id, &page.cursor));
         self.last_nodes.retain(|id, _| listing.cursors.contains_key(id));
+        // Verdicts depend on the claims of all earlier pages, so another commit makes them stale.
         self.lookup.take_if(|lookup| !lookup.is_for(listing.page_count));
-        let is_storing = matches!(self.next_commit, NextAttempt::AfterRunning);
-        let Some(id) = self.committing.filter(|_| !is_storing) else { return };
-        if !self.pending.contains_key(&id) || self.next_commit.is_due(now, timer) {
+        let Some(id) = self.committing else { return };
+        // The driver reports the end of a commit that stores a file.
+        if matches!(self.next_commit, NextAttempt::AfterRunning) {
+            return;
+        }
+        // A commit without a file gets no reply. Either its cursor has moved, or it is given up.
+        if !self.pending.contains_key(&id) || self.next_commit.is_due(now) {
             self.handle_stored(NextAttempt::default());
+        } else {
+            timer.wake_for(self.next_commit);
         }
     }
 
@@ -126,18 +147,6 @@ impl Lister {
         self.pending.retain(|_, page| !matches!(page.stage, Stage::Committing));
         self.committing = None;
         self.next_commit = next;
-    }
-
-    /// Returns whether the first page waits for nodes that share the directory to check it.
-    fn awaits_checks(&mut self, now: Time, job: &Job, nodes: &Nodes, timer: &mut Timer) -> bool {
-        let Some(listing) = job.inputs.listing().filter(|listing| listing.is_new()) else {
-            return false;
-        };
-        let is_unchecked = |node: &WorkerRecord| {
-            node.access(job.id).is_none() && listing.source.is_within(node.shares())
-        };
-        let grace_end = *self.grace_end.get_or_insert(now + CHECK_GRACE);
-        nodes.values().any(is_unchecked) && !timer.has_passed(now, grace_end)
     }
 
     /// Asks for a lost page, or fails a job that no node can list.
@@ -149,19 +158,25 @@ impl Lister {
         nodes: &Nodes,
         timer: &mut Timer,
     ) -> Option<SchedulerOutput> {
-        let listing = job.inputs.listing().filter(|_| self.next_remedy.is_due(now, timer))?;
+        let listing = job.inputs.listing()?;
+        if !self.next_remedy.is_due(now) {
+            timer.wake_for(self.next_remedy);
+            return None;
+        }
         let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
         let output = match capable.first() {
             Some(node) => {
                 SchedulerOutput::List((*node).clone(), repetition(job, listing, self.lost_page?))
             }
+            // A directory that was never there is probably a typing error. A directory that
+            // vanishes after the first page is an outage, for whose end the job waits.
             None if listing.is_new() && is_missing_everywhere(job.id, nodes) => {
                 fail(describe_nodes(job, nodes))
             }
             None => fail(broken_listing(job.id, nodes)?),
         };
         self.next_remedy = NextAttempt::NotBefore(now + RESEND_INTERVAL);
-        self.next_remedy.is_due(now, timer);
+        timer.wake_for(self.next_remedy);
         Some(output)
     }
 
@@ -172,11 +187,17 @@ impl Lister {
         holdings: &mut Holdings,
         timer: &mut Timer,
     ) -> Option<SchedulerOutput> {
-        if self.committing.is_some() || !self.next_commit.is_due(now, timer) {
+        if self.committing.is_some() {
+            return None;
+        }
+        if !self.next_commit.is_due(now) {
+            timer.wake_for(self.next_commit);
             return None;
         }
         let listed =
             self.pending.iter_mut().filter(|(_, page)| matches!(page.stage, Stage::Listed(_)));
+        // A pending lookup must be applied to its own page. Otherwise the page of the node that has
+        // the least work goes first.
         let asked = self.lookup.as_ref().map(|lookup| lookup.id);
         let (id, pending) = listed
             .min_by_key(|(id, page)| (Some(**id) != asked, holdings.page_count(&page.node)))?;
@@ -198,6 +219,7 @@ impl Lister {
         if let Some(lookup) = self.lookup.take() {
             lookup.apply(&mut page);
         }
+        // The holder is not in the log, and must be known by the time that the page opens.
         holdings.record(job.total as u32, page.files.len(), page.is_held.then_some(&pending.node));
         let output = commit(job, *id, pending.cursor.clone(), *page)?;
         self.committing = Some(*id);
@@ -205,7 +227,7 @@ impl Lister {
             SchedulerOutput::Store(_) => NextAttempt::AfterRunning,
             _ => NextAttempt::NotBefore(now + RESEND_INTERVAL),
         };
-        self.next_commit.is_due(now, timer);
+        timer.wake_for(self.next_commit);
         Some(output)
     }
 
@@ -221,9 +243,15 @@ impl Lister {
         self.pending.retain(|id, page| match page.stage {
             Stage::Requested(_) if *id == CursorId::ROOT => capable.contains(&&page.node),
             Stage::Requested(_) => readers.nodes.contains(&page.node),
-            Stage::Failed(until) => !timer.has_passed(now, until),
+            Stage::Failed(until) => now < until,
+            // The leader has the page, so it no longer needs the node.
             Stage::Listed(_) | Stage::Committing => true,
         });
+        for page in self.pending.values() {
+            if let Stage::Failed(until) = page.stage {
+                timer.wake_at(until);
+            }
+        }
     }
 
     /// Returns whether the next page waits for the job's writer.
@@ -241,7 +269,10 @@ impl Lister {
     fn request_root(&mut self, now: Time, listing: &Listing, capable: &[&NodeId]) {
         let is_wanted = listing.cursors.len() <= PAGE_SHARDS_MAX.max(2 * capable.len())
             && !self.pending.contains_key(&CursorId::ROOT);
-        let free = capable.iter().filter(|node| is_wanted && !self.is_busy(node));
+        if !is_wanted {
+            return;
+        }
+        let free = capable.iter().filter(|node| !self.is_busy(node));
         let last = self.last_nodes.get(&CursorId::ROOT);
         if let Some(node) = free.min_by_key(|node| Some(**node) != last) {
             self.request(now, listing, CursorId::ROOT, node);
@@ -250,13 +281,18 @@ impl Lister {
 
     /// A node continues its own shard, or begins a new one, or else continues that of another.
     fn request_shard(&mut self, now: Time, job: &Job, readers: &Readers, node: &NodeId) {
-        let Some(listing) = job.inputs.listing().filter(|_| !self.is_busy(node)) else { return };
+        let Some(listing) = job.inputs.listing() else { return };
+        if self.is_busy(node) {
+            return;
+        }
+        // A shard that has failed goes only to the node whose attempt would add evidence.
         let is_for_node = |id: &CursorId| {
             !self.blame.is_set_aside(id.0)
                 || self.blame.next_reader(now, readers, id.0).as_ref() == Some(node)
         };
         let shards = listing.cursors.keys().filter(|id| **id != CursorId::ROOT);
         let free = shards.filter(|id| !self.pending.contains_key(id) && is_for_node(id));
+        // Taking a shard from a node that can go on would make both nodes seek.
         let rank = |id: &&CursorId| match self.last_nodes.get(id) {
             Some(last) if last == node || self.blame.is_set_aside(id.0) => 0,
             Some(last) if readers.nodes.contains(last) => 2,
@@ -274,16 +310,28 @@ impl Lister {
         self.last_nodes.insert(id, node.clone());
     }
 
-    fn send_requests(&mut self, now: Time, job: &Job, timer: &mut Timer) -> Vec<SchedulerOutput> {
+    fn send_requests(
+        &mut self,
+        now: Time,
+        job: &Job,
+        listing: &Listing,
+        timer: &mut Timer,
+    ) -> Vec<SchedulerOutput> {
+        // No event says that the retry of a shard has become due.
         if !self.blame.is_empty() {
-            timer.has_passed(now, now + RETRY_INTERVAL);
+            timer.wake_at(now + RETRY_INTERVAL);
         }
-        let send = |(id, PendingPage { node, cursor, stage }): (&CursorId, &mut PendingPage)| {
-            let Stage::Requested(due) = stage else { return None };
-            timer.has_passed(now, *due).then_some(())?;
+        let mut requests = Vec::new();
+        for (id, PendingPage { node, cursor, stage }) in &mut self.pending {
+            let Stage::Requested(due) = stage else { continue };
+            if now < *due {
+                timer.wake_at(*due);
+                continue;
+            }
+            // A node ignores requests while it lists, so repeating a slow request is harmless.
             *due = now + RESEND_INTERVAL;
-            timer.has_passed(now, *due);
-            let source = job.inputs.listing()?.source.clone();
+            timer.wake_at(*due);
+            let source = listing.source.clone();
             let cursor = cursor.clone();
             let request = ListRequest {
                 job: job.id,
@@ -293,9 +341,9 @@ impl Lister {
                 uploaded: None,
                 lost_inputs: None,
             };
-            Some(SchedulerOutput::List(node.clone(), request))
-        };
-        self.pending.iter_mut().filter_map(send).collect()
+            requests.push(SchedulerOutput::List(node.clone(), request));
+        }
+        requests
     }
 
     /// Accepts a page, unless it is the error row of a shard that may be readable after all.
@@ -320,9 +368,14 @@ impl Lister {
 
     /// Says why the next page of `job` is late, if it has one.
     pub(crate) fn explain(&self, job: &Job, nodes: &Nodes) -> Option<String> {
-        let listing = job.inputs.listing().filter(|_| job.is_listing())?;
+        if !job.is_listing() {
+            return None;
+        }
+        let listing = job.inputs.listing()?;
         let root = &listing.source.root;
-        if let Some(failure) = self.last_failure.as_ref().filter(|_| !self.blame.is_empty()) {
+        if let Some(failure) = &self.last_failure
+            && !self.blame.is_empty()
+        {
             return Some(format!("some shards cannot be read, and are tried again: {failure}"));
         }
         if let Some(node) = capable_nodes(job.id, listing, nodes).first() {
@@ -348,6 +401,7 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
         let fingerprint = match node.access(job) {
             Some(Access::Listable(fingerprint)) if listing.is_new() => Some(*fingerprint),
             Some(Access::Ready) if !listing.is_new() => None,
+            // The witnesses may have been deleted. Having read an input is evidence enough.
             Some(Access::Unconfirmed(_)) if node.has_read.contains(&job) => None,
             _ => continue,
         };
@@ -356,6 +410,11 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
     // The names break a tie, so that jobs over the same mounts choose alike.
     let largest = groups.into_values().min_by_key(|group| (Reverse(group.len()), group[0]));
     largest.unwrap_or_default()
+}
+
+/// Returns whether a node that shares the job's directory has not checked it yet.
+fn is_check_missing(job: JobId, listing: &Listing, nodes: &Nodes) -> bool {
+    nodes.values().any(|node| node.access(job).is_none() && listing.source.is_within(node.shares()))
 }
 
 /// Returns why the listing cannot be completed, if a node has found that.
@@ -448,6 +507,8 @@ impl Scheduler {
             return;
         };
         let Some(listing) = job.inputs.listing() else { return };
+        // The log knows inputs only by index, so a page that is listed again must be identical.
+        // Otherwise rows would get the names of other files.
         if let Some(first) = files.lister.lost_page
             && asked.lost_inputs == Some(job.page_of(first))
             && Digest::of(&page.files.to_stored()) == listing.page(first).digest
@@ -455,6 +516,8 @@ impl Scheduler {
             files.pages.insert(job, first, page.files.into());
             return self.refresh(jobs);
         }
+        // Requests are repeated and move between nodes, so a page may arrive twice, or after its
+        // cursor has moved on.
         let is_awaited = |pending_page: &PendingPage| {
             pending_page.node == *node
                 && pending_page.cursor == asked.cursor
@@ -464,6 +527,8 @@ impl Scheduler {
         if !is_awaited || asked.lost_inputs.is_some() || !is_valid(listing, asked, &page) {
             return;
         }
+        // A witness is to a shard what a control is to an input: it tells a bad shard from an
+        // outage.
         let evidence = match page.failure {
             Some(failure) if failure.has_reached_store => Evidence::SourceWorks,
             _ if listing.source.witnesses.iter().all(Vec::is_empty) => Evidence::NeverRead,
@@ -495,6 +560,7 @@ fn is_valid(listing: &Listing, asked: &ListRequest, page: &ListedPage) -> bool {
     let findings = &page.findings;
     page.files.len() <= PAGE_INPUTS_MAX
         && findings.shards.len() <= PAGE_SHARDS_MAX
+        // A cursor that does not move would add the same page for ever.
         && findings.next.as_ref() != Some(&asked.cursor)
         && findings.survey.is_some() == listing.is_new()
         && findings.survey.iter().all(|survey| survey.witnesses.len() <= WITNESSES_MAX)
@@ -516,6 +582,7 @@ fn commit(job: &Job, id: CursorId, cursor: Cursor, page: ListedPage) -> Option<S
         listing.cursors.len() == 1 && findings.next.is_none() && findings.shards.is_empty();
     let unchanged =
         findings.unchanged + job.writing.as_ref().map_or(0, |writing| writing.unchanged);
+    // A repeated run with nothing to compute is a success, unlike a dataset without images.
     if is_last && total == 0 && unchanged == 0 {
         return fail(describe_absence(listing, &findings.skipped));
     }
@@ -524,6 +591,7 @@ fn commit(job: &Job, id: CursorId, cursor: Cursor, page: ListedPage) -> Option<S
     let entry =
         Box::new(LoggedPage { job: job.id, number, id, cursor, inputs, file: None, findings });
     Some(if files.is_empty() {
+        // There is nothing to store, but the log needs the page's cursors and claims.
         SchedulerOutput::Log(JobCommand::AddPage(entry))
     } else {
         let content = JobFileContent::Page { files, entry };
@@ -541,13 +609,12 @@ fn describe_absence(listing: &Listing, skipped: &Skipped) -> String {
         None => format!("below {root}"),
     };
     let example = all.files.groups().first().map(|group| group.example.clone());
-    let advice = match (all.shard_hint().filter(|_| selection.format() == Format::Images), example)
-    {
-        (Some(hint), _) => hint,
-        (None, Some(example)) => format!(
+    let advice = match (all.shard_hint(), example) {
+        (Some(hint), _) if selection.format() == Format::Images => hint,
+        (_, Some(example)) => format!(
             "check the path, and any mount below it. Other files were skipped, such as {example}"
         ),
-        (None, None) => "check the path, and any mount below it".into(),
+        (_, None) => "check the path, and any mount below it".into(),
     };
     format!("there are no images {place}: {advice}")
 }

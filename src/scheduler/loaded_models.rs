@@ -111,11 +111,13 @@ impl LoadedModels {
         if self.loading.is_some() {
             return None;
         }
+        // Trials go first: only this node runs them, whereas a job can start on other nodes.
         let mut trials = self.trials.iter().map(|(files, _)| files);
         let trial = trials.find(|files| self.is_due(now, &files.key()));
         let files = if let Some(files) = trial {
             files.clone()
         } else {
+            // This runs after every event, and must not visit all jobs each time.
             if self.complete_at == Some(jobs.revision()) {
                 return None;
             }
@@ -125,6 +127,7 @@ impl LoadedModels {
             self.complete_at = needed.peek().is_none().then(|| jobs.revision());
             let model = needed.find(|model| self.is_due(now, &model.key()))?;
             let Some(files) = locate(model) else {
+                // As a failure, it reaches the leader, and its backoff lets the next model load.
                 let reason = "its files are no longer in SDFS: publish the model again".to_string();
                 self.handle_loaded(now, model.key(), Err(LoadFailure::Unavailable(reason)));
                 return None;
@@ -175,7 +178,10 @@ impl LoadedModels {
 
     /// Records that these models were evicted, or that their runners have exited.
     pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
-        self.complete_at.take_if(|_| !models.is_empty());
+        // A runner may exit while a job needs its model, which changes no revision.
+        if !models.is_empty() {
+            self.complete_at = None;
+        }
         self.loaded.retain(|key, _| !models.contains(key));
     }
 
@@ -188,6 +194,7 @@ impl LoadedModels {
     ) {
         self.loading.take_if(|loading| *loading == key);
         self.mark_needed(&key);
+        // A failure outlives its backoff, so that the next failure can double that.
         let is_recent =
             |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.backoff;
         self.failed.retain(is_recent);
@@ -200,6 +207,7 @@ impl LoadedModels {
             Err(cause) => cause,
         };
         log::warn!("cannot load model `{}`: {}", key.name, cause.reason());
+        // A rejected model will probably be rejected again, whereas a replica may soon be back.
         let backoff = match (&cause, previous) {
             (LoadFailure::Refused(_), Some(previous)) => RETRY_DELAY_MAX.min(2 * previous.backoff),
             _ => RETRY_DELAY,

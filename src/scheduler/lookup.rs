@@ -9,7 +9,7 @@ use dlc_protocol::parts::{
 use dlc_protocol::types::{Digest, JobId, Time};
 use rangemap::RangeSet;
 
-use crate::sealing::Timer;
+use crate::timer::Timer;
 
 /// Retransmission interval of a request.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,13 +44,18 @@ impl Lookup {
 
     /// Returns the request if it must be sent now.
     pub(crate) fn poll_request(&mut self, now: Time, timer: &mut Timer) -> Option<LookupRequest> {
-        timer.has_passed(now, self.send_at).then_some(())?;
+        if now < self.send_at {
+            timer.wake_at(self.send_at);
+            return None;
+        }
         self.send_at = now + RESEND_INTERVAL;
-        timer.has_passed(now, self.send_at);
+        timer.wake_at(self.send_at);
         Some(self.request.clone())
     }
 
     pub(crate) fn handle_reply(&mut self, reply: LookupReply) {
+        // Verdicts are matched to inputs by position, so a late reply about another page would
+        // leave out the wrong inputs.
         if reply.request == self.digest && reply.verdicts.len() == self.request.identities.len() {
             self.verdicts = Some(reply.verdicts);
         }
@@ -74,6 +79,7 @@ pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
             page.findings.unchanged += claimed.end - claimed.start;
         }
     }
+    // The claims go into the log with the page, so that they outlive the writer.
     page.findings.claimed = claims.into_iter().collect();
     let mut verdicts = verdicts.iter();
     page.files.retain_mut(|file| {
@@ -95,6 +101,7 @@ pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
         {
             log::debug!("job {job} computes {} again: {reason}", without_signature(&file.key));
         }
+        // A retained input stays in the page, because its row carries its new values to the writer.
         file.is_retained |= *state == InputState::Retained;
         *state != InputState::Unchanged
     });

@@ -17,7 +17,7 @@ use dlc_protocol::types::{BlobId, Time};
 use crate::Holders;
 use crate::jobs::Job;
 use crate::pages::Pages;
-use crate::sealing::Timer;
+use crate::timer::Timer;
 
 /// How often the replicas of a job's files are counted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,30 +37,39 @@ pub(crate) struct Losses {
 }
 
 impl Losses {
-    /// Counts the replicas if that is due, or if the job is about to end. Returns whether it has.
-    pub(crate) fn check(
+    /// Counts the replicas if that is due, and returns the commands that make up for the losses.
+    /// `needed_page` is the first input of the page that the leader has to load next.
+    pub(crate) fn plan(
         &mut self,
         now: Time,
         job: &Job,
+        needed_page: Option<u32>,
         holders: Holders,
         timer: &mut Timer,
-    ) -> bool {
-        let is_due = self.next_check <= now;
-        if is_due {
-            self.next_check = now + CHECK_INTERVAL;
-            if self.progress.0 != job.progress_uptime {
-                self.progress = (job.progress_uptime, now);
+    ) -> Vec<JobCommand> {
+        if now < self.next_check {
+            // A job must not end with a segment that was lost since the last count.
+            if job.may_end() {
+                self.count_replicas(now, job, holders);
             }
+            timer.wake_at(self.next_check);
+            return Vec::new();
         }
-        timer.has_passed(now, self.next_check);
-        if is_due || job.may_end() {
-            let pages = job.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
-            let files = job.model_blobs().chain(pages.map(|page| page.blob));
-            let lost = files.chain(job.segments.keys().copied());
-            let lost = lost.filter(|blob| holders(*blob).is_empty());
-            self.since = lost.map(|blob| (blob, *self.since.get(&blob).unwrap_or(&now))).collect();
+        self.next_check = now + CHECK_INTERVAL;
+        timer.wake_at(self.next_check);
+        if self.progress.0 != job.progress_uptime {
+            self.progress = (job.progress_uptime, now);
         }
-        is_due
+        self.count_replicas(now, job, holders);
+        self.remedies(now, job, needed_page)
+    }
+
+    fn count_replicas(&mut self, now: Time, job: &Job, holders: Holders) {
+        let pages = job.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
+        let files = job.model_blobs().chain(pages.map(|page| page.blob));
+        let lost = files.chain(job.segments.keys().copied());
+        let lost = lost.filter(|blob| holders(*blob).is_empty());
+        self.since = lost.map(|blob| (blob, *self.since.get(&blob).unwrap_or(&now))).collect();
     }
 
     fn has_lasted(&self, now: Time, blob: BlobId, duration: Duration) -> bool {
@@ -76,14 +85,7 @@ impl Losses {
         job.model_blobs().any(|blob| self.has_lasted(now, blob, FAILURE_PATIENCE))
     }
 
-    /// Returns the commands that make up for the losses. `needed_page` is the first input of the
-    /// page that the leader has to load next.
-    pub(crate) fn remedies(
-        &self,
-        now: Time,
-        job: &Job,
-        needed_page: Option<u32>,
-    ) -> Vec<JobCommand> {
+    fn remedies(&self, now: Time, job: &Job, needed_page: Option<u32>) -> Vec<JobCommand> {
         let drop_rows = |file| JobCommand::DropRows { job: job.id, file };
         let page = needed_page.and_then(|first| Some(job.inputs.listing()?.page(first).blob));
         let lost_page = page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
@@ -91,6 +93,7 @@ impl Losses {
             // Rows cannot be sealed without the names in their page.
             return lost_page.map(drop_rows).into_iter().collect();
         }
+        // A loss alone fails no job: nodes that have loaded the model can finish without its files.
         let is_stalled = now.since(self.progress.1) >= FAILURE_PATIENCE && !job.paused;
         let reason = if is_stalled && lost_page.is_some() {
             "its list of inputs is lost with all its replicas, and listing the source again did \
@@ -103,6 +106,7 @@ impl Losses {
                  publish the model again, and submit a new job"
             )
         } else {
+            // The holders may only be restarting, and waiting is cheaper than computing again.
             let segments = self.since.keys().filter(|blob| job.segments.contains_key(blob));
             let lost = segments.filter(|blob| self.has_lasted(now, **blob, SEGMENT_PATIENCE));
             return lost.copied().map(drop_rows).collect();

@@ -62,6 +62,7 @@ impl Pages {
 
     /// Returns the index before which every input is sealed or in an open page.
     pub(crate) fn open_end(&self, job: &Job) -> u32 {
+        // The destination may refuse the job, or have rows for some of its inputs.
         if job.awaits_destination() {
             return 0;
         }
@@ -103,9 +104,11 @@ impl Pages {
     /// `next_input` is the first input that the scheduler has not considered yet.
     pub(crate) fn next_to_load(&self, job: &Job, next_input: u32) -> Option<u32> {
         job.inputs.listing()?;
+        // One page of lead hides the time to load it.
         let horizon = next_input.saturating_add(PAGE_INPUTS_MAX as u32);
         let upcoming = with_room(job)
             .take_while(|(page, has_room)| *has_room && page.start <= horizon && !job.cancelled);
+        // Logged rows have no names, so even a cancelled job needs their pages to seal them.
         let mut wanted = pages_with_logged_rows(job).chain(upcoming.map(|(page, _)| page));
         wanted.find(|page| !self.has(job, page)).map(|page| page.start)
     }

@@ -31,6 +31,7 @@ impl Scheduler {
             return None;
         }
         let files = self.files.get(&job.id);
+        // Causes come before their symptoms: a lost file also keeps the model from loading.
         let cause = (files.and_then(|files| files.explain(job)))
             .or_else(|| self.explain_slow_writer(job))
             .or_else(|| self.explain_model(job, active))
@@ -43,6 +44,8 @@ impl Scheduler {
     }
 
     fn explain_outage(&self, job: &Job, active: &ActiveJob) -> Option<String> {
+        // A node that has not checked the directory yet counts as able, or every job would begin
+        // with an outage.
         let may_read = |node: &WorkerRecord| {
             let has_access = !active.is_listed
                 || node.access(job.id).is_none_or(|access| {
@@ -55,6 +58,7 @@ impl Scheduler {
     }
 
     fn explain_model(&self, job: &Job, active: &ActiveJob) -> Option<String> {
+        // The model is of no use on a node that does not share the job's directory.
         let has_model = |node: &WorkerRecord| {
             node.has_loaded(&active.model) && node.access(job.id) != Some(&Access::NotShared)
         };
@@ -76,12 +80,16 @@ impl Scheduler {
         if let Some((node, _)) = long().find(|(_, task)| task.job == active.id) {
             return Some(format!("a task takes long: {}", advice(node)));
         }
-        if let Some(failure) =
-            active.last_read_failure.as_ref().filter(|_| !active.blame.is_empty())
+        if let Some(failure) = &active.last_read_failure
+            && !active.blame.is_empty()
         {
             return Some(format!("some inputs cannot be read, and are tried again: {failure}"));
         }
-        let (node, task) = long().next().filter(|_| active.backlog.has_work())?;
+        // Another job's task is a cause only if this job has inputs that wait for a node.
+        if !active.backlog.has_work() {
+            return None;
+        }
+        let (node, task) = long().next()?;
         Some(format!("a task of job {} takes long: {}", task.job, advice(node)))
     }
 }

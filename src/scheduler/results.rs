@@ -30,17 +30,22 @@ impl Scheduler {
     pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: WorkerReport) {
         self.handle_applied(jobs);
         let WorkerReport { mut status, result } = report;
+        // The result goes first. The status beside it says that the node is idle, which alone would
+        // mean that the result was lost.
         if let Some(result) = result {
             self.handle_result(now, jobs, node, result);
         }
+        // A node that is leaving still reports, but must get no further task.
         let Some(record) = self.nodes.get_mut(node) else {
             return;
         };
+        // A delayed status could bring back a task that has ended, or end a task that is running.
         if status.term != self.term || is_stale(record, &status) {
             return;
         }
         let running = status.running.take();
         let token = status.token;
+        // Every node reports twice a second. Only a change is worth a visit of all jobs.
         let is_as_capable = |earlier: &WorkerStatus| {
             earlier.models == status.models && earlier.sources == status.sources
         };
@@ -62,6 +67,7 @@ impl Scheduler {
             }
             (None, _) => self.handle_idle(now, node, token),
         }
+        // A node can crash and return before the failure detector notices.
         if has_restarted {
             self.handle_node_failure();
         }
@@ -79,6 +85,7 @@ impl Scheduler {
         let Some(task) = &record.task else { return };
         let active = self.jobs.get(&task.job);
         let lacks_model = active.is_none_or(|active| !record.has_loaded(&active.model));
+        // With the same token, the report may just have crossed the assignment on its way.
         if token > task.token || (lacks_model && now.since(task.dispatched) >= STATUS_INTERVAL) {
             self.drop_task(now, node);
         }
@@ -94,6 +101,7 @@ impl Scheduler {
         };
         self.wake();
         self.nodes.entry(node.clone()).or_default().idle_since = Some((task.job, now));
+        // The job may have been cancelled, or have ended without this task.
         let Some(job) = jobs.job(task.job).filter(|job| self.jobs.contains_key(&job.id)) else {
             return;
         };
@@ -105,6 +113,7 @@ impl Scheduler {
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
         active.awaits_listing = job.is_listing() && !active.is_held();
         let mut stages = result.stages;
+        // The node cannot measure how long the assignment and the result were under way.
         stages.add(Stage::Waiting, elapsed.saturating_sub(result.duration));
         stages.merge(&task.idle);
         // A task without any accepted row says nothing about the node's speed.
@@ -188,11 +197,15 @@ impl Scheduler {
         let delay =
             PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32 + PROPOSAL_DELAY_PER_JOB * job_count;
         let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
+        // After the last task there is nothing to batch with, and a delay would only hold up the
+        // end.
         let due = if is_complete { now } else { now + delay };
         let record = if job.spec.logs_rows() {
             rows.record(job.id, |outcome| job.prefixes.compress(outcome))
         } else {
             let record = rows.record(job.id, |_| LoggedRow::Buffered);
+            // The log gets only the statistics, so its traffic does not grow with the size of the
+            // rows (guarantee P18).
             active.buffer.push(rows);
             self.competition_stale |= active.sync_share();
             self.files_stale = true;
@@ -220,7 +233,9 @@ impl Scheduler {
 
     /// Returns the finished tasks that fit into one proposal, if one is due.
     pub(super) fn next_proposal(&mut self, now: Time) -> Option<Vec<FinishedTask>> {
-        self.proposal_due().filter(|at| *at <= now)?;
+        if now < self.proposal_due()? {
+            return None;
+        }
         let mut rows = 0;
         let mut bytes = 0;
         let fitting = self.finished.iter().take_while(|task| {
@@ -228,6 +243,7 @@ impl Scheduler {
             bytes += logged_bytes(task);
             rows <= PROPOSAL_ROWS_MAX && bytes <= PROPOSAL_BYTES_MAX
         });
+        // A task that exceeds the limits by itself must not block the queue.
         let count = fitting.count().max(1);
         Some(self.finished.drain(..count).collect())
     }
@@ -242,6 +258,7 @@ impl ActiveJob {
         input: u32,
         outcome: &Outcome,
     ) -> bool {
+        // Another task was faster, or the input is a control. The first row wins (guarantee P7).
         if !self.backlog.needs_row(attempt.job, input) {
             return failpoints::is_active(Failpoint::RowTwice);
         }
@@ -250,6 +267,7 @@ impl ActiveJob {
                 self.blame.handle_read(attempt.node, input);
                 true
             }
+            // The bytes were read, so the source is not at fault.
             Outcome::Error(_) => {
                 self.blame.handle_read(attempt.node, input);
                 self.backlog.confirm_error(attempt.node, task_size, input)
@@ -258,6 +276,7 @@ impl ActiveJob {
                 self.backlog.set_aside(input);
                 self.blame.handle_failure(attempt, input)
             }
+            // The node was not ready or is still reading, which is no evidence against the input.
             Outcome::Postponed(_) | Outcome::Retained => {
                 self.backlog.set_aside(input);
                 self.blame.handle_postponed(input);

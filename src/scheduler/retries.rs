@@ -61,6 +61,7 @@ impl WorkerRecord {
 impl Scheduler {
     /// Returns the nodes that must try an input of `active` before it gets an error row.
     pub(crate) fn readers(&self, active: &ActiveJob) -> Readers {
+        // A node whose task is late may hang for ever, and no input must wait for its strike.
         let can_read = |node: &WorkerRecord| {
             node.can_run(active) && node.task.as_ref().is_none_or(|task| !task.late)
         };
@@ -80,7 +81,9 @@ impl Scheduler {
             let (Some(active), Some(job)) = (self.jobs.get_mut(&id), jobs.job(id)) else {
                 continue;
             };
-            if let Some(smallest) = smallest.as_ref().filter(|_| !active.runnable) {
+            if let Some(smallest) = &smallest
+                && !active.runnable
+            {
                 active.fairness.give_up_lag(smallest);
             }
             let ActiveJob { backlog, blame, .. } = active;
@@ -98,17 +101,18 @@ impl Scheduler {
         self.free_nodes().find_map(|(name, node)| {
             node.misses.iter().find_map(|(job, misses)| {
                 let active = self.jobs.get(job)?;
-                misses.recheck_at.filter(|at| *at <= now)?;
                 let is_wanted =
                     !active.is_held() && active.backlog.uncomputed(active.row_count) > 0;
+                if now < misses.recheck_at? || !is_wanted || !node.is_ready_for(active) {
+                    return None;
+                }
                 // Rechecks must not keep an input that is due from the nodes that can read.
                 let is_spare = |input| {
                     active.blame.is_waiting(now, input)
                         || !self.nodes.values().any(|node| node.can_run(active))
                 };
                 let input = active.backlog.select_for_recheck(self.counter as usize, is_spare);
-                (is_wanted && node.is_ready_for(active))
-                    .then(|| (name.clone(), *job, Vec::from_iter(input)))
+                Some((name.clone(), *job, Vec::from_iter(input)))
             })
         })
     }
@@ -118,7 +122,11 @@ impl Scheduler {
         let active = &self.jobs[&job.id];
         let is_needed = self.nodes[node].misses.contains_key(&job.id)
             || inputs.iter().any(|input| active.blame.is_set_aside(*input));
-        let age = active.controls.failures.checked_rem(job.controls.len()).filter(|_| is_needed)?;
+        // A control is computed again for nothing, so only a task that follows a failure has one.
+        if !is_needed || job.controls.is_empty() {
+            return None;
+        }
+        let age = active.controls.failures % job.controls.len();
         Some(job.controls[age].index)
     }
 
@@ -156,12 +164,15 @@ impl Scheduler {
         } else if let Some(reason) = reason {
             // A recheck of a source that hangs must leave the node time for other jobs.
             let pause = RETRY_INTERVAL.max(2 * now.since(task.dispatched));
+            // Misses without a control may just be a run of bad inputs.
             let is_repeated = task.control.is_some() && record.misses.contains_key(&job.id);
             let recheck_at = is_repeated.then_some(now + pause);
             record.misses.insert(job.id, Misses { reason, recheck_at });
         }
         self.competition_stale |= was_cut_off != record.cut_off(job.id).is_some();
         if has_read_control || failpoints::is_active(Failpoint::OutageBlamedOnInputs) {
+            // Only the control counts. The node may have had another input in memory during an
+            // outage.
             Evidence::SourceWorks
         } else if job.controls.is_empty() && !has_read {
             Evidence::NeverRead
@@ -182,6 +193,8 @@ impl Scheduler {
             return Vec::new();
         };
         let is_due = active.controls.renew_at <= now;
+        // A new job takes all its controls at once, so that one deleted file does not look like an
+        // outage. After that they are renewed one at a time, to keep the log small.
         let count = (CONTROLS_MAX - job.controls.len()).max(is_due.into());
         let read = rows.iter().rev().filter(|(_, outcome)| outcome.row().is_ok()).take(count);
         let control = |(index, _): &(u32, Outcome)| {

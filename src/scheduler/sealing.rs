@@ -21,6 +21,7 @@ use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
 use crate::losses::Losses;
 use crate::pages::{Pages, pages_with_logged_rows};
+use crate::timer::{NextAttempt, Timer};
 use crate::writers::Supervisor;
 use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput};
 
@@ -33,47 +34,6 @@ const SEAL_DELAY_MAX: Duration = Duration::from_secs(60);
 const SEAL_DELAY_MAX_FOR_PARTS: Duration = Duration::from_secs(10);
 /// Large rows are sealed as soon as they take this many bytes, and no segment takes more.
 const SEGMENT_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
-/// The delay before a file that could not be stored or loaded is tried again.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// When an operation that runs at most once at a time may start next.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum NextAttempt {
-    NotBefore(Time),
-    AfterRunning,
-}
-
-impl Default for NextAttempt {
-    fn default() -> NextAttempt {
-        NextAttempt::NotBefore(Time(0))
-    }
-}
-
-impl NextAttempt {
-    /// Follows an attempt that has ended at `now`.
-    pub(crate) fn after(now: Time, has_succeeded: bool) -> NextAttempt {
-        NextAttempt::NotBefore(if has_succeeded { now } else { now + RETRY_DELAY })
-    }
-
-    /// Returns whether it may start now. If it may later, lowers `timer` to that time.
-    pub(crate) fn is_due(self, now: Time, timer: &mut Timer) -> bool {
-        matches!(self, NextAttempt::NotBefore(at) if timer.has_passed(now, at))
-    }
-}
-
-/// The earliest time at which the files of some job need attention.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Timer(pub(crate) Option<Time>);
-
-impl Timer {
-    /// Returns whether `at` has passed, and otherwise fires no later than that.
-    pub(crate) fn has_passed(&mut self, now: Time, at: Time) -> bool {
-        if now < at {
-            self.0 = Some(self.0.map_or(at, |earlier| earlier.min(at)));
-        }
-        at <= now
-    }
-}
 
 /// The leader's work on the files of one unfinished job.
 #[derive(Clone, Debug, Default)]
@@ -91,6 +51,50 @@ pub(crate) struct JobFiles {
 }
 
 impl JobFiles {
+    /// Starts loading the page that begins with input `needed_page`, if that is due.
+    fn plan_load(
+        &mut self,
+        now: Time,
+        job: &Job,
+        needed_page: Option<u32>,
+        timer: &mut Timer,
+    ) -> Option<SchedulerOutput> {
+        // A lost page holds up the rest of the listing, so it counts only while it is needed.
+        if self.lister.lost_page != needed_page {
+            self.lister.lost_page = None;
+        }
+        let first = needed_page?;
+        if !self.loading.is_due(now) {
+            timer.wake_for(self.loading);
+            return None;
+        }
+        self.loading = NextAttempt::AfterRunning;
+        Some(SchedulerOutput::LoadPage(job.id, first))
+    }
+
+    /// Starts storing the next segment or the summary, if one is due.
+    fn plan_store(
+        &mut self,
+        now: Time,
+        job: &Job,
+        active: Option<&ActiveJob>,
+        uptime: Duration,
+        timer: &mut Timer,
+    ) -> Option<SchedulerOutput> {
+        // Rows stay where they are until their segment is committed, so a second segment would
+        // take the same rows.
+        if !self.sealing.is_due(now) {
+            timer.wake_for(self.sealing);
+            return None;
+        }
+        let content = logged_segment(job, &self.pages)
+            .or_else(|| settled_segment(job, &self.pages))
+            .or_else(|| plan_buffered_segment(now, job, &self.pages, active?, uptime, timer))
+            .or_else(|| summary(job, &self.losses))?;
+        self.sealing = NextAttempt::AfterRunning;
+        Some(SchedulerOutput::Store(JobFile { job: job.id, content }))
+    }
+
     /// Says what is wrong with the files of `job`, if anything is.
     pub(crate) fn explain(&self, job: &Job) -> Option<String> {
         self.losses.describe(job, &self.pages).or_else(|| {
@@ -108,30 +112,10 @@ impl Scheduler {
             let files = self.files.entry(job.id).or_default();
             let next_input = active.map_or(0, |active| active.backlog.window_end());
             let needed_page = files.pages.next_to_load(job, next_input);
-            if files.losses.check(now, job, holders, &mut timer) {
-                let remedies = files.losses.remedies(now, job, needed_page);
-                self.outputs.extend(remedies.into_iter().map(SchedulerOutput::Log));
-            }
-            files.lister.lost_page.take_if(|first| needed_page != Some(*first));
-            if let Some(first) = needed_page
-                && files.loading.is_due(now, &mut timer)
-            {
-                files.loading = NextAttempt::AfterRunning;
-                self.outputs.push_back(SchedulerOutput::LoadPage(job.id, first));
-            }
-            if files.sealing.is_due(now, &mut timer) {
-                let delay = seal_delay(job, jobs.uptime);
-                let is_overdue = |buffered_at| timer.has_passed(now, buffered_at + delay);
-                let content = logged_segment(job, &files.pages)
-                    .or_else(|| settled_segment(job, &files.pages))
-                    .or_else(|| buffered_segment(job, &files.pages, active?, is_overdue))
-                    .or_else(|| summary(job, &files.losses));
-                if let Some(content) = content {
-                    files.sealing = NextAttempt::AfterRunning;
-                    self.outputs
-                        .push_back(SchedulerOutput::Store(JobFile { job: job.id, content }));
-                }
-            }
+            let remedies = files.losses.plan(now, job, needed_page, holders, &mut timer);
+            self.outputs.extend(remedies.into_iter().map(SchedulerOutput::Log));
+            self.outputs.extend(files.plan_load(now, job, needed_page, &mut timer));
+            self.outputs.extend(files.plan_store(now, job, active, jobs.uptime, &mut timer));
             let command = files.supervisor.plan(now, job, jobs, &self.nodes, &mut timer);
             self.outputs.extend(command.map(SchedulerOutput::Log));
             self.plan_listing(now, job, &mut timer);
@@ -155,6 +139,7 @@ impl Scheduler {
         };
         let is_loaded = files.is_some_and(|files| own.pages.insert(record, first, files));
         own.loading = NextAttempt::after(now, is_loaded);
+        // The page is now also listed again, while loading it is retried. Either may succeed first.
         own.lister.lost_page = (!is_loaded).then_some(first);
         self.refresh(jobs);
     }
@@ -202,6 +187,7 @@ fn logged_rows(job: &Job, pages: &Pages, inputs: Range<u32>, bytes_max: usize) -
 fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
     let mut bytes = 0;
     let has_room = |row: &Row| {
+        // The row that crosses the limit is included, so that even a huge row gets through.
         let before = bytes;
         bytes += row.bytes();
         before < bytes_max
@@ -212,6 +198,7 @@ fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
 /// Returns the logged rows of a page that gets no more.
 fn logged_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
+    // A cancelled job keeps the rows that it has, although their pages will never be complete.
     let page = pages_with_logged_rows(job)
         .find(|page| (job.cancelled || is_complete(page)) && pages.has(job, page))?;
     Some(JobFileContent::Segment {
@@ -222,6 +209,7 @@ fn logged_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
 
 /// Returns the rows that need no task, from the first page that lacks some.
 fn settled_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
+    // A cancelled job refuses new rows, so the segment would be stored again and again.
     if job.cancelled {
         return None;
     }
@@ -230,19 +218,23 @@ fn settled_segment(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     Some(JobFileContent::Segment { page: page.start, rows })
 }
 
-/// Returns the large rows in the page of the oldest one, if that `is_overdue`, the buffer holds
-/// a whole segment, or no more rows can come.
-fn buffered_segment(
+/// Returns the large rows in the page of the oldest one, if that is overdue, the buffer holds
+/// a whole segment, or no more rows can come. Otherwise sets the `timer`.
+fn plan_buffered_segment(
+    now: Time,
     job: &Job,
     pages: &Pages,
     active: &ActiveJob,
-    is_overdue: impl FnOnce(Time) -> bool,
+    uptime: Duration,
+    timer: &mut Timer,
 ) -> Option<JobFileContent> {
     let (buffered_at, oldest) = active.buffer.oldest()?;
     let is_last = !job.is_listing() && active.backlog.uncomputed(job.row_count) == 0;
     let is_large =
         active.buffer.len() >= PAGE_INPUTS_MAX || active.buffer.bytes() >= SEGMENT_BYTES_MAX;
-    if !is_last && !is_large && !is_overdue(buffered_at) {
+    let seal_at = buffered_at + seal_delay(job, uptime);
+    if !is_last && !is_large && now < seal_at {
+        timer.wake_at(seal_at);
         return None;
     }
     let page = job.page_of(oldest);
@@ -254,6 +246,8 @@ fn buffered_segment(
 }
 
 fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
+    // Once the job has ended, nothing would compute the rows of a lost segment again. A cancelled
+    // job computes nothing anyway.
     if !job.may_end() || (losses.has_lost_segment(job) && !job.cancelled) {
         return None;
     }
@@ -264,6 +258,7 @@ fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
         labels: Vec::new(),
         labelled_files: job.inputs.labelled_files(),
         location: job.inputs.location(),
+        // A table also has the rows of earlier runs.
         rows: if job.writing.is_some() {
             table.as_ref().map_or(0, |table| table.rows)
         } else {

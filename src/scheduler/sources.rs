@@ -25,6 +25,8 @@ struct SourceRecord {
 
 impl SourceRecord {
     fn next_check(&self) -> Option<Time> {
+        // A check of a mount that hangs must not be joined by more. Shares never change, so
+        // `NotShared` is final.
         let is_idle = !self.is_checking && self.access != Some(Access::NotShared);
         is_idle.then(|| self.checked_at.map_or(Time(0), |at| at + CHECK_INTERVAL))
     }
@@ -46,7 +48,8 @@ impl Sources {
 
     /// Returns the next directory that the driver must check.
     pub fn next_check(&mut self, now: Time, jobs: &Jobs) -> Option<(JobId, Source)> {
-        if self.revision.replace(jobs.revision()) != Some(jobs.revision()) {
+        if self.revision != Some(jobs.revision()) {
+            self.revision = Some(jobs.revision());
             self.follow(jobs);
         }
         let is_due = |record: &SourceRecord| record.next_check().is_some_and(|at| at <= now);
@@ -57,6 +60,7 @@ impl Sources {
 
     /// Keeps one record for each job that needs its directory.
     fn follow(&mut self, jobs: &Jobs) {
+        // A job with all its rows may still need its directory, to list a lost page again.
         self.records.retain(|job, _| jobs.job(*job).is_some_and(|job| !job.may_end()));
         for job in jobs.unfinished().filter(|job| !job.may_end() && !job.awaits_destination()) {
             let Some(source) = job.inputs.listing().map(|listing| &listing.source) else {
@@ -83,13 +87,20 @@ impl Sources {
         record.checked_at = Some(now);
         // The witnesses may have arrived during the check.
         self.revision = None;
-        record.access.replace(access) != record.access
+        let has_changed = record.access.as_ref() != Some(&access);
+        record.access = Some(access);
+        has_changed
     }
 
     /// Returns whether the driver must list a page for `request`, which may be a retransmission.
     pub fn begin_listing(&mut self, request: &ListRequest) -> bool {
-        let record = self.records.get_mut(&request.job);
-        record.is_some_and(|record| !std::mem::replace(&mut record.is_listing, true))
+        // This node's log may not have the job yet. The leader asks again.
+        let Some(record) = self.records.get_mut(&request.job) else { return false };
+        if record.is_listing {
+            return false;
+        }
+        record.is_listing = true;
+        true
     }
 
     /// Records that the driver has finished with `request`.

@@ -73,6 +73,8 @@ impl Worker {
 
     /// Handles Raft's current term, and its leader if one is known.
     pub fn handle_leader(&mut self, term: Term, leader: Option<NodeId>) {
+        // A term has at most one leader, so it stays valid while Raft has merely lost touch with
+        // it.
         if term > self.term || (term == self.term && leader.is_some() && leader != self.leader) {
             self.term = term;
             self.leader = leader;
@@ -88,10 +90,13 @@ impl Worker {
     /// Returns whether the assignment is accepted. If so, the caller must run the task and then
     /// call [`Worker::handle_result`].
     pub fn accept(&mut self, now: Time, from: &NodeId, assignment: &Assignment) -> bool {
+        // The sender is deposed, and may not know that yet (guarantee P10).
         if assignment.id.term < self.term {
             return false;
         }
+        // Only a leader assigns tasks, and its assignment may arrive before Raft announces it.
         self.handle_leader(assignment.id.term, Some(from.clone()));
+        // An old token marks the retransmission of a task that has ended.
         let busy = self.running.is_some() || assignment.token != self.token;
         if busy && !failpoints::is_active(Failpoint::TwoTasksAtOnce)
             || assignment.inputs.is_empty()
@@ -121,7 +126,10 @@ impl Worker {
 
     /// Returns the leader, which may be this node, and the report for it if one is due.
     pub fn poll_output(&mut self, now: Time) -> Option<(NodeId, WorkerReport)> {
-        let leader = self.leader.clone().filter(|_| self.report_at <= now)?;
+        if now < self.report_at {
+            return None;
+        }
+        let leader = self.leader.clone()?;
         self.report_at = now + STATUS_INTERVAL;
         let status = self.status(now);
         let result = self.result.take();
@@ -135,6 +143,7 @@ impl Worker {
     }
 
     fn status(&self, now: Time) -> WorkerStatus {
+        // Failures that concern no job or trial are left out, to bound the size of the status.
         let failed = self.models.failed(now).filter(|(model, _)| !self.models.is_idle(model));
         WorkerStatus {
             term: self.term,

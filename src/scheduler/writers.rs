@@ -11,9 +11,8 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, NodeId, Time};
 
 use crate::jobs::{Job, Jobs};
-use crate::listing::Nodes;
-use crate::sealing::Timer;
-use crate::{Scheduler, WorkerRecord};
+use crate::timer::Timer;
+use crate::{Nodes, Scheduler, WorkerRecord};
 
 /// Retransmission interval of a proposal.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,6 +59,7 @@ impl<'a> Situation<'a> {
             job,
             generation: writing.generation,
             writer,
+            // A node that is assigned again may still report the failure of its earlier turn.
             status: status.filter(|status| status.generation == writing.generation),
             candidates: candidates(nodes, &job.spec.parts()?.root).collect(),
         })
@@ -88,6 +88,7 @@ impl<'a> Situation<'a> {
     /// Returns what the writer has achieved and the log lacks.
     fn unlogged_progress(&self) -> Option<JobCommand> {
         let status = self.status?;
+        // The writer repeats a segment until its own node has applied the entry.
         let written = status.written.iter().filter(|id| self.job.segments.contains_key(id));
         let written = Vec::from_iter(written.copied());
         match (&status.activity, &status.opened) {
@@ -107,6 +108,7 @@ impl<'a> Situation<'a> {
         let next = match self.writer {
             Some(writer) => {
                 let others = self.candidates.iter().filter(|node| **node != writer);
+                // Round robin: `false` sorts first, so this is the next name, or else the first.
                 others.min_by_key(|node| **node < writer)
             }
             None => {
@@ -140,19 +142,23 @@ impl Supervisor {
     ) -> Option<JobCommand> {
         let situation = Situation::new(job, nodes)?;
         let command = match job.writing.as_ref()?.writer {
+            // No writer has touched the destination, so there is no lease to release.
             None if job.cancelled => situation.log(WriterEvent::Closed(None)),
-            // A cancelled job may still be closing.
+            // An older job that was cancelled may still be closing this destination. Its renewals
+            // of the lease would get this job refused.
             None if jobs.writing_to(&job.spec.parts()?.root).next()?.id != job.id => return None,
             _ => situation.unlogged_progress().or_else(|| self.remedy(now, &situation, timer))?,
         };
+        // Every visit arrives at the same command until the log has applied it.
         if let Some((proposed, resend_at)) = &self.proposed
             && *proposed == command
-            && !timer.has_passed(now, *resend_at)
+            && now < *resend_at
         {
+            timer.wake_at(*resend_at);
             return None;
         }
         self.proposed = Some((command.clone(), now + RESEND_INTERVAL));
-        timer.has_passed(now, now + RESEND_INTERVAL);
+        timer.wake_at(now + RESEND_INTERVAL);
         Some(command)
     }
 
@@ -164,16 +170,24 @@ impl Supervisor {
         timer: &mut Timer,
     ) -> Option<JobCommand> {
         if situation.writer.is_some() && !situation.is_failing() {
-            self.stranded.take_if(|_| situation.status.is_some());
-            self.failing.take_if(|_| situation.status.is_some());
+            // A new writer that has not reported yet is no sign that the fault is over.
+            if situation.status.is_some() {
+                self.stranded = None;
+                self.failing = None;
+            }
             return None;
         }
-        if situation.job.cancelled
-            && timer.has_passed(now, *self.stranded.get_or_insert(now) + CLOSING_PATIENCE)
-        {
-            return Some(situation.log(WriterEvent::Closed(None)));
+        // A cancelled job must end even if its destination never works again (guarantee P19).
+        if situation.job.cancelled {
+            let give_up_at = *self.stranded.get_or_insert(now) + CLOSING_PATIENCE;
+            if give_up_at <= now {
+                return Some(situation.log(WriterEvent::Closed(None)));
+            }
+            timer.wake_at(give_up_at);
         }
         let Some(writer) = situation.writer else { return situation.assign_next() };
+        // Before the job has started, each node gets one try, so that a wrong permission fails it
+        // at once. Later it has rows to lose, and waits for a repair instead.
         if let Some(WriterActivity::Denied(reason)) = situation.activity()
             && situation.job.awaits_destination()
         {
@@ -191,7 +205,11 @@ impl Supervisor {
         }
         let (_, since) = *self.failing.get_or_insert((situation.generation, now));
         let patience = PATIENCE * (1 << self.replaced.min(PATIENCE_DOUBLINGS_MAX));
-        timer.has_passed(now, since + patience).then(|| situation.assign_next())?
+        if now < since + patience {
+            timer.wake_at(since + patience);
+            return None;
+        }
+        situation.assign_next()
     }
 }
 
@@ -207,6 +225,7 @@ impl Scheduler {
     pub(crate) fn explain_writer_fault(&self, job: &Job) -> Option<String> {
         let situation = Situation::new(job, &self.nodes)?;
         match (situation.writer, situation.activity()) {
+            // A node that has not reported yet may still turn out to be a candidate.
             (None, _) if situation.candidates.is_empty() && self.grace_end().is_none() => {
                 let root = &job.spec.parts()?.root;
                 Some(format!("no live node may write to {root}: start one with `--writable`"))

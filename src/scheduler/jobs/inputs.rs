@@ -79,7 +79,7 @@ impl StoredInputs {
 /// The progress of listing a shared directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// The directory.
+    /// The root, what is selected below it, and its witnesses.
     pub source: Source,
     /// See [`Inputs::labelled_files`].
     pub(crate) labelled_files: u64,

@@ -154,6 +154,8 @@ impl Job {
     /// `started` says whether the leader has assigned a task of the job, which the log does not
     /// show before the first row.
     pub fn status(&self, started: bool) -> JobStatus {
+        // The order matters: a failed job is also `cancelled`, and both kinds get `completed` when
+        // they end.
         if self.failure.is_some() {
             JobStatus::Failed
         } else if self.cancelled {
@@ -287,6 +289,7 @@ impl Job {
         let (Inputs::Listed(listing), true) = (&mut self.inputs, is_next) else {
             return false;
         };
+        // A page may be proposed twice. Its indexes do not show that if it has no inputs.
         if page.number != listing.page_count || !listing.is_at(page.id, &page.cursor) {
             return false;
         }
@@ -298,6 +301,7 @@ impl Job {
             cursor: page.cursor.clone(),
         }));
         listing.advance(page.id, &page.findings);
+        // The types of the kept columns are unknown until the listing has seen a shard.
         self.spec.output.kept = listing.source.selection.kept.clone();
         self.total = page.inputs.end.into();
         if let Some(writing) = &mut self.writing {
@@ -307,16 +311,22 @@ impl Job {
     }
 
     pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
+        // Tasks still finish after a cancellation. Their rows would change a result that is already
+        // being sealed.
         if self.cancelled || self.completed.is_some() {
             return 0;
         }
         let mut added = 0;
         let mut buffered = 0;
         for (input, row) in &task.rows {
+            // Only the leader has this row, and may die with it. So it counts for the statistics
+            // now, but its input is done only when it is sealed.
             if *row == LoggedRow::Buffered {
                 buffered += 1;
                 continue;
             }
+            // Every member applies this rule, so an input has one row however often it was computed
+            // or proposed (guarantee P7).
             let is_repeated = self.has_row(*input) && !failpoints::is_active(Failpoint::RowTwice);
             if is_repeated || u64::from(*input) >= self.total {
                 continue;
@@ -352,6 +362,7 @@ impl Job {
                 && !inputs.is_empty()
                 && !self.sealed.overlaps(inputs)
         };
+        // A segment is read as a whole, so one row that is sealed already rules out all of it.
         if are_new && self.cancelled || !segment.inputs.iter().all(is_valid) {
             return false;
         }
@@ -365,7 +376,10 @@ impl Job {
             self.errors += segment.errors.total();
             self.last_row_uptime = uptime;
         }
-        if let Some(writing) = self.writing.as_mut().filter(|_| self.segments.is_empty()) {
+        // The time in which the writer had nothing to write must not count as its delay.
+        if let Some(writing) = &mut self.writing
+            && self.segments.is_empty()
+        {
             writing.caught_up = uptime;
         }
         self.accuracy.correct += segment.accuracy.correct;
@@ -378,6 +392,8 @@ impl Job {
     pub(super) fn drop_rows(&mut self, file: BlobId) -> bool {
         let mut pages = self.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
         if let Some(page) = pages.find(|page| page.blob == file) {
+            // The names of these rows are lost with their page, so they could never be sealed, and
+            // would keep the job from ending.
             let page = self.page_of(page.first);
             for (input, outcome) in self.rows.extract_if(page, |_, _| true) {
                 self.done.remove(input..input + 1);
@@ -396,11 +412,14 @@ impl Job {
         } else {
             return false;
         }
+        // The leader's backlog has moved past these inputs. This makes it start afresh.
         self.drop_count += 1;
         true
     }
 
     pub(super) fn fail(&mut self, reason: String) -> bool {
+        // The leader has decided this from an older state. The first cause stays, and a job that
+        // has finished meanwhile keeps its result.
         if self.cancelled || self.may_end() {
             return false;
         }
@@ -415,6 +434,7 @@ impl Job {
         }
         self.completed = Some(at);
         self.error_causes = self.omissions().errors;
+        // The job stays in the history, and thus in every snapshot.
         self.segments.clear();
         self.controls.clear();
         self.inputs.clear();

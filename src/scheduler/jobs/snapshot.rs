@@ -35,7 +35,9 @@ impl Serialize for Jobs {
         let mut lists: Vec<Arc<StoredInputs>> = Vec::new();
         let mut jobs = Vec::with_capacity(self.jobs.len());
         for job in self.jobs.values() {
-            let list = job.inputs.stored().filter(|_| job.completed.is_none()).map(|list| {
+            // Jobs that share a list also share its pins, so the sharing must survive a snapshot.
+            let list = if job.completed.is_none() { job.inputs.stored() } else { None };
+            let list = list.map(|list| {
                 let position = lists.iter().position(|known| Arc::ptr_eq(known, list));
                 position.unwrap_or_else(|| {
                     lists.push(Arc::clone(list));

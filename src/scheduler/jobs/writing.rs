@@ -50,6 +50,8 @@ impl Job {
         let Some(writing) = &self.writing else { return false };
         let bytes: u64 = self.segments.values().map(|segment| segment.file.blob.bytes).sum();
         let wait = self.last_row_uptime.saturating_sub(writing.caught_up);
+        // Small rows would take hours to reach the limit in bytes, and only rows in parts outlive
+        // the cluster.
         let is_behind = bytes >= UNWRITTEN_BYTES_MAX || bytes > 0 && wait >= UNWRITTEN_TIME_MAX;
         self.awaits_destination() || is_behind
     }
@@ -66,7 +68,9 @@ impl Job {
         event: &WriterEvent,
         uptime: Duration,
     ) -> bool {
+        // Closing deletes the remaining segments, whose rows only a cancelled job may lose.
         let may_close = self.cancelled || self.is_final() && self.segments.is_empty();
+        // An event may be committed after its writer was replaced, or be proposed twice.
         let is_current =
             |writing: &&mut Writing| writing.generation == generation && !writing.is_closed;
         let Some(writing) = self.writing.as_mut().filter(is_current) else { return false };
@@ -101,6 +105,8 @@ impl Job {
                     self.errors = run.errors.total();
                     self.error_causes = run.errors.clone();
                 }
+                // A run that could read nothing has kept the table, but must not look like a
+                // success.
                 if !self.cancelled {
                     self.failure = table.as_ref().and_then(PartsSummary::failure);
                     self.cancelled = self.failure.is_some();
@@ -121,6 +127,7 @@ impl Inputs {
                 let is_repeated = opened.earlier_columns.is_some();
                 selection.run = Some(Run { tag: opened.tag, is_repeated });
                 if let Some(columns) = opened.earlier_columns.clone() {
+                    // New shards may suggest other types, but all parts must have one schema.
                     selection.kept = columns.kept;
                     if selection.format() == Format::Parquet && selection.uploaded.is_none() {
                         selection.column = columns.input;
@@ -136,6 +143,8 @@ impl Inputs {
                 let retained = (0..)
                     .zip(remaining)
                     .filter(|(_, index)| is_set(&opened.retained_files, *index));
+                // Other jobs may share the old list. No task has run yet, so the inputs can still
+                // get new indexes.
                 *list = Arc::new(StoredInputs {
                     files: without(&list.files, &opened.unchanged_files),
                     truths: without(&list.truths, &opened.unchanged_files),

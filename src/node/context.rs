@@ -130,6 +130,8 @@ impl Context {
         let versions = self.state.catalog.versions(name, max_versions);
         if versions.is_empty() {
             return match name.job().and_then(|id| self.state.jobs.job(id)) {
+                // `JOB.csv` is stored only when the job ends, but its rows can be read before. A
+                // file that was stored and deleted must stay deleted (guarantee P4).
                 Some(job) if !self.state.catalog.has_been_put(name) => Reply::LocatedJob(job.id),
                 _ => Reply::Refused(Refusal::NotFound(name.clone())),
             };

@@ -37,6 +37,8 @@ impl PendingRequest {
     /// Returns when the request times out, which is sooner while no leader is known.
     fn deadline(&self, leaderless_since: Option<Time>) -> Time {
         let deadline = self.enqueued_at + REQUEST_TIMEOUT;
+        // The wait for an election begins with the later of the two, so that an older request does
+        // not fail the moment that its leader dies.
         leaderless_since.map_or(deadline, |since| {
             deadline.min(self.enqueued_at.max(since) + LEADERLESS_TIMEOUT)
         })
@@ -71,6 +73,7 @@ impl Gateway {
 
     /// Handles a leader change: all requests are retransmitted as soon as a leader is known.
     pub(crate) fn handle_leader(&mut self, now: Time, has_leader: bool) {
+        // Each failed election is another change, and must not extend the wait of the clients.
         self.leaderless_since = if has_leader { None } else { self.leaderless_since.or(Some(now)) };
         for pending in self.pending.values_mut() {
             pending.send_at = now;
@@ -145,6 +148,8 @@ impl Node {
             }
         }
         for client in self.gateway.take_expired(now) {
+            // A node in a minority must say so instead of hanging (guarantee P10). A change that
+            // was forwarded may still be committed.
             let refusal = Refusal::NoQuorum(self.missing_voters());
             self.ctx.reply(client, Reply::Refused(refusal));
         }

@@ -27,6 +27,7 @@ pub(super) struct Loss {
 impl Node {
     fn health(&self) -> Health {
         let first_loss = self.losses.get(LOSSES_MAX - 1);
+        // Hanging takes precedence, because it is what stops the others from waiting for this disk.
         let disk = if self.ctx.raft.is_disk_stalled(self.ctx.now) {
             DiskState::Hanging
         } else if self.disk == DiskState::Ok

@@ -82,12 +82,12 @@ pub enum NodeEvent {
     Message {
         /// The sender, as authenticated by its connection.
         from: ServerId,
-        /// The message.
+        /// What it has sent. Messages may be lost or repeated.
         message: PeerMessage,
     },
     /// The reachability of a live member.
     Reachability {
-        /// The member.
+        /// The member that the driver has tried to connect to.
         to: ServerId,
         /// True if the driver has connected to it; false if it has failed to for some time.
         is_reachable: bool,
@@ -96,7 +96,7 @@ pub enum NodeEvent {
     Request {
         /// Echoed in the reply.
         token: RequestToken,
-        /// The request.
+        /// What the client asks for.
         request: Request,
     },
     /// Uploaded blobs are synced to this node's disk. The node replies with [`Reply::Done`].
@@ -123,7 +123,7 @@ pub enum NodeEvent {
     },
     /// Completes an [`Output::ReadPage`].
     PageRead {
-        /// The job.
+        /// The job whose inputs the page lists.
         job: JobId,
         /// The index of the page's first input.
         first: u32,
@@ -144,14 +144,14 @@ pub enum NodeEvent {
     /// Completes an [`Output::CheckSource`]. It also precedes the result of a listing
     /// that has failed through this node's fault.
     SourceChecked {
-        /// The job.
+        /// The job whose directory was checked.
         job: JobId,
         /// Whether this node can read its directory.
         access: Access,
     },
     /// Completes an [`Output::List`].
     Listed {
-        /// The request.
+        /// Echoed from the output.
         request: ListRequest,
         /// The page; `None` if this node cannot read the directory.
         page: Option<ListedPage>,
@@ -160,7 +160,7 @@ pub enum NodeEvent {
     Writer(WriterReport),
     /// Completes an [`Output::Load`].
     ModelLoaded {
-        /// The model.
+        /// The version that was to be loaded.
         model: ModelKey,
         /// What it runs on, if it is loaded now.
         result: Result<DeviceName, LoadFailure>,
@@ -177,7 +177,7 @@ pub enum NodeEvent {
 /// A file of a job, and where to store it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobFileUpload {
-    /// The file.
+    /// What the driver must encode and upload.
     pub file: Arc<JobFile>,
     /// Its blob id and its targets.
     pub placement: Placement,
@@ -192,16 +192,16 @@ pub struct JobFileUpload {
 pub enum Output {
     /// Send a message to a member. Drop it if the connection is down or its queue is full.
     Send {
-        /// The recipient.
+        /// Another member, never this node itself.
         to: ServerId,
-        /// The message.
+        /// What to send. It need not arrive.
         message: PeerMessage,
     },
     /// Reply to a [`NodeEvent::Request`] or a [`NodeEvent::Stored`].
     Reply {
         /// Echoed from the event.
         token: RequestToken,
-        /// The reply.
+        /// The result of the request, or its refusal.
         reply: Reply,
     },
     /// Write to the log and fsync, in order. Completes with [`NodeEvent::Persisted`].
@@ -221,7 +221,7 @@ pub enum Output {
     Push(JobFileUpload),
     /// Read and decode a page of a job's inputs. Completes with [`NodeEvent::PageRead`].
     ReadPage {
-        /// The job.
+        /// The job whose inputs the page lists.
         job: JobId,
         /// The index of the page's first input.
         first: u32,
@@ -236,9 +236,9 @@ pub enum Output {
     /// Check whether this node can read a job's directory, which is below one of its shares.
     /// Completes with [`NodeEvent::SourceChecked`], even if the mount hangs.
     CheckSource {
-        /// The job.
+        /// The job that needs the directory.
         job: JobId,
-        /// Its directory.
+        /// The directory, with the witnesses by which to recognize it.
         source: Source,
     },
     /// List a page of a job's directory. Completes with [`NodeEvent::Listed`], even if the mount

@@ -51,6 +51,7 @@ impl Node {
     pub(super) fn join(&mut self, client: RequestToken, is_new: bool) {
         let deadline = self.ctx.now + JOIN_TIMEOUT;
         self.joining.clients.push(WaitingClient { token: client, deadline });
+        // `join` is idempotent: a member only waits for the reply.
         if self.joining.member.is_none() {
             self.ctx.outputs.push_back(Output::Join { is_new });
         }
@@ -83,7 +84,7 @@ impl Node {
         // leave a cluster without a log.
         let raft = &self.ctx.raft;
         let is_ready = raft.last_index() == Index(0) || raft.role() == Role::Leader;
-        if let Some(cluster) = self.joining.cluster.take_if(|_| is_ready) {
+        if is_ready && let Some(cluster) = self.joining.cluster.take() {
             self.ctx.outputs.push_back(Output::SaveCluster(cluster));
         }
         if let Some(leader) = self.ctx.raft.leader() {
@@ -93,6 +94,7 @@ impl Node {
             return;
         }
         let missing_log_reason = self.missing_log_reason();
+        // The client's next command needs a coordinator, so membership alone is no success.
         if let Some(member) = &self.joining.member
             && missing_log_reason.is_none()
         {

@@ -47,6 +47,7 @@ pub(super) struct Leaving {
 impl Leaving {
     /// Records that some member has pulled `bytes` more bytes, which extends the deadline.
     pub(super) fn handle_pull_progress(&mut self, now: Time, bytes: u64) {
+        // Unrelated transfers must not keep a node that waits only to hand over its vote.
         if self.needed.under_replicated > 0 {
             self.copied_bytes = self.copied_bytes.saturating_add(bytes);
             self.deadline = now + STALL_TIMEOUT;
@@ -55,9 +56,13 @@ impl Leaving {
 
     /// Returns when the next step is due.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
+        // Only membership has anything left to do, and it reports with an event.
+        if self.is_announced {
+            return None;
+        }
         let next_reply = self.clients.iter().map(|(_, at)| *at).min();
         let steps = [Some(self.check_at), Some(self.deadline), next_reply];
-        steps.into_iter().flatten().min().filter(|_| !self.is_announced)
+        steps.into_iter().flatten().min()
     }
 }
 
@@ -71,6 +76,7 @@ impl Node {
             return self.ctx.outputs.push_back(Output::Exit);
         }
         let now = self.ctx.now;
+        // A client asks again after each progress reply, which must not restart the deadline.
         let leaving = self.leaving.get_or_insert(Leaving {
             clients: Vec::new(),
             needed: NeededReplicas { under_replicated: usize::MAX, ..NeededReplicas::default() },
@@ -91,6 +97,7 @@ impl Node {
         if leaving.check_at <= now {
             leaving.check_at = now + CHECK_INTERVAL;
             let needed = self.needed_replicas();
+            // A full disk may take hours to hand off, so only the time without progress is limited.
             if needed.under_replicated < leaving.needed.under_replicated {
                 leaving.deadline = now + STALL_TIMEOUT;
             }
@@ -108,8 +115,10 @@ impl Node {
         }
         // The coordinator transfers this node's vote to another member.
         let is_voter = self.ctx.raft.may_be_needed_for_quorum();
+        // The last storage node has no successor to wait for.
         let is_needed = is_voter && self.ctx.view.storage_nodes().count() > 1;
         let can_leave = leaving.needed.under_replicated == 0 && !is_needed;
+        // A node must be able to leave a broken cluster too. Its reply says what is left at risk.
         if can_leave || leaving.deadline <= now {
             leaving.is_announced = true;
             self.ctx.outputs.push_back(Output::Leave);
@@ -151,6 +160,8 @@ impl Node {
             };
             let is_sole_replica = others().all(|member| member.health.disk == DiskState::Hanging);
             needed.sole_replicas += usize::from(is_sole_replica);
+            // A small cluster cannot reach the full number of replicas, however long this node
+            // waits.
             if others().filter(|member| member.retains_replicas()).count() < REPLICAS.min(staying) {
                 needed.under_replicated += 1;
                 needed.bytes += record.blob.bytes;

@@ -140,6 +140,7 @@ impl Node {
             ..dlc_raft::Config::default()
         };
         let snapshot = start.recovered.snapshot.as_ref();
+        // The entries after the snapshot are applied only once Raft knows that they are committed.
         let state =
             snapshot.map_or_else(ReplicatedState::default, |snapshot| decode_snapshot(snapshot));
         let replicas = LocalReplicas::new(start.me.clone(), start.local_blobs);
@@ -205,6 +206,8 @@ impl Node {
             }
             NodeEvent::Request { token, request } => self.handle_request(token, request),
             NodeEvent::Stored { token, blobs } => {
+                // The upload is acknowledged only after this reply. So the node knows of a replica
+                // before the catalog lists it, and does not report it as missing.
                 for blob in blobs {
                     self.replicas.handle_stored(blob);
                 }
@@ -219,6 +222,7 @@ impl Node {
             NodeEvent::Removed(blobs) => self.replicas.handle_removed(&blobs),
             NodeEvent::Corrupt(_) if failpoints::is_active(Failpoint::CorruptionIgnored) => {}
             NodeEvent::Corrupt(blob) => {
+                // Several readers may find the same damage, which must count as one loss.
                 if self.replicas.handle_corrupt(blob) {
                     self.record_loss(blob);
                     self.report_missing(vec![blob]);
@@ -463,8 +467,10 @@ impl Node {
         let members = || view.storage_nodes();
         let live = members().map(Member::server_id).collect();
         self.ctx.raft.handle_members(self.ctx.now, live);
+        // Workers need the log to know the jobs and models, but never count toward a quorum.
         let workers = view.members.values().filter(|member| member.is_worker);
         self.ctx.raft.handle_observers(self.ctx.now, workers.map(Member::server_id).collect());
+        // Replies must not wait for a disk that hangs, or for a slow link (guarantees P13 and P17).
         let hangs = |member: &&Member| {
             member.health.disk == DiskState::Hanging
                 && !failpoints::is_active(Failpoint::WaitForBadDisks)
@@ -515,11 +521,14 @@ impl Node {
                         request,
                     );
                 }
+                // The sender asks again once it knows better. Passing the request on could loop
+                // between nodes that disagree about the leader.
                 None => self.ctx.send(from, PeerMessage::Retry { token }),
             },
             // The driver sends and stores audit entries.
             PeerMessage::Audit(_) => {}
             PeerMessage::ForwardReply { token, reply } => {
+                // A retransmitted request may get several replies, or a reply after its timeout.
                 if let Some(client) = self.gateway.handle_reply(token) {
                     self.ctx.reply(client, *reply);
                 }
@@ -574,6 +583,7 @@ impl Node {
         if snapshot.index.0 == 0 && !self.is_worker() {
             self.salvage_files(&previous.catalog);
         }
+        // A snapshot does not say what has changed, so all local replicas are compared with it.
         self.replicas.handle_restored();
         self.remove_deleted();
     }
@@ -586,6 +596,7 @@ impl Node {
         }
         let name = leader.as_ref().map(|leader| leader.node.clone());
         self.worker.handle_leader(term, name);
+        // The coordinator collects reports from now on, but acts only once it has caught up.
         if leader.as_ref() == Some(&self.ctx.me) && self.coordinator.is_none() {
             self.coordinator = Some(Coordinator::new(term, &mut self.ctx));
         }

@@ -55,6 +55,7 @@ impl Publications {
 pub(crate) fn delete_unneeded(catalog: &mut Catalog, jobs: &Jobs, publications: &Publications) {
     let blobs = jobs.model_blobs();
     let records = blobs.iter().filter_map(|blob| catalog.record(blob));
+    // The files of a publication are uploaded before any model refers to them.
     let needed: BTreeSet<&FileName> =
         records.map(|record| &record.blob.name).chain(publications.files()).collect();
     let prefix = FileName::models_prefix();

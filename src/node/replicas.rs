@@ -25,6 +25,8 @@ impl Node {
             SdfsMessage::Pull { blobs, .. } => {
                 let blobs = self.replicas.handle_pull(blobs);
                 let catalog = &self.ctx.state.catalog;
+                // An upload waits for a blob that is not listed yet, and jobs wait for a lost
+                // model, which has no holders. Nothing waits for a repair.
                 let is_repair = |located: &LocatedBlob| {
                     catalog.record(&located.blob.id).is_some() && !located.holders.is_empty()
                 };
@@ -95,6 +97,7 @@ impl Node {
         }
         let missing = self.replicas.next_missing();
         self.report_missing(missing);
+        // A late permission for an earlier report must not delete a replica that is needed again.
         self.report_id = self.report_id.wrapping_add(1);
         let report_id = self.report_id;
         let blobs = self.replicas.begin_release_request(report_id);

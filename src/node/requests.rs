@@ -17,6 +17,7 @@ impl Node {
     /// Replies to a request, or queues it until its reply is available.
     pub(super) fn handle_request(&mut self, token: RequestToken, request: Request) {
         let reply = match request {
+            // Only these three requests make sense on a node that is not a member.
             Request::Node(NodeRequest::Join { is_new }) => return self.join(token, is_new),
             Request::Node(NodeRequest::Leave) => return self.leave(token),
             Request::Node(NodeRequest::PrepareStop) => return self.prepare_stop(token),
@@ -116,13 +117,17 @@ impl Node {
         if self.is_worker() {
             return self.ctx.reply(token, Reply::Refused(Refusal::WorkerCannotLead));
         }
+        // The client of an interrupted `rebuild` continues where it was.
         if self.coordinator.is_some() && self.ctx.state.is_rebuilding {
             return self.ctx.reply(token, Reply::Done);
         }
         let begin_rebuild = Change::Catalog(CatalogCommand::BeginRebuild);
         if self.coordinator.is_some() && self.ctx.state.catalog.revision() == 0 {
+            // If all logs were lost, a new cluster has a quorum, and only lacks the files on its
+            // disks.
             self.ctx.propose(None, begin_rebuild);
         } else if self.coordinator.is_some() || self.ctx.raft.is_quorum_reachable(self.ctx.now) {
+            // Forcing a second log beside a working one would split the cluster.
             let refusal = Reply::Refused(Refusal::HasQuorum);
             return self.ctx.reply(token, refusal);
         } else {
@@ -140,6 +145,7 @@ impl Node {
         }
         let reply = match raft.role() {
             LogRole::Leader if self.ctx.state.is_rebuilding => Reply::Done,
+            // The client's next request would be refused until `BeginRebuild` is applied.
             LogRole::Leader => return,
             _ => Reply::Refused(Refusal::NotAgreed),
         };
@@ -150,6 +156,7 @@ impl Node {
 
     fn stored_versions(&self) -> Vec<StoredVersion> {
         let listed = self.ctx.state.catalog.held_by(&self.ctx.me);
+        // A deleted version stays in the catalog while it is pinned, but users must not see it.
         let held = listed.filter(|record| !record.deleted && self.replicas.holds(&record.blob.id));
         let mut stored_versions: Vec<StoredVersion> = held
             .map(|record| StoredVersion { version: record.version, blob: record.blob.clone() })

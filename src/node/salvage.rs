@@ -39,6 +39,7 @@ impl Node {
         if self.discarded.is_empty() {
             return;
         }
+        // They stay in the list until the catalog has them, because the report may be lost.
         let files = self.discarded.iter().take(PUT_FILES_MAX).cloned();
         self.ctx.report(SdfsMessage::Discarded(files.collect()));
     }

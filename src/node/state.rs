@@ -139,7 +139,10 @@ impl ReplicatedState {
     }
 
     fn apply_command(&mut self, index: Index, command: LogCommand) -> ApplyOutcome {
+        // A new leader's estimate may be behind that of its predecessor.
         self.jobs.uptime = self.jobs.uptime.max(command.uptime);
+        // The coordinator checks this too, but only here is it certain that no copy of the request
+        // is earlier in the log.
         if let Some((_, outcome)) = command.request.and_then(|id| self.cached_outcome(&id)) {
             return outcome.clone();
         }
@@ -148,6 +151,7 @@ impl ReplicatedState {
             Change::Catalog(CatalogCommand::Adopt(_) | CatalogCommand::EndRebuild)
         );
         let outcome = match command.change {
+            // The coordinator's own changes have no request id, and go on: repair must not stop.
             _ if self.is_rebuilding && command.request.is_some() && !is_rebuild_step => {
                 Err(Refusal::Rebuilding)
             }
@@ -165,6 +169,7 @@ impl ReplicatedState {
             }
         };
         let outcome = outcome.unwrap_or_else(ApplyOutcome::Refused);
+        // Refusals are recorded too. A delayed copy must not succeed after its client was refused.
         if let Some(id) = command.request {
             self.record_outcome(id, index, outcome.clone());
         }
@@ -173,8 +178,10 @@ impl ReplicatedState {
 
     /// Returns the cached outcome of an earlier request, and the entry that executed it.
     pub(crate) fn cached_outcome(&self, id: &RequestId) -> Option<&(Index, ApplyOutcome)> {
-        let forgotten = failpoints::is_active(Failpoint::RequestTwice);
-        self.outcomes.get(id).filter(|_| !forgotten)
+        if failpoints::is_active(Failpoint::RequestTwice) {
+            return None;
+        }
+        self.outcomes.get(id)
     }
 
     fn record_outcome(&mut self, id: RequestId, index: Index, outcome: ApplyOutcome) {
@@ -189,6 +196,7 @@ impl ReplicatedState {
     }
 
     fn apply_catalog(&mut self, change: &CatalogCommand) -> Result<ApplyOutcome, Refusal> {
+        // Deleting `JOB.csv` also deletes the job's pages and segments, which it still needs.
         if let CatalogCommand::Delete(names) = change
             && let Some(job) = self.unfinished_owner(names)
         {
@@ -285,6 +293,8 @@ impl ReplicatedState {
                 }
             }
             JobCommand::Seal(segment) => {
+                // Readers find segments in the catalog, so a segment that the job refuses must stay
+                // out of it (guarantee P7). Its replicas are collected as garbage.
                 if self.jobs.seal(&segment) {
                     self.put_job_file(segment.file);
                 }
@@ -314,11 +324,14 @@ impl ReplicatedState {
     }
 
     fn submit(&mut self, spec: JobSpec, at: WallTime) -> Result<JobId, Refusal> {
+        // This comes first, because a repeated submission would find its own destination busy.
         if let Some(key) = &spec.idempotency_key
             && let Some(job) = self.jobs.find_submitted(key)?
         {
             return Ok(job);
         }
+        // A cancelled job does not count, so that a command can be run again at once. The new job
+        // gets its writer when the old job has ended.
         if let Some(parts) = spec.parts()
             && let Some(other) = self.jobs.writing_to(&parts.root).find(|job| !job.cancelled)
         {
@@ -326,6 +339,7 @@ impl ReplicatedState {
             return Err(Refusal::DestinationBusy { job: other.id, root });
         }
         let model = self.exact_model(&spec.model)?;
+        // These files may have been deleted since their upload. From here on the job pins them.
         let mut files = spec.output.parameters.iter().chain(&spec.uploaded);
         files.try_for_each(|file| self.check_exists(file))?;
         if (spec.column.is_some() || !spec.output.kept.is_empty()) && !has_shards(&spec.dataset) {
@@ -343,10 +357,12 @@ impl ReplicatedState {
                 )
             }
             (SourceSpec::Share | SourceSpec::Sdfs, _) => {
+                // The versions are fixed now, so a later `put` or `delete` does not change the job.
                 let list = self.resolve_inputs(&spec.dataset)?;
                 Inputs::Stored(self.jobs.shared_inputs(&list).unwrap_or_else(|| Arc::new(list)))
             }
         };
+        // Every member keeps the unfinished jobs in memory and in each snapshot.
         if !self.jobs.has_room(&spec, &inputs) {
             let inputs_max = UNFINISHED_INPUTS_MAX;
             return Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max });
@@ -371,6 +387,8 @@ impl ReplicatedState {
     fn drop_rows(&mut self, job: JobId, file: BlobId) {
         let segment = self.jobs.job(job).and_then(|job| job.segments.get(&file));
         let name = segment.map(|segment| segment.file.blob.name.clone());
+        // The segment leaves the catalog too. If its holders returned, readers would otherwise get
+        // its rows twice (guarantee P7).
         if self.jobs.drop_rows(job, file) {
             self.catalog.apply(&CatalogCommand::Delete(name.into_iter().collect()));
         }
@@ -389,6 +407,7 @@ impl ReplicatedState {
         let segments_before = segments(&self.jobs);
         let pinned_before = pinned(&self.jobs);
         self.jobs.apply_writer_event(job, generation, event);
+        // Pinning comes first, because a deleted file vanishes with its last pin.
         self.catalog.pin(&pinned(&self.jobs));
         self.catalog.unpin(&pinned_before);
         let written = &segments_before - &segments(&self.jobs);
@@ -397,11 +416,13 @@ impl ReplicatedState {
 
     /// Ends a job, and releases its inputs, its pages, its model and any temporary dataset.
     fn complete(&mut self, job: JobId, at: WallTime, summary: Option<UploadedFile>) {
+        // The job forgets all of these when it ends.
         let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
         let models = self.jobs.model_blobs();
         let listing = self.jobs.job(job).and_then(|record| record.inputs.listing());
         let pages = listing.into_iter().flat_map(|listing| &listing.pages);
         let pages = pages.map(|page| page_name(job, page.first)).collect();
+        // Rows may have been dropped while the summary was stored. The job then goes on.
         if !self.jobs.complete(job, at) {
             return;
         }
@@ -415,8 +436,9 @@ impl ReplicatedState {
     }
 
     fn publish(&mut self, model: Model, is_new: bool) -> Result<ApplyOutcome, Refusal> {
-        let known = self.jobs.model(&model.name).filter(|_| is_new);
-        if known.is_some_and(|known| known.model.digest != model.digest) {
+        // Two clients may both have found the name free. That is harmless only for the same model.
+        let known = self.jobs.model(&model.name);
+        if is_new && known.is_some_and(|known| known.model.digest != model.digest) {
             return Err(Refusal::ModelReplaced(model.name));
         }
         self.check_exists(&model.manifest)?;
@@ -457,6 +479,7 @@ impl ReplicatedState {
             return Ok(job.model.clone());
         }
         let published = self.jobs.model(&key.name).ok_or_else(|| self.unknown_model(&key.name))?;
+        // The client has chosen the job's columns for the version that it saw.
         if published.model.digest != key.digest {
             return Err(Refusal::ModelReplaced(key.name.clone()));
         }
@@ -486,6 +509,7 @@ impl ReplicatedState {
             });
         }
         let blobs = self.catalog.matching(dataset).map_err(|error| {
+            // For a path, the likely mistake is a missing share, and not a wrong SDFS pattern.
             let is_root = dataset.starts_with('/') || is_in_bucket(dataset);
             if is_root { Refusal::NotShared(dataset.into()) } else { Refusal::NoInputs(error) }
         })?;

@@ -50,13 +50,17 @@ impl Writers {
     /// Starts, updates and stops the writers. Returns all their statuses if one has changed.
     pub(crate) fn advance(&mut self, ctx: &mut Context) -> Option<BTreeMap<JobId, WriterStatus>> {
         let revision = ctx.state.jobs.revision();
-        if self.revision.replace(revision) != Some(revision) || self.refresh_at <= ctx.now {
+        if self.revision != Some(revision) || self.refresh_at <= ctx.now {
+            self.revision = Some(revision);
             self.refresh_at = ctx.now + REFRESH_INTERVAL;
             self.follow(ctx);
         }
         self.records.values_mut().for_each(|record| record.answer(ctx));
-        let statuses = self.records.iter().map(|(job, record)| (*job, record.status.clone()));
-        std::mem::take(&mut self.has_changed).then(|| statuses.collect())
+        if !self.has_changed {
+            return None;
+        }
+        self.has_changed = false;
+        Some(self.records.iter().map(|(job, record)| (*job, record.status.clone())).collect())
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
@@ -68,6 +72,8 @@ impl Writers {
         let wanted = BTreeMap::from_iter(jobs.filter_map(|job| Some((job.id, orders(ctx, job)?))));
         let has_ended = |job: &JobId, record: &mut WriterRecord| {
             let current = &record.orders;
+            // A node that is assigned again starts a new writer, because another node may have
+            // written in between.
             let is_same = |new: &WriterOrders| {
                 new.generation == current.generation && new.parts == current.parts
             };
@@ -91,15 +97,19 @@ impl Writers {
     pub(crate) fn handle_report(&mut self, ctx: &Context, report: WriterReport) {
         let WriterReport { job, mut status, earlier } = report;
         let Some(record) = self.records.get_mut(&job) else { return };
+        // A stopped writer may still report. And a writer does not know of the refusal below, so
+        // its next report would undo that.
         let is_refused = matches!(record.status.activity, WriterActivity::Refused(_));
         if record.orders.generation != status.generation || is_refused {
             return;
         }
         record.reported_at = ctx.now;
         let is_awaited = record.orders.first_epoch.is_none();
-        let opened = status.opened.take().filter(|_| is_awaited);
+        let opened = if is_awaited { status.opened.take() } else { None };
+        // The earlier rows come with only one report, so the verdicts from then are kept.
         status.opened = record.status.opened.clone().or_else(|| {
             let mut opened = opened?;
+            // SDFS files are not listed, so no lookup follows. They are all judged at once.
             if let Some((list, earlier)) =
                 ctx.state.jobs.job(job)?.inputs.stored().zip(earlier.as_ref())
             {
@@ -120,6 +130,7 @@ impl Writers {
     }
 
     pub(crate) fn handle_lookup(&mut self, from: ServerId, request: LookupRequest) {
+        // This node may not know yet that it is the writer. The coordinator asks again.
         if let Some(record) = self.records.get_mut(&request.job) {
             record.lookup = Some((from, request));
         }
@@ -141,7 +152,10 @@ impl WriterRecord {
     fn refresh(&mut self, ctx: &Context) -> bool {
         let is_open = self.orders.first_epoch.is_some();
         let is_listing = ctx.state.jobs.job(self.orders.job).is_some_and(Job::is_listing);
-        self.earlier.take_if(|_| is_open && !is_listing);
+        if is_open && !is_listing {
+            self.earlier = None;
+        }
+        // A writer that is blocked cannot report that itself, and its node still answers pings.
         let is_stuck = ctx.now.since(self.reported_at) >= SILENCE_MAX
             && matches!(self.status.activity, WriterActivity::Working | WriterActivity::Waiting(_));
         if is_stuck {
@@ -151,13 +165,20 @@ impl WriterRecord {
                 SILENCE_MAX.as_secs()
             ));
         }
-        self.status.opened.take_if(|_| is_open).is_some() || is_stuck
+        // The verdicts can be large, and would otherwise travel with every status.
+        if is_open && self.status.opened.is_some() {
+            self.status.opened = None;
+            return true;
+        }
+        is_stuck
     }
 
     fn answer(&mut self, ctx: &mut Context) {
         let job = self.orders.job;
         let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
         let Some((listing, earlier)) = listing.zip(self.earlier.as_ref()) else { return };
+        // The answer needs the claims of exactly the pages before it. So a request waits while this
+        // node's log is behind, and is dropped if its page is committed already.
         let is_due =
             |(_, request): &mut (_, LookupRequest)| request.page_number <= listing.page_count;
         let Some((to, request)) = self.lookup.take_if(is_due) else { return };
@@ -172,18 +193,25 @@ impl WriterRecord {
 /// Returns the orders for `job`, if this node is its writer.
 fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     let writing = job.writing.as_ref().filter(|writing| !writing.is_closed)?;
-    writing.writer.as_ref().filter(|writer| **writer == ctx.me.node)?;
+    if writing.writer.as_ref() != Some(&ctx.me.node) {
+        return None;
+    }
     let listing = job.inputs.listing();
-    let goal = match job.is_final() {
-        _ if job.cancelled => Goal::Abandon,
-        false => Goal::Collect,
-        true if !job.segments.is_empty() => Goal::Flush,
-        true => Goal::Complete(Completion {
+    let goal = if job.cancelled {
+        Goal::Abandon
+    } else if !job.is_final() {
+        Goal::Collect
+    } else if !job.segments.is_empty() {
+        // A segment can still be lost, and its rows computed again. So the table is closed only
+        // when the log knows that all segments are written.
+        Goal::Flush
+    } else {
+        Goal::Complete(Completion {
             rows: job.row_count,
             claimed: job.inputs.claimed(),
             unchanged: writing.unchanged,
             skipped: listing.map_or(0, |listing| listing.skipped.total()),
-        }),
+        })
     };
     let records = job.segments.keys().filter_map(|blob| ctx.state.catalog.record(blob));
     Some(WriterOrders {

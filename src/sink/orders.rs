@@ -13,9 +13,9 @@ pub struct WriterOrders {
     pub job: JobId,
     /// Counts the assignments of its writers. A writer never takes the lease of a later one.
     pub generation: u32,
-    /// Its parameters.
+    /// The job's model, dataset and columns.
     pub spec: JobSpec,
-    /// Its destination.
+    /// The destination, and what may differ from its earlier runs.
     pub parts: PartsSpec,
     /// What its listing has resolved so far.
     pub columns: SourceColumns,

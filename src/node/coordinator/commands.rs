@@ -91,20 +91,25 @@ impl Coordinator {
 
     /// Handles a forwarded client request.
     pub(crate) fn handle_request(&mut self, ctx: &mut Context, to: ForwardId, request: Request) {
+        // Both pass soon, so the client is not refused. Its node retries until the request times
+        // out.
         if self.pending.is_full() || !self.is_active(ctx) {
             return send_retry(ctx, to);
         }
         match request {
             Request::Upload(request) => {
+                // A disk that hangs must be noticed, so that the upload does not wait for it.
                 self.check_disks(ctx);
                 let reply = self.handle_upload_request(ctx, &to, request);
                 send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             }
+            // This node may be deposed without knowing it, and would then answer with stale state.
             Request::Read(request) => self.pending.new_reads.push((to, request)),
             Request::Change(id, mut change) => {
                 if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change
                     && spec.source == SourceSpec::Sdfs
                 {
+                    // Shares are not in the log, so the coordinator decides this for all members.
                     let is_shared = match spec.uploaded {
                         Some(_) => self.scheduler.has_share(ctx.now, |_| true),
                         None => self.is_shared(ctx, &spec.dataset),
@@ -112,6 +117,7 @@ impl Coordinator {
                     match is_shared {
                         Some(true) => spec.source = SourceSpec::Share,
                         Some(false) => {}
+                        // Guessing after a takeover would refuse a job whose node has not reported.
                         None => return send_retry(ctx, to),
                     }
                 }
@@ -152,10 +158,12 @@ impl Coordinator {
 
     /// Proposes a change, unless it is already pending or applied.
     fn handle_change(&mut self, ctx: &mut Context, to: ForwardId, id: RequestId, request: Change) {
+        // The reply was lost, or an earlier coordinator has executed the request.
         if let Some((index, outcome)) = ctx.state.cached_outcome(&id).cloned() {
             let reply = self.outcome_reply(ctx, &request, outcome);
             return self.reply_when_durable(ctx, index, to, reply);
         }
+        // A client that retries, perhaps through another node, waits for the first proposal.
         if let Some((_, waiters)) = self.pending.changes.get_mut(&id) {
             if !waiters.contains(&to) || failpoints::is_active(Failpoint::UnboundedWaiters) {
                 waiters.push(to);
@@ -167,16 +175,17 @@ impl Coordinator {
             }
             return;
         }
-        let accepted = self.validate_change(ctx, &request).map(|()| match request.uploads() {
-            [] => propose_change(ctx, id, request.clone()),
-            files => drop(
-                self.new_files.insert(CommitOwner::Upload(id), self.planner.add_new_files(files)),
-            ),
-        });
-        match accepted {
-            Ok(()) => drop(self.pending.changes.insert(id, (request, vec![to]))),
-            Err(refusal) => send_reply(ctx, to, Reply::Refused(refusal)),
+        if let Err(refusal) = self.validate_change(ctx, &request) {
+            return send_reply(ctx, to, Reply::Refused(refusal));
         }
+        if request.uploads().is_empty() {
+            propose_change(ctx, id, request.clone());
+        } else {
+            // The catalog must not list a file before it has its replicas (guarantee P3).
+            let files = self.planner.add_new_files(request.uploads());
+            self.new_files.insert(CommitOwner::Upload(id), files);
+        }
+        self.pending.changes.insert(id, (request, vec![to]));
     }
 
     /// Proposes an upload whose files now have enough replicas.
@@ -202,6 +211,7 @@ impl Coordinator {
         match change {
             Change::Catalog(Put(files)) => {
                 let names = files.iter().map(|file| &file.blob.name);
+                // Checked again, because a publication may have ended during the upload.
                 check_not_reserved(names.filter(|name| !is_announced(ctx, name)))?;
                 self.uploads.commit(ctx.now, files)
             }
@@ -233,6 +243,8 @@ impl Coordinator {
                 spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
             }
             Change::Upgrade
+            // These state facts that only the coordinator has checked. From a client they could
+            // forge rows, or list replicas that do not exist.
             | Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
@@ -258,6 +270,7 @@ impl Coordinator {
     ) {
         if let Some((request, waiters)) = self.pending.changes.remove(&id) {
             let blobs: Vec<BlobId> = request.uploads().iter().map(|file| file.blob.id).collect();
+            // Until now the upload has kept its replicas from being collected as garbage.
             self.uploads.finish(&blobs);
             let reply = self.outcome_reply(ctx, &request, outcome);
             for to in waiters {
@@ -267,6 +280,8 @@ impl Coordinator {
     }
 
     fn reply_when_durable(&mut self, ctx: &mut Context, index: Index, to: ForwardId, reply: Reply) {
+        // A commit needs only a majority of the voters. A reply promises that the entry is on as
+        // many disks as the file that it lists (guarantee P3).
         if index <= self.pending.durable {
             send_reply(ctx, to, reply);
         } else {
@@ -290,7 +305,9 @@ impl Coordinator {
             return;
         }
         match ctx.raft.begin_read() {
-            Some(id) => drop(self.pending.reads.insert(id, reads)),
+            Some(id) => {
+                self.pending.reads.insert(id, reads);
+            }
             None => reads.into_iter().for_each(|(to, _)| send_retry(ctx, to)),
         }
     }
@@ -323,6 +340,7 @@ fn send_retry(ctx: &mut Context, ForwardId { server, token }: ForwardId) {
 
 /// Proposes a client's change. A job gets its submission time from the coordinator's clock.
 fn propose_change(ctx: &mut Context, id: RequestId, mut change: Change) {
+    // The time is part of the entry, because applying it must give every member the same state.
     if let Change::Job(JobCommand::Submit { at, .. }) = &mut change {
         *at = ctx.wall_now();
     }
@@ -357,6 +375,7 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 }
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
+    // Destinations are compared as text, so another spelling would let two jobs into one directory.
     let is_normalized = |root: &String| normalize_root(root).as_ref() == Some(root);
     if spec.temporary_dataset().is_some_and(|name| name.role() != FileRole::Temporary)
         || spec.parts().is_some_and(|parts| !is_normalized(&parts.root))

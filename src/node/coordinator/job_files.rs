@@ -46,15 +46,19 @@ impl Coordinator {
         };
         let output = job.spec.output.clone();
         // A job can end without the names of its labels.
-        let description = ctx
-            .locate_file(output.parameters.as_ref().unwrap_or(&job.model.manifest))
-            .filter(|_| !self.scheduler.has_lost_model(ctx.now, job));
+        let description = if self.scheduler.has_lost_model(ctx.now, job) {
+            None
+        } else {
+            ctx.locate_file(output.parameters.as_ref().unwrap_or(&job.model.manifest))
+        };
         let file = Arc::new(file);
         self.job_files.files.insert(placement.blob, (file.clone(), Accuracy::default()));
         ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, output, description }));
     }
 
     fn place(&mut self, ctx: &Context, file: &JobFile) -> Result<Placement, Refusal> {
+        // An interrupted `rebuild` resumes after the newest blob in the catalog, and a new file
+        // would make it skip the rest.
         if ctx.state.is_rebuilding {
             return Err(Refusal::Rebuilding);
         }
@@ -78,6 +82,7 @@ impl Coordinator {
         accuracy: Accuracy,
     ) {
         let blob = file.blob.id;
+        // This node may have begun the upload as the coordinator of an earlier term.
         let Some((_, recorded)) = self.job_files.files.get_mut(&blob) else {
             return;
         };
@@ -105,12 +110,15 @@ impl Coordinator {
         };
         let (file, accuracy) = &self.job_files.files[&blob];
         ctx.propose(None, file.command(files.remove(0), *accuracy, ctx.wall_now()));
+        // The scheduler hears of it only when the entry is applied. Before that, it would store the
+        // same content again.
         self.job_files.proposed.insert(ctx.raft.last_index(), blob);
     }
 
     /// Finishes the file whose entry has this `index`, if there is one.
     pub(super) fn finish_applied_file(&mut self, ctx: &Context, index: Index) {
         if let Some(blob) = self.job_files.proposed.remove(&index) {
+            // The job may have refused the file. The scheduler sees that in the job's state.
             self.finish_file(ctx, blob, Ok(()));
         }
     }

@@ -142,6 +142,10 @@ impl Coordinator {
 
     /// Returns when to call [`Coordinator::advance`] if no event arrives earlier.
     pub(crate) fn poll_timeout(&self, ctx: &Context) -> Option<Time> {
+        // `advance` would not clear a timer that has fired, so the driver would spin.
+        if !self.is_active(ctx) {
+            return None;
+        }
         let times = [
             self.scheduler.poll_timeout(),
             self.uploads.poll_timeout(),
@@ -150,13 +154,13 @@ impl Coordinator {
             self.deadlines.poll_timeout(),
             Some(self.check_models_at),
         ];
-        let next = times.into_iter().flatten().min();
-        next.filter(|_| self.is_active(ctx))
+        times.into_iter().flatten().min()
     }
 
     /// Handles a change of the membership view.
     pub(crate) fn handle_view(&mut self, ctx: &mut Context) {
         let members = ctx.view.members.values();
+        // A leaving node may exit at any moment, so its work moves to the others now.
         let staying = members.filter(|member| !member.health.is_leaving);
         let staying = staying.map(|member| member.node.clone()).collect();
         let has_failed = |node: &NodeId| ctx.view.failed.contains(node);
@@ -185,6 +189,7 @@ impl Coordinator {
         if self.new_files.is_empty() {
             return;
         }
+        // A node to which an upload has just failed would probably fail the pull too.
         let deprioritized = self.uploads.failed_targets().cloned().collect();
         let members = Candidates::new(&ctx.view, &self.unreachable);
         let ring = Ring::new(&ctx.view, &deprioritized);
@@ -197,11 +202,13 @@ impl Coordinator {
             match (commit, files) {
                 (CommitOwner::Upload(id), Ok(files)) => self.propose_upload(ctx, id, files),
                 (CommitOwner::Upload(id), Err(refusal)) => {
+                    // Nothing was logged, so the reply waits for no entry.
                     self.handle_outcome(ctx, id, Index(0), ApplyOutcome::Refused(refusal))
                 }
                 (CommitOwner::Job(blob), result) => self.handle_replicated(ctx, blob, result),
             }
         }
+        // The remaining files may be waiting for a disk that has begun to hang.
         if !self.new_files.is_empty() {
             self.check_disks(ctx);
         }
@@ -246,6 +253,8 @@ impl Coordinator {
 
     /// Adopts the files of a log that `rebuild` has replaced, as the newest versions.
     fn adopt(&mut self, ctx: &mut Context, from: &ServerId, mut files: Vec<LocatedVersion>) {
+        // Several nodes report the same files, and a deleted file must not come back (guarantee
+        // P4).
         files.retain(|located| {
             !ctx.state.catalog.has_ever_contained(located.version, &located.file.blob)
         });
@@ -272,6 +281,8 @@ impl Coordinator {
         report_id: u64,
         blobs: Vec<BlobId>,
     ) {
+        // A new coordinator's catalog may still lack committed files, whose replicas it would
+        // release.
         if !self.is_active(ctx) {
             return;
         }
@@ -314,6 +325,7 @@ impl Coordinator {
         // has never contained a file; only this coordinator's own uploads are certainly exempt.
         let is_new = self.uploads.has_issued(blob);
         let may_be_adopted = state.is_rebuilding || (state.catalog.revision() == 0 && !is_new);
+        // A blob of a later term belongs to a successor of which this coordinator has not heard.
         is_listed || is_uploaded || may_be_adopted || blob.term > self.term
     }
 
@@ -324,6 +336,7 @@ impl Coordinator {
         from: &ServerId,
         report: WorkerReport,
     ) {
+        // The scheduler knows nodes only by name, which a server with another disk may have taken.
         if ctx.view.live_member(from).is_some() {
             let jobs = &ctx.state.jobs;
             self.scheduler.handle_report(ctx.now, jobs, &from.node, report);
@@ -337,6 +350,8 @@ impl Coordinator {
         entry: &Entry,
         request: Option<AppliedRequest>,
     ) {
+        // A leader knows all committed entries once its own first entry is applied (Raft, section
+        // 8). Disk checks add further empty entries, which are no takeover.
         if matches!(entry.payload, Payload::Empty) && entry.term == self.term {
             if !self.is_ready {
                 self.scheduler.handle_takeover(&ctx.state.jobs);
@@ -395,6 +410,7 @@ impl Coordinator {
     }
 
     fn repair(&mut self, ctx: &mut Context) {
+        // A plan from outdated replica sets could remove a replica on which the last plan relies.
         if !self.replica_changes_applied(ctx) {
             return;
         }
@@ -456,6 +472,7 @@ impl Coordinator {
 }
 
 fn send_to_worker(ctx: &mut Context, to: &NodeId, message: SchedulerMessage) {
+    // If the node has gone, the change of the view makes the scheduler reassign its work.
     if let Some(to) = ctx.view.members.get(to).map(Member::server_id) {
         ctx.send(to, PeerMessage::Scheduler(message));
     }
@@ -474,6 +491,7 @@ fn add_sources(assignment: &mut Assignment, state: &ReplicatedState, view: &View
             InputRef::Stored(file) => stored_holders(state, file),
             InputRef::Shared(_) => &[],
         };
+        // A task has many inputs on few nodes, so each node is sent once and referred to by index.
         for member in servers.iter().filter_map(|server| view.live_member(server)) {
             let is_member = |holder: &Member| holder.node == member.node;
             let known = holders.iter().position(is_member);

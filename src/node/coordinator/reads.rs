@@ -79,6 +79,7 @@ impl Coordinator {
             }
             ReadRequest::Progress(id) => {
                 let job = job(id)?;
+                // A client that waits for the job would otherwise poll for ever.
                 self.check_model_loadable(ctx, job)?;
                 Reply::Jobs(vec![JobSummary {
                     omissions: job.omissions(),
@@ -136,6 +137,7 @@ impl Coordinator {
         let found = ctx.state.catalog.matching_after(&parsed, after);
         let located =
             Vec::from_iter(found.take(LOCATED_MAX).map(|record| self.locate_readable(ctx, record)));
+        // An empty later page is just the end of the list, and an empty SDFS is no error.
         if located.is_empty() && after.is_none() && !pattern.is_empty() {
             return Err(PatternError::NoMatch(pattern.into()));
         }
@@ -161,6 +163,7 @@ impl Coordinator {
         let is_waiting = matches!(status, JobStatus::Queued | JobStatus::InProgress)
             && job.row_count < job.total;
         let mut failures = self.scheduler.load_failures(&job.model);
+        // Files that are unavailable may come back, so only a rejection of the model counts.
         failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
         match failures.first() {
             Some((node, failure)) if is_waiting && failures.len() == ctx.view.members.len() => {

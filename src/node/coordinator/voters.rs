@@ -28,10 +28,12 @@ pub(crate) fn next(
 ) -> Option<BTreeSet<ServerId>> {
     let stays = |server: &&ServerId| live.contains_key(*server) && !leaving.contains(*server);
     let staying = live.keys().filter(stays).count();
+    // There is nobody to hand a vote to.
     if staying == 0 {
         return None;
     }
     let limit = staying.min(VOTERS_MAX);
+    // An even number tolerates no more failures than the odd number below it.
     let target = limit - usize::from(limit.is_multiple_of(2));
     // The number of other voters on this server's machine.
     let colocated_voters = |server: &ServerId| {
@@ -59,9 +61,11 @@ pub(crate) fn next(
         return Some(changed);
     }
     let leaving_leader = (leaving.contains(me) && voters.contains(me)).then_some(me);
-    let surplus = (healthy > target)
-        .then(|| others().max_by_key(|server| colocated_voters(server)))
-        .flatten();
+    let surplus = if healthy > target {
+        others().max_by_key(|server| colocated_voters(server))
+    } else {
+        None
+    };
     let removed = departed.or(leaving_leader).or(surplus)?;
     changed.remove(removed);
     // Without a working majority the change could never commit, and this log would still win

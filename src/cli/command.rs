@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use clap::{ArgAction, CommandFactory as _, Parser};
 use dlc_model::postprocess::{self, OutputRequest, parse_threshold};
-use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 

@@ -7,8 +7,7 @@ use dlc_client::registry::{published, saved_probes};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::job::OutputKind;
-use dlc_protocol::model::ModelOrigin;
+use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::omissions::{Group, Omissions};
 use dlc_protocol::types::JobId;
 use dlc_util::progress;

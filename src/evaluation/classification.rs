@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification;
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::{FileLocation, ResultSummary, SharedLocation};
 use dlc_source::{Labels, Root};
 use dlc_util::progress;

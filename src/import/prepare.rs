@@ -9,7 +9,7 @@ use dlc_model::manifest::{
 };
 use dlc_model::onnx::{self, GraphInfo, OnnxError};
 use dlc_model::postprocess::OutputRequest;
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::types::ModelName;
 
 use crate::directory::{ModelDirectory, ReadError};

@@ -5,7 +5,7 @@ use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::{Activation, InputSpec, Manifest};
 use dlc_model::postprocess::{OutputRequest, postprocessor, resolve};
 use dlc_model::tensor::{InputTensor, NamedTensors};
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::Rng;
 

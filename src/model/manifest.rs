@@ -13,8 +13,7 @@ use std::path::Path;
 
 pub use dlc_image::{Filter, Fit, InputSpec, Resize};
 use dlc_image::{ImageError, InputTensor, Normalization};
-use dlc_protocol::job::OutputKind;
-use dlc_protocol::model::ModelIdentity;
+use dlc_protocol::model::{ModelIdentity, OutputKind};
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,8 @@ mod raw;
 mod request;
 
 use dlc_image::Geometry;
-use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_table::Schema;
 

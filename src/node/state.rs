@@ -9,12 +9,12 @@ mod v1;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::listing::is_in_bucket;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::model::{FileRef, Model, ModelKey};
 use dlc_protocol::parts::WriterEvent;

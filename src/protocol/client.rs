@@ -112,9 +112,9 @@ pub enum ConnectionRequest {
     TableCommit(String),
     /// Reads up to [`PART_CHUNK_MAX`] bytes of a part.
     ReadPart {
-        /// Its destination.
+        /// The directory or prefix that holds the table.
         root: String,
-        /// Its name.
+        /// The part to read.
         name: PartName,
         /// The byte offset to read from, within the part.
         offset: u64,
@@ -140,7 +140,7 @@ pub enum NodeRequest {
     StoredVersions,
     /// Like [`ReadRequest::Locate`], but served from this node's own state, which may be stale.
     LocateStale {
-        /// The file.
+        /// An exact SDFS name, not a pattern.
         name: FileName,
         /// How many of its newest versions to locate.
         max_versions: u64,
@@ -185,7 +185,7 @@ pub enum UploadRequest {
 pub enum ReadRequest {
     /// Locates the newest versions of a file, newest first.
     Locate {
-        /// The file.
+        /// An exact SDFS name, not a pattern.
         name: FileName,
         /// How many versions to locate.
         max_versions: u64,
@@ -227,14 +227,14 @@ pub enum ReadRequest {
     Devices,
     /// Returns the logged rows of a job that are not in a segment yet, one page at a time.
     UnsealedRows {
-        /// The job.
+        /// The job whose rows are wanted.
         job: JobId,
         /// The index of the first input to consider.
         from: u32,
     },
     /// Lists the segments of a job in order, [`LOCATED_MAX`] at a time.
     Segments {
-        /// The job.
+        /// The job whose segments are wanted.
         job: JobId,
         /// The last name of the previous reply.
         after: Option<FileName>,
@@ -307,7 +307,7 @@ pub struct MemberInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// The leader.
+    /// The Raft leader.
     Coordinator,
     /// A voter other than the leader.
     Standby,

@@ -94,7 +94,7 @@ pub enum DatasetCommand {
 /// A row of `datasets`. The JSON field names are part of `datasets --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatasetInfo {
-    /// The name.
+    /// The name by which jobs refer to it.
     pub dataset: FileName,
     /// The number of files; 0 until the first upload is complete.
     pub files: usize,

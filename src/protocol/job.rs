@@ -3,12 +3,9 @@
 //! The command line and the HTTP server build a [`JobSpec`], the log stores it, and the job's
 //! results keep it.
 
-use std::fmt;
-use std::str::FromStr;
-
 use serde::{Deserialize, Serialize};
 
-use crate::model::{FileRef, ModelKey};
+use crate::model::{FileRef, ModelKey, OutputKind};
 use crate::parts::PartsSpec;
 use crate::selection::KeptColumn;
 use crate::types::{Digest, FileName};
@@ -74,7 +71,7 @@ pub enum SinkSpec {
 /// these fields their meaning.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OutputSpec {
-    /// The postprocessor.
+    /// The postprocessor, which `--task` selects.
     pub kind: OutputKind,
     /// The maximum number of labels in the column `top`.
     pub top: Option<u32>,
@@ -91,21 +88,6 @@ pub struct OutputSpec {
     pub kept: Vec<KeptColumn>,
     /// An SDFS file with what is too large for the log: the head for zero-shot labels.
     pub parameters: Option<FileRef>,
-}
-
-/// What a postprocessor makes of a model's outputs. Users know it as the model's *task*.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum OutputKind {
-    /// The most probable labels.
-    #[default]
-    Classification,
-    /// An embedding, without labels.
-    Embedding,
-    /// The boxes and labels of objects.
-    Detection,
-    /// The outputs as they are.
-    Raw,
 }
 
 /// An output of a model, with the type of its column. A job's table outlives its model.
@@ -174,35 +156,5 @@ impl OutputSpec {
     /// Returns whether the rows of a classifier have the column `top`.
     pub fn has_ranking(&self) -> bool {
         self.top.is_some() || self.threshold.is_some()
-    }
-}
-
-impl OutputKind {
-    const ALL: [OutputKind; 4] =
-        [OutputKind::Classification, OutputKind::Embedding, OutputKind::Detection, OutputKind::Raw];
-
-    /// Returns the value of `--task` that selects it.
-    pub fn name(self) -> &'static str {
-        match self {
-            OutputKind::Classification => "classification",
-            OutputKind::Embedding => "embedding",
-            OutputKind::Detection => "detection",
-            OutputKind::Raw => "raw",
-        }
-    }
-}
-
-impl fmt::Display for OutputKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for OutputKind {
-    type Err = &'static str;
-
-    fn from_str(name: &str) -> Result<OutputKind, &'static str> {
-        let kind = OutputKind::ALL.into_iter().find(|kind| kind.name() == name);
-        kind.ok_or("use classification, embedding, detection or raw")
     }
 }

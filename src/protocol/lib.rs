@@ -15,6 +15,7 @@
 //! | [`outcome`] | the opaque row or the error of one input |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`publication`] | the commands that keep a model's files while it is being published |
+//! | [`address`] | the paths, S3 addresses and URLs of roots and shares |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
@@ -34,6 +35,7 @@
 // No files, sockets, clocks or threads: see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod address;
 mod bytes;
 pub mod client;
 mod counter;

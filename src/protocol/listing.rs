@@ -24,11 +24,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::address::is_below;
 use crate::failpoints;
 use crate::failpoints::Failpoint;
 use crate::omissions::Skipped;
 use crate::outcome::{Outcome, RowBytes};
-use crate::parts::{Identity, IdentityKind};
+use crate::parts::{Identity, IdentityKind, hash, without_signature};
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
 use crate::stored::{Stored, StoredFormat, since_v2};
@@ -42,9 +43,6 @@ pub const PAGE_BYTES_MAX: usize = 2 << 20;
 pub const PAGE_SHARDS_MAX: usize = 64;
 /// Maximum number of [`Witness`]es of a job.
 pub const WITNESSES_MAX: usize = 5;
-
-/// The start of a root or a share that is in an S3 bucket.
-pub const S3_SCHEME: &str = "s3://";
 
 /// A path below a job's root, with `/` between its components. It need not be UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -93,7 +91,7 @@ pub struct ByteRange {
 /// A file as it was listed, or a range of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FilePart {
-    /// The file.
+    /// The path of the file below the job's root.
     pub path: RelativePath,
     /// The file as it was listed. If it has another stamp by now, the input gets an error row.
     pub stamp: FileStamp,
@@ -198,6 +196,17 @@ impl ListedFile {
         ListedFile { key, truth: None, locator, kept: None, identity: None, is_retained: false }
     }
 
+    /// Identifies it as an entry of a list, which resolves to `address`. That is enough for a URL,
+    /// whose image counts as constant. Files and objects also need [`Identity::stamped`].
+    pub fn entry_identity(&self, address: &str) -> Identity {
+        Identity {
+            revision: hash(&(&self.key, &self.truth, &self.kept)),
+            content: hash(&()),
+            variant: hash(&self.kept),
+            ..Identity::new(IdentityKind::Entry, without_signature(address).as_bytes())
+        }
+    }
+
     /// Returns its outcome in a job that writes parts, if that needs no task.
     pub fn settled_outcome(&self) -> Option<Outcome> {
         match (&self.locator, self.identity?.kind) {
@@ -216,7 +225,7 @@ impl Stored for Vec<ListedFile> {
 /// A file of the first page, by which other nodes recognize that they have the same directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
-    /// The file.
+    /// The path of the file below the job's root.
     pub path: RelativePath,
     /// Its size and time when it was hashed.
     pub stamp: FileStamp,
@@ -269,7 +278,7 @@ pub enum Access {
 /// Asks a node for the next page of a job's inputs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListRequest {
-    /// The job.
+    /// The job whose inputs are listed.
     pub job: JobId,
     /// Its root, as the coordinator knows it.
     pub source: Source,
@@ -352,76 +361,5 @@ impl FileStamp {
     /// Returns whether a file that was listed with this stamp is unchanged if it now has `actual`.
     pub fn matches(self, actual: FileStamp) -> bool {
         self == actual || failpoints::is_active(Failpoint::ChangedFileIgnored)
-    }
-}
-
-/// Returns whether `path` is the directory `share` or lies below it. Both must be normalized like
-/// [`Source::root`].
-pub fn is_below(path: &str, share: &str) -> bool {
-    let rest = path.strip_prefix(share.trim_end_matches('/'));
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-}
-
-/// Returns whether `root` is in an S3 bucket.
-pub fn is_in_bucket(root: &str) -> bool {
-    root.starts_with(S3_SCHEME)
-}
-
-/// Returns whether `address` is that of a web server.
-pub fn is_url(address: &str) -> bool {
-    let scheme = address.split_once("://").unwrap_or_default().0;
-    scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
-}
-
-/// Normalizes `path` like [`Source::root`]. Returns `None` if it is relative, contains `..`, or
-/// names no valid bucket.
-pub fn normalize_root(path: &str) -> Option<String> {
-    if let Some(address) = path.strip_prefix(S3_SCHEME) {
-        // Repeated slashes are part of a key.
-        let mut components = address.split('/');
-        let is_name = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        let is_bucket =
-            |name: &str| name.starts_with(char::is_alphanumeric) && name.chars().all(is_name);
-        let is_valid = components.next().is_some_and(is_bucket)
-            && components.all(|component| !matches!(component, "." | ".."));
-        return is_valid.then(|| path.trim_end_matches('/').into());
-    }
-    let components =
-        path.strip_prefix('/')?.split('/').filter(|component| !matches!(*component, "" | "."));
-    let components: Vec<&str> = components.collect();
-    (!components.contains(&"..")).then(|| format!("/{}", components.join("/")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shares_match_whole_components() {
-        assert!(is_below("/data", "/data") && is_below("/data/a", "/data") && is_below("/a", "/"));
-        assert!(!is_below("/data2", "/data") && !is_below("/", "/data"));
-    }
-
-    #[test]
-    fn prefixes_match_at_slashes_and_stay_in_their_bucket() {
-        assert!(is_below("s3://b/photos/a", "s3://b/photos") && is_below("s3://b/a", "s3://b"));
-        for (path, share) in
-            [("s3://b/photos2", "s3://b/photos"), ("s3://b2", "s3://b"), ("s3://b", "/")]
-        {
-            assert!(!is_below(path, share), "{path}");
-        }
-        assert_eq!(normalize_root("s3://b/a//c/").as_deref(), Some("s3://b/a//c"));
-        for path in
-            ["s3://", "s3:///a", "s3://../a", "s3://b/a/../c", "s3://host:9000/b", "s3://k@b"]
-        {
-            assert_eq!(normalize_root(path), None, "{path}");
-        }
-    }
-
-    #[test]
-    fn roots_are_absolute_and_never_go_up() {
-        assert_eq!(normalize_root("//data/./a/").as_deref(), Some("/data/a"));
-        assert_eq!(normalize_root("data"), None);
-        assert_eq!(normalize_root("/data/../etc"), None);
     }
 }

@@ -90,7 +90,7 @@ pub enum Datagram {
 pub struct MemberDatagram {
     /// The intended recipient.
     pub to: RecipientTag,
-    /// The sender.
+    /// Identifies the member that has sent it.
     pub from: SenderTag,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
@@ -168,7 +168,7 @@ pub enum MembershipRequest {
     Sync {
         /// The sender's cluster.
         cluster: ClusterId,
-        /// The sender.
+        /// The member that has started the sync.
         from: NodeId,
         /// The sender's full state.
         updates: Vec<Update>,

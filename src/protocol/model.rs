@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::OutputKind;
 use crate::sdfs::LocatedBlob;
 use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
 
@@ -40,7 +40,7 @@ pub struct HubCommit {
 /// Refers to one version of an SDFS file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRef {
-    /// The file.
+    /// The SDFS name, which may have newer versions by now.
     pub name: FileName,
     /// The content of that version.
     pub blob: BlobId,
@@ -90,6 +90,51 @@ impl fmt::Display for ModelOrigin {
             }
             ModelOrigin::LinearProbe { trained_on: None } => f.write_str("trained earlier"),
         }
+    }
+}
+
+/// What a postprocessor makes of a model's outputs. Users know it as the model's *task*.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OutputKind {
+    /// The most probable labels.
+    #[default]
+    Classification,
+    /// An embedding, without labels.
+    Embedding,
+    /// The boxes and labels of objects.
+    Detection,
+    /// The outputs as they are.
+    Raw,
+}
+
+impl OutputKind {
+    const ALL: [OutputKind; 4] =
+        [OutputKind::Classification, OutputKind::Embedding, OutputKind::Detection, OutputKind::Raw];
+
+    /// Returns the value of `--task` that selects it.
+    pub fn name(self) -> &'static str {
+        match self {
+            OutputKind::Classification => "classification",
+            OutputKind::Embedding => "embedding",
+            OutputKind::Detection => "detection",
+            OutputKind::Raw => "raw",
+        }
+    }
+}
+
+impl fmt::Display for OutputKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for OutputKind {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<OutputKind, &'static str> {
+        let kind = OutputKind::ALL.into_iter().find(|kind| kind.name() == name);
+        kind.ok_or("use classification, embedding, detection or raw")
     }
 }
 

@@ -178,7 +178,7 @@ impl PartsSummary {
 /// A part, as a listing of its destination shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartFile {
-    /// Its name.
+    /// The file name, by which older parts sort first.
     pub name: PartName,
     /// Its size in bytes.
     pub bytes: u64,
@@ -262,7 +262,7 @@ pub enum WriterActivity {
 /// Asks the writer of a job which inputs of the next page have a row from an earlier run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LookupRequest {
-    /// The job.
+    /// The job whose writer is asked.
     pub job: JobId,
     /// The number of its pages so far. The answer depends on the rows that they have claimed.
     pub page_number: u64,
@@ -280,7 +280,7 @@ impl LookupRequest {
 /// The reply to a [`LookupRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LookupReply {
-    /// The job.
+    /// Echoed from the request.
     pub job: JobId,
     /// See [`LookupRequest::digest`].
     pub request: Digest,

@@ -31,7 +31,7 @@ pub enum Purpose {
     Peer {
         /// The sender's cluster.
         cluster: ClusterId,
-        /// The sender.
+        /// The member that has opened the connection.
         from: ServerId,
         /// The intended receiver. Any other server that now has its address closes the connection.
         to: ServerId,

@@ -39,7 +39,7 @@ pub struct Entry {
     pub term: Term,
     /// Its position in the log.
     pub index: Index,
-    /// Its content.
+    /// A command, a change of the voters, or nothing.
     pub payload: Payload,
 }
 

@@ -106,9 +106,9 @@ pub struct SharedLocation {
 /// Describes the rows of an ended job. It outlives the job's model, dataset and history entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ResultSummary {
-    /// The job.
+    /// The job that has computed the rows.
     pub job: JobId,
-    /// Its parameters.
+    /// The parameters of that job, from which the columns follow.
     #[serde(deserialize_with = "from_v1::<v1::JobSpec, _, _>")]
     pub spec: JobSpec,
     /// The labels that it could predict.

@@ -81,7 +81,7 @@ pub struct ControlInput {
 /// current cursor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedPage {
-    /// The job.
+    /// The job that gains the inputs.
     pub job: JobId,
     /// The number of the job's earlier pages, including those without inputs.
     pub number: u64,
@@ -100,7 +100,7 @@ pub struct LoggedPage {
 /// The log's record of a segment of rows. It is ignored whole if it overlaps an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedSegment {
-    /// The job.
+    /// The job whose rows are sealed.
     pub job: JobId,
     /// The encoded [`Row`](crate::results::Row)s, in input order.
     pub file: UploadedFile,
@@ -126,7 +126,7 @@ pub enum JobCommand {
     RemoveModel(ModelName),
     /// Starts a job.
     Submit {
-        /// Its parameters.
+        /// The source, model, postprocessor and sink.
         spec: Box<JobSpec>,
         /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
@@ -138,14 +138,14 @@ pub enum JobCommand {
     /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only the
     /// coordinator proposes it.
     DropRows {
-        /// The job.
+        /// The job that has lost the file.
         job: JobId,
         /// A segment, or a page whose rows are not sealed.
         file: BlobId,
     },
     /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it.
     Fail {
-        /// The job.
+        /// The job that cannot go on.
         job: JobId,
         /// What went wrong, and what to do.
         reason: String,
@@ -154,14 +154,14 @@ pub enum JobCommand {
     TasksFinished(Vec<FinishedTask>),
     /// Pauses, resumes, cancels or reweights a job.
     Control {
-        /// The job.
+        /// The job to change.
         job: JobId,
-        /// The action.
+        /// What the user has asked for.
         control: JobControl,
     },
     /// Ends a job whose rows are all sealed. Only the coordinator proposes it.
     Completed {
-        /// The job.
+        /// The job that moves to the history.
         job: JobId,
         /// The end time, by the leader's clock.
         at: WallTime,
@@ -172,7 +172,7 @@ pub enum JobCommand {
     CancelAll,
     /// Records a step in writing the parts of a job. Only the coordinator proposes it.
     Writer {
-        /// The job.
+        /// The job whose parts are written.
         job: JobId,
         /// The event is ignored unless this is the generation of the job's writer.
         generation: u32,
@@ -263,7 +263,7 @@ pub struct PrefetchHint {
 /// A worker's result for one assignment.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TaskResult {
-    /// The assignment.
+    /// Echoed from the assignment.
     pub id: AssignmentId,
     /// The outcomes, each with the index of its input in the job. An input without one is returned
     /// for another attempt, because its runner has died, or the task took too long or too many bytes.
@@ -332,7 +332,7 @@ pub struct Assignment {
 /// The task that a worker runs. A new leader adopts it instead of assigning its inputs again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTask {
-    /// The assignment.
+    /// Echoed from the assignment, which may be from an earlier term.
     pub id: AssignmentId,
     /// The job that the task belongs to.
     pub job: JobId,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::listing::normalize_root;
+use crate::address::normalize_root;
 use crate::model::FileRef;
 use crate::parts::SettingsTag;
 

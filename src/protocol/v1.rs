@@ -7,9 +7,9 @@
 
 use serde::Deserialize;
 
-use crate::job::{self, IdempotencyKey, OutputKind, OutputSpec};
+use crate::job::{self, IdempotencyKey, OutputSpec};
 use crate::listing::SharedFile;
-use crate::model::{self, FileRef, ModelKey, ModelOrigin};
+use crate::model::{self, FileRef, ModelKey, ModelOrigin, OutputKind};
 use crate::omissions::{Group, Tally};
 use crate::outcome::Outcome;
 use crate::parts::{PartsSpec, WriterEvent};

@@ -17,9 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::listing::{Source, is_in_bucket};
+use dlc_protocol::listing::Source;
 use dlc_protocol::selection::Format;
 use dlc_protocol::types::NodeId;
 

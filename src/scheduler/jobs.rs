@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::address::is_below;
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::job::{IdempotencyKey, JobSpec};
-use dlc_protocol::listing::is_below;
 use dlc_protocol::model::Model;
 use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};

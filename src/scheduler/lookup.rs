@@ -87,7 +87,7 @@ pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
         let Some(Verdict { state, claimed }) = verdicts.next() else { return true };
         // The writer finds any other row by its key, but the occurrences of an entry share theirs.
         if identity.kind == IdentityKind::Entry {
-            identity.number = claimed.start;
+            *identity = identity.with_serial(claimed.start);
             // Each task would wait for the timeouts of the store, which takes hours for a long list.
             if let Some(reason) = &page.outage
                 && *state == InputState::Unknown

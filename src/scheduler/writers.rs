@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::listing::is_below;
+use dlc_protocol::address::is_below;
 use dlc_protocol::parts::{WriterActivity, WriterEvent, WriterStatus};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, NodeId, Time};

@@ -58,7 +58,7 @@ fn equal_range<K: Ord>(rows: &[Span], wanted: K, sort_key: impl Fn(&Span) -> K) 
 }
 
 fn unclaimed(state: InputState) -> Verdict {
-    Verdict { state, claimed: Identity::UNKNOWN..Identity::UNKNOWN }
+    Verdict { state, claimed: Identity::NO_SERIAL..Identity::NO_SERIAL }
 }
 
 impl EarlierRows {

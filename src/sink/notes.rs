@@ -43,12 +43,12 @@ impl Notes {
         // A file takes the serial of its earlier row, in order to replace that row. An entry has
         // got its serial from the lookup, and a member derives its own.
         if identity.kind == IdentityKind::File {
-            identity.number = earlier.lookup_file(identity).claimed.start;
+            identity = identity.with_serial(earlier.lookup_file(identity).claimed.start);
         }
-        if identity.number == Identity::UNKNOWN && !identity.kind.is_member() {
+        if identity.lacks_serial() {
             // Every writer of the run derives the same serial, so a row that is written twice
             // replaces its own copy.
-            identity.number = Identity::new_serial(first_epoch, row.index);
+            identity = identity.with_serial(Identity::new_serial(first_epoch, row.index));
         }
         row.identity = Some(identity);
 

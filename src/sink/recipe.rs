@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::job::{JobSpec, OutputKind, SelectedOutput};
-use dlc_protocol::model::HubCommit;
+use dlc_protocol::job::{JobSpec, SelectedOutput};
+use dlc_protocol::model::{HubCommit, OutputKind};
 use dlc_protocol::parts::PartsSpec;
 use dlc_protocol::types::Digest;
 use serde::{Deserialize, Serialize};

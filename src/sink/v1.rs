@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::listing::{ListedFile, Locator, is_url};
+use dlc_protocol::address::is_url;
+use dlc_protocol::listing::{ListedFile, Locator};
 use dlc_protocol::parts::{Identity, IdentityKind, SettingsTag, SourceColumns};
 use dlc_protocol::results::Row;
 use dlc_protocol::stored::decode_version;
@@ -65,7 +66,7 @@ impl Upgrade {
     pub(crate) fn apply(&mut self, older: &[Part], rows: &mut [Row]) {
         let spans = older[self.known_parts..].iter().flat_map(|part| &part.index.spans);
         let files = spans.map(|span| span.first).filter(|first| first.kind == IdentityKind::File);
-        self.serials.extend(files.map(|file| (file.key, file.number)));
+        self.serials.extend(files.map(|file| (file.key, file.serial())));
         self.known_parts = older.len();
         // No run has the epoch 0, so these small serials are free.
         let mut next = self.serials.values().max().map_or(1, |serial| serial + 1);
@@ -73,7 +74,7 @@ impl Upgrade {
             complete_entry(row);
             if let Some(file) = row.identity.as_mut().filter(|file| file.kind == IdentityKind::File)
             {
-                file.number = *self.serials.entry(file.key).or_insert(next);
+                *file = file.with_serial(*self.serials.entry(file.key).or_insert(next));
                 next += 1;
             }
         }
@@ -87,9 +88,9 @@ pub(crate) fn complete_entry(row: &mut Row) {
     let address = row.file.trim();
     let entry = ListedFile::new(row.file.clone(), Ok(Locator::Address(address.into())));
     let entry = ListedFile { truth: row.truth.clone(), kept: row.kept.clone(), ..entry };
-    let new = Identity::of_entry(address, &entry);
+    let new = entry.entry_identity(address);
     row.identity = Some(match is_url(address) {
-        true => Identity { number: old.number, ..new },
+        true => new.with_serial(old.serial()),
         false => Identity { variant: new.variant, ..old },
     });
 }

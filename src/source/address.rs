@@ -1,6 +1,6 @@
 //! What the entries of a list mean. Resolving one grants nothing: [`Shares`](crate::Shares) decides.
 
-use dlc_protocol::listing::{S3_SCHEME, is_in_bucket, is_url};
+use dlc_protocol::address::{S3_SCHEME, is_in_bucket, is_url};
 
 use crate::error::FileError;
 

@@ -4,7 +4,8 @@
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use dlc_protocol::listing::{FileStamp, ListedFile, ListedPage, Locator, is_in_bucket, is_url};
+use dlc_protocol::address::{is_in_bucket, is_url};
+use dlc_protocol::listing::{FileStamp, ListedFile, ListedPage, Locator};
 
 use crate::error::{RootError, SourceError};
 use crate::progress::record_progress;

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
-use dlc_protocol::listing::{
-    FileStamp, RelativePath, S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root,
-};
+use dlc_protocol::address::{S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root};
+use dlc_protocol::listing::{FileStamp, RelativePath};
 
 use crate::bucket::Prefix;
 use crate::directory::{Root, SharedDirectories, check_privacy};

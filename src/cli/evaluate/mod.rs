@@ -10,7 +10,7 @@ use dlc_evaluation::classification::{
     self, accuracy, headline, missing, remarks, unknown_labels, unlabelled, warnings,
 };
 use dlc_evaluation::metrics::{Class, Evaluation, Mistake};
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::ResultSummary;
 use dlc_protocol::types::JobId;
 use dlc_util::terminal::notice;

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, jobs};
+use dlc_protocol::address::{is_in_bucket, normalize_root};
 use dlc_protocol::client::{JobSummary, Refusal};
-use dlc_protocol::listing::{is_in_bucket, normalize_root};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use dlc_util::progress;

@@ -7,8 +7,7 @@ use dlc_import::{ImportError, ImportedModel};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::job::OutputKind;
-use dlc_protocol::model::{Model, ModelOrigin};
+use dlc_protocol::model::{Model, ModelOrigin, OutputKind};
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 

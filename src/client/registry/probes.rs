@@ -4,8 +4,7 @@ use dlc_model::linear::LinearHead;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::{self, OutputRequest};
 use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::job::OutputKind;
-use dlc_protocol::model::ModelOrigin;
+use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
 
 use super::stored::ModelContent;

@@ -6,7 +6,7 @@ mod html;
 mod labels;
 mod sample;
 
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::ResultSummary;
 
 pub use self::boxes::render_comparison;

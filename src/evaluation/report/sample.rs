@@ -1,7 +1,8 @@
 //! The part of a report that needs no ground truth: some results, and the first errors.
 
 use dlc_model::postprocess::{classification, embedding};
-use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::terminal::counted;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, jobs};
 use dlc_model::postprocess::{classification, detection};
-use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{FileLocation, Row};
 use dlc_protocol::types::{Digest, JobId};

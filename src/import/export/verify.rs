@@ -22,7 +22,7 @@ use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::{OutputRequest, detection, embedding};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_predictor::{Predictor, RowSpec};
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use serde::Deserialize;
 

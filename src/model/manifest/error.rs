@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::str::Utf8Error;
 
-use dlc_protocol::job::OutputKind;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::types::{ModelFile, ModelName};
 
 use super::MANIFEST_VERSION;

@@ -4,7 +4,8 @@
 use std::collections::HashSet;
 
 use dlc_image::Geometry;
-use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::Accuracy;

@@ -1,7 +1,8 @@
 //! Rows with an embedding, and no labels.
 
 use dlc_image::Geometry;
-use dlc_protocol::job::{OutputKind, OutputSpec};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 

@@ -1,6 +1,7 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
 
-use dlc_protocol::job::{OutputKind, OutputSpec, SelectedOutput};
+use dlc_protocol::job::{OutputSpec, SelectedOutput};
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 
 use super::classification::USUAL_TOP;

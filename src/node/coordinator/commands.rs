@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dlc_protocol::address::normalize_root;
 use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest};
 use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::listing::normalize_root;
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::publication::{PUBLICATION_FILES_MAX, PublicationCommand};

@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
+use dlc_protocol::address::is_below;
 use dlc_protocol::client::{
     JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use dlc_protocol::datasets::{DatasetFile, DatasetPage};
-use dlc_protocol::listing::is_below;
 use dlc_protocol::log::Change;
 use dlc_protocol::omissions::Omissions;
 use dlc_protocol::patterns::{Pattern, PatternError};

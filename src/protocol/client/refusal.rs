@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::address::is_in_bucket;
 use crate::datasets::DatasetRefusal;
-use crate::listing::is_in_bucket;
 use crate::membership::{JoinRefusal, JoinStatus};
 use crate::patterns::PatternError;
 use crate::scheduler::LoadFailure;
@@ -69,7 +69,7 @@ pub enum Refusal {
         list(.holders)
     )]
     NoReplicas {
-        /// The file.
+        /// The file that was asked for.
         name: FileName,
         /// The unavailable version.
         version: Version,
@@ -94,7 +94,7 @@ pub enum Refusal {
          disks and unreachable nodes. Free some space, or add a node"
     )]
     TooFewReplicas {
-        /// The file.
+        /// The file that was being stored.
         name: FileName,
         /// The number of replicas on live members.
         stored: u64,
@@ -129,7 +129,7 @@ pub enum Refusal {
     /// Every live node has rejected the model.
     #[error("no node can load model {model:?}: {node}: {}", .failure.reason())]
     ModelNotLoaded {
-        /// The model.
+        /// The model that the job needs.
         model: ModelName,
         /// One of the nodes.
         node: NodeId,
@@ -270,7 +270,7 @@ pub enum Refusal {
     DestinationBusy {
         /// That job.
         job: JobId,
-        /// Its destination.
+        /// That job's destination, which may be inside or around the requested one.
         root: String,
     },
 }

@@ -2,9 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::without_signature;
 use crate::encode;
-use crate::listing::{FileStamp, ListedFile};
 use crate::stored::since_v2;
 use crate::types::Digest;
 
@@ -15,8 +13,8 @@ pub struct Identity {
     pub key: [u64; 2],
     /// What the key stands for.
     pub kind: IdentityKind,
-    /// For the member of a shard, its position. For any other input, the [serial](Self::serial) of
-    /// its row, or [`Identity::UNKNOWN`] until it has one.
+    /// The stored form of [`Identity::serial`]. A member of a shard stores its position
+    /// ([`Identity::member`]), and any other input the serial itself ([`Identity::with_serial`]).
     pub number: u64,
     /// A hash of everything that the row is made from: the image, its name, its true label and its
     /// kept values.
@@ -67,14 +65,22 @@ impl IdentityKind {
 impl Identity {
     /// As a revision or a content, it matches nothing, not even itself.
     pub const UNKNOWN: u64 = 0;
+    /// Stands for the serial of an input that has no row yet.
+    pub const NO_SERIAL: u64 = 0;
 
     /// Identifies the input with this `name`, whose version is not known.
     pub fn new(kind: IdentityKind, name: &[u8]) -> Identity {
         let [first, second, third, fourth] = words(Digest::of(name));
         // An entry and a file with the same name are different inputs.
         let key = if kind == IdentityKind::Entry { [third, fourth] } else { [first, second] };
-        let unknown = Identity::UNKNOWN;
-        Identity { key, kind, number: unknown, revision: unknown, content: unknown, variant: 0 }
+        Identity {
+            key,
+            kind,
+            number: Identity::NO_SERIAL,
+            revision: Identity::UNKNOWN,
+            content: Identity::UNKNOWN,
+            variant: 0,
+        }
     }
 
     /// Identifies an image file. `version` is what a change of the file would alter.
@@ -87,27 +93,21 @@ impl Identity {
     }
 
     /// Identifies a whole shard. Its members have the same key and revision.
-    pub fn of_shard(path: &[u8], stamp: FileStamp) -> Identity {
+    pub fn of_shard(path: &[u8], stamp: impl Serialize) -> Identity {
         Identity { revision: hash(&stamp), ..Identity::new(IdentityKind::Shard, path) }
     }
 
-    /// Identifies an `entry` of a list, which resolves to `address`. That is enough for a URL, whose
-    /// image counts as constant. Files and objects also need [`Identity::stamped`].
-    pub fn of_entry(address: &str, entry: &ListedFile) -> Identity {
-        Identity {
-            revision: hash(&(&entry.key, &entry.truth, &entry.kept)),
-            content: hash(&()),
-            variant: hash(&entry.kept),
-            ..Identity::new(IdentityKind::Entry, without_signature(address).as_bytes())
-        }
+    /// Identifies the member at `position` in this shard. `kind` says whether it is the last one.
+    pub fn member(self, kind: IdentityKind, position: u64) -> Identity {
+        Identity { kind, number: position, ..self }
     }
 
     /// Adds the `stamp` of the file that an entry names. It is `None` if that cannot be examined.
-    pub fn stamped(self, stamp: Option<FileStamp>) -> Identity {
+    pub fn stamped(self, stamp: Option<impl Serialize>) -> Identity {
         let Some(stamp) = stamp else {
             return Identity { revision: Identity::UNKNOWN, content: Identity::UNKNOWN, ..self };
         };
-        Identity { revision: hash(&(self.revision, stamp)), content: hash(&stamp), ..self }
+        Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
     }
 
     /// Returns the number of its row in the table. A newer row with the same serial replaces it.
@@ -120,6 +120,16 @@ impl Identity {
         }
         let first = 1 << 63 | hash(&(self.key, self.revision, self.variant)) >> 2;
         first.saturating_add(self.number)
+    }
+
+    /// Returns whether it still needs [`Identity::with_serial`]. A member of a shard never does.
+    pub fn lacks_serial(&self) -> bool {
+        !self.kind.is_member() && self.number == Identity::NO_SERIAL
+    }
+
+    /// Sets the serial of an input that is not a member of a shard.
+    pub fn with_serial(self, serial: u64) -> Identity {
+        Identity { number: serial, ..self }
     }
 
     /// Returns an unused serial for the input with this index, in the run with this first epoch.

@@ -1,6 +1,6 @@
 //! Presigned URLs name the same object, however often they are signed again.
 
-use crate::listing::is_url;
+use crate::address::is_url;
 
 /// The query parameters of each way to sign, in lower case. The others count only beside the first,
 /// because a name such as `se` may select the image on another server. `*` ends a prefix.
@@ -19,9 +19,10 @@ const SCHEMES: [&str; 6] = [
 
 /// Returns `address` without the parameters that sign it.
 pub fn without_signature(address: &str) -> String {
-    let Some((path, query)) = address.split_once('?').filter(|_| is_url(address)) else {
+    if !is_url(address) {
         return address.into();
-    };
+    }
+    let Some((path, query)) = address.split_once('?') else { return address.into() };
     let mut parameters = Vec::from_iter(query.split('&'));
     for scheme in SCHEMES {
         let names = Vec::from_iter(scheme.split(' '));

@@ -7,7 +7,8 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{FilePart, FileStamp, RelativePath, S3_SCHEME};
+use dlc_protocol::address::S3_SCHEME;
+use dlc_protocol::listing::{FilePart, FileStamp, RelativePath};
 use dlc_protocol::types::Digest;
 
 pub(crate) use self::destination::BucketDestination;

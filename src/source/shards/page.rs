@@ -73,13 +73,13 @@ fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_las
     let whole = Identity::of_shard(&shard.path.0, shard.stamp);
     let path = shard.path.to_string();
     let end = start.records + inputs.len() as u64;
-    for (number, input) in (start.records..).zip(inputs) {
+    for (position, input) in (start.records..).zip(inputs) {
         input.identity = Some(match &input.locator {
-            Ok(Locator::Address(address)) => Identity::of_entry(address, input),
-            Ok(_) if is_last_piece && number + 1 == end => {
-                Identity { kind: IdentityKind::LastMember, number, ..whole }
+            Ok(Locator::Address(address)) => input.entry_identity(address),
+            Ok(_) if is_last_piece && position + 1 == end => {
+                whole.member(IdentityKind::LastMember, position)
             }
-            Ok(_) => Identity { kind: IdentityKind::Member, number, ..whole },
+            Ok(_) => whole.member(IdentityKind::Member, position),
             // A line that is not even text may be all that is left of some entries.
             Err(_) if Format::of(&path) == Format::Lines && input.key.starts_with(&path) => {
                 Identity::new(IdentityKind::Doubt, &shard.path.0)

@@ -238,14 +238,14 @@ impl Night {
             Shape::Files => Identity::of_file(name.as_bytes(), &revision, file.truth.as_deref()),
             Shape::List => {
                 let stamp = is_examined.then_some(FileStamp { bytes: 0, revision });
-                Identity::of_entry(&name, &file).stamped(stamp)
+                file.entry_identity(&name).stamped(stamp)
             }
             Shape::Shards => {
                 let is_end =
                     (slot + 1).is_multiple_of(GROUP_SLOTS) || self.input(slot + 1).is_none();
                 let is_last = is_end && self.damage(group).is_none();
                 let kind = if is_last { IdentityKind::LastMember } else { IdentityKind::Member };
-                Identity { kind, number: (slot % GROUP_SLOTS).into(), ..self.shard_identity(group) }
+                self.shard_identity(group).member(kind, (slot % GROUP_SLOTS).into())
             }
         };
         Some(ListedFile { identity: Some(identity), ..file })

@@ -73,6 +73,7 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
     write_model_and_photos(dir);
     fs::create_dir(dir.join("private")).unwrap();
     fs::write(dir.join("mine.csv"), "file,label\n").unwrap();
+    fs::write(dir.join("private/shard.tar"), "").unwrap();
     symlink(dir.join("photos"), dir.join("private/link")).unwrap();
     let share = dir.join("photos").display().to_string();
     let mut cluster = Cluster::without_models(dir);
@@ -88,7 +89,7 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
         ("infer no.onnx photos --out nowhere/rows.csv", "No such file"),
         ("infer no.onnx ./nowhere --out rows.csv", "cannot open the directory ./nowhere"),
         ("infer no.onnx net.onnx", "is a file, but no image"),
-        ("infer no.onnx private", "upload_data private"),
+        ("infer no.onnx private/*.tar", "no live node shares"),
     ] {
         let error = cluster.refused("n1", &words(line));
         assert!(error.contains(reason), "{line}: {error}");
@@ -117,7 +118,7 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
 }
 
 #[test]
-fn a_private_node_can_read_what_a_running_cluster_may_not() {
+fn a_private_node_is_offered_and_works_beside_a_running_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     write_model_and_photos(dir);
@@ -125,7 +126,7 @@ fn a_private_node_can_read_what_a_running_cluster_may_not() {
     cluster.start_with("n1", &["--join"]).unwrap();
     cluster.wait_for_members(1);
     let infer = ["infer", "net.onnx", "photos", "--out", "rows.csv"];
-    let error = cluster.refused("n1", &infer);
+    let error = cluster.refused("n1", &["infer", "net.onnx", "photos", "--out", "table/"]);
     assert!(error.contains("DLC_NODE=private"), "{error}");
 
     // With a key, `dlc` would otherwise start no node.
@@ -136,5 +137,6 @@ fn a_private_node_can_read_what_a_running_cluster_may_not() {
     let output = private(&infer);
     assert!(output.status.success(), "{output:?}");
     assert_eq!(fs::read_to_string(dir.join("rows.csv")).unwrap().lines().count(), 1 + IMAGES);
+    assert!(cluster.finished_queries("n1").is_empty());
     assert_eq!(private(&["ls"]).status.code(), Some(2));
 }

@@ -30,6 +30,7 @@ mod manual_start;
 mod operations;
 mod parts;
 mod poison;
+mod probes;
 mod programs;
 mod recovery;
 mod repair;

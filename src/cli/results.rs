@@ -164,9 +164,8 @@ pub(crate) fn tail(
         true => format!("job {job} has no rows yet"),
         false => csv_without_header(&rows, &schema, &model).map_err(CommandError::EncodeTable)?,
     };
-    let describe = |row: &Row| {
-        dlc_table::row_json(Some(&row.file), &row.outcome, row.kept.as_ref(), &schema, &model)
-    };
+    let describe =
+        |row: &Row| dlc_table::row_json(&row.file, &row.outcome, row.kept.as_ref(), &schema);
     let rows: io::Result<Vec<Value>> = rows.iter().map(describe).collect();
     let rows = rows.map_err(CommandError::EncodeTable)?;
     command_output(text, json!({ "rows": rows, "may_lack_rows": false }))

@@ -93,7 +93,7 @@ fn find_dataset(
 fn list_examples(folder: &Path) -> Result<Vec<Example>, LocalDatasetError> {
     let labels = Labels::load(Arc::new(Root::local(folder)?))?;
     let mut examples = Vec::new();
-    for entry in dlc_source::local_images(folder, Arc::default())? {
+    for entry in dlc_source::local_images(folder)? {
         let Entry { path, kind } = entry?;
         let file = path.to_string();
         if !matches!(kind, EntryKind::Skipped(_))

@@ -1,12 +1,12 @@
 //! Selects the files that are images: those with the extension or the first bytes of one.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use dlc_image::{Format, ImageError};
 use dlc_protocol::listing::FilePart;
 
-use crate::directory::{Root, Walk};
+use crate::directory::Root;
 use crate::error::{FileError, RootError, SourceError};
 use crate::labels::{LABELS_FILE, Labels, LabelsError};
 use crate::names::{has_data_extension, has_image_extension};
@@ -37,15 +37,13 @@ pub(crate) fn load_labels(store: &Arc<dyn Store>) -> Result<Labels, RootError> {
     }
 }
 
-/// Lists the images below a directory of the user's own, as a job would. `included` are the real
-/// paths of the other directories of the same command, into which no link is followed.
+/// Lists the images below a directory of the user's own, as a job would.
 ///
 /// # Errors
 /// The directory is missing, unreadable or empty.
-pub fn local_images(directory: &Path, included: Arc<[PathBuf]>) -> Result<Entries, RootError> {
+pub fn local_images(directory: &Path) -> Result<Entries, RootError> {
     let root = Arc::new(Root::local(directory)?);
-    let walk = Walk::new(root.clone(), None, None, included)?;
-    Ok(select_images(root, Box::new(walk)))
+    Ok(select_images(root.clone(), root.list(None, None)?))
 }
 
 /// Turns the files among `entries` that are no images into skips.

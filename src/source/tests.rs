@@ -76,7 +76,7 @@ impl Tree {
             Entry { path, kind: EntryKind::File(_) } => path.to_string(),
             Entry { path, kind } => format!("{path} {kind:?}"),
         };
-        local_images(&self.at(path), Arc::default()).unwrap().map(describe).collect()
+        local_images(&self.at(path)).unwrap().map(describe).collect()
     }
 }
 

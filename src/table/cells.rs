@@ -3,15 +3,13 @@
 use dlc_protocol::outcome::{Outcome, RowBytes};
 
 use crate::record::{Record, Value};
-use crate::schema::{Column, Field, Provenance};
+use crate::schema::{Column, Field};
 
 /// The content of one column in one row.
 #[derive(Clone, Copy)]
 pub(crate) enum Cell<'a> {
     Null,
-    /// The name of the input, which need not be UTF-8.
-    Name(&'a [u8]),
-    /// Text that this program has written.
+    /// The name of the input, or its error.
     Text(&'a str),
     /// A value of this column, but not a null.
     Value(&'a Column, &'a Value),
@@ -21,32 +19,24 @@ pub(crate) enum Cell<'a> {
 
 /// One decoded row.
 pub(crate) struct Cells<'a> {
-    file: Option<&'a [u8]>,
+    file: &'a str,
     record: Record,
     kept: Record,
     error: Option<&'a str>,
-    provenance: &'a Provenance,
 }
 
 impl<'a> Cells<'a> {
-    pub(crate) fn new(
-        file: Option<&'a [u8]>,
-        outcome: &'a Outcome,
-        kept: Option<&RowBytes>,
-        provenance: &'a Provenance,
-    ) -> Cells<'a> {
+    pub(crate) fn new(file: &'a str, outcome: &'a Outcome, kept: Option<&RowBytes>) -> Cells<'a> {
         let record = Record::decode(outcome);
         let error = record.as_ref().err().copied();
         let kept = kept.and_then(Record::decode_values).unwrap_or_default();
-        Cells { file, record: record.unwrap_or_default(), kept, error, provenance }
+        Cells { file, record: record.unwrap_or_default(), kept, error }
     }
 
     pub(crate) fn get<'b>(&'b self, field: Field<'b>) -> Cell<'b> {
         match field {
-            Field::File => self.file.map_or(Cell::Null, Cell::Name),
+            Field::File => Cell::Text(self.file),
             Field::Error => self.error.map_or(Cell::Null, Cell::Text),
-            Field::Model => Cell::Text(&self.provenance.model),
-            Field::Digest => Cell::Text(&self.provenance.digest),
             Field::Kept(column) => match self.kept.get(column.position) {
                 Value::Null => Cell::Null,
                 value => Cell::Value(column, value),
@@ -61,9 +51,4 @@ impl<'a> Cells<'a> {
             },
         }
     }
-}
-
-/// Escapes invalid UTF-8 as in `\xe9`, for the formats that hold only text.
-pub(crate) fn escape_name(name: &[u8]) -> String {
-    dlc_protocol::listing::RelativePath(name.into()).to_string()
 }

@@ -51,11 +51,10 @@ fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> b
     }
 }
 
-/// Returns the sorted column names of each of `schemas` in `format`, with and without provenance.
+/// Returns the sorted column names of each of `schemas` in `format`.
 fn column_names(schemas: &[Schema], format: TableFormat) -> BTreeSet<Vec<String>> {
     let mut all = BTreeSet::new();
-    for (schema, has_provenance) in schemas.iter().flat_map(|one| [(one, false), (one, true)]) {
-        let schema = Schema { has_provenance, ..schema.clone() };
+    for schema in schemas {
         all.insert(match format {
             _ if TableLayout::new(format, schema.clone()).is_err() => continue,
             TableFormat::Csv => sorted(schema.csv_header()),

@@ -11,7 +11,6 @@
 //! | `error` | null unless inference failed |
 //! | the schema's lists and records | null after an error; a ranking is empty |
 //! | the kept columns | from the dataset, also after an error |
-//! | `model`, `digest` | the model's name and digest, if [`Schema::has_provenance`] |
 
 mod arrow_schema;
 mod cells;

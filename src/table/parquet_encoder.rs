@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use dlc_protocol::model::ModelKey;
 use parquet::basic::{Compression, ConvertedType, LogicalType, Repetition, Type as PhysicalType};
 use parquet::column::writer::{ColumnWriter, get_typed_column_writer_mut};
 use parquet::data_type::{ByteArray, ByteArrayType};
@@ -16,9 +17,9 @@ use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
 use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
 
 use crate::arrow_schema;
-use crate::cells::{Cell, Cells, escape_name};
+use crate::cells::{Cell, Cells};
 use crate::record::Value;
-use crate::schema::{ColumnType, Field, Provenance, Schema};
+use crate::schema::{ColumnType, Field, Schema};
 
 /// How the footer names the program that wrote the file, before its version.
 const CREATED_BY: &str = "dlc version";
@@ -225,7 +226,7 @@ pub(crate) struct ParquetEncoder {
 }
 
 impl ParquetEncoder {
-    pub(crate) fn new(schema: &Schema, provenance: &Provenance) -> ParquetEncoder {
+    pub(crate) fn new(schema: &Schema, model: &ModelKey) -> ParquetEncoder {
         let fields = schema.fields().map(|field| {
             let repetition =
                 if field.is_nullable() { Repetition::OPTIONAL } else { Repetition::REQUIRED };
@@ -234,7 +235,7 @@ impl ParquetEncoder {
         let root = Type::group_type_builder("results").with_fields(fields.collect()).build();
         let root = Arc::new(root.expect("the schema is valid"));
         let descriptor = SchemaDescriptor::new(root.clone());
-        let properties = Arc::new(properties(&descriptor, provenance));
+        let properties = Arc::new(properties(&descriptor, model));
         let writer = SerializedFileWriter::new(Vec::new(), root, properties);
         let mut encoder = ParquetEncoder {
             writer: writer.expect("writing to a Vec cannot fail"),
@@ -263,7 +264,6 @@ impl ParquetEncoder {
                 Cell::Null if let ColumnType::Vector(length) = kind => (0..*length as usize)
                     .for_each(|index| push_absent(leaves, levels.element(index))),
                 Cell::Null => push_absent(leaves, Levels::default()),
-                Cell::Name(name) => leaves[0].push_text(levels, &escape_name(name)),
                 Cell::Text(text) => leaves[0].push_text(levels, text),
                 Cell::Value(_, value) => shred(leaves, kind, value, levels)?,
                 Cell::Ranking(_, ranks) => shred(leaves, kind, &Value::List(ranks.into()), levels)?,
@@ -308,9 +308,9 @@ impl ParquetEncoder {
     }
 }
 
-fn properties(schema: &SchemaDescriptor, provenance: &Provenance) -> WriterProperties {
-    let metadata = [("model", &provenance.model), ("digest", &provenance.digest)];
-    let metadata = metadata.map(|(key, value)| KeyValue::new(key.into(), value.clone()));
+fn properties(schema: &SchemaDescriptor, model: &ModelKey) -> WriterProperties {
+    let metadata = [("model", model.name.to_string()), ("digest", model.digest.to_string())];
+    let metadata = metadata.map(|(key, value)| KeyValue::new(key.into(), value));
     let mut builder = WriterProperties::builder()
         .set_created_by(format!("{CREATED_BY} {}", env!("CARGO_PKG_VERSION")))
         .set_key_value_metadata(Some(metadata.into()))

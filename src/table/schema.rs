@@ -1,6 +1,5 @@
 //! The names and types of the columns of a table.
 
-use dlc_protocol::model::ModelKey;
 use dlc_protocol::selection::{KeptColumn, KeptType};
 
 /// The type of a column, of a list's elements, or of a struct's field.
@@ -90,8 +89,6 @@ pub struct Schema {
     pub columns: Vec<Column>,
     /// The columns that are copied from the dataset. Their positions are in a record of their own.
     pub kept: Vec<Column>,
-    /// Whether the table ends with the columns `model` and `digest`.
-    pub has_provenance: bool,
 }
 
 /// One column of the table, in the order in which all formats write them.
@@ -101,12 +98,10 @@ pub(crate) enum Field<'a> {
     Error,
     Column(&'a Column),
     Kept(&'a Column),
-    Model,
-    Digest,
 }
 
 impl Schema {
-    /// Creates a schema without provenance.
+    /// Creates a schema without kept columns.
     pub fn new(columns: Vec<Column>) -> Schema {
         Schema { columns, ..Schema::default() }
     }
@@ -154,11 +149,9 @@ impl Schema {
             let columns = self.columns.iter();
             columns.filter(move |column| column.kind.is_scalar() == are_scalar).map(Field::Column)
         };
-        let provenance = if self.has_provenance { &[Field::Model, Field::Digest][..] } else { &[] };
-        let provenance = provenance.iter().copied();
         let before_error = [Field::File].into_iter().chain(columns(true));
         let kept = self.kept.iter().map(Field::Kept);
-        before_error.chain([Field::Error]).chain(columns(false)).chain(kept).chain(provenance)
+        before_error.chain([Field::Error]).chain(columns(false)).chain(kept)
     }
 }
 
@@ -166,7 +159,7 @@ impl<'a> Field<'a> {
     pub(crate) fn kind(self) -> &'a ColumnType {
         match self {
             Field::Column(column) | Field::Kept(column) => &column.kind,
-            Field::File | Field::Error | Field::Model | Field::Digest => &ColumnType::Text,
+            Field::File | Field::Error => &ColumnType::Text,
         }
     }
 
@@ -174,7 +167,7 @@ impl<'a> Field<'a> {
         match self {
             Field::Column(column) => column.ranks.is_none(),
             Field::Kept(_) | Field::Error => true,
-            Field::File | Field::Model | Field::Digest => false,
+            Field::File => false,
         }
     }
 
@@ -183,20 +176,6 @@ impl<'a> Field<'a> {
             Field::File => "file",
             Field::Error => "error",
             Field::Column(column) | Field::Kept(column) => &column.name,
-            Field::Model => "model",
-            Field::Digest => "digest",
         }
-    }
-}
-
-/// The model that computed a table, as text.
-pub(crate) struct Provenance {
-    pub(crate) model: String,
-    pub(crate) digest: String,
-}
-
-impl From<&ModelKey> for Provenance {
-    fn from(model: &ModelKey) -> Provenance {
-        Provenance { model: model.name.to_string(), digest: model.digest.to_string() }
     }
 }

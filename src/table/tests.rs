@@ -1,7 +1,5 @@
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
-use std::os::unix::ffi::OsStrExt as _;
 
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::{Outcome, RowBytes};
@@ -36,11 +34,11 @@ fn embedding(values: &[f32]) -> Outcome {
     Record(vec![Value::Null, Value::Null, Value::Null, embedding]).encode()
 }
 
-fn write(format: TableFormat, schema: Schema, rows: &[(&[u8], Outcome)]) -> Vec<u8> {
+fn write(format: TableFormat, schema: Schema, rows: &[(&str, Outcome)]) -> Vec<u8> {
     let layout = TableLayout::new(format, schema).expect("valid");
     let mut table = TableWriter::new(Vec::new(), layout, &model());
     for (file, outcome) in rows {
-        table.write(OsStr::from_bytes(file).as_ref(), outcome).expect("written");
+        table.write(file, outcome).expect("written");
     }
     table.finish().expect("written")
 }
@@ -53,10 +51,10 @@ fn write_examples(format: TableFormat, schema: Schema) -> Vec<u8> {
     everything.push(Value::List(ranks.map(Value::Struct).into()));
     everything.push(Value::Floats(Floats::new(&[0.0, -1.0])));
     let rows = [
-        (&b"a,b"[..], Record(everything).encode()),
-        (b"\xe9", Outcome::Error("bad".into())),
-        (b"c", embedding(&[0.0, -1.0])),
-        (b"d", Record(rank("fox", 1.0)).encode()),
+        ("a,b", Record(everything).encode()),
+        ("e", Outcome::Error("bad".into())),
+        ("c", embedding(&[0.0, -1.0])),
+        ("d", Record(rank("fox", 1.0)).encode()),
     ];
     write(format, schema, &rows)
 }
@@ -70,7 +68,7 @@ pub(crate) fn to_file(bytes: &[u8]) -> File {
 /// Returns each row as the Parquet library reads it.
 fn read_parquet(bytes: &[u8]) -> Vec<String> {
     let rows = SerializedFileReader::new(to_file(bytes)).expect("valid").into_iter().map(|row| {
-        let cells = row.expect("valid").into_columns().into_iter().take(7);
+        let cells = row.expect("valid").into_columns().into_iter();
         Vec::from_iter(cells.map(|(_, cell)| cell.to_string())).join(" ")
     });
     rows.collect()
@@ -82,9 +80,9 @@ fn read_json_lines(bytes: &[u8]) -> Vec<serde_json::Value> {
 }
 
 #[test]
-fn csv_quotes_fields_escapes_formulas_and_keeps_the_bytes_of_paths() {
+fn csv_quotes_fields_and_escapes_formulas() {
     let expected = b"file,label,confidence,error,label2,confidence2\n\
-        \"a,b\",'=cat,0.500000,,dog,0.250000\n\xe9,,,bad,,\nc,,,,,\nd,fox,1.000000,,,\n";
+        \"a,b\",'=cat,0.500000,,dog,0.250000\ne,,,bad,,\nc,,,,,\nd,fox,1.000000,,,\n";
     assert_eq!(write_examples(TableFormat::Csv, classifier(3)), expected);
     let refused = TableLayout::new(TableFormat::Csv, classifier(4));
     assert_eq!(refused, Err(TableError::NestedInCsv("embedding".into())));
@@ -99,7 +97,7 @@ fn json_lines_have_the_same_keys_in_every_row() {
         "embedding": [0.0, -1.0],
     });
     let error = json!({
-        "file": "\\xe9", "label": null, "confidence": null, "error": "bad", "top": [],
+        "file": "e", "label": null, "confidence": null, "error": "bad", "top": [],
         "embedding": null,
     });
     assert_eq!(rows[..2], [labeled, error]);
@@ -108,7 +106,7 @@ fn json_lines_have_the_same_keys_in_every_row() {
 
 #[test]
 fn parquet_has_nulls_lists_and_the_model_in_its_metadata() {
-    let schema = Schema { has_provenance: true, ..classifier(4) };
+    let schema = classifier(4);
     let bytes = write_examples(TableFormat::Parquet, schema);
     let reader = SerializedFileReader::new(to_file(&bytes)).expect("valid");
     let metadata = reader.metadata().file_metadata().key_value_metadata().expect("present");
@@ -119,10 +117,10 @@ fn parquet_has_nulls_lists_and_the_model_in_its_metadata() {
     assert_eq!(Vec::from_iter(metadata), expected.map(|(key, value)| (key, value.to_string())));
     let top = r#"[{label: "=cat", confidence: 0.5}, {label: "dog", confidence: 0.25}]"#;
     let expected = [
-        &format!(r#""a,b" "=cat" 0.5 null {top} [0E0, -1E0] "net""#),
-        r#""\xe9" null null "bad" [] null "net""#,
-        r#""c" null null null [] [0E0, -1E0] "net""#,
-        r#""d" "fox" 1.0 null [] null "net""#,
+        &format!(r#""a,b" "=cat" 0.5 null {top} [0E0, -1E0]"#),
+        r#""e" null null "bad" [] null"#,
+        r#""c" null null null [] [0E0, -1E0]"#,
+        r#""d" "fox" 1.0 null [] null"#,
     ];
     assert_eq!(read_parquet(&bytes), expected);
 }
@@ -138,9 +136,9 @@ fn lists_may_be_empty_and_may_nest() {
     };
     let row = |objects| Record(vec![Value::List(objects), Value::Integer(640)]).encode();
     let rows = [
-        (&b"a"[..], row(vec![object(&[1.0, 2.0]), object(&[]), object(&[3.0])])),
-        (b"b", row(Vec::new())),
-        (b"c", Outcome::Error("bad".into())),
+        ("a", row(vec![object(&[1.0, 2.0]), object(&[]), object(&[3.0])])),
+        ("b", row(Vec::new())),
+        ("c", Outcome::Error("bad".into())),
     ];
     let boxes =
         r#"[{box: [1.0, 2.0], label: "cat"}, {box: [], label: "cat"}, {box: [3.0], label: "cat"}]"#;
@@ -155,12 +153,12 @@ fn lists_may_be_empty_and_may_nest() {
 #[test]
 fn a_corrupt_row_is_an_error_row_and_a_value_of_another_type_fails_the_table() {
     let corrupt = Outcome::Row(RowBytes([0xff].into()));
-    let csv = write(TableFormat::Csv, classifier(2), &[(b"a", corrupt)]);
+    let csv = write(TableFormat::Csv, classifier(2), &[("a", corrupt)]);
     assert!(csv.ends_with(b"a,,,the row is corrupt: compute it again\n"));
     for format in [TableFormat::JsonLines, TableFormat::Parquet] {
         let layout = TableLayout::new(format, classifier(2)).expect("valid");
         let mut table = TableWriter::new(Vec::new(), layout, &model());
-        assert!(table.write("a".as_ref(), &Record(vec![Value::Integer(1)]).encode()).is_err());
+        assert!(table.write("a", &Record(vec![Value::Integer(1)]).encode()).is_err());
     }
 }
 
@@ -192,7 +190,7 @@ fn a_large_parquet_table_is_streamed_in_row_groups() {
 #[test]
 fn a_table_is_recognized_by_its_schema() {
     for format in FORMATS {
-        let bytes = write_examples(format, Schema { has_provenance: true, ..classifier(3) });
+        let bytes = write_examples(format, classifier(3));
         assert!(is_table(to_file(&bytes), format, &[classifier(2), classifier(3)]), "{format:?}");
         assert!(!is_table(to_file(&bytes), format, &[classifier(2)]), "{format:?}");
     }
@@ -229,7 +227,7 @@ fn nested_and_empty_lists_are_decoded() {
         ],
         vec![Value::List(Vec::new()), Value::Null],
     ];
-    let rows = records.map(|values| (&b"a"[..], Record(values).encode()));
+    let rows = records.map(|values| ("a", Record(values).encode()));
     let decoded = decode_parquet(&schema, write(TableFormat::Parquet, schema.clone(), &rows));
     let outcomes = decoded.expect("decoded").into_iter().map(|row| row.outcome);
     assert_eq!(Vec::from_iter(outcomes), rows.map(|(_, outcome)| outcome));

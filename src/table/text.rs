@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 
-use crate::cells::{Cell, Cells, escape_name};
+use crate::cells::{Cell, Cells};
 use crate::record::Value;
 use crate::schema::{ColumnType, Schema};
 
@@ -14,7 +14,6 @@ pub(crate) fn append_csv_row(buffer: &mut Vec<u8>, schema: &Schema, cells: &Cell
     for field in schema.fields() {
         match cells.get(field) {
             Cell::Null => fields.push(Cow::default()),
-            Cell::Name(name) => fields.push(name.into()),
             Cell::Text(text) => fields.push(text.as_bytes().into()),
             Cell::Value(column, Value::Float(number)) if column.is_exact => {
                 fields.push(format!("{number:?}").into_bytes().into())
@@ -49,7 +48,6 @@ fn is_formula(text: &str) -> bool {
     text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|'])
 }
 
-/// Fields are bytes, because paths need not be UTF-8.
 pub(crate) fn append_csv_record(buffer: &mut Vec<u8>, fields: Vec<impl AsRef<[u8]>>) {
     // The default capacity is much larger than a row.
     let mut writer = csv::WriterBuilder::new().buffer_capacity(256).from_writer(buffer);
@@ -71,7 +69,6 @@ impl Serialize for Cell<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match *self {
             Cell::Null => serializer.serialize_none(),
-            Cell::Name(name) => serializer.serialize_str(&escape_name(name)),
             Cell::Text(text) => serializer.serialize_str(text),
             Cell::Value(column, value) => JsonValue(&column.kind, value).serialize(serializer),
             Cell::Ranking(column, ranks) => {

@@ -9,7 +9,7 @@ use dlc_protocol::results::Row;
 
 use crate::cells::Cells;
 use crate::parquet_encoder::ParquetEncoder;
-use crate::schema::{Provenance, Schema};
+use crate::schema::Schema;
 use crate::text::{self, JsonRow};
 
 /// Encoded rows are passed on once they amount to this many bytes.
@@ -101,7 +101,6 @@ enum Encoder {
 pub struct TableWriter<W> {
     output: W,
     schema: Schema,
-    provenance: Provenance,
     encoder: Encoder,
     /// Encoded, but not written yet.
     buffer: Vec<u8>,
@@ -113,7 +112,6 @@ impl<W: Write> TableWriter<W> {
     /// Begins a table of rows that `model` has computed.
     pub fn new(output: W, layout: TableLayout, model: &ModelKey) -> TableWriter<W> {
         let TableLayout { format, schema } = layout;
-        let provenance = Provenance::from(model);
         let mut buffer = Vec::new();
         let encoder = match format {
             TableFormat::Csv => {
@@ -121,11 +119,9 @@ impl<W: Write> TableWriter<W> {
                 Encoder::Csv
             }
             TableFormat::JsonLines => Encoder::JsonLines,
-            TableFormat::Parquet => {
-                Encoder::Parquet(ParquetEncoder::new(&schema, &provenance).into())
-            }
+            TableFormat::Parquet => Encoder::Parquet(ParquetEncoder::new(&schema, model).into()),
         };
-        TableWriter { output, schema, provenance, encoder, buffer, rows: 0, errors: 0 }
+        TableWriter { output, schema, encoder, buffer, rows: 0, errors: 0 }
     }
 
     /// Begins a Parquet table whose first four bytes are followed by `preamble`.
@@ -143,12 +139,12 @@ impl<W: Write> TableWriter<W> {
         writer
     }
 
-    /// Appends the row of `file`. A path that is not UTF-8 is escaped, except in CSV.
+    /// Appends the row of `file`.
     ///
     /// # Errors
     /// The output fails, or the row does not have the table's schema.
-    pub fn write(&mut self, file: &Path, outcome: &Outcome) -> io::Result<()> {
-        self.append(file.as_os_str().as_encoded_bytes(), outcome, None)
+    pub fn write(&mut self, file: &str, outcome: &Outcome) -> io::Result<()> {
+        self.append(file, outcome, None)
     }
 
     /// Appends a row of a job, with its kept values.
@@ -156,16 +152,11 @@ impl<W: Write> TableWriter<W> {
     /// # Errors
     /// As for [`TableWriter::write`].
     pub fn write_row(&mut self, row: &Row) -> io::Result<()> {
-        self.append(row.file.as_bytes(), &row.outcome, row.kept.as_ref())
+        self.append(&row.file, &row.outcome, row.kept.as_ref())
     }
 
-    fn append(
-        &mut self,
-        file: &[u8],
-        outcome: &Outcome,
-        kept: Option<&RowBytes>,
-    ) -> io::Result<()> {
-        let cells = Cells::new(Some(file), outcome, kept, &self.provenance);
+    fn append(&mut self, file: &str, outcome: &Outcome, kept: Option<&RowBytes>) -> io::Result<()> {
+        let cells = Cells::new(file, outcome, kept);
         self.rows += 1;
         self.errors += u64::from(outcome.is_error());
         match &mut self.encoder {
@@ -186,10 +177,7 @@ impl<W: Write> TableWriter<W> {
     }
 
     /// Passes the rows so far to the output, except those of an unfinished Parquet row group.
-    ///
-    /// # Errors
-    /// The output fails.
-    pub fn flush(&mut self) -> io::Result<()> {
+    fn flush(&mut self) -> io::Result<()> {
         self.output.write_all(&self.buffer)?;
         self.buffer.clear();
         self.output.flush()
@@ -229,13 +217,11 @@ impl<W: Write> TableWriter<W> {
 /// # Errors
 /// The row does not have this schema.
 pub fn row_json(
-    file: Option<&str>,
+    file: &str,
     outcome: &Outcome,
     kept: Option<&RowBytes>,
     schema: &Schema,
-    model: &ModelKey,
 ) -> io::Result<serde_json::Value> {
-    let provenance = Provenance::from(model);
-    let cells = Cells::new(file.map(str::as_bytes), outcome, kept, &provenance);
+    let cells = Cells::new(file, outcome, kept);
     Ok(serde_json::to_value(JsonRow(schema, &cells))?)
 }

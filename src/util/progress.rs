@@ -3,8 +3,6 @@
 mod watchdog;
 
 use std::fmt::Write;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use indicatif::{
@@ -16,12 +14,9 @@ pub use self::watchdog::{WatchGuard, notice, suspend, wait_for_stall, watch};
 const LARGE_FILE_BYTES: u64 = 8 << 20;
 
 /// What a bar counts.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 enum Unit {
-    Files {
-        /// Files that needed no work. They are in neither the bar's position nor its length.
-        skipped: Arc<AtomicU64>,
-    },
+    Files,
     Steps,
     Bytes,
 }
@@ -29,7 +24,7 @@ enum Unit {
 /// The state of a bar at one moment.
 struct Reading {
     position: u64,
-    length: Option<u64>,
+    length: u64,
     per_second: f64,
     time_left: Duration,
 }
@@ -38,7 +33,7 @@ impl From<&ProgressState> for Reading {
     fn from(state: &ProgressState) -> Reading {
         Reading {
             position: state.pos(),
-            length: state.len(),
+            length: state.len().unwrap_or_default(),
             per_second: state.per_sec(),
             time_left: state.eta(),
         }
@@ -49,7 +44,7 @@ impl From<&ProgressBar> for Reading {
     fn from(bar: &ProgressBar) -> Reading {
         Reading {
             position: bar.position(),
-            length: bar.length(),
+            length: bar.length().unwrap_or_default(),
             per_second: bar.per_sec(),
             time_left: bar.eta(),
         }
@@ -57,22 +52,11 @@ impl From<&ProgressBar> for Reading {
 }
 
 impl Unit {
-    fn skipped(&self) -> u64 {
-        match self {
-            Unit::Files { skipped } => skipped.load(Ordering::Relaxed),
-            Unit::Steps | Unit::Bytes => 0,
-        }
-    }
-
     /// Formats how much is done.
     fn amount(&self, reading: &Reading) -> String {
-        let skipped = self.skipped();
-        let done = reading.position + skipped;
-        let Some(total) = reading.length.map(|length| length + skipped) else {
-            return format!("{done} files");
-        };
+        let Reading { position: done, length: total, .. } = *reading;
         match self {
-            Unit::Files { .. } => format!("{done}/{total} files"),
+            Unit::Files => format!("{done}/{total} files"),
             Unit::Steps => format!("{} %", 100 * done / total.max(1)),
             Unit::Bytes => format!("{}/{}", HumanBytes(done), HumanBytes(total)),
         }
@@ -82,12 +66,12 @@ impl Unit {
     fn pace(&self, reading: &Reading) -> String {
         let rate = reading.per_second;
         let mut text = match self {
-            Unit::Files { .. } if rate < 10.0 => format!(", {rate:.1} files/s"),
-            Unit::Files { .. } => format!(", {rate:.0} files/s"),
+            Unit::Files if rate < 10.0 => format!(", {rate:.1} files/s"),
+            Unit::Files => format!(", {rate:.0} files/s"),
             Unit::Steps => String::new(),
             Unit::Bytes => format!(", {}/s", HumanBytes(rate as u64)),
         };
-        if rate > 0.0 && reading.length.is_some() {
+        if rate > 0.0 {
             text += &format!(", {} left", HumanDuration(reading.time_left));
         }
         text
@@ -95,14 +79,10 @@ impl Unit {
 }
 
 fn start(bar: ProgressBar, action: &'static str, unit: Unit) -> ProgressBar {
-    let template = match bar.length() {
-        Some(_) => "{msg} {wide_bar} {status}",
-        None => "{msg} {status}",
-    };
-    let shown = unit.clone();
+    let template = "{msg} {wide_bar} {status}";
     let write_status = move |state: &ProgressState, text: &mut dyn Write| {
         let reading = Reading::from(state);
-        let _ = write!(text, "{}{}", shown.amount(&reading), shown.pace(&reading));
+        let _ = write!(text, "{}{}", unit.amount(&reading), unit.pace(&reading));
     };
     let style = ProgressStyle::with_template(template).expect("a valid template");
     let style = style.with_key("status", write_status);
@@ -121,12 +101,7 @@ pub fn resume_at(bar: &ProgressBar, position: u64) {
 
 /// Returns a bar that counts files, labelled with `action`.
 pub fn files(count: u64, action: &'static str) -> ProgressBar {
-    SkippingBar::new(count, action).bar
-}
-
-/// Like [`files`], for an unknown number of files.
-pub fn file_counter(action: &'static str) -> ProgressBar {
-    start(ProgressBar::no_length(), action, Unit::Files { skipped: Arc::default() })
+    start(ProgressBar::new(count), action, Unit::Files)
 }
 
 /// Returns a bar that shows only a percentage, for steps that mean nothing to the user.
@@ -144,50 +119,5 @@ pub fn large_file(length: u64, action: &'static str) -> ProgressBar {
     match length {
         ..LARGE_FILE_BYTES => ProgressBar::hidden(),
         _ => bytes(length, action),
-    }
-}
-
-/// A bar over files of which some turn out to need no work. Those count as done, but not towards
-/// the rate.
-pub struct SkippingBar {
-    /// Counts the files that needed work.
-    pub bar: ProgressBar,
-    skipped: Arc<AtomicU64>,
-}
-
-impl SkippingBar {
-    /// Starts a bar over `count` files, labelled with `action`.
-    pub fn new(count: u64, action: &'static str) -> SkippingBar {
-        let skipped = Arc::new(AtomicU64::new(0));
-        let unit = Unit::Files { skipped: skipped.clone() };
-        SkippingBar { bar: start(ProgressBar::new(count), action, unit), skipped }
-    }
-
-    /// Counts files that need no work.
-    pub fn skip(&self, count: u64) {
-        self.skipped.fetch_add(count, Ordering::Relaxed);
-        self.bar.dec_length(count);
-    }
-
-    /// Takes back one skipped file, which needs work after all.
-    pub fn unskip(&self) {
-        self.skipped.fetch_sub(1, Ordering::Relaxed);
-        self.bar.inc_length(1);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn skipped_files_are_done_but_give_no_rate() {
-        let files = SkippingBar::new(100, "inference");
-        files.skip(91);
-        files.unskip();
-        let unit = Unit::Files { skipped: files.skipped.clone() };
-        let reading = Reading::from(&files.bar);
-        assert_eq!(unit.amount(&reading), "90/100 files");
-        assert_eq!(unit.pace(&reading), ", 0.0 files/s");
     }
 }

@@ -50,9 +50,10 @@ fn run_job(cluster: &Cluster, dataset: &str) {
 fn count_thumbnails(cluster: &Cluster, job: &str) -> usize {
     cluster.ok("n1", &["evaluate", job, "--report", "report.html"]);
     let html = std::fs::read_to_string(cluster.dir.join("report.html")).unwrap();
-    assert_eq!(html.matches("<figure>").count(), 3);
+    let (mistakes, sample) = html.split_once("Sample of the results").unwrap();
+    assert_eq!([mistakes, sample].map(|part| part.matches("<figure>").count()), [4, 7]);
     assert!(!html.contains("<hr"), "{html}");
-    html.matches("<img").count()
+    mistakes.matches("<img").count()
 }
 
 fn write_pets(dir: &Path) {
@@ -91,16 +92,16 @@ fn a_job_is_evaluated_even_after_its_dataset_is_deleted() {
     });
     assert_eq!(evaluation["classes"][2], cat);
     assert_eq!(evaluation["unknown_labels"], json!(["Dog"]));
-    assert_eq!(evaluation["mistakes"][0]["file"], "misspelled.png");
+    assert_eq!(evaluation["mistakes"][0]["file"], "foreign.png");
     let text = cluster.ok("n1", &["evaluate", "0"]);
     for expected in ["28.57 % (2 of 7 labelled images)", "\"Dog\" (did you mean \"dog\"?)"] {
         assert!(text.contains(expected), "{text}");
     }
 
-    assert_eq!(count_thumbnails(&cluster, "0"), 3);
+    assert_eq!(count_thumbnails(&cluster, "0"), 4);
     match Browser::open(&format!("file://{}", dir.join("report.html").display()), 390) {
         Some(mut page) => {
-            page.wait_for("[...document.images].filter(it => it.naturalWidth).length === 3");
+            page.wait_for("[...document.images].filter(it => it.naturalWidth).length === 4 + 7");
             assert_eq!(page.evaluate("document.documentElement.scrollWidth <= innerWidth"), true);
             assert!(page.console.is_empty(), "{:?}", page.console);
         }
@@ -129,7 +130,7 @@ fn the_report_reads_images_from_a_share() {
     cluster.wait_for_members(1);
     run_job(&cluster, &share);
     std::fs::remove_file(dir.join("val/wrong.png")).unwrap();
-    assert_eq!(count_thumbnails(&cluster, "0"), 2);
+    assert_eq!(count_thumbnails(&cluster, "0"), 3);
 }
 
 #[test]

@@ -317,7 +317,7 @@ fn real_directory(path: &str) -> Result<String, LocalDatasetError> {
 /// Lists the directory up to its first image.
 fn check_has_images(path: &str) -> Result<(), LocalDatasetError> {
     let mut skipped = Skipped::default();
-    for entry in dlc_source::local_images(path.as_ref(), Arc::default())? {
+    for entry in dlc_source::local_images(path.as_ref())? {
         let Entry { path, kind: EntryKind::Skipped(skip) } = entry? else { return Ok(()) };
         skip.count(&path, &mut skipped);
     }

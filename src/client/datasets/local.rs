@@ -62,7 +62,7 @@ impl LocalDataset {
         let name = parse_name(&name.map_or_else(|| last_component(directory), OsString::from))?;
         let mut candidates = Vec::new();
         let mut skipped = SkippedPaths::default();
-        for entry in local_images(directory, Arc::default())? {
+        for entry in local_images(directory)? {
             if candidates.len() == limit {
                 break;
             }
@@ -165,7 +165,7 @@ fn count_absent(
         return Ok(0);
     }
     let mut present = 0;
-    for entry in local_images(directory, Arc::default())? {
+    for entry in local_images(directory)? {
         let Entry { path, kind } = entry?;
         let is_image = !matches!(kind, EntryKind::Skipped(_));
         present += u64::from(is_image && labels.get(&path.to_string()).is_some());

@@ -1,9 +1,7 @@
 //! Tests of the postprocessors, on handwritten tensors.
 
-use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::Accuracy;
-use dlc_protocol::types::Digest;
 use ndarray::array;
 use serde_json::{Value, json};
 
@@ -33,8 +31,7 @@ fn json_row(manifest: &Manifest, request: &OutputRequest, tensors: &[(&str, Tens
     let spec = resolve(request, manifest).expect("a suitable request");
     let tensors = tensors.iter().map(|(name, tensor)| (name.to_string(), tensor.clone())).collect();
     let rows = postprocessor(&spec, manifest, None).rows(vec![tensors], &[Geometry::new(200, 100)]);
-    let model = ModelKey { name: manifest.name.clone(), digest: Digest::of(b"") };
-    let mut row = dlc_table::row_json(None, &rows[0], None, &schema(&spec), &model).expect("valid");
+    let mut row = dlc_table::row_json("", &rows[0], None, &schema(&spec)).expect("valid");
     row.as_object_mut().expect("an object").remove("file");
     row
 }
@@ -57,8 +54,7 @@ fn run(postprocessor: &dyn Postprocessor, name: &str, images: &[&[f32]]) -> Vec<
 
 fn top_labels(outcome: &Outcome) -> String {
     let spec = OutputSpec { top: Some(USUAL_TOP), ..OutputSpec::default() };
-    let model = ModelKey { name: manifest("").name, digest: Digest::of(b"") };
-    let row = dlc_table::row_json(None, outcome, None, &schema(&spec), &model).expect("valid");
+    let row = dlc_table::row_json("", outcome, None, &schema(&spec)).expect("valid");
     let ranks = row["top"].as_array().expect("a list").iter();
     Vec::from_iter(ranks.map(|rank| rank["label"].as_str().expect("a label"))).join(",")
 }
@@ -197,7 +193,7 @@ fn a_regression_has_all_its_digits_in_csv_and_no_embedding() {
     };
     let mut table = dlc_table::TableWriter::new(Vec::new(), layout, &key);
     let values = [3.2e-7, 66.25].map(dlc_table::Value::Float);
-    table.write("a".as_ref(), &dlc_table::Record(values.into()).encode()).unwrap();
+    table.write("a", &dlc_table::Record(values.into()).encode()).unwrap();
     let expected = "file,output_output_file,output_file,error\na,3.2e-7,66.25,\n";
     assert_eq!(String::from_utf8(table.finish().unwrap()).unwrap(), expected);
 }

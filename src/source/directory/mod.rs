@@ -41,7 +41,7 @@ impl Store for Root {
         after: Option<&RelativePath>,
         glob: Option<Glob>,
     ) -> Result<Entries, RootError> {
-        Ok(Box::new(Walk::new(self, after, glob, Arc::default())?))
+        Ok(Box::new(Walk::new(self, after, glob)?))
     }
 
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {

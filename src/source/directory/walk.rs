@@ -41,8 +41,6 @@ pub(crate) struct Walk {
     root: Arc<Root>,
     /// The root's path without symbolic links.
     real: PathBuf,
-    /// The real paths of directories that other walks of the same command list.
-    included: Arc<[PathBuf]>,
     glob: Option<Glob>,
     /// The directories from the root down to the current one.
     frames: Vec<Frame>,
@@ -103,7 +101,6 @@ impl Walk {
         root: Arc<Root>,
         after: Option<&RelativePath>,
         glob: Option<Glob>,
-        included: Arc<[PathBuf]>,
     ) -> Result<Walk, RootError> {
         let _watch = root.watch(b"");
         root.check_present()?;
@@ -112,8 +109,7 @@ impl Walk {
         let directory = root.open_at(&root.handle, Path::new("."), open::LIST).map_err(failed)?;
         let children = in_order(list(&directory).map_err(failed)?);
         let frames = vec![Frame { directory, prefix: Vec::new(), children, link_target: None }];
-        let mut walk =
-            Walk { root, real, included, glob, frames, allowed_directories: RefCell::default() };
+        let mut walk = Walk { root, real, glob, frames, allowed_directories: RefCell::default() };
         if let Some(after) = after {
             walk.skip_through(after)?;
         }
@@ -237,9 +233,7 @@ impl Walk {
             return visit_file(&stat);
         }
         let mut walked = std::iter::once(&self.real).chain(&parent.link_target);
-        if walked.any(|walked| walked.starts_with(&target) || is_listed_below(&target, walked))
-            || self.included.iter().any(|included| is_listed_below(&target, included))
-        {
+        if walked.any(|walked| walked.starts_with(&target) || is_listed_below(&target, walked)) {
             return Ok(Skip::RedundantLink.into());
         }
         if parent.link_target.is_some() {

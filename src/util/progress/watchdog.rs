@@ -51,15 +51,14 @@ impl LoggedBar {
     /// Describes the bar to a [`parent`] program, unless it has finished.
     fn report(&self) -> Option<Value> {
         let bar = self.bar.upgrade().filter(|bar| !bar.is_finished())?;
-        let skipped = self.unit.skipped();
         let unit = match self.unit {
-            Unit::Files { .. } => " files",
+            Unit::Files => " files",
             Unit::Steps => " steps",
             Unit::Bytes => "B",
         };
         Some(json!({ "progress": {
             "id": self.id, "action": bar.message(), "unit": unit,
-            "done": bar.position() + skipped, "total": bar.length().map(|length| length + skipped),
+            "done": bar.position(), "total": bar.length(),
         }}))
     }
 
@@ -67,7 +66,7 @@ impl LoggedBar {
         let bar = self.bar.upgrade().filter(|bar| now >= self.next_line && !bar.is_finished())?;
         self.next_line = now + LINE_PERIOD;
         let reading = Reading::from(&bar);
-        let done = reading.position + self.unit.skipped();
+        let done = reading.position;
         // The smoothed rate would still promise an end.
         let pace = match std::mem::replace(&mut self.done, done) == done {
             true => format!(", no progress for {} s", LINE_PERIOD.as_secs()),
@@ -191,7 +190,7 @@ mod tests {
         let bar = ProgressBar::with_draw_target(Some(8), ProgressDrawTarget::hidden());
         bar.set_message("inference");
         let start = Instant::now();
-        let mut logged = LoggedBar::new(&bar, Unit::Files { skipped: Default::default() }, start);
+        let mut logged = LoggedBar::new(&bar, Unit::Files, start);
         let mut line = |seconds| logged.due_line(start + Duration::from_secs(seconds));
         bar.inc(3);
         assert_eq!(line(29), None);

@@ -35,7 +35,15 @@ BANNED_NEAR_MODELS = {
     "network": "model",
     "networks": "models",
 }
-MODEL_CODE = ("src/client/", "src/daemon/worker/", "src/inference/", "src/model/")
+MODEL_CODE = (
+    "src/client/",
+    "src/daemon/worker/",
+    "src/image/",
+    "src/import/",
+    "src/inference/",
+    "src/model/",
+    "src/predictor/",
+)
 # Names from the standard library.
 ALLOWED = {"NetworkDown", "NetworkUnreachable"}
 

@@ -1,4 +1,4 @@
-//! Postprocessors turn the tensors of a model into result rows, on a node or on the client.
+//! Postprocessors turn the tensors of a model into result rows.
 //!
 //! A job's [`OutputSpec`] selects one. A new kind is a variant of [`OutputKind`], a module here, and
 //! an arm in [`schema`], in [`postprocessor`] and in [`resolve`].

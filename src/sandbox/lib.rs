@@ -1,7 +1,7 @@
 //! Runs models and native decoders in a confined subprocess.
 //!
 //! An ONNX file is a program: 500 bytes are enough to loop forever or to allocate all memory. Native
-//! code, such as the decoder for HEIC and AVIF uploads, can crash on any input, or be taken over by
+//! code, such as the decoder for HEIC and AVIF files, can crash on any input, or be taken over by
 //! it. If the subprocess dies, the node loses only one request. If it is taken over, it can do no
 //! more than waste resources and give wrong responses.
 //!

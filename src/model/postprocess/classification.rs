@@ -71,7 +71,7 @@ pub(super) fn schema(spec: &OutputSpec) -> Schema {
 }
 
 /// The postprocessor of classifiers.
-pub struct Classification<'a> {
+pub(super) struct Classification<'a> {
     spec: &'a OutputSpec,
     manifest: &'a Manifest,
     labels: &'a [String],
@@ -83,7 +83,7 @@ pub struct Classification<'a> {
 
 impl<'a> Classification<'a> {
     /// Creates the postprocessor of a model, with its own labels unless `labels` replaces them.
-    pub fn new(
+    pub(super) fn new(
         spec: &'a OutputSpec,
         manifest: &'a Manifest,
         labels: Option<&'a LabelSet>,

@@ -224,6 +224,18 @@ fn boxes(model: &Manifest, threshold: Option<f32>, tensors: &[(&str, Tensor)]) -
 }
 
 #[test]
+fn a_box_in_a_region_is_clipped_to_it_and_has_the_pixels_of_the_image() {
+    let model = yolo("layout = 'yolov8'");
+    let spec = resolve(&OutputRequest::default(), &model).unwrap();
+    let anchor = matrix(&[[10.0], [25.0], [10.0], [20.0], [0.9], [0.0]]);
+    let region = Geometry { left: 1_000, top: 300, width: 200, height: 100 };
+    let tensors = vec![[("boxes".into(), anchor)].into()];
+    let rows = postprocessor(&spec, &model, None).rows(tensors, &[region]);
+    let found = detection::of_row(&rows[0]).unwrap();
+    assert_eq!(found.boxes[0].corners, [1_010.0, 300.0, 1_030.0, 320.0]);
+}
+
+#[test]
 fn each_yolo_layout_gives_the_same_boxes_in_image_pixels() {
     let expected =
         ["x 0.90 [80, 30, 120, 70]", "y 0.60 [80, 30, 120, 70]", "x 0.55 [0, 0, 20, 20]"];

@@ -11,7 +11,6 @@ from pathlib import Path
 
 # Each word, and the standard term to use instead.
 BANNED = {
-    "attended": "ephemeral",
     "door": "endpoint, listener",
     "figures": "metrics, measurements",
     "lane": "compute thread",

@@ -228,7 +228,7 @@ mod tests {
         SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 1);
 
     fn task(rank: u32) -> Task {
-        Task { job: 7, restarts: 0, command: Digest::of(b"classify"), rank, count: 3 }
+        Task { job: 7, restarts: 0, command: Digest::of(b"infer"), rank, count: 3 }
     }
 
     #[test]

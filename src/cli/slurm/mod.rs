@@ -1,11 +1,11 @@
-//! Runs one command on all tasks of a Slurm job step, as in `srun -N8 dlc classify DIR`.
+//! Runs one command on all tasks of a Slurm job step, as in `srun -N8 dlc infer MODEL DIR --out T/`.
 //!
 //! The tasks with the same command meet in a directory ([`meeting`]). One becomes the *leader*: it
 //! starts a cluster and runs the command at once. The others add a node each, as they come.
 //!
 //! A worker holds a silent TCP connection to the leader, its *lifeline*, which breaks however the
-//! leader ends. If the command is unfinished then, a worker takes over, and continues from the
-//! result cache.
+//! leader ends. If the command is unfinished then, a worker takes over and runs it again. Only a table
+//! of parts keeps the rows so far.
 
 mod meeting;
 

@@ -259,7 +259,7 @@ pub fn await_summary(client: &mut Client, job: JobId) -> Result<(), ClientError>
 /// Opens the rows that a job has done so far, whether it has ended or not.
 ///
 /// # Errors
-/// The job is unknown or ephemeral, its results were deleted, or the request fails.
+/// The job is unknown, its results were deleted, or the request fails.
 pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientError> {
     if is_stored(client, job)? {
         return Ok(results(client, job)?.rows);

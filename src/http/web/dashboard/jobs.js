@@ -82,7 +82,7 @@ function activeRows({ jobs, coordinator }) {
     return [element("span", { className: "warn" }, "unknown without a coordinator")];
   }
   if (!jobs.length) {
-    return [element("span", { className: "dim" }, "No job yet. `dlc classify FOLDER` starts one.")];
+    return [element("span", { className: "dim" }, "No job yet. `dlc infer MODEL DIR` starts one.")];
   }
   const active = jobs.filter((job) => !hasEnded(job));
   if (active.length <= DETAILED_JOBS_MAX) return active.map(detailedRow);

@@ -174,7 +174,7 @@ fn execute(
         return fail(1, Internal, &cause.to_string());
     }
     if let (None, Err(error)) = (node, &result)
-        && error.is_outside_shares()
+        && dlc_cli::is_outside_shares(error)
         && command.can_run_standalone()
     {
         let reason = format!(

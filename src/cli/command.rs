@@ -11,8 +11,7 @@ use dlc_protocol::model::OutputKind;
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 
-use crate::error::UsageError;
-use crate::infer::InferArguments;
+use crate::infer::{InferArguments, UsageError};
 use crate::retired;
 
 /// The sections of `help`, each with the name of its first command.

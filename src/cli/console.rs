@@ -25,7 +25,7 @@ use rustyline::{
 };
 
 use crate::command::Command;
-use crate::members::JoinMode;
+use crate::members::{JoinMode, SoleReplicas};
 use crate::{Caller, CommandError, NodeKind, command, members, run};
 
 const GREETING: &str =
@@ -215,7 +215,9 @@ fn run_line(
         Ok(output) => show(&output.text),
         // The process may exit before it replies to `leave`.
         Err(CommandError::Client(ClientError::ConnectionLost { .. })) if is_leave => {}
-        Err(error @ CommandError::SoleReplicas(_)) => show(&format!("error: {error}")),
+        Err(error) if error.downcast_ref::<SoleReplicas>().is_some() => {
+            show(&format!("error: {error}"))
+        }
         Err(error) => {
             show(&format!("error: {error}"));
             return None;

@@ -1,11 +1,10 @@
 //! The commands for datasets: `upload_data`, `download_data`, `datasets`, `ls --dataset` and
 //! `delete --dataset`. [`dlc_client::datasets`] does the work.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use dlc_client::datasets::{self, LabelsFile, LocalDataset, UploadReport};
-use dlc_client::error::DatasetError;
-use dlc_client::{Client, ClientError};
+use dlc_client::datasets::{self, DatasetError, LabelsFile, LocalDataset, UploadReport};
+use dlc_client::{Client, ClientError, ErrorKind};
 use dlc_protocol::client::{Refusal, StoredVersion};
 use dlc_protocol::datasets::DatasetInfo;
 use dlc_protocol::patterns::compare_natural;
@@ -15,6 +14,7 @@ use dlc_util::terminal::notice;
 use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
+use crate::error::Failure;
 use crate::files::describe_versions;
 use crate::{CommandError, CommandOutput, command_output, tables};
 
@@ -32,7 +32,7 @@ pub(crate) fn upload(
         LocalDataset::from_tree(source.as_ref(), name, count.unwrap_or(usize::MAX))
     } else {
         // Otherwise a mistyped directory would upload whatever begins with its name.
-        let count = count.ok_or_else(|| CommandError::NotADirectory(source.into()))?;
+        let count = count.ok_or_else(|| NotADirectory(source.into()))?;
         select_matching(source, name, count)
     };
     let dataset = dataset.map_err(ClientError::from)?;
@@ -186,4 +186,15 @@ pub(crate) fn delete(
 
 fn count_files(count: u64) -> String {
     if count == 1 { "1 file".into() } else { format!("{} files", HumanCount(count)) }
+}
+
+/// `upload_data` has no count, and this argument is not a directory.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is not a directory: name one, or give a COUNT of files that match this pattern")]
+struct NotADirectory(PathBuf);
+
+impl Failure for NotADirectory {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_client::{Client, ClientError, ask};
+use dlc_client::{Client, ClientError, ErrorKind, ask};
 use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, LostReplicas, MemberInfo, NodeRequest, ReadRequest, Reply,
     Role, StoredVersion, UnderReplicated, Verified,
@@ -14,6 +14,7 @@ use dlc_util::progress;
 use indicatif::{DecimalBytes, ProgressBar};
 use serde_json::json;
 
+use crate::error::Failure;
 use crate::{Caller, CommandError, CommandOutput, tables};
 
 /// What one node found.
@@ -68,13 +69,13 @@ pub(crate) fn fsck(
     let lost = damaged.values().filter(|damage| !damage.has_intact_replica).count();
     let error = match (lost, corrupt) {
         (0, 0) => return Ok(output),
-        (0, _) => CommandError::ReplicasCorrupt(corrupt),
-        _ => CommandError::VersionsLost(lost),
+        (0, _) => DamageFound::ReplicasCorrupt(corrupt),
+        _ => DamageFound::VersionsLost(lost),
     };
     let text = if caller.wants_json { output.json.to_string() } else { output.text };
     // The damage matters more than a closed output, and the exit status is the same.
     let _ = (caller.print)(format!("{text}\n").as_bytes());
-    Err(error)
+    Err(error.into())
 }
 
 /// Makes each member verify its replicas, and returns the results in order.
@@ -212,5 +213,30 @@ fn verify(client: &mut Client, bar: &ProgressBar) -> Result<Verified, ClientErro
     match reply {
         Reply::Verified(verified) => Ok(verified),
         _ => Err(client.unexpected()),
+    }
+}
+
+/// The damage that makes `fsck` fail.
+#[derive(Debug, thiserror::Error)]
+enum DamageFound {
+    /// `fsck` found this many corrupt replicas, all of versions that have an intact one.
+    #[error(
+        "{} corrupt or missing. No file is lost: the cluster is repairing the damage from intact \
+         replicas, and `under` shows its progress",
+        if *.0 == 1 { "1 replica was".into() } else { format!("{} replicas were", .0) }
+    )]
+    ReplicasCorrupt(u64),
+    /// `fsck` found no intact replica of this many file versions.
+    #[error(
+        "{} lost, because no live node has an intact replica: start any stopped node that has \
+         one, or delete each lost file and put it again",
+        if *.0 == 1 { "1 file version is".into() } else { format!("{} file versions are", .0) }
+    )]
+    VersionsLost(usize),
+}
+
+impl Failure for DamageFound {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Internal
     }
 }

@@ -10,19 +10,19 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
-use dlc_client::{Client, ClientError, registry};
+use dlc_client::{Client, ClientError, ErrorKind, registry};
 use dlc_model::postprocess;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::parts::TableChange;
 use dlc_protocol::selection::has_shards;
 use dlc_protocol::types::{JobId, ModelName};
-use dlc_util::terminal::notice;
+use dlc_util::terminal::{counted, notice};
+use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-pub use self::dataset::LocalDatasetError;
 use crate::command::{self, InferenceOptions, positive};
-use crate::error::UsageError;
+use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::report::ReportFile;
 use crate::table_output::{TableOutput, TablePath};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, labels, results, wait};
@@ -145,14 +145,24 @@ pub(crate) fn infer(
     wait_and_write(client, job, output, report, caller).map_err(|error| {
         match (error, caller.node) {
             (CommandError::Client(ClientError::Interrupted), NodeKind::Lasting) => {
-                CommandError::JobLeftRunning { job, out: out.clone() }
+                InferError::JobLeftRunning { job, out: out.clone() }.into()
             }
             (CommandError::Client(ClientError::Interrupted), NodeKind::Temporary) => {
-                CommandError::JobDiscarded
+                InferError::JobDiscarded.into()
             }
             (error, _) => error,
         }
     })
+}
+
+/// Returns whether no node of the cluster may read the dataset, or write to the destination.
+pub fn is_outside_shares(error: &CommandError) -> bool {
+    match error {
+        CommandError::Client(ClientError::Refused(refusal)) => {
+            matches!(refusal, Refusal::NotShared(_) | Refusal::NotWritable(_))
+        }
+        _ => matches!(error.downcast_ref(), Some(dataset::LocalDatasetError::NotShared { .. })),
+    }
 }
 
 fn announce(job: JobId) -> Result<CommandOutput, CommandError> {
@@ -224,7 +234,69 @@ fn wait_and_write(
     }
     let text = match ended.stats.errors {
         0 => Ok(text),
-        errors => Err(CommandError::TableErrorRows { path, errors, rows: ended.stats.count }),
+        errors => Err(InferError::TableErrorRows { path, errors, rows: ended.stats.count }.into()),
     };
     wait::finish(text, json, caller)
+}
+
+/// Why `infer --out FILE` has not written a result for each input.
+#[derive(Debug, thiserror::Error)]
+enum InferError {
+    /// `infer --out` has written its table, but some of the rows are errors.
+    #[error(
+        "{} of the {} in {path} {}: see the `error` column",
+        HumanCount(*.errors), counted(*.rows, "row"),
+        if *.errors == 1 { "is an error" } else { "are errors" }
+    )]
+    TableErrorRows { path: String, errors: u64, rows: u64 },
+    /// The user has interrupted `infer --out`, whose job remains in the cluster.
+    #[error(
+        "interrupted, but job {job} goes on: `wait {job}` shows its progress, `results {job} {}` \
+         then writes its rows, and `cancel {job}` cancels it",
+        shlex::try_quote(.out).unwrap_or(.out.into())
+    )]
+    JobLeftRunning { job: JobId, out: String },
+    /// The user has interrupted `infer --out`, whose job ends with its temporary node.
+    #[error("interrupted: the job has ended with this command, and its rows are discarded")]
+    JobDiscarded,
+}
+
+impl Failure for InferError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
+
+    fn exit_status(&self) -> u8 {
+        match self {
+            Self::TableErrorRows { .. } => EXIT_BAD_ROWS,
+            Self::JobLeftRunning { .. } | Self::JobDiscarded => EXIT_INTERRUPTED,
+        }
+    }
+}
+
+/// A wrong usage that the argument parser cannot detect.
+#[derive(Debug, thiserror::Error)]
+pub enum UsageError {
+    /// The report would replace the table.
+    #[error("{0} is given for both --out and --report: name two files")]
+    SameOutput(String),
+    /// `infer --out` names a directory or an S3 address.
+    #[error(
+        "--out cannot write to {0}: name a directory or s3://BUCKET/PREFIX/ with a final slash, or a \
+         local file that ends in .parquet, .jsonl or .csv"
+    )]
+    InvalidDestination(String),
+    /// This option was given for a table that the command itself must write.
+    #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
+    NeedsParts(&'static str),
+}
+
+impl Failure for UsageError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
+
+    fn exit_status(&self) -> u8 {
+        EXIT_USAGE
+    }
 }

@@ -3,7 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dlc_client::ErrorKind;
 use dlc_model::manifest::{InvalidLabel, check_label};
+
+use crate::error::Failure;
 
 /// Maximum number of labels in a user's list.
 const LABELS_MAX: usize = 1_000;
@@ -23,6 +26,12 @@ pub enum LabelsError {
     Count { argument: String, count: usize },
     #[error(transparent)]
     Invalid(#[from] InvalidLabel),
+}
+
+impl Failure for LabelsError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
 }
 
 /// Parses a list with commas, or reads a `.txt` file in which each line is one label.

@@ -28,6 +28,7 @@ pub mod slurm;
 mod status;
 mod table_output;
 mod tables;
+mod temporary_disk;
 pub mod temporary_node;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ use dlc_protocol::client::EventFilter;
 use serde_json::Value;
 
 pub use self::error::CommandError;
+pub use self::infer::is_outside_shares;
 
 /// The output of a successful command.
 #[derive(Clone, Debug, PartialEq)]

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use dlc_client::{Client, ClientError, ask};
+use dlc_client::{Client, ClientError, ErrorKind, ask};
 use dlc_protocol::client::{
     ConnectionRequest, EventFilter, MemberInfo, NodeRequest, Refusal, Reply, Role,
 };
@@ -12,6 +12,7 @@ use dlc_protocol::types::{DiskState, NodeId, SLOW_LINK_WARNING};
 use dlc_util::progress;
 use serde_json::json;
 
+use crate::error::Failure;
 use crate::{CommandError, CommandOutput, command_output, tables};
 
 /// Interval between retries of `join`.
@@ -69,7 +70,7 @@ fn request_join(client: &mut Client, mode: JoinMode) -> Result<Reply, ClientErro
 /// `leave`: waits while the node hands off its replicas and leaves.
 ///
 /// # Errors
-/// [`CommandError::SoleReplicas`] if the node has left but holds the only replica of some versions.
+/// [`SoleReplicas`] if the node has left but holds the only replica of some versions.
 pub(crate) fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let mut bar = None;
     loop {
@@ -80,7 +81,7 @@ pub(crate) fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> 
                 bar.set_position(moved.clamp(total.saturating_sub(left), total));
             }
             Reply::Left { sole_replicas: only_here, .. } if only_here > 0 => {
-                return Err(CommandError::SoleReplicas(only_here));
+                return Err(SoleReplicas(only_here).into());
             }
             Reply::Left { under_replicated: short, .. } => {
                 let text = match short {
@@ -202,4 +203,19 @@ pub(crate) fn stats(client: &mut Client) -> Result<CommandOutput, CommandError> 
     let mut rows: Vec<Vec<String>> = rows.collect();
     rows.sort();
     command_output(tables::table(&["Counter", "Value"], rows), json!(stats))
+}
+
+/// The node has left, but holds the only replicas of this many file versions.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this node has left, but no other live node has replicas of {0} file versions: keep its \
+     data directory, and rejoin the node if you need them. If it was the last member, it must \
+     join before any new node, which would otherwise start a new cluster"
+)]
+pub(crate) struct SoleReplicas(u64);
+
+impl Failure for SoleReplicas {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
 }

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use dlc_client::error::RegistryError;
-use dlc_client::registry::{published, saved_probes};
+use dlc_client::registry::{LocalModelError, published, saved_probes};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
@@ -29,16 +28,15 @@ pub(crate) fn train(
         let name = ModelName::resolve(name)?;
         match publish(client, &name) {
             Ok(model) => published.push(model),
-            Err(ClientError::Registry(
-                error @ (RegistryError::IncompleteModel { .. }
-                | RegistryError::NotInModelDirectory(_)),
-            )) => skipped.push((name, error)),
+            Err(error) if error.downcast_ref::<LocalModelError>().is_some() => {
+                skipped.push((name, error))
+            }
             Err(error) => return Err(error.into()),
         }
     }
     if published.is_empty() {
         let (_, error) = skipped.swap_remove(0);
-        return Err(ClientError::from(error).into());
+        return Err(error.into());
     }
     let mut text = String::from("Models are ready for inference");
     for (name, error) in &skipped {
@@ -56,7 +54,7 @@ pub(crate) fn train(
 
 fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
     let published = registry::publish_named(client, name)?;
-    published.ok_or_else(|| RegistryError::NotInModelDirectory(name.clone()).into())
+    published.ok_or_else(|| LocalModelError::NotInModelDirectory(name.clone()).into())
 }
 
 /// `models`: lists the published models, and this user's saved probes that are not published.

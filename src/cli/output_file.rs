@@ -8,11 +8,13 @@ use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
+use dlc_client::ErrorKind;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::{self, AtomicFile};
 use dlc_util::{dirs, progress};
 
 use crate::CommandError;
+use crate::error::Failure;
 
 /// Checks that an output can be written to `path`, but leaves nothing that a scan could find.
 /// `is_output` recognizes an earlier output.
@@ -27,11 +29,11 @@ pub(crate) fn prepare(
     // `AtomicFile` refuses what is not a regular file.
     if std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() > 0) {
         if !File::open(path).is_ok_and(is_output) {
-            return Err(CommandError::ForeignOutput(path.into()));
+            return Err(OutputFileError::ForeignOutput(path.into()).into());
         }
         let recorded = record_path(path).and_then(|record| std::fs::read_to_string(record).ok());
         if recorded.is_some() && recorded != digest(path) {
-            return Err(CommandError::OutputEdited(path.into()));
+            return Err(OutputFileError::OutputEdited(path.into()).into());
         }
     }
     AtomicFile::new(path)?.create()?;
@@ -60,4 +62,23 @@ fn record_path(path: &str) -> Option<PathBuf> {
 fn digest(path: &str) -> Option<String> {
     let mut hasher = blake3::Hasher::new();
     Some(hasher.update_reader(File::open(path).ok()?).ok()?.finalize().to_string())
+}
+
+/// Why an existing file is not replaced.
+#[derive(Debug, thiserror::Error)]
+enum OutputFileError {
+    /// The output would replace an unrelated file.
+    #[error(
+        "{0} exists, and is not an earlier output of this kind: name another file, or remove it"
+    )]
+    ForeignOutput(PathBuf),
+    /// An earlier output file was edited since.
+    #[error("{0} has changed since `dlc` wrote it: name another file, or remove it")]
+    OutputEdited(PathBuf),
+}
+
+impl Failure for OutputFileError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
 }

@@ -10,16 +10,16 @@
 
 use std::collections::BTreeMap;
 
-use dlc_client::{Client, ClientError, ask};
+use dlc_client::{Client, ClientError, ErrorKind, ask};
 use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal,
     Reply, Role,
 };
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId};
+use dlc_protocol::types::{Blob, BlobId, NodeId};
 use serde_json::json;
 
-use crate::error::RebuildError;
+use crate::error::Failure;
 use crate::{CommandError, CommandOutput, command_output};
 
 struct Survivor {
@@ -163,4 +163,29 @@ fn describe_plan(
          are missing from its catalog ({lost} at most) become the newest versions of their files. \
          Files without a replica on a live node stay lost.\n{question}"
     )
+}
+
+/// Why `rebuild` did not start.
+#[derive(Debug, thiserror::Error)]
+enum RebuildError {
+    /// The operator did not confirm the plan.
+    #[error("nothing was changed")]
+    NotConfirmed,
+    /// A live member did not report its log.
+    #[error("every live node must take part, but {node} does not answer: {cause}")]
+    Unreachable {
+        /// The member.
+        node: NodeId,
+        /// The underlying error.
+        cause: Box<ClientError>,
+    },
+    /// The node knows no members except workers.
+    #[error("no live member can become the coordinator: start a node without --worker")]
+    NoMembers,
+}
+
+impl Failure for RebuildError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
 }

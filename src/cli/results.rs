@@ -3,8 +3,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 
-use dlc_client::error::JobError;
-use dlc_client::jobs::{IfIncomplete, JobResults, Rows};
+use dlc_client::jobs::{IfIncomplete, JobResults, ResultsError, Rows};
 use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::Row;
@@ -15,7 +14,7 @@ use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 use serde_json::{Value, json};
 
-use crate::table_output::{TableOutput, TablePath, WrittenTable};
+use crate::table_output::{EncodeError, TableOutput, TablePath, WrittenTable};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// `results`: writes the table of an ended job, with the columns that `infer` asked for.
@@ -78,7 +77,7 @@ pub(crate) fn download_csv(
 ) -> Result<CommandOutput, CommandError> {
     let mut text = "File downloaded successfully".to_string();
     let mut json = match jobs::results(client, job) {
-        Err(ClientError::Job(JobError::NotEnded(_))) => {
+        Err(error) if matches!(error.downcast_ref(), Some(ResultsError::NotEnded(_))) => {
             text += &format!(" (the rows of job {job} so far)");
             terminal::notice(&format!(
                 "warning: job {job} has not ended, so the table is incomplete: `wait {job}` first"
@@ -162,12 +161,12 @@ pub(crate) fn tail(
     let rows = rows.last_rows(count as usize)?;
     let text = match rows.is_empty() {
         true => format!("job {job} has no rows yet"),
-        false => csv_without_header(&rows, &schema, &model).map_err(CommandError::EncodeTable)?,
+        false => csv_without_header(&rows, &schema, &model).map_err(EncodeError)?,
     };
     let describe =
         |row: &Row| dlc_table::row_json(&row.file, &row.outcome, row.kept.as_ref(), &schema);
     let rows: io::Result<Vec<Value>> = rows.iter().map(describe).collect();
-    let rows = rows.map_err(CommandError::EncodeTable)?;
+    let rows = rows.map_err(EncodeError)?;
     command_output(text, json!({ "rows": rows, "may_lack_rows": false }))
 }
 

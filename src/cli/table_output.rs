@@ -2,10 +2,11 @@
 //! appears complete or not at all.
 
 use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
+use dlc_client::ErrorKind;
 use dlc_model::postprocess::known_schemas;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::Row;
@@ -13,6 +14,7 @@ use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
 
+use crate::error::Failure;
 use crate::{Caller, CommandError, output_file};
 
 /// The path that means standard output.
@@ -153,7 +155,7 @@ impl Sink<'_> {
     fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), CommandError> {
         match self {
             Sink::Stdout { print } => match progress::suspend(|| print(bytes)) {
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                     Err(CommandError::OutputClosed)
                 }
                 result => result.map_err(CommandError::Stdout),
@@ -180,7 +182,7 @@ impl Write for Sink<'_> {
 }
 
 fn unwrap_error(error: io::Error) -> CommandError {
-    error.downcast().unwrap_or_else(CommandError::EncodeTable)
+    error.downcast().unwrap_or_else(|error| EncodeError(error).into())
 }
 
 /// A table that is being written. Dropping it leaves an earlier file in place.
@@ -234,5 +236,16 @@ impl RowWriter<'_> {
             }
         };
         Ok(Some(WrittenTable { path, rows }))
+    }
+}
+
+/// The encoder of a table failed.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot encode the table: {0}: report this as a bug")]
+pub(crate) struct EncodeError(pub(crate) io::Error);
+
+impl Failure for EncodeError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Internal
     }
 }

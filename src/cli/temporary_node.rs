@@ -20,7 +20,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use dlc_client::error::TransferError;
+use dlc_client::transfer::UploadError;
 use dlc_client::{Client, ClientError};
 use dlc_model::backend::GPU_UNUSED;
 use dlc_protocol::address::is_in_bucket;
@@ -33,13 +33,12 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use crate::members::{self, JoinMode};
+use crate::temporary_disk::{BYTES_LOW, RowsNotStored, free_bytes};
 use crate::{CommandError, command};
 
 /// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
 /// larger model or a large table needs more.
 const BYTES_MIN: u64 = 300 << 20;
-/// With less free space than this, in bytes, the node may be unable to store a job's next rows.
-const BYTES_LOW: u64 = 128 << 20;
 /// With this much free space, in bytes, the node can store the largest model.
 const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
 /// An unused port. A node that starts its own cluster needs no introducer.
@@ -132,30 +131,25 @@ impl TemporaryNodeError {
     /// a lasting cluster.
     pub fn behind(error: &CommandError) -> Option<TemporaryNodeError> {
         use Refusal::{NoWriteQuorum, TooFewReplicas};
-        match error {
-            CommandError::Client(error) if error.is_node_gone() => Some(TemporaryNodeError::Died),
-            CommandError::Client(
-                ClientError::Refused(NoWriteQuorum(_) | TooFewReplicas { .. })
-                | ClientError::Transfer(TransferError::TargetsFailed { .. }),
-            )
-            | CommandError::RowsNotStored => {
-                let parent = std::env::temp_dir();
-                let free = free_bytes(&parent).ok().filter(|free| *free < BYTES_AMPLE)?;
-                Some(TemporaryNodeError::Full { parent, free })
+        let is_not_stored = match error {
+            CommandError::Client(error) if error.is_node_gone() => {
+                return Some(TemporaryNodeError::Died);
             }
-            _ => None,
+            CommandError::Client(ClientError::Refused(
+                NoWriteQuorum(_) | TooFewReplicas { .. },
+            )) => true,
+            CommandError::Client(error) => {
+                matches!(error.downcast_ref(), Some(UploadError::TargetsFailed { .. }))
+            }
+            _ => error.downcast_ref::<RowsNotStored>().is_some(),
+        };
+        if !is_not_stored {
+            return None;
         }
+        let parent = std::env::temp_dir();
+        let free = free_bytes(&parent).ok().filter(|free| *free < BYTES_AMPLE)?;
+        Some(TemporaryNodeError::Full { parent, free })
     }
-}
-
-fn free_bytes(directory: &Path) -> io::Result<u64> {
-    let space = rustix::fs::statvfs(directory)?;
-    Ok(space.f_bavail.saturating_mul(space.f_frsize))
-}
-
-/// Returns whether the disk of this machine's temporary nodes is nearly full.
-pub(crate) fn is_disk_full() -> bool {
-    free_bytes(&std::env::temp_dir()).is_ok_and(|free| free < BYTES_LOW)
 }
 
 /// What a node needs to join the cluster of another temporary node.

@@ -10,7 +10,7 @@ use std::time::Instant;
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::registry::probes::{find_backbone, is_taken, publish};
 use dlc_client::registry::saved_probes;
-use dlc_client::{Client, ClientError};
+use dlc_client::{Client, ClientError, ErrorKind};
 use dlc_evaluation::metrics::Evaluation;
 use dlc_evaluation::probe::{self, Example, Examples, FOLDS, mislabeled};
 use dlc_model::postprocess::{OutputRequest, embedding};
@@ -24,6 +24,7 @@ use dlc_source::{Entry, EntryKind, Labels, Root, Split};
 use dlc_util::terminal::{self, counted, notice};
 use serde_json::{Value, json};
 
+use crate::error::Failure;
 use crate::evaluate::{class_json, mistake_json, text};
 use crate::infer::dataset::{self, Dataset, LocalDatasetError};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, wait};
@@ -163,7 +164,7 @@ fn confirm_replacement(
     }
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(CommandError::ModelKept(name.clone())),
+        _ => Err(ModelKept(name.clone()).into()),
     }
 }
 
@@ -179,4 +180,15 @@ fn evaluation_json(evaluation: &Evaluation) -> Value {
         "classes": classes.collect::<Value>(),
         "doubtful": mislabeled(evaluation).map(mistake_json).collect::<Value>(),
     })
+}
+
+/// The user declined to replace this model.
+#[derive(Debug, thiserror::Error)]
+#[error("the model {0} was not replaced: train under another name, or answer yes")]
+struct ModelKept(ModelName);
+
+impl Failure for ModelKept {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
 }

@@ -1,19 +1,19 @@
 //! `wait`: shows a job's progress until it ends.
 
 use dlc_client::jobs::stages;
-use dlc_client::{Client, ClientError, jobs};
+use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::omissions::{Group, Omissions};
-use dlc_protocol::types::JobId;
+use dlc_protocol::types::{FileName, JobId};
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-use crate::infer::destination;
-use crate::temporary_node::is_disk_full;
+use crate::error::{EXIT_BAD_ROWS, EXIT_FAILURE, Failure};
+use crate::temporary_disk::{RowsNotStored, is_disk_full};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
 /// Blocks until `job` has ended.
@@ -62,7 +62,7 @@ pub(crate) fn follow(
         if let Some(JobSummary { info, stats, .. }) = latest {
             // Nobody else will make room for a temporary node, or add another one.
             if node == NodeKind::Temporary && info.problem.is_some() && is_disk_full() {
-                return Err(CommandError::RowsNotStored);
+                return Err(CommandError::from(RowsNotStored));
             }
             // Large rows count only once they are sealed, which would make the bar jump.
             let bar = bar.get_or_insert_with(|| {
@@ -153,8 +153,8 @@ pub(crate) fn announce_limit(ended: &JobSummary) {
 pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
     let JobStats { job, count: rows, total: inputs, .. } = ended.stats;
     match (ended.info.status, ended.info.problem.clone()) {
-        (JobStatus::Failed, Some(reason)) => Err(CommandError::JobFailed { job, reason }),
-        (JobStatus::Cancelled, _) => Err(CommandError::JobCancelled { job, rows, inputs }),
+        (JobStatus::Failed, Some(reason)) => Err(JobError::Failed { job, reason }.into()),
+        (JobStatus::Cancelled, _) => Err(JobError::Cancelled { job, rows, inputs }.into()),
         _ => Ok(()),
     }
 }
@@ -163,17 +163,17 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     let JobSummary { info, stats, .. } = ended;
     let JobStats { job, count: rows, errors, .. } = *stats;
     if let Some((parts, _)) = &info.parts {
-        destination::check_stale(ended, &parts.root)?;
+        check_stale(ended, &parts.root)?;
     }
     if errors > 0 {
         announce_limit(ended);
-        return Err(CommandError::JobErrorRows { job, errors, rows });
+        return Err(JobError::ErrorRows { job, errors, rows }.into());
     }
     let noun = if rows == 1 { "row" } else { "rows" };
     let count = HumanCount(rows);
     let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count} {noun}");
     if let Some((parts, _)) = &info.parts {
-        text = format!("Job {job} has ended. {}", destination::describe(ended, &parts.root));
+        text = format!("Job {job} has ended. {}", describe_table(ended, &parts.root));
     }
     if info.accuracy.is_some() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
@@ -223,4 +223,72 @@ fn describe_account(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<Stri
         lines.extend(info.warnings.groups().into_iter().map(|group| line(group, &group.cause)));
     }
     lines
+}
+
+/// Fails if a completed job has left stale rows in its destination `out`.
+pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
+    match ended.info.run().map_or(0, |run| run.stale.total()) {
+        0 => Ok(()),
+        stale => Err(JobError::StaleRows { out: out.into(), stale }.into()),
+    }
+}
+
+/// Says what a completed job has left in its destination `out`.
+pub(crate) fn describe_table(JobSummary { info, stats, .. }: &JobSummary, out: &str) -> String {
+    let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
+    let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
+    let run = progress.run();
+    let computed = run.map_or(stats.count, |run| run.computed);
+    let mut text = format!("{out} has {rows}: {} computed", HumanCount(computed));
+    for (count, state) in [
+        (Some(progress.unchanged), "unchanged"),
+        (run.map(|run| run.stale.total()), "stale"),
+        (progress.vanished(), "kept by --append"),
+    ] {
+        if let Some(count @ 1..) = count {
+            text += &format!(", {} {state}", HumanCount(count));
+        }
+    }
+    text
+}
+
+/// How a job has ended, if not with a result for each input.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    /// The job of `wait` has failed.
+    #[error("job {job} has failed: {reason}")]
+    Failed { job: JobId, reason: String },
+    /// The job of `wait` was cancelled.
+    #[error(
+        "job {job} was cancelled: {} has {} of {} rows",
+        FileName::for_job_results(*.job), HumanCount(*.rows), HumanCount(*.inputs)
+    )]
+    Cancelled { job: JobId, rows: u64, inputs: u64 },
+    /// The job of `wait` has completed, but some of its rows are errors.
+    #[error(
+        "job {job} has completed, with errors in {} of its {} rows: `results {job} FILE` writes \
+         them with their reasons",
+        HumanCount(*.errors), HumanCount(*.rows)
+    )]
+    ErrorRows { job: JobId, errors: u64, rows: u64 },
+    /// A job has written its parts, and has kept earlier results for inputs that it could not read.
+    #[error(
+        "{out} has {}, whose inputs could not be read. Each keeps its earlier result. To clear \
+         them, make the inputs readable or remove them from the dataset, and run the same command \
+         again", counted(*.stale, "stale row")
+    )]
+    StaleRows { out: String, stale: u64 },
+}
+
+impl Failure for JobError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
+
+    fn exit_status(&self) -> u8 {
+        match self {
+            Self::Failed { .. } | Self::Cancelled { .. } => EXIT_FAILURE,
+            Self::ErrorRows { .. } | Self::StaleRows { .. } => EXIT_BAD_ROWS,
+        }
+    }
 }

@@ -19,11 +19,13 @@ use dlc_protocol::types::{Digest, JobId};
 use dlc_util::terminal::notice;
 
 pub use self::parts::{find_model, find_writers};
-pub use self::results::{IfIncomplete, JobResults, Rows, await_summary, results, rows_so_far};
+pub use self::results::{
+    IfIncomplete, JobResults, ResultsError, Rows, await_summary, results, rows_so_far,
+};
 pub use self::thumbnails::{local_thumbnail, thumbnail};
 use crate::datasets::TemporaryDataset;
-use crate::error::RegistryError;
 use crate::failover::Failover;
+use crate::registry::RegistryError;
 use crate::{Client, ClientError, ask, registry};
 
 /// Bounds of the interval between polls for a job's progress.

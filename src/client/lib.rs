@@ -9,7 +9,7 @@
 //! | [`transfer`] | uploads and downloads SDFS files |
 //! | [`registry`] | finds and publishes models |
 //! | [`failover`] | fails over to another node |
-//! | [`error`] | [`ClientError`], its causes and its [`ErrorKind`] |
+//! | [`error`] | [`ClientError`] and its [`ErrorKind`] |
 //!
 //! # Example
 //!

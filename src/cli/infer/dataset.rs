@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use dlc_client::datasets::TemporaryDataset;
 use dlc_client::jobs::Unshared;
-use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::address::is_in_bucket;
+use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::SinkSpec;
 use dlc_protocol::omissions::Skipped;
@@ -24,6 +24,7 @@ use dlc_source::names::has_image_extension;
 use dlc_source::{Entry, EntryKind, Glob, Root, RootError, Store};
 use dlc_util::progress;
 
+use crate::error::Failure;
 use crate::{CommandError, NodeKind};
 
 /// The dataset that is a list on standard input.
@@ -96,6 +97,12 @@ pub enum LocalDatasetError {
     },
 }
 
+impl Failure for LocalDatasetError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
+}
+
 fn quote(word: &str) -> String {
     shlex::try_quote(word).map_or(word.into(), Into::into)
 }
@@ -124,20 +131,19 @@ pub(crate) fn resolve(
     let is_list = matches!(Format::of(dataset), Format::Lines | Format::Csv | Format::Parquet);
     let (_, glob) = split(dataset);
     let has_images = glob.as_deref().is_none_or(|glob| Format::of(glob) == Format::Images);
-    match find_name(client, dataset, node) {
-        Err(CommandError::LocalDataset(LocalDatasetError::NotShared { .. }))
-            if is_list && Path::new(dataset).is_file() =>
-        {
-            Ok(read_list(dataset)?)
+    let name = find_name(client, dataset, node);
+    if let Err(error) = &name
+        && let Some(LocalDatasetError::NotShared { absolute, .. }) = error.downcast_ref()
+    {
+        if is_list && Path::new(dataset).is_file() {
+            return Ok(read_list(dataset)?);
         }
         // A table of parts follows its dataset from run to run, so that must outlive the job.
-        Err(CommandError::LocalDataset(LocalDatasetError::NotShared { absolute, .. }))
-            if has_images && *sink == SinkSpec::Sdfs =>
-        {
-            list_images(dataset, &absolute, glob)
+        if has_images && *sink == SinkSpec::Sdfs {
+            return list_images(dataset, absolute, glob);
         }
-        name => Ok(Dataset { name: name?, unshared: None }),
     }
+    Ok(Dataset { name: name?, unshared: None })
 }
 
 /// Lists the images of `dataset`, which is `glob` below the absolute `directory`.

@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dlc_client::{Client, ClientError, jobs};
 use dlc_protocol::address::{is_in_bucket, normalize_root};
-use dlc_protocol::client::{JobSummary, Refusal};
+use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_protocol::client::Refusal;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use dlc_util::progress;
 use dlc_util::terminal::{counted, notice};
-use indicatif::HumanCount;
 
-use crate::error::UsageError;
+use super::UsageError;
+use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::report::ReportFile;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, wait};
 
@@ -87,12 +87,12 @@ pub(super) fn wait_for_parts(
 ) -> Result<CommandOutput, CommandError> {
     let ended = match (wait::follow(client, job, caller.node), caller.node) {
         (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Lasting) => {
-            return Err(CommandError::JobLeftWriting { job, out: out.into() });
+            return Err(DestinationError::JobLeftWriting { job, out: out.into() }.into());
         }
         (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Temporary) => {
             notice("writing the rows so far; press Ctrl-C again to discard them");
             cancel(client, job);
-            return Err(CommandError::JobSuspended { out: out.into() });
+            return Err(DestinationError::JobSuspended { out: out.into() }.into());
         }
         (ended, _) => ended?,
     };
@@ -108,21 +108,13 @@ pub(super) fn wait_for_parts(
     if let Some(report) = report {
         report.write_job(client, job)?;
     }
-    let error = match (check_stale(&ended, out), ended.stats.errors) {
-        (Ok(()), 0) => return command_output(describe(&ended, out), json),
-        (Ok(()), errors) => CommandError::PartsErrorRows { out: out.into(), errors },
+    let error = match (wait::check_stale(&ended, out), ended.stats.errors) {
+        (Ok(()), 0) => return command_output(wait::describe_table(&ended, out), json),
+        (Ok(()), errors) => DestinationError::PartsErrorRows { out: out.into(), errors }.into(),
         (Err(error), _) => error,
     };
-    notice(&describe(&ended, out));
+    notice(&wait::describe_table(&ended, out));
     wait::finish(Err(error), json, caller)
-}
-
-/// Fails if a completed job has left stale rows in its destination `out`.
-pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
-    match ended.info.run().map_or(0, |run| run.stale.total()) {
-        0 => Ok(()),
-        stale => Err(CommandError::StaleRows { out: out.into(), stale }),
-    }
 }
 
 /// Ends the job of a temporary node. If that fails, the next run only has more to do.
@@ -131,21 +123,35 @@ fn cancel(client: &mut Client, job: JobId) {
     let _ = jobs::await_summary(client, job);
 }
 
-/// Says what a completed job has left in its destination `out`.
-pub(crate) fn describe(JobSummary { info, stats, .. }: &JobSummary, out: &str) -> String {
-    let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
-    let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
-    let run = progress.run();
-    let computed = run.map_or(stats.count, |run| run.computed);
-    let mut text = format!("{out} has {rows}: {} computed", HumanCount(computed));
-    for (count, state) in [
-        (Some(progress.unchanged), "unchanged"),
-        (run.map(|run| run.stale.total()), "stale"),
-        (progress.vanished(), "kept by --append"),
-    ] {
-        if let Some(count @ 1..) = count {
-            text += &format!(", {} {state}", HumanCount(count));
+/// Why `infer --out DIR/` has not written a result for each input.
+#[derive(Debug, thiserror::Error)]
+enum DestinationError {
+    /// A job has written its parts, with error rows.
+    #[error(
+        "this run has written {} to {out}: see the column `error`. The same command tries those \
+         inputs again", counted(*.errors, "error row")
+    )]
+    PartsErrorRows { out: String, errors: u64 },
+    /// The user has interrupted `infer --out DIR/`, whose job remains in the cluster.
+    #[error(
+        "interrupted: job {job} goes on writing to {out}. `wait {job}` shows its progress, and \
+         `cancel {job}` cancels it"
+    )]
+    JobLeftWriting { job: JobId, out: String },
+    /// The user has interrupted `infer --out DIR/`, whose job ends with its temporary node.
+    #[error("interrupted: {out} has the rows so far, and the same command continues")]
+    JobSuspended { out: String },
+}
+
+impl Failure for DestinationError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
+
+    fn exit_status(&self) -> u8 {
+        match self {
+            Self::PartsErrorRows { .. } => EXIT_BAD_ROWS,
+            Self::JobLeftWriting { .. } | Self::JobSuspended { .. } => EXIT_INTERRUPTED,
         }
     }
-    text
 }

@@ -4,7 +4,7 @@
 //! shared connections, because a connection per small file would cost more than the transfer.
 
 use std::collections::HashSet;
-use std::io::ErrorKind;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::datasets::DatasetFile;
@@ -17,8 +17,8 @@ use indicatif::ProgressBar;
 use rayon::prelude::*;
 
 use super::pages::{Cursor, Page};
-use crate::error::{DatasetError, TransferError};
-use crate::transfer::{self, LOCATE_ATTEMPTS_MAX, LOCATE_RETRY_DELAY};
+use crate::error::{ErrorKind, OperationError};
+use crate::transfer::{self, DownloadError, LOCATE_ATTEMPTS_MAX, LOCATE_RETRY_DELAY};
 use crate::{Client, ClientError};
 
 /// Where the ground-truth labels are after a [`download`].
@@ -60,7 +60,7 @@ pub fn download(
         page = next.read(client, dataset)?;
     }
     if count == 0 {
-        return Err(DatasetError::OnlyResults(dataset.into()).into());
+        return Err(DatasetDownloadError::OnlyResults(dataset.into()).into());
     }
     labels.save(directory)
 }
@@ -92,7 +92,7 @@ fn download_page(
             Some((last_error, located)) if attempts == LOCATE_ATTEMPTS_MAX => {
                 let name = located.file.blob.name;
                 let version = located.version;
-                return Err(TransferError::UnreadableVersion { name, version, last_error }.into());
+                return Err(DownloadError::UnreadableVersion { name, version, last_error }.into());
             }
             // The replicas may have moved, so locate the files again.
             Some(_) => std::thread::sleep(LOCATE_RETRY_DELAY),
@@ -126,7 +126,7 @@ fn prepare_paths(
     directory: &Path,
     prefix: &str,
     files: &[LocatedBlob],
-) -> Result<Vec<PathBuf>, DatasetError> {
+) -> Result<Vec<PathBuf>, DatasetDownloadError> {
     create_directory(directory)?;
     let mut prepared = HashSet::new();
     let mut paths = Vec::with_capacity(files.len());
@@ -147,21 +147,24 @@ fn relative_path<'a>(
     prefix: &str,
     name: &'a FileName,
     directory: &Path,
-) -> Result<&'a str, DatasetError> {
+) -> Result<&'a str, DatasetDownloadError> {
     let is_below =
         |path: &&str| path.split('/').all(|component| !matches!(component, "" | "." | ".."));
     let relative = name.as_str().strip_prefix(prefix).filter(is_below);
-    relative.ok_or_else(|| DatasetError::UnsafeName { name: name.clone(), path: directory.into() })
+    relative.ok_or_else(|| DatasetDownloadError::UnsafeName {
+        name: name.clone(),
+        path: directory.into(),
+    })
 }
 
-fn refuse_link(path: PathBuf) -> Result<PathBuf, DatasetError> {
-    if path.is_symlink() { Err(DatasetError::Link(path)) } else { Ok(path) }
+fn refuse_link(path: PathBuf) -> Result<PathBuf, DatasetDownloadError> {
+    if path.is_symlink() { Err(DatasetDownloadError::Link(path)) } else { Ok(path) }
 }
 
-fn create_directory(path: &Path) -> Result<(), DatasetError> {
+fn create_directory(path: &Path) -> Result<(), DatasetDownloadError> {
     match std::fs::create_dir(path) {
         Err(cause) if !path.is_dir() => {
-            Err(DatasetError::CreateDirectory { path: path.into(), cause })
+            Err(DatasetDownloadError::CreateDirectory { path: path.into(), cause })
         }
         _ => Ok(()),
     }
@@ -196,12 +199,51 @@ impl LabelTable {
         }
         let path = directory.join(LABELS_FILE);
         let table = self.rows.into_inner().expect("a vector accepts any row");
-        if path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             atomic_file::write(&path, &table)?;
         } else if !path.is_file() || std::fs::read(&path).ok() != Some(table) {
             return Ok(LabelsFile::Occupied(path));
         }
         Ok(LabelsFile::Written(path))
+    }
+}
+
+/// Why a dataset cannot be saved in a local directory.
+#[derive(Debug, thiserror::Error)]
+enum DatasetDownloadError {
+    /// This pattern matches no file of a user.
+    #[error("{0:?} matches only the results of jobs: `results JOB FILE` downloads those")]
+    OnlyResults(String),
+    /// The destination cannot be created.
+    #[error("cannot create the directory {path}: {cause}")]
+    CreateDirectory {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// A file or directory below the destination is a symbolic link.
+    #[error(
+        "{0} is a link that could point outside the directory: remove it, or name another \
+         directory"
+    )]
+    Link(PathBuf),
+    /// An SDFS name would lead out of the destination.
+    #[error(
+        "{name:?} cannot be a file name in {path}: name a dataset without such files, or use \
+         `get` for each file"
+    )]
+    UnsafeName {
+        /// The SDFS file.
+        name: FileName,
+        /// The destination.
+        path: PathBuf,
+    },
+}
+
+impl OperationError for DatasetDownloadError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
     }
 }
 

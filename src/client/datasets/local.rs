@@ -1,7 +1,7 @@
 //! Selects the local files of a dataset, and checks their names before anything is uploaded.
 
 use std::ffi::{OsStr, OsString};
-use std::io::ErrorKind;
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use dlc_protocol::listing::RelativePath;
 use dlc_protocol::patterns::{Pattern, compare_natural};
 use dlc_protocol::types::{FileName, FileRole};
 use dlc_source::{
-    Entry, EntryKind, FileError, Labels, LabelsError, Root, SourceError, is_labels_file,
+    Entry, EntryKind, FileError, Labels, LabelsError, Root, RootError, SourceError, is_labels_file,
     local_images,
 };
 
-use crate::error::{DatasetError, UnusableFile};
+use crate::error::{ErrorKind, OperationError};
 use crate::skipped::SkippedPaths;
 
 /// The local files that [`upload`](super::upload()) makes a dataset. There is at least one.
@@ -213,7 +213,7 @@ fn find_matching(
         let error = match std::fs::metadata(directory.join(&name)) {
             Ok(metadata) if metadata.is_dir() => return None,
             Ok(metadata) => (!metadata.is_file()).then_some(FileError::NotRegular),
-            Err(error) if error.kind() == ErrorKind::NotFound => Some(FileError::Missing),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Some(FileError::Missing),
             // The upload reports why it cannot open the file.
             Err(_) => None,
         };
@@ -224,6 +224,98 @@ fn find_matching(
         return Err(DatasetError::NoFiles { path: directory.into(), glob: pattern.to_string() });
     }
     Ok(candidates)
+}
+
+/// Why local files cannot become a dataset.
+#[derive(Debug, thiserror::Error)]
+pub enum DatasetError {
+    /// The directory is missing, unreadable or empty, or was replaced while it was listed.
+    #[error(transparent)]
+    Root(#[from] RootError),
+    /// The directory of a pattern cannot be listed.
+    #[error("cannot list the directory {path}: {cause}")]
+    List {
+        /// The directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// This argument of an upload is neither a directory nor a pattern.
+    #[error("{0:?} is not a directory, and a pattern needs an extension or a `*`, as in cat.jpg")]
+    NotAPattern(String),
+    /// No local file matches the pattern.
+    #[error("{path} has no file {glob}: check the directory and the dataset's name")]
+    NoFiles {
+        /// The directory.
+        path: PathBuf,
+        /// The pattern in shell syntax.
+        glob: String,
+    },
+    /// This directory has files, but no images.
+    #[error("there are no images in {0}: for other files, use a pattern such as DIR/notes.txt")]
+    NoImages(PathBuf),
+    /// More files of this directory were selected than a dataset can have.
+    #[error(
+        "{0} has more than {DATASET_FILES_MAX} files to upload: give a COUNT, or read them in \
+         place with `node --share`"
+    )]
+    TooManyFiles(PathBuf),
+    /// The given or the default name cannot be used.
+    #[error(
+        "{0:?} cannot be the name of a dataset: give --name with up to 1,024 bytes of UTF-8, \
+         without control characters, a leading slash, `..` or ://, and unlike NUMBER.csv"
+    )]
+    InvalidName(OsString),
+    /// Some of the selected files cannot be stored.
+    #[error(
+        "nothing was uploaded: rename, repair or remove {} in {directory}{}",
+        if .files.len() == 1 { "1 file".into() } else { format!("{} files", .files.len()) },
+        list(.files)
+    )]
+    UnusableFiles {
+        /// The directory that they are below.
+        directory: PathBuf,
+        /// All of them.
+        files: Vec<UnusableFile>,
+    },
+}
+
+impl OperationError for DatasetError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
+}
+
+/// Why a local file cannot be part of a dataset.
+#[derive(Debug, thiserror::Error)]
+pub enum UnusableFile {
+    /// SDFS cannot hold the name of this file.
+    #[error(
+        "{0:?}: an SDFS name has up to 1,024 bytes of UTF-8 without control characters, and does \
+         not begin with the component NUMBER.csv"
+    )]
+    Name(RelativePath),
+    /// The file or directory cannot be examined.
+    #[error("{path:?}: {cause}")]
+    Unreadable {
+        /// Its path below the dataset's directory.
+        path: RelativePath,
+        /// The underlying error.
+        cause: FileError,
+    },
+}
+
+/// The number of unusable files that a message names.
+const NAMED_FILES_MAX: usize = 10;
+
+/// Formats the first files. Every line starts with a line break.
+fn list(files: &[UnusableFile]) -> String {
+    let lines: String =
+        files.iter().take(NAMED_FILES_MAX).map(|file| format!("\n  {file}")).collect();
+    match files.len().saturating_sub(NAMED_FILES_MAX) {
+        0 => lines,
+        more => format!("{lines}\n  and {more} more"),
+    }
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use dlc_protocol::datasets::{DatasetCommand, DatasetInfo};
 use dlc_protocol::types::FileName;
 
 pub use self::download::{LabelsFile, download};
-pub use self::local::LocalDataset;
+pub use self::local::{DatasetError, LocalDataset};
 pub use self::pages::files;
 pub use self::temporary::{TemporaryDataset, TemporaryDatasetError};
 pub use self::upload::{UploadReport, upload};

@@ -4,7 +4,7 @@ use dlc_protocol::client::{ReadRequest, Reply};
 use dlc_protocol::datasets::DatasetFile;
 use dlc_protocol::types::{FileName, RequestId};
 
-use crate::error::DatasetError;
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask};
 
 /// The position of a [`Page`].
@@ -44,7 +44,7 @@ impl Cursor {
         if let Cursor::Uploaded { upload, .. } = self
             && page.as_ref().is_none_or(|page| page.upload != *upload)
         {
-            return Err(DatasetError::Replaced(dataset.into()).into());
+            return Err(DatasetReplaced(dataset.into()).into());
         }
         let Some(page) = page else {
             return read_matching(client, dataset, None);
@@ -102,4 +102,15 @@ pub fn files(
     visit: impl FnMut(DatasetFile),
 ) -> Result<(), ClientError> {
     Cursor::Start.for_each(client, dataset, visit)
+}
+
+/// This dataset changed between two pages of its file list.
+#[derive(Debug, thiserror::Error)]
+#[error("dataset {0:?} was replaced or deleted while it was read: run the command again")]
+struct DatasetReplaced(String);
+
+impl OperationError for DatasetReplaced {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
 }

@@ -19,6 +19,7 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::DecimalBytes;
 
 use super::upload::{NewFile, append};
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
 /// More than this is not uploaded unasked, since every run would send it again.
@@ -44,6 +45,15 @@ pub enum TemporaryDatasetError {
         TEMPORARY_TTL.as_secs()
     )]
     Expired,
+}
+
+impl OperationError for TemporaryDatasetError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Root(..) | Self::TooLarge(..) => ErrorKind::InvalidInput,
+            Self::Expired => ErrorKind::Conflict,
+        }
+    }
 }
 
 /// The local images that a job will read, before they are uploaded.

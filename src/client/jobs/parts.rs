@@ -13,7 +13,7 @@ use dlc_sink::part::{PART_BYTES_MAX, PartIndex};
 use dlc_table::{Schema, decode_parquet};
 
 use super::POLL_PERIOD_MIN;
-use crate::error::JobError;
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, registry};
 
 /// How many nodes are asked for the commit of a table.
@@ -83,7 +83,7 @@ impl Parts {
         let connect = |addr| Client::new(addr, client.keyring().clone());
         let nodes = addresses.into_iter().map(connect).collect();
         let mut parts = Parts { job, root: root.into(), nodes, files: VecDeque::new() };
-        let replaced = || JobError::PartsReplaced { job, root: root.into() };
+        let replaced = || PartError::Replaced { job, root: root.into() };
         let files = parts.ask_any(|node| {
             let files =
                 ask!(node.request(ConnectionRequest::ListParts(root.into())), Reply::Parts)?;
@@ -104,13 +104,13 @@ impl Parts {
         let root = self.root.clone();
         let content = self.ask_any(|node| download(node, &root, part))?;
         if content.len() as u64 != part.bytes {
-            return Err(JobError::PartsReplaced { job, root }.into());
+            return Err(PartError::Replaced { job, root }.into());
         }
         let path = format!("{root}/{}", part.name);
-        let damaged = |cause| JobError::PartDamaged { path: path.clone(), cause };
+        let damaged = |cause| PartError::Damaged { path: path.clone(), cause };
         let index = PartIndex::of_file(&content).map_err(damaged)?;
         let rows = decode_parquet(schema, content);
-        let rows = rows.map_err(|cause| JobError::PartUndecodable { path: path.clone(), cause })?;
+        let rows = rows.map_err(|cause| PartError::Undecodable { path: path.clone(), cause })?;
         Ok(index.complete(rows).map_err(damaged)?)
     }
 
@@ -144,4 +144,42 @@ fn download(node: &mut Client, root: &str, part: PartFile) -> Result<Vec<u8>, Cl
         content.extend(chunk);
     }
     Ok(content)
+}
+
+/// Why the parts of a job cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum PartError {
+    /// The destination of a job no longer has the parts that it left.
+    #[error(
+        "a later run has replaced the rows of job {job} in {root}, or someone has changed its parts: \
+         ask for the rows of the latest job, or read the parts directly"
+    )]
+    Replaced {
+        /// The job.
+        job: JobId,
+        /// Its destination.
+        root: String,
+    },
+    /// A part is not as it was written.
+    #[error("{path} is damaged, because {cause}: delete it, and run the job again")]
+    Damaged {
+        /// Its path or address.
+        path: String,
+        /// What is wrong with it.
+        cause: dlc_sink::part::DamagedPart,
+    },
+    /// A part is intact, but no table of its job.
+    #[error("{path} cannot be decoded ({cause}): delete it, and run the job again")]
+    Undecodable {
+        /// Its path or address.
+        path: String,
+        /// What is wrong with it.
+        cause: dlc_table::DecodeError,
+    },
+}
+
+impl OperationError for PartError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
 }

@@ -9,12 +9,12 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{FileLocation, ResultSummary, Row, SegmentStart};
-use dlc_protocol::stored::Stored;
+use dlc_protocol::stored::{FormatError, Stored};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 
 use super::parts::Parts;
-use crate::error::JobError;
+use crate::error::{ErrorKind, OperationError};
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
 
@@ -181,7 +181,9 @@ impl Iterator for Rows<'_> {
             return Some(Ok(row));
         }
         let expected = self.expected.take().filter(|expected| *expected != self.returned)?;
-        Some(Err(JobError::RowsMissing { job: self.job, found: self.returned, expected }.into()))
+        Some(
+            Err(ResultsError::RowsMissing { job: self.job, found: self.returned, expected }.into()),
+        )
     }
 }
 
@@ -203,11 +205,11 @@ impl JobResults<'_> {
         let JobResults { summary, rows } = self;
         let job = summary.job;
         if !summary.is_complete && if_incomplete == IfIncomplete::Refuse {
-            return Err(JobError::Incomplete { job, rows: summary.rows }.into());
+            return Err(ResultsError::Incomplete { job, rows: summary.rows }.into());
         }
         let lost = rows.drop_lost_segments()?;
         if lost > 0 && if_incomplete == IfIncomplete::Refuse {
-            return Err(JobError::RowsLost { job, lost, rows: summary.rows }.into());
+            return Err(ResultsError::RowsLost { job, lost, rows: summary.rows }.into());
         }
         summary.rows = summary.rows.saturating_sub(lost);
         summary.is_complete &= lost == 0;
@@ -252,7 +254,7 @@ pub fn await_summary(client: &mut Client, job: JobId) -> Result<(), ClientError>
     poll(job, || match is_stored(client, job)? {
         true => Ok(Some(())),
         false if super::progress(client, job)?.info.status.has_ended() => Ok(None),
-        false => Err(JobError::NotEnded(job).into()),
+        false => Err(ResultsError::NotEnded(job).into()),
     })
 }
 
@@ -291,7 +293,7 @@ fn is_stored(client: &mut Client, job: JobId) -> Result<bool, ClientError> {
     let name = FileName::for_job_results(job);
     match client.request(ReadRequest::Locate { name, max_versions: 1 }) {
         Ok(reply) => Ok(!matches!(reply, Reply::LocatedJob(_))),
-        Err(ClientError::Refused(Refusal::NotFound(_))) => Err(JobError::NoResults(job).into()),
+        Err(ClientError::Refused(Refusal::NotFound(_))) => Err(ResultsError::NoResults(job).into()),
         Err(error) => Err(error),
     }
 }
@@ -307,12 +309,82 @@ fn poll<T>(
         }
         std::thread::sleep(POLL_PERIOD);
     }
-    Err(JobError::ResultsUnavailable(job).into())
+    Err(ResultsError::ResultsUnavailable(job).into())
 }
 
 fn read_file<T: Stored>(client: &mut Client, name: &FileName) -> Result<T, ClientError> {
     let newest = transfer::locate(client, name, 1)?.pop();
     let file = newest.ok_or_else(|| client.unexpected())?.file;
     let content = transfer::read(client, &file)?;
-    T::from_stored(&content).map_err(|cause| JobError::InvalidFile(name.clone(), cause).into())
+    T::from_stored(&content).map_err(|cause| ResultsError::InvalidFile(name.clone(), cause).into())
+}
+
+/// Why the rows of a job cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ResultsError {
+    /// The job is still running.
+    #[error(
+        "job {0} has not ended: `wait {0}` waits for it, and `get {0}.csv LOCAL` has its rows so far"
+    )]
+    NotEnded(JobId),
+    /// The job was cancelled or has failed.
+    #[error(
+        "job {job} was cancelled or has failed, so its table is incomplete: `wait {job}` says why. \
+         `--partial` (over HTTP, `?partial=true`) writes the rows that exist ({rows})"
+    )]
+    Incomplete {
+        /// The job.
+        job: JobId,
+        /// The number of rows that it has.
+        rows: u64,
+    },
+    /// Some segments of an ended job have no live replica.
+    #[error(
+        "no live node has {lost} of the {rows} rows of job {job}: start the nodes that are down, or \
+         run the job again. `--partial` (over HTTP, `?partial=true`) writes the other rows"
+    )]
+    RowsLost {
+        /// The job.
+        job: JobId,
+        /// The number of rows in those segments.
+        lost: u64,
+        /// The number of all its rows.
+        rows: u64,
+    },
+    /// The job never existed, or its results were deleted.
+    #[error("there is no job {0}, or its results were deleted: `ls` lists the result files")]
+    NoResults(JobId),
+    /// The coordinator cannot store the job's last rows, or read their names.
+    #[error(
+        "the rows of job {0} are not available yet: `status` shows full disks and missing nodes"
+    )]
+    ResultsUnavailable(JobId),
+    /// A file of a job cannot be decoded.
+    #[error("cannot read {0}: {1}")]
+    InvalidFile(FileName, FormatError),
+    /// The segments of a job do not add up.
+    #[error(
+        "SDFS has {found} of the {expected} rows of job {job}: the others were deleted or lost"
+    )]
+    RowsMissing {
+        /// The job.
+        job: JobId,
+        /// The number of rows in its segments.
+        found: u64,
+        /// The number that it had when it ended.
+        expected: u64,
+    },
+}
+
+impl OperationError for ResultsError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NotEnded(..) | Self::Incomplete { .. } | Self::RowsLost { .. } => {
+                ErrorKind::Conflict
+            }
+            Self::NoResults(..) => ErrorKind::NotFound,
+            Self::ResultsUnavailable(..) => ErrorKind::Unavailable,
+            Self::InvalidFile(..) | Self::RowsMissing { .. } => ErrorKind::Internal,
+        }
+    }
 }

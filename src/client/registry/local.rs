@@ -5,9 +5,9 @@ use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply}
 use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::types::{ModelFile, ModelName};
 
-use super::IfTaken;
 use super::stored::ModelContent;
-use crate::error::RegistryError;
+use super::{IfTaken, RegistryError};
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask};
 
 fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
@@ -24,7 +24,7 @@ pub(crate) fn names(client: &mut Client) -> Vec<ModelName> {
 /// Publishes the model `name`. Returns `None` if the directory has no such manifest.
 ///
 /// # Errors
-/// [`RegistryError::IncompleteModel`] if the manifest is invalid or the weights are missing.
+/// [`LocalModelError::IncompleteModel`] if the manifest is invalid or the weights are missing.
 pub(crate) fn publish(
     client: &mut Client,
     name: &ModelName,
@@ -33,7 +33,7 @@ pub(crate) fn publish(
         return Ok(None);
     };
     if let Some(problem) = model.problem {
-        return Err(RegistryError::IncompleteModel { name: name.clone(), problem }.into());
+        return Err(LocalModelError::IncompleteModel { name: name.clone(), problem }.into());
     }
     // A copied manifest may describe other weights.
     let manifest = Manifest { source: Default::default(), ..read_manifest(client, name)? };
@@ -47,10 +47,7 @@ pub(crate) fn publish(
 ///
 /// # Errors
 /// It is missing or invalid, or the request fails.
-pub(crate) fn read_manifest(
-    client: &mut Client,
-    name: &ModelName,
-) -> Result<Manifest, ClientError> {
+fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
     let file = name.file("toml");
     let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());
     Ok(manifest.map_err(RegistryError::Manifest)?)
@@ -67,5 +64,33 @@ fn read_local(client: &mut Client, file: &ModelFile) -> Result<Vec<u8>, ClientEr
             return Ok(content);
         }
         content.extend_from_slice(&chunk);
+    }
+}
+
+/// Why a model in the node's model directory cannot be published.
+#[derive(Debug, thiserror::Error)]
+pub enum LocalModelError {
+    /// A model in the node's model directory has an invalid manifest, or lacks its weights.
+    #[error("cannot publish {name}: {problem}")]
+    IncompleteModel {
+        /// The model.
+        name: ModelName,
+        /// The node's diagnostic.
+        problem: String,
+    },
+    /// The node's model directory has no manifest of this name.
+    #[error(
+        "this node's model directory has no {0}.toml: run `make models`, or use `train {0} \
+         FOLDER` to train a model of your own"
+    )]
+    NotInModelDirectory(ModelName),
+}
+
+impl OperationError for LocalModelError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::IncompleteModel { .. } => ErrorKind::Internal,
+            Self::NotInModelDirectory(..) => ErrorKind::NotFound,
+        }
     }
 }

@@ -19,13 +19,13 @@ pub mod saved_probes;
 mod stored;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dlc_import::Snapshot;
 pub use dlc_import::is_onnx_path;
-use dlc_model::manifest::{Manifest, Role};
-use dlc_model::postprocess::OutputRequest;
+use dlc_model::manifest::{Manifest, ManifestError, Role};
+use dlc_model::postprocess::{OutputRequest, RequestError};
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::model::{FileRef, HubCommit, Model, ModelFiles, ModelOrigin, OutputKind};
 use dlc_protocol::scheduler::JobCommand;
@@ -33,8 +33,9 @@ use dlc_protocol::types::{ModelName, NameError};
 use dlc_util::terminal;
 
 pub use self::identify::{IdentifiedModel, identify};
+pub use self::local::LocalModelError;
 use self::stored::{ModelContent, during_publication};
-use crate::error::RegistryError;
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, transfer};
 
 /// Interval between polls while a node warms up a model.
@@ -327,4 +328,53 @@ fn warm_up(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
         std::thread::sleep(POLL_PERIOD);
     }
     Ok(())
+}
+
+/// Why a model cannot be found, used as requested, or removed.
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
+    /// A bare name stands for two models.
+    #[error(
+        "the name {directory} is ambiguous, because it is a local directory and also a model of \
+         the cluster (source: {origin}): write ./{directory} for the directory, or run the command \
+         elsewhere for the cluster's model"
+    )]
+    AmbiguousName {
+        /// The name, as the user gave it.
+        directory: PathBuf,
+        /// Where the cluster's model comes from.
+        origin: ModelOrigin,
+    },
+    /// A model cannot give the requested rows.
+    #[error("model {model} {cause}")]
+    Request {
+        /// The model.
+        model: ModelName,
+        /// What it lacks.
+        cause: RequestError,
+    },
+    /// The model with this name has no text encoder.
+    #[error(
+        "model {0} does not support zero-shot labels: use it without --labels, or use a CLIP or \
+         SigLIP model such as google/siglip-base-patch16-224"
+    )]
+    NoZeroShot(ModelName),
+    /// The model to remove is neither published nor saved locally.
+    #[error("there is no model {0} to remove: `models` lists them")]
+    NothingToRemove(ModelName),
+    /// The manifest of a published, saved or built-in model is invalid.
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+}
+
+impl OperationError for RegistryError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::AmbiguousName { .. } | Self::Request { .. } | Self::NoZeroShot(..) => {
+                ErrorKind::InvalidInput
+            }
+            Self::NothingToRemove(..) => ErrorKind::NotFound,
+            Self::Manifest(..) => ErrorKind::Internal,
+        }
+    }
 }

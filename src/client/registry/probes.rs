@@ -8,8 +8,8 @@ use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
 
 use super::stored::ModelContent;
-use super::{IMAGENET, IfTaken, saved_probes};
-use crate::error::RegistryError;
+use super::{IMAGENET, IfTaken, RegistryError, saved_probes};
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
 /// Finds the backbone for a new probe `name`: the model that `backbone` names, or `imagenet`. A
@@ -24,11 +24,9 @@ pub fn find_backbone(
 ) -> Result<PublishedModel, ClientError> {
     let found = match find_embedding_model(client, backbone.unwrap_or(IMAGENET)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
-            return Err(RegistryError::NoDefaultBackbone {
-                name: name.clone(),
-                backbone: IMAGENET,
-            }
-            .into());
+            return Err(
+                ProbeError::NoDefaultBackbone { name: name.clone(), backbone: IMAGENET }.into()
+            );
         }
         found => found?,
     };
@@ -37,7 +35,7 @@ pub fn find_backbone(
         entry.model.name == *name && !matches!(entry.model.origin, ModelOrigin::LinearProbe { .. })
     };
     if super::published(client)?.iter().any(is_conflict) {
-        return Err(RegistryError::NameTaken(name.clone()).into());
+        return Err(ProbeError::NameTaken(name.clone()).into());
     }
     Ok(found)
 }
@@ -106,6 +104,37 @@ fn reference(published: &PublishedModel) -> &str {
         }
         ModelOrigin::ModelDirectory | ModelOrigin::LinearProbe { .. } => {
             published.model.name.as_str()
+        }
+    }
+}
+
+/// Why a probe cannot be trained.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    /// The default backbone of probes is not available.
+    #[error(
+        "cannot train {name}: this node does not have the model {backbone}: run `make models`, or \
+         choose another backbone with --model"
+    )]
+    NoDefaultBackbone {
+        /// The new probe.
+        name: ModelName,
+        /// The missing model.
+        backbone: &'static str,
+    },
+    /// A new probe would replace a model that is not a probe.
+    #[error(
+        "cannot train {0}: the name belongs to a model that `train` did not create: choose \
+         another name, or run `models remove` first"
+    )]
+    NameTaken(ModelName),
+}
+
+impl OperationError for ProbeError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NoDefaultBackbone { .. } => ErrorKind::NotFound,
+            Self::NameTaken(..) => ErrorKind::Conflict,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The linear probes that this user has trained. Their manifests stay in the user's data directory,
 //! so that they can be published again wherever they are missing.
 
-use std::io::ErrorKind;
+use std::io;
 use std::path::PathBuf;
 
 use dlc_model::manifest::Manifest;
@@ -14,8 +14,8 @@ use dlc_util::terminal::notice;
 
 use super::probes::find_embedding_model;
 use super::stored::ModelContent;
-use super::{IfTaken, published};
-use crate::error::RegistryError;
+use super::{IfTaken, RegistryError, published};
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
 fn directory() -> Option<PathBuf> {
@@ -46,10 +46,10 @@ pub fn check_writable() -> Result<(), ClientError> {
 }
 
 fn writable_directory() -> Result<PathBuf, ClientError> {
-    let path = directory().ok_or(RegistryError::NoDataDirectory)?;
+    let path = directory().ok_or(SavedProbeError::NoDataDirectory)?;
     match std::fs::create_dir_all(&path).and_then(|()| tempfile::tempfile_in(&path)) {
         Ok(_) => Ok(path),
-        Err(cause) => Err(RegistryError::ProbesUnwritable { path, cause }.into()),
+        Err(cause) => Err(SavedProbeError::ProbesUnwritable { path, cause }.into()),
     }
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn delete(name: &ModelName) -> Result<bool, ClientError> {
         return Ok(false);
     };
     match std::fs::remove_file(&file) {
-        Err(cause) if cause.kind() != ErrorKind::NotFound => {
-            Err(RegistryError::DeleteProbe { path: file, cause }.into())
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+            Err(SavedProbeError::DeleteProbe { path: file, cause }.into())
         }
         _ => Ok(true),
     }
@@ -89,7 +89,7 @@ pub(crate) fn publish(
     };
     let manifest = Manifest::read(&file).map_err(RegistryError::Manifest)?;
     let Some(weights) = find_weights(client, &manifest)? else {
-        return Err(RegistryError::BackboneChanged(name.clone()).into());
+        return Err(SavedProbeError::BackboneChanged(name.clone()).into());
     };
     let origin = ModelOrigin::LinearProbe { trained_on: None };
     let weights = ModelContent::Stored(weights);
@@ -108,4 +108,49 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
         return Ok(None);
     };
     Ok(Some(find_embedding_model(client, backbone)?.weights).filter(matches))
+}
+
+/// Why a probe cannot be saved, published again or deleted.
+#[derive(Debug, thiserror::Error)]
+enum SavedProbeError {
+    /// The weights on which this saved probe was trained are no longer available.
+    #[error(
+        "cannot publish {0}, because the weights of its backbone have changed: train {0} again"
+    )]
+    BackboneChanged(ModelName),
+    /// Neither `XDG_DATA_HOME` nor `HOME` is set.
+    #[error(
+        "cannot save trained models (there is no home directory): set XDG_DATA_HOME to a writable \
+         directory"
+    )]
+    NoDataDirectory,
+    /// The directory for the manifests of probes is not writable.
+    #[error(
+        "cannot save trained models ({path}: {cause}): set XDG_DATA_HOME to a writable directory"
+    )]
+    ProbesUnwritable {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// The saved manifest of a probe could not be deleted.
+    #[error("cannot delete {path}: {cause}")]
+    DeleteProbe {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+}
+
+impl OperationError for SavedProbeError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::BackboneChanged(..) => ErrorKind::Conflict,
+            Self::NoDataDirectory | Self::ProbesUnwritable { .. } | Self::DeleteProbe { .. } => {
+                ErrorKind::Internal
+            }
+        }
+    }
 }

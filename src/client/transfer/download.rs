@@ -14,7 +14,7 @@ use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
 use indicatif::ProgressBar;
 
-use crate::error::TransferError;
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
 /// Attempts to locate and read a file. Replicas move, so a later lookup may return better holders.
@@ -77,7 +77,7 @@ pub fn get(
             Some((last_error, located)) => {
                 let name = located.file.blob.name.clone();
                 let version = located.version;
-                return Err(TransferError::UnreadableVersion { name, version, last_error }.into());
+                return Err(DownloadError::UnreadableVersion { name, version, last_error }.into());
             }
         }
     }
@@ -93,7 +93,7 @@ pub(crate) fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, C
     if puller.read(std::slice::from_ref(file), &mut content).results[0].is_ok() {
         return Ok(content.concat());
     }
-    Err(TransferError::NoIntactReplica(file.blob.name.clone()).into())
+    Err(DownloadError::NoIntactReplica(file.blob.name.clone()).into())
 }
 
 /// Downloads each of `files` to the corresponding one of `paths`, over shared connections.
@@ -178,5 +178,34 @@ impl PullSink for FileSink {
             completed.inc(1);
         }
         Ok(())
+    }
+}
+
+/// Why a download has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DownloadError {
+    /// No reachable node has an intact replica of a located file.
+    #[error("no live node has an intact replica of {0:?}: start the stopped nodes and try again")]
+    NoIntactReplica(FileName),
+    /// A version stayed unreadable although it was located several times.
+    #[error(
+        "every replica of {name:?} version {} is corrupt or unreachable. Corrupt replicas are \
+         repaired as long as an intact one exists: try again later, start the stopped nodes, or \
+         put the file again. The last error was: {last_error}",
+        .version.0
+    )]
+    UnreadableVersion {
+        /// The SDFS file.
+        name: FileName,
+        /// The unreadable version.
+        version: Version,
+        /// Why the last replica that was tried could not be read.
+        last_error: PullError,
+    },
+}
+
+impl OperationError for DownloadError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Unavailable
     }
 }

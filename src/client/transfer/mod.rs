@@ -12,9 +12,9 @@ use dlc_protocol::client::{ReadRequest, Reply};
 use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::FileName;
 
-pub use self::download::{Consistency, get};
+pub use self::download::{Consistency, DownloadError, get};
 pub(crate) use self::download::{LOCATE_ATTEMPTS_MAX, LOCATE_RETRY_DELAY, read, save_each};
-pub use self::upload::{Content, put, put_one};
+pub use self::upload::{Content, UploadError, put, put_one};
 use crate::{Client, ClientError, ask};
 
 /// Returns the replica locations of up to `newest` versions of a file, newest first.

@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use dlc_transport::push::{BlobSource, PushEvent, PushSink, StreamError, Targets,
 use dlc_util::progress;
 use indicatif::ProgressBar;
 
-use crate::error::TransferError;
+use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -53,14 +53,14 @@ impl Content {
     /// # Errors
     /// `path` is not a readable regular file.
     pub fn file(path: &Path) -> Result<Content, ClientError> {
-        let read_error = |cause| TransferError::Read { path: path.into(), cause };
+        let read_error = |cause| UploadError::Read { path: path.into(), cause };
         let _watch = progress::watch(path);
         let metadata = std::fs::metadata(path).map_err(read_error)?;
         if metadata.is_dir() {
-            return Err(TransferError::IsDirectory(path.into()).into());
+            return Err(UploadError::IsDirectory(path.into()).into());
         }
         if !metadata.is_file() {
-            return Err(TransferError::NotRegular(path.into()).into());
+            return Err(UploadError::NotRegular(path.into()).into());
         }
         File::open(path).map_err(read_error)?;
         Ok(Content::File(path.into(), metadata.len()))
@@ -80,13 +80,13 @@ impl Content {
     }
 
     /// Streams the content to `sink` in chunks, and returns its digest.
-    fn read(&self, sink: &mut PushSink) -> Result<Digest, StreamError<TransferError>> {
+    fn read(&self, sink: &mut PushSink) -> Result<Digest, StreamError<UploadError>> {
         let (path, length) = match self {
             Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)?),
             Content::File(path, length) => (path, *length),
         };
         let read_error =
-            |cause| StreamError::Source(TransferError::Read { path: path.clone(), cause });
+            |cause| StreamError::Source(UploadError::Read { path: path.clone(), cause });
         let watch = progress::watch(path);
         let mut file = File::open(path).map_err(read_error)?.take(length);
         drop(watch);
@@ -98,7 +98,7 @@ impl Content {
             let count = file.read(&mut buffer).map_err(read_error)?;
             drop(watch);
             if count == 0 {
-                return Err(StreamError::Source(TransferError::Truncated(path.clone())));
+                return Err(StreamError::Source(UploadError::Truncated(path.clone())));
             }
             hasher.update(&buffer[..count]);
             sink(&buffer[..count])?;
@@ -212,7 +212,7 @@ fn upload(
 fn with_target_error(refusal: Refusal, target_error: Option<String>) -> ClientError {
     match (&refusal, target_error) {
         (Refusal::TooFewReplicas { .. }, Some(last_error)) => {
-            TransferError::TargetsFailed { refusal, last_error }.into()
+            UploadError::TargetsFailed { refusal, last_error }.into()
         }
         _ => refusal.into(),
     }
@@ -226,7 +226,7 @@ enum Event {
     /// The transfer finished, with the targets' replies and the digests of the files sent.
     Finished { transfer: Transfer, replies: Vec<TargetAck>, digests: Vec<Digest> },
     /// A local file cannot be read, which aborts the whole upload.
-    ReadFailed(TransferError),
+    ReadFailed(UploadError),
 }
 
 /// The state of one transfer thread.
@@ -289,9 +289,9 @@ impl TransferTask {
 }
 
 impl BlobSource for TransferTask {
-    type Error = TransferError;
+    type Error = UploadError;
 
-    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<TransferError>> {
+    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<UploadError>> {
         let mut digests = Vec::with_capacity(self.transfer.files.len());
         for (_, index) in &self.transfer.files {
             digests.push(self.files[*index].1.read(sink)?);
@@ -306,8 +306,53 @@ impl BlobSource for TransferTask {
                 Content::File(path, _) => path.as_path(),
                 Content::Bytes(..) => name.as_str().as_ref(),
             };
-            return Err(StreamError::Source(TransferError::Modified(path.into())));
+            return Err(StreamError::Source(UploadError::Modified(path.into())));
         }
         Ok(digests)
+    }
+}
+
+/// Why an upload has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    /// A local file cannot be read.
+    #[error("cannot read {path}: {cause}")]
+    Read {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// The file to upload is a directory.
+    #[error("{0} is a directory: `put` uploads a single file; use `upload_data` for many")]
+    IsDirectory(PathBuf),
+    /// The file to upload is a pipe, a device or a socket.
+    #[error("{0} is not a regular file: copy its content to a file first")]
+    NotRegular(PathBuf),
+    /// The file became shorter during its upload.
+    #[error("{0} was truncated during the upload: put it again")]
+    Truncated(PathBuf),
+    /// The file was overwritten during its upload.
+    #[error("{0} was modified during the upload: put it again when nothing is writing to it")]
+    Modified(PathBuf),
+    /// Too few replicas were written, because their nodes failed.
+    #[error("{refusal}. The last error was: {last_error}")]
+    TargetsFailed {
+        /// Says how many replicas were written.
+        refusal: Refusal,
+        /// The last failed node's name and diagnostic.
+        last_error: String,
+    },
+}
+
+impl OperationError for UploadError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Read { .. } | Self::IsDirectory(..) | Self::NotRegular(..) => {
+                ErrorKind::InvalidInput
+            }
+            Self::Truncated(..) | Self::Modified(..) => ErrorKind::Conflict,
+            Self::TargetsFailed { .. } => ErrorKind::Unavailable,
+        }
     }
 }

@@ -1,0 +1,32 @@
+//! The free space on the disk that holds the data of temporary nodes.
+
+use std::io;
+use std::path::Path;
+
+use dlc_client::ErrorKind;
+
+use crate::error::Failure;
+
+/// With less free space than this, in bytes, the node may be unable to store a job's next rows.
+pub(crate) const BYTES_LOW: u64 = 128 << 20;
+
+pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
+    let space = rustix::fs::statvfs(directory)?;
+    Ok(space.f_bavail.saturating_mul(space.f_frsize))
+}
+
+/// Returns whether the disk of this machine's temporary nodes is nearly full.
+pub(crate) fn is_disk_full() -> bool {
+    free_bytes(&std::env::temp_dir()).is_ok_and(|free| free < BYTES_LOW)
+}
+
+/// The job of a temporary node has stalled, and the disk is full.
+#[derive(Debug, thiserror::Error)]
+#[error("the rows cannot be stored, because the disk of TMPDIR is full: free some space")]
+pub(crate) struct RowsNotStored;
+
+impl Failure for RowsNotStored {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Internal
+    }
+}

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use dlc_client::datasets::TemporaryDataset;
 use dlc_client::jobs::Unshared;
-use dlc_protocol::address::is_in_bucket;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::SinkSpec;
 use dlc_protocol::omissions::Skipped;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::address::{is_in_bucket, normalize_root};
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_protocol::address::{is_in_bucket, normalize_root};
 use dlc_protocol::client::Refusal;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;

@@ -10,7 +10,7 @@
 | `test_images` | draws the images of the verification |
 | `zero_shot` | embeds labels with the text tower of a CLIP-like model |
 
-The other half, which downloads, verifies and caches, is in src/client/registry/export.rs.
+The other half, which downloads, verifies and caches, is in src/import/export.rs.
 """
 
 

@@ -1,5 +1,5 @@
 //! The runner processes of models: their confinement, their libraries, and what happens when they
-//! are killed or stopped. The forbidden actions are tried in `src/util/sandbox`.
+//! are killed or stopped. The forbidden actions are tried in `src/sandbox`.
 
 use std::fs;
 use std::path::Path;

@@ -17,6 +17,7 @@ use dlc_model::onnx::{self, Fingerprint, OnnxError};
 use dlc_protocol::model::ModelIdentity;
 use dlc_protocol::types::Digest;
 use serde::Serialize;
+use serde_json::{Value, json};
 
 /// Returns the identity of a model whose file has the digest `weights`.
 pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
@@ -25,15 +26,16 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     let outputs = manifest.outputs.iter();
     let outputs = outputs.map(|output| (&output.name, (output.role, output.activation)));
     let outputs = BTreeMap::from_iter(outputs);
+    // The empty values stand for fields that manifests no longer have, but stored digests cover.
     let mut aspects = BTreeMap::from([
         ("weights".into(), weights.to_string()),
         ("preprocessing".into(), digest_of(&(input, &manifest.mean, &manifest.std))),
-        ("labels".into(), digest_of(&manifest.labels)),
+        ("labels".into(), digest_of(&(&manifest.labels, json!({})))),
         ("outputs".into(), digest_of(&(outputs, manifest.detector))),
         ("decoder".into(), DECODER_VERSION.to_string()),
     ]);
     if let Some(head) = &manifest.head {
-        aspects.insert("head".into(), digest_of(head));
+        aspects.insert("head".into(), digest_of(&(head, Value::Null, Value::Null)));
     }
     // The source's digest of the weights replaces that of the whole file.
     aspects.extend(manifest.source.aspects.clone());

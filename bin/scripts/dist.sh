@@ -46,5 +46,7 @@ stage_licences "$libtorch" "$root"
 mtime=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$mtime" \
     --directory "$work" dlc | gzip --no-name --fast >"$work/$archive"
+# The guides and the tests find the archive by a glob, which must not match an older version.
+rm -f target/dist/dlc-*-linux-x86_64.tar.gz
 mv "$work/$archive" "target/dist/$archive"
 say "target/dist/$archive: $(du -m "target/dist/$archive" | cut -f1) MB"

@@ -88,7 +88,7 @@ fn main() -> ExitCode {
         return become_server(program.as_ref());
     }
     let arguments = match Arguments::try_parse() {
-        Err(error) if let Some(advice) = retired::explain(&error) => {
+        Err(error) if let Some(advice) = retired::explain(&error, std::env::args_os()) => {
             return fail(2, InvalidInput, advice);
         }
         Err(error) if parent::is_program() => {

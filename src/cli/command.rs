@@ -430,7 +430,7 @@ pub fn parse_line(line: &str) -> Result<Option<Command>, String> {
     // clap expects the program name as the first argument.
     let words = std::iter::once(String::new()).chain(words.into_iter().map(expand));
     Command::try_parse_from(words).map(Some).map_err(|error| {
-        if let Some(advice) = retired::explain(&error) {
+        if let Some(advice) = retired::explain(&error, line.split_whitespace()) {
             return format!("error: {advice}");
         }
         let text = error.to_string();

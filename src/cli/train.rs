@@ -3,7 +3,8 @@
 //! An ordinary job computes the backbone's embeddings of all images. The client then fits a linear
 //! head to them, which takes seconds, and publishes it with the backbone's weights.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -19,7 +20,7 @@ use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::types::{JobId, ModelName};
+use dlc_protocol::types::{FileName, JobId, ModelName};
 use dlc_source::{Entry, EntryKind, Labels, Root, Split};
 use dlc_util::terminal::{self, counted, notice};
 use serde_json::{Value, json};
@@ -27,7 +28,7 @@ use serde_json::{Value, json};
 use crate::error::Failure;
 use crate::evaluate::{class_json, mistake_json, text};
 use crate::infer::dataset::{self, Dataset, LocalDatasetError};
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, wait};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files, wait};
 
 /// Trains, evaluates and publishes the probe `name` on `backbone`, or on the default model.
 ///
@@ -46,18 +47,38 @@ pub(crate) fn train_probe(
         // Once the node exits, the saved manifest is all that remains of the probe.
         saved_probes::check_writable()?;
     }
-    let dataset = find_dataset(client, folder, caller.node)?;
+    let mut expected = BTreeSet::new();
+    let mut path = PathBuf::from(folder);
+    if path.is_dir() {
+        // Unusable classes are refused before the job, which can take hours.
+        let Examples { classes, .. } = Examples::new(folder, list_examples(&path)?, &expected)?;
+        notice(&format!("{} classes: {}", classes.len(), classes.join(", ")));
+        expected.extend(classes);
+        // Without `./`, an uploaded dataset of the same name would take precedence.
+        path = Path::new(".").join(folder);
+    }
+    let dataset = dataset::resolve(client, &path.to_string_lossy(), &SinkSpec::Sdfs, caller.node)?;
     let backbone = find_backbone(client, name, backbone)?;
     if is_taken(client, name)? {
         confirm_replacement(name, caller.prompt)?;
     }
     let started = Instant::now();
     let job = embed(client, &backbone, dataset, caller.node)?;
-    let examples = Examples::new(folder, read_examples(client, job)?)?;
-    let Examples { classes, images, .. } = &examples;
+    let images = read_examples(client, job, &mut expected)?;
+    // Nobody has asked for the embeddings, which would stay on four nodes.
+    files::delete(client, &FileName::for_job_results(job))?;
+    let examples = Examples::new(folder, images, &expected)?;
     let evaluation = probe::validate(&examples)?;
-    publish(client, name, folder, backbone, classes.clone(), probe::fit(&examples))?;
-    let seconds = started.elapsed().as_secs_f64();
+    publish(client, name, folder, backbone, examples.classes.clone(), probe::fit(&examples))?;
+    describe(name, &examples, evaluation, started.elapsed().as_secs_f64())
+}
+
+fn describe(
+    name: &ModelName,
+    Examples { classes, images, .. }: &Examples,
+    evaluation: Evaluation,
+    seconds: f64,
+) -> Result<CommandOutput, CommandError> {
     let accuracy = if images.iter().any(|image| image.split() == Split::Test) {
         evaluation.describe_accuracy("held-out image")
     } else {
@@ -74,21 +95,6 @@ pub(crate) fn train_probe(
     json["images"] = json!(images.len());
     json["seconds"] = json!(seconds);
     command_output(lines.join("\n"), json)
-}
-
-/// Resolves `folder`. If this machine can list it, unusable classes are refused before the job.
-fn find_dataset(
-    client: &mut Client,
-    folder: &str,
-    node: NodeKind,
-) -> Result<Dataset, CommandError> {
-    if !Path::new(folder).is_dir() {
-        return dataset::resolve(client, folder, &SinkSpec::Sdfs, node);
-    }
-    let Examples { classes, .. } = Examples::new(folder, list_examples(folder.as_ref())?)?;
-    notice(&format!("{} classes: {}", classes.len(), classes.join(", ")));
-    // Without `./`, an uploaded dataset of the same name would take precedence.
-    dataset::resolve(client, &Path::new(".").join(folder).to_string_lossy(), &SinkSpec::Sdfs, node)
 }
 
 fn list_examples(folder: &Path) -> Result<Vec<Example>, LocalDatasetError> {
@@ -129,7 +135,12 @@ fn embed(
     Ok(job)
 }
 
-fn read_examples(client: &mut Client, job: JobId) -> Result<Vec<Example>, ClientError> {
+/// Returns the labelled results of `job`, and adds the classes of its error rows to `expected`.
+fn read_examples(
+    client: &mut Client,
+    job: JobId,
+    expected: &mut BTreeSet<String>,
+) -> Result<Vec<Example>, ClientError> {
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
     let mut examples = Vec::new();
@@ -140,7 +151,7 @@ fn read_examples(client: &mut Client, job: JobId) -> Result<Vec<Example>, Client
             (Some(truth), Ok(embedding)) => examples.push(Example { file, truth, embedding }),
             (None, Ok(_)) => unlabelled += 1,
             // The user has seen the error rows when the job ended.
-            (_, Err(_)) => {}
+            (truth, Err(_)) => expected.extend(truth),
         }
     }
     if unlabelled > 0 {

@@ -36,10 +36,10 @@ pub enum EvaluationError {
     /// The true labels are hardly classes.
     #[error(transparent)]
     TooManyClasses(#[from] TooManyClasses),
-    /// The rows have embeddings, but no predicted labels.
+    /// The rows have no predicted labels.
     #[error(
-        "job {job} has only embeddings and no predictions to evaluate, because the model {model} \
-         has no labels: run `infer` with a classifier"
+        "job {job} has only embeddings or raw outputs of the model {model}, and no labels to \
+         evaluate: run `infer` with a classifier"
     )]
     NoPredictions {
         /// The job.

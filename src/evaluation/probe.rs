@@ -126,7 +126,7 @@ mod tests {
                 images.push(Example { file, truth: class.to_string(), embedding });
             }
         }
-        validate(&Examples::new("pets", images).unwrap()).unwrap()
+        validate(&Examples::new("pets", images, &Default::default()).unwrap()).unwrap()
     }
 
     #[test]

@@ -192,6 +192,17 @@ impl Shares {
         }
     }
 
+    /// Like [`Shares::store`]. On a private node, links may lead anywhere, as the entries of lists
+    /// may. Splits of a dataset are often made of links.
+    pub(crate) fn store_of_images(&self, root: &str) -> Result<Arc<dyn Store>, RootError> {
+        if !self.trusts_lists || is_in_bucket(root) {
+            return self.store(root);
+        }
+        let paths = [self.containing(root)?.path.as_str(), "/"].map(PathBuf::from).into();
+        let everything = SharedDirectories { paths, ..SharedDirectories::default() };
+        Ok(Arc::new(Root::shared(&everything, Path::new(root))?))
+    }
+
     /// Returns the innermost share that `root` starts with, which may be a mount of its own.
     fn containing(&self, root: &str) -> Result<&Share, RootError> {
         let candidates = self.all.iter().filter(|share| is_below(root, &share.path));

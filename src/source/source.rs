@@ -33,7 +33,11 @@ impl Source {
         root: &str,
         selection: Arc<Selection>,
     ) -> Result<Source, RootError> {
-        Ok(Source { store: shares.store(root)?, selection })
+        let store = match selection.format() {
+            Format::Images => shares.store_of_images(root)?,
+            _ => shares.store(root)?,
+        };
+        Ok(Source { store, selection })
     }
 
     /// Opens the files that `glob` selects below a `directory` of the user's own.

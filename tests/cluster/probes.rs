@@ -32,7 +32,8 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     let home = home.path();
     fs::write(home.join("columns.onnx"), columns(3, 4)).unwrap();
     write_class(&home.join("sides/train/left"), 0, 6);
-    write_class(&home.join("sides/train/right"), 3, 6);
+    write_class(&home.join("elsewhere"), 3, 6);
+    std::os::unix::fs::symlink("../../elsewhere", home.join("sides/train/right")).unwrap();
     write_class(&home.join("sides/val/left"), 0, 3);
     // This one is mislabelled, so only the held-out accuracy is below 100 %.
     write_class(&home.join("sides/val/right"), 0, 1);
@@ -52,9 +53,16 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     run(home, "infer mine sides/val/left --task embedding --out e.jsonl --report page.html", 0);
     assert_eq!(report().matches("<img ").count(), 3);
     assert!(!report().contains("Accuracy"));
+    run(home, "infer mine sides/val/left --task raw --out r.jsonl --report page.html", 0);
+    assert_eq!(report().matches("</b>: [").count(), 3);
     run(home, "infer mine sides --out other.csv --report rows.csv", 1);
     assert!(!home.join("other.csv").exists(), "the refusal precedes the job");
 
+    fs::create_dir(home.join("sides/train/corrupt")).unwrap();
+    for number in 0..5 {
+        fs::write(home.join(format!("sides/train/corrupt/{number}.png")), "no image").unwrap();
+    }
+    assert!(run(home, train, 1).contains("\"corrupt\" has 0 usable images"));
     write_class(&home.join("sides/unsorted"), 1, 5);
     assert!(run(home, train, 1).contains("mix splits and classes"));
 }
@@ -69,6 +77,7 @@ fn what_was_removed_names_its_replacement() {
     fs::write(saved.join("pets.toml"), "name = \"pets\"\nbackbone = \"siglip\"\n").unwrap();
     for (line, status, advice) in [
         ("classify --sort-into sorted photos", 2, "dlc infer MODEL DIR"),
+        ("infer lenet photos --out - --sort-into sorted", 2, "sort_photographs.py"),
         ("--node private find dog photos", 2, "search_table.py"),
         ("infer siglip photos --out -", 1, "dlc infer google/siglip-base-patch16-224"),
         ("infer pets photos --out -", 1, "train it again"),

@@ -21,7 +21,7 @@ use dlc_protocol::job::SinkSpec;
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::selection::{Format, UPLOADED_BYTES_MAX, join_glob, split_glob};
 use dlc_source::names::has_image_extension;
-use dlc_source::{Entry, EntryKind, Glob, Root, RootError, Store};
+use dlc_source::{Entry, EntryKind, Glob, Labels, Root, RootError, Store};
 use dlc_util::progress;
 
 use crate::error::Failure;
@@ -85,8 +85,8 @@ pub enum LocalDatasetError {
     NotUtf8(PathBuf),
     /// It exists, but the nodes of the cluster may not read it.
     #[error(
-        "no live node shares {absolute}: restart the nodes that can read it with `--share {}`, or \
-         store it with `upload_data {} --name NAME` and give NAME as the dataset",
+        "no live node shares {absolute}: restart the nodes that can read it with `--share {}`. \
+         Images, but not shards, can also be stored as a dataset with `upload_data {}`",
         quote(.absolute), quote(.path)
     )]
     NotShared {
@@ -154,6 +154,10 @@ fn list_images(
 ) -> Result<Dataset, CommandError> {
     let name = join_glob(directory, glob.as_deref());
     let images = TemporaryDataset::list(directory, glob).map_err(ClientError::from)?;
+    if let Ok(Err(error)) = Root::local(directory.as_ref()).map(|root| Labels::load(Arc::new(root)))
+    {
+        progress::notice(&format!("warning: the images get no true labels: {error}"));
+    }
     if images.is_empty() {
         let hint = images.skipped().shard_hint();
         return Err(LocalDatasetError::NoImages { path: dataset.into(), hint }.into());

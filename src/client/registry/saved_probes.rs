@@ -107,7 +107,13 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
     let Some(backbone) = backbone else {
         return Ok(None);
     };
-    Ok(Some(find_embedding_model(client, backbone)?.weights).filter(matches))
+    let found = find_embedding_model(client, backbone).inspect_err(|_| {
+        notice(&format!(
+            "{} needs its backbone {backbone}: restore that, or train again",
+            probe.name
+        ));
+    })?;
+    Ok(Some(found.weights).filter(matches))
 }
 
 /// Why a probe cannot be saved, published again or deleted.

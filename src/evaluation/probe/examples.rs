@@ -2,7 +2,7 @@
 //!
 //! Their classes are the true labels of any job, so `evaluate` later compares the same names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_model::manifest::{InvalidLabel, check_label};
 use dlc_source::Split;
@@ -31,7 +31,7 @@ enum Problem {
     #[error(
         "the class {class:?} has {} for training, but at least {IMAGES_MIN} are needed: add some, \
          or remove its directory",
-        counted(*.count, "image")
+        counted(*.count, "usable image")
     )]
     TooFewImages { class: String, count: u64 },
     #[error("its subdirectories {0:?} mix splits and classes: move those out that are no splits")]
@@ -71,12 +71,17 @@ pub struct Examples {
 }
 
 impl Examples {
-    /// Finds the classes of `images`. `dataset` names them in errors.
+    /// Finds the classes of `images`. They must include the `expected` ones, whose images may all
+    /// have been unusable. `dataset` names them in errors.
     ///
     /// # Errors
     /// There are fewer than two classes, or one has an invalid name or too few training images.
-    pub fn new(dataset: &str, images: Vec<Example>) -> Result<Examples, ExamplesError> {
-        match find_classes(&images) {
+    pub fn new(
+        dataset: &str,
+        images: Vec<Example>,
+        expected: &BTreeSet<String>,
+    ) -> Result<Examples, ExamplesError> {
+        match find_classes(&images, expected) {
             Ok(classes) => Ok(Examples { classes, images }),
             Err(problem) => Err(ExamplesError { dataset: dataset.into(), problem }),
         }
@@ -88,8 +93,9 @@ impl Examples {
     }
 }
 
-fn find_classes(images: &[Example]) -> Result<Vec<String>, Problem> {
-    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+fn find_classes(images: &[Example], expected: &BTreeSet<String>) -> Result<Vec<String>, Problem> {
+    let mut counts: BTreeMap<&str, u64> =
+        expected.iter().map(|class| (class.as_str(), 0)).collect();
     for image in images {
         *counts.entry(&image.truth).or_default() += u64::from(image.split() == Split::Training);
     }

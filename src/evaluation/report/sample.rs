@@ -1,6 +1,6 @@
 //! The part of a report that needs no ground truth: some results, and the first errors.
 
-use dlc_model::postprocess::{classification, embedding};
+use dlc_model::postprocess::{self, classification};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
@@ -15,6 +15,8 @@ const IMAGES_MAX: u64 = 48;
 const ERRORS_MAX: usize = 10;
 /// Maximum number of labels below an image.
 const LABELS_MAX: usize = 5;
+/// Longer values, such as embeddings, are cut.
+const VALUE_CHARS_MAX: usize = 48;
 
 /// Renders evenly spaced rows, because the first ones often come from a single directory.
 pub(super) fn render<J: EndedJob>(
@@ -54,8 +56,7 @@ pub(super) fn render<J: EndedJob>(
 
 fn caption(output: &OutputSpec, outcome: &Outcome) -> String {
     if output.kind != OutputKind::Classification {
-        let length = embedding::length(output, outcome);
-        return length.map_or(String::new(), |length| format!("{length} dimensions<br>"));
+        return first_values(output, outcome);
     }
     let mut ranking = classification::ranking(outcome).unwrap_or_default();
     if ranking.is_empty() {
@@ -63,6 +64,19 @@ fn caption(output: &OutputSpec, outcome: &Outcome) -> String {
     }
     let lines = ranking.iter().take(LABELS_MAX).map(|(label, confidence)| {
         format!("<b>{}</b> ({})<br>", escape(label), percent(f64::from(*confidence)))
+    });
+    lines.collect()
+}
+
+/// Shows the start of each column, as JSON Lines has it.
+fn first_values(output: &OutputSpec, outcome: &Outcome) -> String {
+    let schema = postprocess::schema(output);
+    let row = dlc_table::row_json("", outcome, None, &schema).unwrap_or_default();
+    let lines = schema.columns.iter().map(|column| {
+        let value = row[&column.name].to_string();
+        let start = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
+        let ellipsis = if start == value { "" } else { "…" };
+        format!("<b>{}</b>: {}{ellipsis}<br>", escape(&column.name), escape(&start))
     });
     lines.collect()
 }

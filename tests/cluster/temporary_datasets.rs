@@ -62,8 +62,10 @@ fn uploaded_images_get_the_rows_that_they_get_in_place() {
     assert_eq!(cluster.json("n1", &["infer", "net", "local"])["job"], 4);
     let notices = cluster.dlc("n1", &["wait", "4"]).stderr;
     assert!(notices.contains("2 error rows") && notices.contains("notes.txt"), "{notices}");
-    let error = cluster.result("n1", 4)["1/broken.png"].clone().unwrap_err();
-    assert!(error.contains("link"), "{error}");
+    cluster.ok("n1", &["results", "4", "o.csv"]);
+    let rows = fs::read_to_string(dir.join("o.csv")).unwrap();
+    let row = rows.lines().find(|row| row.starts_with("1/broken.png")).unwrap();
+    assert!(row.contains("broken symbolic link"), "{row}");
 
     let parts = cluster.refused("n1", &["infer", "net", "local", "--out", "shared/table/"]);
     assert!(parts.contains("no live node shares"), "{parts}");

@@ -14,19 +14,24 @@ use super::ReplicatedState;
 
 impl ReplicatedState {
     pub(super) fn upgrade_from_v1(&mut self) {
-        self.drop_siglip();
+        let mut messages = self.drop_siglip();
         let placeholders = self.jobs.unfinished().filter(|job| is_placeholder(&job.spec));
         for job in Vec::from_iter(placeholders.map(|job| job.id)) {
             let reason = "it is an ephemeral job of release 0.1, such as those of `classify` and \
                           `find`: run `infer` instead";
-            log::warn!("job {job} is dropped, because {reason}");
+            messages.push(format!("job {job} is dropped, because {reason}"));
             self.jobs.fail(job, reason.into());
             self.complete(job, WallTime(0), None);
+        }
+        // The logger would suppress separate messages that differ only in a number.
+        if !messages.is_empty() {
+            log::warn!("{}", messages.join("; "));
         }
         self.needs_upgrade = false;
     }
 
-    fn drop_siglip(&mut self) {
+    /// Returns a message for each dropped model.
+    fn drop_siglip(&mut self) -> Vec<String> {
         let published = Vec::from_iter(self.jobs.models().map(|entry| entry.model.clone()));
         // A probe names its backbone only in its manifest, but it shares the weights file.
         let known = published.iter().chain(self.jobs.jobs().map(|job| &job.model));
@@ -43,11 +48,13 @@ impl ReplicatedState {
             self.jobs.fail(job, reason);
         }
         let pinned = self.jobs.model_blobs();
+        let mut messages = Vec::new();
         for model in published.iter().filter(|model| needs_siglip(model)) {
-            log::warn!("{}", explain(model));
+            messages.push(explain(model));
             self.jobs.forget_model(&model.name);
         }
         self.pin_models(&pinned);
+        messages
     }
 }
 

@@ -17,9 +17,7 @@ use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, list_commands};
 use dlc_cli::slurm::{self, Leader};
 use dlc_cli::temporary_node::{TemporaryNode, TemporaryNodeError};
-use dlc_cli::{
-    Caller, CommandError, CommandOutput, NodeKind, console, retired, run, temporary_node,
-};
+use dlc_cli::{Caller, CommandError, CommandOutput, NodeKind, console, retired, run};
 use dlc_client::Client;
 use dlc_client::ErrorKind::{Internal, InvalidInput, Unavailable};
 use dlc_daemon::config;
@@ -315,7 +313,7 @@ fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<Tempora
 /// 3. that of the installed node.
 fn data_directories() -> Vec<PathBuf> {
     let mut directories = Vec::new();
-    for run in [PathBuf::from("run"), temporary_node::install_root().join("run")] {
+    for run in [PathBuf::from("run"), dlc_util::dirs::install_root().join("run")] {
         let entries = std::fs::read_dir(run).into_iter().flatten().flatten();
         directories.extend(BTreeSet::from_iter(entries.map(|entry| entry.path())));
     }

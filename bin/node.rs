@@ -44,7 +44,7 @@ fn main() -> ExitCode {
 
 fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     if arguments.models.as_os_str() == "models" && !arguments.models.exists() {
-        arguments.models = temporary_node::install_root().join("models");
+        arguments.models = dlc_util::dirs::install_root().join("models");
     }
     let keyring = load_key(arguments)?;
     let grants = arguments.grants(&keyring)?;

@@ -12,4 +12,5 @@ sha256sum --quiet --strict --check SHA256SUMS >/dev/null 2>&1 ||
     fail "models/lenet.safetensors is missing, or differs from models/SHA256SUMS" \
         "To restore it: git checkout -- models/lenet.safetensors"
 
-fetch_into . resnet50 || say "resnet50: continuing without it. Run \`make models\` to retry"
+{ fetch_into . resnet50 && fetch_into . imagenet-manifest; } ||
+    say "resnet50: continuing without it. Run \`make models\` to retry"

@@ -15,5 +15,11 @@ if [ -n "${WHEEL_GLIBC:-}" ]; then
     check_symbols GLIBCXX "${WHEEL_GLIBCXX:?}" "$root"/{bin,lib}/*
 fi
 mkdir -p "$root/models"
-cp models/{lenet,imagenet,resnet50}.toml models/{lenet.safetensors,lenet.md,resnet50.md} \
-    "$root/models"
+cp models/{lenet,resnet50}.{toml,md} models/lenet.safetensors "$root/models"
+if manifest=$(fetch imagenet-manifest); then
+    cp "$manifest/imagenet.toml" "$root/models"
+elif [ -n "${WHEEL_GLIBC:-}" ]; then
+    fail "a wheel for other machines needs the labels of ImageNet (see above)"
+else
+    say "warning: this wheel lacks the model imagenet, and the labels of ImageNet"
+fi

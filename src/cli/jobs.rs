@@ -56,7 +56,7 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |JobSummary { info: job, .. }: &JobSummary| {
         // A partial value could be taken for the final one.
-        let accuracy = job.accuracy.filter(|_| job.status.has_ended());
+        let accuracy = if job.status.has_ended() { job.accuracy } else { None };
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(), "problem": job.problem,

@@ -6,7 +6,7 @@ use clap::error::ContextKind;
 
 const CLASSIFY: &str = "`classify` was removed in 0.2. Use: dlc infer MODEL DIR --out rows.csv\n\
     For labels of your own: dlc infer google/siglip-base-patch16-224 DIR --labels \"rose, tulip\" \
-    --out rows.csv\nbin/examples/sort_photographs.py replaces --sort-into";
+    --out rows.csv (bin/examples/sort_photographs.py replaces --sort-into)";
 const FIND: &str = "`find` was removed in 0.2. Use: dlc infer google/siglip-base-patch16-224 DIR \
     --normalize --out table/\nbin/examples/search_table.py then searches that table by text";
 const SORT_INTO: &str = "--sort-into was removed in 0.2: bin/examples/sort_photographs.py sorts \

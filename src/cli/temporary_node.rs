@@ -301,7 +301,7 @@ fn node_command(cluster: &Cluster, served: &command::Command) -> Command {
         command.arg("--join");
     }
     if std::env::var_os("DLC_MODELS").is_none() {
-        command.arg("--models").arg(install_root().join("models"));
+        command.arg("--models").arg(dlc_util::dirs::install_root().join("models"));
     }
     if let Some(share) = served.dataset_root().and_then(|root| share_of(root.as_ref())) {
         command.args(["--share", &share]);
@@ -379,18 +379,6 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
     Ok(!boot_id.is_empty()
         && boot_id == fs::read_to_string(BOOT_ID_FILE)?
         && owner.try_lock().is_ok())
-}
-
-/// Returns the directory that contains `models`: the root of the unpacked archive, or of the clone
-/// in which the executables were built.
-pub fn install_root() -> PathBuf {
-    let program = std::env::current_exe().unwrap_or_default();
-    // With `CARGO_TARGET_DIR`, the clone is not an ancestor of the executable.
-    let clone =
-        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("src/cli has two parents");
-    let mut directories = program.ancestors().skip(1).chain([clone]);
-    let root = directories.find(|directory| directory.join("models").is_dir());
-    root.unwrap_or(clone).into()
 }
 
 #[cfg(test)]

@@ -80,7 +80,9 @@ pub(crate) fn follow(
             bar.set_length(stats.total);
             bar.set_position(stats.served);
             let text = explain_wait(info, node);
-            if let Some(text) = text.as_ref().filter(|_| text != last_notice) {
+            if let Some(text) = &text
+                && last_notice.as_ref() != Some(text)
+            {
                 bar.suspend(|| notice(text));
             }
             last_notice = text;

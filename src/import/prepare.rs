@@ -18,8 +18,6 @@ use crate::preprocessor::{InputError, Preprocessing, Sourced, Strictness};
 use crate::tasks::{self, Meaning, UnclearTask};
 
 const IMAGENET_CLASSES: u64 = 1_000;
-/// Has the labels for a classifier with that many classes and no labels of its own.
-const IMAGENET_MANIFEST: &[u8] = include_bytes!("../../models/imagenet.toml");
 
 /// A model that has been adapted for the runners.
 pub(crate) struct PreparedModel {
@@ -131,8 +129,8 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
             Some(Sourced { value, source })
         }
         None if is_classifier && classes == Some(IMAGENET_CLASSES) => {
-            let manifest =
-                Manifest::parse(IMAGENET_MANIFEST, "imagenet.toml").expect("it is valid");
+            let path = dlc_util::dirs::install_root().join("models/imagenet.toml");
+            let manifest = Manifest::read(&path).ok()?;
             Some(Sourced { value: manifest.labels, source: "ImageNet" })
         }
         None => None,

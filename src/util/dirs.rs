@@ -50,3 +50,15 @@ pub fn make_private(directory: &Path) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// Returns the directory that contains `models`: the root of the unpacked archive, or of the clone
+/// in which the executables were built.
+pub fn install_root() -> PathBuf {
+    let program = std::env::current_exe().unwrap_or_default();
+    // With `CARGO_TARGET_DIR`, the clone is not an ancestor of the executable.
+    let clone =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("src/util has two parents");
+    let mut directories = program.ancestors().skip(1).chain([clone]);
+    let root = directories.find(|directory| directory.join("models").is_dir());
+    root.unwrap_or(clone).into()
+}

@@ -43,6 +43,11 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     assert_eq!(trained["labels"], json!(["left", "right"]));
     assert_eq!([&trained["images"], &trained["accuracy"]], [16.0, 0.75]);
 
+    // A probe stands for its backbone, and no longer needs the first probe afterwards.
+    run(home, "train second sides --model mine", 0);
+    let saved = fs::read_to_string(home.join(".local/share/dlc/models/second.toml")).unwrap();
+    assert!(saved.contains("/columns.onnx\""), "{saved}");
+
     let report = || fs::read_to_string(home.join("page.html")).unwrap();
     for out in ["rows.csv", "table/"] {
         run(home, &format!("infer mine sides/val --out {out} --report page.html"), 3);

@@ -12,6 +12,15 @@ use crate::root;
 
 const RESNET_WEIGHTS: &str = "imagenet.safetensors";
 
+/// Manifest of the `imagenet` model with random weights, without its labels.
+const RANDOM_IMAGENET: &str = r#"name = "imagenet"
+architecture = "resnet50"
+weights = "imagenet.safetensors"
+input = { channels = 3, height = 224, width = 224, resize = 235, filter = "bicubic" }
+mean = [0.485, 0.456, 0.406]
+std = [0.229, 0.224, 0.225]
+"#;
+
 /// Returns whether `make models` has fetched the pretrained ResNet-50.
 ///
 /// If not, [`directory`] substitutes random weights, and the predictions of `resnet50` and
@@ -50,9 +59,13 @@ fn write_random_models(directory: &Path) -> io::Result<()> {
     // The committed manifest accepts only the pretrained weights.
     let flowers = fs::read_to_string(models.join("resnet50.toml"))?;
     let flowers: Vec<&str> = flowers.lines().filter(|line| !line.starts_with("digest")).collect();
-    for (name, bytes) in
-        [("resnet50.toml", flowers.join("\n").into_bytes()), (RESNET_WEIGHTS, random_resnet50())]
-    {
+    let labels: Vec<String> = (0..1000).map(|class| format!("random {class}")).collect();
+    let imagenet = format!("{RANDOM_IMAGENET}labels = {labels:?}\n");
+    for (name, bytes) in [
+        ("resnet50.toml", flowers.join("\n").into_bytes()),
+        ("imagenet.toml", imagenet.into_bytes()),
+        (RESNET_WEIGHTS, random_resnet50()),
+    ] {
         // Nodes of another test process may be reading the old file.
         fs::write(directory.join("new"), bytes)?;
         fs::rename(directory.join("new"), directory.join(name))?;

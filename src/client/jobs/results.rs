@@ -236,7 +236,7 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
     await_summary(client, job)?;
     let summary: ResultSummary = read_file(client, &FileName::for_job_results(job))?;
     let spec = &summary.spec;
-    let written = spec.parts().filter(|_| summary.table.is_some());
+    let written = if summary.table.is_some() { spec.parts() } else { None };
     let parts = written
         .map(|written| Parts::list(client, job, &written.root, summary.table.as_ref()))
         .transpose()?;

@@ -35,7 +35,7 @@ pub struct InferArguments {
     model: String,
     /// A path or s3:// address below a share: a directory, a glob, .tar or .parquet shards, or a
     /// .txt or .csv list. Or an uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg.
-    /// Or - for a list on standard input
+    /// Or - for a list on standard input. Local images below no share are uploaded, up to 1 GB
     #[arg(value_parser = command::dataset)]
     dataset: String,
     /// The maximum number of images per task [default: chosen for each node]

@@ -41,6 +41,7 @@ def test_encoded_images_are_uploaded_for_the_duration_of_the_job(node, cluster, 
     monkeypatch.setenv("DLC_NODE", node)
     assert dlc.infer("colors.onnx", images)["label"].to_pylist() == expected
     assert "dlc-temporary" not in command("datasets")
+    assert "table-" not in command("datasets")
 
 
 def test_a_job_without_all_rows_raises(node, cluster):

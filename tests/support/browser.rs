@@ -167,7 +167,9 @@ impl Browser {
         let behavior = json!({ "behavior": "allow", "downloadPath": target.parent() });
         self.call("Page.setDownloadBehavior", behavior);
         self.click(selector);
-        wait_until("the file is saved", TIMEOUT, || target.exists());
+        // Chromium reserves the name with an empty file, and then renames the download over it.
+        let is_saved = || target.metadata().is_ok_and(|file| file.len() > 0);
+        wait_until("the file is saved", TIMEOUT, is_saved);
         std::fs::read(target).expect("the file is readable")
     }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+import uuid
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator
@@ -59,9 +60,16 @@ class Cluster:
         The arguments are those of `dlc.infer`. `out` is a directory or an `s3://` prefix, to which
         the cluster writes Parquet parts. Without it, the rows stay in the cluster.
         """
-        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch, ExitStack() as stack:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
-            extra = [] if out is None else [out_argument(out, dataset), "--detach"]
+            extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
+            # The job outlives `scratch`, which it would read in place if $TMPDIR is below a share.
+            if dataset.is_temporary:
+                name = f"table-{uuid.uuid4().hex[:12]}"
+                self._run("upload_data", dataset.argument, f"--name={name}", progress=progress)
+                # A job holds on to its inputs until it ends.
+                stack.callback(self._run, "delete", "--dataset", name, progress=False)
+                dataset = dataset._replace(argument=name)
             submitted = self._infer(model, dataset, extra, Path(scratch), progress)
         return Job(self, submitted["job"])
 
@@ -142,20 +150,15 @@ class Job:
             yield from read_batches(Path(scratch, "rows.parquet"), rows)
 
 
-def out_argument(out: PathLike, dataset: _inputs.Dataset) -> str:
-    """Returns `--out` with the final slash that marks a directory, and that `pathlib` drops."""
-    if dataset.is_temporary:
-        raise InvalidInputError(
-            "`out` recognizes inputs by their paths, which encoded images lack: write the "
-            "table to a Parquet file, and pass its path"
-        )
+def as_destination(out: PathLike) -> str:
+    """Adds the final slash that marks a directory, and that `pathlib` drops."""
     text = os.fspath(out)
     if text.endswith((".parquet", ".csv", ".jsonl")):
         raise InvalidInputError(
             f"`out` is a directory for Parquet parts, and {text} names a file: omit it, and use "
             "`Job.write_parquet` or write the table that `infer` returns"
         )
-    return f"--out={text.rstrip('/')}/"
+    return text.rstrip("/") + "/"
 
 
 def read_table(file: Path) -> pa.Table:

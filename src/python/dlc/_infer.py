@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator, overload
 
 from . import _inputs
-from ._cluster import BATCH_ROWS, Cluster, out_argument, read_batches, read_table
+from ._cluster import BATCH_ROWS, Cluster, as_destination, read_batches, read_table
 from ._errors import DlcError, InvalidInputError
 from ._options import Options
 from ._summary import Summary, summarize
@@ -76,7 +76,12 @@ def infer(
         if out is None:
             table = read_table(_write_rows(model, dataset, scratch, progress))
             return _append_kept(table, dataset, 0)
-        extra = [out_argument(out, dataset)]
+        if dataset.is_temporary:
+            raise InvalidInputError(
+                "`out` recognizes inputs by their paths, which encoded images lack: write the "
+                "table to a Parquet file, and pass its path"
+            )
+        extra = [f"--out={as_destination(out)}"]
         return summarize(Cluster()._infer(model, dataset, extra, scratch, progress))
 
 

@@ -41,6 +41,7 @@ pub mod client;
 mod counter;
 pub mod datasets;
 pub mod failpoints;
+mod format;
 mod frame;
 pub mod job;
 pub mod listing;

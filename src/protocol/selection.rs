@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::address::normalize_root;
+pub use crate::format::{Format, UnsupportedFormat, is_compressed};
 use crate::model::FileRef;
 use crate::parts::SettingsTag;
 
@@ -35,21 +36,6 @@ pub struct Run {
     pub is_repeated: bool,
 }
 
-/// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// Each file is an image.
-    Images,
-    /// Tar archives of images, as WebDataset writes them.
-    Tar,
-    /// Parquet files with a column of images or of addresses.
-    Parquet,
-    /// CSV files with a column of addresses.
-    Csv,
-    /// Text files with one address per line.
-    Lines,
-}
-
 /// A column of a table, or an extension of the members of a tar archive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptColumn {
@@ -76,19 +62,6 @@ impl KeptColumn {
     /// Names a column whose type is not known yet.
     pub fn new(name: &str) -> KeptColumn {
         KeptColumn { name: name.into(), kind: KeptType::Text }
-    }
-}
-
-impl Format {
-    /// Returns the format that the extension of a path or a glob names.
-    pub fn of(path: &str) -> Format {
-        match path.rsplit_once('.').unwrap_or_default().1.to_ascii_lowercase().as_str() {
-            "tar" => Format::Tar,
-            "parquet" => Format::Parquet,
-            "csv" => Format::Csv,
-            "txt" => Format::Lines,
-            _ => Format::Images,
-        }
     }
 }
 

@@ -97,9 +97,7 @@ impl Settings {
             self.has_several_datasets = true;
         }
         // The entries of a list have absolute addresses, so its own directory does not matter.
-        if !matches!(Format::of(&spec.dataset), Format::Csv | Format::Lines)
-            && spec.uploaded.is_none()
-        {
+        if !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none() {
             self.change_root(root, replaces_dataset)?;
         }
         Ok(self)

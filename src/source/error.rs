@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_protocol::listing::{Access, RelativePath};
+use dlc_protocol::selection::UnsupportedFormat;
 use dlc_sandbox::SandboxError;
 use rustix::io::Errno;
 
@@ -159,6 +160,9 @@ pub enum RootError {
     /// This glob is unusable.
     #[error("cannot use the glob {0}: {1}")]
     Glob(String, GlobError),
+    /// This file is in a format that cannot be read.
+    #[error("cannot read {0}: {1}")]
+    Format(PathBuf, UnsupportedFormat),
     /// This shard does not fit the options of the job.
     #[error("cannot use {0}: {1}")]
     Selection(PathBuf, ContentError),
@@ -221,9 +225,10 @@ impl RootError {
             RootError::Bucket { cause, .. } if cause.is_transient() => {
                 Access::Unavailable(self.to_string())
             }
-            RootError::Glob(..) | RootError::Selection(..) | RootError::InvalidCursor => {
-                Access::Broken(self.to_string())
-            }
+            RootError::Glob(..)
+            | RootError::Format(..)
+            | RootError::Selection(..)
+            | RootError::InvalidCursor => Access::Broken(self.to_string()),
             // The path is below a share, or the node would not check it. It is a link that leaves.
             RootError::NotShared(_)
             | RootError::Share(_)

@@ -128,7 +128,7 @@ pub(crate) fn resolve(
     if dataset == STDIN {
         return Ok(read_stdin()?);
     }
-    let is_list = matches!(Format::of(dataset), Format::Lines | Format::Csv | Format::Parquet);
+    let is_list = Format::of(dataset).is_text_list() || Format::of(dataset) == Format::Parquet;
     let (_, glob) = split(dataset);
     let has_images = glob.as_deref().is_none_or(|glob| Format::of(glob) == Format::Images);
     let name = find_name(client, dataset, node);

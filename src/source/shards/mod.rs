@@ -119,7 +119,10 @@ pub(crate) fn resolve_selection(
             Format::Images => break,
             Format::Tar => archive::resolve(&**store, file, selection),
             Format::Parquet => parquet::resolve(&**store, file, selection),
-            Format::Csv | Format::Lines => text_list::resolve(&**store, file, selection),
+            Format::Unsupported(cause) => {
+                return Err(RootError::Format(store.path().join(file.path.as_path()), cause));
+            }
+            _ => text_list::resolve(&**store, file, selection),
         };
         match resolved.and_then(|resolved| keep_types(selection, resolved)) {
             Ok(selection) => return Ok(selection),

@@ -1,0 +1,127 @@
+//! What the name of a file, or the end of a glob, says about the way in which it holds inputs.
+
+/// The compressions of archives and lists that can be read.
+const COMPRESSIONS: [&str; 4] = ["gz", "gzip", "zst", "zstd"];
+/// Those that cannot.
+const OTHER_COMPRESSIONS: [&str; 7] = ["br", "bz2", "deflate", "lz4", "lzma", "snappy", "xz"];
+
+/// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Each file is an image.
+    Images,
+    /// Tar archives of images, as WebDataset writes them.
+    Tar,
+    /// Parquet files with a column of images or of addresses.
+    Parquet,
+    /// CSV files with a column of addresses.
+    Csv,
+    /// The same with tabs.
+    Tsv,
+    /// One JSON object per line. This includes `.json`, as Spark names such files, although most
+    /// files with that extension are no lists.
+    JsonLines,
+    /// Text files with one address per line.
+    Lines,
+    /// A well-known format that cannot be read. A job that selects it is refused.
+    Unsupported(UnsupportedFormat),
+}
+
+/// Why a file is refused by its name. Each message can follow that name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnsupportedFormat {
+    /// Such as `.tar.xz`.
+    #[error("its compression is not supported: decompress it, or compress it with gzip or zstd")]
+    Compression,
+    /// Such as a bare `.gz`.
+    #[error(
+        "its name does not say that it is an archive or a list: end the name or the glob as in \
+         .tar.gz, .csv.gz or .txt.gz, or decompress it"
+    )]
+    UnknownContent,
+    /// Such as `.zip`.
+    #[error("only tar archives are supported: extract it, and name the directory")]
+    Archive,
+    /// Such as `.arrow`.
+    #[error(
+        "this format of tables is not supported: convert it to Parquet or CSV, or load it in \
+         Python and pass the table to `dlc.infer`"
+    )]
+    Table,
+}
+
+impl Format {
+    /// Returns the format that the extension of a path or a glob names.
+    pub fn of(path: &str) -> Format {
+        let (stem, extension) = split_extension(path);
+        let is_readable = COMPRESSIONS.contains(&&*extension);
+        if !is_readable && !OTHER_COMPRESSIONS.contains(&&*extension) {
+            return Format::of_extension(&extension);
+        }
+        match Format::of_extension(&split_extension(stem).1) {
+            // In pandas' `df.parquet.gzip`, the last extension names the codec of the pages.
+            format @ (Format::Parquet | Format::Unsupported(_)) => format,
+            Format::Images if is_readable => Format::Unsupported(UnsupportedFormat::UnknownContent),
+            // It may be a directory, such as `example.com.br`.
+            Format::Images => Format::Images,
+            format if is_readable => format,
+            _ => Format::Unsupported(UnsupportedFormat::Compression),
+        }
+    }
+
+    fn of_extension(extension: &str) -> Format {
+        match extension {
+            "tar" | "tgz" | "tzst" => Format::Tar,
+            "parquet" | "parq" | "pq" => Format::Parquet,
+            "csv" => Format::Csv,
+            "tsv" => Format::Tsv,
+            "jsonl" | "ndjson" | "json" => Format::JsonLines,
+            "txt" => Format::Lines,
+            "tbz" | "tbz2" | "txz" => Format::Unsupported(UnsupportedFormat::Compression),
+            "7z" | "rar" | "zip" => Format::Unsupported(UnsupportedFormat::Archive),
+            "arrow" | "avro" | "feather" | "h5" | "hdf5" | "ipc" | "lance" | "ods" | "orc"
+            | "tfrecord" | "tfrecords" | "xls" | "xlsx" => {
+                Format::Unsupported(UnsupportedFormat::Table)
+            }
+            _ => Format::Images,
+        }
+    }
+
+    /// Returns whether its files are text, and hold only the addresses of images.
+    pub fn is_text_list(self) -> bool {
+        matches!(self, Format::Csv | Format::Tsv | Format::JsonLines | Format::Lines)
+    }
+}
+
+/// Returns whether the name of an archive or a text list says that it is compressed.
+pub fn is_compressed(path: &str) -> bool {
+    let extension = split_extension(path).1;
+    COMPRESSIONS.contains(&&*extension) || matches!(&*extension, "tgz" | "tzst")
+}
+
+/// The extension is in lower case.
+fn split_extension(path: &str) -> (&str, String) {
+    let (stem, extension) = path.rsplit_once('.').unwrap_or_default();
+    (stem, extension.to_ascii_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_named_before_the_compression() {
+        for (path, format) in [
+            ("*.TAR.GZ", Format::Tar),
+            ("part-0.c000.json.zst", Format::JsonLines),
+            ("df.parquet.gzip", Format::Parquet),
+            ("a.tar/photos", Format::Images),
+            ("example.com.br", Format::Images),
+            ("a.csv.bz2", Format::Unsupported(UnsupportedFormat::Compression)),
+            ("a.csv.zip", Format::Unsupported(UnsupportedFormat::Archive)),
+            ("*.gz", Format::Unsupported(UnsupportedFormat::UnknownContent)),
+        ] {
+            assert_eq!(Format::of(path), format, "{path}");
+        }
+    }
+}

@@ -41,6 +41,9 @@ pub enum Outcome {
     /// No task was needed, because the table keeps its earlier results for this path. The row tells
     /// the writer of a new true label or new kept values, or of a directory that is now empty.
     Retained,
+    /// The worker could not read the input, and knows that no retry would help. The coordinator
+    /// treats it at once like an `Unavailable` input that it has given up, so it is never stored.
+    Unreadable(String),
 }
 
 impl Outcome {
@@ -51,9 +54,10 @@ impl Outcome {
     pub fn row(&self) -> Result<&RowBytes, &str> {
         match self {
             Outcome::Row(row) => Ok(row),
-            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Postponed(reason) => {
-                Err(reason)
-            }
+            Outcome::Error(reason)
+            | Outcome::Unavailable(reason)
+            | Outcome::Postponed(reason)
+            | Outcome::Unreadable(reason) => Err(reason),
             Outcome::Retained => Err("the table has its earlier result"),
         }
     }
@@ -79,7 +83,10 @@ impl Outcome {
                     bytes.len()
                 ));
             }
-            Outcome::Error(reason) | Outcome::Unavailable(reason) | Outcome::Postponed(reason)
+            Outcome::Error(reason)
+            | Outcome::Unavailable(reason)
+            | Outcome::Postponed(reason)
+            | Outcome::Unreadable(reason)
                 if reason.len() > TEXT_MAX =>
             {
                 reason.truncate(reason.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));

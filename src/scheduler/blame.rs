@@ -134,6 +134,11 @@ impl Blame {
         }
     }
 
+    /// Drops the history of `input`, which needs no further evidence.
+    pub(crate) fn forget(&mut self, input: u32) {
+        self.set_aside.remove(&input);
+    }
+
     /// Sets `input` aside until the next round of retries, without any evidence against it.
     pub(crate) fn handle_postponed(&mut self, input: u32) {
         self.set_aside.entry(input).or_default().attempts += 1;

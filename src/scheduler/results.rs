@@ -276,6 +276,10 @@ impl ActiveJob {
                 self.backlog.set_aside(input);
                 self.blame.handle_failure(attempt, input)
             }
+            Outcome::Unreadable(_) => {
+                self.blame.forget(input);
+                true
+            }
             // The node was not ready or is still reading, which is no evidence against the input.
             Outcome::Postponed(_) | Outcome::Retained => {
                 self.backlog.set_aside(input);
@@ -305,7 +309,10 @@ fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
 /// writer, which knows whether the input has an earlier result.
 fn give_up(job: &Job, outcome: Outcome) -> Outcome {
     match outcome {
-        Outcome::Unavailable(reason) if job.writing.is_none() => Outcome::Error(reason),
+        Outcome::Unavailable(reason) | Outcome::Unreadable(reason) => match job.writing {
+            Some(_) => Outcome::Unavailable(reason),
+            None => Outcome::Error(reason),
+        },
         outcome => outcome,
     }
 }

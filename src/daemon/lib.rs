@@ -32,7 +32,8 @@
 //! | `share` | up to 16 per directory, 64 per bucket: make all accesses to it, and may hang | `dlc_source::IoThreads` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
-//! | `compute-N` | Rayon pool for `preprocess`, one thread per core. Each runner has its own | `start` |
+//! | `compute-N` | decodes for `preprocess`, one thread per core. Each runner has its own | `start` |
+//! | `decode-watchdog` | replaces a `compute-N` whose decoder does not finish | `start` |
 //! | `sandbox` | one per subprocess, which the kernel kills when this thread ends | [`dlc_sandbox`] |
 //! | `http`, `http-client` | serve browsers and scripts | `dlc_http` |
 //! | `users` | stops a temporary node once no `dlc` command uses it | `bin/node.rs` |

@@ -85,8 +85,8 @@ pub fn start(
     if arguments.low_priority {
         Priority::yield_to_other_programs();
     }
-    // Must precede any use of Rayon, which would create a default pool with one thread per core.
-    start_compute_pool(arguments.compute_threads());
+    dlc_util::compute_threads::set_count(arguments.compute_threads());
+    dlc_predictor::decoder::start_threads();
     let unchecked_blobs = local_blobs.clone();
     let clock = shared.clock;
     let state = StartupState {
@@ -200,15 +200,6 @@ fn new_node(arguments: &NodeArguments, state: StartupState, now: Time) -> Node {
         node.handle(now, NodeEvent::JoinDelayed(JoinStatus::Started));
     }
     node
-}
-
-/// Starts the global Rayon pool, on which `preprocess` decodes images. Its
-/// threads never receive tasks directly.
-fn start_compute_pool(count: usize) {
-    let pool = rayon::ThreadPoolBuilder::new().num_threads(count);
-    let pool = pool.thread_name(|index| format!("compute-{index}"));
-    // Fails only in tests, where another node in this process may have built the pool already.
-    let _ = pool.start_handler(|_| Priority::Compute.apply()).build_global();
 }
 
 /// The handles that a node's threads are started with. Each thread gets its own clones.

@@ -44,6 +44,9 @@ pub enum ImageError {
          convert the file to JPEG"
     )]
     OutOfMemory(u64),
+    /// Decoding takes far more CPU time than an image of its size needs.
+    #[error("decoding takes too long, and has exceeded its time limit: encode the image again")]
+    TimeLimit,
     /// A file of the named format ends before its pixel data is complete.
     #[error("the {0} file is truncated: use the complete file")]
     Truncated(&'static str),

@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use dlc_sandbox::{OnDemandSandbox, SandboxError};
+use dlc_sandbox::{OnDemandSandbox, SandboxError, TimeLimit};
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,7 @@ use crate::heif::HeifError;
 use crate::input_image::{InputImage, Layout, Samples};
 use crate::input_spec::{Fit, InputSpec};
 use crate::jpeg_encoder::to_jpeg;
+use crate::limits::decoding_time_max;
 use crate::pixels::from_pixels;
 use crate::view::View;
 
@@ -143,6 +144,7 @@ pub fn stop_idle_sandboxes() {
 /// The file cannot be decoded, or the request is malformed.
 pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let (input, file) = split_header::<InputSpec>(request).ok_or(SandboxError::MalformedMessage)?;
+    let _limit = TimeLimit::of_thread(decoding_time_max(file))?;
     let view = crate::prepare(&convert(file)?, &input).map_err(ConvertError::from)?;
     Ok([&header(&(view.geometry, view.warning)), &view.image.bytes[..]].concat())
 }

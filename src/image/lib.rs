@@ -24,6 +24,7 @@ mod jpeg_encoder;
 mod jpeg_tiff;
 mod limits;
 mod orientation;
+mod permit;
 mod pixels;
 mod raw;
 mod view;
@@ -34,7 +35,8 @@ pub use self::geometry::{Geometry, margin};
 pub use self::input_image::{InputImage, InputTensor, Layout, Normalization, Samples};
 pub use self::input_spec::{Filter, Fit, InputSpec, InputSpecError, Resize};
 pub use self::jpeg::preload as preload_libjpeg;
-pub use self::limits::{DECODED_BYTES_MAX, FILE_BYTES_MAX};
+pub use self::limits::{DECODED_BYTES_MAX, FILE_BYTES_MAX, decoding_time_max};
+pub use self::permit::revoke_permits;
 pub use self::pixels::{DecodedImage, Warning};
 pub use self::view::View;
 

@@ -1,9 +1,11 @@
-//! Bounds the memory that an untrusted image file can make a decoder use.
+//! Bounds the memory and the time that an untrusted image file can make a decoder use.
+
+use std::time::Duration;
 
 use dlc_util::memory::available_memory;
-use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 
 use crate::error::ImageError;
+use crate::permit::Permit;
 
 /// Maximum size of an image file in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -16,10 +18,23 @@ pub(crate) const PIXELS_MAX: u64 = 64 << 20;
 pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
 /// Images that need more memory than this are decoded one at a time.
 const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
+/// A tenth of the rate at which slow decoders read files and write pixels, in bytes per second.
+const BYTES_PER_SECOND_MIN: f64 = (4 << 20) as f64;
+
+/// Returns the CPU time after which the decoder of `file` is given up, whatever it is doing. An
+/// image of 64 megapixels takes about a tenth of it.
+pub fn decoding_time_max(file: &[u8]) -> Duration {
+    Duration::from_secs(20) + time_for(file.len() as u64)
+}
+
+/// Returns the CPU time in which even a slow machine decodes this many bytes.
+pub(crate) fn time_for(bytes: u64) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
+}
 
 /// Held while a large image is in memory, so that a process has only one at a time. `None` for
 /// small images.
-pub(crate) type DecodePermit = Option<ReentrantMutexGuard<'static, ()>>;
+pub(crate) type DecodePermit = Option<Permit>;
 
 /// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
 /// decoding needs. For a large image, this blocks until no other one is in memory.
@@ -32,13 +47,11 @@ pub(crate) fn check_size(
     (width, height): (u32, u32),
     bytes: u64,
 ) -> Result<DecodePermit, ImageError> {
-    // It is reentrant, because a strip of a large TIFF may be a large JPEG.
-    static LARGE_IMAGE_LOCK: ReentrantMutex<()> = ReentrantMutex::new(());
     let pixels = u64::from(width) * u64::from(height);
     if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
         return Err(ImageError::TooLarge { width, height });
     }
-    let permit = (bytes > LARGE_IMAGE_BYTES).then(|| LARGE_IMAGE_LOCK.lock());
+    let permit = (bytes > LARGE_IMAGE_BYTES).then(Permit::acquire).transpose()?;
     if permit.is_some() && available_memory().is_some_and(|free| free < bytes) {
         return Err(ImageError::OutOfMemory(bytes >> 20));
     }

@@ -9,6 +9,7 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, Device, GPU_UNUSE
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
 use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+use dlc_util::compute_threads;
 use dlc_util::fetch::{self, Component};
 use dlc_util::memory::{available_memory, oom_kill_count};
 
@@ -119,7 +120,7 @@ fn options(manifest: &Manifest, gpu: Option<Gpu>) -> RunnerOptions {
         architecture: manifest.architecture,
         input: manifest.input,
         normalization: manifest.normalization(),
-        threads: if gpu.is_some() { 1 } else { rayon::current_num_threads() },
+        threads: if gpu.is_some() { 1 } else { compute_threads::count() },
         gpu,
     }
 }
@@ -192,6 +193,6 @@ impl BackendLoader for ModelLoader {
 
     fn parallelism(&self) -> u16 {
         let images = self.gpus.as_ref().map(|gpus| IMAGES_PER_GPU * gpus.list.len());
-        images.unwrap_or_else(rayon::current_num_threads).try_into().unwrap_or(u16::MAX)
+        images.unwrap_or_else(compute_threads::count).try_into().unwrap_or(u16::MAX)
     }
 }

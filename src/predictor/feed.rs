@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dlc_protocol::outcome::Outcome;
+use dlc_util::compute_threads;
 use parking_lot::{Condvar, Mutex};
 
 use crate::decoder::{Decoded, Prepared};
@@ -15,7 +16,7 @@ const BYTES_PER_THREAD: usize = 10 << 20;
 
 /// Returns how many bytes of decoded images may wait for a model.
 fn capacity() -> usize {
-    BYTES_MIN.max(BYTES_PER_THREAD * rayon::current_num_threads())
+    BYTES_MIN.max(BYTES_PER_THREAD * compute_threads::count())
 }
 
 /// Decoded images, each with its index.

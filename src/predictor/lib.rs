@@ -31,7 +31,7 @@
 //!              └──► Lookahead
 //! ```
 //!
-//! All stages work at once: Rayon's threads decode while the runners compute. [`Predictor`] connects
+//! All stages work at once: pooled threads decode while the runners compute. [`Predictor`] connects
 //! them for files in memory. A caller that streams its files, and can retry them on other machines,
 //! drives each [`Pass`] itself. It keeps the model busy between passes with a [`Lookahead`].
 //!
@@ -40,6 +40,7 @@
 //! | what happens | result |
 //! |---|---|
 //! | A file cannot be decoded. | It gets an error row. |
+//! | A decoder does not finish. | Its file gets an error row, and the [`pool`] replaces its thread. |
 //! | A batch fails. | Each of its images runs again alone. |
 //! | A runner dies. | The model is loaded again, and [`RunnerDeaths`] decides about the blame. |
 //! | A decoder kills this process. | Its successor must call [`decoder::set_isolated`]. |
@@ -49,6 +50,7 @@ mod feed;
 mod lookahead;
 mod model;
 mod pass;
+mod pool;
 mod predictor;
 mod runner_deaths;
 

@@ -12,6 +12,7 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::ModelName;
 use dlc_table::Schema;
+use dlc_util::compute_threads;
 
 /// The outputs of a batch can be far larger than its rows: YOLOv5 returns 2 million values per
 /// image. So a batch has at most this many, which is 128 MiB.
@@ -95,7 +96,7 @@ impl LoadedModel {
         let size_max = placement.batch_size.min(by_outputs);
         let images = image_count.max(1);
         let size = images.div_ceil(images.div_ceil(size_max).next_multiple_of(placement.runners));
-        let threads = if placement.is_on_gpu { 1 } else { rayon::current_num_threads() };
+        let threads = if placement.is_on_gpu { 1 } else { compute_threads::count() };
         size.next_multiple_of(threads).min(size_max)
     }
 }

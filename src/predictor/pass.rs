@@ -7,6 +7,7 @@ use crossbeam_channel::Sender;
 use dlc_image::Warning;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::stages::{Stage, StageTimes};
+use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
 use crate::decoder;
@@ -63,7 +64,7 @@ pub struct PassTimes {
 impl PassTimes {
     /// Attributes the `elapsed` time of the pass to its stages.
     pub fn stages(&self, elapsed: Duration) -> StageTimes {
-        let threads = rayon::current_num_threads() as u32;
+        let threads = compute_threads::count() as u32;
         let idle = elapsed.saturating_sub(self.inference.max(self.concurrent_decoding / threads));
         let mut stages = StageTimes::default();
         stages.add(Stage::Reading, idle.min(self.open_time));

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 
-use crossbeam_channel::bounded;
+use crossbeam_channel::{Receiver, bounded};
 use dlc_image::Warning;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::outcome::Outcome;
 use dlc_sandbox::SandboxError;
-use rayon::prelude::*;
+use dlc_util::compute_threads;
 
-use crate::decoder::decode;
+use crate::decoder;
 use crate::feed::Feed;
 use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
@@ -23,6 +23,8 @@ const PASS_IMAGES_MAX: usize = 1_024;
 /// An image gets its error row long before so many passes in a row have achieved nothing, unless
 /// the runners die before they receive it.
 const FUTILE_PASSES_MAX: usize = 4 * DEATHS_MAX;
+/// One is being decoded, and one waits.
+const FILES_PER_THREAD: usize = 2;
 
 /// The result for one image file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,26 +134,42 @@ impl<'a> Predictor<'a> {
         let pass = Pass::new(self.model.clone(), spec.clone(), indices.len(), drained);
         std::thread::scope(|scope| {
             let running = scope.spawn(|| pass.run(|_| {}));
-            let open_feed = OpenFeed(&pass.feed);
-            // One thread at a time advances this iterator, so one message wakes up all of them.
-            let admitted = indices.iter().inspect(|_| {
-                while pass.feed.room() == 0 {
-                    has_drained.recv().expect("the feed has the sender");
-                }
-            });
-            admitted.par_bridge().for_each(|&index| {
-                pass.feed.push(index, decode(files[index as usize], &pass.model.manifest.input));
-            });
-            drop(open_feed);
+            let files = indices.iter().map(|&index| (index, files[index as usize]));
+            fill_feed(&pass, files, &has_drained);
             running.join().unwrap_or_else(|panic| resume_unwind(panic))
         })
     }
 }
 
-/// Closes a feed also after a panic, which would otherwise wait for the pass forever.
-struct OpenFeed<'a>(&'a Feed);
+/// Starts to decode each file once the feed has room. The last one to finish closes the feed.
+fn fill_feed<'a>(
+    pass: &Pass,
+    files: impl Iterator<Item = (u32, &'a [u8])>,
+    has_drained: &Receiver<()>,
+) {
+    let feed = Arc::new(OpenFeed(pass.feed.clone()));
+    // A semaphore, which holds one message per file that is under way.
+    let (acquire, release) = bounded(FILES_PER_THREAD * compute_threads::count());
+    for (index, file) in files {
+        acquire.send(()).expect("this function has a receiver");
+        while pass.feed.room() == 0 {
+            has_drained.recv().expect("the feed has the sender");
+        }
+        // An abandoned thread outlives the caller's bytes.
+        let file = file.to_vec();
+        let feed = feed.clone();
+        let release = release.clone();
+        decoder::spawn([(|| Ok(file), pass.model.manifest.input)], move |mut decoded| {
+            feed.0.push(index, decoded.remove(0).flatten());
+            let _ = release.recv();
+        });
+    }
+}
 
-impl Drop for OpenFeed<'_> {
+/// Closes a feed also after a panic, which would otherwise wait for the pass forever.
+struct OpenFeed(Arc<Feed>);
+
+impl Drop for OpenFeed {
     fn drop(&mut self) {
         self.0.close();
     }

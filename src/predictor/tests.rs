@@ -152,6 +152,31 @@ fn a_bad_image_costs_only_its_own_row() {
     }
 }
 
+/// A file that ends with these bytes triggers the failpoint, which only these tests compile.
+const ENDLESS: &[u8] = b"endless";
+
+pub(crate) fn is_endless(file: &[u8]) -> bool {
+    file.ends_with(ENDLESS)
+}
+
+/// The failpoint: loops for ever, while it holds the decoded image.
+pub(crate) fn loop_if_endless(file: &[u8]) {
+    if is_endless(file) {
+        let _image = dlc_image::decode(file);
+        loop {
+            std::hint::spin_loop();
+        }
+    }
+}
+
+#[test]
+fn a_decoder_that_loops_for_ever_costs_one_row_and_blocks_no_large_image() {
+    let large = [b"P5 6000 6000 255\n", &vec![9; 36_000_000][..]].concat();
+    let row = row_among_others(&mut FakeLoader::default(), [&large, ENDLESS].concat());
+    assert!(brightness(&row).is_err_and(|error| error.contains("time limit")), "{row:?}");
+    assert_eq!(brightness(&row_among_others(&mut FakeLoader::default(), large)), Ok(9));
+}
+
 #[test]
 fn dead_runners_are_replaced_without_an_error_row() {
     let mut loader = FakeLoader::default();
@@ -185,7 +210,7 @@ fn the_model_starts_before_all_images_are_decoded() {
     let capacity = feed.room();
     let running = std::thread::spawn(move || pass.run(|_| {}));
     for index in 0..5 {
-        feed.push(index, decoder::decode(&image(0), &manifest().input));
+        feed.push(index, decoder::decode(image(0), &manifest().input));
     }
     has_drained.recv_timeout(Duration::from_secs(60)).expect("the first batch is taken");
     assert_eq!(feed.room(), capacity - 1, "the fifth image waits for a full batch");

@@ -1,6 +1,7 @@
 //! Helpers that know nothing about the cluster: files, memory, signals and the terminal.
 
 pub mod atomic_file;
+pub mod compute_threads;
 pub mod dirs;
 pub mod fetch;
 pub mod file_lock;
@@ -12,3 +13,4 @@ pub mod progress;
 pub mod signals;
 pub mod small_lru;
 pub mod terminal;
+pub mod watched_thread;

@@ -21,7 +21,7 @@ use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::JobId;
 use dlc_source::{IoThreads, Operation, RootError, Shares, Source, SourceError};
-use rayon::prelude::*;
+use dlc_util::compute_threads;
 
 use super::inputs::{InputKey, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
@@ -275,7 +275,7 @@ impl InPlaceReader {
         let count = self.chunk_length(io_threads);
         let needed: u64 = self.queue.iter().take(count).map(QueuedRead::bytes).sum();
         let used: u64 = running().map(|chunk| chunk.bytes).sum();
-        let threads = rayon::current_num_threads() as u64;
+        let threads = compute_threads::count() as u64;
         let fits = used + needed <= RUNNING_BYTES_MIN.max(RUNNING_BYTES_PER_THREAD * threads);
         (fits || used == 0).then(|| self.queue.drain(..count).collect())
     }
@@ -311,10 +311,10 @@ impl InPlaceReader {
         let run = move || {
             let reads = own_reads;
             let contents = read_files(&sources, &reads);
-            rayon::spawn(move || {
-                let inputs = reads.par_iter().zip(contents);
-                let inputs = inputs
-                    .map(|(read, content)| decoder::decode(&content?, &read.model.manifest.input));
+            let files = contents.into_iter().map(|content| || content);
+            let inputs = reads.iter().map(|read| read.model.manifest.input);
+            decoder::spawn(files.zip(inputs), move |decoded| {
+                let inputs = decoded.into_iter().map(Result::flatten);
                 // Fails only during shutdown.
                 let _ = sender.send(DecodedChunk { number, inputs: inputs.collect() });
             });

@@ -2,6 +2,7 @@
 //! the compute threads. Files on a share are passed on to [`in_place`](super::in_place).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
@@ -12,7 +13,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, Digest, Member};
-use rayon::prelude::*;
+use dlc_util::compute_threads;
 
 use crate::storage::reader::{ReadError, ReplicaReader, read_local};
 
@@ -101,8 +102,7 @@ pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -
         if let LocatedInput::Stored(file) = input {
             bytes += file.blob.bytes;
         }
-        *index < rayon::current_num_threads()
-            || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX)
+        *index < compute_threads::count() || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX)
     };
     inputs.enumerate().take_while(fits).count()
 }
@@ -113,7 +113,7 @@ pub(crate) fn read_and_decode(
     reader: &mut ReplicaReader,
     inputs: &[LocatedInput],
     manifest: &Manifest,
-    should_continue: impl Fn() -> bool + Sync,
+    should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Fetched> {
     let mut fetched = BTreeMap::new();
     let mut stored = Vec::new();
@@ -124,8 +124,8 @@ pub(crate) fn read_and_decode(
             }
             // Large files are read one at a time, to bound memory use.
             LocatedInput::Stored(file) if should_continue() => {
-                let content = reader.read(file, UNCONVERTED_BYTES_MAX);
-                let decoded = rayon::scope(|_| decode_replica(content, manifest));
+                let content = reader.read(file, UNCONVERTED_BYTES_MAX).map_err(unreadable);
+                let decoded = content.and_then(|file| decoder::decode(file, &manifest.input));
                 fetched.insert(position, Fetched::Decoded(decoded));
             }
             LocatedInput::Stored(_) => {}
@@ -145,27 +145,31 @@ fn decode_stored(
     reader: &mut ReplicaReader,
     files: &[(usize, &LocatedBlob)],
     manifest: &Manifest,
-    should_continue: impl Fn() -> bool + Sync,
+    should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Decoded> {
     let mut decoded = BTreeMap::new();
-    if files.is_empty() {
-        // The compute threads may be busy, and a parallel iterator would wait for them.
-        return decoded;
-    }
-    let scrubber = &reader.scrubber;
-    // Hand out inputs dynamically, because decoding time varies widely with image size.
-    let next = files.iter().take_while(|_| should_continue());
-    let local = next.par_bridge().map(|&(position, file)| {
-        let content = read_local(scrubber, file, FILE_BYTES_MAX);
-        (position, file, content.map(|content| decode_replica(Ok(content), manifest)))
+    let shared = Arc::new((reader.scrubber.clone(), should_continue));
+    let local = files.iter().map(|&(_, file)| {
+        let shared = shared.clone();
+        let file = file.clone();
+        // A file that is left out has no error.
+        move || {
+            let (scrubber, should_continue) = &*shared;
+            if !should_continue() {
+                return Err(None);
+            }
+            read_local(scrubber, &file, FILE_BYTES_MAX).map_err(Some)
+        }
     });
     let mut positions = Vec::new();
     let mut unread = Vec::new();
     let mut local_errors = Vec::new();
-    for (position, file, result) in local.collect::<Vec<_>>() {
+    for (&(position, file), result) in files.iter().zip(decoder::decode_all(local, &manifest.input))
+    {
         match result {
             Ok(result) => drop(decoded.insert(position, result)),
-            Err(error) => {
+            Err(None) => {}
+            Err(Some(error)) => {
                 positions.push(position);
                 unread.push(file.clone());
                 local_errors.push(error);
@@ -174,17 +178,17 @@ fn decode_stored(
     }
     if !unread.is_empty() {
         let contents = reader.read_remote(&unread, local_errors);
-        let remote = contents.into_par_iter().map(|content| decode_replica(content, manifest));
-        decoded.extend(positions.into_iter().zip(remote.collect::<Vec<_>>()));
+        let remote = contents.into_iter().map(|content| || content.map_err(unreadable));
+        let remote = decoder::decode_all(remote, &manifest.input).into_iter().map(Result::flatten);
+        decoded.extend(positions.into_iter().zip(remote));
     }
     decoded
 }
 
-fn decode_replica(content: Result<Vec<u8>, ReadError>, manifest: &Manifest) -> Decoded {
-    match content {
-        Ok(content) => decoder::decode(&content, &manifest.input),
+fn unreadable(error: ReadError) -> Outcome {
+    match error {
         // This is permanent. Other reads may succeed once a holder is back.
-        Err(ReadError::TooLarge { bytes, .. }) => Err(error_row(ConvertError::TooLarge(bytes))),
-        Err(error) => Err(unavailable(error)),
+        ReadError::TooLarge { bytes, .. } => error_row(ConvertError::TooLarge(bytes)),
+        error => unavailable(error),
     }
 }

@@ -160,7 +160,7 @@ mod tests {
             let file = crate::tests::png(blob.counter as u8);
             let row =
                 InputSpec { channels: 1, height: 1, width: count as u32, ..Default::default() };
-            let prepared = dlc_predictor::decoder::decode(&file, &row).expect("an image");
+            let prepared = dlc_predictor::decoder::decode(file, &row).expect("an image");
             prefetcher.add_decoded(key, now, prepared);
         }
     }

@@ -247,8 +247,9 @@ impl PreprocessThread {
         let Some(loaded) = self.models.get(&model, now) else {
             return true;
         };
+        let tasks = tasks.clone();
         let fetched =
-            read_and_decode(&mut self.reader, &inputs, &loaded.manifest, || tasks.is_empty());
+            read_and_decode(&mut self.reader, &inputs, &loaded.manifest, move || tasks.is_empty());
         let is_skipped = Vec::from_iter((0..inputs.len()).map(|at| !fetched.contains_key(&at)));
         for request in self.sort_out(&inputs, fetched, model.digest, &loaded) {
             self.in_place.prefetch(request);

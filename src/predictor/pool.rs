@@ -1,0 +1,210 @@
+//! The threads that decode, and the watchdog that replaces one whose decoder does not finish.
+//!
+//! A thread cannot be killed, so an overdue one is *abandoned*: the watchdog replies in its place,
+//! demotes it to idle priority, and starts another. It ends when its decoder returns, if ever.
+//! Nobody joins it. Only CPU time counts, so neither load nor a pause makes a thread overdue.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use dlc_util::priority::Priority;
+use dlc_util::watched_thread::{cpu_time, demote_to_idle};
+use parking_lot::Mutex;
+
+/// The work has exceeded its CPU time.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Overdue;
+
+type Job<T> = Box<dyn FnOnce(Watch<'_, T>) + Send>;
+
+/// Threads whose work has results of type `T`. They run until the process ends.
+pub(crate) struct Pool<T> {
+    /// Callers bound the number of their jobs.
+    jobs: Sender<Job<T>>,
+    abandoned: Arc<AtomicUsize>,
+}
+
+impl<T: 'static> Pool<T> {
+    /// Starts `count` threads, and a watchdog that inspects them once per `period`.
+    pub(crate) fn start(count: usize, period: Duration) -> io::Result<Pool<T>> {
+        let (jobs, queue) = unbounded();
+        let workers = (0..count).map(|index| Worker::start(index, queue.clone()));
+        let workers = workers.collect::<io::Result<_>>()?;
+        let abandoned = Arc::<AtomicUsize>::default();
+        let watchdog = Watchdog { workers, queue, period, abandoned_count: abandoned.clone() };
+        thread::Builder::new().name("decode-watchdog".into()).spawn(|| watchdog.run())?;
+        Ok(Pool { jobs, abandoned })
+    }
+
+    /// Queues a job. Does not block.
+    pub(crate) fn spawn(&self, job: impl FnOnce(Watch<'_, T>) + Send + 'static) {
+        self.jobs.send(Box::new(job)).expect("the watchdog keeps the queue open");
+    }
+
+    /// Returns the number of abandoned threads that still run.
+    pub(crate) fn abandoned(&self) -> usize {
+        self.abandoned.load(Ordering::SeqCst)
+    }
+}
+
+/// What a thread shares with the watchdog.
+struct Slot<T> {
+    /// Whoever takes it must reply.
+    work: Option<WatchedWork<T>>,
+    is_abandoned: bool,
+}
+
+struct WatchedWork<T> {
+    time_left: Duration,
+    /// The thread's CPU time at the last inspection. Short work never costs a system call.
+    inspected_at: Option<Duration>,
+    reply: Box<dyn FnOnce(Result<T, Overdue>) + Send>,
+}
+
+/// Lets a job end with work that may never finish.
+pub(crate) struct Watch<'a, T>(&'a Mutex<Slot<T>>);
+
+impl<T> Watch<'_, T> {
+    /// Runs `work`. `reply` is called exactly once: with the result, or by the watchdog after
+    /// `time_max`. It must not block, and must own whatever other threads wait for.
+    pub(crate) fn run(
+        self,
+        time_max: Duration,
+        work: impl FnOnce() -> T,
+        reply: impl FnOnce(Result<T, Overdue>) + Send + 'static,
+    ) {
+        let reply = Box::new(reply);
+        self.0.lock().work = Some(WatchedWork { time_left: time_max, inspected_at: None, reply });
+        let result = work();
+        let watched = self.0.lock().work.take();
+        if let Some(watched) = watched {
+            (watched.reply)(Ok(result));
+        }
+    }
+}
+
+struct Worker<T> {
+    thread: JoinHandle<()>,
+    slot: Arc<Mutex<Slot<T>>>,
+}
+
+impl<T: 'static> Worker<T> {
+    fn start(index: usize, queue: Receiver<Job<T>>) -> io::Result<Worker<T>> {
+        let slot = Arc::new(Mutex::new(Slot { work: None, is_abandoned: false }));
+        let own_slot = slot.clone();
+        let thread = thread::Builder::new().name(format!("compute-{index}")).spawn(move || {
+            Priority::Compute.apply();
+            for job in queue {
+                job(Watch(&own_slot));
+                if own_slot.lock().is_abandoned {
+                    break;
+                }
+            }
+        })?;
+        Ok(Worker { thread, slot })
+    }
+
+    /// Charges the current work for the last `period`. If it is overdue, takes it from the thread.
+    fn take_overdue(&self, period: Duration) -> Option<WatchedWork<T>> {
+        let mut slot = self.slot.lock();
+        let work = slot.work.as_mut()?;
+        let now = cpu_time(&self.thread)?;
+        // Some hypervisors count a pause of the machine as CPU time of whatever was running.
+        let used = now.saturating_sub(work.inspected_at.replace(now)?).min(period);
+        work.time_left = work.time_left.saturating_sub(used);
+        let overdue = slot.work.take_if(|work| work.time_left.is_zero())?;
+        slot.is_abandoned = true;
+        Some(overdue)
+    }
+
+    fn demote(&self) {
+        log::warn!("an image has exceeded the time limit for decoding: replacing its thread");
+        dlc_image::revoke_permits(self.thread.thread().id());
+        if let Err(error) = demote_to_idle(&self.thread) {
+            log::warn!("cannot lower the priority of an overdue decoding thread: {error}");
+        }
+    }
+}
+
+struct Watchdog<T> {
+    workers: Vec<Worker<T>>,
+    queue: Receiver<Job<T>>,
+    period: Duration,
+    abandoned_count: Arc<AtomicUsize>,
+}
+
+impl<T: 'static> Watchdog<T> {
+    fn run(mut self) {
+        let mut abandoned = Vec::new();
+        loop {
+            thread::sleep(self.period);
+            for (index, worker) in self.workers.iter_mut().enumerate() {
+                if let Some(overdue) = worker.take_overdue(self.period) {
+                    worker.demote();
+                    self.abandoned_count.fetch_add(1, Ordering::SeqCst);
+                    (overdue.reply)(Err(Overdue));
+                }
+                // If no thread can start, the next inspection tries again.
+                if worker.slot.lock().is_abandoned
+                    && let Ok(successor) = Worker::start(index, self.queue.clone())
+                {
+                    abandoned.push(std::mem::replace(worker, successor).thread);
+                }
+            }
+            let ended = abandoned.extract_if(.., |thread| thread.is_finished()).count();
+            self.abandoned_count.fetch_sub(ended, Ordering::SeqCst);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PERIOD: Duration = Duration::from_millis(5);
+    const TIME_MAX: Duration = Duration::from_millis(20);
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn run(pool: &Pool<i32>, work: impl FnOnce() -> i32 + Send + 'static) -> Result<i32, Overdue> {
+        let (sender, result) = unbounded();
+        pool.spawn(|watch| watch.run(TIME_MAX, work, move |result| sender.send(result).unwrap()));
+        result.recv_timeout(TIMEOUT).unwrap()
+    }
+
+    fn own_policy() -> i32 {
+        // SAFETY: the call has no preconditions.
+        unsafe { libc::sched_getscheduler(0) }
+    }
+
+    #[test]
+    fn an_overdue_thread_is_demoted_and_replaced_and_ends_with_its_work() {
+        let pool = Pool::start(1, PERIOD).unwrap();
+        let (release, released) = crossbeam_channel::bounded(0);
+        let spin = move || {
+            while own_policy() != libc::SCHED_IDLE {}
+            released.recv().unwrap()
+        };
+        assert_eq!(run(&pool, spin), Err(Overdue));
+        assert_eq!(run(&pool, own_policy), Ok(libc::SCHED_OTHER));
+        assert_eq!(pool.abandoned(), 1);
+        release.send_timeout(0, TIMEOUT).expect("the thread has idle priority");
+        let started = std::time::Instant::now();
+        while pool.abandoned() > 0 {
+            assert!(started.elapsed() < TIMEOUT, "the thread has not ended");
+            thread::sleep(PERIOD);
+        }
+    }
+
+    #[test]
+    fn a_thread_that_gets_no_cpu_time_is_not_overdue() {
+        let pause = || {
+            thread::sleep(10 * TIME_MAX);
+            7
+        };
+        assert_eq!(run(&Pool::start(1, PERIOD).unwrap(), pause), Ok(7));
+    }
+}

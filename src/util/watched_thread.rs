@@ -1,0 +1,33 @@
+//! Measures and demotes a thread from another thread.
+
+use std::io;
+use std::os::unix::thread::JoinHandleExt as _;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Returns the CPU time that `thread` has used, or `None` if it has ended.
+pub fn cpu_time(thread: &JoinHandle<()>) -> Option<Duration> {
+    let mut clock = 0;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the handle keeps the thread's id valid, and the calls only write to their arguments.
+    let is_known = unsafe {
+        libc::pthread_getcpuclockid(thread.as_pthread_t(), &mut clock) == 0
+            && libc::clock_gettime(clock, &mut time) == 0
+    };
+    is_known.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+}
+
+/// Gives `thread` the policy `SCHED_IDLE`. Beside one busy thread, it then gets 0.3 % of a core.
+///
+/// # Errors
+///
+/// Fails if the thread has ended, or a container forbids the system call.
+pub fn demote_to_idle(thread: &JoinHandle<()>) -> io::Result<()> {
+    let priority = libc::sched_param { sched_priority: 0 };
+    // SAFETY: the handle keeps the thread's id valid, and the call only reads `priority`.
+    match unsafe { libc::pthread_setschedparam(thread.as_pthread_t(), libc::SCHED_IDLE, &priority) }
+    {
+        0 => Ok(()),
+        code => Err(io::Error::from_raw_os_error(code)),
+    }
+}

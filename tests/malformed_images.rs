@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use dlc_image::DECODED_BYTES_MAX;
 use dlc_model::manifest::Manifest;
 use dlc_protocol::types::Rng;
+use dlc_util::thread_usage::Usage;
 use image::{DynamicImage, ImageFormat, RgbImage};
 use test_support::forge::{FlatJpeg, chunk, deflate, exif, png, png_header, segment};
 
@@ -20,6 +21,9 @@ const OVERHEAD_BYTES_MAX: usize = 32 << 20;
 /// Most files take milliseconds, and the largest a second or two. The limit leaves room for a busy
 /// machine.
 const TIME_MAX: Duration = Duration::from_secs(20);
+/// The limits for a bomb, which has few pixels.
+const BOMB_BYTES_MAX: usize = 112 << 20;
+const BOMB_CPU_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Reads this process's current (`VmRSS`) or peak (`VmHWM`, since [`reset_peak_memory`]) resident
 /// memory in bytes. Unlike a counting allocator, this includes native decoders.
@@ -448,10 +452,24 @@ fn fix_checksums(bytes: &mut [u8]) {
     }
 }
 
+fn check_bombs(harness: &mut Harness) {
+    for (name, bytes) in test_support::bombs::images() {
+        harness.peak_bytes = 0;
+        let before = Usage::of_current_thread().cpu_time;
+        let error = harness.check(name, &bytes);
+        let time = Usage::of_current_thread().cpu_time - before;
+        println!("{name}: {time:?}, {} MiB, {error:?}", harness.peak_bytes >> 20);
+        assert!(time <= BOMB_CPU_TIME_MAX && harness.peak_bytes <= BOMB_BYTES_MAX, "{name}");
+        // Those segments are merely skipped.
+        assert_eq!(error.is_none(), name.ends_with("EXIF segments"), "{name}");
+    }
+}
+
 // This must be the only test in this file, because it measures the memory of the whole process.
 #[test]
 fn malformed_images_are_handled_in_bounded_memory_and_time() {
     let mut harness = Harness::new();
+    check_bombs(&mut harness);
     let valid = valid_files();
     for (name, bytes) in &valid {
         for model in [0, 1] {

@@ -13,7 +13,7 @@ cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
 OUTPUT=src/image/jpeg/bindings.rs
-FUNCTIONS='jpeg_(std_error|CreateDecompress|mem_src|save_markers|read_header|has_multiple_scans'
+FUNCTIONS='jpeg_(std_error|CreateDecompress|mem_src|read_header|has_multiple_scans'
 FUNCTIONS+='|calc_output_dimensions|start_decompress|read_scanlines|crop_scanline|destroy_decompress)'
 CONSTANTS='JPEG_(LIB_VERSION|APP0)|JMSG_LENGTH_MAX|JDCT_IFAST'
 CONSTANTS+='|JCS_(GRAYSCALE|RGB|YCbCr|CMYK|YCCK|EXT_RGBX)'

@@ -9,7 +9,7 @@
 //! - A file with missing or corrupt pixel data is rejected, not partially decoded. A bad checksum
 //!   or a missing trailer is tolerated.
 
-use std::io::{Cursor, ErrorKind};
+use std::io::ErrorKind;
 use std::panic::catch_unwind;
 
 use image::error::ImageError as CodecError;
@@ -20,15 +20,16 @@ use png::{DecodingError, Transformations};
 
 use crate::error::{ImageError, corrupt};
 use crate::input_spec::InputSpec;
-use crate::limits::{DECODED_BYTES_MAX, check_size};
+use crate::limits::check_size;
+use crate::meter::Meter;
 use crate::orientation::{orientation_from_png_text, orientation_from_tiff};
 use crate::pixels::{DecodedImage, composite_on_white, from_pixels};
-use crate::{headers, jpeg, jpeg_tiff, raw};
+use crate::{headers, inner_sizes, jpeg, jpeg_tiff, raw};
 
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
 const OVERHEAD_BYTES_MAX: usize = 16 << 20;
 
-/// Decodes all of an image file at its full size, using at most [`DECODED_BYTES_MAX`].
+/// Decodes all of an image file at its full size, using at most [`crate::DECODED_BYTES_MAX`].
 ///
 /// # Errors
 ///
@@ -174,8 +175,9 @@ fn decode_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
 }
 
 fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+    let meter = Meter::new(bytes);
     let limits = png::Limits { bytes: OVERHEAD_BYTES_MAX };
-    let mut decoder = png::Decoder::new_with_limits(Cursor::new(bytes), limits);
+    let mut decoder = png::Decoder::new_with_limits(meter.reader(bytes), limits);
     decoder.ignore_checksums(true);
     // An ICC profile could be a decompression bomb. Text chunks are not decompressed here.
     decoder.set_ignore_iccp_chunk(true);
@@ -185,7 +187,7 @@ fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
     check_size((width, height), 0)?;
     let mut reader = decoder.read_info().map_err(convert_png_error)?;
     let length = reader.output_buffer_size().unwrap_or(usize::MAX);
-    let permit = check_size((width, height), length as u64)?;
+    let permit = meter.admit((width, height), length as u64)?;
     let (color_type, _) = reader.output_color_type();
     let mut pixels = vec![0; length];
     reader.next_frame(&mut pixels).map_err(convert_png_error)?;
@@ -195,7 +197,7 @@ fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
     let _ = reader.finish();
     let orientation = match &reader.info().exif_metadata {
         Some(exif) => orientation_from_tiff(exif),
-        None => orientation_from_png_text(reader.info()),
+        None => orientation_from_png_text(reader.info())?,
     };
     let bits = reader.info().bit_depth as u16;
     Ok(DecodedImage::full_size(image, orientation, permit).with_sample_bits(bits))
@@ -213,12 +215,15 @@ fn decode_tga(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
 }
 
 fn decode_webp(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
-    let mut decoder = WebPDecoder::new(Cursor::new(bytes)).map_err(convert_webp_error)?;
+    let meter = Meter::new(bytes);
+    let mut decoder = WebPDecoder::new(meter.reader(bytes)).map_err(convert_webp_error)?;
     let (width, height) = decoder.dimensions();
     let length = decoder.output_buffer_size().unwrap_or(usize::MAX);
     // The decoder keeps its own copy of the pixels.
-    let permit = check_size((width, height), length.saturating_mul(2) as u64)?;
-    decoder.set_memory_limit(DECODED_BYTES_MAX as usize);
+    let permit = meter.admit((width, height), length.saturating_mul(2) as u64)?;
+    inner_sizes::check_webp(bytes, (width, height))?;
+    // It applies only to metadata, which is not compressed.
+    decoder.set_memory_limit(bytes.len());
     let exif = decoder.exif_metadata().ok().flatten();
     let mut pixels = vec![0; length];
     decoder.read_image(&mut pixels).map_err(convert_webp_error)?;
@@ -241,7 +246,8 @@ fn decode_generic(
         CodecError::Unsupported(_) => ImageError::UnsupportedVariant(name),
         error => corrupt(name, &error.to_string()),
     };
-    let open = || ImageReader::with_format(Cursor::new(bytes), format);
+    let meter = Meter::new(bytes);
+    let open = || ImageReader::with_format(meter.reader(bytes), format);
     let decoder = open().into_decoder().map_err(convert_error)?;
     let (width, height) = decoder.dimensions();
     if width == 0 || height == 0 {
@@ -249,7 +255,13 @@ fn decode_generic(
     }
     let length = decoder.total_bytes();
     // The decoder keeps its own copy of the pixels.
-    let permit = check_size((width, height), length.saturating_mul(2))?;
+    let permit = meter.admit((width, height), length.saturating_mul(2))?;
+    drop(decoder);
+    if format == ImageFormat::Tiff {
+        // The tags have passed the meter, and this check bounds the buffers of each strip.
+        meter.ignore_memory();
+        inner_sizes::check_tiff(bytes, &meter)?;
+    }
     let mut reader = open();
     let mut limits = Limits::default();
     // The limit also has to cover the compressed input and a fourth channel.

@@ -47,6 +47,9 @@ pub enum ImageError {
     /// Decoding takes far more CPU time than an image of its size needs.
     #[error("decoding takes too long, and has exceeded its time limit: encode the image again")]
     TimeLimit,
+    /// The metadata or the tables of the file need far more memory than its pixels.
+    #[error("the file's metadata or tables exceed the memory limit: encode the image again")]
+    MemoryLimit,
     /// A file of the named format ends before its pixel data is complete.
     #[error("the {0} file is truncated: use the complete file")]
     Truncated(&'static str),
@@ -75,4 +78,9 @@ pub(crate) fn corrupt(format: &'static str, message: &str) -> ImageError {
         .take(REASON_LENGTH_MAX)
         .collect();
     ImageError::Corrupt { format, reason }
+}
+
+/// Aborts decoding by unwinding through the decoder. `decode_for` catches the payload.
+pub(crate) fn reject(error: ImageError) -> ! {
+    std::panic::resume_unwind(Box::new(error))
 }

@@ -7,22 +7,19 @@
 use std::ffi::{CStr, c_int, c_ulong};
 use std::marker::PhantomData;
 use std::ops::Range;
-use std::panic::resume_unwind;
 use std::ptr::NonNull;
-use std::slice;
 use std::sync::LazyLock;
-
-use image::metadata::Orientation;
 
 use self::bindings::{
     J_COLOR_SPACE, J_MESSAGE_CODE, JCS_CMYK, JCS_EXT_RGBX, JCS_GRAYSCALE, JCS_RGB, JCS_YCCK,
-    JCS_YCbCr, JDCT_IFAST, JMSG_LENGTH_MAX, JPEG_APP0, JPEG_LIB_VERSION, JWRN_ARITH_BAD_CODE,
-    JWRN_HIT_MARKER, JWRN_HUFF_BAD_CODE, JWRN_JPEG_EOF, JWRN_MUST_RESYNC, Libjpeg, j_common_ptr,
-    j_decompress_ptr, jpeg_decompress_struct, jpeg_error_mgr, jpeg_progress_mgr,
+    JCS_YCbCr, JDCT_IFAST, JMSG_LENGTH_MAX, JPEG_LIB_VERSION, JWRN_ARITH_BAD_CODE, JWRN_HIT_MARKER,
+    JWRN_HUFF_BAD_CODE, JWRN_JPEG_EOF, JWRN_MUST_RESYNC, Libjpeg, j_common_ptr, j_decompress_ptr,
+    jpeg_decompress_struct, jpeg_error_mgr, jpeg_progress_mgr,
 };
-use crate::error::{ImageError, corrupt};
+use crate::error::{ImageError, corrupt, reject};
 use crate::geometry::{decoded_side_min, region_needed};
 use crate::input_spec::{Filter, Fit, InputSpec};
+use crate::jpeg_segments::find_exif;
 use crate::limits::{DecodePermit, PIXELS_MAX, check_size};
 use crate::orientation::orientation_from_tiff;
 use crate::pixels::{DecodedImage, from_pixels};
@@ -38,8 +35,6 @@ const SCANS_MAX: c_int = 32;
 const SOURCE_PIXELS_MAX: u64 = 4 * PIXELS_MAX;
 /// At the edge of a cropped scanline, this many pixels may get their color from fewer neighbours.
 const UPSAMPLING_MARGIN: u32 = 4;
-const EXIF_MARKER: c_int = JPEG_APP0 as c_int + 1;
-const EXIF_HEADER: &[u8] = b"Exif\0\0";
 /// Warnings after which pixels are missing or wrong.
 const FATAL_WARNINGS: [J_MESSAGE_CODE; 4] =
     [JWRN_HIT_MARKER, JWRN_HUFF_BAD_CODE, JWRN_ARITH_BAD_CODE, JWRN_MUST_RESYNC];
@@ -66,7 +61,7 @@ pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
     let state = decoder.state();
     let size = (state.output_width, state.output_height);
     let original_size = (state.image_width, state.image_height);
-    let orientation = decoder.orientation();
+    let orientation = orientation_from_tiff(find_exif(bytes).unwrap_or_default());
     let region = input.map(|input| region_needed(size, original_size, orientation, input));
     let [columns, rows] = region.unwrap_or([0..size.0, 0..size.1]);
     let pixels = decoder.read_region(columns, rows.end)?;
@@ -117,7 +112,6 @@ impl<'a> Decoder<'a> {
             (*context).progress.progress_monitor = Some(limit_scans);
             (*state).progress = &raw mut (*context).progress;
             library.jpeg_mem_src(state, file.as_ptr(), file.len() as c_ulong);
-            library.jpeg_save_markers(state, EXIF_MARKER, 0xffff);
             library.jpeg_read_header(state, 1);
         }
         decoder
@@ -187,20 +181,6 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Returns the orientation from the first EXIF segment.
-    fn orientation(&self) -> Orientation {
-        let mut next = self.state().marker_list;
-        // SAFETY: the markers and their data are valid until `jpeg_destroy_decompress`.
-        while let Some(marker) = unsafe { next.as_ref() } {
-            let data = unsafe { slice::from_raw_parts(marker.data, marker.data_length as usize) };
-            if let Some(exif) = data.strip_prefix(EXIF_HEADER) {
-                return orientation_from_tiff(exif);
-            }
-            next = marker.next;
-        }
-        Orientation::NoTransforms
-    }
-
     /// Decodes these `columns` of the first `rows` rows, and leaves most of the rest black. Must follow
     /// [`Self::configure`].
     fn read_region(&mut self, columns: Range<u32>, rows: u32) -> Result<Vec<u8>, ImageError> {
@@ -267,11 +247,6 @@ fn cmyk_to_rgb(pixels: &[u8]) -> Vec<u8> {
         .collect()
 }
 
-/// Aborts decoding by unwinding through libjpeg. `decode_for` catches the payload.
-fn reject(error: ImageError) -> ! {
-    resume_unwind(Box::new(error))
-}
-
 /// Rejects the file with libjpeg's current message as the reason.
 ///
 /// # Safety
@@ -317,6 +292,8 @@ unsafe extern "C-unwind" fn limit_scans(state: j_common_ptr) {
 
 #[cfg(test)]
 mod tests {
+    use std::slice;
+
     use test_support::forge::FlatJpeg;
 
     use super::*;

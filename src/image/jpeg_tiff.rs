@@ -4,6 +4,8 @@
 use image::{DynamicImage, RgbImage, imageops};
 
 use crate::error::{ImageError, corrupt};
+use crate::inner_sizes::is_tile_plausible;
+use crate::jpeg_segments::pixel_count;
 use crate::limits::{PIXELS_MAX, check_size};
 use crate::orientation::{orientation_from_tiff, tiff_integer, tiff_integers, tiff_value};
 use crate::pixels::DecodedImage;
@@ -48,7 +50,7 @@ pub(crate) fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
         let top = index / columns * tile_height;
         let stream = [&head, content.get(2..).unwrap_or_default()].concat();
         let pixels_max = u64::from(tile_width) * u64::from(tile_height);
-        if raw::pixel_count(&stream).is_none_or(|pixels| pixels > pixels_max) {
+        if pixel_count(&stream).is_none_or(|pixels| pixels > pixels_max) {
             return Err(corrupt(NAME, "a strip is no 8-bit JPEG of its size"));
         }
         let tile = jpeg::decode(&stream, None)?.image.into_rgb8();
@@ -104,7 +106,8 @@ impl Tiles<'_> {
         };
         let count = u64::from(width.div_ceil(size.0)) * u64::from(height.div_ceil(size.1));
         let pixels = count.saturating_mul(u64::from(size.0) * u64::from(size.1));
-        if count > TILES_MAX || pixels > 2 * PIXELS_MAX {
+        if count > TILES_MAX || pixels > 2 * PIXELS_MAX || !is_tile_plausible(size, (width, height))
+        {
             return Err(ImageError::UnsupportedVariant(NAME));
         }
         let values =

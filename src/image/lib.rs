@@ -7,8 +7,9 @@
 //! [`decode()`] keeps every pixel, so that many views can follow. For one view of the whole image,
 //! [`prepare`] takes both steps, and is much faster on a large JPEG.
 //!
-//! Image files are untrusted. The decoders bound their memory use, and [`isolated`] runs them in a
-//! sandbox. HEIC and AVIF files pass [`convert`] first, which always decodes them in a sandbox.
+//! Image files are untrusted. [`limits`] and [`inner_sizes`] check what a file declares, the
+//! [`meter`] checks what its decoder uses, and [`isolated`] runs the decoders in a sandbox. HEIC and
+//! AVIF files pass [`convert`] first, which always decodes them in a sandbox.
 
 pub mod convert;
 mod decode;
@@ -16,13 +17,16 @@ mod error;
 mod geometry;
 mod headers;
 pub mod heif;
+mod inner_sizes;
 mod input_image;
 mod input_spec;
 pub mod isolated;
 mod jpeg;
 mod jpeg_encoder;
+mod jpeg_segments;
 mod jpeg_tiff;
 mod limits;
+mod meter;
 mod orientation;
 mod permit;
 mod pixels;

@@ -3,7 +3,9 @@
 use image::metadata::Orientation;
 use png::Info;
 
-/// Maximum decompressed size of a PNG text chunk.
+use crate::error::ImageError;
+
+/// Maximum decompressed size of a PNG text chunk, as in Pillow.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// Reads the orientation from a TIFF file or an EXIF block, which has the same structure.
@@ -15,7 +17,7 @@ pub(crate) fn orientation_from_tiff(bytes: &[u8]) -> Orientation {
 }
 
 /// Reads the orientation from a PNG text chunk, where older software stores hex-encoded EXIF data.
-pub(crate) fn orientation_from_png_text(info: &Info) -> Orientation {
+pub(crate) fn orientation_from_png_text(info: &Info) -> Result<Orientation, ImageError> {
     let is_exif = |keyword: &str| {
         ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
     };
@@ -25,11 +27,16 @@ pub(crate) fn orientation_from_png_text(info: &Info) -> Orientation {
     let compressed = compressed.find(|text| is_exif(&text.keyword)).cloned();
     let text = match (plain, compressed) {
         (Some(text), _) => text.text.clone(),
-        (None, Some(mut text)) => {
-            let _ = text.decompress_text_with_limit(TEXT_BYTES_MAX);
-            text.get_text().unwrap_or_default()
-        }
-        (None, None) => return Orientation::NoTransforms,
+        (None, Some(mut text)) => match text.decompress_text_with_limit(TEXT_BYTES_MAX) {
+            // After an error, `get_text` would decompress it again without a limit.
+            Ok(()) => text.get_text().unwrap_or_default(),
+            // Only the message tells the limit from damaged metadata, which is ignored.
+            Err(error) if error.to_string().contains("decompression space") => {
+                return Err(ImageError::MemoryLimit);
+            }
+            Err(_) => String::new(),
+        },
+        (None, None) => return Ok(Orientation::NoTransforms),
     };
     // A name line and a length line precede the hex digits.
     let digits = text.trim_start().splitn(3, '\n').nth(2).unwrap_or_default();
@@ -37,7 +44,7 @@ pub(crate) fn orientation_from_png_text(info: &Info) -> Orientation {
         digits.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
     let block: Vec<u8> =
         digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect();
-    orientation_from_tiff(block.strip_prefix(b"Exif\0\0").unwrap_or(&block))
+    Ok(orientation_from_tiff(block.strip_prefix(b"Exif\0\0").unwrap_or(&block)))
 }
 
 /// Returns the value of an integer TIFF tag.

@@ -1,17 +1,15 @@
-//! Extracts the JPEG preview that cameras embed in raw files, and parses JPEG segments.
-
-use std::ops::Range;
+//! Extracts the JPEG preview that cameras embed in raw files.
 
 use image::metadata::Orientation;
 
+use crate::jpeg_segments::{jpeg_end, pixel_count};
 use crate::jpeg_tiff::{COMPRESSION, HEIGHT, PHOTOMETRIC, WIDTH};
 use crate::orientation::{orientation_from_tiff, tiff_integer};
 
 /// Most raw files contain a TIFF header, which starts within this many bytes.
 const HEADER_SEARCH_BYTES: usize = 64 << 10;
-/// Maximum number of segments before the first scan. Without a limit, a file full of start-of-image
-/// markers would take hours to search.
-const SEGMENTS_MAX: usize = 64;
+/// Maximum number of start-of-image markers that are tried. Sensor data has some by chance.
+const CANDIDATES_MAX: usize = 1 << 16;
 
 /// Returns the largest JPEG embedded in a raw file, tagged with the raw file's orientation.
 ///
@@ -21,7 +19,7 @@ pub(crate) fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let starts = bytes.windows(3).enumerate();
-    let starts = starts.filter(|(_, start)| *start == b"\xff\xd8\xff");
+    let starts = starts.filter(|(_, start)| *start == b"\xff\xd8\xff").take(CANDIDATES_MAX);
     let candidates =
         starts.filter_map(|(offset, _)| Some((pixel_count(&bytes[offset..])?, &bytes[offset..])));
     let (size, jpeg) = candidates.max_by_key(|(size, _)| *size)?;
@@ -67,66 +65,4 @@ fn is_ordinary_tiff(bytes: &[u8]) -> bool {
 /// Returns whether this is a TIFF file with 64-bit offsets, which no camera writes.
 pub(crate) fn is_big_tiff(bytes: &[u8]) -> bool {
     matches!(bytes.get(..4), Some(b"II+\0" | b"MM\0+"))
-}
-
-/// Returns the pixel count of a lossy 8-bit JPEG, or `None` for any other data.
-///
-/// The marker codes are defined in ITU-T T.81, annex B.
-pub(crate) fn pixel_count(jpeg: &[u8]) -> Option<u64> {
-    let mut size = None;
-    for (marker, payload) in jpeg_segments(jpeg).take(SEGMENTS_MAX) {
-        match (marker, &jpeg[payload]) {
-            (0xc0..=0xc2, [8, h1, h0, w1, w0, ..]) => {
-                let side = |high: &u8, low: &u8| u64::from(u16::from_be_bytes([*high, *low]));
-                size = Some(side(h1, h0) * side(w1, w0));
-            }
-            (0xda, _) => return size,
-            (0xc4 | 0xdb | 0xdd | 0xe0..=0xef | 0xfe, _) => {}
-            _ => return None,
-        }
-    }
-    None
-}
-
-/// Iterates over the segments of a JPEG file, yielding each marker and the range of its payload.
-///
-/// Callers should stop at the start-of-scan marker (0xDA), which entropy-coded data follows.
-fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
-    let mut offset = 2;
-    std::iter::from_fn(move || {
-        // A marker may be preceded by 0xFF fill bytes.
-        while jpeg.get(offset..offset + 2)? == [0xff; 2] {
-            offset += 1;
-        }
-        let &[0xff, marker, high, low] = jpeg.get(offset..offset + 4)? else {
-            return None;
-        };
-        let start = offset + 4;
-        offset += 2 + usize::from(u16::from_be_bytes([high, low]));
-        (start <= offset && offset <= jpeg.len()).then_some((marker, start..offset))
-    })
-}
-
-/// Returns the offset just past the end-of-image marker of the JPEG that `jpeg` starts with, or the
-/// length of the slice if there is no such marker.
-///
-/// Within entropy-coded data, 0xFF is followed only by 0x00 or a restart marker.
-fn jpeg_end(jpeg: &[u8]) -> usize {
-    let mut offset = 2;
-    while let Some(&[0xff, marker, high, low]) = jpeg.get(offset..offset + 4) {
-        offset += 2 + usize::from(u16::from_be_bytes([high, low]));
-        if marker == 0xda {
-            let is_marker =
-                |pair: &[u8]| pair[0] == 0xff && !matches!(pair[1], 0 | 0xd0..=0xd7 | 0xff);
-            let rest = jpeg.get(offset..).unwrap_or_default();
-            let Some(length) = rest.windows(2).position(is_marker) else {
-                break;
-            };
-            offset += length;
-            if jpeg[offset + 1] == 0xd9 {
-                return offset + 2;
-            }
-        }
-    }
-    jpeg.len()
 }

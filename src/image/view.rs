@@ -14,6 +14,7 @@ use crate::error::ImageError;
 use crate::geometry::{Geometry, Span, crop_region, cropped_size, decompose_orientation, swap_if};
 use crate::input_image::{InputImage, Layout, Samples};
 use crate::input_spec::{Filter, Fit, InputSpec};
+use crate::limits::check_size;
 use crate::pixels::{DecodedImage, Warning, from_pixels};
 
 /// The gray with which YOLO pads its input.
@@ -152,11 +153,15 @@ pub(crate) fn scale(
         Ok(from_pixels(channels, (width, height), pixels)
             .expect("the buffer matches the dimensions"))
     };
+    let width = image.width();
+    let height = image.height();
+    // Between the passes, an image of 1 x 65,535 pixels is far larger than before or after them.
+    let area = |width: u32, height: u32| u64::from(width) * u64::from(height);
+    let pixels = area(size.0, height).max(area(width, size.1));
+    let _permit = check_size(size, pixels * u64::from(image.color().channel_count()))?;
     if !matches!(filter, Filter::Bilinear | Filter::Bicubic | Filter::Lanczos) {
         return scale(image, columns, rows, size);
     }
-    let width = image.width();
-    let height = image.height();
     if is_transposed {
         let intermediate = scale(image, Span::full(width), rows, (width, size.1))?;
         return scale(&intermediate, columns, Span::full(size.1), size);

@@ -9,6 +9,7 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
+use dlc_model::document::{TooManyValues, check_complexity};
 use dlc_model::onnx;
 use dlc_model::onnx::{ExternalData, FILE_BYTES_MAX, OnnxError};
 use serde_json::Value;
@@ -138,13 +139,20 @@ impl ModelDirectory {
         read(file, length)
     }
 
+    /// Reads the configuration or label file `name`, unless it is too costly to parse.
+    pub(crate) fn read_document(&self, name: &str) -> Result<Vec<u8>, ModelFileError> {
+        let bytes = self.read(name, CONFIG_BYTES_MAX)?;
+        check_complexity(&bytes)?;
+        Ok(bytes)
+    }
+
     /// Reads the companion file `name` as UTF-8, if it exists.
     pub(crate) fn read_text(&self, name: &str) -> Result<Option<String>, ReadError> {
         if !self.has(name) {
             return Ok(None);
         }
         let failed = |cause| ReadError::Companion { name: name.into(), cause };
-        let bytes = self.read(name, CONFIG_BYTES_MAX).map_err(failed)?;
+        let bytes = self.read_document(name).map_err(failed)?;
         let text = String::from_utf8(bytes).map_err(|_| failed(ModelFileError::NotUtf8))?;
         Ok(Some(text.trim_start_matches('\u{feff}').into()))
     }
@@ -288,6 +296,9 @@ pub enum ModelFileError {
     /// A text file has another encoding.
     #[error("the file is not valid UTF-8")]
     NotUtf8,
+    /// Parsing a text file would need too much memory.
+    #[error(transparent)]
+    TooComplex(#[from] TooManyValues),
     /// A text file exceeds the size limit.
     #[error("the file is too large (the limit is {} MiB)", .bytes_max >> 20)]
     TooLarge {

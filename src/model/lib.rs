@@ -4,6 +4,7 @@
 //! The backends, which need ONNX Runtime and libtorch, are in `dlc_inference` and `dlc_torch`.
 
 pub mod backend;
+pub mod document;
 pub mod linear;
 pub mod manifest;
 pub mod onnx;

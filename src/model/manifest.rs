@@ -139,6 +139,8 @@ impl Manifest {
     pub fn parse(bytes: &[u8], path: &str) -> Result<Manifest, ManifestError> {
         let text = std::str::from_utf8(bytes)
             .map_err(|cause| ManifestError::NotUtf8 { path: path.into(), cause })?;
+        crate::document::check_complexity(bytes)
+            .map_err(|cause| ManifestError::TooComplex { path: path.into(), cause })?;
         let parsed = toml::from_str::<Manifest>(text);
         // Another version may have fields that this one does not know.
         let version = match &parsed {

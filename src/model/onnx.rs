@@ -5,6 +5,7 @@
 //! read local files.
 
 mod adapt;
+mod complexity;
 mod describe;
 mod error;
 mod fingerprint;
@@ -98,18 +99,18 @@ pub fn check_self_contained(file: &[u8]) -> Result<(), OnnxError> {
 ///
 /// # Errors
 ///
-/// Fails if the file is malformed or nested too deeply, or if `read` fails.
+/// Fails if the file is malformed or too complex, or if `read` fails.
 pub fn inline_external_data<'a, E: From<OnnxError>>(
     file: &'a [u8],
     read: ReadExternal<E>,
 ) -> Result<Option<Chunks<'a>>, E> {
-    inline_in_message(file, MessageType::Model, DEPTH_MAX, read)
+    complexity::check(file)?;
+    inline_in_message(file, MessageType::Model, read)
 }
 
 fn inline_in_message<'a, E: From<OnnxError>>(
     message: &'a [u8],
     message_type: MessageType,
-    depth: usize,
     read: ReadExternal<E>,
 ) -> Result<Option<Chunks<'a>>, E> {
     if let MessageType::Tensor = message_type {
@@ -124,8 +125,7 @@ fn inline_in_message<'a, E: From<OnnxError>>(
         else {
             continue;
         };
-        let depth = depth.checked_sub(1).ok_or(OnnxError::TooDeep(DEPTH_MAX))?;
-        if let Some(inlined) = inline_in_message(bytes, inner, depth, read)? {
+        if let Some(inlined) = inline_in_message(bytes, inner, read)? {
             let length = inlined.iter().map(|chunk| chunk.len()).sum();
             chunks.push(message[copied..field.start].into());
             chunks.push(encode_header(field.number, length).into());

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dlc_util::priority::Priority;
-use dlc_util::watched_thread::{cpu_time, demote_to_idle};
+use dlc_util::thread_usage::{cpu_time, demote_to_idle};
 use parking_lot::Mutex;
 
 /// The work has exceeded its CPU time.

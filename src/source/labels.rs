@@ -1,7 +1,7 @@
 //! The ground-truth labels of the files in a directory.
 
 use std::collections::HashMap;
-use std::io::Read;
+use std::io::{Read, Take};
 use std::sync::{Arc, LazyLock};
 
 use dlc_protocol::listing::{FilePart, RelativePath};
@@ -17,6 +17,12 @@ pub const LABELS_FILE: &str = "labels.csv";
 
 /// The number of entries that decide whether the subdirectories of a root are splits.
 const EXAMINED_ENTRIES: usize = 1_000;
+/// Limits on the table, which bound its memory: 8 bytes per field of a record, and up to 50 per file.
+const RECORD_BYTES_MAX: u64 = 2 << 20;
+const FILES_MAX: usize = 50_000_000;
+/// Memory for the distinct labels, each of which needs its text and [`LABEL_OVERHEAD_BYTES`].
+const LABELS_BYTES_MAX: usize = 64 << 20;
+const LABEL_OVERHEAD_BYTES: usize = 64;
 
 /// Why a [`LABELS_FILE`] cannot be used. The dataset then has no labels.
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +43,19 @@ pub enum LabelsError {
          {TEXT_MAX} bytes"
     )]
     InvalidLabel(u64),
+    /// The record that begins on this line is too long.
+    #[error(
+        "cannot use {LABELS_FILE}: the record on line {0} is longer than {limit} MiB: check its \
+         quotes, or remove other columns",
+        limit = RECORD_BYTES_MAX >> 20
+    )]
+    LongRecord(u64),
+    /// From this line on, the table would need too much memory.
+    #[error(
+        "cannot use {LABELS_FILE}, which has too many files or distinct labels from line {0} on: \
+         split the dataset"
+    )]
+    TooLarge(u64),
     /// A file has two different labels.
     #[error(
         "cannot use {LABELS_FILE}: line {line} gives {file} a second label: remove one of them"
@@ -64,7 +83,7 @@ enum Origin {
     Table {
         /// Indexes into `labels`.
         files: HashMap<PathKey, u32>,
-        labels: Vec<String>,
+        labels: Vec<Arc<str>>,
     },
 }
 
@@ -105,10 +124,11 @@ impl Labels {
     /// label.
     ///
     /// # Errors
-    /// It is malformed, lacks a column, or contradicts itself.
+    /// It is malformed, lacks a column, contradicts itself, or exceeds a limit.
     pub fn parse(table: impl Read) -> Result<Labels, LabelsError> {
-        let mut reader = csv::Reader::from_reader(table);
-        let header = reader.byte_headers()?;
+        let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(table.take(0));
+        let mut header = csv::ByteRecord::new();
+        read_record(&mut reader, &mut header)?;
         let column = |name: &'static str| {
             let is_it = |cell: &[u8]| cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes());
             header.iter().position(is_it).ok_or(LabelsError::MissingColumn(name))
@@ -116,10 +136,11 @@ impl Labels {
         let file_column = column("file")?;
         let label_column = column("label")?;
         let mut files = HashMap::new();
-        let mut labels: Vec<String> = Vec::new();
-        let mut indexes: HashMap<String, u32> = HashMap::new();
+        let mut labels: Vec<Arc<str>> = Vec::new();
+        let mut indexes: HashMap<Arc<str>, u32> = HashMap::new();
+        let mut labels_bytes = 0;
         let mut record = csv::ByteRecord::new();
-        while reader.read_byte_record(&mut record)? {
+        while read_record(&mut reader, &mut record)? {
             let line = record.position().map_or(0, csv::Position::line);
             let file = &record[file_column];
             let label = str::from_utf8(&record[label_column]).ok().map(str::trim);
@@ -128,10 +149,14 @@ impl Labels {
             if label.is_empty() || file.is_empty() {
                 continue;
             }
-            let index = *indexes.entry(label.into()).or_insert_with(|| {
-                labels.push(label.into());
+            let index = *indexes.entry(label.into()).or_insert_with_key(|label| {
+                labels_bytes += label.len() + LABEL_OVERHEAD_BYTES;
+                labels.push(label.clone());
                 labels.len() as u32 - 1
             });
+            if labels_bytes > LABELS_BYTES_MAX || files.len() == FILES_MAX {
+                return Err(LabelsError::TooLarge(line));
+            }
             if files.insert(path_key(&normalize(file)), index).is_some_and(|old| old != index) {
                 let file = String::from_utf8_lossy(file).into();
                 return Err(LabelsError::Contradictory { line, file });
@@ -154,7 +179,7 @@ impl Labels {
                 }
             }
             Origin::Table { files, labels } => {
-                files.get(&path_key(key)).map(|index| labels[*index as usize].clone())
+                files.get(&path_key(key)).map(|index| labels[*index as usize].to_string())
             }
         }
     }
@@ -163,6 +188,17 @@ impl Labels {
     pub fn table_length(&self) -> u64 {
         if let Origin::Table { files, .. } = &self.0 { files.len() as u64 } else { 0 }
     }
+}
+
+/// Reads a record of up to about [`RECORD_BYTES_MAX`]. Returns `false` at the end of the table.
+fn read_record(
+    reader: &mut csv::Reader<Take<impl Read>>,
+    record: &mut csv::ByteRecord,
+) -> Result<bool, LabelsError> {
+    let line = reader.position().line();
+    reader.get_mut().set_limit(RECORD_BYTES_MAX);
+    let result = reader.read_byte_record(record);
+    if reader.get_ref().limit() == 0 { Err(LabelsError::LongRecord(line)) } else { Ok(result?) }
 }
 
 /// A part of a dataset in the layout `SPLIT/CLASS/`.
@@ -208,4 +244,17 @@ pub fn is_labels_file(path: &RelativePath) -> bool {
 fn normalize(path: &[u8]) -> String {
     let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
     RelativePath(names.collect::<Vec<_>>().join(&b'/').into()).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endless_record_is_refused() {
+        for (start, line) in [("file,label", 1), ("file,label\na,b", 2), ("file,label\na,\"", 2)] {
+            let parsed = Labels::parse(start.as_bytes().chain(std::io::repeat(b',')));
+            assert!(matches!(parsed, Err(LabelsError::LongRecord(found)) if found == line));
+        }
+    }
 }

@@ -13,4 +13,4 @@ pub mod progress;
 pub mod signals;
 pub mod small_lru;
 pub mod terminal;
-pub mod watched_thread;
+pub mod thread_usage;

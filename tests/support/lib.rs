@@ -2,6 +2,7 @@
 //! network namespaces, test data, and drivers for a browser and a terminal.
 
 mod attackers;
+pub mod bombs;
 mod browser;
 mod cluster;
 pub mod detectors;

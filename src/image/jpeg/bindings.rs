@@ -608,11 +608,6 @@ pub struct Libjpeg {
     ),
     pub jpeg_has_multiple_scans: unsafe extern "C-unwind" fn(cinfo: j_decompress_ptr) -> boolean,
     pub jpeg_calc_output_dimensions: unsafe extern "C-unwind" fn(cinfo: j_decompress_ptr),
-    pub jpeg_save_markers: unsafe extern "C-unwind" fn(
-        cinfo: j_decompress_ptr,
-        marker_code: ::std::ffi::c_int,
-        length_limit: ::std::ffi::c_uint,
-    ),
 }
 impl Libjpeg {
     pub unsafe fn new<P>(path: P) -> Result<Self, ::libloading::Error>
@@ -640,7 +635,6 @@ impl Libjpeg {
             __library.get(b"jpeg_has_multiple_scans\0").map(|sym| *sym)?;
         let jpeg_calc_output_dimensions =
             __library.get(b"jpeg_calc_output_dimensions\0").map(|sym| *sym)?;
-        let jpeg_save_markers = __library.get(b"jpeg_save_markers\0").map(|sym| *sym)?;
         Ok(Libjpeg {
             __library,
             jpeg_std_error,
@@ -653,7 +647,6 @@ impl Libjpeg {
             jpeg_crop_scanline,
             jpeg_has_multiple_scans,
             jpeg_calc_output_dimensions,
-            jpeg_save_markers,
         })
     }
     pub unsafe fn jpeg_std_error(&self, err: *mut jpeg_error_mgr) -> *mut jpeg_error_mgr {
@@ -709,13 +702,5 @@ impl Libjpeg {
     }
     pub unsafe fn jpeg_calc_output_dimensions(&self, cinfo: j_decompress_ptr) -> () {
         (self.jpeg_calc_output_dimensions)(cinfo)
-    }
-    pub unsafe fn jpeg_save_markers(
-        &self,
-        cinfo: j_decompress_ptr,
-        marker_code: ::std::ffi::c_int,
-        length_limit: ::std::ffi::c_uint,
-    ) -> () {
-        (self.jpeg_save_markers)(cinfo, marker_code, length_limit)
     }
 }

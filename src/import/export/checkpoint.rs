@@ -150,7 +150,7 @@ fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value, ExportErro
     if !directory.has(name) {
         return Ok(Value::Null);
     }
-    let bytes = directory.read(name, CONFIG_BYTES_MAX).map_err(ExportError::file(name))?;
+    let bytes = directory.read_document(name).map_err(ExportError::file(name))?;
     serde_json::from_slice(&bytes).map_err(|error| invalid(name, error))
 }
 

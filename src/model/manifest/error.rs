@@ -8,6 +8,7 @@ use dlc_protocol::model::OutputKind;
 use dlc_protocol::types::{ModelFile, ModelName};
 
 use super::MANIFEST_VERSION;
+use crate::document::TooManyValues;
 
 /// Why a manifest cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +42,14 @@ pub enum ManifestError {
         length: u64,
         /// The maximum size in bytes.
         limit: u64,
+    },
+    /// Parsing the file would need too much memory.
+    #[error("{path}: {cause}: correct the manifest")]
+    TooComplex {
+        /// Names the manifest.
+        path: String,
+        /// The limit that it exceeds.
+        cause: TooManyValues,
     },
     /// The file is not text.
     #[error("{}: the file is not valid UTF-8 ({cause}): correct the manifest", path.display())]

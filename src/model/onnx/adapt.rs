@@ -101,12 +101,12 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     info.mask_input.iter().for_each(|mask| chain.fill_mask(mask));
     let graph = get_bytes(file, model_proto::GRAPH)?;
     let declared = get_repeated(graph, graph_proto::OUTPUT)?;
-    let is_declared = |name: &[u8]| {
-        declared.iter().any(|output| get_bytes(output, value_info_proto::NAME) == Ok(name))
-    };
+    let declared =
+        declared.iter().filter_map(|output| get_bytes(output, value_info_proto::NAME).ok());
+    let declared = Vec::from_iter(declared);
     // That is the input of a `ZipMap`.
     let names = info.outputs.iter().map(|output| output.name.as_bytes());
-    let inner = names.filter(|name| !is_declared(name));
+    let inner = names.filter(|name| !declared.contains(name));
     let added = inner.flat_map(|name| field(graph_proto::OUTPUT, &float_value_info(name, None)));
     let added: Vec<u8> = added.collect();
     if chain.nodes.is_empty() && added.is_empty() {

@@ -9,7 +9,7 @@ use super::schema::{
     attribute_proto, data_type, dimension_proto, entry_proto, graph_proto, model_proto, node_proto,
     shape_proto, tensor_proto, tensor_type_proto, type_proto, value_info_proto,
 };
-use super::{DEPTH_MAX, MessageType};
+use super::{DEPTH_MAX, MessageType, complexity};
 
 /// Operators that preserve values, apart from rounding.
 const PASS_THROUGH_OPERATORS: [&str; 10] = [
@@ -177,6 +177,7 @@ impl<'a> Node<'a> {
 /// Fails if the file is malformed, if the graph has other inputs than images, or if it has no output
 /// of numbers.
 pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
+    complexity::check(file)?;
     let graph = get_bytes(file, model_proto::GRAPH)?;
     let nodes: Vec<Node> = get_repeated(graph, graph_proto::NODE)?
         .into_iter()
@@ -223,7 +224,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
         },
         outputs,
         unusable_outputs,
-        depends_on_batch: quantizes_dynamically(file, MessageType::Model, DEPTH_MAX)?,
+        depends_on_batch: quantizes_dynamically(file, MessageType::Model)?,
         class_names,
         producer: get_string(file, model_proto::PRODUCER_NAME)?,
         metadata: get_repeated(file, model_proto::METADATA_PROPS)?
@@ -240,11 +241,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
 }
 
 /// Searches all nodes in `message`, including those of subgraphs and functions.
-fn quantizes_dynamically(
-    message: &[u8],
-    message_type: MessageType,
-    depth: usize,
-) -> Result<bool, OnnxError> {
+fn quantizes_dynamically(message: &[u8], message_type: MessageType) -> Result<bool, OnnxError> {
     match message_type {
         MessageType::Tensor => return Ok(false),
         MessageType::Node
@@ -254,12 +251,11 @@ fn quantizes_dynamically(
         }
         _ => {}
     }
-    let depth = depth.checked_sub(1).ok_or(OnnxError::TooDeep(DEPTH_MAX))?;
     for field in fields(message) {
         let field = field?;
         if let Some(inner) = message_type.field_type(field.number)
             && let Value::Bytes(bytes) = field.value
-            && quantizes_dynamically(bytes, inner, depth)?
+            && quantizes_dynamically(bytes, inner)?
         {
             return Ok(true);
         }

@@ -30,4 +30,7 @@ pub enum OnnxError {
          DATASET`, which inlines them"
     )]
     ExternalData(String),
+    /// A name or a declared shape has more bytes than this limit.
+    #[error("the ONNX file has a name or a shape of more than {0} bytes: export a simpler model")]
+    LongName(usize),
 }

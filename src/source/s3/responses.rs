@@ -1,5 +1,7 @@
 //! Interprets the responses of a store: pages of a listing, and errors.
 
+use std::collections::BTreeSet;
+
 use percent_encoding::percent_decode_str;
 use roxmltree::{Document, Node};
 
@@ -13,6 +15,12 @@ const CREDENTIAL_CODES: [&str; 7] = [
     "RequestTimeTooSkewed",
     "SignatureDoesNotMatch",
 ];
+
+/// Limits on a document. The parser needs 20 times the size of an empty element, and compares all
+/// pairs of attributes and of namespaces. A page of 1,000 objects has about 20,000 tags.
+const TAGS_MAX: usize = 500_000;
+const ATTRIBUTES_MAX: usize = 10_000;
+const NAMESPACES_MAX: usize = 100;
 
 pub(crate) struct ListedObject {
     pub(crate) key: String,
@@ -28,9 +36,23 @@ pub(crate) struct ObjectPage {
     pub(crate) token: Option<String>,
 }
 
+/// Returns `None` if `text` is malformed, declares entities, or exceeds a limit.
+pub(crate) fn parse_xml(text: &str) -> Option<Document<'_>> {
+    let values = text.split('=').skip(1).filter(|rest| rest.trim_start().starts_with(['"', '\'']));
+    let mut namespaces = BTreeSet::new();
+    let mut declarations = text.split_ascii_whitespace().filter(|word| word.starts_with("xmlns:"));
+    let is_simple = text.matches('<').count() <= TAGS_MAX
+        && values.count() <= ATTRIBUTES_MAX
+        && declarations.all(|declaration| {
+            namespaces.insert(declaration.split('=').next());
+            namespaces.len() <= NAMESPACES_MAX
+        });
+    is_simple.then(|| Document::parse(text).ok())?
+}
+
 /// Parses a response to `ListObjectsV2`. `rusty_s3` would reject a truncated page without a token.
 pub(crate) fn parse_page(text: &str) -> Option<ObjectPage> {
-    let document = Document::parse(text).ok()?;
+    let document = parse_xml(text)?;
     let page =
         Some(document.root_element()).filter(|root| root.has_tag_name("ListBucketResult"))?;
     let is_encoded = find_text(page, "EncodingType") == Some("url");
@@ -65,7 +87,7 @@ pub(crate) fn find_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str>
 
 /// Extracts the code from an AWS error. Its other fields may repeat the access key or the signature.
 pub(crate) fn error_code(body: &str) -> Option<String> {
-    let document = Document::parse(body).ok()?;
+    let document = parse_xml(body)?;
     find_text(document.root(), "Code").filter(|code| is_identifier(code)).map(String::from)
 }
 
@@ -149,4 +171,25 @@ impl Refusal<'_> {
 /// Returns whether a response means that the store or the bucket is full.
 pub(super) fn is_full(status: u16, code: &str) -> bool {
     status == 507 || code.contains("Quota")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn costly_documents_are_refused() {
+        let attributes = |prefix: &str, count: usize| {
+            let attribute = |index| format!(" {prefix}{index} = 'u'");
+            format!("<a{}/>", String::from_iter((0..count).map(attribute)))
+        };
+        let elements = |count| format!("<a>{}</a>", "<Key>day=1/a.png</Key>".repeat(count));
+        for text in [attributes("n", 9), attributes("xmlns:n", 9), elements(2 * ATTRIBUTES_MAX)] {
+            assert!(parse_xml(&text).is_some());
+        }
+        assert!(parse_xml(&attributes("n", ATTRIBUTES_MAX + 1)).is_none());
+        assert!(parse_xml(&attributes("xmlns:n", NAMESPACES_MAX + 1)).is_none());
+        assert!(parse_xml(&elements(TAGS_MAX / 2)).is_none());
+        assert!(parse_xml("<!DOCTYPE a [<!ENTITY e 'e'>]><a>&e;</a>").is_none());
+    }
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use ureq::http::{Response, Uri};
 use ureq::{Agent, Body, Proxy, RequestBuilder};
 
-use super::responses::{error_code, find_text};
+use super::responses::{error_code, find_text, parse_xml};
 use crate::http::{TIMEOUT, describe, origin, proxy_name};
 
 /// The timeouts of boto3. Outside EC2, an unsigned request may have to wait for the first one.
@@ -105,7 +105,7 @@ fn ask_sts(agent: &Agent, identity: &WebIdentity) -> Result<Session, RoleError> 
         ("RoleSessionName", &identity.session_name),
         ("WebIdentityToken", &token),
     ]))?;
-    let document = roxmltree::Document::parse(&text).map_err(|_| RoleError::Malformed)?;
+    let document = parse_xml(&text).ok_or(RoleError::Malformed)?;
     parse_session(|name| find_text(document.root(), name).map(str::trim))
 }
 

@@ -87,10 +87,14 @@ fn hash_tensors(mut file: &File) -> io::Result<Vec<(String, String)>> {
     header.remove("__metadata__");
     let data_start = file.stream_position()?;
     let mut digests = Vec::new();
+    let mut bytes_left = file.metadata()?.len();
     for (name, tensor) in header {
         let [start, end]: [u64; 2] = serde_json::from_value(tensor["data_offsets"].clone())?;
+        let length = end.saturating_sub(start);
+        // Overlapping tensors would have the file hashed once for each.
+        bytes_left = bytes_left.checked_sub(length).ok_or(io::ErrorKind::InvalidData)?;
         file.seek(SeekFrom::Start(data_start.saturating_add(start)))?;
-        let data = hash(file.take(end.saturating_sub(start)))?;
+        let data = hash(file.take(length))?;
         digests.push((name, digest_of(&(&tensor["dtype"], &tensor["shape"], data))));
     }
     Ok(digests)

@@ -1,9 +1,36 @@
-//! Measures and demotes a thread from another thread.
+//! Measures what a thread uses, and demotes one that uses too much.
 
 use std::io;
 use std::os::unix::thread::JoinHandleExt as _;
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+/// What a thread has used since it started.
+#[derive(Clone, Copy, Debug)]
+pub struct Usage {
+    /// In user mode. The kernel's time is left out, because a lack of memory inflates it.
+    pub cpu_time: Duration,
+    /// The memory that it has made resident, at 4 KiB per minor page fault. Freeing memory does not
+    /// reduce this, and reusing memory does not increase it.
+    pub touched_bytes: u64,
+}
+
+impl Usage {
+    /// Takes one system call. All values are zero if the kernel does not report them.
+    pub fn of_current_thread() -> Usage {
+        // SAFETY: the struct has only numbers, and the call only writes to it.
+        let usage = unsafe {
+            let mut usage = std::mem::zeroed();
+            libc::getrusage(libc::RUSAGE_THREAD, &mut usage);
+            usage
+        };
+        let time = usage.ru_utime;
+        Usage {
+            cpu_time: Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1_000),
+            touched_bytes: usage.ru_minflt as u64 * 4_096,
+        }
+    }
+}
 
 /// Returns the CPU time that `thread` has used, or `None` if it has ended.
 pub fn cpu_time(thread: &JoinHandle<()>) -> Option<Duration> {

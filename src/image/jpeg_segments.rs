@@ -1,0 +1,89 @@
+//! Walks over the segments of a JPEG file without decoding it.
+
+use std::ops::Range;
+
+/// Limits on the segments before the first scan, and on the fill bytes before each. They make
+/// [`pixel_count`] take constant time, because it is tried at many offsets of a raw file.
+const SEGMENTS_MAX: usize = 64;
+const FILL_BYTES_MAX: usize = 64;
+
+/// Returns the content of the first EXIF segment. Like libjpeg, it skips garbage between segments.
+/// That library would copy all segments of this kind, at 20 times the size of an empty one.
+pub(crate) fn find_exif(jpeg: &[u8]) -> Option<&[u8]> {
+    let mut rest = jpeg;
+    loop {
+        rest = match rest {
+            [] | [0xff, 0xda, ..] => return None,
+            [0xff, marker @ (0xc0..=0xcf | 0xdb..=0xfe), high, low, after @ ..] => {
+                let length = u16::from_be_bytes([*high, *low]).saturating_sub(2);
+                let (payload, after) = after.split_at_checked(length.into())?;
+                if let (0xe1, Some(exif)) = (marker, payload.strip_prefix(b"Exif\0\0")) {
+                    return Some(exif);
+                }
+                after
+            }
+            [_, after @ ..] => after,
+        };
+    }
+}
+
+/// Returns the pixel count of a lossy 8-bit JPEG, or `None` for any other data.
+///
+/// The marker codes are defined in ITU-T T.81, annex B.
+pub(crate) fn pixel_count(jpeg: &[u8]) -> Option<u64> {
+    let mut size = None;
+    for (marker, payload) in jpeg_segments(jpeg).take(SEGMENTS_MAX) {
+        match (marker, &jpeg[payload]) {
+            (0xc0..=0xc2, [8, h1, h0, w1, w0, ..]) if size.is_none() => {
+                let side = |high: &u8, low: &u8| u64::from(u16::from_be_bytes([*high, *low]));
+                size = Some(side(h1, h0) * side(w1, w0));
+            }
+            (0xda, _) => return size,
+            (0xc4 | 0xdb | 0xdd | 0xe0..=0xef | 0xfe, _) => {}
+            _ => return None,
+        }
+    }
+    None
+}
+
+/// Iterates over the segments of a JPEG file, yielding each marker and the range of its payload.
+///
+/// Callers should stop at the start-of-scan marker (0xDA), which entropy-coded data follows.
+fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
+    let mut offset = 2;
+    std::iter::from_fn(move || {
+        // A marker may be preceded by 0xFF fill bytes.
+        let mut pairs = jpeg.get(offset..)?.windows(2).take(FILL_BYTES_MAX);
+        offset += pairs.position(|pair| pair != [0xff; 2])?;
+        let &[0xff, marker, high, low] = jpeg.get(offset..offset + 4)? else {
+            return None;
+        };
+        let start = offset + 4;
+        offset += 2 + usize::from(u16::from_be_bytes([high, low]));
+        (start <= offset && offset <= jpeg.len()).then_some((marker, start..offset))
+    })
+}
+
+/// Returns the offset just past the end-of-image marker of the JPEG that `jpeg` starts with, or the
+/// length of the slice if there is no such marker.
+///
+/// Within entropy-coded data, 0xFF is followed only by 0x00 or a restart marker.
+pub(crate) fn jpeg_end(jpeg: &[u8]) -> usize {
+    let mut offset = 2;
+    while let Some(&[0xff, marker, high, low]) = jpeg.get(offset..offset + 4) {
+        offset += 2 + usize::from(u16::from_be_bytes([high, low]));
+        if marker == 0xda {
+            let is_marker =
+                |pair: &[u8]| pair[0] == 0xff && !matches!(pair[1], 0 | 0xd0..=0xd7 | 0xff);
+            let rest = jpeg.get(offset..).unwrap_or_default();
+            let Some(length) = rest.windows(2).position(is_marker) else {
+                break;
+            };
+            offset += length;
+            if jpeg[offset + 1] == 0xd9 {
+                return offset + 2;
+            }
+        }
+    }
+    jpeg.len()
+}

@@ -128,7 +128,7 @@ sim: ## runs the deterministic simulator with one seed, SEED=n, or with many, SE
 sim-failpoints: ## activates each failpoint, and checks that the simulator catches it within 2,000 seeds
 	@RUST_BACKTRACE=0 $(FAILPOINT_TESTS) --quiet -- --nocapture failpoints_are_caught
 
-fuzz: ## fuzzes the decoders, each for 30 minutes at most; DECODER=image, SECONDS_EACH=60
+fuzz: ## fuzzes the decoders, each for 10 minutes; DECODER=image, SECONDS_EACH=60
 	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
 
 docs: build ## writes the reference of the commands from their help texts

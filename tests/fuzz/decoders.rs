@@ -24,10 +24,13 @@ use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
 };
+use dlc_source::Labels;
 use dlc_transport::secure::{Channel, DatagramSessions, Key, Keyring};
 use image::{DynamicImage, ImageFormat};
+use test_support::bombs;
 
-use crate::shards;
+use crate::limits::Limits;
+use crate::{shard_bombs, shards};
 
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,42 +39,42 @@ pub struct Decoder {
     pub name: &'static str,
     pub decode: fn(&[u8]),
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Maximum size of a single allocation.
-    pub bytes_max: usize,
+    /// Further seeds, which would exceed the limits if the decoder had none of its own.
+    pub bombs: fn() -> Vec<Vec<u8>>,
+    pub limits: Limits,
 }
 
-pub const DECODERS: [Decoder; 13] = [
-    Decoder { name: "datagram", decode: datagram, seeds: Vec::new, bytes_max: MIB },
-    Decoder { name: "handshake", decode: handshake, seeds: Vec::new, bytes_max: MIB },
-    Decoder { name: "frame", decode: frame, seeds: frame_seeds, bytes_max: 32 * MIB },
-    Decoder { name: "log", decode: log, seeds: Vec::new, bytes_max: 32 * MIB },
+impl Decoder {
+    /// `bytes` is the maximum size of a single allocation.
+    const fn new(name: &'static str, decode: fn(&[u8]), bytes: usize) -> Decoder {
+        let limits = Limits { bytes, cpu_time: Duration::from_secs(10) };
+        Decoder { name, decode, seeds: Vec::new, bombs: Vec::new, limits }
+    }
+}
+
+pub const DECODERS: [Decoder; 14] = [
+    Decoder::new("datagram", datagram, MIB),
+    Decoder::new("handshake", handshake, MIB),
+    Decoder { seeds: frame_seeds, ..Decoder::new("frame", frame, 32 * MIB) },
+    Decoder::new("log", log, 32 * MIB),
     Decoder {
-        name: "snapshot",
-        decode: |bytes| drop(ReplicatedState::from_stored(bytes)),
         seeds: || vec![ReplicatedState::default().to_stored()],
-        bytes_max: 32 * MIB,
+        ..Decoder::new("snapshot", |bytes| drop(ReplicatedState::from_stored(bytes)), 32 * MIB)
     },
     Decoder {
-        name: "manifest",
-        decode: |bytes| drop(Manifest::parse(bytes, "net.toml")),
         seeds: || vec![LENET.into(), RESNET50.into()],
-        bytes_max: MIB,
+        ..Decoder::new("manifest", |bytes| drop(Manifest::parse(bytes, "net.toml")), MIB)
     },
     Decoder {
-        name: "onnx",
-        decode: onnx_file,
         seeds: || vec![test_support::onnx::columns(3, 4)],
-        bytes_max: MIB,
+        bombs: bombs::models,
+        ..Decoder::new("onnx", onnx_file, 32 * MIB)
     },
     Decoder {
-        name: "command",
-        decode: command_line,
         seeds: || vec![b"infer lenet digit.png 10 --weight 2".into(), b"put 'a b' c".into()],
-        bytes_max: MIB,
+        ..Decoder::new("command", command_line, MIB)
     },
     Decoder {
-        name: "segment",
-        decode: |bytes| drop(Vec::<Row>::from_stored(bytes)),
         seeds: || {
             let outcome = Outcome::Row(RowBytes(b"rose"[..].into()));
             let row = Row {
@@ -84,22 +87,36 @@ pub const DECODERS: [Decoder; 13] = [
             };
             vec![vec![row].to_stored()]
         },
-        bytes_max: 64 * MIB,
+        ..Decoder::new("segment", |bytes| drop(Vec::<Row>::from_stored(bytes)), 64 * MIB)
     },
-    Decoder { name: "image", decode: image_file, seeds: image_seeds, bytes_max: 512 * MIB },
     Decoder {
-        name: "tar",
-        decode: shards::archive,
-        seeds: shards::archive_seeds,
-        bytes_max: 8 * MIB,
+        name: "image",
+        decode: image_file,
+        seeds: image_seeds,
+        bombs: || bombs::images().into_iter().map(|(_, file)| file).collect(),
+        // A valid image may have 64 MiB of pixels here, and instrumented decoders are slow.
+        limits: Limits { bytes: 512 * MIB, cpu_time: Duration::from_secs(20) },
     },
-    Decoder { name: "list", decode: shards::list, seeds: shards::list_seeds, bytes_max: 8 * MIB },
+    Decoder {
+        seeds: || vec![b"file,label\na.png,cat\n./b.png,\"a dog\"\n".into()],
+        bombs: shard_bombs::lists,
+        ..Decoder::new("labels", |bytes| drop(Labels::parse(bytes)), 32 * MIB)
+    },
+    Decoder {
+        seeds: shards::archive_seeds,
+        bombs: shard_bombs::archives,
+        ..Decoder::new("tar", shards::archive, 8 * MIB)
+    },
+    Decoder {
+        seeds: shards::list_seeds,
+        bombs: shard_bombs::lists,
+        ..Decoder::new("list", shards::list, 8 * MIB)
+    },
     // Its sandbox limits the memory.
     Decoder {
-        name: "parquet",
-        decode: shards::parquet,
         seeds: shards::parquet_seeds,
-        bytes_max: usize::MAX,
+        bombs: shard_bombs::parquet_files,
+        ..Decoder::new("parquet", shards::parquet, usize::MAX)
     },
 ];
 
@@ -210,11 +227,11 @@ fn command_line(bytes: &[u8]) {
 
 fn image_file(bytes: &[u8]) {
     static MANIFESTS: LazyLock<[Manifest; 2]> = LazyLock::new(|| {
+        // This refuses large images, whose legitimate cost would hide that of a bomb.
+        dlc_image::revoke_permits(std::thread::current().id());
         [LENET, RESNET50].map(|text| Manifest::parse(text, "net.toml").expect("valid"))
     });
-    for manifest in MANIFESTS.iter() {
-        let _ = manifest.preprocess(bytes);
-    }
+    let _ = MANIFESTS[bytes.len() % 2].preprocess(bytes);
 }
 
 fn image_seeds() -> Vec<Vec<u8>> {
@@ -226,12 +243,20 @@ fn image_seeds() -> Vec<Vec<u8>> {
     };
     let color = noise(DynamicImage::new_rgb8(9, 7));
     let gray = DynamicImage::from(noise(DynamicImage::new_rgb8(9, 7)).to_luma8());
-    let formats = [ImageFormat::Png, ImageFormat::Jpeg];
+    let formats = [
+        ImageFormat::Png,
+        ImageFormat::Jpeg,
+        ImageFormat::Bmp,
+        ImageFormat::Tiff,
+        ImageFormat::Pnm,
+        ImageFormat::Tga,
+    ];
     let encode = |(image, format): (&DynamicImage, ImageFormat)| {
         let mut bytes = Cursor::new(Vec::new());
         image.write_to(&mut bytes, format).expect("in memory");
         bytes.into_inner()
     };
     let all = [&color, &gray].into_iter().flat_map(|image| formats.map(|format| (image, format)));
-    all.map(encode).collect()
+    let jpeg_tiff = include_bytes!("../../data/fixtures/jpeg_ycbcr.tif").to_vec();
+    all.chain([(&color, ImageFormat::Gif)]).map(encode).chain([jpeg_tiff]).collect()
 }

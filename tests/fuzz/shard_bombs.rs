@@ -1,0 +1,66 @@
+//! Lists and shards that would cost a parser without limits far more than their size.
+
+use parquet::basic::Compression;
+use parquet::data_type::ByteArrayType;
+use parquet::file::properties::{EnabledStatistics, WriterProperties};
+use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::parser::parse_message_type;
+use tar::{Builder, EntryType, Header};
+
+/// Records of endless fields, an unclosed quote, and an endless line.
+pub fn lists() -> Vec<Vec<u8>> {
+    let endless = |start: &str, filler: &str| (start.to_owned() + &filler.repeat(48 << 20)).into();
+    vec![
+        endless("file,label,path\n0.png,a,0.png\n1.png", ","),
+        endless("file,label,path", ","),
+        endless("file,label,path\n0.png,\"", "\n"),
+        endless("", "a"),
+    ]
+}
+
+/// A huge name, huge extensions and huge sidecars: present, or only declared.
+pub fn archives() -> Vec<Vec<u8>> {
+    const BYTES: usize = 32 << 20;
+    let archive = |kind, name, declared: u64, present: usize| {
+        let mut builder = Builder::new(Vec::new());
+        let mut append = |kind, name, size, content: &[u8]| {
+            let mut header = Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(size);
+            builder.append_data(&mut header, name, content).expect("in memory");
+        };
+        append(kind, name, declared, &vec![b'a'; present]);
+        append(EntryType::Regular, "a.png", 1, b"a");
+        builder.into_inner().expect("in memory")
+    };
+    let members = [
+        (EntryType::GNULongName, "name"),
+        (EntryType::XHeader, "extensions"),
+        (EntryType::Regular, "a.txt"),
+        (EntryType::Regular, "a.cls"),
+    ];
+    let both =
+        |(kind, name)| [archive(kind, name, BYTES as u64, BYTES), archive(kind, name, 1 << 40, 0)];
+    members.into_iter().flat_map(both).collect()
+}
+
+/// A file of a few kilobytes with an image of 200 MiB.
+pub fn parquet_files() -> Vec<Vec<u8>> {
+    let write = || {
+        let mut image = b"\x89PNG\r\n\x1a\n".to_vec();
+        image.resize(200 << 20, 0);
+        let schema = parse_message_type("message m { required binary image; }")?;
+        let properties = WriterProperties::builder()
+            .set_compression(Compression::ZSTD(Default::default()))
+            .set_statistics_enabled(EnabledStatistics::None)
+            .build();
+        let mut writer = SerializedFileWriter::new(Vec::new(), schema.into(), properties.into())?;
+        let mut group = writer.next_row_group()?;
+        let mut column = group.next_column()?.expect("the schema has a column");
+        column.typed::<ByteArrayType>().write_batch(&[image.into()], None, None)?;
+        column.close()?;
+        group.close()?;
+        writer.into_inner()
+    };
+    vec![write().expect("in memory")]
+}

@@ -7,6 +7,7 @@ pub(crate) mod dataset;
 pub(crate) mod destination;
 
 use std::io::IsTerminal as _;
+use std::num::NonZero;
 use std::path::Path;
 
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
@@ -15,7 +16,8 @@ use dlc_model::postprocess;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::parts::TableChange;
-use dlc_protocol::selection::has_shards;
+use dlc_protocol::scheme::{SchemeError, check_scheme};
+use dlc_protocol::selection::{KeptColumn, Selection, split_root};
 use dlc_protocol::types::{JobId, ModelName};
 use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
@@ -67,6 +69,9 @@ pub struct InferArguments {
     /// Copy these columns of a table, or these members of tar shards (txt, cls, json), into the rows
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     keep: Vec<String>,
+    /// Try the job on only the first N inputs. Not with --out DIR/
+    #[arg(long, value_name = "N", value_parser = positive::<u64>)]
+    limit: Option<u64>,
     #[command(flatten)]
     options: InferenceOptions,
     /// The job's share of the cluster relative to other jobs
@@ -93,7 +98,11 @@ impl InferArguments {
         {
             return Err(UsageError::SameOutput(out.clone()));
         }
+        self.out.iter().chain(&self.report).try_for_each(|path| check_scheme(path))?;
         match &self.out {
+            Some(out) if destination::is_destination(out) && self.limit.is_some() => {
+                Err(UsageError::LimitedParts)
+            }
             Some(out) if destination::is_destination(out) => destination::roots(out).map(drop),
             Some(out) if Path::new(out).is_dir() => {
                 Err(UsageError::InvalidDestination(out.clone()))
@@ -186,19 +195,22 @@ fn prepare(
     let is_name = ModelName::resolve(model).is_ok()
         && !registry::is_onnx_path(model)
         && !Path::new(model).exists();
-    let dataset = match dataset::resolve(client, dataset, &sink, node) {
+    let limit = arguments.limit.and_then(NonZero::new);
+    let kept = keep.iter().map(|name| KeptColumn::new(name)).collect();
+    let selection = Selection { column: column.clone(), kept, limit, ..Selection::default() };
+    let dataset = match dataset::resolve(client, dataset, selection, &sink, node) {
         Err(error) if is_name && node == NodeKind::Lasting => {
             registry::find_for(client, model, &request)?;
             return Err(error);
         }
         dataset => dataset?,
     };
-    if (column.is_some() || !keep.is_empty()) && !has_shards(&dataset.name) {
+    if (column.is_some() || !keep.is_empty()) && split_root(&dataset.name).is_none() {
         return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
     }
     let model = jobs::find_model(client, model, &request, &sink)?;
     let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
-    let spec = JobSpec { batch_size: *batch, weight: *weight, sink, ..spec };
+    let spec = JobSpec { batch_size: *batch, weight: *weight, sink, limit, ..spec };
     let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
     job.unshared = dataset.unshared;
     Ok(job)
@@ -289,6 +301,15 @@ pub enum UsageError {
     /// This option was given for a table that the command itself must write.
     #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
     NeedsParts(&'static str),
+    /// A table of parts follows its whole dataset.
+    #[error(
+        "--limit cannot be used with --out DIR/, whose table would lose the rows of all other \
+         inputs: try the job with --out NAME.parquet"
+    )]
+    LimitedParts,
+    /// An output is in another kind of storage.
+    #[error("cannot write the output: {0}")]
+    Scheme(#[from] SchemeError),
 }
 
 impl Failure for UsageError {

@@ -20,6 +20,7 @@ use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
+use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{FileName, JobId, ModelName};
 use dlc_source::{Entry, EntryKind, Labels, Root, Split};
 use dlc_util::terminal::{self, counted, notice};
@@ -57,7 +58,13 @@ pub(crate) fn train_probe(
         // Without `./`, an uploaded dataset of the same name would take precedence.
         path = Path::new(".").join(folder);
     }
-    let dataset = dataset::resolve(client, &path.to_string_lossy(), &SinkSpec::Sdfs, caller.node)?;
+    let dataset = dataset::resolve(
+        client,
+        &path.to_string_lossy(),
+        Selection::default(),
+        &SinkSpec::Sdfs,
+        caller.node,
+    )?;
     let backbone = find_backbone(client, name, backbone)?;
     if is_taken(client, name)? {
         confirm_replacement(name, caller.prompt)?;

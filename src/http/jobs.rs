@@ -13,6 +13,7 @@ use dlc_protocol::address::normalize_root;
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
+use dlc_protocol::scheme::{SchemeError, check_scheme};
 use dlc_protocol::types::{Digest, JobId, ModelName, NameError};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
 use parking_lot::Mutex;
@@ -52,6 +53,10 @@ enum JobsError {
     InvalidDataset,
     #[error("out must be an absolute directory or s3://BUCKET/PREFIX/, with a final slash")]
     InvalidOut,
+    #[error(transparent)]
+    Scheme(#[from] SchemeError),
+    #[error("limit cannot be used with out, whose table would lose all other rows: omit out")]
+    LimitedParts,
     #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
     EmptyKey,
     #[error("top must be a positive integer")]
@@ -217,7 +222,12 @@ pub(crate) fn submit(
     let column = fields.optional("column")?;
     let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
     let sink = read_sink(&mut fields)?;
+    let limit = fields.optional("limit")?;
     fields.finish()?;
+    if limit.is_some() && sink != SinkSpec::Sdfs {
+        return Err(JobsError::LimitedParts.into());
+    }
+    check_scheme(&dataset).map_err(JobsError::from)?;
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
     }
@@ -233,6 +243,7 @@ pub(crate) fn submit(
         weight,
         idempotency_key,
         sink,
+        limit,
         ..JobSpec::new(model.model.key(), &dataset).with_columns(column, &keep)
     };
     let job = PreparedJob::new(client, &model, spec, &output, None)?;
@@ -264,6 +275,7 @@ fn read_sink(fields: &mut Fields) -> Result<SinkSpec, JobsError> {
         }
         None => return Ok(SinkSpec::Sdfs),
     };
+    check_scheme(&out)?;
     if !out.ends_with('/') || out.len() > DATASET_BYTES_MAX {
         return Err(JobsError::InvalidOut);
     }

@@ -342,7 +342,8 @@ impl ReplicatedState {
         // These files may have been deleted since their upload. From here on the job pins them.
         let mut files = spec.output.parameters.iter().chain(&spec.uploaded);
         files.try_for_each(|file| self.check_exists(file))?;
-        if (spec.column.is_some() || !spec.output.kept.is_empty()) && !has_shards(&spec.dataset) {
+        // Only the listing of a shared directory shows whether it has shards.
+        if spec.has_columns() && spec.source != SourceSpec::Share && !has_shards(&spec.dataset) {
             return Err(Refusal::NoColumns(spec.dataset));
         }
         let inputs = match (&spec.source, split_root(&spec.dataset)) {
@@ -350,15 +351,15 @@ impl ReplicatedState {
                 Inputs::Stored(self.resolve_inputs(name.as_str())?.into())
             }
             (SourceSpec::Share, Some((root, glob))) => {
-                let JobSpec { column, uploaded, output, .. } = spec.clone();
-                Inputs::selected(
-                    &root,
-                    Selection { glob, column, kept: output.kept, uploaded, run: None },
-                )
+                let JobSpec { column, uploaded, output, limit, .. } = spec.clone();
+                let kept = output.kept;
+                let selection =
+                    Selection { glob, column, kept, uploaded, limit, ..Selection::default() };
+                Inputs::selected(&root, selection)
             }
             (SourceSpec::Share | SourceSpec::Sdfs, _) => {
                 // The versions are fixed now, so a later `put` or `delete` does not change the job.
-                let list = self.resolve_inputs(&spec.dataset)?;
+                let list = self.resolve_inputs(&spec.dataset)?.limited_to(spec.limit);
                 Inputs::Stored(self.jobs.shared_inputs(&list).unwrap_or_else(|| Arc::new(list)))
             }
         };

@@ -10,6 +10,7 @@ use dlc_protocol::parts::{
 };
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::SchedulerMessage;
+use dlc_protocol::selection::Format;
 use dlc_protocol::types::{JobId, ServerId, Time};
 use dlc_scheduler::jobs::{Job, StoredInputs};
 use dlc_sink::{Completion, EarlierRows, Goal, WriterOrders, WriterReport};
@@ -219,6 +220,8 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         generation: writing.generation,
         spec: job.spec.clone(),
         parts: job.spec.parts()?.clone(),
+        has_shards: listing
+            .is_some_and(|listing| listing.source.selection.format() != Format::Images),
         columns: SourceColumns {
             input: listing.and_then(|listing| listing.source.selection.column.clone()),
             kept: job.spec.output.kept.clone(),

@@ -1,12 +1,14 @@
 //! What the name of a file, or the end of a glob, says about the way in which it holds inputs.
 
+use serde::{Deserialize, Serialize};
+
 /// The compressions of archives and lists that can be read.
 const COMPRESSIONS: [&str; 4] = ["gz", "gzip", "zst", "zstd"];
 /// Those that cannot.
 const OTHER_COMPRESSIONS: [&str; 7] = ["br", "bz2", "deflate", "lz4", "lzma", "snappy", "xz"];
 
 /// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Format {
     /// Each file is an image.
     Images,
@@ -28,7 +30,9 @@ pub enum Format {
 }
 
 /// Why a file is refused by its name. Each message can follow that name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
 pub enum UnsupportedFormat {
     /// Such as `.tar.xz`.
     #[error("its compression is not supported: decompress it, or compress it with gzip or zstd")]
@@ -97,6 +101,14 @@ impl Format {
 pub fn is_compressed(path: &str) -> bool {
     let extension = split_extension(path).1;
     COMPRESSIONS.contains(&&*extension) || matches!(&*extension, "tgz" | "tzst")
+}
+
+/// Returns a glob for the shards with the extension of `path`, which is relative to their root.
+pub fn glob_like(path: &str) -> String {
+    let directories = if path.contains('/') { "**/" } else { "" };
+    let mut endings = path.rmatch_indices('.').map(|(dot, _)| &path[dot..]);
+    let ending = endings.find(|ending| Format::of(ending) == Format::of(path));
+    format!("{directories}*{}", ending.unwrap_or_default())
 }
 
 /// The extension is in lower case.

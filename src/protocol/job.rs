@@ -3,6 +3,8 @@
 //! The command line and the HTTP server build a [`JobSpec`], the log stores it, and the job's
 //! results keep it.
 
+use std::num::NonZero;
+
 use serde::{Deserialize, Serialize};
 
 use crate::model::{FileRef, ModelKey, OutputKind};
@@ -33,6 +35,8 @@ pub struct JobSpec {
     pub weight: u32,
     /// If an unfinished job or one in the history has this key, the submission returns that job.
     pub idempotency_key: Option<IdempotencyKey>,
+    /// Only this many inputs are taken, in the order of the files and of the records in each.
+    pub limit: Option<NonZero<u64>>,
 }
 
 /// Identifies a submission that its sender may repeat.
@@ -116,6 +120,7 @@ impl JobSpec {
             batch_size: None,
             weight: 1,
             idempotency_key: None,
+            limit: None,
         }
     }
 
@@ -123,6 +128,11 @@ impl JobSpec {
     pub fn with_columns(mut self, column: Option<String>, keep: &[String]) -> JobSpec {
         self.output.kept = keep.iter().map(|name| KeptColumn::new(name.trim())).collect();
         JobSpec { column, ..self }
+    }
+
+    /// Returns whether the job names columns of its dataset.
+    pub fn has_columns(&self) -> bool {
+        self.column.is_some() || !self.output.kept.is_empty()
     }
 
     /// Returns the dataset that ends with the job, if there is one.

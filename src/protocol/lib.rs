@@ -57,6 +57,7 @@ pub mod publication;
 pub mod raft;
 pub mod results;
 pub mod scheduler;
+pub mod scheme;
 pub mod sdfs;
 pub mod selection;
 pub mod stages;

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::format::{Format, glob_like};
+
 /// Maximum number of causes in a [`Tally`], apart from [`OTHER_CAUSES`].
 const CAUSES_MAX: usize = 16;
 /// The group of all further causes.
@@ -96,14 +98,11 @@ impl Skipped {
 
     /// Says how to read the shards among the files, if there are any.
     pub fn shard_hint(&self) -> Option<String> {
-        self.files.groups().into_iter().find_map(|Group { cause, example, .. }| {
-            if example.ends_with(".tar.gz") || cause == ".tgz" {
-                return Some(format!("decompress {example}: only plain tar files can be read"));
-            }
-            matches!(cause.as_str(), ".tar" | ".parquet").then(|| {
-                format!("to read files such as {example}, end the dataset with a glob: '*{cause}'")
-            })
-        })
+        let mut examples = self.files.groups().into_iter().map(|group| &group.example);
+        let shard =
+            examples.find(|path| matches!(Format::of(path), Format::Tar | Format::Parquet))?;
+        let glob = glob_like(shard);
+        Some(format!("to read files such as {shard}, end the dataset with a glob: '{glob}'"))
     }
 
     /// Returns the number of all entries.

@@ -1,11 +1,14 @@
 //! Which files below a root are a job's dataset, and what it takes from them.
 
+use std::num::NonZero;
+
 use serde::{Deserialize, Serialize};
 
 use crate::address::normalize_root;
-pub use crate::format::{Format, UnsupportedFormat, is_compressed};
+pub use crate::format::{Format, UnsupportedFormat, glob_like, is_compressed};
 use crate::model::FileRef;
 use crate::parts::SettingsTag;
+use crate::stored::since_v2;
 
 /// A list that a client uploads has at most this many bytes, because a node keeps it in memory.
 pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
@@ -25,6 +28,12 @@ pub struct Selection {
     pub uploaded: Option<FileRef>,
     /// Set if the job writes parts. Each input then gets an [`Identity`](crate::parts::Identity).
     pub run: Option<Run>,
+    /// The format of the shards that the listing has found, if the glob does not name a format.
+    #[serde(deserialize_with = "since_v2")]
+    pub detected: Option<Format>,
+    /// See [`JobSpec::limit`](crate::job::JobSpec::limit).
+    #[serde(deserialize_with = "since_v2")]
+    pub limit: Option<NonZero<u64>>,
 }
 
 /// What a listing needs to know about the destination of its job.
@@ -68,7 +77,12 @@ impl KeptColumn {
 impl Selection {
     /// Returns the format of the selected files.
     pub fn format(&self) -> Format {
-        self.glob.as_deref().map_or(Format::Images, Format::of)
+        self.detected.or(self.glob.as_deref().map(Format::of)).unwrap_or(Format::Images)
+    }
+
+    /// Returns how many inputs the limit allows after the first `listed`.
+    pub fn room_after(&self, listed: u64) -> usize {
+        self.limit.map_or(usize::MAX, |limit| limit.get().saturating_sub(listed) as usize)
     }
 
     /// Returns whether an earlier run may have rows for some inputs.
@@ -104,7 +118,7 @@ pub fn split_root(dataset: &str) -> Option<(String, Option<String>)> {
     Some((normalize_root(&directory)?, glob))
 }
 
-/// Returns whether `dataset` names shards or lists in place.
+/// Returns whether `dataset` names shards or lists in place. A directory may have some too.
 pub fn has_shards(dataset: &str) -> bool {
     let glob = split_root(dataset).and_then(|(_, glob)| glob);
     glob.is_some_and(|glob| Format::of(&glob) != Format::Images)

@@ -15,6 +15,7 @@ use crate::outcome::Outcome;
 use crate::parts::{PartsSpec, WriterEvent};
 use crate::scheduler::{self, ControlInput, JobControl, LoggedPage, LoggedSegment};
 use crate::sdfs::UploadedFile;
+use crate::selection::has_shards;
 use crate::stages::StageTimes;
 use crate::types::{Blob, BlobId, Digest, JobId, ModelName, NodeId, ServerId, WallTime};
 
@@ -60,8 +61,13 @@ impl From<JobSpec> for job::JobSpec {
         let JobSpec {
             column, uploaded, model, output, batch_size, weight, idempotency_key, ..
         } = old;
+        let has_columns = column.is_some() || !output.kept.is_empty();
         let (dataset, source) = match old.source {
             SourceSpec::Sdfs => (old.dataset, job::SourceSpec::Sdfs),
+            // Release 0.1 has refused columns of a directory. Such a job must not take an id now.
+            SourceSpec::Share if has_columns && !has_shards(&old.dataset) => {
+                (old.dataset, job::SourceSpec::Sdfs)
+            }
             SourceSpec::Share => (old.dataset, job::SourceSpec::Share),
             SourceSpec::Client { .. } => (PLACEHOLDER_ROOT.into(), job::SourceSpec::Share),
         };
@@ -80,6 +86,7 @@ impl From<JobSpec> for job::JobSpec {
             batch_size,
             weight,
             idempotency_key,
+            limit: None,
         }
     }
 }

@@ -15,7 +15,7 @@ use dlc_protocol::listing::{
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::LookupReply;
 use dlc_protocol::scheduler::{JobCommand, LoggedPage};
-use dlc_protocol::selection::{Format, join_glob};
+use dlc_protocol::selection::join_glob;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
@@ -219,6 +219,7 @@ impl Lister {
         if let Some(lookup) = self.lookup.take() {
             lookup.apply(&mut page);
         }
+        page.files.truncate(listing.source.selection.room_after(job.total));
         // The holder is not in the log, and must be known by the time that the page opens.
         holdings.record(job.total as u32, page.files.len(), page.is_held.then_some(&pending.node));
         let output = commit(job, *id, pending.cursor.clone(), *page)?;
@@ -268,6 +269,7 @@ impl Lister {
     /// The root is listed only a little ahead of its shards, whose cursors every member keeps.
     fn request_root(&mut self, now: Time, listing: &Listing, capable: &[&NodeId]) {
         let is_wanted = listing.cursors.len() <= PAGE_SHARDS_MAX.max(2 * capable.len())
+            && listing.is_in_turn(CursorId::ROOT)
             && !self.pending.contains_key(&CursorId::ROOT);
         if !is_wanted {
             return;
@@ -290,7 +292,8 @@ impl Lister {
             !self.blame.is_set_aside(id.0)
                 || self.blame.next_reader(now, readers, id.0).as_ref() == Some(node)
         };
-        let shards = listing.cursors.keys().filter(|id| **id != CursorId::ROOT);
+        let shards =
+            listing.cursors.keys().filter(|id| **id != CursorId::ROOT && listing.is_in_turn(**id));
         let free = shards.filter(|id| !self.pending.contains_key(id) && is_for_node(id));
         // Taking a shard from a node that can go on would make both nodes seek.
         let rank = |id: &&CursorId| match self.last_nodes.get(id) {
@@ -498,7 +501,7 @@ impl Scheduler {
         jobs: &Jobs,
         node: &NodeId,
         asked: &ListRequest,
-        page: ListedPage,
+        mut page: ListedPage,
     ) {
         self.handle_applied(jobs);
         let readers =
@@ -507,6 +510,9 @@ impl Scheduler {
             return;
         };
         let Some(listing) = job.inputs.listing() else { return };
+        if let Some(lost) = &asked.lost_inputs {
+            page.files.truncate(listing.source.selection.room_after(lost.start.into()));
+        }
         // The log knows inputs only by index, so a page that is listed again must be identical.
         // Otherwise rows would get the names of other files.
         if let Some(first) = files.lister.lost_page
@@ -609,12 +615,11 @@ fn describe_absence(listing: &Listing, skipped: &Skipped) -> String {
         None => format!("below {root}"),
     };
     let example = all.files.groups().first().map(|group| group.example.clone());
-    let advice = match (all.shard_hint(), example) {
-        (Some(hint), _) if selection.format() == Format::Images => hint,
-        (_, Some(example)) => format!(
+    let advice = match example {
+        Some(example) => format!(
             "check the path, and any mount below it. Other files were skipped, such as {example}"
         ),
-        (_, None) => "check the path, and any mount below it".into(),
+        None => "check the path, and any mount below it".into(),
     };
     format!("there are no images {place}: {advice}")
 }

@@ -17,6 +17,8 @@ pub struct WriterOrders {
     pub spec: JobSpec,
     /// The destination, and what may differ from its earlier runs.
     pub parts: PartsSpec,
+    /// Whether its dataset consists of shards or lists, as far as its listing knows.
+    pub has_shards: bool,
     /// What its listing has resolved so far.
     pub columns: SourceColumns,
     /// Set once the log has [`Opened::first_epoch`](dlc_protocol::parts::Opened::first_epoch).

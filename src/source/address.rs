@@ -1,6 +1,7 @@
 //! What the entries of a list mean. Resolving one grants nothing: [`Shares`](crate::Shares) decides.
 
 use dlc_protocol::address::{S3_SCHEME, is_in_bucket, is_url};
+use dlc_protocol::scheme::check_scheme;
 
 use crate::error::FileError;
 
@@ -15,9 +16,7 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
         return if has_dots { Err(FileError::DotsInKey) } else { Ok(entry.into()) };
     }
     let path = entry.strip_prefix("file://").unwrap_or(entry);
-    if path.split('/').next().is_some_and(|first| first.ends_with(':')) && path.contains("://") {
-        return Err(FileError::UnknownScheme);
-    }
+    check_scheme(path)?;
     let directory = list.rsplit_once('/').unwrap_or_default().0;
     let (top, below) = match directory.strip_prefix(S3_SCHEME) {
         _ if path.starts_with('/') => ("", ""),
@@ -52,6 +51,6 @@ mod tests {
             assert_eq!(resolve(list, entry).as_deref(), Ok(expected));
         }
         assert_eq!(resolve("/a.txt", "s3://b/a/../c.jpg"), Err(FileError::DotsInKey));
-        assert_eq!(resolve("/a.txt", "gs://b/c.jpg"), Err(FileError::UnknownScheme));
+        assert!(matches!(resolve("/a.txt", "gs://b/c.jpg"), Err(FileError::Scheme(_))));
     }
 }

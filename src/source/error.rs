@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_protocol::listing::{Access, RelativePath};
-use dlc_protocol::selection::UnsupportedFormat;
+use dlc_protocol::scheme::SchemeError;
+use dlc_protocol::selection::{UnsupportedFormat, glob_like};
 use dlc_sandbox::SandboxError;
 use rustix::io::Errno;
 
@@ -13,6 +14,7 @@ use crate::content::ContentError;
 use crate::glob::GlobError;
 use crate::http::HttpConfigError;
 use crate::s3::{ConfigError, S3Error};
+use crate::table_kind::TableKind;
 use crate::web::WebError;
 
 /// Why a directory cannot be shared.
@@ -43,6 +45,9 @@ pub enum ShareError {
         "cannot share this URL: use https://HOST or https://HOST/PREFIX, without a user or a query"
     )]
     InvalidUrl,
+    /// It is the address of another kind of storage.
+    #[error(transparent)]
+    Scheme(#[from] SchemeError),
     /// The AWS variables or files are unusable.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -64,7 +69,7 @@ pub enum FileError {
     #[error("not a regular file")]
     NotRegular,
     /// Its real path is outside all shares.
-    #[error("this symbolic link leaves the shared directories: share its target too")]
+    #[error("this symbolic link leaves the shared directories: name its target, or share that too")]
     LeavesShares,
     /// See [`Walk`](crate::directory::Walk).
     #[error(
@@ -91,8 +96,8 @@ pub enum FileError {
     #[error("the path or address is not shared: add its directory or prefix with --share")]
     NotShared,
     /// The entry of a list has another scheme.
-    #[error("the address has an unknown scheme: use a path, s3://, http:// or https://")]
-    UnknownScheme,
+    #[error(transparent)]
+    Scheme(#[from] SchemeError),
     /// The entry of a list has more than this many bytes.
     #[error("the file exceeds {} MiB", .0 >> 20)]
     TooLarge(u64),
@@ -163,6 +168,26 @@ pub enum RootError {
     /// This file is in a format that cannot be read.
     #[error("cannot read {0}: {1}")]
     Format(PathBuf, UnsupportedFormat),
+    /// This root has no images, and these two shards in different formats.
+    #[error(
+        "cannot read {0}, which has shards of several kinds, such as {1} and {2}: end the dataset \
+         with a glob, such as '{first}' or '{second}'",
+        first = glob_like(&.1.to_string()), second = glob_like(&.2.to_string())
+    )]
+    MixedShards(PathBuf, RelativePath, RelativePath),
+    /// The job names columns, but this root has images.
+    #[error(
+        "cannot select columns from {0}, which has image files: --column and --keep need shards or \
+         a list, so give a path that ends with .tar, .parquet or .csv"
+    )]
+    NoColumns(PathBuf),
+    /// A selected file belongs to the table in this directory.
+    #[error(
+        "cannot read the files of {0}: it is {1}, and only its log says which rows are current. \
+         Pass it from Python: dlc.infer(model, {reader})",
+        reader = .1.reader(.0)
+    )]
+    ManagedTable(PathBuf, TableKind),
     /// This shard does not fit the options of the job.
     #[error("cannot use {0}: {1}")]
     Selection(PathBuf, ContentError),
@@ -227,6 +252,9 @@ impl RootError {
             }
             RootError::Glob(..)
             | RootError::Format(..)
+            | RootError::MixedShards(..)
+            | RootError::NoColumns(_)
+            | RootError::ManagedTable(..)
             | RootError::Selection(..)
             | RootError::InvalidCursor => Access::Broken(self.to_string()),
             // The path is below a share, or the node would not check it. It is a link that leaves.

@@ -6,33 +6,63 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::selection::{join_glob, literal_start};
+use dlc_protocol::selection::{Selection, join_glob, literal_start};
 
 use crate::error::RootError;
-use crate::glob::{compile, each_number};
+use crate::glob::{compile, each_number, each_series, has_range};
 use crate::progress::record_progress;
 use crate::source::Source;
+use crate::store::{Entry, EntryKind, Skip};
 
 /// Any further gaps share one row.
 const GAPS_MAX: usize = 1_000;
+/// A summary shows one example of an error, so the message itself names this many gaps.
+const NAMED_GAPS_MAX: usize = 5;
+
+/// A missing file, or a glob without a match.
+struct Gap {
+    key: String,
+    kind: IdentityKind,
+}
 
 /// Returns an input for each gap in the ranges of `source`, which it lists once for each name with one.
 pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     let glob = source.selection.glob.as_deref().unwrap_or_default();
-    let names = Vec::from_iter(glob.split('/').filter(|name| !matches!(*name, "" | ".")));
+    let all_series = each_series(glob).map_err(|cause| RootError::Glob(glob.into(), cause))?;
     let mut gaps = Vec::new();
-    for (depth, name) in names.iter().enumerate() {
-        if each_number(name).nth(1).is_none() {
-            continue;
+    for series in all_series.iter().filter(|series| has_range(series)) {
+        let selection = Selection { glob: Some(series.clone()), ..(*source.selection).clone() };
+        let part = Source { selection: selection.into(), ..source.clone() };
+        match find_in_series(&part, series)? {
+            Some(found) => gaps.extend(found),
+            // A job without any input fails by itself.
+            None if all_series.len() == 1 => {}
+            None => gaps.push(Gap::new("", series)),
         }
+        if gaps.len() > GAPS_MAX {
+            gaps.truncate(GAPS_MAX);
+            gaps.push(Gap::new("", glob));
+            break;
+        }
+    }
+    let reason = describe(&gaps);
+    let input = |Gap { key, kind }| {
+        let identity = source.selection.run.map(|_| Identity::new(kind, key.as_bytes()));
+        ListedFile { identity, ..ListedFile::new(key, Err(reason.clone())) }
+    };
+    Ok(gaps.into_iter().map(input).collect())
+}
+
+/// Stops soon after [`GAPS_MAX`]. Returns `None` if no file matches `glob`, which is that of `source`.
+fn find_in_series(source: &Source, glob: &str) -> Result<Option<Vec<Gap>>, RootError> {
+    let names = Vec::from_iter(glob.split('/').filter(|name| !matches!(*name, "" | ".")));
+    let mut gaps = None;
+    for (depth, name) in names.iter().enumerate().filter(|(_, name)| has_range(name)) {
         for (directory, children) in children_at(source, &names, depth)? {
-            for missing in each_number(name).filter(|wanted| !has_match(&children, wanted)) {
-                if gaps.len() == GAPS_MAX {
-                    gaps.push(gap(source, "", glob));
-                    return Ok(gaps);
-                }
-                gaps.push(gap(source, &directory, &missing));
-            }
+            let gaps = gaps.get_or_insert_with(Vec::new);
+            let room = GAPS_MAX + 1 - gaps.len();
+            let missing = each_number(name).filter(|wanted| !has_match(&children, wanted));
+            gaps.extend(missing.take(room).map(|name| Gap::new(&directory, &name)));
         }
     }
     Ok(gaps)
@@ -51,7 +81,12 @@ fn children_at(
     let may_be_deeper = names[..depth].contains(&"**");
     for entry in source.entries(None)? {
         record_progress();
-        let path = entry?.path.to_string();
+        let Entry { path, kind } = entry?;
+        // An empty directory, or a file that is no input, does not fill its place.
+        if matches!(kind, EntryKind::Skipped(skip) if skip != Skip::MatchedDirectory) {
+            continue;
+        }
+        let path = path.to_string();
         let mut directory = String::new();
         for (at, name) in path.split('/').enumerate() {
             if (at == depth || may_be_deeper) && any_number.matches(name.as_ref()) {
@@ -77,14 +112,21 @@ fn has_match(names: &BTreeSet<String>, glob: &str) -> bool {
     compile(glob).is_ok_and(|glob| candidates.any(|name| glob.is_match(name)))
 }
 
-fn gap(source: &Source, directory: &str, glob: &str) -> ListedFile {
-    let (kind, name) = match is_literal(glob) {
-        true => (IdentityKind::Doubt, literal_start(glob)),
-        false => (IdentityKind::Gap, glob.into()),
-    };
-    let key = format!("{directory}{name}");
-    let identity = source.selection.run.map(|_| Identity::new(kind, key.as_bytes()));
-    let reason =
-        "it is missing from the range of the dataset: restore it, or use * for the numbers";
-    ListedFile { identity, ..ListedFile::new(key, Err(reason.into())) }
+impl Gap {
+    fn new(directory: &str, glob: &str) -> Gap {
+        let (kind, name) = match is_literal(glob) {
+            true => (IdentityKind::Doubt, literal_start(glob)),
+            false => (IdentityKind::Gap, glob.into()),
+        };
+        Gap { key: format!("{directory}{name}"), kind }
+    }
+}
+
+fn describe(gaps: &[Gap]) -> String {
+    let names = Vec::from_iter(gaps.iter().take(NAMED_GAPS_MAX).map(|gap| gap.key.as_str()));
+    let others = if gaps.len() > names.len() { " and others" } else { "" };
+    format!(
+        "it is missing: restore it, or use * for the numbers. The range of the dataset lacks {}{others}",
+        names.join(", ")
+    )
 }

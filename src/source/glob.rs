@@ -6,14 +6,22 @@
 //! | `**` | any number of directories |
 //! | `{a,b}` | one of the alternatives |
 //! | `{000..127}` | one of the numbers, as in the names of WebDataset shards |
+//!
+//! A glob with the extension of shards also selects the contents of the directories that it matches,
+//! because Spark's `table.parquet` is a directory.
 
+use std::ffi::OsStr;
 use std::path::Path;
 
-use dlc_protocol::selection::literal_start;
+use dlc_protocol::selection::{Format, literal_start};
 use globset::{GlobBuilder, GlobMatcher};
+
+use crate::names::is_ignored_name;
 
 /// The number ranges of a glob have at most this many numbers together.
 const NUMBERS_MAX: usize = 20_000;
+/// The alternatives before its ranges have at most this many combinations, each of which is listed.
+const SERIES_MAX: usize = 1_000;
 
 /// Why a glob is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +32,9 @@ pub enum GlobError {
     /// Its number ranges are too long.
     #[error("it names more than {NUMBERS_MAX} numbers: use `*` instead")]
     TooManyNumbers,
+    /// Its number ranges are repeated too often.
+    #[error("it has more than {SERIES_MAX} alternatives before a range: use `*` instead")]
+    TooManyAlternatives,
 }
 
 /// A compiled glob.
@@ -32,9 +43,12 @@ pub struct Glob {
     whole: GlobMatcher,
     /// One for each name before the first `**`, or before alternatives that contain a slash.
     names: Vec<GlobMatcher>,
-    /// Whether `names` has all of them.
+    /// Whether no match is deeper than `names`.
     has_fixed_depth: bool,
     start: String,
+    has_shards: bool,
+    /// One for each name that begins with a dot or an underscore.
+    hidden_names: Vec<GlobMatcher>,
 }
 
 impl Glob {
@@ -47,11 +61,15 @@ impl Glob {
         let parts = Vec::from_iter(expanded.split('/').filter(|name| !matches!(*name, "" | ".")));
         let fixed = parts.iter().take_while(|name| **name != "**");
         let names = Vec::from_iter(fixed.map_while(|name| compile(name).ok()));
+        let has_shards = Format::of(text) != Format::Images;
+        let hidden = parts.iter().filter(|name| name.starts_with(['.', '_']));
         Ok(Glob {
             whole: compile(&parts.join("/"))?,
-            has_fixed_depth: names.len() == parts.len(),
+            has_fixed_depth: names.len() == parts.len() && !has_shards,
             names,
             start: literal_start(text),
+            has_shards,
+            hidden_names: hidden.filter_map(|name| compile(name).ok()).collect(),
         })
     }
 
@@ -61,7 +79,17 @@ impl Glob {
     }
 
     pub(crate) fn matches(&self, path: &Path) -> bool {
-        self.whole.is_match(path)
+        self.whole.is_match(path) || path.ancestors().skip(1).any(|parent| self.names_shard(parent))
+    }
+
+    /// Returns whether the glob has the extension of shards, and matches `path` itself.
+    pub(crate) fn names_shard(&self, path: &Path) -> bool {
+        self.has_shards && self.whole.is_match(path)
+    }
+
+    /// Returns whether the glob spells out the dot or the underscore with which `name` begins.
+    pub(crate) fn asks_for_hidden(&self, name: &OsStr) -> bool {
+        self.hidden_names.iter().any(|glob| glob.is_match(name))
     }
 
     /// Returns whether a path below `directory` could match.
@@ -69,6 +97,11 @@ impl Glob {
         let is_too_deep = self.has_fixed_depth && directory.iter().count() >= self.names.len();
         !is_too_deep && directory.iter().zip(&self.names).all(|(name, glob)| glob.is_match(name))
     }
+}
+
+/// Returns whether a listing with this `glob` skips `name` as hidden or generated.
+pub(crate) fn is_ignored(name: &OsStr, glob: Option<&Glob>) -> bool {
+    is_ignored_name(name) && !glob.is_some_and(|glob| glob.asks_for_hidden(name))
 }
 
 pub(crate) fn compile(text: &str) -> Result<GlobMatcher, GlobError> {
@@ -103,14 +136,67 @@ fn expand_ranges(glob: &str) -> Result<String, GlobError> {
 
 /// Returns one glob for each combination of the numbers in the ranges of `glob`.
 pub(crate) fn each_number(glob: &str) -> Box<dyn Iterator<Item = String> + '_> {
-    let mut braces = glob.match_indices('{').filter(|(at, _)| !glob[..*at].ends_with('\\'));
-    let found = braces.find_map(|(at, _)| Some((&glob[..at], parse_range(&glob[at + 1..])?)));
-    let Some((start, NumberRange { first, last, width, rest })) = found else {
+    let Some((start, NumberRange { first, last, width, rest })) = first_range(glob) else {
         return Box::new(std::iter::once(glob.into()));
     };
     Box::new((first..=last).flat_map(move |number| {
         each_number(rest).map(move |rest| format!("{start}{number:0width$}{rest}"))
     }))
+}
+
+/// Returns whether `glob` has a range of numbers.
+pub(crate) fn has_range(glob: &str) -> bool {
+    first_range(glob).is_some()
+}
+
+/// Returns the text before the first range, and that range.
+fn first_range(glob: &str) -> Option<(&str, NumberRange<'_>)> {
+    opening_braces(glob).find_map(|at| Some((&glob[..at], parse_range(&glob[at + 1..])?)))
+}
+
+fn opening_braces(glob: &str) -> impl Iterator<Item = usize> {
+    glob.match_indices('{').map(|(at, _)| at).filter(|at| !glob[..*at].ends_with('\\'))
+}
+
+/// Returns one glob for each choice among the alternatives before or around a range, as in
+/// `{train,val}-{0..9}.tar`. Those of `{0..9}.{jpg,png}` stay.
+pub(crate) fn each_series(glob: &str) -> Result<Vec<String>, GlobError> {
+    let mut series = Vec::new();
+    let mut pending = vec![glob.to_string()];
+    while let Some(glob) = pending.pop() {
+        if series.len() == SERIES_MAX {
+            return Err(GlobError::TooManyAlternatives);
+        }
+        let brace = opening_braces(&glob).find(|at| parse_range(&glob[at + 1..]).is_none());
+        match brace.filter(|at| has_range(&glob[*at..])).and_then(|at| each_choice(&glob, at)) {
+            Some(choices) => pending.extend(choices.into_iter().rev()),
+            None => series.push(glob),
+        }
+    }
+    Ok(series)
+}
+
+/// Expands the alternatives that begin at the offset `brace`. Returns `None` if they have no end.
+fn each_choice(glob: &str, brace: usize) -> Option<Vec<String>> {
+    let mut choices = Vec::new();
+    let mut start = brace + 1;
+    let mut depth = 0;
+    let marks = glob.match_indices(['{', ',', '}']);
+    for (at, mark) in marks.filter(|(at, _)| *at > brace && !glob[..*at].ends_with('\\')) {
+        if depth == 0 && mark != "{" {
+            choices.push([&glob[..brace], &glob[start..at]].concat());
+            start = at + 1;
+        }
+        match mark {
+            "{" => depth += 1,
+            "}" if depth > 0 => depth -= 1,
+            "}" => {
+                return Some(choices.into_iter().map(|choice| choice + &glob[start..]).collect());
+            }
+            _ => {}
+        }
+    }
+    None
 }
 
 struct NumberRange<'a> {

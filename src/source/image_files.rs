@@ -9,7 +9,7 @@ use dlc_protocol::listing::FilePart;
 use crate::directory::Root;
 use crate::error::{FileError, RootError, SourceError};
 use crate::labels::{LABELS_FILE, Labels, LabelsError};
-use crate::names::{has_data_extension, has_image_extension};
+use crate::names::{has_data_extension, has_image_extension, shard_format};
 use crate::store::{Entries, Entry, EntryKind, Skip, Store};
 
 /// Bytes needed to detect a file's format.
@@ -80,7 +80,9 @@ fn examine_together(
 fn header_to_read(store: &dyn Store, Entry { path, kind }: &Entry) -> Option<FilePart> {
     let EntryKind::File(stamp) = kind else { return None };
     let name = path.as_path();
-    let is_known = has_image_extension(name) || store.is_remote() && has_data_extension(name);
+    let is_known = has_image_extension(name)
+        || shard_format(name).is_some()
+        || store.is_remote() && has_data_extension(name);
     (!is_known && stamp.bytes > 0)
         .then(|| FilePart::whole(path.clone(), *stamp).part(0, HEADER_BYTES))
 }

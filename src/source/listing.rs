@@ -7,11 +7,13 @@ use dlc_protocol::listing::{
     PAGE_SHARDS_MAX, RelativePath, Survey,
 };
 use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::selection::Format;
 
 use crate::error::RootError;
 use crate::image_files::load_labels;
 use crate::labels::{Labels, is_labels_file};
+use crate::managed_tables::TableCheck;
 use crate::source::Source;
 use crate::store::{Entries, Entry, EntryKind, Store};
 use crate::{gaps, shards, witnesses};
@@ -28,20 +30,39 @@ pub struct Listing {
     labels: Labels,
     /// The path of the last entry that was not skipped.
     cursor: Cursor,
+    /// The gaps in the ranges of the glob that are in no page yet.
+    gaps: Vec<ListedFile>,
+    tables: TableCheck,
 }
 
 impl Listing {
     /// Starts at `cursor` in the root of `source`.
     ///
     /// # Errors
-    /// The root is unreadable or empty, or the glob is malformed.
+    /// The root is unreadable or empty, the glob is malformed, or the dataset is refused.
     pub fn new(source: Source, cursor: Cursor) -> Result<Listing, RootError> {
+        let after = (!cursor.0.is_empty()).then(|| RelativePath(cursor.0.clone()));
+        let source = if after.is_none() { source.detect_format()? } else { source };
+        // These requests must not use up the time of the first page.
+        let mut tables = TableCheck::default();
+        tables.check_shard(&source, &RelativePath([].into()))?;
+        let mut gaps = Vec::new();
+        if after.is_none() || source.selection.limit.is_some() {
+            gaps = gaps::find(&source)?;
+            gaps.retain(|gap| !after.iter().any(|path| precedes(&source, gap, path)));
+        }
         let labels = match source.selection.format() {
             Format::Images => load_labels(&source.store)?,
             _ => Labels::default(),
         };
-        let after = (!cursor.0.is_empty()).then(|| RelativePath(cursor.0.clone()));
-        Ok(Listing { entries: source.entries(after.as_ref())?, source, labels, cursor })
+        Ok(Listing {
+            entries: source.entries(after.as_ref())?,
+            source,
+            labels,
+            cursor,
+            gaps,
+            tables,
+        })
     }
 
     /// Returns the store that is listed.
@@ -62,9 +83,14 @@ impl Listing {
     pub fn next_page(&mut self) -> Result<ListedPage, RootError> {
         let is_first = self.cursor.0.is_empty();
         let deadline = Instant::now() + if is_first { FIRST_PAGE_TIME } else { PAGE_TIME };
+        // All gaps may come at once.
+        let inputs_max =
+            (PAGE_INPUTS_MAX - self.gaps.len()).min(self.source.selection.room_after(0));
+        // The error rows of a page precede the inputs of its shards, and would use up a limit.
+        let shards_max = if self.source.selection.limit.is_some() { 1 } else { PAGE_SHARDS_MAX };
         let (mut page, files) = self.take(|page, bytes| {
-            page.files.len() == PAGE_INPUTS_MAX
-                || page.findings.shards.len() == PAGE_SHARDS_MAX
+            page.files.len() >= inputs_max
+                || page.findings.shards.len() == shards_max
                 || bytes >= PAGE_BYTES_MAX
                 || Instant::now() >= deadline
         })?;
@@ -93,9 +119,6 @@ impl Listing {
         is_full: impl Fn(&ListedPage, usize) -> bool,
     ) -> Result<(ListedPage, Vec<FilePart>), RootError> {
         let mut page = ListedPage::default();
-        if self.cursor.0.is_empty() {
-            page.files = gaps::find(&self.source)?;
-        }
         let mut files = Vec::new();
         let mut bytes = 0;
         while let Some(Entry { path, kind }) = self.entries.next().transpose()? {
@@ -112,6 +135,8 @@ impl Listing {
                     Err(skip.to_string())
                 }
             };
+            self.tables.check_shard(&self.source, &path)?;
+            page.files.extend(self.gaps.extract_if(.., |gap| precedes(&self.source, gap, &path)));
             files.extend(file.clone());
             match file {
                 Ok(shard) if self.source.selection.format() != Format::Images => {
@@ -133,6 +158,9 @@ impl Listing {
                 break;
             }
         }
+        if page.findings.next.is_none() {
+            page.files.append(&mut self.gaps);
+        }
         // The directories of a root that has vanished are empty, and would be left out.
         self.store().check()?;
         Ok((page, files))
@@ -147,6 +175,20 @@ impl Listing {
         });
         ListedFile { truth, identity, ..ListedFile::new(key, file.map(Locator::Bytes)) }
     }
+}
+
+/// Returns whether `gap` is listed before `path`. All gaps come first, except under a limit: those
+/// beyond it are no concern of the job.
+fn precedes(source: &Source, gap: &ListedFile, path: &RelativePath) -> bool {
+    if source.selection.limit.is_none() {
+        return true;
+    }
+    if source.store().is_remote() {
+        return gap.key.as_bytes() < &path.0[..];
+    }
+    let mut names = gap.key.split('/').map(str::as_bytes).zip(path.0.split(|byte| *byte == b'/'));
+    let difference = names.find(|(missing, listed)| missing != listed);
+    difference.is_some_and(|(missing, listed)| compare_natural(missing, listed).is_lt())
 }
 
 /// Returns what an input counts toward [`PAGE_BYTES_MAX`].

@@ -109,7 +109,8 @@ fn resolve_entry(root: &str, selection: &Selection, entry: &str) -> Result<Strin
     let root = root.trim_end_matches('/');
     let address = address::resolve(&format!("{root}/list"), entry)?;
     // A row does not say which of the lists in several directories has had its relative path.
-    let has_subdirectories = selection.glob.as_ref().is_some_and(|glob| glob.contains('/'));
+    let has_subdirectories = selection.detected.is_some()
+        || selection.glob.as_ref().is_some_and(|glob| glob.contains('/'));
     let is_relative = !entry.starts_with('/') && !entry.contains("://");
     if has_subdirectories && is_relative { Err(FileError::Changed) } else { Ok(address) }
 }

@@ -1,7 +1,9 @@
-//! What the name of a file says: whether it is an image, and whether a walk skips it.
+//! What the name of a file says: whether it is an image or a shard, and whether a walk skips it.
 
 use std::ffi::OsStr;
 use std::path::Path;
+
+use dlc_protocol::selection::{Format, UnsupportedFormat};
 
 /// Returns whether `name` is hidden, or is that of a thumbnail cache, a trash or a snapshot
 /// directory.
@@ -9,6 +11,32 @@ pub fn is_ignored_name(name: &OsStr) -> bool {
     const NAMES: [&str; 6] =
         ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
     name.as_encoded_bytes().starts_with(b".") || NAMES.iter().any(|known| name == *known)
+}
+
+/// Returns whether Spark leaves out `name` below a table, such as `_temporary` or `_SUCCESS`, but not
+/// the partition `_x=1`. This does not apply to images: cameras write `_DSC0001.JPG`.
+pub(crate) fn is_hidden_by_spark(name: &OsStr) -> bool {
+    let name = name.as_encoded_bytes();
+    name.starts_with(b"_") && !name.contains(&b'=')
+}
+
+/// Returns the format of a file that is found in a directory, if its name is that of a shard.
+pub(crate) fn shard_format(path: &Path) -> Option<Format> {
+    /// Tables with these names describe a dataset, as does `00000_stats.csv`.
+    const DESCRIPTIONS: [&str; 6] =
+        ["classes", "labels", "metadata", "statistics", "stats", "summary"];
+    let name = path.file_name()?.to_string_lossy().to_lowercase();
+    let stem = name.split('.').next()?;
+    let format = Format::of(&name);
+    let is_json = name.split('.').skip(1).any(|extension| extension == "json");
+    let is_shard = match format {
+        Format::Images | Format::Unsupported(UnsupportedFormat::UnknownContent) => false,
+        Format::Tar | Format::Parquet => true,
+        // Most of these files are notes, captions or settings, unless Spark has named them.
+        _ if format == Format::Lines || is_json => stem.starts_with("part-"),
+        _ => !DESCRIPTIONS.contains(&stem) && !stem.ends_with("_stats"),
+    };
+    is_shard.then_some(format)
 }
 
 /// Returns whether `path` has the extension of an image format, supported or not.

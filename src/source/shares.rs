@@ -9,6 +9,7 @@ use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::address::{S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root};
 use dlc_protocol::listing::{FileStamp, RelativePath};
+use dlc_protocol::scheme::check_scheme;
 
 use crate::bucket::Prefix;
 use crate::directory::{Root, SharedDirectories, check_privacy};
@@ -139,7 +140,7 @@ impl Shares {
     /// Opens the share of an absolute path or an S3 address, and returns the path below it.
     fn locate(&self, address: &str) -> Result<(Arc<dyn Store>, RelativePath), SourceError> {
         let (store, root) = match self.containing(address) {
-            Ok(share) => (self.store(&share.path)?, share.path.as_str()),
+            Ok(share) => (self.store_of_images(&share.path)?, share.path.as_str()),
             Err(_) if self.trusts_lists => self.top_store(address)?,
             Err(_) => return Err(FileError::NotShared.into()),
         };
@@ -193,7 +194,7 @@ impl Shares {
     }
 
     /// Like [`Shares::store`]. On a private node, links may lead anywhere, as the entries of lists
-    /// may. Splits of a dataset are often made of links.
+    /// may. Splits of a dataset are often made of links, and so is the cache of Hugging Face.
     pub(crate) fn store_of_images(&self, root: &str) -> Result<Arc<dyn Store>, RootError> {
         if !self.trusts_lists || is_in_bucket(root) {
             return self.store(root);
@@ -246,6 +247,7 @@ pub(crate) fn resolve_directories(
 }
 
 fn normalize(path: &Path) -> Result<String, ShareError> {
+    check_scheme(&path.to_string_lossy())?;
     let absolute = if path.components().any(|component| component == Component::ParentDir) {
         path.canonicalize()
     } else {

@@ -12,9 +12,10 @@ use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
 use crate::image_files::select_images;
 use crate::memory::MemoryFile;
+use crate::shard_files::select_shards;
 use crate::shards;
 use crate::shares::Shares;
-use crate::store::{Entries, Entry, EntryKind, Skip, Store};
+use crate::store::{Entries, Entry, Store};
 
 /// The inputs of a job. All methods that return a `Result` may block.
 #[derive(Clone)]
@@ -33,19 +34,20 @@ impl Source {
         root: &str,
         selection: Arc<Selection>,
     ) -> Result<Source, RootError> {
-        let store = match selection.format() {
-            Format::Images => shares.store_of_images(root)?,
-            _ => shares.store(root)?,
+        // Any file can pass for a text list, whose lines would then appear in the rows.
+        let store = match selection.format().is_text_list() {
+            true => shares.store(root)?,
+            false => shares.store_of_images(root)?,
         };
         Ok(Source { store, selection })
     }
 
-    /// Opens the files that `glob` selects below a `directory` of the user's own.
+    /// Opens the `selection` of the files below a `directory` of the user's own.
     ///
     /// # Errors
     /// The directory cannot be opened.
-    pub fn local(directory: &Path, glob: Option<String>) -> Result<Source, RootError> {
-        let selection = Selection { glob, ..Selection::default() }.into();
+    pub fn local(directory: &Path, selection: Selection) -> Result<Source, RootError> {
+        let selection = selection.into();
         Ok(Source { store: Arc::new(Root::local(directory)?), selection })
     }
 
@@ -63,19 +65,28 @@ impl Source {
         &*self.store
     }
 
+    /// Returns the format of the selected files.
+    pub fn format(&self) -> Format {
+        self.selection.format()
+    }
+
+    pub(crate) fn glob(&self) -> Result<Option<Glob>, RootError> {
+        let compile = |glob| Glob::new(glob).map_err(|cause| RootError::Glob(glob.into(), cause));
+        self.selection.glob.as_deref().map(compile).transpose()
+    }
+
     /// Lists the selected images or shards, from the beginning or after the entry `after`, which
     /// another node may have listed. Their order is the same on all nodes.
     pub(crate) fn entries(&self, after: Option<&RelativePath>) -> Result<Entries, RootError> {
-        let compile = |glob| Glob::new(glob).map_err(|cause| RootError::Glob(glob.into(), cause));
-        let glob = self.selection.glob.as_deref().map(compile).transpose()?;
-        let mut entries = self.store.clone().list(after, glob)?;
+        let glob = self.glob()?;
+        let mut entries = self.store.clone().list(after, glob.clone())?;
         if let Some(run) = self.selection.run {
             let is_input = move |entry: &Entry| !is_of_destination(&entry.path, run.tag);
             entries = Box::new(entries.filter(move |entry| entry.iter().all(is_input)));
         }
         Ok(match self.selection.format() {
             Format::Images => select_images(self.store.clone(), entries),
-            _ => Box::new(entries.map(|entry| entry.map(require_usable))),
+            format => select_shards(entries, format, glob),
         })
     }
 
@@ -98,14 +109,4 @@ fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
     // The name of a removed part includes its directory.
     let names = path.ancestors().skip(1).take(2).filter_map(|base| path.strip_prefix(base).ok());
     names.filter_map(|name| DestinationFile::parse(name.to_str()?)).any(|file| file.belongs_to(tag))
-}
-
-/// A shard that is a broken link stands for many inputs, and must not merely be counted.
-fn require_usable(entry: Entry) -> Entry {
-    match entry.kind {
-        EntryKind::Skipped(Skip::Unusable(error)) => {
-            Entry { kind: EntryKind::Failed(error), ..entry }
-        }
-        _ => entry,
-    }
 }

@@ -13,6 +13,8 @@ use crate::glob::Glob;
 
 /// A [`FileReader`] reads this many bytes at once.
 const PART_BYTES: u64 = 8 << 20;
+/// [`Store::peek`] asks for this many names.
+pub(crate) const PEEKED_NAMES: usize = 100;
 
 /// The files below a root, which is a directory or a prefix in a bucket. All methods that return a
 /// `Result` may block.
@@ -55,6 +57,15 @@ pub trait Store: Send + Sync {
     /// # Errors
     /// The file no longer has this stamp, or cannot be read.
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError>;
+
+    /// Returns the names of some files in `directory`, or `None` if there is no sign of it. Its path
+    /// is absolute and may be outside the shares, so the names must not leave this node.
+    ///
+    /// # Errors
+    /// The store does not answer.
+    fn peek(&self, _directory: &Path) -> Result<Option<Vec<String>>, RootError> {
+        Ok(None)
+    }
 
     /// Reads a file that was not listed, whatever its stamp.
     ///
@@ -103,7 +114,7 @@ pub enum EntryKind {
 /// Why an [`Entry`] is left out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Skip {
-    /// See [`is_ignored_name`](crate::names::is_ignored_name).
+    /// See [`is_ignored_name`](crate::names::is_ignored_name). Among shards, also what Spark hides.
     #[error("hidden or generated")]
     Hidden,
     /// It has no entries, or only hidden ones.

@@ -28,8 +28,9 @@ const FINGERPRINT_ENTRIES: usize = 200;
 /// witnesses, this shows which nodes have the same directory.
 ///
 /// # Errors
-/// The failure of the root.
+/// As for [`Source::detect_format`].
 pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
+    let source = &source.clone().detect_format()?;
     // A long response could be stuck behind the downloads of the nodes that have already started.
     let count = if source.store().is_remote() { FIRST_KEYS } else { FINGERPRINT_ENTRIES };
     let is_input = |entry: &Result<Entry, _>| {

@@ -32,9 +32,9 @@ impl Writable {
     /// As for [`Shares::new`](crate::Shares::new).
     pub fn new(paths: &[PathBuf], private: &[PathBuf]) -> Result<Writable, ShareError> {
         let (addresses, directories): (Vec<&PathBuf>, Vec<&PathBuf>) =
-            paths.iter().partition(|path| path.to_str().is_some_and(|text| text.contains("://")));
+            paths.iter().partition(|path| path.to_str().is_some_and(is_in_bucket));
         let normalize = |path: &&PathBuf| {
-            let address = path.to_str().filter(|text| is_in_bucket(text)).and_then(normalize_root);
+            let address = path.to_str().and_then(normalize_root);
             address.ok_or(ShareError::InvalidAddress)
         };
         let addresses: Arc<[String]> = addresses.iter().map(normalize).collect::<Result<_, _>>()?;

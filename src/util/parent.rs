@@ -1,7 +1,7 @@
 //! Serves a program that runs this one, as the Python package does.
 //!
 //! It sets `DLC_PARENT` to its process id. This process then ends when that one does, and reports its
-//! progress and its error as JSON lines on stderr.
+//! progress, its notices and its error as JSON lines on stderr.
 
 use std::io::Write as _;
 use std::sync::LazyLock;

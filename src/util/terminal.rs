@@ -148,6 +148,10 @@ pub fn counted(count: u64, noun: &str) -> String {
 
 /// Prints a message for the user to stderr. Write errors are ignored, since stderr may be closed.
 pub fn notice(text: &str) {
+    if crate::parent::is_program() {
+        // After a line break, the name of a file could otherwise pass for a message.
+        return crate::parent::report(&serde_json::json!({ "notice": sanitize(text) }));
+    }
     // One write, so that no log line lands in the middle of it.
     let _ = std::io::stderr().write_all(format!("{}\n", for_display(text)).as_bytes());
 }

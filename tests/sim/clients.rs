@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::num::NonZero;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -214,6 +215,11 @@ impl Sim {
         let output = if is_large { OutputSpec::embedding() } else { OutputSpec::default() };
         let spec = JobSpec::new(model_key(model), &dataset);
         self.submit_job(host, JobSpec { batch_size: Some(batch), weight, output, ..spec });
+    }
+
+    pub fn infer_first(&mut self, host: HostId, dataset: &str, limit: u64) {
+        let spec = JobSpec::new(model_key("lenet"), dataset);
+        self.submit_job(host, JobSpec { batch_size: Some(2), limit: NonZero::new(limit), ..spec });
     }
 
     pub fn submit_job(&mut self, host: HostId, spec: JobSpec) {

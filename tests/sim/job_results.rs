@@ -66,7 +66,7 @@ impl Sim {
         }
         let found = rows.len() as u64;
         let inputs = if record.spec.dataset.starts_with(shares::ROOT) {
-            shares::FILES.into()
+            record.spec.limit.map_or(u64::MAX, u64::from).min(shares::FILES.into())
         } else {
             record.total
         };
@@ -103,7 +103,8 @@ impl Sim {
     fn is_correct(&self, job: &Job, Row { index, file, truth, outcome, .. }: &Row) -> bool {
         if job.spec.dataset.starts_with(shares::ROOT) {
             let Some(number) = shares::file_number(file) else { return false };
-            return (number == *index || job.spec.dataset == shares::SHARDS)
+            let is_unordered = job.spec.dataset == shares::SHARDS && job.spec.limit.is_none();
+            return (number == *index || is_unordered)
                 && *truth == Some(shares::truth(number))
                 && (self.poison.explains_shared_row(*index, outcome)
                     || self.shares.is_correct(job.id, number, outcome));

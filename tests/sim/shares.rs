@@ -107,6 +107,17 @@ pub fn operations(rng: &mut Rng, nodes: usize) -> Vec<(Duration, Operation)> {
     operations
 }
 
+/// Generates a job with a limit, which may exceed its dataset. The fault at `fault_at` hits its listing.
+pub fn limited_job(rng: &mut Rng, fault_at: Duration) -> (Duration, Operation) {
+    let lead = rng.duration_between(Duration::ZERO, Duration::from_secs(2));
+    let dataset = if rng.chance(70) { SHARDS } else { ROOT };
+    let limit = 1 + rng.below(u64::from(FILES) + 5);
+    (
+        fault_at.saturating_sub(lead).max(Duration::from_secs(11)),
+        Operation::InferFirst(dataset, limit),
+    )
+}
+
 fn file_name(index: u32) -> String {
     format!("{}/{index:02}.png", truth(index))
 }

@@ -48,6 +48,8 @@ pub enum Operation {
     Dataset(DatasetOperation),
     /// Submits a job on a dataset, with a batch size and a weight.
     Infer(String, u32, u32),
+    /// Submits a job over this many of the first inputs of a shared dataset.
+    InferFirst(&'static str, u64),
     /// `pause`, `resume`, `cancel` or `weight` for one of the submitted jobs.
     Control(u64, JobControl),
     JobInfo,
@@ -160,8 +162,12 @@ impl Plan {
         if rng.chance(50) {
             operations.extend(datasets::operations(rng));
         }
-        operations.sort_by_key(|(at, _)| *at);
         let disk_slowness = [1, 1, 1, 5, 30][rng.below(5) as usize];
+        if rng.chance(25) {
+            let (fault_at, _) = faults[rng.below(faults.len() as u64) as usize];
+            operations.push(shares::limited_job(rng, fault_at));
+        }
+        operations.sort_by_key(|(at, _)| *at);
         Plan {
             node_count: nodes,
             worker_count: 0,
@@ -288,6 +294,7 @@ impl Sim {
                 let model = if batch % 2 == 0 { "lenet" } else { "resnet50" };
                 self.infer(host, model, dataset, batch, weight);
             }
+            Operation::InferFirst(dataset, limit) => self.infer_first(host, dataset, limit),
             Operation::Control(pick, control) => self.control_random_job(host, pick, control),
             Operation::JobInfo => self.job_info(host),
             Operation::JobStats => self.job_stats(host),

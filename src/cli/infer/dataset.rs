@@ -8,7 +8,7 @@
 //! A local list or local images that no node shares are uploaded with the job.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read};
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::SinkSpec;
-use dlc_protocol::omissions::Skipped;
-use dlc_protocol::selection::{Format, UPLOADED_BYTES_MAX, join_glob, split_glob};
+use dlc_protocol::scheme::{SchemeError, check_scheme};
+use dlc_protocol::selection::{Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob};
 use dlc_source::names::has_image_extension;
-use dlc_source::{Entry, EntryKind, Glob, Labels, Root, RootError, Store};
+use dlc_source::{Glob, Labels, Root, RootError, Source, Store};
 use dlc_util::progress;
 
 use crate::error::Failure;
@@ -46,23 +46,18 @@ pub enum LocalDatasetError {
         "{0} is a file, but no image, and no .tar, .parquet, .csv or .txt file: name one of these"
     )]
     File(String),
+    /// It is the address of another kind of storage.
+    #[error("cannot read the dataset: {0}")]
+    Scheme(#[from] SchemeError),
     /// It cannot be listed, or has no entries.
     #[error(transparent)]
     Root(#[from] RootError),
     /// Its table of true labels is unusable.
     #[error(transparent)]
     Labels(#[from] dlc_source::LabelsError),
-    /// It has entries, but no images.
-    #[error(
-        "there are no images in {path}: {}",
-        .hint.as_deref().unwrap_or("name a directory that has some")
-    )]
-    NoImages {
-        /// The path.
-        path: String,
-        /// How to read the shards in it.
-        hint: Option<String>,
-    },
+    /// It has entries, but neither images nor shards.
+    #[error("there are no images in {0}: name a directory that has images or shards, or a list")]
+    NoImages(String),
     /// It is a glob or the name of a shard, and there is no such file.
     #[error("no file matches {0}")]
     NoMatch(String),
@@ -115,79 +110,122 @@ pub(crate) struct Dataset {
     pub(crate) unshared: Option<Unshared>,
 }
 
-/// Finds the `dataset` of a job with this `sink`.
+/// Finds the `dataset` of a job with this `sink`. `selection` has its columns and its limit.
 ///
 /// # Errors
 /// It names no inputs that the nodes may read, or a request fails.
 pub(crate) fn resolve(
     client: &mut Client,
     dataset: &str,
+    selection: Selection,
     sink: &SinkSpec,
     node: NodeKind,
 ) -> Result<Dataset, CommandError> {
     if dataset == STDIN {
-        return Ok(read_stdin()?);
+        return Ok(read_stdin(&selection)?);
     }
-    let is_list = Format::of(dataset).is_text_list() || Format::of(dataset) == Format::Parquet;
-    let (_, glob) = split(dataset);
-    let has_images = glob.as_deref().is_none_or(|glob| Format::of(glob) == Format::Images);
+    check_scheme(dataset).map_err(LocalDatasetError::from)?;
+    let (directory, glob) = split(dataset);
+    let selection = Selection { glob, ..selection };
     let name = find_name(client, dataset, node);
+    if name.is_ok() && node == NodeKind::Temporary && !is_in_bucket(dataset) {
+        examine(dataset, &directory, &selection)?;
+    }
     if let Err(error) = &name
         && let Some(LocalDatasetError::NotShared { absolute, .. }) = error.downcast_ref()
     {
-        if is_list && Path::new(dataset).is_file() {
-            return Ok(read_list(dataset)?);
+        let format = examine(dataset, &directory, &selection)?;
+        if (format.is_text_list() || format == Format::Parquet) && Path::new(dataset).is_file() {
+            return Ok(read_list(dataset, &selection)?);
         }
         // A table of parts follows its dataset from run to run, so that must outlive the job.
-        if has_images && *sink == SinkSpec::Sdfs {
-            return list_images(dataset, absolute, glob);
+        if format == Format::Images && *sink == SinkSpec::Sdfs {
+            return list_images(dataset, absolute, &selection);
         }
     }
     Ok(Dataset { name: name?, unshared: None })
 }
 
-/// Lists the images of `dataset`, which is `glob` below the absolute `directory`.
+/// Returns the format of the local `dataset`, which is `selection` below `directory`. Fails if its job
+/// would be refused.
+fn examine(
+    dataset: &str,
+    directory: &str,
+    selection: &Selection,
+) -> Result<Format, LocalDatasetError> {
+    let source = Source::local(directory.as_ref(), selection.clone())?.detect_format()?;
+    // The job says what a glob has matched in vain.
+    if !source.has_inputs()? && selection.glob.is_none() {
+        return Err(LocalDatasetError::NoImages(dataset.into()));
+    }
+    Ok(source.format())
+}
+
+/// Lists the images of `dataset`, which is `selection` below the absolute `directory`.
 fn list_images(
     dataset: &str,
     directory: &str,
-    glob: Option<String>,
+    selection: &Selection,
 ) -> Result<Dataset, CommandError> {
-    let name = join_glob(directory, glob.as_deref());
-    let images = TemporaryDataset::list(directory, glob).map_err(ClientError::from)?;
+    let name = join_glob(directory, selection.glob.as_deref());
+    let images = TemporaryDataset::list(directory, selection).map_err(ClientError::from)?;
     if let Ok(Err(error)) = Root::local(directory.as_ref()).map(|root| Labels::load(Arc::new(root)))
     {
         progress::notice(&format!("warning: the images get no true labels: {error}"));
     }
     if images.is_empty() {
-        let hint = images.skipped().shard_hint();
-        return Err(LocalDatasetError::NoImages { path: dataset.into(), hint }.into());
+        return Err(LocalDatasetError::NoImages(dataset.into()).into());
     }
     Ok(Dataset { name, unshared: Some(Unshared::Images(images)) })
 }
 
-fn read_list(path: &str) -> Result<Dataset, LocalDatasetError> {
+fn read_list(path: &str, selection: &Selection) -> Result<Dataset, LocalDatasetError> {
     let _watch = progress::watch(path.as_ref());
-    let list = read_limited(path, File::open(path))?;
+    let list = read_limited(path, File::open(path), selection)?;
     let (directory, name) = split(path);
     uploaded(&directory, name.as_deref(), list)
 }
 
 /// Reads lines or a Parquet file, as if that were in the working directory.
-fn read_stdin() -> Result<Dataset, LocalDatasetError> {
+fn read_stdin(selection: &Selection) -> Result<Dataset, LocalDatasetError> {
     if io::stdin().is_terminal() {
         return Err(LocalDatasetError::TerminalList);
     }
-    let list = read_limited("on standard input", Ok(io::stdin()))?;
+    let list = read_limited("on standard input", Ok(io::stdin()), selection)?;
     let name = if list.starts_with(b"PAR1") { "stdin.parquet" } else { "stdin.txt" };
     uploaded(".", Some(name), list)
 }
 
-fn read_limited(name: &str, file: io::Result<impl Read>) -> Result<Vec<u8>, LocalDatasetError> {
-    let mut list = Vec::new();
-    let read = file.and_then(|file| file.take(UPLOADED_BYTES_MAX + 1).read_to_end(&mut list));
-    read.map_err(|cause| LocalDatasetError::ReadList(name.into(), cause))?;
+fn read_limited(
+    name: &str,
+    file: io::Result<impl Read>,
+    selection: &Selection,
+) -> Result<Vec<u8>, LocalDatasetError> {
+    let read = file.and_then(|file| read_entries(file.take(UPLOADED_BYTES_MAX + 1), selection));
+    let list = read.map_err(|cause| LocalDatasetError::ReadList(name.into(), cause))?;
     if list.len() as u64 > UPLOADED_BYTES_MAX {
         return Err(LocalDatasetError::TooLargeToUpload(name.into()));
+    }
+    Ok(list)
+}
+
+/// Reads a list. If it is plain text with one entry per line, what is beyond the limit stays unread.
+fn read_entries(file: impl Read, selection: &Selection) -> io::Result<Vec<u8>> {
+    let mut file = BufReader::new(file);
+    let mut list = Vec::new();
+    // Standard input has no name.
+    let has_lines =
+        selection.glob.is_none() || matches!(selection.format(), Format::Lines | Format::JsonLines);
+    let mut entries = 0;
+    while selection.room_after(entries) > 0 {
+        let start = list.len();
+        file.read_until(b'\n', &mut list)?;
+        match str::from_utf8(&list[start..]) {
+            Ok(line) if has_lines && !line.is_empty() && !list.starts_with(b"PAR1") => {
+                entries += u64::from(line.contains(char::is_alphanumeric));
+            }
+            _ => return file.read_to_end(&mut list).map(|_| list),
+        }
     }
     Ok(list)
 }
@@ -224,10 +262,8 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
         return resolve_shared(client, &directory, glob);
     }
     let real = real_directory(&directory)?;
-    match glob {
-        None => check_has_images(dataset)?,
-        Some(_) if has_match(&directory, glob) => {}
-        Some(_) => return Err(LocalDatasetError::NoMatch(dataset.into()).into()),
+    if glob.is_some() && !has_match(&directory, glob) {
+        return Err(LocalDatasetError::NoMatch(dataset.into()).into());
     }
     Ok(join_glob(&real, glob))
 }
@@ -324,12 +360,20 @@ fn real_directory(path: &str) -> Result<String, LocalDatasetError> {
     real.into_os_string().into_string().map_err(|real| LocalDatasetError::NotUtf8(real.into()))
 }
 
-/// Lists the directory up to its first image.
-fn check_has_images(path: &str) -> Result<(), LocalDatasetError> {
-    let mut skipped = Skipped::default();
-    for entry in dlc_source::local_images(path.as_ref())? {
-        let Entry { path, kind: EntryKind::Skipped(skip) } = entry? else { return Ok(()) };
-        skip.count(&path, &mut skipped);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_ends_the_upload_only_of_plain_lines() {
+        let read = |name: &str, list: &[u8]| {
+            let limit = std::num::NonZero::new(2);
+            let selection = Selection { glob: Some(name.into()), limit, ..Selection::default() };
+            read_entries(list, &selection).unwrap()
+        };
+        assert_eq!(read("a.txt", b"a\n\nb\nc\n"), b"a\n\nb\n");
+        for (name, list) in [("a.csv", &b"url\na\nb\n"[..]), ("a.txt.gz", b"\x1f\x8b\na\nb\nc")] {
+            assert_eq!(read(name, list), list);
+        }
     }
-    Err(LocalDatasetError::NoImages { path: path.into(), hint: skipped.shard_hint() })
 }

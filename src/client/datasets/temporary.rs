@@ -12,6 +12,7 @@ use dlc_protocol::datasets::{
 };
 use dlc_protocol::listing::{Cursor, ListedFile, ListedPage};
 use dlc_protocol::omissions::Skipped;
+use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{FileName, JobId};
 use dlc_source::{Listing, RootError, Source};
 use dlc_util::progress;
@@ -68,16 +69,16 @@ pub struct TemporaryDataset {
 }
 
 impl TemporaryDataset {
-    /// Lists the images below `directory`, or those that match `glob`.
+    /// Lists a `selection` of the images below `directory`.
     ///
     /// # Errors
     /// The directory cannot be listed, or the images exceed 1 GB.
-    pub fn list(directory: &str, glob: Option<String>) -> Result<Self, TemporaryDatasetError> {
+    pub fn list(directory: &str, selection: &Selection) -> Result<Self, TemporaryDatasetError> {
         // The kernel's generator does not fail once the machine has booted.
         let id = getrandom::u64().expect("the kernel provides random bytes");
         let mut dataset = TemporaryDataset {
             name: FileName::for_temporary_dataset(id),
-            source: Source::local(Path::new(directory), glob)?,
+            source: Source::local(Path::new(directory), selection.clone())?,
             files: Vec::new(),
             bytes: 0,
             labelled_files: 0,
@@ -85,7 +86,8 @@ impl TemporaryDataset {
         };
         let mut listing = Listing::new(dataset.source.clone(), Cursor::default())?;
         loop {
-            let ListedPage { files, findings, .. } = listing.next_page()?;
+            let ListedPage { mut files, findings, .. } = listing.next_page()?;
+            files.truncate(selection.room_after(dataset.files.len() as u64));
             let sizes = files.iter().filter_map(|file| file.locator.as_ref().ok()?.bytes());
             dataset.bytes = sizes.fold(dataset.bytes, u64::saturating_add);
             if dataset.bytes > BYTES_MAX {
@@ -96,7 +98,7 @@ impl TemporaryDataset {
             if let Some(survey) = findings.survey {
                 dataset.labelled_files = survey.labelled_files;
             }
-            if findings.next.is_none() {
+            if findings.next.is_none() || selection.room_after(dataset.files.len() as u64) == 0 {
                 return Ok(dataset);
             }
         }
@@ -105,11 +107,6 @@ impl TemporaryDataset {
     /// Returns whether there are no images. Such a dataset cannot be uploaded.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty()
-    }
-
-    /// Returns the paths that are no inputs.
-    pub fn skipped(&self) -> &Skipped {
-        &self.skipped
     }
 
     /// Uploads the images, and calls `submit`, whose job then keeps them until it ends. After an

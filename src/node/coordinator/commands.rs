@@ -378,7 +378,7 @@ fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
     // Destinations are compared as text, so another spelling would let two jobs into one directory.
     let is_normalized = |root: &String| normalize_root(root).as_ref() == Some(root);
     if spec.temporary_dataset().is_some_and(|name| name.role() != FileRole::Temporary)
-        || spec.parts().is_some_and(|parts| !is_normalized(&parts.root))
+        || spec.parts().is_some_and(|parts| !is_normalized(&parts.root) || spec.limit.is_some())
     {
         return Err(Refusal::ProtocolViolation);
     }

@@ -1,8 +1,8 @@
 """Runs the command line.
 
 With `DLC_PARENT`, it ends when this process does, and writes JSON lines to standard error:
-`{"progress": …}` several times a second, and `{"error": MESSAGE, "kind": KIND}` at the end. Other
-lines are notices for the user.
+`{"progress": …}` several times a second, `{"notice": TEXT}` for the user, and
+`{"error": MESSAGE, "kind": KIND}` at the end. Other lines, such as a debug log, are shown too.
 """
 
 from __future__ import annotations
@@ -75,16 +75,24 @@ def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> 
     display = _Display(progress)
     try:
         for line in process.stderr:
-            text = line.decode(errors="replace").rstrip("\n")
-            if text.startswith('{"progress":'):
-                display.show_progress(json.loads(text)["progress"])
-            elif text.startswith('{"error":'):
-                failure = json.loads(text)
+            message = _parse(line.decode(errors="replace").rstrip("\n"))
+            if "progress" in message:
+                display.show_progress(message["progress"])
+            elif "error" in message:
+                failure = message
             else:
-                display.show_notice(text)
+                display.show_notice(message["notice"])
     finally:
         display.close_bar()
     return failure
+
+
+def _parse(line: str) -> dict[str, Any]:
+    """A line that is no message counts as a notice."""
+    if line.startswith(('{"progress":', '{"error":', '{"notice":')):
+        with suppress(ValueError):
+            return dict(json.loads(line))
+    return {"notice": line}
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

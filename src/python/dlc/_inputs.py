@@ -48,6 +48,11 @@ def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool)
     table = to_table(inputs)
     if table.num_rows == 0:
         raise InvalidInputError("there are no inputs: the list or table is empty")
+    limit = options.get("limit")
+    if limit is not None:
+        if not hasattr(limit, "__index__") or limit < 1:
+            raise InvalidInputError(f"`limit` must be a positive integer, not {limit!r}")
+        table = table.slice(0, limit)
     keep = as_list(options.get("keep"))
     for name in as_list(options.get("column")) + keep:
         if name not in table.column_names:

@@ -27,6 +27,8 @@ class Options(TypedDict, total=False):
     append: bool
     # With `out`: continue the table although its "model" or its "dataset" was another one.
     allow_change: str | Sequence[str]
+    # Try the job on only this many inputs, the first ones. Not with `out`.
+    limit: int
     batch_size: int
     weight: int
 

@@ -4,6 +4,7 @@
 //! directory is listed, and no segment of rows spans two pages.
 
 use std::collections::BTreeMap;
+use std::num::NonZero;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -53,6 +54,15 @@ pub struct StoredInputs {
 }
 
 impl StoredInputs {
+    /// Keeps only the first `limit` files.
+    pub fn limited_to(mut self, limit: Option<NonZero<u64>>) -> StoredInputs {
+        if let Some(limit) = limit {
+            self.files.truncate(limit.get() as usize);
+            self.truths.truncate(self.files.len());
+        }
+        self
+    }
+
     /// Returns the `file` of the row of an input.
     pub fn key(&self, index: usize) -> &str {
         if let Some(original) = self.original(index) {
@@ -129,6 +139,13 @@ impl Listing {
     /// Returns whether the next page of `id` begins at `cursor`.
     pub(crate) fn is_at(&self, id: CursorId, cursor: &Cursor) -> bool {
         self.cursors.get(&id) == Some(cursor)
+    }
+
+    /// Returns whether `id` may be listed now. Under a limit, the shards that are found go one after
+    /// another, and before the rest of the root. Otherwise the fastest node would choose the inputs.
+    pub(crate) fn is_in_turn(&self, id: CursorId) -> bool {
+        let first_shard = self.cursors.keys().find(|id| **id != CursorId::ROOT);
+        self.source.selection.limit.is_none() || first_shard.is_none_or(|first| *first == id)
     }
 
     /// Moves the cursor `id` past a page.

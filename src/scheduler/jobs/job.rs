@@ -304,6 +304,9 @@ impl Job {
         // The types of the kept columns are unknown until the listing has seen a shard.
         self.spec.output.kept = listing.source.selection.kept.clone();
         self.total = page.inputs.end.into();
+        if listing.source.selection.room_after(self.total) == 0 {
+            listing.cursors.clear();
+        }
         if let Some(writing) = &mut self.writing {
             writing.unchanged += page.findings.unchanged;
         }

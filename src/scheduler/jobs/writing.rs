@@ -129,7 +129,10 @@ impl Inputs {
                 if let Some(columns) = opened.earlier_columns.clone() {
                     // New shards may suggest other types, but all parts must have one schema.
                     selection.kept = columns.kept;
-                    if selection.format() == Format::Parquet && selection.uploaded.is_none() {
+                    // The format of a directory is not detected yet.
+                    let may_be_parquet =
+                        matches!(selection.format(), Format::Parquet | Format::Images);
+                    if may_be_parquet && selection.uploaded.is_none() {
                         selection.column = columns.input;
                     }
                 }

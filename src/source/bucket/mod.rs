@@ -13,10 +13,10 @@ use dlc_protocol::types::Digest;
 
 pub(crate) use self::destination::BucketDestination;
 use crate::error::{FileError, RootError, SourceError};
-use crate::glob::Glob;
-use crate::names::{has_data_extension, is_ignored_name};
+use crate::glob::{Glob, is_ignored};
+use crate::names::has_data_extension;
 use crate::s3::{Client, Download, ListFrom, ListedObject, ObjectPage, Pagination, S3Error};
-use crate::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
+use crate::store::{Entries, Entry, EntryKind, PEEKED_NAMES, RootId, Skip, Store};
 
 /// The objects whose keys begin with `PREFIX/`, or all of a bucket.
 pub(crate) struct Prefix {
@@ -63,12 +63,13 @@ impl Prefix {
     }
 
     /// Returns `None` for an empty object that stands for a directory.
-    fn entry(&self, ListedObject { key, bytes, etag }: ListedObject) -> Option<Entry> {
+    fn entry(&self, object: ListedObject, glob: Option<&Glob>) -> Option<Entry> {
+        let ListedObject { key, bytes, etag } = object;
         let path = key.strip_prefix(&self.key(""))?;
         if path.is_empty() || (path.ends_with('/') && bytes == 0) {
             return None;
         }
-        let is_hidden = |name: &str| !is_dots(name) && is_ignored_name(OsStr::new(name));
+        let is_hidden = |name: &str| !is_dots(name) && is_ignored(OsStr::new(name), glob);
         let kind = if path.split('/').any(is_hidden) {
             EntryKind::Skipped(Skip::Hidden)
         } else if path.ends_with('/') {
@@ -143,7 +144,8 @@ impl Store for Prefix {
                 |entry: &Entry| glob.iter().all(|glob| glob.matches(entry.path.as_path()));
             Some(match pagination.next_page(|from, count| self.page(start, from, count))? {
                 Ok(objects) => {
-                    let entries = objects.into_iter().filter_map(|object| self.entry(object));
+                    let entries =
+                        objects.into_iter().filter_map(|object| self.entry(object, glob.as_ref()));
                     entries.filter(is_match).map(Ok).collect()
                 }
                 Err(cause) => vec![Err(self.error("", cause))],
@@ -154,6 +156,21 @@ impl Store for Prefix {
 
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
         self.find(plain(file)?)
+    }
+
+    fn peek(&self, directory: &Path) -> Result<Option<Vec<String>>, RootError> {
+        let address = format!("{}/", directory.display());
+        let Some(start) = address.strip_prefix(&format!("{S3_SCHEME}{}/", self.bucket())) else {
+            return Ok(None);
+        };
+        let objects = match self.client.list(self.bucket(), start, &ListFrom::Start, PEEKED_NAMES) {
+            Ok(page) => page.objects,
+            Err(cause) if cause.is_transient() => return Err(self.error("", cause)),
+            // A policy may permit only the shared prefix.
+            Err(_) => return Ok(None),
+        };
+        let names = objects.iter().filter_map(|object| object.key.strip_prefix(start));
+        Ok(Some(Vec::from_iter(names.map(String::from))).filter(|names| !names.is_empty()))
     }
 
     /// The ETag of the response is compared, because some stores ignore `If-Match`.

@@ -17,7 +17,7 @@ pub use self::root::{Root, file_stamp};
 pub(crate) use self::walk::Walk;
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
-use crate::store::{Entries, RootId, Store};
+use crate::store::{Entries, PEEKED_NAMES, RootId, Store};
 
 impl Store for Root {
     fn path(&self) -> &Path {
@@ -47,6 +47,12 @@ impl Store for Root {
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
         let _watch = self.watch(&file.0);
         Ok(self.open_regular(file, open::HANDLE)?.stamp)
+    }
+
+    fn peek(&self, directory: &Path) -> Result<Option<Vec<String>>, RootError> {
+        let children = directory.read_dir().into_iter().flatten().take(PEEKED_NAMES).flatten();
+        let names = children.map(|child| child.file_name().to_string_lossy().into_owned());
+        Ok(directory.is_dir().then(|| names.collect()))
     }
 
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {

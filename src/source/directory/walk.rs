@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use super::open;
 use super::root::{Root, as_path, stamp_of};
 use crate::error::{FileError, RootError, SourceError};
-use crate::glob::Glob;
+use crate::glob::{Glob, is_ignored};
 use crate::names::is_ignored_name;
 use crate::progress::record_progress;
 use crate::store::{Entry, EntryKind, Skip};
@@ -68,10 +68,6 @@ struct Child {
 impl Child {
     fn name(&self) -> &Path {
         as_path(&self.name)
-    }
-
-    fn is_hidden(&self) -> bool {
-        is_ignored_name(self.name().as_os_str())
     }
 
     fn may_be_directory(&self) -> bool {
@@ -193,14 +189,18 @@ impl Walk {
             EntryKind::Skipped(Skip::Unusable(FileError::Missing)) if !is_match => {
                 return Ok(Some(Skip::BrokenLink.into()));
             }
-            EntryKind::Failed(_) => child.may_be_directory(),
+            EntryKind::Failed(_) | EntryKind::Skipped(Skip::Hidden) => child.may_be_directory(),
             _ => kind == EntryKind::Skipped(Skip::EmptyDirectory),
         };
         Ok((is_match || may_hide_matches).then_some(Visit::Entry(kind)))
     }
 
+    fn is_hidden(&self, child: &Child) -> bool {
+        is_ignored(child.name().as_os_str(), self.glob.as_ref())
+    }
+
     fn visit(&self, parent: &Frame, child: &Child) -> Result<Visit, SourceError> {
-        if child.is_hidden() {
+        if self.is_hidden(child) {
             return Ok(Skip::Hidden.into());
         }
         let name = child.name();
@@ -279,11 +279,11 @@ impl Walk {
         }
         let failed = |cause| self.root.blame(cause);
         let directory = self.root.open_at(&parent.directory, name, flags).map_err(failed)?;
-        let children = list(&directory).map_err(failed)?;
-        if children.iter().all(Child::is_hidden) {
+        let children = in_order(list(&directory).map_err(failed)?);
+        if children.iter().all(|child| self.is_hidden(child)) {
             return Ok(Skip::EmptyDirectory.into());
         }
-        Ok(Visit::Directory(Frame { directory, prefix, children: in_order(children), link_target }))
+        Ok(Visit::Directory(Frame { directory, prefix, children, link_target }))
     }
 }
 

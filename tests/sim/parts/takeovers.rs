@@ -10,6 +10,7 @@ use dlc_protocol::listing::{ListedFile, ListedPage};
 use dlc_protocol::parts::{DestinationFile, SourceColumns, WriterActivity};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::selection::has_shards;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
 use dlc_scheduler::lookup::apply_verdicts;
@@ -45,6 +46,7 @@ impl Coordinator {
             job: JobId(0),
             generation: 1,
             parts: spec.parts().expect("it writes parts").clone(),
+            has_shards: has_shards(&spec.dataset),
             spec,
             columns: SourceColumns::default(),
             first_epoch: None,

@@ -1,0 +1,40 @@
+//! Selects the files that are shards, as Spark does below the directory of a table.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use dlc_protocol::selection::Format;
+
+use crate::glob::Glob;
+use crate::names::{has_data_extension, is_hidden_by_spark, shard_format};
+use crate::store::{Entries, Entry, EntryKind, Skip};
+
+/// Turns the `entries` that are no shards in this `format` into skips. `glob` has selected them.
+pub(crate) fn select_shards(entries: Entries, format: Format, glob: Option<Glob>) -> Entries {
+    Box::new(entries.map(move |entry| Ok(examine(entry?, format, glob.as_ref()))))
+}
+
+/// Returns whether Spark hides a name in `path` that `glob` does not ask for.
+pub(crate) fn is_hidden(path: &Path, glob: Option<&Glob>) -> bool {
+    let is_wanted = |name: &OsStr| glob.is_some_and(|glob| glob.asks_for_hidden(name));
+    path.iter().any(|name| is_hidden_by_spark(name) && !is_wanted(name))
+}
+
+fn examine(entry: Entry, format: Format, glob: Option<&Glob>) -> Entry {
+    let path = entry.path.as_path();
+    let is_shard =
+        shard_format(path) == Some(format) || glob.is_some_and(|glob| glob.names_shard(path));
+    let kind = match entry.kind {
+        _ if is_hidden(path, glob) => EntryKind::Skipped(Skip::Hidden),
+        // A shard that is a broken link stands for many inputs, and must not merely be counted.
+        EntryKind::Skipped(Skip::Unusable(error)) if is_shard => EntryKind::Failed(error),
+        kind if is_shard => kind,
+        EntryKind::File(_) => EntryKind::Skipped(Skip::NotAnImage),
+        // Any other failure may be that of a directory with shards.
+        EntryKind::Failed(error) if has_data_extension(path) => {
+            EntryKind::Skipped(Skip::Unusable(error))
+        }
+        kind => kind,
+    };
+    Entry { kind, ..entry }
+}

@@ -203,6 +203,10 @@ impl NodeArguments {
         let writable = paths_or_variable(&self.writable, "DLC_WRITABLE");
         let private = [keyring.path().into(), self.data_directory()];
         let (shares, private) = match self.temporary {
+            // The nodes of a Slurm step listen on the network, and may have different files.
+            true if self.listen.is_some_and(|address| address.ip().is_loopback()) => {
+                (Shares::of_private_node(&shares)?.alone(), &[][..])
+            }
             true => (Shares::of_private_node(&shares)?, &[][..]),
             false => (Shares::new(&shares, &private)?, &private[..]),
         };

@@ -112,6 +112,18 @@ pub enum FileError {
     Sandbox(SandboxError),
 }
 
+impl FileError {
+    /// Returns whether it describes the file itself, and not a passing fault of its storage.
+    pub(crate) fn is_lasting(&self) -> bool {
+        use FileError::{Changed, LeavesShares, Missing, NotRegular, TooLarge, Unreadable};
+        const CAUSES: [Errno; 4] = [Errno::ACCESS, Errno::PERM, Errno::NAMETOOLONG, Errno::INVAL];
+        match self {
+            Unreadable(cause) => CAUSES.contains(cause),
+            _ => matches!(self, Missing | NotRegular | LeavesShares | Changed | TooLarge(_)),
+        }
+    }
+}
+
 /// Why this machine cannot use a directory. Each message can follow the name of a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {

@@ -43,6 +43,8 @@ pub struct Shares {
     other_threads: IoThreads,
     /// Whether lists may name any file, object and public URL.
     pub(crate) trusts_lists: bool,
+    /// Whether no other machine can join, and read what this one cannot.
+    is_alone: bool,
 }
 
 impl Default for Shares {
@@ -55,6 +57,7 @@ impl Default for Shares {
             urls: Arc::default(),
             other_threads: IoThreads::new("the addresses in a list".into(), Limits::BUCKET),
             trusts_lists: false,
+            is_alone: false,
         }
     }
 }
@@ -108,6 +111,16 @@ impl Shares {
         Shares { s3, trusts_lists: true, ..shares }.with_web(Vec::new())
     }
 
+    /// Declares that the cluster will never have another machine.
+    pub fn alone(self) -> Shares {
+        Shares { is_alone: true, ..self }
+    }
+
+    /// Returns whether neither another node nor another attempt could overcome `error`.
+    pub fn is_final(&self, error: &SourceError) -> bool {
+        self.is_alone && matches!(error, SourceError::File(error) if error.is_lasting())
+    }
+
     fn with_web(self, prefixes: Vec<UrlPrefix>) -> Result<Shares, ShareError> {
         let proxies = Proxies::read(&|name| std::env::var(name).ok());
         let web = Web::new(prefixes, self.trusts_lists, proxies)?;
@@ -140,7 +153,9 @@ impl Shares {
     /// Opens the share of an absolute path or an S3 address, and returns the path below it.
     fn locate(&self, address: &str) -> Result<(Arc<dyn Store>, RelativePath), SourceError> {
         let (store, root) = match self.containing(address) {
-            Ok(share) => (self.store_of_images(&share.path)?, share.path.as_str()),
+            // Links may then lead anywhere, and an empty share is no sign of an outage.
+            _ if self.trusts_lists && !is_in_bucket(address) => self.top_store(address)?,
+            Ok(share) => (self.store(&share.path)?, share.path.as_str()),
             Err(_) if self.trusts_lists => self.top_store(address)?,
             Err(_) => return Err(FileError::NotShared.into()),
         };

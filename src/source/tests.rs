@@ -1,5 +1,7 @@
 //! Walks, labels, confinement and witnesses, on real directories.
 
+mod selection;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};

@@ -156,6 +156,8 @@ fn every_route_needs_the_api_token_and_takes_only_names() {
         ("dataset", json!(""), 400),
         ("dataset", json!("/etc"), 404),
         ("batch_size", json!(0), 400),
+        ("dataset", json!("gs://bucket/photos"), 400),
+        ("limit", json!(0), 400),
         ("top", json!(0), 400),
         ("threshold", json!(50), 400),
         ("task", json!("segmentation"), 400),

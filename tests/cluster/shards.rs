@@ -5,6 +5,7 @@ use std::fs;
 use std::io::Cursor;
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use image::{ImageFormat, Rgb, RgbImage};
 use parquet::data_type::{ByteArrayType, Int64Type};
@@ -134,6 +135,14 @@ fn shards_in_a_bucket_give_the_rows_of_their_images() {
 
     let refusal = cluster.refused("n1", &infer(&bucket, &[]));
     assert!(refusal.contains("end the dataset with a glob"), "{refusal}");
+    let first = run(&format!("{bucket}/*.tar"), &["--limit", "31"], 0);
+    assert_eq!((first.len(), first.keys().last().unwrap().as_str()), (31, "1.tar/30.png"));
+    store.put("set/spark.parquet/day=1/0.parquet", &parquet_shard(0));
+    store.put("set/spark.parquet/_temporary/0.parquet", &parquet_shard(0));
+    assert_eq!(run(&format!("{bucket}/spark.parquet/"), &["--keep", "id"], 0).len(), SHARD_IMAGES);
+    store.put("set/spark.parquet/_delta_log/0.json", b"{}");
+    let refusal = cluster.refused("n1", &infer(&format!("{bucket}/spark.parquet/day=1"), &[]));
+    assert!(refusal.contains("a Delta table"), "{refusal}");
     let refusal = cluster.refused("n1", &infer(&format!("{bucket}/0.parquet"), &["--keep", "x"]));
     assert!(refusal.contains("no column `x`, only `jpg`, `id`"), "{refusal}");
 }
@@ -172,6 +181,10 @@ fn a_private_node_reads_the_files_of_a_list_wherever_they_are() {
         let status = output.status.code().unwrap();
         Output { status, stdout: text(&output.stdout), stderr: text(&output.stderr) }
     };
+    fs::write(home.join("missing.txt"), "a.png\nb.png\n").unwrap();
+    let started = Instant::now();
+    assert_eq!(rows(run("missing.txt"), 3).len(), 2);
+    assert!(started.elapsed() < Duration::from_secs(40), "a cluster would retry for 45 s");
     let rows = rows(run("lists [new]/a[1].txt"), 0);
     assert_eq!(Vec::from_iter(rows.keys()), ["../photos/1.png", "../photos/2.png"]);
     let output = run("photos/*.jpg");

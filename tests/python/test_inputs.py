@@ -50,6 +50,20 @@ def test_kept_columns_have_their_own_types():
         dlc.infer("colors.onnx", frame, keep="wait", out="rows")
 
 
+def test_a_limit_takes_the_first_inputs_and_is_refused_for_parts():
+    table = dlc.infer("colors.onnx", {"id": NUMBERS, "image": PATHS}, keep="id", limit=2)
+    assert table["id"].to_pylist() == NUMBERS[:2]
+    with pytest.raises(dlc.InvalidInputError, match="--limit cannot be used"):
+        dlc.infer("colors.onnx", "photos", limit=2, out="rows")
+
+
+def test_the_name_of_a_file_cannot_pass_for_a_message():
+    name = 'a\n{"error": b\n{"progress": 1}\n.png'
+    with pytest.warns(dlc.ErrorRowsWarning):
+        table = dlc.infer("colors.onnx", [PATHS[0], name], progress=True)
+    assert table["file"].to_pylist() == [PATHS[0], name]
+
+
 def test_batches_have_the_kept_columns_of_their_rows():
     images = [{"bytes": Path(path).read_bytes(), "path": None} for path in PATHS]
     inputs = pa.table({"id": NUMBERS, "image": images})

@@ -373,5 +373,9 @@ fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>,
     let others = Vec::from_iter(others.map(|(read, _)| read.file.locator.clone()));
     let mut others = reads[0].file.origin.read(&sources.shares, &others).into_iter();
     let contents = held.into_iter().filter_map(|image| image.map(Ok).or_else(|| others.next()));
-    contents.map(|content| content.map_err(unavailable)).collect()
+    let outcome = |error: SourceError| match sources.shares.is_final(&error) {
+        true => Outcome::Unreadable(error.to_string()),
+        false => unavailable(error),
+    };
+    contents.map(|content| content.map_err(outcome)).collect()
 }

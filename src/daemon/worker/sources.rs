@@ -249,6 +249,9 @@ impl JobSource {
         self.check_verified(source.store().id())?;
         let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
         let mut listed = list_shard(&source, &request.cursor, witnesses)?;
+        if listed.error.as_ref().is_some_and(|error| self.shares.is_final(error)) {
+            listed.page.failure = None;
+        }
         revise_entries(&self.shares, &mut listed.page);
         Ok(listed)
     }
@@ -351,7 +354,7 @@ impl SourcesThread {
         if request.id == CursorId::ROOT {
             return directory.list_root(request);
         }
-        let ShardPage { page, images } = directory.list_shard(request)?;
+        let ShardPage { page, images, .. } = directory.list_shard(request)?;
         self.sources.held.lock().insert(request.job, images);
         Ok(page)
     }

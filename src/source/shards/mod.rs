@@ -78,8 +78,9 @@ pub fn list_shard(
     let is_certain = matches!(error, ShardError::Content(_));
     let failure = (!is_certain)
         .then(|| ShardFailure { has_reached_store: reaches(source.store(), witnesses) });
-    let ShardPage { page, images } = ShardPage::new(source, &file, position, Piece::lost(&error));
-    Ok(ShardPage { page: ListedPage { failure, ..page }, images })
+    let ShardPage { page, images, .. } =
+        ShardPage::new(source, &file, position, Piece::lost(&error));
+    Ok(ShardPage { page: ListedPage { failure, ..page }, images, error: Some(error.into()) })
 }
 
 /// Returns whether `store` answers for one of the `witnesses`.

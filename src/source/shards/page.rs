@@ -8,6 +8,7 @@ use dlc_table::Record;
 use super::ShardCursor;
 use super::piece::{Content, Name, Piece, Position, Sample};
 use crate::address;
+use crate::error::SourceError;
 use crate::source::Source;
 
 /// A page of a shard, with the images that were read for it.
@@ -17,6 +18,8 @@ pub struct ShardPage {
     pub page: ListedPage,
     /// The encoded images of some or all of its inputs.
     pub images: Vec<(Locator, Vec<u8>)>,
+    /// Why the shard could not be read.
+    pub error: Option<SourceError>,
 }
 
 impl ShardPage {
@@ -64,7 +67,7 @@ impl ShardPage {
         let findings = Findings { next, skipped: piece.skipped, ..Findings::default() };
         let page =
             ListedPage { files, findings, is_held: !images.is_empty(), ..ListedPage::default() };
-        ShardPage { page, images }
+        ShardPage { page, images, error: None }
     }
 }
 

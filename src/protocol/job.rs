@@ -7,9 +7,9 @@ use std::num::NonZero;
 
 use serde::{Deserialize, Serialize};
 
+use crate::kept::KeptColumn;
 use crate::model::{FileRef, ModelKey, OutputKind};
 use crate::parts::PartsSpec;
-use crate::selection::KeptColumn;
 use crate::types::{Digest, FileName};
 
 /// The parameters of a job.

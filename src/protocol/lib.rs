@@ -44,6 +44,7 @@ pub mod failpoints;
 mod format;
 mod frame;
 pub mod job;
+pub mod kept;
 pub mod listing;
 pub mod log;
 pub mod membership;

@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use crate::address::is_below;
 use crate::failpoints;
 use crate::failpoints::Failpoint;
+use crate::kept::KeptColumn;
 use crate::omissions::Skipped;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, IdentityKind, hash, without_signature};
@@ -131,6 +132,9 @@ pub enum Locator {
         file: FilePart,
         /// The index of the row in it.
         row: u64,
+        /// The index of the image in its row, if that has a list.
+        #[serde(deserialize_with = "since_v2")]
+        element: Option<u32>,
         /// The size of the image.
         bytes: u64,
     },
@@ -324,6 +328,9 @@ pub struct Findings {
     pub claimed: Vec<Range<u64>>,
     /// Only the first page of a job has it.
     pub survey: Option<Survey>,
+    /// The kept columns as the page has them. Empty if they do not widen those of the job.
+    #[serde(deserialize_with = "since_v2")]
+    pub kept: Vec<KeptColumn>,
 }
 
 /// What the first page has learned about the whole dataset.

@@ -26,9 +26,9 @@ pub use self::identity::{Identity, IdentityKind, hash};
 pub use self::names::{DestinationFile, PartName, SettingsTag};
 pub use self::signatures::without_signature;
 use crate::encode;
+use crate::kept::KeptColumn;
 use crate::model::ModelIdentity;
 use crate::omissions::Tally;
-use crate::selection::KeptColumn;
 use crate::stored::since_v2;
 use crate::types::{BlobId, Digest, JobId, NodeId};
 

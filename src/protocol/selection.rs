@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::normalize_root;
 pub use crate::format::{Format, UnsupportedFormat, glob_like, is_compressed};
+use crate::kept::KeptColumn;
 use crate::model::FileRef;
 use crate::parts::SettingsTag;
 use crate::stored::since_v2;
@@ -41,37 +42,8 @@ pub struct Selection {
 pub struct Run {
     /// That of its parts, which are never inputs.
     pub tag: SettingsTag,
-    /// Whether it has rows of an earlier run. The types of the kept columns are fixed then.
+    /// Whether it has rows of an earlier run.
     pub is_repeated: bool,
-}
-
-/// A column of a table, or an extension of the members of a tar archive.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptColumn {
-    /// Its name in the dataset.
-    pub name: String,
-    /// It is text until the listing has looked at the first shard.
-    pub kind: KeptType,
-}
-
-/// The type of a [`KeptColumn`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeptType {
-    /// UTF-8 text.
-    Text,
-    /// A 64-bit integer.
-    Integer,
-    /// A 64-bit float.
-    Double,
-    /// True or false.
-    Boolean,
-}
-
-impl KeptColumn {
-    /// Names a column whose type is not known yet.
-    pub fn new(name: &str) -> KeptColumn {
-        KeptColumn { name: name.into(), kind: KeptType::Text }
-    }
 }
 
 impl Selection {

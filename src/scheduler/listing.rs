@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dlc_protocol::kept;
 use dlc_protocol::listing::{
     Access, Cursor, CursorId, ListRequest, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, Source,
     WITNESSES_MAX,
@@ -126,6 +127,14 @@ impl Scheduler {
 impl Lister {
     fn forget_committed(&mut self, now: Time, listing: &Listing, timer: &mut Timer) {
         self.pending.retain(|id, page| listing.is_at(*id, &page.cursor));
+        // Another page may have given a kept column a conflicting type in the meantime. The shard is
+        // then listed again, and gets its error row.
+        self.pending.retain(|_, pending| match &pending.stage {
+            Stage::Listed(page) => {
+                kept::widen(&listing.source.selection.kept, &page.findings.kept).is_ok()
+            }
+            _ => true,
+        });
         self.last_nodes.retain(|id, _| listing.cursors.contains_key(id));
         // Verdicts depend on the claims of all earlier pages, so another commit makes them stale.
         self.lookup.take_if(|lookup| !lookup.is_for(listing.page_count));

@@ -17,7 +17,7 @@ use crate::notes::Notes;
 use crate::orders::WriterOrders;
 use crate::part::PART_BYTES_MAX;
 use crate::recipe::describe_lengths;
-use crate::table::{Part, Table};
+use crate::table::{Part, Table, common_columns, widen};
 
 /// A destination under a lease, as it is once the queued changes are made.
 pub(crate) struct Destination {
@@ -76,6 +76,14 @@ impl Editor<'_> {
         self.destination.notes.push(file);
     }
 
+    /// Returns the columns that all parts should have.
+    pub(crate) fn columns(&self) -> SourceColumns {
+        match common_columns(&self.destination.table.parts) {
+            Some(columns) => widen(columns, &self.orders.columns),
+            None => self.orders.columns.clone(),
+        }
+    }
+
     /// Adds a part that is newer than all others.
     pub(crate) fn append(&mut self, rows: &[Row]) -> Result<(), WriteError> {
         let sequence = self.destination.next_sequence();
@@ -88,7 +96,7 @@ impl Editor<'_> {
     pub(crate) fn rewrite(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
         // A deletion is not fenced, and a successor may need these rows again. So the part is emptied
         // first, which is fenced.
-        self.publish(name, self.destination.table.part(name).index.columns.clone(), rows)?;
+        self.publish(name, self.columns(), rows)?;
         if rows.is_empty() {
             self.delete(name);
         }

@@ -33,7 +33,7 @@ impl Opening {
                 }
                 let first_epoch = editor.destination.lease.record.first_epoch;
                 let (earlier, _) = editor.destination.table.split(first_epoch);
-                // A run that could read no shard has only guessed the types of the kept columns.
+                // A run that could read no shard has only guessed the columns.
                 if editor.orders.first_epoch.is_none()
                     && !earlier.iter().any(Part::has_inputs)
                     && let Some(part) = earlier.first()

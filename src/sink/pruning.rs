@@ -115,8 +115,10 @@ impl Candidate {
             return editor.rewrite(name, &[]);
         }
         let mut unclaimed = unclaimed.filter(|unclaimed| unclaimed.concerns(part, &self.replaced));
-        // All parts must declare the same length, or Arrow cannot read them as one table.
-        let has_other_schema = part.index.declared_length != table.lengths().common();
+        // All parts must declare the same length and types, or Arrow cannot read them as one table.
+        let mut kept = part.index.columns.kept.iter().zip(editor.columns().kept);
+        let has_other_schema = part.index.declared_length != table.lengths().common()
+            || kept.any(|(own, common)| own.kind != common.kind);
         // A segment that was thought to be lost may have been written beside its replacement.
         let row_count = part.index.rows();
         let has_surplus = count(&part.serials) < row_count || !self.replaced.is_empty();

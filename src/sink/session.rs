@@ -20,7 +20,7 @@ use crate::manifest;
 use crate::notes::Notes;
 use crate::opening::Opening;
 use crate::orders::{Goal, WriterOrders};
-use crate::table::is_full;
+use crate::table::{common_columns, is_full};
 
 /// A part is written at the latest when its first rows have waited this long. With the time before they
 /// are sealed, the loss of the whole cluster costs less than a minute of work.
@@ -134,7 +134,7 @@ impl Session {
         let opened = Opened {
             first_epoch,
             tag: lease.record.settings.tag(),
-            earlier_columns: parts.last().map(|part| part.index.columns.clone()),
+            earlier_columns: common_columns(parts),
             unchanged_files: Arc::default(),
             retained_files: Vec::new(),
             claimed: Vec::new(),

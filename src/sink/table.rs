@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use dlc_protocol::parts::{PartFile, PartName, PartsSummary, RunSummary};
+use dlc_protocol::kept;
+use dlc_protocol::parts::{PartFile, PartName, PartsSummary, RunSummary, SourceColumns};
 use rangemap::RangeSet;
 
 use crate::index::{Lengths, PartIndex, Span};
@@ -33,6 +34,22 @@ impl Part {
     pub(crate) fn has_inputs(&self) -> bool {
         self.index.spans.iter().any(|span| !span.first.kind.is_fault())
     }
+}
+
+/// Returns the columns that hold the rows of all `parts`, if there are any. Parts differ from the
+/// moment when a shard widens a kept column until the end of that run.
+pub(crate) fn common_columns(parts: &[Part]) -> Option<SourceColumns> {
+    let newest = parts.last()?.index.columns.clone();
+    Some(parts.iter().fold(newest, |common, part| widen(common, &part.index.columns)))
+}
+
+/// Widens `columns` by `other`. The listing admits no conflict, and encoding would report one.
+pub(crate) fn widen(columns: SourceColumns, other: &SourceColumns) -> SourceColumns {
+    if columns.kept == other.kept {
+        return columns;
+    }
+    let kept = kept::widen(&columns.kept, &other.kept).unwrap_or(columns.kept);
+    SourceColumns { kept, ..columns }
 }
 
 /// Collects `ranges`. Most continue the previous one, and joining those first is much faster.

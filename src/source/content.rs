@@ -1,6 +1,7 @@
 //! What can be wrong with the content of a shard. It is below `shards`, whose formats all raise it,
 //! because the errors of a source contain it.
 
+use dlc_protocol::kept::TypeConflict;
 use parquet::errors::ParquetError;
 use serde::{Deserialize, Serialize};
 
@@ -33,9 +34,18 @@ pub enum ContentError {
     /// The decoder has failed, with this message.
     #[error("it is damaged, or no Parquet file ({0})")]
     DamagedParquet(String),
-    /// A data page is too large, or there are too many.
-    #[error("its pages are too large or too many: write it with row groups of 100 images")]
+    /// It would take work out of all proportion to its size.
+    #[error("it has too many rows or pages for its size: write it again, in several files")]
     ParquetTooLarge,
+    /// Its pages have this compression.
+    #[error("it is compressed with {0}, which dlc cannot read: write it with zstd or Snappy")]
+    ParquetCodec(String),
+    /// It is empty, so its values cannot show which column has the inputs.
+    #[error("it has no rows")]
+    NoRows,
+    /// Several columns have this name.
+    #[error("it has several columns named `{0}`: rename them")]
+    RepeatedColumn(String),
     /// A file that the client has uploaded as a list has images.
     #[error("it has images, which the nodes must read in place: share its directory with --share")]
     UploadedImages,
@@ -68,21 +78,34 @@ pub enum ContentError {
     #[error("its column `{0}` holds neither images nor addresses")]
     NotAnInputColumn(String),
     /// The type of this column cannot be kept.
-    #[error("its column `{0}` cannot be kept: only text, signed numbers and booleans can")]
-    UnsupportedType(String),
-    /// This kept column has another type than in the first shard.
     #[error(
-        "its column `{0}` has another type than in the first file, or than in the table of an \
-         earlier run: write it with that type"
+        "its column `{0}` cannot be kept, because its type has an interval, a repeated field name, \
+         or too many fields or levels: convert it"
     )]
-    OtherType(String),
+    UnsupportedType(String),
+    /// A kept column cannot be unified with that of the other shards.
+    #[error(transparent)]
+    OtherType(#[from] TypeConflict),
 }
 
 impl ContentError {
+    /// Returns whether it says that the shard has nothing to keep under the name `column`.
+    pub(crate) fn is_lack_of(&self, column: &str) -> bool {
+        match self {
+            Self::MissingColumn { name, .. } | Self::MissingMember { name, .. } => name == column,
+            _ => *self == Self::NoColumns,
+        }
+    }
+
     /// Returns whether the options of the job are at fault, rather than the file.
     pub(crate) fn is_about_selection(&self) -> bool {
-        use ContentError::{DamagedParquet, DamagedTar, NotTar, ParquetTooLarge, Truncated};
-        !matches!(self, NotTar | Truncated | DamagedTar(_) | DamagedParquet(_) | ParquetTooLarge)
+        use ContentError::{
+            DamagedParquet, DamagedTar, NoRows, NotTar, ParquetTooLarge, Truncated,
+        };
+        !matches!(
+            self,
+            NotTar | Truncated | DamagedTar(_) | DamagedParquet(_) | ParquetTooLarge | NoRows
+        )
     }
 }
 

@@ -47,10 +47,10 @@ impl Lookup {
         match (selection.format(), split_row(file)) {
             (Format::Images, _) => open()?.store().read_whole(&below(file)?, UNCONVERTED_BYTES_MAX),
             (Format::Tar, _) => self.read_member(&open()?, root, file),
-            (Format::Parquet, Some((shard, row))) if selection.uploaded.is_none() => {
+            (Format::Parquet, Some((shard, row, element))) if selection.uploaded.is_none() => {
                 let source = open()?;
                 let file = whole_file(&source, shard)?;
-                source.read(&[Locator::Row { file, row, bytes: 0 }]).remove(0)
+                source.read(&[Locator::Row { file, row, element, bytes: 0 }]).remove(0)
             }
             _ => shares.read_address(&resolve_entry(root, &selection, file)?),
         }
@@ -85,11 +85,14 @@ impl Lookup {
     }
 }
 
-/// Splits `SHARD#ROW`.
-fn split_row(key: &str) -> Option<(&str, u64)> {
+/// Splits `SHARD#ROW` or `SHARD#ROW.ELEMENT`.
+fn split_row(key: &str) -> Option<(&str, u64, Option<u32>)> {
     let (shard, row) =
         key.rsplit_once('#').filter(|parts| Format::of(parts.0) == Format::Parquet)?;
-    Some((shard, row.parse().ok()?))
+    match row.split_once('.') {
+        Some((row, element)) => Some((shard, row.parse().ok()?, Some(element.parse().ok()?))),
+        None => Some((shard, row.parse().ok()?, None)),
+    }
 }
 
 fn below(path: &str) -> Result<RelativePath, FileError> {

@@ -1,5 +1,6 @@
 //! What a table shows in each column of one row, whatever its format.
 
+use dlc_protocol::kept::KeptType;
 use dlc_protocol::outcome::{Outcome, RowBytes};
 
 use crate::record::{Record, Value};
@@ -15,6 +16,8 @@ pub(crate) enum Cell<'a> {
     Value(&'a Column, &'a Value),
     /// The ranks that this column shows.
     Ranking(&'a Column, &'a [Value]),
+    /// A value from the dataset, which this type holds.
+    Kept(&'a KeptType, &'a Value),
 }
 
 /// One decoded row.
@@ -37,10 +40,7 @@ impl<'a> Cells<'a> {
         match field {
             Field::File => Cell::Text(self.file),
             Field::Error => self.error.map_or(Cell::Null, Cell::Text),
-            Field::Kept(column) => match self.kept.get(column.position) {
-                Value::Null => Cell::Null,
-                value => Cell::Value(column, value),
-            },
+            Field::Kept(position, column) => Cell::Kept(&column.kind, self.kept.get(position)),
             Field::Column(column) => match (self.record.get(column.position), column.ranks) {
                 (Value::List(all), Some(ranks)) => {
                     Cell::Ranking(column, &all[..all.len().min(ranks)])

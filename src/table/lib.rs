@@ -12,9 +12,10 @@
 //! | the schema's lists and records | null after an error; a ranking is empty |
 //! | the kept columns | from the dataset, also after an error |
 
-mod arrow_schema;
+mod arrow;
 mod cells;
 mod existing;
+mod kept_json;
 mod parquet_decoder;
 mod parquet_encoder;
 mod record;
@@ -24,6 +25,8 @@ mod tests;
 mod text;
 mod writer;
 
+pub use self::arrow::file_schema::FileSchema;
+pub use self::arrow::values::kept_value;
 pub use self::existing::{is_table, may_be_table};
 pub use self::parquet_decoder::{DecodeError, decode_parquet};
 pub use self::record::{Floats, Record, Value};

@@ -1,12 +1,16 @@
 //! The values of one row, and their encoding as [`RowBytes`].
 
+use dlc_protocol::kept::Extent;
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use serde::{Deserialize, Serialize};
 
 /// The value of one column in one row.
+///
+/// A kept value stays valid when the type of its column widens: integers and dates (in days) are
+/// `Integer`, floats are `Double`, structs are `Fields`, and a map is a `List` of `Struct`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Value {
-    /// No value. It cannot occur inside a list or a struct.
+    /// No value. Only kept values have it inside a list or a struct.
     Null,
     /// A [`ColumnType::Text`](crate::ColumnType::Text).
     Text(String),
@@ -24,6 +28,100 @@ pub enum Value {
     Double(f64),
     /// A [`ColumnType::Boolean`](crate::ColumnType::Boolean).
     Boolean(bool),
+    /// An integer that is too large for [`Value::Integer`].
+    Unsigned(u64),
+    /// An exact number, such as `-1.50`.
+    Decimal(String),
+    /// A duration, or the time since midnight or since 1970.
+    Nanoseconds(i128),
+    /// Binary data.
+    Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// The fields of a struct by name. Its other fields are null.
+    Fields(Vec<(String, Value)>),
+}
+
+impl Default for &Value {
+    fn default() -> Self {
+        &Value::Null
+    }
+}
+
+impl Value {
+    /// Returns how large the integers and times in it are.
+    pub fn extent(&self) -> Extent {
+        let include = |extent: Extent, value: &Value| extent.merge(value.extent());
+        match self {
+            Value::Nanoseconds(time) => Extent::of_time(*time),
+            Value::List(values) | Value::Struct(values) => {
+                values.iter().fold(Extent::default(), include)
+            }
+            Value::Fields(fields) => {
+                fields.iter().map(|(_, value)| value).fold(Extent::default(), include)
+            }
+            _ => Extent::of_integer(self.to_integer().unwrap_or(0)),
+        }
+    }
+
+    /// Returns a kept text, number or boolean as text.
+    pub fn to_text(&self) -> Option<String> {
+        Some(match self {
+            Value::Text(text) | Value::Decimal(text) => text.clone(),
+            Value::Double(number) => number.to_string(),
+            Value::Boolean(value) => value.to_string(),
+            _ => self.to_integer()?.to_string(),
+        })
+    }
+
+    pub(crate) fn to_integer(&self) -> Option<i128> {
+        match *self {
+            Value::Integer(number) => Some(number.into()),
+            Value::Unsigned(number) => Some(number.into()),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn to_float(&self) -> Option<f64> {
+        match self {
+            Value::Float(number) => Some((*number).into()),
+            Value::Double(number) => Some(*number),
+            Value::Decimal(digits) => digits.parse().ok(),
+            _ => Some(self.to_integer()? as f64),
+        }
+    }
+
+    /// Returns an integer or a decimal with exactly `scale` digits after the point.
+    pub(crate) fn to_decimal(&self, scale: u8) -> Option<String> {
+        let scale = usize::from(scale);
+        let text = self.to_text()?;
+        let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
+        let point = if scale == 0 { "" } else { "." };
+        (fraction.len() <= scale).then(|| format!("{whole}{point}{fraction:0<scale$}"))
+    }
+
+    pub(crate) fn bytes(&self) -> Option<&[u8]> {
+        match self {
+            Value::Text(text) => Some(text.as_bytes()),
+            Value::Bytes(bytes) => Some(bytes),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn elements(&self) -> &[Value] {
+        if let Value::List(elements) = self { elements } else { &[] }
+    }
+
+    /// Returns the field of a struct that has this `index` and `name` in its type.
+    pub(crate) fn field(&self, index: usize, name: &str) -> Option<&Value> {
+        match self {
+            Value::Struct(values) => values.get(index),
+            Value::Fields(fields) => {
+                let mut likeliest_first = fields.get(index).into_iter().chain(fields);
+                let found = likeliest_first.find(|(known, _)| known == name);
+                Some(found.map_or(&Value::Null, |(_, value)| value))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// A vector of 32-bit floats, as their little-endian bytes.

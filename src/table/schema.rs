@@ -1,6 +1,8 @@
 //! The names and types of the columns of a table.
 
-use dlc_protocol::selection::{KeptColumn, KeptType};
+use std::collections::BTreeSet;
+
+use dlc_protocol::kept::KeptColumn;
 
 /// The type of a column, of a list's elements, or of a struct's field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,8 +89,8 @@ impl Column {
 pub struct Schema {
     /// The postprocessor's columns.
     pub columns: Vec<Column>,
-    /// The columns that are copied from the dataset. Their positions are in a record of their own.
-    pub kept: Vec<Column>,
+    /// The columns that are copied from the dataset. Their values are in a record of their own.
+    pub kept: Vec<KeptColumn>,
 }
 
 /// One column of the table, in the order in which all formats write them.
@@ -97,7 +99,8 @@ pub(crate) enum Field<'a> {
     File,
     Error,
     Column(&'a Column),
-    Kept(&'a Column),
+    /// With the position of its value.
+    Kept(usize, &'a KeptColumn),
 }
 
 impl Schema {
@@ -106,23 +109,18 @@ impl Schema {
         Schema { columns, ..Schema::default() }
     }
 
-    /// Sets the kept columns. One whose name is taken gets the prefix `input_`.
+    /// Sets the kept columns. One whose name is taken gets the prefix `input_`. Case does not
+    /// count, because Spark and DuckDB ignore it.
     pub fn keeping(mut self, kept: &[KeptColumn]) -> Schema {
         self.kept.clear();
-        for (position, KeptColumn { name, kind }) in kept.iter().enumerate() {
-            let mut name = name.trim_start_matches('.').to_string();
-            while self.csv_header().contains(&name)
-                || self.fields().any(|field| field.name() == name)
-            {
+        let names = self.fields().map(|field| field.name().into()).chain(self.csv_header());
+        let mut taken = BTreeSet::from_iter(names.map(|name| name.to_lowercase()));
+        for column in kept {
+            let mut name = column.name.trim_start_matches('.').to_string();
+            while !taken.insert(name.to_lowercase()) {
                 name.insert_str(0, "input_");
             }
-            let kind = match kind {
-                KeptType::Text => ColumnType::Text,
-                KeptType::Integer => ColumnType::Integer,
-                KeptType::Double => ColumnType::Double,
-                KeptType::Boolean => ColumnType::Boolean,
-            };
-            self.kept.push(Column::new(&name, position, kind));
+            self.kept.push(KeptColumn { name, ..column.clone() });
         }
         self
     }
@@ -150,32 +148,18 @@ impl Schema {
             columns.filter(move |column| column.kind.is_scalar() == are_scalar).map(Field::Column)
         };
         let before_error = [Field::File].into_iter().chain(columns(true));
-        let kept = self.kept.iter().map(Field::Kept);
+        let kept = self.kept.iter().enumerate().map(|(position, kept)| Field::Kept(position, kept));
         before_error.chain([Field::Error]).chain(columns(false)).chain(kept)
     }
 }
 
 impl<'a> Field<'a> {
-    pub(crate) fn kind(self) -> &'a ColumnType {
-        match self {
-            Field::Column(column) | Field::Kept(column) => &column.kind,
-            Field::File | Field::Error => &ColumnType::Text,
-        }
-    }
-
-    pub(crate) fn is_nullable(self) -> bool {
-        match self {
-            Field::Column(column) => column.ranks.is_none(),
-            Field::Kept(_) | Field::Error => true,
-            Field::File => false,
-        }
-    }
-
     pub(crate) fn name(self) -> &'a str {
         match self {
             Field::File => "file",
             Field::Error => "error",
-            Field::Column(column) | Field::Kept(column) => &column.name,
+            Field::Column(column) => &column.name,
+            Field::Kept(_, column) => &column.name,
         }
     }
 }

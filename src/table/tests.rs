@@ -158,7 +158,8 @@ fn a_corrupt_row_is_an_error_row_and_a_value_of_another_type_fails_the_table() {
     for format in [TableFormat::JsonLines, TableFormat::Parquet] {
         let layout = TableLayout::new(format, classifier(2)).expect("valid");
         let mut table = TableWriter::new(Vec::new(), layout, &model());
-        assert!(table.write("a", &Record(vec![Value::Integer(1)]).encode()).is_err());
+        let written = table.write("a", &Record(vec![Value::Integer(1)]).encode());
+        assert!(written.and_then(|()| table.finish()).is_err());
     }
 }
 

@@ -2,10 +2,12 @@
 
 use std::borrow::Cow;
 
+use dlc_protocol::kept::KeptType;
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 
 use crate::cells::{Cell, Cells};
+use crate::kept_json::to_json;
 use crate::record::Value;
 use crate::schema::{ColumnType, Schema};
 
@@ -19,6 +21,7 @@ pub(crate) fn append_csv_row(buffer: &mut Vec<u8>, schema: &Schema, cells: &Cell
                 fields.push(format!("{number:?}").into_bytes().into())
             }
             Cell::Value(_, value) => fields.push(csv_field(Some(value))),
+            Cell::Kept(kind, value) => fields.push(kept_csv_field(kind, value)),
             Cell::Ranking(column, ranks) => {
                 fields.extend(column.lower_ranks().map(|(rank, index, _)| match ranks.get(rank) {
                     Some(Value::Struct(values)) => csv_field(values.get(index)),
@@ -39,6 +42,17 @@ fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
         Some(Value::Double(number)) => number.to_string().into_bytes().into(),
         Some(Value::Boolean(value)) => value.to_string().into_bytes().into(),
         _ => Cow::default(),
+    }
+}
+
+/// Lists, structs and maps are JSON.
+fn kept_csv_field<'a>(kind: &KeptType, value: &'a Value) -> Cow<'a, [u8]> {
+    if matches!((kind.plain(), value), (KeptType::Text, _) | (_, Value::Null | Value::Double(_))) {
+        return csv_field(Some(value));
+    }
+    match to_json(kind, value) {
+        Some(serde_json::Value::String(text)) => text.into_bytes().into(),
+        json => json.map_or(Cow::default(), |json| json.to_string().into_bytes().into()),
     }
 }
 
@@ -70,6 +84,10 @@ impl Serialize for Cell<'_> {
         match *self {
             Cell::Null => serializer.serialize_none(),
             Cell::Text(text) => serializer.serialize_str(text),
+            Cell::Kept(kind, value) => match to_json(kind, value) {
+                Some(json) => json.serialize(serializer),
+                None => Err(S::Error::custom(format!("a value is not a {kind}"))),
+            },
             Cell::Value(column, value) => JsonValue(&column.kind, value).serialize(serializer),
             Cell::Ranking(column, ranks) => {
                 JsonValue(&column.kind, &Value::List(ranks.into())).serialize(serializer)

@@ -134,7 +134,7 @@ impl<W: Write> TableWriter<W> {
         let layout = TableLayout { format: TableFormat::Parquet, schema };
         let mut writer = TableWriter::new(output, layout, model);
         if let Encoder::Parquet(encoder) = &mut writer.encoder {
-            encoder.embed(preamble);
+            encoder.preamble = preamble.into();
         }
         writer
     }
@@ -142,7 +142,7 @@ impl<W: Write> TableWriter<W> {
     /// Appends the row of `file`.
     ///
     /// # Errors
-    /// The output fails, or the row does not have the table's schema.
+    /// The output fails, or a row does not have the table's schema. Parquet notices that later.
     pub fn write(&mut self, file: &str, outcome: &Outcome) -> io::Result<()> {
         self.append(file, outcome, None)
     }
@@ -200,12 +200,12 @@ impl<W: Write> TableWriter<W> {
     /// Completes the table, and returns the output.
     ///
     /// # Errors
-    /// The output fails.
+    /// As for [`TableWriter::write`].
     pub fn finish(mut self) -> io::Result<W> {
         if let Encoder::Parquet(encoder) = &mut self.encoder {
             encoder.annotate("rows", self.rows);
             encoder.annotate("errors", self.errors);
-            self.buffer = encoder.finish().map_err(io::Error::other)?;
+            self.buffer = encoder.finish(&self.schema).map_err(io::Error::other)?;
         }
         self.flush()?;
         Ok(self.output)

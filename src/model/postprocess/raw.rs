@@ -1,5 +1,7 @@
 //! Rows with one column per output of the model, unchanged.
 
+use std::collections::BTreeSet;
+
 use dlc_image::Geometry;
 use dlc_protocol::job::{OutputSpec, SelectedOutput};
 use dlc_protocol::outcome::Outcome;
@@ -14,19 +16,22 @@ const RESERVED_NAMES: [&str; 4] = ["file", "error", "model", "digest"];
 const LISTS_MAX: usize = 1 << 20;
 
 pub(super) fn schema(spec: &OutputSpec) -> Schema {
+    let mut taken = BTreeSet::from(RESERVED_NAMES.map(String::from));
     let column = |(position, output): (usize, &SelectedOutput)| {
         let element = if output.is_integer { ColumnType::Integer } else { ColumnType::Float };
         let kind = (0..output.rank).fold(element, |kind, _| ColumnType::list(kind));
-        Column { is_exact: true, ..Column::new(&column_name(output, spec), position, kind) }
+        let name = column_name(output, spec, &mut taken);
+        Column { is_exact: true, ..Column::new(&name, position, kind) }
     };
     Schema::new(spec.outputs.iter().enumerate().map(column).collect())
 }
 
-fn column_name(output: &SelectedOutput, spec: &OutputSpec) -> String {
+/// `taken` has the names so far in lower case, because Spark and DuckDB ignore case.
+fn column_name(output: &SelectedOutput, spec: &OutputSpec, taken: &mut BTreeSet<String>) -> String {
     let mut name = output.name.clone();
     let is_other =
         |name: &str| spec.outputs.iter().any(|other| other.name == name && other != output);
-    while RESERVED_NAMES.contains(&name.as_str()) || is_other(&name) {
+    while is_other(&name) || !taken.insert(name.to_lowercase()) {
         name.insert_str(0, "output_");
     }
     name

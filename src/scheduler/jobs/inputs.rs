@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use dlc_protocol::datasets::Original;
+use dlc_protocol::kept;
 use dlc_protocol::listing::{Cursor, CursorId, Findings, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::Identity;
@@ -163,6 +164,11 @@ impl Listing {
             self.source.witnesses = Some(survey.witnesses.clone());
             self.source.selection = survey.selection.clone().into();
             self.labelled_files = survey.labelled_files;
+        }
+        if !findings.kept.is_empty()
+            && let Ok(kept) = kept::widen(&self.source.selection.kept, &findings.kept)
+        {
+            Arc::make_mut(&mut self.source.selection).kept = kept;
         }
     }
 }

@@ -301,7 +301,7 @@ impl Job {
             cursor: page.cursor.clone(),
         }));
         listing.advance(page.id, &page.findings);
-        // The types of the kept columns are unknown until the listing has seen a shard.
+        // Each page may widen the types of the kept columns.
         self.spec.output.kept = listing.source.selection.kept.clone();
         self.total = page.inputs.end.into();
         if listing.source.selection.room_after(self.total) == 0 {

@@ -127,7 +127,7 @@ impl Inputs {
                 let is_repeated = opened.earlier_columns.is_some();
                 selection.run = Some(Run { tag: opened.tag, is_repeated });
                 if let Some(columns) = opened.earlier_columns.clone() {
-                    // New shards may suggest other types, but all parts must have one schema.
+                    // Unchanged shards are not read again, so only the parts know their types.
                     selection.kept = columns.kept;
                     // The format of a directory is not detected yet.
                     let may_be_parquet =

@@ -13,29 +13,32 @@
 mod archive;
 mod columns;
 mod error;
+mod kept;
 mod page;
 pub(crate) mod parquet;
+mod partitions;
 mod piece;
 mod reader;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod text_list;
 
+use std::collections::BTreeMap;
+
 use dlc_protocol::listing::{Cursor, FilePart, ListedPage, Locator, ShardFailure, Witness};
-use dlc_protocol::selection::{Format, KeptType, Selection};
+use dlc_protocol::selection::{Format, Selection};
 use dlc_protocol::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 use self::error::ShardError;
 pub use self::page::ShardPage;
 use self::piece::{Content, Piece, Position};
-use crate::content::ContentError;
+pub(crate) use self::survey::resolve_selection;
 use crate::error::{FileError, RootError, SourceError};
 use crate::source::Source;
 use crate::store::Store;
 
-/// The selection is resolved with the first readable one of this many shards.
-const SURVEYED_SHARDS_MAX: usize = 8;
 /// Members share a request if at most this many bytes lie between them.
 const GAP_BYTES_MAX: u64 = 256 << 10;
 /// The same for the rows of a Parquet file.
@@ -70,8 +73,13 @@ pub fn list_shard(
     witnesses: &[Witness],
 ) -> Result<ShardPage, RootError> {
     let ShardCursor { file, position } = decode(&cursor.0).map_err(|_| RootError::InvalidCursor)?;
-    let error = match read_piece(source, &file, position) {
-        Ok(piece) => return Ok(ShardPage::new(source, &file, position, piece)),
+    let read = |selection: &Selection| read_piece(source.store(), &file, selection, position);
+    let error = match kept::read_piece(source, &file, read) {
+        Ok((piece, kept)) => {
+            let mut listed = ShardPage::new(source, &file, position, piece);
+            listed.page.findings.kept = kept;
+            return Ok(listed);
+        }
         Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
         Err(error) => error,
     };
@@ -91,63 +99,16 @@ fn reaches(store: &dyn Store, witnesses: &[Witness]) -> bool {
     })
 }
 
-fn read_piece(source: &Source, file: &FilePart, position: Position) -> Result<Piece, ShardError> {
-    let Source { store, selection } = source;
+fn read_piece(
+    store: &dyn Store,
+    file: &FilePart,
+    selection: &Selection,
+    position: Position,
+) -> Result<Piece, ShardError> {
     match selection.format() {
-        Format::Tar => archive::read_piece(&**store, file, selection, position),
-        Format::Parquet => parquet::read_piece(&**store, file, selection, position),
-        _ => text_list::read_piece(&**store, file, selection, position),
-    }
-}
-
-/// Completes the selection of `source` from the first of the `shards` that can be read: chooses the
-/// column, and finds the types of the kept ones.
-///
-/// # Errors
-/// That shard lacks a column, or leaves a choice.
-pub(crate) fn resolve_selection(
-    source: &Source,
-    shards: &[FilePart],
-) -> Result<Selection, RootError> {
-    let Source { store, selection } = source;
-    let has_images = matches!(selection.format(), Format::Tar | Format::Parquet);
-    if selection.is_repeated() && has_images && selection.uploaded.is_none() {
-        // The earlier run has done it, and the first shard may not need to be read at all.
-        return Ok(Selection::clone(selection));
-    }
-    for file in shards.iter().take(SURVEYED_SHARDS_MAX) {
-        let resolved = match selection.format() {
-            Format::Images => break,
-            Format::Tar => archive::resolve(&**store, file, selection),
-            Format::Parquet => parquet::resolve(&**store, file, selection),
-            Format::Unsupported(cause) => {
-                return Err(RootError::Format(store.path().join(file.path.as_path()), cause));
-            }
-            _ => text_list::resolve(&**store, file, selection),
-        };
-        match resolved.and_then(|resolved| keep_types(selection, resolved)) {
-            Ok(selection) => return Ok(selection),
-            Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
-            Err(ShardError::Content(cause)) if cause.is_about_selection() => {
-                return Err(RootError::Selection(store.path().join(file.path.as_path()), cause));
-            }
-            // It gets its error row when it is listed.
-            Err(_) => {}
-        }
-    }
-    Ok(Selection::clone(selection))
-}
-
-/// A repeated run must give the kept columns the types that the earlier parts have. Any value can
-/// become text.
-fn keep_types(given: &Selection, resolved: Selection) -> Result<Selection, ShardError> {
-    if !given.is_repeated() {
-        return Ok(resolved);
-    }
-    let is_text_only = given.format() != Format::Parquet;
-    match given.kept.iter().find(|column| is_text_only && column.kind != KeptType::Text) {
-        Some(column) => Err(ContentError::OtherType(column.name.clone()).into()),
-        None => Ok(Selection { kept: given.kept.clone(), ..resolved }),
+        Format::Tar => archive::read_piece(store, file, selection, position),
+        Format::Parquet => parquet::read_piece(store, file, selection, position),
+        _ => text_list::read_piece(store, file, selection, position),
     }
 }
 
@@ -160,8 +121,8 @@ pub(crate) fn are_neighbors(first: &Locator, next: &Locator) -> bool {
         (Locator::Bytes(first), Locator::Bytes(next)) => {
             is_near(first.span().offset + first.span().length, next.span().offset, GAP_BYTES_MAX)
         }
-        (Locator::Row { row: first, .. }, Locator::Row { row: next, .. }) => {
-            is_near(first.saturating_add(1), *next, GAP_ROWS_MAX)
+        (Locator::Row { row: start, .. }, Locator::Row { row: end, .. }) => {
+            first < next && is_near(*start, *end, GAP_ROWS_MAX + 1)
         }
         _ => false,
     }
@@ -188,17 +149,26 @@ pub(crate) fn read_members(store: &dyn Store, members: &[Locator]) -> Images {
 /// Reads rows of `file` that are [neighbors](are_neighbors).
 pub(crate) fn read_rows(source: &Source, file: &FilePart, inputs: &[Locator]) -> Images {
     let rows = Vec::from_iter(inputs.iter().filter_map(|input| match input {
-        Locator::Row { row, .. } => Some(*row),
+        Locator::Row { row, element, .. } => Some((*row, *element)),
         _ => None,
     }));
-    let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Vec::new() };
-    let mut piece = parquet::read_rows(source.store(), file, &source.selection, *first..=*last);
-    let take = |row: &u64| {
-        let samples = &mut piece.as_mut().map_err(|error| error.clone())?.samples;
-        match samples.get_mut((row - first) as usize).map(|sample| &mut sample.content) {
-            Some(Content::Row { row: found, image }) if found == row => Ok(std::mem::take(image)),
-            _ => Err(FileError::Changed.into()),
+    let Some(&(last, _)) = rows.last() else { return Vec::new() };
+    let read_from = |first| {
+        let piece = parquet::read_rows(source.store(), file, &source.selection, first..=last)?;
+        let images = piece.samples.into_iter().filter_map(|sample| match sample.content {
+            Content::Row { row, element, image } => Some(((row, element), image)),
+            _ => None,
+        });
+        Ok::<_, SourceError>(BTreeMap::from_iter(images))
+    };
+    let mut images = Ok(BTreeMap::new());
+    let take = |place: &(u64, Option<u32>)| {
+        // The rows in between may have filled the piece.
+        if images.as_ref().is_ok_and(|images| !images.contains_key(place)) {
+            images = read_from(place.0);
         }
+        let images = images.as_mut().map_err(|error| error.clone())?;
+        images.remove(place).ok_or(FileError::Changed.into())
     };
     rows.iter().map(take).collect()
 }

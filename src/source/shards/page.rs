@@ -36,6 +36,7 @@ impl ShardPage {
             let key = match content.name() {
                 Name::Member(name) => format!("{shard}/{name}"),
                 Name::Row(row) => format!("{shard}#{row}"),
+                Name::Element(row, element) => format!("{shard}#{row}.{element}"),
                 Name::Address(address) => address,
             };
             let locator = locate(file, &path, content).map(|(locator, image)| {
@@ -103,8 +104,9 @@ fn locate(
         Content::Member { range, image, .. } => {
             Ok((Locator::Bytes(file.part(range.offset, range.length)), image))
         }
-        Content::Row { row, image } => {
-            Ok((Locator::Row { file: file.clone(), row, bytes: image.len() as u64 }, Some(image)))
+        Content::Row { row, element, image } => {
+            let bytes = image.len() as u64;
+            Ok((Locator::Row { file: file.clone(), row, element, bytes }, Some(image)))
         }
         Content::Address(entry) => match address::resolve(path, &entry) {
             Ok(address) => Ok((Locator::Address(address.into()), None)),

@@ -1,5 +1,6 @@
 //! What a format finds in one piece of a shard.
 
+use dlc_protocol::kept::KeptType;
 use dlc_protocol::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
 use dlc_protocol::omissions::Skipped;
 use dlc_table::{Record, Value};
@@ -53,6 +54,8 @@ pub(super) enum Content {
     },
     Row {
         row: u64,
+        /// Its index, if the row has a list.
+        element: Option<u32>,
         #[serde(with = "serde_bytes")]
         image: Vec<u8>,
     },
@@ -67,13 +70,24 @@ pub(super) enum Content {
 pub(super) enum Name {
     Member(String),
     Row(u64),
+    /// A row, and an index in its list.
+    Element(u64, u32),
     Address(String),
+}
+
+impl Name {
+    pub(super) fn of_row(row: u64, element: Option<u32>) -> Name {
+        element.map_or(Name::Row(row), |element| Name::Element(row, element))
+    }
 }
 
 /// The inputs of one piece.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Piece {
     pub(super) samples: Vec<Sample>,
+    /// The type of each kept column, or `None` if the shard lacks it. A format that has only text
+    /// leaves this empty.
+    pub(super) kept_types: Vec<Option<KeptType>>,
     pub(super) skipped: Skipped,
     /// Why some of the shard after the samples is lost.
     pub(super) damage: Option<String>,
@@ -101,16 +115,12 @@ impl Piece {
         }
         let name_bytes = match sample.content.name() {
             Name::Member(name) => name.len(),
-            Name::Row(_) => 0,
+            Name::Row(_) | Name::Element(..) => 0,
             Name::Address(address) => 2 * address.len(),
-        };
-        let image_bytes = match &sample.content {
-            Content::Member { image: Some(image), .. } | Content::Row { image, .. } => image.len(),
-            _ => 0,
         };
         let truth_bytes = sample.truth.as_ref().map_or(0, String::len);
         self.text_bytes += 2 * path_bytes + name_bytes + truth_bytes + kept_bytes;
-        self.image_bytes += image_bytes as u64;
+        self.image_bytes += sample.content.image_bytes();
         self.samples.push(sample);
     }
 
@@ -139,9 +149,18 @@ impl Content {
     pub(super) fn name(&self) -> Name {
         match self {
             Content::Member { name, .. } => Name::Member(name.clone()),
-            Content::Row { row, .. } => Name::Row(*row),
+            Content::Row { row, element, .. } => Name::of_row(*row, *element),
             Content::Address(address) => Name::Address(address.clone()),
             Content::Invalid { name, .. } => name.clone(),
+        }
+    }
+
+    pub(super) fn image_bytes(&self) -> u64 {
+        match self {
+            Content::Member { image: Some(image), .. } | Content::Row { image, .. } => {
+                image.len() as u64
+            }
+            _ => 0,
         }
     }
 

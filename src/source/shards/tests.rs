@@ -4,25 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ::parquet::basic::Compression;
-use ::parquet::data_type::{ByteArrayType, Int64Type};
-use ::parquet::file::metadata::KeyValue;
-use ::parquet::file::properties::WriterProperties;
-use ::parquet::file::writer::SerializedFileWriter;
-use ::parquet::schema::parser::parse_message_type;
-use base64::Engine as _;
+use dlc_protocol::kept::KeptColumn;
 use dlc_protocol::listing::{ByteRange, FileStamp, ListedFile, PAGE_INPUTS_MAX, RelativePath};
-use dlc_protocol::selection::{KeptColumn, KeptType};
 use dlc_table::{Record, Value};
 
-use super::parquet::{Answer, Query, Task, decode};
 use super::*;
-use crate::content::ContentError;
 use crate::store::{Entries, RootId};
 use crate::{Glob, Listing};
 
 /// Returns what passes for an image of `bytes`, and differs by its `number`.
-fn image(number: usize, bytes: usize) -> Vec<u8> {
+pub(super) fn image(number: usize, bytes: usize) -> Vec<u8> {
     let mut image = [b"\x89PNG\r\n\x1a\n", &number.to_le_bytes()[..]].concat();
     image.resize(bytes, number as u8);
     image
@@ -103,7 +94,7 @@ struct Shard {
     meter: Arc<Metered>,
 }
 
-fn selection(name: &str, kept: &[&str]) -> Selection {
+pub(super) fn selection(name: &str, kept: &[&str]) -> Selection {
     let kept = kept.iter().map(|name| KeptColumn::new(name)).collect();
     Selection { glob: Some(name.into()), kept, ..Selection::default() }
 }
@@ -160,7 +151,7 @@ fn kept(file: &ListedFile) -> Vec<Value> {
     Record::decode_values(file.kept.as_ref().unwrap()).unwrap().0
 }
 
-fn text(text: &str) -> Value {
+pub(super) fn text(text: &str) -> Value {
     Value::Text(text.into())
 }
 
@@ -284,116 +275,6 @@ fn a_long_csv_list_keeps_its_columns_across_pages() {
         );
         assert_eq!(kept(file), [text(&number.to_string())]);
     }
-}
-
-/// Writes `rows` in groups. The schema has some required columns of bytes, and then one of integers,
-/// whose values are the numbers of the rows.
-fn parquet_of(schema: &str, rows: &[Vec<Vec<u8>>], group_rows: usize) -> Vec<u8> {
-    let schema = parse_message_type(&format!("message m {{ {schema} }}")).unwrap();
-    let names = r#"{"info": {"features": {"label": {"names": ["zero", "one"]}}}}"#.to_string();
-    let properties = WriterProperties::builder()
-        .set_compression(Compression::ZSTD(Default::default()))
-        .set_key_value_metadata(Some(vec![KeyValue::new("huggingface".into(), names)]));
-    let mut writer =
-        SerializedFileWriter::new(Vec::new(), schema.into(), properties.build().into()).unwrap();
-    for (index, rows) in rows.chunks(group_rows).enumerate() {
-        let mut group = writer.next_row_group().unwrap();
-        for field in 0..rows[0].len() {
-            let values = Vec::from_iter(rows.iter().map(|row| row[field].clone().into()));
-            let mut column = group.next_column().unwrap().unwrap();
-            column.typed::<ByteArrayType>().write_batch(&values, None, None).unwrap();
-            column.close().unwrap();
-        }
-        let numbers =
-            Vec::from_iter((index * group_rows..).take(rows.len()).map(|number| number as i64));
-        let mut column = group.next_column().unwrap().unwrap();
-        column.typed::<Int64Type>().write_batch(&numbers, None, None).unwrap();
-        column.close().unwrap();
-        group.close().unwrap();
-    }
-    writer.into_inner().unwrap()
-}
-
-const HUB_SCHEMA: &str = "required group image { required binary bytes; required binary path (STRING); } \
-                          required int64 label;";
-
-fn hub_file(rows: usize, group_rows: usize) -> Vec<u8> {
-    let rows = Vec::from_iter((0..rows).map(|row| vec![image(row, 200), b"a.png".to_vec()]));
-    parquet_of(HUB_SCHEMA, &rows, group_rows)
-}
-
-/// Decodes in this process. Also returns the number of requests.
-fn ask(file: &[u8], selection: &Selection, task: Task) -> (Answer, u64) {
-    let query =
-        Query { file_bytes: file.len() as u64, path_bytes: 9, selection: selection.clone(), task };
-    let requests = Arc::new(AtomicU64::new(0));
-    let counter = requests.clone();
-    let file = file.to_vec();
-    let answer = decode::answer(&query, move |ByteRange { offset, length }| {
-        counter.fetch_add(1, Ordering::Relaxed);
-        file[offset as usize..][..length as usize].to_vec()
-    });
-    (answer, requests.load(Ordering::Relaxed))
-}
-
-fn parquet_pieces(file: &[u8], selection: &Selection) -> Vec<Piece> {
-    let selection = ask(file, selection, Task::Resolve).0.unwrap().0;
-    let read = |start| ask(file, &selection, Task::Piece(start)).0.unwrap().1;
-    std::iter::successors(Some(read(Position::START)), |piece| piece.next.map(read)).collect()
-}
-
-#[test]
-fn parquet_rows_come_once_whatever_the_size_of_their_groups() {
-    for group_rows in [100, 25_000] {
-        let file = hub_file(25_000, group_rows);
-        let pieces = parquet_pieces(&file, &selection("s.parquet", &["label", "image.path"]));
-        assert!(
-            pieces.len() > 2 && pieces.iter().all(|piece| piece.samples.len() < PAGE_INPUTS_MAX)
-        );
-        let samples = Vec::from_iter(pieces.iter().flat_map(|piece| &piece.samples));
-        assert_eq!(samples.len(), 25_000);
-        for (row, sample) in samples.into_iter().enumerate() {
-            assert_eq!(sample.content, Content::Row { row: row as u64, image: image(row, 200) });
-            assert_eq!(sample.truth.as_deref(), ["zero", "one"].get(row).copied());
-            assert_eq!(sample.kept, [Value::Integer(row as i64), text("a.png")]);
-        }
-        let some = ask(&file, &Selection::default(), Task::Rows(12_098..=12_101)).0.unwrap().1;
-        assert_eq!(some.samples.len(), 4);
-        assert_eq!(
-            some.samples[3].content,
-            Content::Row { row: 12_101, image: image(12_101, 200) }
-        );
-    }
-    let (_, requests) =
-        ask(&hub_file(5_000, 100), &Selection::default(), Task::Piece(Position::START));
-    assert!(requests <= 3, "{requests}");
-}
-
-#[test]
-fn images_are_preferred_to_addresses_and_those_to_other_text() {
-    let schema = "required binary a (STRING); required binary b (STRING); required int64 id;";
-    let base64 = base64::engine::general_purpose::STANDARD.encode(image(7, 100));
-    let first = |a: &str, b: &str| {
-        let file = parquet_of(schema, &[vec![a.into(), b.into()]], 1);
-        let answer = ask(&file, &selection("s.parquet", &["id"]), Task::Resolve).0;
-        assert_eq!(answer?.0.kept[0].kind, KeptType::Integer);
-        Ok(parquet_pieces(&file, &Selection::default()).remove(0).samples.remove(0).content)
-    };
-    assert_eq!(first("http://h/a", &base64), Ok(Content::Row { row: 0, image: image(7, 100) }));
-    assert_eq!(first("a caption", "a.jpg"), Ok(Content::Address("a.jpg".into())));
-    let choice = ContentError::AmbiguousColumn(vec!["a".into(), "b".into()]);
-    assert_eq!(first("http://h/a", "a.jpg"), Err(choice));
-}
-
-#[test]
-fn a_damaged_row_group_costs_only_its_own_rows() {
-    let mut file = hub_file(300, 100);
-    file[4..40].fill(0xff);
-    let pieces = parquet_pieces(&file, &Selection::default());
-    assert!(pieces[0].damage.as_ref().unwrap().starts_with("rows 0 to 99: "));
-    assert_eq!(pieces.iter().map(|piece| piece.samples.len()).sum::<usize>(), 200);
-    let truncated = ask(&file[..file.len() - 9], &Selection::default(), Task::Resolve).0;
-    assert!(matches!(truncated, Err(ContentError::DamagedParquet(_))));
 }
 
 #[test]

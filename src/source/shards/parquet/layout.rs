@@ -1,170 +1,149 @@
-//! Finds the columns of a Parquet file that a selection names.
+//! Finds the columns of a Parquet file that a selection names, and makes samples of their values.
 
-use dlc_protocol::selection::{KeptColumn, KeptType, Selection};
-use parquet::basic::Type as PhysicalType;
+use arrow_array::StructArray;
+use dlc_protocol::kept::KeptType;
+use dlc_protocol::listing::{PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
+use dlc_protocol::selection::Selection;
+use dlc_table::{Value, kept_value};
 use parquet::file::metadata::FileMetaData;
-use parquet::file::reader::FileReader;
-use parquet::schema::types::SchemaDescriptor;
 
-use super::column::{Cell, Cells, kept_type};
+use super::file::{Column, Leaves, ParquetFile};
+use super::inputs::{Holding, Input};
 use crate::content::ContentError;
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SURVEY_ROWS};
-use crate::shards::piece::truth;
+use crate::shards::piece::{Content, NAME_BYTES_MAX, Name, truth};
 
-/// The indexes of the leaf columns to read.
+/// All inputs of a row are in one page, which limits their number and their addresses.
+const LIST_INPUTS_MAX: usize = PAGE_INPUTS_MAX / 2;
+const LIST_ADDRESS_BYTES_MAX: usize = PAGE_BYTES_MAX / 4;
+
+/// The columns to read.
 pub(super) struct Layout {
-    pub(super) input: InputColumn,
-    pub(super) label: Option<usize>,
+    pub(super) input: Column,
+    label: Option<Column>,
     /// What the numbers in the label column mean, if the file says.
     class_names: Vec<String>,
-    pub(super) kept: Vec<(usize, KeptType)>,
-}
-
-/// A column that may hold images or addresses.
-#[derive(Clone)]
-pub(super) struct InputColumn {
-    pub(super) name: String,
-    pub(super) leaf: usize,
-    pub(super) is_text: bool,
-    /// In Hugging Face's struct, the field `path`. It counts where `bytes` is null.
-    pub(super) path: Option<usize>,
+    /// `None` for a column that the file lacks.
+    pub(super) kept: Vec<Option<Column>>,
+    pub(super) leaves: Leaves,
 }
 
 impl Layout {
-    /// A kept column may have another type than in `selection` only if that is text.
     pub(super) fn new(
-        file: &dyn FileReader,
+        file: &mut ParquetFile,
         selection: &Selection,
     ) -> Result<Layout, ContentError> {
-        let metadata = file.metadata().file_metadata();
-        let schema = metadata.schema_descr();
-        let keep = |kept: &KeptColumn| match find_scalar(schema, &kept.name)? {
-            (leaf, kind) if [kind, KeptType::Text].contains(&kept.kind) => Ok((leaf, kept.kind)),
-            // A writer cannot know the type of a column that has only nulls.
-            (leaf, _) if has_only_nulls(file, leaf) => Ok((leaf, kept.kind)),
-            _ => Err(ContentError::OtherType(kept.name.clone())),
+        let name = selection.column.clone().map_or_else(|| choose_input(file), Ok)?;
+        let missing = || match file.groups[..] {
+            [] => ContentError::NoRows,
+            _ => ContentError::MissingColumn { name: name.clone(), found: file.column_names() },
         };
-        let input = choose_input(file, selection.column.as_deref())?;
-        if selection.uploaded.is_some() && !input.is_text {
+        let input = file.find(&name)?.ok_or_else(missing)?;
+        let holding = Holding::of(&input.kind).ok_or(ContentError::NotAnInputColumn(name))?;
+        if selection.uploaded.is_some() && matches!(holding, Holding::Binary | Holding::Struct) {
             return Err(ContentError::UploadedImages);
         }
-        Ok(Layout {
-            input,
-            label: find_scalar(schema, LABEL_COLUMN).ok().map(|(leaf, _)| leaf),
-            class_names: class_names(metadata).unwrap_or_default(),
-            kept: selection.kept.iter().map(keep).collect::<Result<_, _>>()?,
-        })
+        let label =
+            file.find(LABEL_COLUMN).ok().flatten().filter(|label| label.kind.is_printable());
+        let kept = selection.kept.iter().map(|column| file.find(&column.name));
+        let kept: Vec<Option<Column>> = kept.collect::<Result<_, _>>()?;
+        let leaves =
+            file.leaves(&Vec::from_iter(kept.iter().flatten().chain(&label).chain([&input])))?;
+        let class_names = class_names(file.footer().file_metadata()).unwrap_or_default();
+        Ok(Layout { input, label, class_names, kept, leaves })
     }
 
-    /// Returns `selection` with the column and the types of `file`.
-    pub(super) fn resolve(&self, file: &dyn FileReader, selection: &Selection) -> Selection {
-        let schema = file.metadata().file_metadata().schema_descr();
-        let mut resolved = Selection { column: Some(self.input.name.clone()), ..selection.clone() };
-        for (kept, (leaf, _)) in resolved.kept.iter_mut().zip(&self.kept) {
-            kept.kind = match kept_type(&schema.column(*leaf)) {
-                Some(kind) if !has_only_nulls(file, *leaf) => kind,
-                _ => KeptType::Text,
-            };
+    /// Returns the inputs at `index` in `batch`, which is this `row` of the file. A list of more than
+    /// `bytes_max` is one invalid input.
+    pub(super) fn contents(
+        &self,
+        batch: &StructArray,
+        index: usize,
+        row: u64,
+        bytes_max: u64,
+    ) -> Vec<Content> {
+        let inputs = Input::all(&self.input, batch, index);
+        let is_list = matches!(self.input.kind.plain(), KeptType::List(_))
+            && self.input.array(batch, index).is_some_and(|lists| lists.is_valid(index));
+        if !is_list {
+            return inputs.iter().map(|input| input.to_content(&self.input, row, None)).collect();
         }
-        resolved
+        let bytes: u64 = inputs.iter().map(|input| input.bytes().len() as u64).sum();
+        let addresses = inputs.iter().map(|input| match input {
+            Input::Text(text) if text.len() <= NAME_BYTES_MAX => text.len(),
+            _ => 0,
+        });
+        let count = inputs.len();
+        if count > LIST_INPUTS_MAX
+            || bytes > bytes_max
+            || addresses.sum::<usize>() > LIST_ADDRESS_BYTES_MAX
+        {
+            let cause = format!("its list is too large ({count} inputs, {bytes} bytes): split it");
+            return vec![Content::Invalid { name: Name::Row(row), cause }];
+        }
+        let elements = (0..).zip(inputs);
+        elements.map(|(element, input)| input.to_content(&self.input, row, Some(element))).collect()
     }
 
-    /// Iterates over all of its leaf columns: the input, its path, the label, and the kept ones.
-    pub(super) fn leaves(&self) -> impl Iterator<Item = usize> {
-        let kept = self.kept.iter().map(|(leaf, _)| *leaf);
-        [self.input.leaf].into_iter().chain(self.input.path).chain(self.label).chain(kept)
-    }
-
-    /// Returns the true label that a value of the label column stands for.
-    pub(super) fn truth(&self, label: &Cell) -> Option<String> {
-        match label {
+    /// Returns the true label at `index` in `batch`.
+    pub(super) fn truth(&self, batch: &StructArray, index: usize) -> Option<String> {
+        match value(self.label.as_ref(), batch, index) {
             // Hugging Face gives unlabelled rows the class -1.
-            Cell::Integer(class) if !self.class_names.is_empty() => {
-                truth(self.class_names.get(usize::try_from(*class).ok()?)?)
+            Value::Integer(class) if !self.class_names.is_empty() => {
+                truth(self.class_names.get(usize::try_from(class).ok()?)?)
             }
-            _ => truth(&label.to_text()?),
+            label => truth(&label.to_text()?),
         }
     }
-}
 
-fn has_only_nulls(file: &dyn FileReader, leaf: usize) -> bool {
-    let column = file.metadata().file_metadata().schema_descr().column(leaf);
-    column.logical_type_ref() == Some(&parquet::basic::LogicalType::Unknown)
-}
-
-/// Finds a column by its name, or a field of a struct as `COLUMN.FIELD`.
-fn find_scalar(schema: &SchemaDescriptor, name: &str) -> Result<(usize, KeptType), ContentError> {
-    let mut leaves = schema.columns().iter().enumerate();
-    let found = leaves.find(|(_, leaf)| leaf.max_rep_level() == 0 && leaf.path().string() == name);
-    if let Some(scalar) = found.and_then(|(index, leaf)| Some((index, kept_type(leaf)?))) {
-        return Ok(scalar);
+    /// Returns the kept values at `index` in `batch`.
+    pub(super) fn kept(&self, batch: &StructArray, index: usize) -> Vec<Value> {
+        self.kept.iter().map(|column| value(column.as_ref(), batch, index)).collect()
     }
-    if found.is_none() {
-        columns::find(&column_names(schema), name)?;
+}
+
+fn value(column: Option<&Column>, batch: &StructArray, index: usize) -> Value {
+    let array = column.and_then(|column| column.array(batch, index));
+    array.map_or(Value::Null, |array| kept_value(array, index).expect("its type can be kept"))
+}
+
+/// Returns the name of the column that has the inputs.
+fn choose_input(file: &mut ParquetFile) -> Result<String, ContentError> {
+    let candidates = file.columns().filter_map(|column| Some((Holding::of(&column.kind)?, column)));
+    let candidates = Vec::from_iter(candidates.filter(|(holding, _)| *holding != Holding::Nothing));
+    let mut judged = Vec::new();
+    for (holding, column) in &candidates {
+        let name = column.name();
+        // The first values of a column of images can be large, so they are read only if necessary.
+        let is_named_so = ["image", "img", "jpg", "jpeg", "png", "webp"].contains(&&*name);
+        let likeness = match holding {
+            Holding::Struct => Likeness::Images,
+            Holding::Binary if is_named_so => Likeness::Images,
+            _ => likeness(file, column)?,
+        };
+        judged.push((name, likeness));
     }
-    Err(ContentError::UnsupportedType(name.into()))
+    // Spark often writes an empty first shard.
+    if file.groups.is_empty() && judged.iter().all(|(_, likeness)| *likeness == Likeness::Other) {
+        return Err(ContentError::NoRows);
+    }
+    Ok(judged.swap_remove(columns::choose(&judged)?).0)
 }
 
-fn column_names(schema: &SchemaDescriptor) -> Vec<String> {
-    schema.root_schema().get_fields().iter().map(|field| field.name().into()).collect()
-}
-
-fn input_columns(schema: &SchemaDescriptor) -> Vec<InputColumn> {
-    let leaves = || {
-        schema.columns().iter().enumerate().filter(|(_, leaf)| {
-            leaf.max_rep_level() == 0 && leaf.physical_type() == PhysicalType::BYTE_ARRAY
-        })
-    };
-    let field = |column: &str, field: &str| {
-        leaves().find(|(_, leaf)| leaf.path().parts() == [column, field]).map(|(index, _)| index)
-    };
-    let columns = leaves().filter_map(|(leaf, column)| {
-        let is_text = kept_type(column).is_some();
-        match column.path().parts() {
-            [name] => Some(InputColumn { name: name.clone(), leaf, is_text, path: None }),
-            [name, part] if part == "bytes" => {
-                Some(InputColumn { name: name.clone(), leaf, is_text, path: field(name, "path") })
-            }
-            _ => None,
+fn likeness(file: &mut ParquetFile, column: &Column) -> Result<Likeness, ContentError> {
+    let leaves = file.leaves(&[column])?;
+    let mut rows = Vec::new();
+    for group in
+        file.groups.clone().iter().take_while(|group| group.rows.start < SURVEY_ROWS as u64)
+    {
+        let mut scan = file.scan(group, &leaves, group.rows.start)?;
+        for row in group.rows.start..group.rows.end.min(SURVEY_ROWS as u64) {
+            let (batch, index) = scan.advance_to(row)?;
+            rows.push((batch.clone(), index));
         }
-    });
-    columns.collect()
-}
-
-fn choose_input(file: &dyn FileReader, name: Option<&str>) -> Result<InputColumn, ContentError> {
-    let schema = file.metadata().file_metadata().schema_descr();
-    let candidates = input_columns(schema);
-    if let Some(name) = name {
-        columns::find(&column_names(schema), name)?;
-        let named = candidates.into_iter().find(|column| column.name == name);
-        return named.ok_or_else(|| ContentError::NotAnInputColumn(name.into()));
     }
-    // The first values of a column of images can be large, so they are read only if necessary.
-    let has_one_binary = candidates.iter().filter(|column| !column.is_text).count() == 1;
-    let is_obvious = |column: &InputColumn| {
-        let is_named_so = ["image", "img", "jpg", "jpeg", "png", "webp"].contains(&&*column.name);
-        has_one_binary && !column.is_text && (column.path.is_some() || is_named_so)
-    };
-    if let Some(column) = candidates.iter().find(|column| is_obvious(column)) {
-        return Ok(column.clone());
-    }
-    let judge = |column: &InputColumn| Ok((column.name.clone(), likeness(file, column)?));
-    let judged: Vec<_> = candidates.iter().map(judge).collect::<Result<_, ContentError>>()?;
-    Ok(candidates[columns::choose(&judged)?].clone())
-}
-
-fn likeness(file: &dyn FileReader, column: &InputColumn) -> Result<Likeness, ContentError> {
-    let groups = file.metadata().row_groups();
-    let Some(index) = groups.iter().position(|group| group.num_rows() > 0) else {
-        return Ok(Likeness::Other);
-    };
-    let mut cells = Cells::open(&*file.get_row_group(index)?, column.leaf, 0)?;
-    let count = SURVEY_ROWS.min(groups[index].num_rows() as usize);
-    let values: Vec<Cell> = (0..count).map(|_| cells.next()).collect::<Result<_, _>>()?;
-    Ok(match Likeness::of(values.iter().filter_map(Cell::bytes)) {
-        _ if column.path.is_some() => Likeness::Images,
-        likeness => likeness,
-    })
+    let inputs = rows.iter().flat_map(|(batch, index)| Input::all(column, batch, *index));
+    Ok(Likeness::of(inputs.map(Input::bytes)))
 }
 
 /// Returns the names of a `ClassLabel` of Hugging Face `datasets`.

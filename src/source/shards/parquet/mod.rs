@@ -6,54 +6,64 @@
 //! ```text
 //! node ── Query ─► sandbox ── Need(range) ─► node ── bytes ─► sandbox … ── Done(answer) ─► node
 //! ```
+//!
+//! | module | side | contents |
+//! |---|---|---|
+//! | [`sessions`] | node | serves ranges, and keeps a sandbox for the next piece of its file |
+//! | [`server`] | sandbox | the limits in time and memory |
+//! | [`decode`] | sandbox | cuts the rows into pieces |
+//! | [`layout`], [`inputs`] | sandbox | which columns are read, and what their values mean |
+//! | [`file`], [`remote_file`] | sandbox | the footer and the rows, in few requests |
 
-mod column;
-pub(super) mod decode;
+mod decode;
+mod file;
+mod inputs;
 mod layout;
 mod remote_file;
 mod server;
+mod sessions;
+#[cfg(test)]
+mod tests;
 
 use std::ops::RangeInclusive;
 
-use dlc_protocol::listing::{ByteRange, FilePart, PAGE_INPUTS_MAX};
+use dlc_protocol::kept::KeptColumn;
+use dlc_protocol::listing::{ByteRange, FilePart};
 use dlc_protocol::selection::Selection;
-use dlc_protocol::{decode_large, encode};
-use dlc_sandbox::{OnDemandSandbox, SandboxError};
 use serde::{Deserialize, Serialize};
 
 pub use self::server::run_if_sandboxed;
-use super::piece::{Piece, Position};
+use self::sessions::ask;
+use super::piece::{PIECE_BYTES, Piece, Position};
 use crate::content::ContentError;
 use crate::shards::error::ShardError;
 use crate::store::Store;
 
 /// The name of the sandbox workload.
 const WORKLOAD: &str = "parquet";
-/// A range has at most this many bytes, which limits the size of a data page.
-const RANGE_BYTES_MAX: u64 = 512 << 20;
-/// One query reads at most this many ranges, so that it ends even if the file has endless pages.
-const RANGES_MAX: usize = 20_000;
+/// A range has at most this many bytes, so that only the sandbox ever holds a large page.
+const RANGE_BYTES_MAX: u64 = PIECE_BYTES + PIECE_BYTES / 4;
 
-/// What the decoder is asked for.
+/// What the decoder is asked for. The queries to one sandbox differ only in their tasks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Query {
-    pub(super) file_bytes: u64,
+struct Query {
+    file_bytes: u64,
     /// The length of the file's path.
-    pub(super) path_bytes: usize,
-    pub(super) selection: Selection,
-    pub(super) task: Task,
+    path_bytes: usize,
+    selection: Selection,
+    task: Task,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Task {
-    /// Complete the selection.
+enum Task {
+    /// Choose the column, and check that the kept ones exist.
     Resolve,
     Piece(Position),
     Rows(RangeInclusive<u64>),
 }
 
-/// The resolved selection, and the rows, if the task has any.
-pub(super) type Answer = Result<(Selection, Piece), ContentError>;
+/// The column of the inputs, and the rows, if the task has any.
+type Answer = Result<(String, Piece), ContentError>;
 
 #[derive(Serialize, Deserialize)]
 enum Response {
@@ -66,7 +76,8 @@ pub(super) fn resolve(
     file: &FilePart,
     selection: &Selection,
 ) -> Result<Selection, ShardError> {
-    Ok(ask(store, file, selection, Task::Resolve)?.0)
+    let (column, _) = ask(store, file, selection.clone(), Task::Resolve)?;
+    Ok(Selection { column: Some(column), ..selection.clone() })
 }
 
 pub(super) fn read_piece(
@@ -75,7 +86,12 @@ pub(super) fn read_piece(
     selection: &Selection,
     start: Position,
 ) -> Result<Piece, ShardError> {
-    Ok(ask(store, file, selection, Task::Piece(start))?.1)
+    // The types change while a job runs, which must not end the session.
+    let kept = selection.kept.iter().map(|column| KeptColumn::new(&column.name)).collect();
+    match ask(store, file, Selection { kept, ..selection.clone() }, Task::Piece(start)) {
+        Err(ShardError::Content(ContentError::NoRows)) => Ok(Piece::default()),
+        answer => Ok(answer?.1),
+    }
 }
 
 pub(super) fn read_rows(
@@ -84,8 +100,9 @@ pub(super) fn read_rows(
     selection: &Selection,
     rows: RangeInclusive<u64>,
 ) -> Result<Piece, ShardError> {
-    let selection = Selection { kept: Vec::new(), ..selection.clone() };
-    Ok(ask(store, file, &selection, Task::Rows(rows))?.1)
+    // With another selection, it does not move the session that lists the file.
+    let selection = Selection { column: selection.column.clone(), ..Selection::default() };
+    Ok(ask(store, file, selection, Task::Rows(rows))?.1)
 }
 
 /// Decodes the first rows of `file` without a sandbox, for fuzzing. Returns how many there are.
@@ -102,31 +119,5 @@ pub fn check_parquet(file: Vec<u8>) -> Result<usize, ContentError> {
     };
     let fetch =
         move |range: ByteRange| file[range.offset as usize..][..range.length as usize].to_vec();
-    Ok(decode::answer(&query, fetch)?.1.samples.len())
-}
-
-fn ask(
-    store: &dyn Store,
-    file: &FilePart,
-    selection: &Selection,
-    task: Task,
-) -> Result<(Selection, Piece), ShardError> {
-    let selection = selection.clone();
-    let path_bytes = file.path.0.len();
-    let mut message = encode(&Query { file_bytes: file.stamp.bytes, path_bytes, selection, task });
-    let mut sandbox = OnDemandSandbox::new(WORKLOAD);
-    for _ in 0..RANGES_MAX {
-        let response = sandbox.request::<SandboxError>(&[&message])?;
-        match decode_large(&response).map_err(|_| SandboxError::MalformedMessage)? {
-            Response::Need(ByteRange { offset, length }) if length <= RANGE_BYTES_MAX => {
-                message = store.read(&file.part(offset, length))?;
-            }
-            Response::Need(_) => break,
-            Response::Done(answer) => match (*answer)? {
-                (_, piece) if piece.samples.len() >= PAGE_INPUTS_MAX => break,
-                answer => return Ok(answer),
-            },
-        }
-    }
-    Err(ContentError::ParquetTooLarge.into())
+    Ok(decode::Decoder::open(&query, fetch)?.answer(&query.task)?.1.samples.len())
 }

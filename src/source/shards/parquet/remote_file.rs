@@ -1,5 +1,9 @@
 //! A file whose ranges are fetched on demand, for the Parquet decoder.
+//!
+//! The decoder reads several column chunks in turn, each from front to back. So each chunk has a
+//! window of its own, and a page is fetched together with what follows it.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,49 +14,117 @@ use parking_lot::Mutex;
 use parquet::errors::ParquetError;
 use parquet::file::reader::{ChunkReader, Length};
 
+use super::RANGE_BYTES_MAX;
+
 /// What is fetched for the header of a page, whose length is unknown.
 const HEADER_BYTES: u64 = 16 << 10;
+/// What is fetched beyond a page, as far as its column chunk goes.
+const READ_AHEAD_BYTES: u64 = 1 << 20;
 
-/// Remembers the last range that it has fetched. Clones share that.
+/// Remembers some of what it has fetched. Clones share that.
 #[derive(Clone)]
 pub(super) struct RemoteFile {
     size: u64,
-    window: Arc<Mutex<Window>>,
+    cache: Arc<Mutex<Cache>>,
 }
 
-struct Window {
+struct Cache {
     fetch: Box<dyn FnMut(ByteRange) -> Vec<u8> + Send>,
+    /// What was prefetched, or read outside the chunks.
+    common: Window,
+    /// The windows of the column chunks that are being read, by the ends of the chunks.
+    chunks: BTreeMap<u64, Window>,
+    /// The page headers in these chunks by their offsets, so that skipping them again is free.
+    headers: BTreeMap<u64, Bytes>,
+    /// The size of their largest page so far.
+    page_bytes: u64,
+}
+
+#[derive(Default)]
+struct Window {
     start: u64,
     bytes: Bytes,
 }
 
+impl Window {
+    /// Returns what it has from `start` on.
+    fn from(&self, start: u64) -> Bytes {
+        match start.checked_sub(self.start) {
+            Some(skipped) if skipped < self.bytes.len() as u64 => {
+                self.bytes.slice(skipped as usize..)
+            }
+            _ => Bytes::new(),
+        }
+    }
+
+    /// Moves to `range`, and fetches only what it does not have.
+    fn move_to(&mut self, range: Range<u64>, fetch: &mut dyn FnMut(ByteRange) -> Vec<u8>) {
+        let mut bytes = std::mem::take(self).from(range.start).to_vec();
+        let missing = range.start + bytes.len() as u64..range.end;
+        for offset in missing.step_by(RANGE_BYTES_MAX as usize) {
+            let rest = range.end - offset;
+            let part = fetch(ByteRange { offset, length: rest.min(RANGE_BYTES_MAX) });
+            if bytes.is_empty() {
+                bytes = part;
+            } else {
+                bytes.reserve_exact(rest as usize);
+                bytes.extend(part);
+            }
+        }
+        *self = Window { start: range.start, bytes: bytes.into() };
+    }
+}
+
 impl RemoteFile {
     pub(super) fn new(size: u64, fetch: impl FnMut(ByteRange) -> Vec<u8> + Send + 'static) -> Self {
-        let window = Window { fetch: Box::new(fetch), start: 0, bytes: Bytes::new() };
-        RemoteFile { size, window: Arc::new(Mutex::new(window)) }
+        let cache = Cache {
+            fetch: Box::new(fetch),
+            common: Window::default(),
+            chunks: BTreeMap::new(),
+            headers: BTreeMap::new(),
+            page_bytes: 0,
+        };
+        RemoteFile { size, cache: Arc::new(Mutex::new(cache)) }
     }
 
-    /// Fetches `range` with one request, for the reads that follow.
+    /// Fetches `range` at once, for the reads that follow.
     pub(super) fn prefetch(&self, range: Range<u64>) {
-        let length = range.end.saturating_sub(range.start);
-        self.bytes_from(range.start, length, length);
+        let Cache { common, fetch, .. } = &mut *self.cache.lock();
+        common.move_to(range.start..range.end.min(self.size), fetch);
     }
 
-    /// Returns the bytes from `start` on. If fewer than `needed` are at hand, it fetches `wanted`.
-    fn bytes_from(&self, start: u64, needed: u64, wanted: u64) -> Bytes {
-        let mut window = self.window.lock();
-        let available = self.size.saturating_sub(start);
-        let end = window.start + window.bytes.len() as u64;
-        if needed.min(available) == 0 {
-            return Bytes::new();
+    /// Announces the column `chunks` that will be read, and forgets any others.
+    pub(super) fn focus(&self, chunks: impl Iterator<Item = Range<u64>>) {
+        let chunks = BTreeMap::from_iter(chunks.map(|chunk| (chunk.end, Window::default())));
+        let mut cache = self.cache.lock();
+        if !cache.chunks.keys().eq(chunks.keys()) {
+            cache.chunks = chunks;
+            cache.headers.clear();
+            cache.page_bytes = 0;
         }
-        if start < window.start || end < start + needed.min(available) {
-            window.bytes = Bytes::new();
-            let range = ByteRange { offset: start, length: wanted.min(available) };
-            window.bytes = (window.fetch)(range).into();
-            window.start = start;
+    }
+
+    /// Returns about how many bytes it takes to enter the current chunks anew.
+    pub(super) fn seek_bytes(&self) -> u64 {
+        self.cache.lock().page_bytes + READ_AHEAD_BYTES
+    }
+
+    /// Returns the bytes from `start` on. If fewer than `needed` are at hand, it fetches these, and up
+    /// to `extra` more.
+    fn bytes_from(&self, start: u64, needed: u64, extra: u64) -> Result<Bytes, ParquetError> {
+        let beyond = || ParquetError::EOF("a page lies beyond the end of the file".into());
+        let end = start.checked_add(needed).filter(|end| *end <= self.size).ok_or_else(beyond)?;
+        let Cache { fetch, common, chunks, page_bytes, .. } = &mut *self.cache.lock();
+        *page_bytes = needed.max(*page_bytes);
+        let has_all = |window: &Window| window.from(start).len() as u64 >= needed;
+        let (limit, window) = match chunks.range_mut(end..).next() {
+            Some((limit, window)) if !has_all(common) => (self.size.min(*limit), window),
+            _ => (self.size, common),
+        };
+        if !has_all(window) {
+            window.move_to(start..limit.min(end + extra), fetch);
         }
-        window.bytes.slice((start - window.start) as usize..)
+        has_all(window).then(|| window.from(start)).ok_or_else(beyond)
     }
 }
 
@@ -63,32 +135,45 @@ impl Length for RemoteFile {
 }
 
 impl ChunkReader for RemoteFile {
-    type T = Stream;
+    type T = HeaderReader;
 
-    fn get_read(&self, start: u64) -> Result<Stream, ParquetError> {
-        Ok(Stream { file: self.clone(), position: start })
+    fn get_read(&self, start: u64) -> Result<HeaderReader, ParquetError> {
+        let buffer = self.cache.lock().headers.get(&start).cloned().unwrap_or_default();
+        Ok(HeaderReader { file: self.clone(), start, consumed: Vec::new(), buffer })
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes, ParquetError> {
-        let bytes = self.bytes_from(start, length as u64, length as u64);
-        if bytes.len() < length {
-            return Err(ParquetError::EOF("a page lies beyond the end of the file".into()));
-        }
-        Ok(bytes.slice(..length))
+        Ok(self.bytes_from(start, length as u64, READ_AHEAD_BYTES)?.slice(..length))
     }
 }
 
-/// Reads a [`RemoteFile`] from some position on.
-pub(super) struct Stream {
+/// Reads a [`RemoteFile`] from some position on, and leaves what it has read in the cache.
+pub(super) struct HeaderReader {
     file: RemoteFile,
-    position: u64,
+    start: u64,
+    consumed: Vec<u8>,
+    buffer: Bytes,
 }
 
-impl Read for Stream {
+impl Read for HeaderReader {
     fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
-        let wanted = HEADER_BYTES.max(target.len() as u64);
-        let count = (&self.file.bytes_from(self.position, 1, wanted)[..]).read(target)?;
-        self.position += count as u64;
+        if self.buffer.is_empty() {
+            let consumed = self.consumed.len() as u64;
+            // Some writers put two whole images into a header, as its statistics.
+            let extra = HEADER_BYTES.max(4 * consumed);
+            self.buffer = self.file.bytes_from(self.start + consumed, 1, extra)?;
+        }
+        let count = (&self.buffer[..]).read(target)?;
+        self.consumed.extend_from_slice(&self.buffer.split_to(count));
         Ok(count)
+    }
+}
+
+impl Drop for HeaderReader {
+    fn drop(&mut self) {
+        if (1..=HEADER_BYTES).contains(&(self.consumed.len() as u64)) {
+            let header = std::mem::take(&mut self.consumed);
+            self.file.cache.lock().headers.insert(self.start, header.into());
+        }
     }
 }

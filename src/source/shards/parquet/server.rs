@@ -1,6 +1,7 @@
 //! The sandbox's side: one thread decodes, and the main thread passes on its requests for ranges.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
@@ -8,58 +9,70 @@ use dlc_protocol::{decode, encode};
 use dlc_sandbox::{
     Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
+use parking_lot::Mutex;
 
+use super::decode::Decoder;
 use super::{Query, Response, WORKLOAD};
 
-/// Enough for the largest range, its decompressed pages and a piece.
-const MEMORY_BYTES_MAX: u64 = 2 << 30;
-/// The limit between two requests for a range.
-const CPU_TIME_MAX: Duration = Duration::from_secs(30);
+/// The memory for a small file. A larger one also gets room for a dictionary and two data pages.
+const MEMORY_BYTES_MIN: u64 = 2 << 30;
+/// The format has no larger pages.
+const PAGE_BYTES_MAX: u64 = 2 << 30;
+/// The CPU time of one query, which gets another second for this many bytes of its file.
+const CPU_TIME_MIN: Duration = Duration::from_secs(30);
+const BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// If this process was started as the sandbox for Parquet files, runs that and exits. Otherwise
 /// returns immediately. The `main` of a node must call this first.
 pub fn run_if_sandboxed() {
-    if std::env::args_os().skip(1).eq([SANDBOX_FLAG, WORKLOAD]) {
-        exit_after(serve());
+    let arguments = Vec::from_iter(std::env::args_os().skip(1));
+    if let [flag, workload, file_bytes] = &arguments[..]
+        && [flag, workload] == [SANDBOX_FLAG, WORKLOAD]
+        && let Ok(file_bytes) = file_bytes.to_string_lossy().parse()
+    {
+        exit_after(serve(file_bytes));
     }
 }
 
-fn serve() -> io::Result<()> {
-    limit_memory(Some(MEMORY_BYTES_MAX));
-    let mut decoder: Option<Decoder> = None;
-    Server::enter(Hardware::Cpu)?.serve::<SandboxError>(|request| {
-        let _limit = TimeLimit::of_process(CPU_TIME_MAX)?;
-        let decoder = match &mut decoder {
-            Some(decoder) => {
-                // It has ended if nobody receives, which the next line reports.
-                let _ = decoder.ranges.send(request.message);
-                decoder
-            }
-            None => decoder.insert(Decoder::start(&request.message)?),
-        };
-        let response = decoder.responses.recv().map_err(|_| SandboxError::MalformedMessage)?;
+fn serve(file_bytes: u64) -> io::Result<()> {
+    let page_bytes = file_bytes.min(PAGE_BYTES_MAX);
+    limit_memory(Some(MEMORY_BYTES_MIN + 3 * page_bytes));
+    let cpu_time = CPU_TIME_MIN + Duration::from_secs(page_bytes / BYTES_PER_SECOND);
+    let server = Server::enter(Hardware::Cpu)?;
+    let (messages, received) = sync_channel(1);
+    let (respond, responses) = sync_channel(1);
+    std::thread::Builder::new()
+        .name("parquet".into())
+        .spawn(|| answer_queries(received, respond))?;
+    let mut running = None;
+    server.serve::<SandboxError>(|request| {
+        let limit = running.take().map_or_else(|| TimeLimit::of_process(cpu_time), Ok)?;
+        // The thread has ended if nobody receives, which the next line reports.
+        let _ = messages.send(request.message);
+        let response = responses.recv().map_err(|_| SandboxError::MalformedMessage)?;
+        running = matches!(response, Response::Need(_)).then_some(limit);
         Ok(encode(&response))
     })
 }
 
-struct Decoder {
-    ranges: SyncSender<Vec<u8>>,
-    responses: Receiver<Response>,
-}
-
-impl Decoder {
-    fn start(query: &[u8]) -> Result<Decoder, SandboxError> {
-        let query: Query = decode(query).map_err(|_| SandboxError::MalformedMessage)?;
-        let (ranges, received) = sync_channel(1);
-        let (respond, responses) = sync_channel(1);
-        let ask = respond.clone();
-        let fetch = move |range| {
-            let _ = ask.send(Response::Need(range));
-            received.recv().unwrap_or_default()
+/// Each of the `messages` is a query, unless the decoder has asked for a range.
+fn answer_queries(messages: Receiver<Vec<u8>>, respond: SyncSender<Response>) -> Option<()> {
+    let messages = Arc::new(Mutex::new(messages));
+    let ranges = messages.clone();
+    let ask = respond.clone();
+    let fetch = move |range| {
+        let _ = ask.send(Response::Need(range));
+        ranges.lock().recv().unwrap_or_default()
+    };
+    let next_query = || decode::<Query>(&messages.lock().recv().ok()?).ok();
+    let mut query = next_query()?;
+    let mut decoder = Decoder::open(&query, fetch);
+    loop {
+        let answer = match &mut decoder {
+            Ok(decoder) => decoder.answer(&query.task),
+            Err(error) => Err(error.clone()),
         };
-        let run = move || respond.send(Response::Done(super::decode::answer(&query, fetch).into()));
-        let thread = std::thread::Builder::new().name("parquet".into()).spawn(run);
-        thread.map_err(|error| SandboxError::Spawn(error.to_string()))?;
-        Ok(Decoder { ranges, responses })
+        respond.send(Response::Done(answer.into())).ok()?;
+        query = next_query()?;
     }
 }

@@ -1,0 +1,86 @@
+//! The columns that a job copies from its dataset into its rows.
+//!
+//! No node sees all shards before the first row is computed. So each page reports the types that it
+//! has found, and the log [widens](widen) those of the job. A kept value does not depend on the width
+//! or the unit of its type, and is converted only when a table is written.
+
+mod promotion;
+#[cfg(test)]
+mod tests;
+mod types;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::promotion::Extent;
+pub use self::types::{KeptField, KeptType, Representation, TimeUnit};
+use crate::stored::since_v2;
+
+/// An error quotes at most this many characters of a type.
+const TYPE_CHARS_MAX: usize = 120;
+
+/// A column of a table, a partition column, or an extension of the members of a tar archive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptColumn {
+    /// Its name in the dataset.
+    pub name: String,
+    /// The type of its values so far.
+    pub kind: KeptType,
+    /// How large they are. `None` if release 0.1 has read some of them.
+    #[serde(deserialize_with = "since_v2")]
+    pub extent: Option<Extent>,
+}
+
+/// No type holds the values of a column in two files exactly. The message follows a file's name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(
+    "its column `{name}` has another type ({found}) than in the other files or in the table of an \
+     earlier run ({known}), and no type holds all their values: write them with one type"
+)]
+pub struct TypeConflict {
+    name: Box<str>,
+    known: Box<str>,
+    found: Box<str>,
+}
+
+impl KeptColumn {
+    /// Names a column that has no values yet.
+    pub fn new(name: &str) -> KeptColumn {
+        KeptColumn { name: name.into(), kind: KeptType::Null, extent: Some(Extent::default()) }
+    }
+
+    /// Returns whether it is a text column of release 0.1. That stays plain text, and also takes
+    /// numbers and booleans, because 0.1 gave this type to a column of nulls.
+    pub fn is_legacy_text(&self) -> bool {
+        self.extent.is_none() && self.kind == KeptType::Text
+    }
+
+    /// Returns a column that also holds the values of `found`.
+    ///
+    /// # Errors
+    /// A value would change, or the type would be too large.
+    pub fn widen(&self, found: &KeptColumn) -> Result<KeptColumn, TypeConflict> {
+        let extent = self.extent.zip(found.extent).map(|(known, found)| known.merge(found));
+        let [first, second] =
+            [self, found].map(|side| side.extent.unwrap_or(side.kind.legacy_extent()));
+        let kind = self.kind.promote(&found.kind, first.merge(second));
+        let describe = |kind: &KeptType| kind.to_string().chars().take(TYPE_CHARS_MAX).collect();
+        let name = self.name.clone();
+        match kind.filter(|kind| *kind == self.kind || kind.is_within_limits()) {
+            Some(kind) => Ok(KeptColumn { name, kind, extent }),
+            None => Err(TypeConflict {
+                name: name.into(),
+                known: describe(&self.kind),
+                found: describe(&found.kind),
+            }),
+        }
+    }
+}
+
+/// Widens each of the `known` columns by the column at its position in `found`, if there is one.
+///
+/// # Errors
+/// As for [`KeptColumn::widen`].
+pub fn widen(known: &[KeptColumn], found: &[KeptColumn]) -> Result<Vec<KeptColumn>, TypeConflict> {
+    let widened = known.iter().zip(found).map(|(known, found)| known.widen(found));
+    widened.chain(known.iter().skip(found.len()).cloned().map(Ok)).collect()
+}

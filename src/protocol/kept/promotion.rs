@@ -1,0 +1,181 @@
+//! Finds the type that holds the values of two types.
+//!
+//! The rules are those of pyarrow's `unify_schemas(promote_options="permissive")`, except that no
+//! value may be rounded, and that the representations of one type always go together.
+
+use serde::{Deserialize, Serialize};
+
+use super::types::{KeptField, KeptType, Representation, TimeUnit};
+
+/// Each width of a float, with the bits of the integers that it holds exactly.
+const FLOAT_BITS: [(u8, u8); 3] = [(16, 11), (32, 24), (64, 53)];
+/// Each width of a decimal, with its largest precision.
+const DECIMAL_DIGITS: [(u16, u8); 4] = [(32, 9), (64, 18), (128, 38), (256, 76)];
+
+/// How large the values of a column are. Some promotions are exact only for small values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// The significant bits of the largest integer.
+    integer_bits: u8,
+    /// The significant bits of the largest time, in nanoseconds.
+    time_bits: u8,
+}
+
+impl Extent {
+    /// Returns the extent of one integer.
+    pub fn of_integer(number: i128) -> Extent {
+        Extent { integer_bits: significant_bits(number), time_bits: 0 }
+    }
+
+    /// Returns the extent of one timestamp or duration.
+    pub fn of_time(nanoseconds: i128) -> Extent {
+        Extent { integer_bits: 0, time_bits: significant_bits(nanoseconds) }
+    }
+
+    /// Returns the extent of the values of both.
+    pub fn merge(self, other: Extent) -> Extent {
+        Extent {
+            integer_bits: self.integer_bits.max(other.integer_bits),
+            time_bits: self.time_bits.max(other.time_bits),
+        }
+    }
+
+    /// Returns the finer unit, if 64 bits of it reach all times.
+    fn finer(self, first: TimeUnit, second: TimeUnit) -> Option<TimeUnit> {
+        let unit = first.max(second);
+        (u32::from(self.time_bits) < i64::BITS + unit.nanoseconds().ilog2()).then_some(unit)
+    }
+}
+
+/// Counts the bits of `number` in two's complement, without the sign.
+fn significant_bits(number: i128) -> u8 {
+    (i128::BITS - number.max(!number).leading_zeros()) as u8
+}
+
+impl KeptType {
+    /// Returns the type that holds all values of both types exactly, if they have this `extent`.
+    pub fn promote(&self, other: &KeptType, extent: Extent) -> Option<KeptType> {
+        if self == other {
+            return Some(self.clone());
+        }
+        promote_containers(self, other, extent)
+            .or_else(|| promote_scalars(self, other, extent))
+            .or_else(|| promote_scalars(other, self, extent))
+    }
+
+    /// Returns the extent of the values that release 0.1 may have kept with this type.
+    pub(super) fn legacy_extent(&self) -> Extent {
+        Extent { integer_bits: self.integer_bits().unwrap_or(0), time_bits: 0 }
+    }
+
+    /// Returns the bits of an integer type, without its sign.
+    fn integer_bits(&self) -> Option<u8> {
+        match *self {
+            KeptType::Integer => Some(63),
+            KeptType::ShortInteger(bits @ 8..=32) => Some(bits - 1),
+            KeptType::Unsigned(bits @ 8..=64) => Some(bits),
+            _ => None,
+        }
+    }
+}
+
+fn promote_containers(first: &KeptType, second: &KeptType, extent: Extent) -> Option<KeptType> {
+    use KeptType::{List, Map, Null, Represented, Struct};
+    use Representation::{Extension, Large};
+    let promote = |first: &KeptType, second| first.promote(second, extent);
+    Some(match (first, second) {
+        (Null, other) | (other, Null) => other.clone(),
+        // Equal values of two extension types may mean different things, such as days and months.
+        (Represented(Extension { .. }, _), Represented(Extension { .. }, _)) => return None,
+        (Represented(Extension { .. }, storage), other)
+        | (other, Represented(Extension { .. }, storage)) => {
+            (storage.plain() == other.plain()).then(|| other.clone())?
+        }
+        (Represented(shared, first), Represented(other, second)) if shared == other => {
+            Represented(shared.clone(), promote(first, second)?.into())
+        }
+        (Represented(Large, _), _) | (_, Represented(Large, _)) => {
+            Represented(Large, promote(first.plain(), second.plain())?.into())
+        }
+        (Represented(..), _) | (_, Represented(..)) => promote(first.plain(), second.plain())?,
+        (List(first), List(second)) => List(promote(first, second)?.into()),
+        (Map(first), Map(second)) => {
+            Map([promote(&first[0], &second[0])?, promote(&first[1], &second[1])?].into())
+        }
+        (Struct(first), Struct(second)) => Struct(merge_fields(first, second, extent)?),
+        _ => return None,
+    })
+}
+
+fn merge_fields(
+    first: &[KeptField],
+    second: &[KeptField],
+    extent: Extent,
+) -> Option<Vec<KeptField>> {
+    let mut fields = first.to_vec();
+    for (name, kind) in second {
+        match fields.iter_mut().find(|(known, _)| known == name) {
+            Some((_, known)) => *known = known.promote(kind, extent)?,
+            None => fields.push((name.clone(), kind.clone())),
+        }
+    }
+    Some(fields)
+}
+
+/// Knows each pair of types in one order only.
+fn promote_scalars(first: &KeptType, second: &KeptType, extent: Extent) -> Option<KeptType> {
+    use KeptType::*;
+    Some(match (first, second) {
+        (Binary | FixedBinary(_), FixedBinary(_) | Text) => Binary,
+        (Time(first), Time(second)) => Time(*first.max(second)),
+        (Duration(first), Duration(second)) => Duration(extent.finer(*first, *second)?),
+        (Timestamp(first, zone), Timestamp(second, other)) if zone == other => {
+            Timestamp(extent.finer(*first, *second)?, zone.clone())
+        }
+        (Double, ShortFloat(_)) => Double,
+        (ShortFloat(first), ShortFloat(second)) => ShortFloat(*first.max(second)),
+        // The nearest float then prints as the same digits.
+        (Double | ShortFloat(_), Decimal { precision, .. }) => {
+            (u32::from(*precision) <= f64::DIGITS).then_some(Double)?
+        }
+        (Double, integer) => float_for(64, integer.integer_bits()?, extent)?,
+        (ShortFloat(bits), integer) => float_for(*bits, integer.integer_bits()?, extent)?,
+        (Decimal { .. }, _) => decimal_for([first, second])?,
+        (Unsigned(first), Unsigned(second)) => Unsigned(*first.max(second)),
+        _ => match first.integer_bits()?.max(second.integer_bits()?) {
+            bits @ ..32 => ShortInteger((bits + 1).next_power_of_two()),
+            bits => (bits.min(extent.integer_bits) < 64).then_some(Integer)?,
+        },
+    })
+}
+
+/// Returns a float of at least `bits_min` that holds the integers of a type with `integer_bits`.
+fn float_for(bits_min: u8, integer_bits: u8, extent: Extent) -> Option<KeptType> {
+    match FLOAT_BITS.iter().find(|(bits, exact)| *bits >= bits_min && *exact >= integer_bits) {
+        Some((64, _)) => Some(KeptType::Double),
+        Some((bits, _)) => Some(KeptType::ShortFloat(*bits)),
+        None => {
+            (u32::from(extent.integer_bits) <= f64::MANTISSA_DIGITS).then_some(KeptType::Double)
+        }
+    }
+}
+
+/// Returns a decimal that holds these decimals or integers.
+fn decimal_for(kinds: [&KeptType; 2]) -> Option<KeptType> {
+    let mut bits_min = 0;
+    let mut whole_digits = 0;
+    let mut scale_max = 0;
+    for kind in kinds {
+        if let KeptType::Decimal { bits, precision, scale } = *kind {
+            bits_min = bits.max(bits_min);
+            whole_digits = precision.checked_sub(scale)?.max(whole_digits);
+            scale_max = scale.max(scale_max);
+        } else {
+            whole_digits = whole_digits.max((1_u128 << kind.integer_bits()?).ilog10() as u8 + 1);
+        }
+    }
+    let precision = whole_digits.checked_add(scale_max)?;
+    let mut widths = DECIMAL_DIGITS.into_iter();
+    let (bits, _) = widths.find(|(bits, digits)| *bits >= bits_min && *digits >= precision)?;
+    Some(KeptType::Decimal { bits, precision, scale: scale_max })
+}

@@ -1,0 +1,178 @@
+//! The types of kept columns. They mirror those of Arrow, whose own definition cannot be stored,
+//! because its layout changes between releases.
+
+use std::cell::Cell;
+use std::fmt;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::frame::{decode, encode};
+
+/// Types nest at most this deeply, so that a forged type cannot overflow the stack.
+const DEPTH_MAX: usize = 24;
+/// The encoding of a type has at most this many bytes, because the log carries it.
+const TYPE_BYTES_MAX: usize = 16 << 10;
+
+/// The type of a kept column. Any value may be null, at any depth.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeptType {
+    /// UTF-8 text.
+    Text,
+    /// A signed 64-bit integer.
+    Integer,
+    /// A 64-bit float.
+    Double,
+    /// True or false.
+    Boolean,
+    /// There are only nulls.
+    Null,
+    /// A signed integer of 8, 16 or 32 bits.
+    ShortInteger(u8),
+    /// An unsigned integer of this many bits.
+    Unsigned(u8),
+    /// A float of 16 or 32 bits.
+    ShortFloat(u8),
+    /// An exact decimal number.
+    Decimal {
+        /// The width in Arrow: 32, 64, 128 or 256.
+        bits: u16,
+        /// The number of digits.
+        precision: u8,
+        /// The number of digits after the point.
+        scale: u8,
+    },
+    /// A calendar day.
+    Date,
+    /// A time of day.
+    Time(TimeUnit),
+    /// An instant that is shown in this time zone, or else a local date and time.
+    Timestamp(TimeUnit, Option<String>),
+    /// A length of time.
+    Duration(TimeUnit),
+    /// Any number of bytes.
+    Binary,
+    /// This many bytes.
+    FixedBinary(u16),
+    /// A list of this type.
+    List(#[serde(deserialize_with = "nested")] Box<KeptType>),
+    /// Fields with distinct names.
+    Struct(#[serde(deserialize_with = "nested")] Vec<KeptField>),
+    /// Pairs of a key and a value.
+    Map(#[serde(deserialize_with = "nested")] Box<[KeptType; 2]>),
+    /// A type that only Arrow tells apart from this one. Parquet stores both alike.
+    Represented(Representation, #[serde(deserialize_with = "nested")] Box<KeptType>),
+}
+
+/// The name and the type of a field of a struct.
+pub type KeptField = (String, KeptType);
+
+/// How Arrow holds or interprets the values of a type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Representation {
+    /// Text, bytes or a list with 64-bit offsets.
+    Large,
+    /// Views of text, bytes or lists.
+    View,
+    /// Text or bytes in a dictionary, as for a categorical.
+    Dictionary,
+    /// Lists that all have this length.
+    FixedLength(u32),
+    /// An extension type.
+    Extension {
+        /// Such as `arrow.uuid`.
+        name: String,
+        /// Its parameters.
+        metadata: String,
+    },
+}
+
+/// The resolution of a time, coarsest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub enum TimeUnit {
+    Second,
+    Millisecond,
+    Microsecond,
+    Nanosecond,
+}
+
+impl TimeUnit {
+    /// Returns its length in nanoseconds.
+    pub fn nanoseconds(self) -> i128 {
+        1_000_i128.pow(TimeUnit::Nanosecond as u32 - self as u32)
+    }
+}
+
+impl KeptType {
+    /// Returns the type without its [`Representation`].
+    pub fn plain(&self) -> &KeptType {
+        if let KeptType::Represented(_, inner) = self { inner.plain() } else { self }
+    }
+
+    /// Returns whether it is text, an integer, a float or a boolean.
+    pub fn is_printable(&self) -> bool {
+        use KeptType::{Boolean, Double, Integer, ShortFloat, ShortInteger, Text, Unsigned};
+        matches!(
+            self.plain(),
+            Text | Boolean | Integer | ShortInteger(_) | Unsigned(_) | Double | ShortFloat(_)
+        )
+    }
+
+    /// Returns whether it is small and shallow enough for the log.
+    pub fn is_within_limits(&self) -> bool {
+        let bytes = encode(self);
+        bytes.len() <= TYPE_BYTES_MAX && decode::<KeptType>(&bytes).is_ok()
+    }
+}
+
+impl fmt::Display for KeptType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let symbol = |unit: &TimeUnit| ["s", "ms", "us", "ns"][*unit as usize];
+        match self {
+            KeptType::Text => write!(f, "string"),
+            KeptType::Integer => write!(f, "int64"),
+            KeptType::Double => write!(f, "float64"),
+            KeptType::Boolean => write!(f, "bool"),
+            KeptType::Null => write!(f, "null"),
+            KeptType::ShortInteger(bits) => write!(f, "int{bits}"),
+            KeptType::Unsigned(bits) => write!(f, "uint{bits}"),
+            KeptType::ShortFloat(bits) => write!(f, "float{bits}"),
+            KeptType::Decimal { precision, scale, .. } => {
+                write!(f, "decimal[{precision}, {scale}]")
+            }
+            KeptType::Date => write!(f, "date"),
+            KeptType::Time(unit) => write!(f, "time[{}]", symbol(unit)),
+            KeptType::Timestamp(unit, None) => write!(f, "timestamp[{}]", symbol(unit)),
+            KeptType::Timestamp(unit, Some(zone)) => {
+                write!(f, "timestamp[{}, {zone}]", symbol(unit))
+            }
+            KeptType::Duration(unit) => write!(f, "duration[{}]", symbol(unit)),
+            KeptType::Binary => write!(f, "binary"),
+            KeptType::FixedBinary(bytes) => write!(f, "binary[{bytes}]"),
+            KeptType::List(element) => write!(f, "list<{element}>"),
+            KeptType::Struct(fields) => {
+                let fields = fields.iter().map(|(name, kind)| format!("{name}: {kind}"));
+                write!(f, "struct<{}>", Vec::from_iter(fields).join(", "))
+            }
+            KeptType::Map(entry) => write!(f, "map<{}, {}>", entry[0], entry[1]),
+            KeptType::Represented(Representation::Extension { name, .. }, _) => f.write_str(name),
+            KeptType::Represented(_, inner) => inner.fmt(f),
+        }
+    }
+}
+
+/// Deserializes the types inside a type, up to [`DEPTH_MAX`].
+fn nested<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    thread_local! {
+        static DEPTH: Cell<usize> = const { Cell::new(0) };
+    }
+    let depth = DEPTH.get();
+    if depth == DEPTH_MAX {
+        return Err(D::Error::custom("a type is nested too deeply"));
+    }
+    DEPTH.set(depth + 1);
+    let inner = T::deserialize(deserializer);
+    DEPTH.set(depth);
+    inner
+}

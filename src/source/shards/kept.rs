@@ -1,0 +1,96 @@
+//! Gives the pieces of all shards the same kept columns, whatever their format.
+//!
+//! A column that a shard lacks comes from its [directories](super::partitions), or else is null.
+
+use dlc_protocol::kept::{self, Extent, KeptColumn, KeptType};
+use dlc_protocol::listing::FilePart;
+use dlc_protocol::selection::{Format, Selection};
+use dlc_table::Value;
+
+use super::error::ShardError;
+use super::partitions::Partition;
+use super::piece::{Piece, Sample};
+use crate::content::ContentError;
+use crate::source::Source;
+
+/// The names of the kept columns that a shard lacks, each with the error that says so.
+pub(super) type Lacking = Vec<(String, ContentError)>;
+
+/// Calls `read` with those kept columns of `selection` that its shard has.
+pub(super) fn with_own_columns<T>(
+    mut selection: Selection,
+    read: impl Fn(&Selection) -> Result<T, ShardError>,
+) -> Result<(T, Lacking), ShardError> {
+    let mut lacking = Lacking::new();
+    loop {
+        let cause = match read(&selection) {
+            Err(ShardError::Content(cause)) => cause,
+            result => return Ok((result?, lacking)),
+        };
+        match selection.kept.iter().position(|column| cause.is_lack_of(&column.name)) {
+            Some(index) => lacking.push((selection.kept.remove(index).name, cause)),
+            None => return Err(cause.into()),
+        }
+    }
+}
+
+/// Has a piece of `file` read, and completes its kept values. Also returns their columns, if these
+/// widen those of the job.
+///
+/// # Errors
+/// Those of `read`, or the piece has a type that cannot be unified with that of the job.
+pub(super) fn read_piece(
+    source: &Source,
+    file: &FilePart,
+    read: impl Fn(&Selection) -> Result<Piece, ShardError>,
+) -> Result<(Piece, Vec<KeptColumn>), ShardError> {
+    let known = &source.selection.kept;
+    let partition = |column: &KeptColumn| Partition::find(source.store(), file, &column.name);
+    let mut asked = Selection::clone(&source.selection);
+    // An archive has no header that would show which members it lacks.
+    if asked.format() == Format::Tar {
+        asked.kept.retain(|column| partition(column).is_none());
+    }
+    let (mut piece, lacking) = with_own_columns(asked.clone(), read)?;
+    asked.kept.retain(|column| lacking.iter().all(|(name, _)| *name != column.name));
+    let Piece { samples, kept_types, .. } = &mut piece;
+    let untyped = if samples.is_empty() { KeptType::Null } else { KeptType::Text };
+    kept_types.resize(asked.kept.len(), Some(untyped));
+    samples.iter_mut().for_each(|sample| sample.kept.resize(asked.kept.len(), Value::Null));
+
+    let mut found = Vec::new();
+    for (position, column) in known.iter().enumerate() {
+        if !asked.kept.contains(column) {
+            kept_types.insert(position, None);
+            samples.iter_mut().for_each(|sample| sample.kept.insert(position, Value::Null));
+        }
+        let kind = kept_types[position].take().or_else(|| {
+            let (kind, value) = partition(column)?.into_typed(&column.kind);
+            samples.iter_mut().for_each(|sample| sample.kept[position] = value.clone());
+            Some(kind)
+        });
+        found.push(describe(column, kind.unwrap_or(KeptType::Null), samples, position));
+    }
+    if kept::widen(known, &found).map_err(ContentError::from)? == *known {
+        found.clear();
+    }
+    Ok((piece, found))
+}
+
+/// Returns the column that the values at `position` make up, which have the type `kind`.
+fn describe(
+    known: &KeptColumn,
+    mut kind: KeptType,
+    samples: &mut [Sample],
+    position: usize,
+) -> KeptColumn {
+    if known.is_legacy_text() && kind.is_printable() {
+        kind = KeptType::Text;
+        for value in samples.iter_mut().map(|sample| &mut sample.kept[position]) {
+            *value = value.to_text().map_or(Value::Null, Value::Text);
+        }
+    }
+    let extents = samples.iter().map(|sample| sample.kept[position].extent());
+    let extent = Some(extents.fold(Extent::default(), Extent::merge));
+    KeptColumn { name: known.name.clone(), kind, extent }
+}

@@ -1,0 +1,126 @@
+//! The node's side of the sandbox.
+//!
+//! Parquet cannot be entered at a row: a page may hold gigabytes, and without an offset index it is
+//! found only through all pages before it. So a sandbox waits a while for the next query about its
+//! file. Answers never depend on that, and no sandbox sees a second file.
+
+use std::path::PathBuf;
+use std::sync::Once;
+use std::time::{Duration, Instant};
+
+use dlc_protocol::listing::{ByteRange, FilePart, PAGE_INPUTS_MAX};
+use dlc_protocol::selection::Selection;
+use dlc_protocol::{decode_large, encode};
+use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+use parking_lot::Mutex;
+
+use super::{Query, RANGE_BYTES_MAX, Response, Task, WORKLOAD};
+use crate::content::ContentError;
+use crate::progress::record_progress;
+use crate::shards::error::ShardError;
+use crate::shards::piece::Piece;
+use crate::store::Store;
+
+/// At most this many sandboxes wait. The one that would end first makes room.
+const IDLE_MAX: usize = 4;
+/// The next piece is asked for when the model has nearly finished the last.
+const WAIT_FOR_PIECE: Duration = Duration::from_secs(300);
+const WAIT_FOR_ROWS: Duration = Duration::from_secs(10);
+const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
+/// One query reads at most this many times its file, and this many further bytes.
+const PASSES_MAX: u64 = 4;
+const EXTRA_BYTES_MAX: u64 = 320 << 20;
+/// A request counts as at least this many bytes.
+const REQUEST_BYTES_MIN: u64 = 16 << 10;
+
+static IDLE: Mutex<Vec<Session>> = Mutex::new(Vec::new());
+
+struct Session {
+    subject: Subject,
+    sandbox: Sandbox,
+    expiry: Instant,
+}
+
+#[derive(PartialEq)]
+struct Subject {
+    root: PathBuf,
+    file: FilePart,
+    selection: Selection,
+}
+
+/// Has a sandbox do `task`. Returns the column of the inputs, and the rows.
+pub(super) fn ask(
+    store: &dyn Store,
+    file: &FilePart,
+    selection: Selection,
+    task: Task,
+) -> Result<(String, Piece), ShardError> {
+    let subject = Subject { root: store.path().into(), file: file.clone(), selection };
+    let idle = IDLE.lock().extract_if(.., |session| session.subject == subject).next();
+    let sandbox = match idle {
+        Some(Session { sandbox, .. }) if sandbox.is_running() => sandbox,
+        _ => Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD, &file.stamp.bytes.to_string()], 0)?,
+    };
+    let selection = subject.selection.clone();
+    let query =
+        Query { file_bytes: file.stamp.bytes, path_bytes: file.path.0.len(), selection, task };
+    let (column, piece) = converse(&sandbox, store, file, &query)?;
+    let wait = match query.task {
+        Task::Rows(_) => Some(WAIT_FOR_ROWS),
+        _ => piece.next.as_ref().map(|_| WAIT_FOR_PIECE),
+    };
+    if let Some(wait) = wait {
+        keep(Session { subject, sandbox, expiry: Instant::now() + wait });
+    }
+    Ok((column, piece))
+}
+
+fn converse(
+    sandbox: &Sandbox,
+    store: &dyn Store,
+    file: &FilePart,
+    query: &Query,
+) -> Result<(String, Piece), ShardError> {
+    let mut message = encode(query);
+    let mut bytes: u64 = 0;
+    while bytes.saturating_sub(EXTRA_BYTES_MAX) / PASSES_MAX <= file.stamp.bytes {
+        let response = sandbox.request::<SandboxError>(&[&std::mem::take(&mut message)])??;
+        record_progress();
+        match decode_large(&response).map_err(|_| SandboxError::MalformedMessage)? {
+            Response::Need(ByteRange { offset, length }) if length <= RANGE_BYTES_MAX => {
+                bytes += length.max(REQUEST_BYTES_MIN);
+                message = store.read(&file.part(offset, length))?;
+            }
+            Response::Need(_) => break,
+            Response::Done(answer) => {
+                // A read must show that the store works, and that the file has not changed.
+                if bytes == 0 {
+                    store.read(&file.part(0, 1))?;
+                }
+                match (*answer)? {
+                    (_, piece) if piece.samples.len() >= PAGE_INPUTS_MAX => break,
+                    answer => return Ok(answer),
+                }
+            }
+        }
+    }
+    Err(ContentError::ParquetTooLarge.into())
+}
+
+fn keep(session: Session) {
+    static EXPIRY_THREAD: Once = Once::new();
+    // Without the thread, sandboxes still end when others need their room.
+    EXPIRY_THREAD
+        .call_once(|| drop(std::thread::Builder::new().name("parquet".into()).spawn(expire)));
+    let mut idle = IDLE.lock();
+    idle.push(session);
+    idle.sort_by_key(|session| std::cmp::Reverse(session.expiry));
+    idle.truncate(IDLE_MAX);
+}
+
+fn expire() {
+    loop {
+        std::thread::sleep(EXPIRY_PERIOD);
+        IDLE.lock().retain(|session| Instant::now() < session.expiry);
+    }
+}

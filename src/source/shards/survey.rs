@@ -1,0 +1,110 @@
+//! Checks the options of a job against its shards, before any input is listed.
+
+use dlc_protocol::kept::{KeptColumn, KeptType};
+use dlc_protocol::listing::FilePart;
+use dlc_protocol::selection::{Format, Selection};
+
+use super::error::ShardError;
+use super::kept::{Lacking, with_own_columns};
+use super::partitions::Partition;
+use super::{archive, parquet, text_list};
+use crate::error::{RootError, SourceError};
+use crate::progress::record_progress;
+use crate::source::Source;
+use crate::store::{Entry, EntryKind};
+
+/// The selection is resolved with the first readable one of this many shards.
+const SURVEYED_SHARDS_MAX: usize = 8;
+/// A kept column that this shard lacks is looked for in at most this many shards.
+const SEARCHED_SHARDS_MAX: usize = 256;
+
+/// Chooses the column of the inputs from the first of the `shards` that can be read, and checks that
+/// the kept columns exist.
+///
+/// # Errors
+/// That shard leaves a choice, or no shard has a column.
+pub(crate) fn resolve_selection(
+    source: &Source,
+    shards: &[FilePart],
+) -> Result<Selection, RootError> {
+    let mut given = Selection::clone(&source.selection);
+    if !given.is_repeated() {
+        // A job that release 0.1 has accepted has text as a placeholder.
+        given.kept = given.kept.iter().map(|column| KeptColumn::new(&column.name)).collect();
+    } else if matches!(given.format(), Format::Tar | Format::Parquet) && given.uploaded.is_none() {
+        // The earlier run has done it, and the first shard may not need to be read at all.
+        return Ok(given);
+    }
+    for file in shards.iter().take(SURVEYED_SHARDS_MAX) {
+        let refuse =
+            |cause| RootError::Selection(source.store.path().join(file.path.as_path()), cause);
+        match resolve(source, file, &given) {
+            Ok((resolved, lacking)) => {
+                let mut resolved = Selection { kept: given.kept, ..resolved };
+                let unknown = search(source, &mut resolved, lacking)?.into_iter().next();
+                return unknown.map_or(Ok(resolved), |(_, cause)| Err(refuse(cause)));
+            }
+            Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
+            Err(ShardError::Content(cause)) if cause.is_about_selection() => {
+                return Err(refuse(cause));
+            }
+            // It gets its error row when it is listed.
+            Err(_) => {}
+        }
+    }
+    Ok(given)
+}
+
+fn resolve(
+    source: &Source,
+    file: &FilePart,
+    selection: &Selection,
+) -> Result<(Selection, Lacking), ShardError> {
+    record_progress();
+    with_own_columns(selection.clone(), |selection| match selection.format() {
+        Format::Images => Ok(selection.clone()),
+        Format::Tar => archive::resolve(source.store(), file, selection),
+        Format::Parquet => parquet::resolve(source.store(), file, selection),
+        _ => text_list::resolve(source.store(), file, selection),
+    })
+}
+
+/// Looks for the `lacking` columns in the directories and in the other shards. Returns those that it
+/// has not found.
+fn search(
+    source: &Source,
+    selection: &mut Selection,
+    mut lacking: Lacking,
+) -> Result<Lacking, RootError> {
+    if lacking.is_empty() {
+        return Ok(lacking);
+    }
+    let mut shards = Vec::new();
+    for entry in source.entries(None)? {
+        if let Entry { path, kind: EntryKind::File(stamp) } = entry? {
+            shards.push(FilePart::whole(path, stamp));
+        }
+    }
+    lacking.retain(|(name, _)| {
+        let partitions =
+            || shards.iter().filter_map(|file| Partition::find(source.store(), file, name));
+        // This cannot wait for the pages: once `007` is a number, its text is lost.
+        if partitions().any(|partition| partition.is_text()) {
+            let untyped = selection.kept.iter_mut().filter(|kept| **kept == KeptColumn::new(name));
+            untyped.for_each(|column| column.kind = KeptType::Text);
+        }
+        partitions().next().is_none()
+    });
+    // Columns are usually added over time, so the last shard is the most likely to have them.
+    for file in shards.iter().rev().step_by(shards.len().div_ceil(SEARCHED_SHARDS_MAX).max(1)) {
+        if lacking.is_empty() {
+            break;
+        }
+        match resolve(source, file, selection) {
+            Ok((_, own)) => lacking.retain(|(name, _)| own.iter().any(|(other, _)| other == name)),
+            Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
+            Err(_) => {}
+        }
+    }
+    Ok(lacking)
+}

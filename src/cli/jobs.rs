@@ -61,6 +61,7 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(), "problem": job.problem,
             "skipped": job.skipped,
+            "column": job.column,
             "accuracy": accuracy.map(Accuracy::ratio), "labelled": accuracy.map(|accuracy| accuracy.labelled),
         })
     };

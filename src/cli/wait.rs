@@ -58,6 +58,7 @@ pub(crate) fn follow(
     let interruptible = Interruptible::begin();
     let mut last_notice = None;
     let mut bar = None;
+    let mut has_named_column = false;
     let ended = jobs::watch(client, job, |latest| {
         if let Some(JobSummary { info, stats, .. }) = latest {
             // Nobody else will make room for a temporary node, or add another one.
@@ -79,6 +80,10 @@ pub(crate) fn follow(
             bar.set_message(format!("{listing}{unchanged}{}", action(info)));
             bar.set_length(stats.total);
             bar.set_position(stats.served);
+            if !has_named_column && let Some(text) = describe_column(info) {
+                bar.suspend(|| notice(&text));
+                has_named_column = true;
+            }
             let text = explain_wait(info, node);
             if let Some(text) = &text
                 && last_notice.as_ref() != Some(text)
@@ -94,8 +99,13 @@ pub(crate) fn follow(
     if let Some(bar) = bar {
         bar.finish_and_clear();
     }
+    describe_column(&ended.info).iter().filter(|_| !has_named_column).for_each(|line| notice(line));
     describe_account(&ended).iter().for_each(|line| notice(line));
     Ok(ended)
+}
+
+fn describe_column(info: &JobInfo) -> Option<String> {
+    Some(format!("job {} reads the column `{}`", info.job, info.column.as_ref()?.escape_debug()))
 }
 
 fn action(info: &JobInfo) -> &'static str {
@@ -127,7 +137,7 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
     let mut json = json!({
         "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
-        "warnings": info.warnings.total(),
+        "warnings": info.warnings.total(), "column": info.column,
     });
     stages::add_to_json(&mut json, stages);
     if let Some((parts, progress)) = &info.parts {

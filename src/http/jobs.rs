@@ -340,6 +340,7 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "total": stats.total,
         "errors": stats.errors,
         "skipped": info.skipped,
+        "column": info.column,
         "rate_10s": stats.rate_10s,
         "accuracy": info.accuracy.and_then(Accuracy::ratio),
         "problem": info.problem,

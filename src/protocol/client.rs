@@ -501,6 +501,8 @@ pub struct JobInfo {
     pub weight: u32,
     /// The dataset, as the user typed it.
     pub dataset: String,
+    /// The column of its tables or lists that has the inputs, once that is known.
+    pub column: Option<String>,
     /// The columns of its rows.
     pub output: OutputSpec,
     /// Whether a node is still listing its inputs, so that their number may grow.

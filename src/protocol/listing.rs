@@ -140,6 +140,13 @@ pub enum Locator {
     },
     /// An entry of a list: an absolute path, an S3 address or a URL. It may be outside the root.
     Address(Arc<str>),
+    /// A member of a compressed archive below the root.
+    Compressed {
+        /// The whole file.
+        file: FilePart,
+        /// The member's place in the decompressed archive.
+        range: ByteRange,
+    },
 }
 
 impl Locator {
@@ -148,6 +155,7 @@ impl Locator {
         match self {
             Locator::Bytes(part) => Some(part.span().length),
             Locator::Row { bytes, .. } => Some(*bytes),
+            Locator::Compressed { range, .. } => Some(range.length),
             Locator::Address(_) => None,
         }
     }
@@ -156,7 +164,7 @@ impl Locator {
     pub fn shard(&self) -> Option<&RelativePath> {
         match self {
             Locator::Bytes(part) => part.range.map(|_| &part.path),
-            Locator::Row { file, .. } => Some(&file.path),
+            Locator::Row { file, .. } | Locator::Compressed { file, .. } => Some(&file.path),
             Locator::Address(_) => None,
         }
     }

@@ -385,6 +385,10 @@ impl Scheduler {
             batch: job.spec.batch_size.unwrap_or_else(|| self.automatic_batch(job)),
             weight: job.spec.weight,
             dataset: job.spec.dataset.clone(),
+            column: job
+                .inputs
+                .listing()
+                .and_then(|listing| listing.source.selection.column.clone()),
             output: job.spec.output.clone(),
             is_listing: job.is_listing(),
             skipped: job.skipped().total(),

@@ -14,7 +14,7 @@ const DETAIL_CHARS_MAX: usize = 200;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ContentError {
     /// Its first header is invalid.
-    #[error("it is not a tar archive. If it is compressed, decompress it")]
+    #[error("it is not a tar archive. If it is compressed, name it .tar.gz or .tar.zst")]
     NotTar,
     /// It ends within a member, or without the marker for the end.
     #[error("it is truncated: copy or write it again")]
@@ -28,9 +28,24 @@ pub enum ContentError {
          `tar --concatenate`"
     )]
     ZerosInTar(u64, u64),
-    /// The record of a CSV file with this number, from 1, reaches to the end of the file.
-    #[error("its record {0} opens a quote and never closes it: correct that line")]
-    UnclosedQuote(u64),
+    /// The decoder of gzip or zstd has failed, with this message.
+    #[error("it cannot be decompressed ({0}): copy it again, or compress it with default settings")]
+    DamagedStream(String),
+    /// It is a decompression bomb.
+    #[error("it expands to more than {0} times its size: if that is intended, decompress it")]
+    ExcessiveExpansion(u64),
+    /// The record of a list that begins in this line, from 1, is malformed.
+    #[error("line {0} {1}")]
+    Line(u64, LineError),
+    /// A list begins like UTF-16 or UTF-32.
+    #[error("it is in UTF-16, or is no text: save it as UTF-8")]
+    NotUtf8,
+    /// A list begins like a compressed file.
+    #[error("it is compressed: decompress it, or add .gz or .zst to its name")]
+    NotText,
+    /// A `.json` file is an array, or has an object on several lines.
+    #[error("it is not JSON Lines: write one object per line, as `jq -c '.[]'` does")]
+    JsonDocument,
     /// The decoder has failed, with this message.
     #[error("it is damaged, or no Parquet file ({0})")]
     DamagedParquet(String),
@@ -50,8 +65,20 @@ pub enum ContentError {
     #[error("it has images, which the nodes must read in place: share its directory with --share")]
     UploadedImages,
     /// The first line of a CSV file has an address.
-    #[error("it has several columns, but no header: add a line with their names")]
+    #[error("it has no header: add a line with the names of its columns")]
     NoHeader,
+    /// The first line of a CSV file looks neither like a name nor like an address.
+    #[error(
+        "its first line may be a header or an entry: name the column with --column, or add the \
+         header `path`"
+    )]
+    DoubtfulHeader,
+    /// This column of a text list has images in base64.
+    #[error(
+        "its column `{0}` has encoded images: convert the file to Parquet, or choose a column of \
+         addresses with --column"
+    )]
+    ImagesInText(String),
     /// `--column` or `--keep` was given for a format without columns.
     #[error("it has no columns to name")]
     NoColumns,
@@ -88,6 +115,53 @@ pub enum ContentError {
     OtherType(#[from] TypeConflict),
 }
 
+/// What is wrong with a record of a text list. Each message can follow the number of its line.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum LineError {
+    /// It has more or fewer fields than the first record.
+    #[error(
+        "has another number of fields ({found}) than the first line ({expected}): complete it, or \
+         quote the values that contain the delimiter"
+    )]
+    Ragged { found: usize, expected: usize },
+    /// Text follows the quote that closes a field.
+    #[error(
+        "has a misplaced quote: put the value in quotes, and double each quote in it. Spark does \
+         that with the option escape='\"'"
+    )]
+    MisplacedQuote,
+    /// A quoted field does not end.
+    #[error("opens a quote and never closes it: correct that line")]
+    UnclosedQuote,
+    /// It exceeds one of these limits.
+    #[error("exceeds {} MiB or {fields} fields: remove the columns that you do not need", .bytes >> 20)]
+    TooLarge { bytes: usize, fields: usize },
+    /// No record ends within this many bytes.
+    #[error("is reached after {} MiB without a complete record: check that the file is a list", .0 >> 20)]
+    Endless(u64),
+    /// A value that the job needs is no text.
+    #[error("is not valid UTF-8: save the file as UTF-8")]
+    NotUtf8,
+    /// It has a syntax error, or is another value.
+    #[error("is not a valid JSON object: write exactly one per line")]
+    NotJson,
+    /// Its arrays and objects have more than this many levels.
+    #[error("is nested more than {0} levels deep: flatten it")]
+    TooDeep(usize),
+    /// The value of this kept column cannot be unified with the others.
+    #[error(
+        "has a value of `{0}` whose type differs from that in other lines, is mixed, or is too \
+         large: write the column with one type"
+    )]
+    OtherType(String),
+    /// Its kept values have more than this many bytes, for all its addresses together.
+    #[error("has more than {0} bytes of kept values: keep less")]
+    KeptTooLarge(usize),
+    /// Its array of addresses is longer than this.
+    #[error("has more than {0} addresses: split it into several lines")]
+    TooManyEntries(usize),
+}
+
 impl ContentError {
     /// Returns whether it says that the shard has nothing to keep under the name `column`.
     pub(crate) fn is_lack_of(&self, column: &str) -> bool {
@@ -99,13 +173,12 @@ impl ContentError {
 
     /// Returns whether the options of the job are at fault, rather than the file.
     pub(crate) fn is_about_selection(&self) -> bool {
-        use ContentError::{
-            DamagedParquet, DamagedTar, NoRows, NotTar, ParquetTooLarge, Truncated,
-        };
-        !matches!(
-            self,
-            NotTar | Truncated | DamagedTar(_) | DamagedParquet(_) | ParquetTooLarge | NoRows
-        )
+        use ContentError::*;
+        let is_about_bytes = matches!(self, Truncated | DamagedStream(_) | ExcessiveExpansion(_));
+        let is_about_text = matches!(self, Line(..) | NotUtf8 | NotText | NoRows);
+        !is_about_bytes
+            && !is_about_text
+            && !matches!(self, NotTar | DamagedTar(_) | DamagedParquet(_) | ParquetTooLarge)
     }
 }
 

@@ -110,7 +110,7 @@ impl Labels {
             }
             stamp => stamp?,
         };
-        let labels = Labels::parse(FileReader::new(&*store, FilePart::whole(path, stamp)));
+        let labels = Labels::parse(FileReader::new(store, FilePart::whole(path, stamp)));
         if let Err(LabelsError::Malformed(error)) = &labels
             && let csv::ErrorKind::Io(error) = error.kind()
             && let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref())

@@ -194,7 +194,9 @@ fn precedes(source: &Source, gap: &ListedFile, path: &RelativePath) -> bool {
 /// Returns what an input counts toward [`PAGE_BYTES_MAX`].
 fn text_bytes(ListedFile { key, truth, locator, kept, .. }: &ListedFile) -> usize {
     let place = match locator {
-        Ok(Locator::Bytes(file) | Locator::Row { file, .. }) => file.path.0.len(),
+        Ok(Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. }) => {
+            file.path.0.len()
+        }
         Ok(Locator::Address(address)) => address.len(),
         Err(message) => message.len(),
     };

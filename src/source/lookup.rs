@@ -11,7 +11,7 @@ use dlc_util::small_lru::SmallLru;
 use parking_lot::Mutex;
 
 use crate::error::{FileError, SourceError};
-use crate::{Shares, Source, address, shards};
+use crate::{Decompressors, Shares, Source, address, shards};
 
 /// The number of archives whose members are remembered.
 const INDEXES_MAX: usize = 16;
@@ -20,6 +20,7 @@ const INDEXES_MAX: usize = 16;
 #[derive(Default)]
 pub struct Lookup {
     indexes: SmallLru<ArchiveId, ArchiveIndex, INDEXES_MAX>,
+    decompressors: Decompressors,
 }
 
 /// The root, and the file with its stamp.
@@ -46,7 +47,9 @@ impl Lookup {
         let open = || Source::open(shares, root, selection.clone());
         match (selection.format(), split_row(file)) {
             (Format::Images, _) => open()?.store().read_whole(&below(file)?, UNCONVERTED_BYTES_MAX),
-            (Format::Tar, _) => self.read_member(&open()?, root, file),
+            (Format::Tar, _) => {
+                self.read_member(&open()?.resuming(&self.decompressors), root, file)
+            }
             (Format::Parquet, Some((shard, row, element))) if selection.uploaded.is_none() => {
                 let source = open()?;
                 let file = whole_file(&source, shard)?;
@@ -57,7 +60,10 @@ impl Lookup {
     }
 
     fn read_member(&self, source: &Source, root: &str, key: &str) -> Result<Vec<u8>, SourceError> {
-        let end = key.to_ascii_lowercase().find(".tar/").ok_or(FileError::Changed)? + ".tar".len();
+        let mut slashes = key.match_indices('/').map(|(index, _)| index);
+        let end = slashes
+            .find(|end| Format::of(&key[..*end]) == Format::Tar)
+            .ok_or(FileError::Changed)?;
         let index = self.index_of((root.into(), whole_file(source, &key[..end])?));
         let mut index = index.lock();
         while !index.members.contains_key(key)

@@ -13,7 +13,7 @@ use crate::glob::Glob;
 use crate::image_files::select_images;
 use crate::memory::MemoryFile;
 use crate::shard_files::select_shards;
-use crate::shards;
+use crate::shards::{self, Decompressors};
 use crate::shares::Shares;
 use crate::store::{Entries, Entry, Store};
 
@@ -22,9 +22,14 @@ use crate::store::{Entries, Entry, Store};
 pub struct Source {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) selection: Arc<Selection>,
+    pub(crate) decompressors: Decompressors,
 }
 
 impl Source {
+    fn new(store: Arc<dyn Store>, selection: Arc<Selection>) -> Source {
+        Source { store, selection, decompressors: Decompressors::default() }
+    }
+
     /// Opens the `selection` of the files below `root`.
     ///
     /// # Errors
@@ -39,7 +44,7 @@ impl Source {
             true => shares.store(root)?,
             false => shares.store_of_images(root)?,
         };
-        Ok(Source { store, selection })
+        Ok(Source::new(store, selection))
     }
 
     /// Opens the `selection` of the files below a `directory` of the user's own.
@@ -47,8 +52,7 @@ impl Source {
     /// # Errors
     /// The directory cannot be opened.
     pub fn local(directory: &Path, selection: Selection) -> Result<Source, RootError> {
-        let selection = selection.into();
-        Ok(Source { store: Arc::new(Root::local(directory)?), selection })
+        Ok(Source::new(Arc::new(Root::local(directory)?), selection.into()))
     }
 
     /// Opens a single file with this `content`, as if it were in the directory `root`. The glob of
@@ -57,7 +61,17 @@ impl Source {
         let name = literal_start(selection.glob.as_deref().unwrap_or_default());
         let file =
             MemoryFile { root: root.into(), name: RelativePath(name.as_bytes().into()), content };
-        Source { store: Arc::new(file), selection }
+        Source::new(Arc::new(file), selection)
+    }
+
+    /// Returns another selection in the same store.
+    pub(crate) fn selecting(&self, selection: &Selection) -> Source {
+        Source { selection: selection.clone().into(), ..self.clone() }
+    }
+
+    /// Lets it continue in compressed shards where the other users of `decompressors` have stopped.
+    pub fn resuming(self, decompressors: &Decompressors) -> Source {
+        Source { decompressors: decompressors.clone(), ..self }
     }
 
     /// Returns the store of the root.
@@ -95,6 +109,7 @@ impl Source {
         let read = |run: &[Locator]| match &run[0] {
             Locator::Bytes(_) if run.len() > 1 => shards::read_members(self.store(), run),
             Locator::Bytes(part) => vec![self.store.read(part)],
+            Locator::Compressed { file, .. } => shards::read_compressed(self, file, run),
             Locator::Row { file, .. } => shards::read_rows(self, file, run),
             // Only the shares can tell whether it may be read.
             Locator::Address(_) => vec![Err(FileError::NotShared.into())],

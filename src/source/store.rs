@@ -11,8 +11,9 @@ use dlc_protocol::omissions::Skipped;
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
 
-/// A [`FileReader`] reads this many bytes at once.
-const PART_BYTES: u64 = 8 << 20;
+/// A [`FileReader`] reads as many bytes at once as it has read before, within these limits.
+const PART_BYTES_MIN: u64 = 256 << 10;
+const PART_BYTES_MAX: u64 = 8 << 20;
 /// [`Store::peek`] asks for this many names.
 pub(crate) const PEEKED_NAMES: usize = 100;
 
@@ -160,27 +161,28 @@ impl Skip {
 }
 
 /// Streams a file that may be too large for memory. Its I/O errors wrap a [`SourceError`].
-pub(crate) struct FileReader<'a> {
-    store: &'a dyn Store,
+pub(crate) struct FileReader {
+    store: Arc<dyn Store>,
     file: FilePart,
     /// Where the next part begins.
     offset: u64,
     part: io::Cursor<Vec<u8>>,
 }
 
-impl<'a> FileReader<'a> {
-    pub(crate) fn new(store: &'a dyn Store, file: FilePart) -> FileReader<'a> {
+impl FileReader {
+    pub(crate) fn new(store: Arc<dyn Store>, file: FilePart) -> FileReader {
         FileReader { store, file, offset: 0, part: io::Cursor::default() }
     }
 }
 
-impl Read for FileReader<'_> {
+impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let is_used_up = self.part.position() == self.part.get_ref().len() as u64;
         if is_used_up && self.offset < self.file.stamp.bytes {
-            let part = self.store.read(&self.file.part(self.offset, PART_BYTES));
+            let length = self.offset.clamp(PART_BYTES_MIN, PART_BYTES_MAX);
+            let part = self.store.read(&self.file.part(self.offset, length));
             self.part = io::Cursor::new(part.map_err(io::Error::other)?);
-            self.offset += PART_BYTES;
+            self.offset += length;
         }
         self.part.read(buffer)
     }

@@ -52,7 +52,7 @@ impl Decoder {
     }
 }
 
-pub const DECODERS: [Decoder; 14] = [
+pub const DECODERS: [Decoder; 15] = [
     Decoder::new("datagram", datagram, MIB),
     Decoder::new("handshake", handshake, MIB),
     Decoder { seeds: frame_seeds, ..Decoder::new("frame", frame, 32 * MIB) },
@@ -111,6 +111,12 @@ pub const DECODERS: [Decoder; 14] = [
         seeds: shards::list_seeds,
         bombs: shard_bombs::lists,
         ..Decoder::new("list", shards::list, 8 * MIB)
+    },
+    // A small file may have several valid images of 64 MiB.
+    Decoder {
+        seeds: shards::compressed_seeds,
+        bombs: shard_bombs::compressed_files,
+        ..Decoder::new("compressed", shards::compressed, 256 * MIB)
     },
     // Its sandbox limits the memory.
     Decoder {

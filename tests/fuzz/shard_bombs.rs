@@ -7,7 +7,9 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 use tar::{Builder, EntryType, Header};
 
-/// Records of endless fields, an unclosed quote, and an endless line.
+use crate::shards::compress;
+
+/// Records of endless fields, an unclosed quote, an endless line, and deep or wide JSON.
 pub fn lists() -> Vec<Vec<u8>> {
     let endless = |start: &str, filler: &str| (start.to_owned() + &filler.repeat(48 << 20)).into();
     vec![
@@ -15,7 +17,16 @@ pub fn lists() -> Vec<Vec<u8>> {
         endless("file,label,path", ","),
         endless("file,label,path\n0.png,\"", "\n"),
         endless("", "a"),
+        ("{\"id\":".to_owned() + &"[".repeat(1 << 20)).into(),
+        format!("{{\"path\":\"a.png\",\"id\":[{}0]}}", "{\"a\":0},".repeat(1 << 19)).into(),
     ]
+}
+
+/// A gigabyte of zeros or of one line, and members without content.
+pub fn compressed_files() -> Vec<Vec<u8>> {
+    let repeated = |content: &[u8], count| compress(content).map(|member| member.repeat(count));
+    [repeated(&[0; 1 << 20], 1 << 10), repeated(&[b'a'; 1 << 20], 1 << 10), repeated(b"", 1 << 20)]
+        .concat()
 }
 
 /// A huge name, huge extensions and huge sidecars: present, or only declared.

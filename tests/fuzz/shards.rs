@@ -54,11 +54,34 @@ pub fn archive_seeds() -> Vec<Vec<u8>> {
 pub fn list(bytes: &[u8]) {
     list_all("l.txt", &[], bytes);
     list_all("l.csv", &[], bytes);
-    list_all("l.csv", &["id"], bytes);
+    list_all("l.tsv", &["id"], bytes);
+    list_all("l.jsonl", &["id"], bytes);
 }
 
 pub fn list_seeds() -> Vec<Vec<u8>> {
-    vec![b"id,url,label\n1,../a.png,cat\n2,\"s3://b/a.jpg\",dog\n3,https://h/a,\n".into()]
+    vec![
+        b"id,url,label\n1,../a.png,cat\n2,\"s3://b/a.jpg\",dog\n3,https://h/a,\n".into(),
+        "\u{feff}id\tpath\r\n\"1\"\"\r\n\"\ta.png\r\n".into(),
+        br#"{"id": {"a": [1, 2.5e3, null, NaN], "b": "\u00e9"}, "url": "a.png", "label": true}
+            {"id": {"c": 18446744073709551615}, "url": [{"path": "b.png"}]}"#
+            .into(),
+    ]
+}
+
+pub fn compressed(bytes: &[u8]) {
+    list_all("s.tar.gz", &[], bytes);
+    list_all("l.csv.zst", &[], bytes);
+}
+
+pub fn compressed_seeds() -> Vec<Vec<u8>> {
+    archive_seeds().iter().chain(&list_seeds()).flat_map(|seed| compress(seed)).collect()
+}
+
+/// Returns `content` in gzip and in zstd.
+pub fn compress(content: &[u8]) -> [Vec<u8>; 2] {
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut gzip, content).expect("in memory");
+    [gzip.finish(), zstd::encode_all(content, 1)].map(|file| file.expect("in memory"))
 }
 
 pub fn parquet(bytes: &[u8]) {

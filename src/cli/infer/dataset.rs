@@ -43,7 +43,8 @@ pub enum LocalDatasetError {
     },
     /// It is a file of an unknown kind.
     #[error(
-        "{0} is a file, but no image, and no .tar, .parquet, .csv or .txt file: name one of these"
+        "{0} is a file, but no image, and no .tar, .parquet, .csv, .tsv, .jsonl or .txt file: name \
+         one of these"
     )]
     File(String),
     /// It is the address of another kind of storage.

@@ -79,11 +79,11 @@ impl Origin {
         let source = match self {
             _ if inputs.is_empty() => return Vec::new(),
             Origin::Address(address) => return vec![shares.read_address(address); inputs.len()],
-            Origin::Job(VerifiedRoot { path, selection, id }) => {
+            Origin::Job(VerifiedRoot { path, selection, id, decompressors }) => {
                 Source::open(shares, path, selection.clone()).and_then(|source| {
                     let is_same = source.store().id() == *id;
                     if is_same {
-                        Ok(source)
+                        Ok(source.resuming(decompressors))
                     } else {
                         Err(RootError::Replaced(path.as_ref().into()))
                     }

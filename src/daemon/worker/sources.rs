@@ -13,8 +13,8 @@ use dlc_protocol::listing::{self, Access, Cursor, CursorId, ListRequest, ListedP
 use dlc_protocol::selection::{Selection, UPLOADED_BYTES_MAX};
 use dlc_protocol::types::{Digest, JobId};
 use dlc_source::{
-    Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares, Source, Store, list_shard,
-    revise_entries, witnesses,
+    Decompressors, Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares, Source,
+    Store, list_shard, revise_entries, witnesses,
 };
 use parking_lot::Mutex;
 
@@ -73,6 +73,7 @@ pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
     pub(crate) selection: Arc<Selection>,
     pub(crate) id: Option<RootId>,
+    pub(crate) decompressors: Decompressors,
 }
 
 impl JobSources {
@@ -90,6 +91,7 @@ impl JobSources {
             path: source.root.clone(),
             selection: state.selection.clone(),
             id: verified.id,
+            decompressors: state.decompressors.clone(),
         })
     }
 
@@ -153,6 +155,7 @@ struct SourceState {
     fault: Option<NodeFault>,
     /// The next page of the root.
     ahead: Option<ReadAhead>,
+    decompressors: Decompressors,
 }
 
 /// A directory that these witnesses do not refute. If they match, that holds even after they change.
@@ -248,6 +251,7 @@ impl JobSource {
         let source = self.open(&request.source)?;
         self.check_verified(source.store().id())?;
         let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
+        let source = source.resuming(&self.state.lock().decompressors);
         let mut listed = list_shard(&source, &request.cursor, witnesses)?;
         if listed.error.as_ref().is_some_and(|error| self.shares.is_final(error)) {
             listed.page.failure = None;

@@ -2,7 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
+use dlc_protocol::address::{is_in_bucket, is_url};
 
+use super::piece::NAME_BYTES_MAX;
 use crate::content::ContentError;
 use crate::image_files::is_image_header;
 use crate::names::has_image_extension;
@@ -11,10 +13,23 @@ use crate::names::has_image_extension;
 pub(super) const LABEL_COLUMN: &str = "label";
 /// The number of rows that decide.
 pub(super) const SURVEY_ROWS: usize = 100;
+/// A format without a header must show each kept column within this many bytes of some shard.
+pub(super) const SEARCHED_BYTES: u64 = 8 << 20;
 /// The base64 text of an image's first bytes is this long.
 const ENCODED_HEADER_BYTES: usize = 88;
 
-/// What the first values of a column look like. The later ones are preferred.
+/// The words of a name that says "the image", unlike `mask`, `depth` or `image_small`.
+const IMAGE_WORDS: [&str; 21] = [
+    "b64", "base64", "binary", "blob", "byte", "content", "data", "encoded", "file", "frame",
+    "image", "img", "jpeg", "jpg", "photo", "picture", "pixel", "png", "raw", "rgb", "webp",
+];
+/// With one of these endings, a word names a column of addresses.
+const ADDRESS_WORDS: [&str; 13] = [
+    "address", "file", "image", "img", "key", "link", "location", "name", "path", "photo", "src",
+    "uri", "url",
+];
+
+/// What the first values of a column look like.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Likeness {
     Other,
@@ -42,7 +57,9 @@ impl Likeness {
 }
 
 fn is_address(text: &str) -> bool {
-    ["http://", "https://", "s3://"].iter().any(|scheme| text.starts_with(scheme))
+    is_url(text)
+        || is_in_bucket(text)
+        || text.starts_with("file://")
         || has_image_extension(text.as_ref())
 }
 
@@ -65,16 +82,51 @@ pub(super) fn decode_image(text: &[u8]) -> Option<Vec<u8>> {
     Some(STANDARD_PAD_INDIFFERENT.decode(&letters).unwrap_or(letters))
 }
 
-/// Returns the index of the one best of `columns`, which are those that can hold text or bytes.
+/// Returns the index of the only one of `columns` that can have the inputs. They are those that can
+/// hold text or bytes.
+///
+/// Images win over addresses only under a name like img2dataset's `jpg`, whose `url` says where
+/// they came from. Under another name they may be the masks of the files that the addresses name.
 pub(super) fn choose(columns: &[(String, Likeness)]) -> Result<usize, ContentError> {
-    let best = columns.iter().map(|(_, likeness)| *likeness).max();
-    let best = Vec::from_iter((0..columns.len()).filter(|index| Some(columns[*index].1) == best));
-    match best[..] {
+    let at_least =
+        |least| Vec::from_iter((0..columns.len()).filter(|index| columns[*index].1 >= least));
+    let candidates = match (&at_least(Likeness::Images)[..], at_least(Likeness::Addresses)) {
+        ([index], _) if is_name_of_images(&columns[*index].0) => return Ok(*index),
+        (_, likely) if likely.is_empty() => at_least(Likeness::Other),
+        (_, likely) => likely,
+    };
+    match candidates[..] {
         [index] => Ok(index),
         _ => Err(ContentError::AmbiguousColumn(
-            best.iter().map(|index| columns[*index].0.clone()).collect(),
+            candidates.iter().map(|index| columns[*index].0.clone()).collect(),
         )),
     }
+}
+
+/// Like [`choose`], for a format that cannot hold images.
+pub(super) fn choose_addresses(columns: &[(String, Likeness)]) -> Result<usize, ContentError> {
+    let index = choose(columns)?;
+    match &columns[index] {
+        (name, Likeness::Images) => {
+            Err(ContentError::ImagesInText(name.chars().take(64).collect()))
+        }
+        (name, _) if name.len() > NAME_BYTES_MAX => Err(ContentError::DoubtfulHeader),
+        _ => Ok(index),
+    }
+}
+
+/// Returns whether a column of images with this `name` is preferred to columns of addresses.
+fn is_name_of_images(name: &str) -> bool {
+    let name = name.to_lowercase();
+    name.split(['_', '-', '.', '/', ' '])
+        .all(|word| IMAGE_WORDS.contains(&word.trim_end_matches('s')))
+}
+
+/// Returns whether `text` is a usual name for a column of addresses, and no address itself.
+pub(super) fn is_name_of_addresses(text: &str) -> bool {
+    let name = text.trim().to_lowercase();
+    let ends_with = |word: &&str| name.ends_with(word) || name.ends_with(&format!("{word}s"));
+    !name.contains('/') && ADDRESS_WORDS.iter().any(ends_with)
 }
 
 /// Returns the index of the column `name` among `names`.

@@ -9,9 +9,12 @@
 //! | [`archive`] | a byte offset | an image member |
 //! | [`parquet`] | a row | a row with an image or an address |
 //! | [`text_list`] | a byte offset | a line or a record with an address |
+//!
+//! Archives and text lists may be compressed: see [`decompression`].
 
 mod archive;
 mod columns;
+mod decompression;
 mod error;
 mod kept;
 mod page;
@@ -31,9 +34,11 @@ use dlc_protocol::selection::{Format, Selection};
 use dlc_protocol::{decode, encode};
 use serde::{Deserialize, Serialize};
 
+pub use self::decompression::Decompressors;
 use self::error::ShardError;
 pub use self::page::ShardPage;
 use self::piece::{Content, Piece, Position};
+use self::reader::PieceReader;
 pub(crate) use self::survey::resolve_selection;
 use crate::error::{FileError, RootError, SourceError};
 use crate::source::Source;
@@ -49,6 +54,14 @@ const GAP_ROWS_MAX: u64 = 16;
 struct ShardCursor {
     file: FilePart,
     position: Position,
+}
+
+impl ShardCursor {
+    fn decode(cursor: &Cursor) -> Result<ShardCursor, RootError> {
+        // A cursor of release 0.1 ends before `Position::lines`, which only errors mention.
+        let from_v1 = |_| decode(&[&cursor.0, &encode(&0_u64)[..]].concat());
+        decode(&cursor.0).or_else(from_v1).map_err(|_| RootError::InvalidCursor)
+    }
 }
 
 impl From<ShardCursor> for Cursor {
@@ -72,8 +85,8 @@ pub fn list_shard(
     cursor: &Cursor,
     witnesses: &[Witness],
 ) -> Result<ShardPage, RootError> {
-    let ShardCursor { file, position } = decode(&cursor.0).map_err(|_| RootError::InvalidCursor)?;
-    let read = |selection: &Selection| read_piece(source.store(), &file, selection, position);
+    let ShardCursor { file, position } = ShardCursor::decode(cursor)?;
+    let read = |selection: &Selection| read_piece(&source.selecting(selection), &file, position);
     let error = match kept::read_piece(source, &file, read) {
         Ok((piece, kept)) => {
             let mut listed = ShardPage::new(source, &file, position, piece);
@@ -99,16 +112,12 @@ fn reaches(store: &dyn Store, witnesses: &[Witness]) -> bool {
     })
 }
 
-fn read_piece(
-    store: &dyn Store,
-    file: &FilePart,
-    selection: &Selection,
-    position: Position,
-) -> Result<Piece, ShardError> {
+fn read_piece(source: &Source, file: &FilePart, position: Position) -> Result<Piece, ShardError> {
+    let Source { store, selection, .. } = source;
     match selection.format() {
-        Format::Tar => archive::read_piece(store, file, selection, position),
-        Format::Parquet => parquet::read_piece(store, file, selection, position),
-        _ => text_list::read_piece(store, file, selection, position),
+        Format::Tar => archive::read_piece(source, file, position),
+        Format::Parquet => parquet::read_piece(&**store, file, selection, position),
+        _ => text_list::read_piece(source, file, position),
     }
 }
 
@@ -120,6 +129,9 @@ pub(crate) fn are_neighbors(first: &Locator, next: &Locator) -> bool {
         _ if first.shard().is_none() || first.shard() != next.shard() => false,
         (Locator::Bytes(first), Locator::Bytes(next)) => {
             is_near(first.span().offset + first.span().length, next.span().offset, GAP_BYTES_MAX)
+        }
+        (Locator::Compressed { range: first, .. }, Locator::Compressed { range: next, .. }) => {
+            first.offset < next.offset
         }
         (Locator::Row { row: start, .. }, Locator::Row { row: end, .. }) => {
             first < next && is_near(*start, *end, GAP_ROWS_MAX + 1)
@@ -144,6 +156,25 @@ pub(crate) fn read_members(store: &dyn Store, members: &[Locator]) -> Images {
         Ok(all[(part.span().offset - start) as usize..][..part.span().length as usize].to_vec())
     };
     parts.iter().map(cut).collect()
+}
+
+/// Reads members of the compressed archive `file` that are [neighbors](are_neighbors), in one pass.
+pub(crate) fn read_compressed(source: &Source, file: &FilePart, members: &[Locator]) -> Images {
+    // The members may still be in memory, but a read must show that the store has the file.
+    if let Err(error) = source.store.read(&file.part(0, 1)) {
+        return vec![Err(error); members.len()];
+    }
+    let ranges = Vec::from_iter(members.iter().filter_map(|member| match member {
+        Locator::Compressed { range, .. } => Some(range),
+        _ => None,
+    }));
+    let offset = ranges.first().map_or(0, |range| range.offset);
+    let mut reader = PieceReader::new(source, file, Position { offset, ..Position::START });
+    let images = ranges.iter().map(|range| {
+        reader.offset = range.offset;
+        Ok(reader.extend(Vec::new(), range.length)?)
+    });
+    images.collect()
 }
 
 /// Reads rows of `file` that are [neighbors](are_neighbors).

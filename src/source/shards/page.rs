@@ -2,7 +2,7 @@
 
 use dlc_protocol::listing::{FilePart, Findings, ListedFile, ListedPage, Locator};
 use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::selection::Format;
+use dlc_protocol::selection::is_compressed;
 use dlc_table::Record;
 
 use super::ShardCursor;
@@ -32,7 +32,10 @@ impl ShardPage {
         let shard = file.path.to_string();
         let path = source.store().path().join(&shard).to_string_lossy().into_owned();
         let mut images = Vec::new();
+        let has_identities = source.selection.run.is_some();
+        let doubt = has_identities.then(|| Identity::new(IdentityKind::Doubt, &file.path.0));
         let mut list = |Sample { content, truth, kept }| {
+            let identity = doubt.filter(|_| matches!(content, Content::Malformed { .. }));
             let key = match content.name() {
                 Name::Member(name) => format!("{shard}/{name}"),
                 Name::Row(row) => format!("{shard}#{row}"),
@@ -44,10 +47,9 @@ impl ShardPage {
                 locator
             });
             let kept = (!kept.is_empty()).then(|| Record::encode_values(&kept));
-            ListedFile { truth, kept, ..ListedFile::new(key, locator) }
+            ListedFile { truth, kept, identity, ..ListedFile::new(key, locator) }
         };
         let mut files = Vec::from_iter(piece.samples.into_iter().map(&mut list));
-        let has_identities = source.selection.run.is_some();
         if has_identities {
             let is_end = piece.next.is_none() && piece.damage.is_none();
             identify(&mut files, file, start, is_end);
@@ -56,8 +58,7 @@ impl ShardPage {
             let has_inputs = start != Position::START || !files.is_empty();
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
             let locator = Err(format!("cannot read {loss}: {cause}"));
-            let identity = has_identities.then(|| Identity::new(IdentityKind::Doubt, &file.path.0));
-            files.push(ListedFile { identity, ..ListedFile::new(shard, locator) });
+            files.push(ListedFile { identity: doubt, ..ListedFile::new(shard, locator) });
         }
         // An error row takes a position too, so that the shard never counts as complete.
         let records = start.records + files.len() as u64;
@@ -75,7 +76,6 @@ impl ShardPage {
 /// Sets the identities of the `inputs` of `shard` from `start` on.
 fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_last_piece: bool) {
     let whole = Identity::of_shard(&shard.path.0, shard.stamp);
-    let path = shard.path.to_string();
     let end = start.records + inputs.len() as u64;
     for (position, input) in (start.records..).zip(inputs) {
         input.identity = Some(match &input.locator {
@@ -84,11 +84,7 @@ fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_las
                 whole.member(IdentityKind::LastMember, position)
             }
             Ok(_) => whole.member(IdentityKind::Member, position),
-            // A line that is not even text may be all that is left of some entries.
-            Err(_) if Format::of(&path) == Format::Lines && input.key.starts_with(&path) => {
-                Identity::new(IdentityKind::Doubt, &shard.path.0)
-            }
-            Err(_) => Identity { kind: IdentityKind::Invalid, ..whole },
+            Err(_) => input.identity.unwrap_or(Identity { kind: IdentityKind::Invalid, ..whole }),
         });
     }
 }
@@ -101,6 +97,9 @@ fn locate(
     content: Content,
 ) -> Result<(Locator, Option<Vec<u8>>), String> {
     match content {
+        Content::Member { range, image, .. } if is_compressed(path) => {
+            Ok((Locator::Compressed { file: file.clone(), range }, image))
+        }
         Content::Member { range, image, .. } => {
             Ok((Locator::Bytes(file.part(range.offset, range.length)), image))
         }
@@ -112,6 +111,6 @@ fn locate(
             Ok(address) => Ok((Locator::Address(address.into()), None)),
             Err(error) => Err(error.to_string()),
         },
-        Content::Invalid { cause, .. } => Err(cause),
+        Content::Invalid { cause, .. } | Content::Malformed { cause, .. } => Err(cause),
     }
 }

@@ -6,6 +6,8 @@ use dlc_protocol::omissions::Skipped;
 use dlc_table::{Record, Value};
 use serde::{Deserialize, Serialize};
 
+use super::error::ShardError;
+
 /// A piece ends soon after this many bytes of its shard, or this many inputs.
 pub(super) const PIECE_BYTES: u64 = 64 << 20;
 pub(super) const PIECE_INPUTS: usize = 2_500;
@@ -28,11 +30,14 @@ pub(super) struct Position {
     pub(super) budget: u64,
     /// The number of inputs before it.
     pub(super) records: u64,
+    /// The number of line breaks before it, in a text list.
+    pub(super) lines: u64,
 }
 
 impl Position {
     /// The first piece is small, so that work starts soon.
-    pub(super) const START: Position = Position { offset: 0, budget: 4 << 20, records: 0 };
+    pub(super) const START: Position =
+        Position { offset: 0, budget: 4 << 20, records: 0, lines: 0 };
 }
 
 /// An input in a shard.
@@ -42,6 +47,13 @@ pub(super) struct Sample {
     pub(super) truth: Option<String>,
     /// In the order of the selection.
     pub(super) kept: Vec<Value>,
+}
+
+impl Sample {
+    /// Describes an input without a true label or kept values.
+    pub(super) fn bare(content: Content) -> Sample {
+        Sample { content, truth: None, kept: Vec::new() }
+    }
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -63,6 +75,9 @@ pub(super) enum Content {
     Address(String),
     /// It gets an error row.
     Invalid { name: Name, cause: String },
+    /// A record of a list that cannot be parsed. It gets an error row too, but may be all that is
+    /// left of some entries, whose earlier results must stay.
+    Malformed { row: u64, cause: String },
 }
 
 /// What the key of an input is made from.
@@ -110,7 +125,7 @@ impl Piece {
         if kept_bytes > KEPT_BYTES_MAX || self.text_bytes + kept_bytes > 2 * PAGE_BYTES_MAX {
             let cause = format!("its kept values exceed {KEPT_BYTES_MAX} bytes: keep less");
             let content = Content::Invalid { name: sample.content.name(), cause };
-            sample = Sample { content, truth: None, kept: Vec::new() };
+            sample = Sample::bare(content);
             kept_bytes = 0;
         }
         let name_bytes = match sample.content.name() {
@@ -131,9 +146,25 @@ impl Piece {
             || self.image_bytes >= HELD_BYTES_MAX
     }
 
+    /// Completes a piece that began at `start`. Its scan has found the offset of the next piece, or
+    /// the end of the shard, or an error.
+    pub(super) fn finish(
+        mut self,
+        start: Position,
+        next: Result<Option<u64>, ShardError>,
+    ) -> Result<Piece, ShardError> {
+        match next {
+            Ok(Some(end)) => self.continue_at(start, end),
+            Ok(None) => {}
+            Err(ShardError::Content(damage)) => self.damage = Some(damage.to_string()),
+            Err(error) => return Err(error),
+        }
+        Ok(self)
+    }
+
     /// Ends a piece that began at `start`, before the byte `end`. The next one gets a budget for
     /// [`PIECE_INPUTS`] similar inputs.
-    pub(super) fn continue_at(&mut self, start: Position, end: u64) {
+    fn continue_at(&mut self, start: Position, end: u64) {
         let scaled = |wanted: usize, had: usize| {
             (end - start.offset).saturating_mul(wanted as u64) / had.max(1) as u64
         };
@@ -141,7 +172,7 @@ impl Piece {
             .min(scaled(PAGE_BYTES_MAX * 3 / 4, self.text_bytes));
         let budget = budget.clamp(PIECE_BYTES_MIN, PIECE_BYTES);
         let records = start.records + self.samples.len() as u64;
-        self.next = Some(Position { offset: end, budget, records });
+        self.next = Some(Position { offset: end, budget, records, ..start });
     }
 }
 
@@ -150,6 +181,7 @@ impl Content {
         match self {
             Content::Member { name, .. } => Name::Member(name.clone()),
             Content::Row { row, element, .. } => Name::of_row(*row, *element),
+            Content::Malformed { row, .. } => Name::Row(*row),
             Content::Address(address) => Name::Address(address.clone()),
             Content::Invalid { name, .. } => name.clone(),
         }
@@ -168,6 +200,7 @@ impl Content {
     pub(super) fn of_entry(entry: &[u8], row: u64) -> Content {
         let cause = match str::from_utf8(entry) {
             Ok(text) if text.trim().is_empty() => "the entry is empty".into(),
+            Ok(text) if text.contains('\0') => "the entry is no address: it has a NUL byte".into(),
             Ok(text) if text.len() <= NAME_BYTES_MAX => return Content::Address(text.into()),
             Ok(_) => format!("the entry is no address: it exceeds {NAME_BYTES_MAX} bytes"),
             Err(_) => "the entry is no address: it is not valid UTF-8".into(),

@@ -1,99 +1,132 @@
-//! Reads one piece of a shard in few requests, and almost nothing beyond it.
+//! Reads one piece of an archive or a text list in few requests, and almost nothing beyond it.
 
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read};
 
 use dlc_protocol::listing::FilePart;
+use dlc_protocol::selection::is_compressed;
 
+use super::decompression::Decompressor;
 use super::error::ShardError;
-use super::piece::{HELD_BYTES_MAX, PIECE_BYTES, Position};
-use crate::error::SourceError;
-use crate::store::Store;
+use super::piece::Position;
+use crate::content::ContentError;
+use crate::source::Source;
 
 /// The size of a request within the budget.
 const REQUEST_BYTES: u64 = 16 << 20;
 /// Beyond the budget, a request exceeds what is asked for by this much, to cover the next headers.
 const READ_AHEAD_BYTES: u64 = 16 << 10;
-/// No valid piece reads more. This bounds the memory of a parser that collects a huge name or line.
-const TOTAL_BYTES_MAX: u64 = HELD_BYTES_MAX + 2 * PIECE_BYTES;
 
-/// The rest of a shard, as a stream that begins at 0.
+/// The content of a shard. In a compressed shard, all offsets count decompressed bytes.
 pub(super) struct PieceReader<'a> {
-    store: &'a dyn Store,
+    source: &'a Source,
     file: &'a FilePart,
     start: Position,
-    position: u64,
+    /// The offset of the next byte. It may be moved freely.
+    pub(super) offset: u64,
+    /// It replaces the remaining fields if the shard is compressed.
+    decompressor: Option<Decompressor>,
     buffer: Vec<u8>,
     buffer_start: u64,
     total_bytes: u64,
-    /// Why the store has failed. Parsers would take that for a damaged file.
-    failure: Option<SourceError>,
 }
 
 impl<'a> PieceReader<'a> {
-    pub(super) fn new(store: &'a dyn Store, file: &'a FilePart, start: Position) -> Self {
-        let buffer = Vec::new();
+    pub(super) fn new(source: &'a Source, file: &'a FilePart, start: Position) -> Self {
+        let resume = || source.decompressors.take(&source.store, file, start.offset);
         PieceReader {
-            store,
+            source,
             file,
             start,
-            position: 0,
-            buffer,
+            offset: start.offset,
+            decompressor: is_compressed(&file.path.to_string()).then(resume),
+            buffer: Vec::new(),
             buffer_start: 0,
             total_bytes: 0,
-            failure: None,
         }
     }
 
-    /// Fails if the store has failed.
-    pub(super) fn finish(self) -> Result<(), ShardError> {
-        self.failure.map_or(Ok(()), |error| Err(error.into()))
+    pub(super) fn is_compressed(&self) -> bool {
+        self.decompressor.is_some()
     }
 
-    fn fill(&mut self, wanted: u64) -> io::Result<()> {
-        let within_budget = self.start.budget.saturating_sub(self.position).min(REQUEST_BYTES);
-        let length = within_budget.max(wanted) + READ_AHEAD_BYTES;
-        let part = self.file.part(self.start.offset.saturating_add(self.position), length);
+    /// Returns some of the next bytes, or none at the end.
+    pub(super) fn peek(&mut self) -> Result<&[u8], ShardError> {
+        self.fill(0)
+    }
+
+    /// Extends `bytes` to `length`, with a single request if possible.
+    pub(super) fn extend(
+        &mut self,
+        mut bytes: Vec<u8>,
+        length: u64,
+    ) -> Result<Vec<u8>, ShardError> {
+        let end = self.offset + length - bytes.len() as u64;
+        if !self.is_compressed() && !self.reaches(end)? {
+            return Err(ContentError::Truncated.into());
+        }
+        bytes.reserve_exact(length as usize - bytes.len());
+        while let missing @ 1.. = length as usize - bytes.len() {
+            let available = self.fill(missing as u64)?;
+            let count = available.len().min(missing);
+            if count == 0 {
+                return Err(ContentError::Truncated.into());
+            }
+            bytes.extend_from_slice(&available[..count]);
+            self.offset += count as u64;
+        }
+        Ok(bytes)
+    }
+
+    /// Returns whether the content has at least `length` bytes.
+    pub(super) fn reaches(&mut self, length: u64) -> Result<bool, ShardError> {
+        match &mut self.decompressor {
+            Some(content) => Ok(!content.bytes_at(length.saturating_sub(1))?.is_empty()),
+            None => Ok(length <= self.file.stamp.bytes),
+        }
+    }
+
+    /// Like [`PieceReader::peek`]. A request that it needs covers the `wanted` number of bytes.
+    fn fill(&mut self, wanted: u64) -> Result<&[u8], ShardError> {
+        let buffered = self.buffer_start..self.buffer_start + self.buffer.len() as u64;
+        if !self.is_compressed() && !buffered.contains(&self.offset) {
+            self.request(wanted)?;
+        }
+        match &mut self.decompressor {
+            Some(content) => content.bytes_at(self.offset),
+            None => Ok(&self.buffer[(self.offset - self.buffer_start) as usize..]),
+        }
+    }
+
+    fn request(&mut self, wanted: u64) -> Result<(), ShardError> {
+        let Position { offset, budget, .. } = self.start;
+        let within_budget = (offset + budget).saturating_sub(self.offset).min(REQUEST_BYTES);
+        // Requests grow while a parser asks for small steps far beyond the budget.
+        let excess = self.total_bytes.saturating_sub(budget).min(REQUEST_BYTES);
+        let length = within_budget.max(wanted).max(excess / 8) + READ_AHEAD_BYTES;
+        let part = self.file.part(self.offset, length);
         self.total_bytes += part.span().length;
-        if self.total_bytes > TOTAL_BYTES_MAX {
-            return Err(io::Error::other("an entry is too large"));
-        }
-        self.buffer_start = self.position;
+        self.buffer_start = self.offset;
         self.buffer = Vec::new();
         if part.span().length > 0 {
-            let bytes = self.store.read(&part);
-            self.buffer =
-                bytes.map_err(|error| io::Error::other(self.failure.insert(error).clone()))?;
+            self.buffer = self.source.store.read(&part)?;
         }
         Ok(())
     }
-
-    fn buffered(&self) -> &[u8] {
-        let offset = self.position.checked_sub(self.buffer_start);
-        offset.and_then(|offset| self.buffer.get(offset as usize..)).unwrap_or_default()
-    }
 }
 
+/// Its errors wrap a [`ShardError`].
 impl Read for PieceReader<'_> {
     fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
-        if self.buffered().is_empty() {
-            // Requests grow while a parser asks for small steps far beyond the budget.
-            let excess = self.total_bytes.saturating_sub(self.start.budget).min(REQUEST_BYTES);
-            self.fill((target.len() as u64).max(excess / 8))?;
-        }
-        let count = self.buffered().read(target)?;
-        self.position += count as u64;
+        let count = self.fill(target.len() as u64).map_err(io::Error::other)?.read(target)?;
+        self.offset += count as u64;
         Ok(count)
     }
 }
 
-impl Seek for PieceReader<'_> {
-    fn seek(&mut self, target: SeekFrom) -> io::Result<u64> {
-        let position = match target {
-            SeekFrom::Start(position) => Some(position),
-            SeekFrom::Current(step) => self.position.checked_add_signed(step),
-            SeekFrom::End(_) => None,
-        };
-        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.position)
+impl Drop for PieceReader<'_> {
+    fn drop(&mut self) {
+        if let Some(decompressor) = self.decompressor.take() {
+            self.source.decompressors.put_back(decompressor);
+        }
     }
 }

@@ -28,6 +28,9 @@ pub(crate) fn resolve_selection(
     shards: &[FilePart],
 ) -> Result<Selection, RootError> {
     let mut given = Selection::clone(&source.selection);
+    if let (Format::Unsupported(cause), [file, ..]) = (given.format(), shards) {
+        return Err(RootError::Format(source.store.path().join(file.path.as_path()), cause));
+    }
     if !given.is_repeated() {
         // A job that release 0.1 has accepted has text as a placeholder.
         given.kept = given.kept.iter().map(|column| KeptColumn::new(&column.name)).collect();
@@ -63,9 +66,9 @@ fn resolve(
     record_progress();
     with_own_columns(selection.clone(), |selection| match selection.format() {
         Format::Images => Ok(selection.clone()),
-        Format::Tar => archive::resolve(source.store(), file, selection),
+        Format::Tar => archive::resolve(&source.selecting(selection), file),
         Format::Parquet => parquet::resolve(source.store(), file, selection),
-        _ => text_list::resolve(source.store(), file, selection),
+        _ => text_list::resolve(&source.selecting(selection), file),
     })
 }
 

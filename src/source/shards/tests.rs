@@ -1,5 +1,9 @@
 //! The formats of shards, from their bytes to pages.
 
+mod compressed;
+mod lists;
+mod sidecars;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -147,6 +151,14 @@ impl Shard {
     }
 }
 
+/// Checks that the description of each row of a shard contains the `expected` text.
+#[track_caller]
+fn assert_rows(name: &str, content: impl Into<Vec<u8>>, kept: &[&str], expected: &[&str]) {
+    let rows = Shard::new(name, content, kept).describe();
+    let are_alike = rows.iter().zip(expected).all(|(row, part)| row.contains(part));
+    assert!(rows.len() == expected.len() && are_alike, "{rows:?}");
+}
+
 fn kept(file: &ListedFile) -> Vec<Value> {
     Record::decode_values(file.kept.as_ref().unwrap()).unwrap().0
 }
@@ -258,7 +270,7 @@ fn a_list_has_a_row_for_each_entry_as_it_is_written() {
     assert_eq!(rows[5..], ["https://h/a?b -> https://h/a?b"]);
     assert_eq!(Shard::new("l.csv", "a.png\nb.png", &[]).files().len(), 2, "it has no header");
     let rows = Shard::new("l.csv", "url,note\na.png,\"x\n\"\nb.png,\"y\nc.png,z\n", &[]).describe();
-    assert!(rows.len() == 2 && rows[1].contains("record 2 opens a quote"), "{rows:?}");
+    assert!(rows.len() == 2 && rows[1].contains("line 4 opens a quote"), "{rows:?}");
 }
 
 #[test]

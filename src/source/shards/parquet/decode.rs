@@ -85,7 +85,7 @@ impl Decoder {
         let offset = rows.start + lost;
         if self.file.groups.last().is_some_and(|last| offset < last.rows.end) {
             let records = start.records + piece.samples.len() as u64 + lost;
-            piece.next = Some(Position { offset, budget: PIECE_BYTES, records });
+            piece.next = Some(Position { offset, budget: PIECE_BYTES, records, ..*start });
         }
         piece
     }

@@ -122,7 +122,7 @@ fn parquet_rows_come_once_whatever_the_size_of_their_groups() {
 
 #[test]
 fn images_are_preferred_to_addresses_and_those_to_other_text() {
-    let schema = "required binary a (STRING); required binary b (STRING); required int64 id;";
+    let schema = "required binary a (STRING); required binary image (STRING); required int64 id;";
     let base64 = base64::engine::general_purpose::STANDARD.encode(image(7, 100));
     let first = |a: &str, b: &str| {
         let file = parquet_of(schema, &[vec![a.into(), b.into()]], 1);
@@ -135,7 +135,7 @@ fn images_are_preferred_to_addresses_and_those_to_other_text() {
         Ok(Content::Row { row: 0, element: None, image: image(7, 100) })
     );
     assert_eq!(first("a caption", "a.jpg"), Ok(Content::Address("a.jpg".into())));
-    let choice = ContentError::AmbiguousColumn(vec!["a".into(), "b".into()]);
+    let choice = ContentError::AmbiguousColumn(vec!["a".into(), "image".into()]);
     assert_eq!(first("http://h/a", "a.jpg"), Err(choice));
 }
 

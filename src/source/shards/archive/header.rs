@@ -1,0 +1,102 @@
+//! Reads what precedes the content of a member in a tar archive, or follows the last member.
+
+use std::io::{self, Read};
+use std::path::Component;
+
+use dlc_protocol::listing::RelativePath;
+
+use crate::content::ContentError;
+use crate::shards::decompression::REWIND_BYTES;
+use crate::shards::error::ShardError;
+use crate::shards::piece::{NAME_BYTES_MAX, PIECE_BYTES};
+use crate::shards::reader::PieceReader;
+
+pub(super) const BLOCK_BYTES: u64 = 512;
+/// The limit for a header with its long names, PAX records and sparse maps.
+const HEADER_BYTES_MAX: u64 = REWIND_BYTES as u64;
+/// More zeros than this at the end are not padding, but a download that has not finished.
+const PADDING_BYTES_MAX: u64 = 1 << 20;
+/// No member is that large, and offsets cannot overflow below it.
+const MEMBER_BYTES_MAX: u64 = 1 << 60;
+
+/// Describes a member.
+pub(super) struct Header {
+    /// Its path, without `./`. It is only ever a name, and never opened.
+    pub(super) name: String,
+    pub(super) kind: MemberKind,
+    /// The number of bytes that follow the header.
+    pub(super) length: u64,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum MemberKind {
+    Regular,
+    /// A directory, or a record about the archive.
+    Structural,
+    /// A link, a sparse file or a device. The bytes that follow are not its content.
+    Indirect,
+}
+
+/// Returns `None` at a block of zeros, or at the end of the file.
+pub(super) fn read_header(reader: &mut PieceReader) -> Result<Option<Header>, ShardError> {
+    let start = reader.offset;
+    let error = match parse(reader.take(HEADER_BYTES_MAX)).map_err(io::Error::downcast) {
+        Ok(header) => return Ok(header),
+        Err(Ok(failure)) => return Err(failure),
+        Err(_) if reader.offset - start == HEADER_BYTES_MAX => ContentError::DamagedTar(start),
+        Err(_) if start == 0 => ContentError::NotTar,
+        Err(_) if reader.peek()?.is_empty() => ContentError::Truncated,
+        Err(_) => ContentError::DamagedTar(start),
+    };
+    Err(error.into())
+}
+
+fn parse(bytes: impl Read) -> io::Result<Option<Header>> {
+    let mut archive = tar::Archive::new(bytes);
+    let Some(mut entry) = archive.entries()?.next().transpose()? else { return Ok(None) };
+    let kind = entry.header().entry_type();
+    let length = if kind.is_gnu_sparse() { entry.header().entry_size()? } else { entry.size() };
+    let kind = if kind.is_dir() || kind.is_pax_global_extensions() {
+        MemberKind::Structural
+    } else if (kind.is_file() || kind.is_contiguous()) && !is_pax_sparse(&mut entry)? {
+        MemberKind::Regular
+    } else {
+        MemberKind::Indirect
+    };
+    let path = entry.path()?;
+    if path.as_os_str().len() > NAME_BYTES_MAX || length > MEMBER_BYTES_MAX {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let parts = path
+        .components()
+        .filter(|component| !matches!(component, Component::CurDir | Component::RootDir));
+    let parts = Vec::from_iter(parts.map(|part| part.as_os_str().as_encoded_bytes()));
+    Ok(Some(Header { name: RelativePath(parts.join(&b'/').into()).to_string(), kind, length }))
+}
+
+fn is_pax_sparse(entry: &mut tar::Entry<impl Read>) -> io::Result<bool> {
+    let mut records = entry.pax_extensions()?.into_iter().flatten().flatten();
+    Ok(records.any(|record| record.key_bytes().starts_with(b"GNU.sparse.")))
+}
+
+/// Reads the zeros after the last member, because a wiped header looks like the end. Returns the
+/// offset of the block in which more data follows. This also verifies the checksum of gzip.
+pub(super) fn read_padding(reader: &mut PieceReader) -> Result<Option<u64>, ShardError> {
+    let start = reader.offset;
+    while reader.offset - start <= PIECE_BYTES {
+        let bytes = reader.peek()?;
+        let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
+        let has_data = zeros < bytes.len();
+        reader.offset += zeros as u64;
+        match reader.offset - start {
+            BLOCK_BYTES..=PIECE_BYTES if has_data => {
+                return Ok(Some(reader.offset - reader.offset % BLOCK_BYTES));
+            }
+            _ if has_data => break,
+            BLOCK_BYTES..=PADDING_BYTES_MAX if zeros == 0 => return Ok(None),
+            _ if zeros == 0 => break,
+            _ => {}
+        }
+    }
+    Err(ContentError::Truncated.into())
+}

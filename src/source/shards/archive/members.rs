@@ -1,0 +1,95 @@
+//! The members that a piece has read, and the inputs that they become.
+
+use dlc_table::Value;
+
+use super::sidecars::{Match, Member, find_orphans, match_images, strip_extension};
+use crate::shards::piece::{Content, KEPT_BYTES_MAX, Name, Sample, truth};
+
+/// The sidecar with the true label.
+pub(super) const LABEL_EXTENSION: &str = "cls";
+
+/// Why a member gets an error row.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum MemberError {
+    #[error("the member is a link or a sparse file: use `tar --dereference --hard-dereference`")]
+    Indirect,
+    #[error("the member exceeds {} MiB, the limit in a compressed archive", .0 >> 20)]
+    ImageTooLarge(u64),
+    #[error("the member exceeds {KEPT_BYTES_MAX} bytes: keep less")]
+    SidecarTooLarge,
+    #[error("the member is not text in UTF-8")]
+    NotText,
+    #[error("cannot keep its `{0}`: {1}")]
+    Sidecar(String, Box<MemberError>),
+    #[error(
+        "cannot match this image with exactly one `{0}` member: give each sample a unique name \
+         without dots"
+    )]
+    Ambiguous(String),
+    #[error(
+        "this `{0}` member matches no image near it ({1} in this part of the archive), so some rows \
+         may lack their values: write the archive with `tar --sort=name`, or remove the member"
+    )]
+    Orphans(String, usize),
+}
+
+impl MemberError {
+    pub(super) fn into_content(self, name: &str) -> Content {
+        Content::Invalid { name: Name::Member(name.into()), cause: self.to_string() }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Members {
+    pub(super) images: Vec<Member<Content>>,
+    /// Only those that are kept, and the labels.
+    pub(super) sidecars: Vec<Member<Result<String, MemberError>>>,
+    /// A sample that is too large for a piece, and whose sidecars may be in the next one.
+    pub(super) split_sample: Option<usize>,
+}
+
+impl Members {
+    /// Passes each image to `push`, with its `kept` sidecars. One error row follows if some of
+    /// those have no image.
+    pub(super) fn into_samples(mut self, kept: &[String], mut push: impl FnMut(Sample)) {
+        let matches = |extension: &str| match_images(&self.images, &self.sidecars, extension);
+        let labels = matches(LABEL_EXTENSION);
+        let columns = Vec::from_iter(kept.iter().map(|extension| (extension, matches(extension))));
+        let orphans = columns.iter().find_map(|(extension, matches)| {
+            let mut orphans = find_orphans(&self.images, &self.sidecars, extension, matches);
+            // If `de.txt` is kept too, then `a.de.txt` belongs to that column.
+            for longer in kept.iter().filter(|other| other.len() > extension.len()) {
+                orphans
+                    .retain(|index| strip_extension(&self.sidecars[*index].name, longer).is_none());
+            }
+            let error = MemberError::Orphans(extension.to_string(), orphans.len());
+            Some(error.into_content(&self.sidecars[*orphans.first()?].name))
+        });
+        for (index, image) in std::mem::take(&mut self.images).into_iter().enumerate() {
+            let label = labels[index].index().map(|label| &self.sidecars[label].content);
+            let truth = label.and_then(|text| truth(text.as_ref().ok()?));
+            let values = columns
+                .iter()
+                .map(|(extension, matches)| self.value(image.sample, extension, matches[index]));
+            push(match values.collect() {
+                Ok(kept) => Sample { content: image.content, truth, kept },
+                Err(error) => Sample::bare(MemberError::into_content(error, &image.name)),
+            });
+        }
+        if let Some(content) = orphans {
+            push(Sample::bare(content));
+        }
+    }
+
+    fn value(&self, sample: usize, extension: &str, found: Match) -> Result<Value, MemberError> {
+        let is_whole = self.split_sample != Some(sample);
+        let index = match found {
+            Match::Own(index) => index,
+            Match::Shared(index) if is_whole => index,
+            Match::Missing if is_whole => return Ok(Value::Null),
+            _ => return Err(MemberError::Ambiguous(extension.into())),
+        };
+        let text = self.sidecars[index].content.clone();
+        text.map(Value::Text).map_err(|error| MemberError::Sidecar(extension.into(), error.into()))
+    }
+}

@@ -1,0 +1,286 @@
+//! Tar archives, as WebDataset reads them.
+//!
+//! Consecutive members whose paths agree up to the first dot of the name are one *sample*, and a
+//! piece ends between samples. Each image is an input. `--keep` names its [`sidecars`] by their
+//! extensions, and `cls` is its true label.
+
+mod header;
+mod members;
+mod sidecars;
+
+use std::collections::BTreeSet;
+
+use dlc_image::FILE_BYTES_MAX;
+use dlc_protocol::listing::{ByteRange, FilePart, PAGE_BYTES_MAX, RelativePath};
+use dlc_protocol::selection::Selection;
+
+use self::header::{BLOCK_BYTES, Header, MemberKind, read_header, read_padding};
+use self::members::{LABEL_EXTENSION, MemberError, Members};
+use self::sidecars::{Member, has_several_dots, split_key, stem, strip_extension};
+use super::columns::SEARCHED_BYTES;
+use super::error::ShardError;
+use super::piece::{Content, HELD_BYTES_MAX, KEPT_BYTES_MAX, PIECE_BYTES, Piece, Position};
+use super::reader::PieceReader;
+use crate::content::ContentError;
+use crate::image_files::{HEADER_BYTES, is_image_header};
+use crate::names::{has_data_extension, has_image_extension, is_ignored_name};
+use crate::source::Source;
+use crate::store::Skip;
+
+/// The members that `--keep` names usually occur in this many bytes at the start of an archive.
+const SURVEY_BYTES: u64 = 256 << 10;
+/// A scan remembers this many extensions, and this many members that wait for an image.
+const NAMES_MAX: usize = 64;
+/// A piece does not exceed its budget for a sample that begins with a member of this size.
+const LARGE_MEMBER_BYTES: u64 = PIECE_BYTES / 4;
+
+/// What ends a piece.
+struct Limits {
+    images: usize,
+    text_bytes: usize,
+    bytes_over_budget: u64,
+}
+
+const BETWEEN_SAMPLES: Limits =
+    Limits { images: 9_000, text_bytes: PAGE_BYTES_MAX, bytes_over_budget: 0 };
+/// A sample can be absurdly large, like that of `IMG.00001.jpg` to `IMG.99999.jpg`.
+const BETWEEN_STEMS: Limits =
+    Limits { images: 9_800, text_bytes: PAGE_BYTES_MAX * 3 / 2, bytes_over_budget: PIECE_BYTES };
+const ANYWHERE: Limits =
+    Limits { images: 9_900, text_bytes: PAGE_BYTES_MAX * 2, bytes_over_budget: 2 * PIECE_BYTES };
+
+/// Checks that the first samples of `file` have the members that the selection keeps.
+pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, ShardError> {
+    let selection = &*source.selection;
+    if selection.column.is_some() {
+        return Err(ContentError::NoColumns.into());
+    }
+    let survey = |budget| {
+        let start = Position { budget, ..Position::START };
+        Scan { holds_images: false, ..Scan::new(source, file, start) }.check_kept()
+    };
+    if !selection.kept.is_empty() {
+        survey(SURVEY_BYTES).or_else(|_| survey(SEARCHED_BYTES))?;
+    }
+    Ok(selection.clone())
+}
+
+pub(super) fn read_piece(
+    source: &Source,
+    file: &FilePart,
+    start: Position,
+) -> Result<Piece, ShardError> {
+    let mut scan = Scan::new(source, file, start);
+    let end = scan.run();
+    scan.skip_waiting();
+    let Scan { mut piece, members, kept, .. } = scan;
+    members.into_samples(&kept, |sample| piece.push(sample, file.path.0.len()));
+    piece.finish(start, end)
+}
+
+struct Scan<'a> {
+    reader: PieceReader<'a>,
+    file: &'a FilePart,
+    /// The extensions to keep.
+    kept: Vec<String>,
+    start: Position,
+    holds_images: bool,
+    members: Members,
+    sample: OpenSample,
+    /// It gets its samples at the end.
+    piece: Piece,
+    image_bytes: u64,
+    /// What the members will take in a page, apart from that of [`OpenSample::repeated_bytes`].
+    text_bytes: usize,
+    /// Those of the members that are no images.
+    extensions: BTreeSet<String>,
+}
+
+#[derive(Default)]
+struct OpenSample {
+    number: usize,
+    last_name: String,
+    /// The number of headers after its first.
+    members: usize,
+    images: usize,
+    /// The size of the sidecars that all its images may share.
+    shared_bytes: usize,
+    /// The members that count as skipped, unless an image follows.
+    waiting: Vec<String>,
+}
+
+impl OpenSample {
+    fn repeated_bytes(&self) -> usize {
+        self.shared_bytes * self.images.saturating_sub(1)
+    }
+}
+
+impl<'a> Scan<'a> {
+    fn new(source: &'a Source, file: &'a FilePart, start: Position) -> Scan<'a> {
+        let kept = source.selection.kept.iter();
+        Scan {
+            reader: PieceReader::new(source, file, start),
+            file,
+            kept: kept.map(|kept| kept.name.trim_start_matches('.').into()).collect(),
+            start,
+            holds_images: true,
+            members: Members::default(),
+            sample: OpenSample::default(),
+            piece: Piece::default(),
+            image_bytes: 0,
+            text_bytes: 0,
+            extensions: BTreeSet::new(),
+        }
+    }
+
+    fn check_kept(mut self) -> Result<(), ShardError> {
+        let end = self.run();
+        let names = || self.members.sidecars.iter().map(|sidecar| &sidecar.name);
+        let is_missing = |kept: &&String| names().all(|name| strip_extension(name, kept).is_none());
+        let Some(name) = self.kept.iter().find(is_missing).cloned() else { return Ok(()) };
+        end?;
+        if self.members.images.is_empty() {
+            return Err(ContentError::NoRows.into());
+        }
+        Err(ContentError::MissingMember { name, found: Vec::from_iter(self.extensions) }.into())
+    }
+
+    /// Returns the offset of the next piece.
+    fn run(&mut self) -> Result<Option<u64>, ShardError> {
+        loop {
+            let offset = self.reader.offset;
+            let Some(header) = read_header(&mut self.reader)? else {
+                self.reader.offset = offset;
+                let next = read_padding(&mut self.reader)?;
+                self.piece.damage =
+                    next.map(|end| ContentError::ZerosInTar(offset, end).to_string());
+                return Ok(next);
+            };
+            let is_hidden =
+                header.name.split('/').any(|part| part != ".." && is_ignored_name(part.as_ref()));
+            // macOS puts `._a.txt` between `a.png` and `a.txt`, which must not split the sample.
+            let member = (!is_hidden && header.kind != MemberKind::Structural).then_some(&header);
+            if offset > self.start.offset && self.ends_before(offset, member) {
+                return Ok(Some(offset));
+            }
+            let end = self.reader.offset + header.length;
+            if member.is_some() {
+                self.add_member(header)?;
+            } else if header.kind != MemberKind::Structural {
+                self.skip(&header.name, &Skip::Hidden);
+            }
+            self.reader.offset = end.next_multiple_of(BLOCK_BYTES);
+        }
+    }
+
+    /// Decides whether the piece ends before the member at `offset`, which is `None` if it is ignored.
+    fn ends_before(&mut self, offset: u64, member: Option<&Header>) -> bool {
+        let exceeds = |limits: Limits, offset: u64| {
+            self.members.images.len() >= limits.images
+                || self.text_bytes + self.sample.repeated_bytes() >= limits.text_bytes
+                || offset - self.start.offset >= self.start.budget + limits.bytes_over_budget
+        };
+        let is_split = match member {
+            Some(Header { name, length, .. }) if self.is_new_sample(name) => {
+                let ahead = if *length >= LARGE_MEMBER_BYTES { *length } else { 0 };
+                return exceeds(BETWEEN_SAMPLES, offset + ahead);
+            }
+            Some(Header { name, .. }) if stem(name) != stem(&self.sample.last_name) => {
+                exceeds(BETWEEN_STEMS, offset)
+            }
+            // One huge member, such as a video, must not part an image from its caption.
+            _ if self.sample.members < NAMES_MAX => false,
+            _ => exceeds(ANYWHERE, offset),
+        };
+        self.sample.members += 1;
+        self.members.split_sample = is_split.then_some(self.sample.number);
+        is_split
+    }
+
+    fn is_new_sample(&self, name: &str) -> bool {
+        split_key(name).0 != split_key(&self.sample.last_name).0
+    }
+
+    fn add_member(&mut self, header: Header) -> Result<(), ShardError> {
+        let Header { name, kind, length } = &header;
+        if self.is_new_sample(name) {
+            self.skip_waiting();
+            self.text_bytes += self.sample.repeated_bytes();
+            self.sample = OpenSample { number: self.sample.number + 1, ..OpenSample::default() };
+        }
+        self.sample.last_name.clone_from(name);
+        if has_image_extension(name.as_ref()) {
+            return self.add_image(header, Vec::new());
+        }
+        let is_kept = self.kept.iter().any(|kept| strip_extension(name, kept).is_some());
+        if is_kept || strip_extension(name, LABEL_EXTENSION).is_some() {
+            self.add_sidecar(&header)?;
+        } else if *kind == MemberKind::Regular && !has_data_extension(name.as_ref()) {
+            let start = self.reader.extend(Vec::new(), HEADER_BYTES.min(*length))?;
+            if is_image_header(&start) {
+                return self.add_image(header, start);
+            }
+        }
+        if self.extensions.len() < NAMES_MAX {
+            self.extensions.insert(split_key(name).1.to_lowercase());
+        }
+        if !is_kept && self.sample.images == 0 {
+            self.sample.waiting.push(header.name);
+        }
+        if self.sample.waiting.len() >= NAMES_MAX {
+            self.skip_waiting();
+        }
+        Ok(())
+    }
+
+    /// `start` is what was already read of the image.
+    fn add_image(&mut self, header: Header, start: Vec<u8>) -> Result<(), ShardError> {
+        let Header { name, kind, length } = header;
+        let range = ByteRange { offset: self.reader.offset - start.len() as u64, length };
+        let has_room = length <= FILE_BYTES_MAX && self.image_bytes + length <= HELD_BYTES_MAX;
+        let content = if kind == MemberKind::Indirect {
+            MemberError::Indirect.into_content(&name)
+        } else if length > FILE_BYTES_MAX && self.reader.is_compressed() {
+            MemberError::ImageTooLarge(FILE_BYTES_MAX).into_content(&name)
+        } else if has_room && self.holds_images {
+            self.image_bytes += length;
+            let image = Some(self.reader.extend(start, length)?);
+            Content::Member { name: name.clone(), range, image }
+        } else if self.reader.reaches(range.offset + length)? {
+            Content::Member { name: name.clone(), range, image: None }
+        } else {
+            return Err(ContentError::Truncated.into());
+        };
+        self.text_bytes += 2 * self.file.path.0.len() + name.len();
+        self.sample.images += 1;
+        self.sample.waiting.clear();
+        self.members.images.push(Member { name, sample: self.sample.number, content });
+        Ok(())
+    }
+
+    fn add_sidecar(&mut self, Header { name, kind, length }: &Header) -> Result<(), ShardError> {
+        let content = match kind {
+            MemberKind::Indirect => Err(MemberError::Indirect),
+            _ if *length > KEPT_BYTES_MAX as u64 => Err(MemberError::SidecarTooLarge),
+            _ => String::from_utf8(self.reader.extend(Vec::new(), *length)?)
+                .map_err(|_| MemberError::NotText),
+        };
+        let bytes = content.as_ref().map_or(0, String::len);
+        self.text_bytes += name.len() + bytes;
+        self.sample.shared_bytes += if has_several_dots(name) { 0 } else { bytes };
+        let sample = self.sample.number;
+        self.members.sidecars.push(Member { name: name.clone(), sample, content });
+        Ok(())
+    }
+
+    fn skip_waiting(&mut self) {
+        for name in std::mem::take(&mut self.sample.waiting) {
+            self.skip(&name, &Skip::NotAnImage);
+        }
+    }
+
+    fn skip(&mut self, name: &str, skip: &Skip) {
+        let path = RelativePath([&self.file.path.0, &b"/"[..], name.as_bytes()].concat().into());
+        skip.count(&path, &mut self.piece.skipped);
+    }
+}

@@ -1,0 +1,154 @@
+//! Matches the images of a piece with their *sidecars*: captions, classes and other metadata.
+//!
+//! | image | its `txt`, in this order |
+//! |---|---|
+//! | `a.png` | `a.txt`, `a.png.txt` |
+//! | `a.left.png` | `a.left.txt`, `a.left.png.txt`, and `a.txt`, which its whole sample shares |
+//!
+//! A sidecar in the image's own sample is preferred, because WebDataset lets keys repeat.
+
+use std::collections::{HashMap, HashSet};
+
+/// An image or a sidecar.
+pub(super) struct Member<T> {
+    pub(super) name: String,
+    /// The number of its sample in the piece.
+    pub(super) sample: usize,
+    pub(super) content: T,
+}
+
+/// What was found for an image. A number is the index of a sidecar.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Match {
+    /// It is named after the image.
+    Own(usize),
+    /// It is named after the sample.
+    Shared(usize),
+    Missing,
+    Ambiguous,
+}
+
+impl Match {
+    pub(super) fn index(self) -> Option<usize> {
+        match self {
+            Match::Own(index) | Match::Shared(index) => Some(index),
+            Match::Missing | Match::Ambiguous => None,
+        }
+    }
+}
+
+/// Splits a path at the first dot of its last name, into what WebDataset calls key and extension.
+pub(super) fn split_key(path: &str) -> (&str, &str) {
+    let name = path.rfind('/').map_or(0, |slash| slash + 1);
+    path[name..].find('.').map_or((path, ""), |dot| (&path[..name + dot], &path[name + dot + 1..]))
+}
+
+/// Returns `path` without its last extension.
+pub(super) fn stem(path: &str) -> &str {
+    path.rsplit_once('.').filter(|(_, last)| !last.contains('/')).map_or(path, |(stem, _)| stem)
+}
+
+/// Returns `path` without `extension`, if it has that in any case.
+pub(super) fn strip_extension<'a>(path: &'a str, extension: &str) -> Option<&'a str> {
+    let (start, end) = path.split_at_checked(path.len().checked_sub(extension.len())?)?;
+    start.strip_suffix('.').filter(|_| end.eq_ignore_ascii_case(extension))
+}
+
+pub(super) fn has_several_dots(path: &str) -> bool {
+    split_key(path).1.contains('.')
+}
+
+/// Finds the sidecar with this `extension` for each of the `images`.
+pub(super) fn match_images<I, S>(
+    images: &[Member<I>],
+    sidecars: &[Member<S>],
+    extension: &str,
+) -> Vec<Match> {
+    let index = Index::new(images, sidecars, extension);
+    let own = |image: &Member<I>| index.find(image, [stem(&image.name), &image.name]);
+    let mut matches = Vec::from_iter(images.iter().map(own));
+    let owned: HashSet<usize> = matches.iter().filter_map(|found| found.index()).collect();
+    // If `shoe.red.png` has its own caption, then `shoe.txt` is not about `shoe.blue.png` either.
+    let unshared_keys: HashSet<&str> = (images.iter().zip(&matches))
+        .filter(|(image, found)| has_several_dots(&image.name) && **found != Match::Missing)
+        .map(|(image, _)| split_key(&image.name).0)
+        .collect();
+    for (image, found) in images.iter().zip(&mut matches) {
+        if *found != Match::Missing {
+            continue;
+        }
+        let (key, rest) = split_key(&image.name);
+        // `shoe.2.png` may be another view of `shoe.png`, or another product.
+        let is_numbered = rest.starts_with(|first: char| first.is_ascii_digit());
+        *found = match index.find(image, [stem(stem(&image.name)), key]) {
+            Match::Own(sidecar) if !owned.contains(&sidecar) => Match::Shared(sidecar),
+            Match::Own(_) if unshared_keys.contains(key) => Match::Missing,
+            Match::Own(_) if is_numbered => Match::Ambiguous,
+            Match::Own(sidecar) => Match::Shared(sidecar),
+            other => other,
+        };
+    }
+    matches
+}
+
+/// Returns the indexes of the sidecars with this `extension` whose images are not among `images`.
+pub(super) fn find_orphans<I, S>(
+    images: &[Member<I>],
+    sidecars: &[Member<S>],
+    extension: &str,
+    matches: &[Match],
+) -> Vec<usize> {
+    let used: HashSet<usize> = matches.iter().filter_map(|found| found.index()).collect();
+    // Where dots are no part of the images' names, `a.de.txt` is just another field of the sample.
+    let plain_samples: HashSet<usize> = (images.iter().zip(matches))
+        .filter(|(image, found)| match found {
+            Match::Own(_) => !has_several_dots(&image.name),
+            Match::Shared(_) | Match::Ambiguous => true,
+            Match::Missing => false,
+        })
+        .map(|(image, _)| image.sample)
+        .collect();
+    let is_orphan = |index: &usize| {
+        let Member { name, sample, .. } = &sidecars[*index];
+        strip_extension(name, extension).is_some()
+            && !used.contains(index)
+            && !plain_samples.contains(sample)
+    };
+    (0..sidecars.len()).filter(is_orphan).collect()
+}
+
+/// The sidecars with one extension.
+struct Index<'a> {
+    /// By their names without the extension, both with their sample and without it.
+    sidecars: HashMap<(&'a str, Option<usize>), Match>,
+    image_counts: HashMap<&'a str, usize>,
+}
+
+impl<'a> Index<'a> {
+    fn new<I, S>(images: &'a [Member<I>], sidecars: &'a [Member<S>], extension: &str) -> Self {
+        let mut by_name = HashMap::new();
+        for (index, sidecar) in sidecars.iter().enumerate() {
+            let Some(name) = strip_extension(&sidecar.name, extension) else { continue };
+            for sample in [Some(sidecar.sample), None] {
+                let entry = by_name.entry((name, sample));
+                entry.and_modify(|found| *found = Match::Ambiguous).or_insert(Match::Own(index));
+            }
+        }
+        let mut image_counts = HashMap::new();
+        for image in images {
+            *image_counts.entry(&*image.name).or_default() += 1;
+        }
+        Index { sidecars: by_name, image_counts }
+    }
+
+    /// Finds a sidecar with one of these `names`.
+    fn find<I>(&self, image: &Member<I>, names: [&str; 2]) -> Match {
+        let find =
+            |sample| names.iter().find_map(|name| self.sidecars.get(&(*name, sample)).copied());
+        match find(Some(image.sample)).ok_or_else(|| find(None)) {
+            Ok(near) => near,
+            Err(Some(_)) if self.image_counts[&*image.name] > 1 => Match::Ambiguous,
+            Err(distant) => distant.unwrap_or(Match::Missing),
+        }
+    }
+}

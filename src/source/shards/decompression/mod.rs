@@ -1,0 +1,122 @@
+//! Reads compressed shards at any offset.
+//!
+//! A gzip or zstd stream can only be decoded from its start. So a node keeps its decompressors
+//! between the pieces of a job, and continues with the one that is nearest before the offset.
+//! Reading a shard in order thus takes one pass. A node that takes over decodes from the start.
+
+mod codec;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use dlc_protocol::listing::FilePart;
+use parking_lot::Mutex;
+
+use self::codec::Decoder;
+use super::error::ShardError;
+use crate::store::Store;
+
+/// Enough for the listing of a shard, its header, and the tasks that read its members again.
+const IDLE_DECOMPRESSORS_MAX: usize = 8;
+/// A reader can go back this far for free. A piece ends before the last tar header that it reads.
+pub(super) const REWIND_BYTES: usize = 1 << 20;
+/// The window is cut down to [`REWIND_BYTES`] when it has this size.
+const WINDOW_BYTES_MAX: usize = 4 * REWIND_BYTES;
+
+/// The idle decompressors of one dataset, the most recently used first. Clones share them.
+#[derive(Clone, Default)]
+pub struct Decompressors(Arc<Mutex<VecDeque<Decompressor>>>);
+
+impl PartialEq for Decompressors {
+    fn eq(&self, other: &Decompressors) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Decompressors {
+    /// Returns the decompressor of `file` that reaches `offset` soonest.
+    pub(super) fn take(
+        &self,
+        store: &Arc<dyn Store>,
+        file: &FilePart,
+        offset: u64,
+    ) -> Decompressor {
+        let mut idle = self.0.lock();
+        let usable = idle.iter().enumerate().filter(|(_, candidate)| {
+            candidate.file == *file
+                && candidate.store.path() == store.path()
+                && candidate.window_start <= offset
+        });
+        let nearest = usable.max_by_key(|(_, candidate)| candidate.window_end());
+        let nearest = nearest.map(|(index, _)| index).and_then(|index| idle.remove(index));
+        nearest.unwrap_or_else(|| Decompressor::new(store.clone(), file.clone()))
+    }
+
+    pub(super) fn put_back(&self, decompressor: Decompressor) {
+        // The store may work again at the next attempt.
+        if matches!(decompressor.state, State::Failed(ShardError::Read(_))) {
+            return;
+        }
+        let mut idle = self.0.lock();
+        idle.push_front(decompressor);
+        let evicted = (idle.len() > IDLE_DECOMPRESSORS_MAX).then(|| idle.pop_back());
+        // Closing a directory may block, so it must not hold the lock.
+        drop(idle);
+        drop(evicted);
+    }
+}
+
+/// A position in a compressed file, with the bytes before it.
+pub(super) struct Decompressor {
+    store: Arc<dyn Store>,
+    file: FilePart,
+    state: State,
+    window: Vec<u8>,
+    window_start: u64,
+}
+
+/// What follows the window.
+enum State {
+    Unopened,
+    Open(Decoder),
+    Ended,
+    Failed(ShardError),
+}
+
+impl Decompressor {
+    fn new(store: Arc<dyn Store>, file: FilePart) -> Decompressor {
+        Decompressor { store, file, state: State::Unopened, window: Vec::new(), window_start: 0 }
+    }
+
+    /// Returns some bytes from `offset` on, or none at the end. Damage is reported only for the
+    /// offsets behind it, so that a piece does not depend on how far a node has decoded.
+    pub(super) fn bytes_at(&mut self, offset: u64) -> Result<&[u8], ShardError> {
+        if offset < self.window_start {
+            *self = Decompressor::new(self.store.clone(), self.file.clone());
+        }
+        while offset >= self.window_end() {
+            if self.window.len() >= WINDOW_BYTES_MAX {
+                let dropped = self.window.drain(..self.window.len() - REWIND_BYTES);
+                self.window_start += dropped.len() as u64;
+            }
+            match &mut self.state {
+                State::Unopened => {
+                    let decoder = Decoder::open(self.store.clone(), self.file.clone());
+                    self.state = decoder.map_or_else(State::Failed, State::Open);
+                }
+                State::Open(decoder) => match decoder.append_to(&mut self.window) {
+                    Ok(0) => self.state = State::Ended,
+                    Ok(_) => {}
+                    Err(error) => self.state = State::Failed(error),
+                },
+                State::Ended => return Ok(&[]),
+                State::Failed(error) => return Err(error.clone()),
+            }
+        }
+        Ok(&self.window[(offset - self.window_start) as usize..])
+    }
+
+    fn window_end(&self) -> u64 {
+        self.window_start + self.window.len() as u64
+    }
+}

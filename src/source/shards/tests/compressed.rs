@@ -1,0 +1,88 @@
+//! Archives and lists in gzip and zstd.
+
+use std::io::Write as _;
+
+use super::*;
+
+fn gzip(content: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+    encoder.write_all(content).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn zstd(content: &[u8]) -> Vec<u8> {
+    zstd::encode_all(content, 1).unwrap()
+}
+
+#[test]
+fn a_compressed_archive_takes_one_pass_and_any_node_can_take_over() {
+    let archive = gzip(&web_dataset(9_000, 100));
+    let size = archive.len() as u64;
+    let shard = Shard::new("s.tar.gz", archive, &["txt"]);
+    let pages = shard.pages();
+    assert!(pages.len() > 3 && shard.meter.bytes.swap(0, Ordering::Relaxed) < size * 11 / 10);
+
+    let other_node = || shard.source.clone().resuming(&Decompressors::default());
+    let reader = other_node();
+    let inputs = pages.iter().flat_map(|listed| &listed.page.files);
+    let locators = Vec::from_iter(inputs.map(|file| file.locator.clone().unwrap()));
+    let images = locators.chunks(64).flat_map(|task| reader.read(task));
+    assert!(images.eq((0..9_000).map(|number| Ok(image(number, 100)))));
+    assert!(shard.meter.bytes.load(Ordering::Relaxed) < size * 11 / 10);
+    assert_eq!(reader.read(&locators[7..8]), [Ok(image(7, 100))]);
+
+    let cursor = pages[1].page.findings.next.as_ref().unwrap();
+    let lister = other_node();
+    shard.meter.readable_bytes.store(size / 4, Ordering::Relaxed);
+    assert!(list_shard(&lister, cursor, &[]).unwrap().page.failure.is_some());
+    shard.meter.readable_bytes.store(size, Ordering::Relaxed);
+    assert!(list_shard(&lister, cursor, &[]).unwrap().page.files == pages[2].page.files);
+
+    shard.meter.readable_bytes.store(0, Ordering::Relaxed);
+    assert!(reader.read(&locators[7..8])[0].is_err(), "memory must not hide an outage");
+}
+
+#[test]
+fn a_compressed_list_takes_one_pass() {
+    let rows = String::from_iter((0..30_000).map(|number| format!("{number}.png,{number:500}\n")));
+    let list = gzip(format!("path,note\n{rows}").as_bytes());
+    let size = list.len() as u64;
+    let shard = Shard::new("l.csv.gz", list, &[]);
+    let keys = shard.files().into_iter().map(|file| file.key);
+    assert!(keys.eq((0..30_000).map(|number| format!("{number}.png"))));
+    assert!(shard.meter.bytes.load(Ordering::Relaxed) < size * 12 / 10);
+}
+
+#[test]
+fn all_members_and_frames_are_read() {
+    for list in [
+        [gzip(b"/a.png\n/b."), gzip(b""), vec![0; 9], gzip(b"png\n"), vec![0; 999]].concat(),
+        [zstd(b"/a.png\n/b."), zstd(b"png\n")].concat(),
+        b"/a.png\n/b.png\n".into(),
+    ] {
+        assert_rows("l.txt.gz", list, &[], &["/a.png ->", "/b.png ->"]);
+    }
+}
+
+#[test]
+fn damage_and_bombs_give_an_error_row_after_the_readable_inputs() {
+    let list = gzip(b"a.png\nb.png\n");
+    assert_rows("l.txt.gz", &list[..list.len() - 11], &[], &["a.png ->", "truncated"]);
+    let list = [zstd(b"a.png\n"), zstd(b"b.png\n")].concat();
+    assert_rows("l.txt.zst", &list[..list.len() - 3], &[], &["a.png ->", "truncated"]);
+    let endless = [gzip(b"a.png\n"), vec![0; 2 << 20]].concat();
+    assert_rows("l.txt.gz", endless, &[], &["a.png ->", "has no content"]);
+
+    let mut archive = gzip(&web_dataset(1, 100));
+    let checksum = archive.len() - 8;
+    archive[checksum] ^= 1;
+    assert_rows("s.tgz", archive, &[], &["0.png", "cannot be decompressed"]);
+
+    let mut header = tar::Header::new_gnu();
+    header.set_path("a.png").unwrap();
+    header.set_size(1 << 30);
+    header.set_cksum();
+    let bomb = [zstd(header.as_bytes()), zstd(&vec![0; 1 << 20]).repeat(1_025)].concat();
+    assert_rows("s.tar.zst", bomb, &[], &["exceeds 64 MiB", "expands to more than"]);
+    assert!(Shard::new("s.tar.xz", "x", &[]).refusal().contains("gzip or zstd"));
+}

@@ -1,0 +1,158 @@
+//! CSV and TSV files: finds the delimiter, the header and the columns of each file.
+
+use dlc_protocol::selection::{Format, Selection};
+use dlc_table::Value;
+
+use super::head::Head;
+use super::records::{Record, Records};
+use crate::content::{ContentError, LineError};
+use crate::shards::columns::{self, LABEL_COLUMN, Likeness};
+use crate::shards::error::ShardError;
+use crate::shards::piece::{Content, Sample, truth};
+
+/// Excel writes semicolons where the comma is the decimal mark, and Spark names every file `.csv`.
+const DELIMITERS: [u8; 4] = *b",;\t|";
+
+/// The indexes of the fields of a record.
+pub(super) struct Fields {
+    pub(super) delimiter: Option<u8>,
+    /// The name of the column with the addresses. `None` if the first record is an entry too.
+    pub(super) column: Option<String>,
+    names: Vec<String>,
+    address: usize,
+    label: Option<usize>,
+    kept: Vec<usize>,
+}
+
+impl Fields {
+    /// Describes a file with one column and no header.
+    pub(super) fn single(delimiter: Option<u8>) -> Fields {
+        let names = vec![String::new()];
+        Fields { delimiter, column: None, names, address: 0, label: None, kept: Vec::new() }
+    }
+
+    pub(super) fn find(records: &mut Records, selection: &Selection) -> Result<Fields, ShardError> {
+        let usual = if selection.format() == Format::Tsv { b'\t' } else { b',' };
+        let (delimiter, head) = find_delimiter(records, usual)?;
+        let header = &head.first;
+        header.check(header.field_count()).map_err(|cause| header.error(cause))?;
+        let names =
+            Vec::from_iter(header.fields().map(|name| String::from_utf8_lossy(name).into()));
+        let named = selection.column.as_deref().map(|name| position(&names, name)).transpose()?;
+        let address = match (named.flatten(), &selection.column) {
+            (Some(address), _) => address,
+            _ if begins_with_entry(&head) && names.len() == 1 && selection.kept.is_empty() => {
+                return Ok(Fields::single(Some(delimiter)));
+            }
+            _ if begins_with_entry(&head) => return Err(ContentError::NoHeader.into()),
+            (None, Some(name)) => columns::find(&names, name)?,
+            (None, None) => choose(&head, &names)?,
+        };
+        position(&names, &names[address])?;
+        let kept = selection.kept.iter().map(|kept| {
+            position(&names, &kept.name)?.map_or_else(|| columns::find(&names, &kept.name), Ok)
+        });
+        Ok(Fields {
+            delimiter: Some(delimiter),
+            column: Some(names[address].clone()),
+            address,
+            label: position(&names, LABEL_COLUMN)?,
+            kept: kept.collect::<Result<_, _>>()?,
+            names,
+        })
+    }
+
+    pub(super) fn sample(&self, record: &Record, row: u64) -> Result<Sample, LineError> {
+        record.check(self.names.len())?;
+        let value = |index: &usize| match str::from_utf8(record.field(*index)) {
+            Ok(text) => Ok(Value::Text(text.into())),
+            Err(_) => Err(LineError::NotUtf8),
+        };
+        let content = match Content::of_entry(record.field(self.address), row) {
+            // Nothing else in a plain line shows that it is intact.
+            Content::Invalid { cause, .. } if self.delimiter.is_none() => {
+                Content::Malformed { row, cause }
+            }
+            content => content,
+        };
+        Ok(Sample {
+            content,
+            truth: self
+                .label
+                .and_then(|index| truth(&String::from_utf8_lossy(record.field(index)))),
+            kept: self.kept.iter().map(value).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+/// Returns the first delimiter that splits most of the first records alike, or else the `usual` one.
+fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardError> {
+    let is_table = |head: &Head| {
+        head.first.field_count() > 1 && 2 * head.regular_rows().count() >= head.others.len()
+    };
+    records.delimiter = Some(usual);
+    let usual_head = Head::read(records);
+    let candidates = match &usual_head {
+        Ok(head) if is_table(head) => Vec::new(),
+        Ok(head) => {
+            let occurs = |other: &u8| head.first.fields().any(|field| field.contains(other));
+            DELIMITERS.into_iter().filter(occurs).collect()
+        }
+        Err(ShardError::Content(ContentError::Line(_, LineError::MisplacedQuote))) => {
+            DELIMITERS.into()
+        }
+        Err(_) => Vec::new(),
+    };
+    for delimiter in candidates {
+        records.delimiter = Some(delimiter);
+        match Head::read(records) {
+            Ok(head) if is_table(&head) => return Ok((delimiter, head)),
+            Ok(_) | Err(ShardError::Content(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((usual, usual_head?))
+}
+
+/// Returns whether the first record has an address, or a path in the same directory as the second.
+fn begins_with_entry(head: &Head) -> bool {
+    let second = head.regular_rows().next();
+    head.first.fields().enumerate().any(|(index, field)| {
+        let directory = field.iter().position(|byte| *byte == b'/').map(|slash| &field[..=slash]);
+        Likeness::of_value(field) == Likeness::Addresses
+            || second.zip(directory).is_some_and(|(row, start)| row.field(index).starts_with(start))
+    })
+}
+
+fn choose(head: &Head, names: &[String]) -> Result<usize, ContentError> {
+    let judge = |(index, name): (usize, &String)| {
+        (name.clone(), Likeness::of(head.regular_rows().map(|row| row.field(index))))
+    };
+    let judged = Vec::from_iter(names.iter().enumerate().map(judge));
+    if head.regular_rows().next().is_none() {
+        for row in &head.others {
+            row.check(names.len()).map_err(|cause| row.error(cause))?;
+        }
+        head.damage.clone().map_or(Ok(()), Err)?;
+    }
+    match &judged[..] {
+        [(name, Likeness::Other)] if !columns::is_name_of_addresses(name) => {
+            Err(ContentError::DoubtfulHeader)
+        }
+        _ if head.others.is_empty() => Err(ContentError::NoRows),
+        _ => columns::choose_addresses(&judged),
+    }
+}
+
+/// Finds a column. Spaces around its name count only if they tell it from another column.
+fn position(names: &[String], name: &str) -> Result<Option<usize>, ContentError> {
+    let is_exact = names.iter().any(|candidate| candidate == name);
+    let mut found = (0..names.len()).filter(|index| match is_exact {
+        true => names[*index] == name,
+        false => names[*index].trim() == name.trim(),
+    });
+    match (found.next(), found.next()) {
+        (index, None) => Ok(index),
+        _ => Err(ContentError::RepeatedColumn(name.chars().take(64).collect())),
+    }
+}

@@ -1,0 +1,47 @@
+//! The first records of a list, which decide how it is read.
+
+use super::records::{Record, Records};
+use crate::content::ContentError;
+use crate::shards::columns::SURVEY_ROWS;
+use crate::shards::error::ShardError;
+
+/// The usual size of a head, and the size after which it takes no third record.
+pub(super) const HEAD_BYTES: u64 = 32 << 10;
+const HEAD_BYTES_MAX: u64 = 1 << 20;
+
+pub(super) struct Head {
+    pub(super) first: Record,
+    pub(super) others: Vec<Record>,
+    /// What has ended it early.
+    pub(super) damage: Option<ContentError>,
+}
+
+impl Head {
+    /// Reads from the start of the file.
+    pub(super) fn read(records: &mut Records) -> Result<Head, ShardError> {
+        records.reader.offset = 0;
+        records.lines = 0;
+        let mut head = Head { first: Record::default(), others: Vec::new(), damage: None };
+        if !records.read(&mut head.first)? {
+            return Err(ContentError::NoRows.into());
+        }
+        while head.damage.is_none()
+            && head.others.len() < SURVEY_ROWS
+            && (head.others.is_empty() || records.reader.offset < HEAD_BYTES_MAX)
+        {
+            let mut record = Record::default();
+            match records.read(&mut record) {
+                Ok(true) => head.others.push(record),
+                Ok(false) => break,
+                Err(ShardError::Content(damage)) => head.damage = Some(damage),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(head)
+    }
+
+    /// Iterates over the other records that have as many fields as the first.
+    pub(super) fn regular_rows(&self) -> impl Iterator<Item = &Record> {
+        self.others.iter().filter(|row| row.check(self.first.field_count()).is_ok())
+    }
+}

@@ -1,0 +1,96 @@
+//! Converts JSON to kept values, and infers their types as pyarrow does, but never rounds a number.
+
+use dlc_protocol::kept::{Extent, KeptColumn, KeptType};
+use dlc_table::Value;
+
+use super::json::{Json, JsonKind};
+
+/// The objects in one value have at most this many distinct fields together.
+const FIELDS_MAX: usize = 1_000;
+/// An integer that exceeds 64 bits becomes a decimal with this many digits.
+const DECIMAL_DIGITS: u8 = 38;
+
+/// Returns the value of `json`, and `column` with a type that also holds it, if there is one.
+pub(super) fn convert(json: Json, column: &KeptColumn) -> Option<(Value, KeptColumn)> {
+    let value = to_value(json)?;
+    let extent = value.extent();
+    let mut found = KeptColumn { extent: Some(extent), ..KeptColumn::new(&column.name) };
+    Inference { extent, fields: 0 }.include(&value, &mut found.kind)?;
+    Some((value, column.widen(&found).ok()?))
+}
+
+fn to_value(json: Json) -> Option<Value> {
+    Some(match json.kind() {
+        JsonKind::Null => Value::Null,
+        JsonKind::Boolean => Value::Boolean(json.source() == "true"),
+        JsonKind::Number => to_number(json.source())?,
+        JsonKind::String => Value::Text(json.text().ok()?.into()),
+        JsonKind::Array => Value::List(json.elements().map(to_value).collect::<Option<_>>()?),
+        JsonKind::Object => {
+            let mut fields: Vec<(String, Value)> = Vec::new();
+            for (key, member) in json.members() {
+                fields.retain(|(earlier, _)| *earlier != key);
+                fields.push((key.into(), to_value(member)?));
+                if fields.len() > FIELDS_MAX {
+                    return None;
+                }
+            }
+            Value::Fields(fields)
+        }
+    })
+}
+
+fn to_number(text: &str) -> Option<Value> {
+    let digits = text.trim_start_matches('-');
+    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return text.parse().ok().map(Value::Double);
+    }
+    let decimal = || (digits.len() <= DECIMAL_DIGITS.into()).then(|| Value::Decimal(text.into()));
+    text.parse().ok().map(Value::Integer).or_else(decimal)
+}
+
+struct Inference {
+    /// That of the whole value.
+    extent: Extent,
+    fields: usize,
+}
+
+impl Inference {
+    /// Widens `kind` in place, because a copy for each element of a list would take too long.
+    fn include(&mut self, value: &Value, kind: &mut KeptType) -> Option<()> {
+        let found = match (value, &mut *kind) {
+            (Value::Null, _) => return Some(()),
+            (Value::List(elements), KeptType::List(inner)) => {
+                return elements.iter().try_for_each(|element| self.include(element, inner));
+            }
+            (Value::Fields(fields), KeptType::Struct(known)) => {
+                return fields.iter().try_for_each(|(name, field)| {
+                    let index = known.iter().take_while(|(other, _)| other != name).count();
+                    if index == known.len() {
+                        self.fields = (self.fields < FIELDS_MAX).then_some(self.fields + 1)?;
+                        known.push((name.clone(), KeptType::Null));
+                    }
+                    self.include(field, &mut known[index].1)
+                });
+            }
+            (Value::List(_), KeptType::Null) => {
+                *kind = KeptType::List(KeptType::Null.into());
+                return self.include(value, kind);
+            }
+            (Value::Fields(_), KeptType::Null) => {
+                *kind = KeptType::Struct(Vec::new());
+                return self.include(value, kind);
+            }
+            (Value::Text(_), _) => KeptType::Text,
+            (Value::Boolean(_), _) => KeptType::Boolean,
+            (Value::Integer(_), _) => KeptType::Integer,
+            (Value::Double(_), _) => KeptType::Double,
+            (Value::Decimal(_), _) => {
+                KeptType::Decimal { bits: 128, precision: DECIMAL_DIGITS, scale: 0 }
+            }
+            _ => return None,
+        };
+        *kind = kind.promote(&found, self.extent)?;
+        Some(())
+    }
+}

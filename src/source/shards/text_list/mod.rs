@@ -1,0 +1,149 @@
+//! Lists of paths and addresses: text files with one per line, CSV and TSV files, and JSON Lines.
+//!
+//! Each piece reads the [`head`] of its file again, so the files of a dataset may differ in their
+//! delimiters and in the order of their columns.
+
+mod delimited;
+mod head;
+mod json;
+mod json_lines;
+mod json_values;
+mod records;
+
+use dlc_protocol::kept::KeptType;
+use dlc_protocol::listing::FilePart;
+use dlc_protocol::selection::{Format, Selection};
+
+use self::delimited::Fields;
+use self::head::HEAD_BYTES;
+use self::json_lines::JsonColumns;
+use self::records::{Record, Records};
+use super::error::ShardError;
+use super::piece::{Content, Piece, Position, Sample};
+use super::reader::PieceReader;
+use crate::content::{ContentError, LineError};
+use crate::source::Source;
+
+/// A file is given up after this many malformed records in a row.
+const MALFORMED_RECORDS_MAX: usize = 1_000;
+
+/// How the records of a file become inputs.
+enum Layout {
+    Fields(Fields),
+    Json(JsonColumns),
+}
+
+/// Chooses the column, and checks that `file` has those that the selection names.
+pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, ShardError> {
+    let selection = &*source.selection;
+    let kept = selection.kept.iter().map(|kept| &*kept.name);
+    let column = match Layout::find(source, file)? {
+        Layout::Fields(fields) => fields.column,
+        Layout::Json(JsonColumns { input: column, .. }) => {
+            let wanted = [&*column].into_iter().chain(kept).collect();
+            json_lines::check_columns(&mut open_head(source, file), wanted)?;
+            Some(column)
+        }
+    };
+    Ok(Selection { column: selection.column.clone().or(column), ..selection.clone() })
+}
+
+pub(super) fn read_piece(
+    source: &Source,
+    file: &FilePart,
+    start: Position,
+) -> Result<Piece, ShardError> {
+    let layout = match Layout::find(source, file) {
+        Err(ShardError::Content(ContentError::NoRows)) => return Ok(Piece::default()),
+        layout => layout?,
+    };
+    let reader = PieceReader::new(source, file, start);
+    let mut records = Records { reader, delimiter: None, lines: start.lines };
+    if let Layout::Fields(fields) = &layout {
+        records.delimiter = fields.delimiter;
+        if start.offset == 0 && fields.column.is_some() {
+            records.read(&mut Record::default())?;
+        }
+    }
+    let mut scan = Scan { records, layout, file, start, piece: Piece::default() };
+    let end = scan.run();
+    let mut piece = scan.piece.finish(start, end)?;
+    piece.next = piece.next.map(|next| Position { lines: scan.records.lines, ..next });
+    if let Layout::Json(columns) = scan.layout {
+        let kinds = columns.kept.into_iter().map(|column| column.kind);
+        piece.kept_types = kinds.map(|kind| (kind != KeptType::Null).then_some(kind)).collect();
+    }
+    Ok(piece)
+}
+
+fn open_head<'a>(source: &'a Source, file: &'a FilePart) -> Records<'a> {
+    let start = Position { budget: HEAD_BYTES, ..Position::START };
+    Records { reader: PieceReader::new(source, file, start), delimiter: None, lines: 0 }
+}
+
+impl Layout {
+    fn find(source: &Source, file: &FilePart) -> Result<Layout, ShardError> {
+        let selection = &source.selection;
+        let head = || open_head(source, file);
+        match selection.format() {
+            Format::Csv | Format::Tsv => Fields::find(&mut head(), selection).map(Layout::Fields),
+            Format::JsonLines => JsonColumns::find(&mut head(), selection).map(Layout::Json),
+            _ if selection.column.is_some() || !selection.kept.is_empty() => {
+                Err(ContentError::NoColumns.into())
+            }
+            _ => Ok(Layout::Fields(Fields::single(None))),
+        }
+    }
+}
+
+struct Scan<'a> {
+    records: Records<'a>,
+    layout: Layout,
+    file: &'a FilePart,
+    start: Position,
+    piece: Piece,
+}
+
+impl Scan<'_> {
+    /// Returns the offset of the next piece.
+    fn run(&mut self) -> Result<Option<u64>, ShardError> {
+        let mut record = Record::default();
+        let mut malformed = 0;
+        while self.records.read(&mut record)? {
+            let row = self.start.records + self.piece.samples.len() as u64;
+            match self.add_record(&record, row) {
+                Ok(()) => malformed = 0,
+                Err(cause) if malformed < MALFORMED_RECORDS_MAX => {
+                    malformed += 1;
+                    let cause = record.error(cause).to_string();
+                    self.push(Sample::bare(Content::Malformed { row, cause }));
+                }
+                Err(cause) => return Err(record.error(cause).into()),
+            }
+            let end = self.records.reader.offset;
+            if self.piece.is_full() || end - self.start.offset >= self.start.budget {
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
+
+    fn add_record(&mut self, record: &Record, row: u64) -> Result<(), LineError> {
+        let samples = match &mut self.layout {
+            Layout::Fields(fields) => vec![fields.sample(record, row)?],
+            Layout::Json(columns) => columns.samples(record, row)?,
+        };
+        if samples.is_empty() {
+            self.piece
+                .skipped
+                .others
+                .add("a row with an empty list", &format!("line {}", record.line));
+        }
+        samples.into_iter().for_each(|sample| self.push(sample));
+        Ok(())
+    }
+
+    fn push(&mut self, sample: Sample) {
+        self.piece.push(sample, self.file.path.0.len());
+    }
+}

@@ -1,0 +1,192 @@
+//! Splits text into lines, or into the records and fields of CSV.
+//!
+//! The dialect is that of Python's `csv` with `strict=True`. The crate `csv` has no such mode, and
+//! joins records without an error if a quote is misplaced. It does not limit their size either.
+
+use crate::content::{ContentError, LineError};
+use crate::shards::error::ShardError;
+use crate::shards::reader::PieceReader;
+
+/// A larger record gets an error row.
+pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
+pub(super) const FIELDS_MAX: usize = 1 << 16;
+/// The file is given up if no record ends within this many bytes.
+const SEARCH_BYTES_MAX: u64 = 64 << 20;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// The fields of one record, without their quotes.
+#[derive(Clone, Default)]
+pub(super) struct Record {
+    /// The number of its first line, from 1.
+    pub(super) line: u64,
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+    /// If so, its fields are incomplete.
+    is_too_large: bool,
+    has_quotes: bool,
+}
+
+impl Record {
+    pub(super) fn field_count(&self) -> usize {
+        self.ends.len()
+    }
+
+    pub(super) fn field(&self, index: usize) -> &[u8] {
+        let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+        &self.bytes[start..self.ends[index]]
+    }
+
+    pub(super) fn fields(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.field_count()).map(|index| self.field(index))
+    }
+
+    /// Checks that it is within the limits, and has the `expected` number of fields.
+    pub(super) fn check(&self, expected: usize) -> Result<(), LineError> {
+        match self.field_count() {
+            _ if self.is_too_large => Err(too_large()),
+            found if found != expected => Err(LineError::Ragged { found, expected }),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn error(&self, cause: LineError) -> ContentError {
+        ContentError::Line(self.line, cause)
+    }
+
+    fn is_blank(&self) -> bool {
+        !self.has_quotes && self.check(1).is_ok() && self.bytes.trim_ascii().is_empty()
+    }
+
+    fn clear(&mut self) {
+        self.bytes.clear();
+        self.ends.clear();
+        self.is_too_large = false;
+        self.has_quotes = false;
+    }
+
+    fn end_field(&mut self) {
+        if self.ends.len() < FIELDS_MAX {
+            self.ends.push(self.bytes.len());
+        } else {
+            self.is_too_large = true;
+        }
+    }
+
+    /// Takes one byte, and returns the next state.
+    fn advance(&mut self, state: State, byte: u8, delimiter: Option<u8>) -> State {
+        let next = match (state, byte) {
+            (State::Quoted, b'"') => return State::AfterQuote,
+            (State::Quoted, _) | (State::AfterQuote, b'"') => State::Quoted,
+            (_, b'\r' | b'\n') => return State::Ended,
+            _ if Some(byte) == delimiter => {
+                self.end_field();
+                return State::FieldStart;
+            }
+            (State::AfterQuote, _) => return State::Invalid,
+            (State::FieldStart, b'"') if delimiter.is_some() => {
+                self.has_quotes = true;
+                return State::Quoted;
+            }
+            _ => State::Unquoted,
+        };
+        if self.bytes.len() < RECORD_BYTES_MAX {
+            self.bytes.push(byte);
+        } else {
+            self.is_too_large = true;
+        }
+        next
+    }
+}
+
+pub(super) fn too_large() -> LineError {
+    LineError::TooLarge { bytes: RECORD_BYTES_MAX, fields: FIELDS_MAX }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    FieldStart,
+    Unquoted,
+    Quoted,
+    /// The quote ends the field, or is the first of two.
+    AfterQuote,
+    Ended,
+    Invalid,
+}
+
+/// The records of a file from some offset on.
+pub(super) struct Records<'a> {
+    pub(super) reader: PieceReader<'a>,
+    /// Without one, each line is one field, and quotes mean nothing.
+    pub(super) delimiter: Option<u8>,
+    /// The number of line breaks before the offset.
+    pub(super) lines: u64,
+}
+
+impl Records<'_> {
+    /// Reads the next record that is not blank. Returns whether there is one. After an error,
+    /// nobody can tell where the next record begins.
+    pub(super) fn read(&mut self, record: &mut Record) -> Result<bool, ShardError> {
+        if self.reader.offset == 0 {
+            self.check_encoding()?;
+        }
+        let limit = self.reader.offset + SEARCH_BYTES_MAX;
+        while !self.reader.peek()?.is_empty() {
+            record.clear();
+            record.line = self.lines + 1;
+            let cause = match self.read_fields(record, limit)? {
+                State::Invalid => LineError::MisplacedQuote,
+                State::Quoted => LineError::UnclosedQuote,
+                _ if self.reader.offset >= limit => LineError::Endless(SEARCH_BYTES_MAX),
+                _ if record.is_blank() => continue,
+                _ => return Ok(true),
+            };
+            return Err(record.error(cause).into());
+        }
+        Ok(false)
+    }
+
+    /// Reads up to the end of the record or the file, or to the offset `limit`.
+    fn read_fields(&mut self, record: &mut Record, limit: u64) -> Result<State, ShardError> {
+        let is_final = |state| matches!(state, State::Ended | State::Invalid);
+        let mut state = State::FieldStart;
+        let mut previous = 0;
+        while !is_final(state) {
+            let room = limit.saturating_sub(self.reader.offset) as usize;
+            let mut count = 0;
+            for &byte in self.reader.peek()?.iter().take(room) {
+                state = record.advance(state, byte, self.delimiter);
+                self.lines += u64::from(byte == b'\r' || byte == b'\n' && previous != b'\r');
+                previous = byte;
+                count += 1;
+                if is_final(state) {
+                    break;
+                }
+            }
+            if count == 0 {
+                break;
+            }
+            self.reader.offset += count;
+        }
+        if previous == b'\r' && self.reader.peek()?.starts_with(b"\n") {
+            self.reader.offset += 1;
+        }
+        record.end_field();
+        Ok(state)
+    }
+
+    fn check_encoding(&mut self) -> Result<(), ShardError> {
+        match self.reader.peek()? {
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
+                return Err(ContentError::NotUtf8.into());
+            }
+            [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] => {
+                return Err(ContentError::NotText.into());
+            }
+            start if start.starts_with(BYTE_ORDER_MARK) => {
+                self.reader.offset += BYTE_ORDER_MARK.len() as u64;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -156,7 +156,7 @@ bench-report: ## writes tests/bench/README.md, the charts and the README's figur
 bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed fairness shards rerun many-rows), NODES=, ROUNDS=
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
-bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
+bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" tests/bench/peers/run.sh $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=

@@ -113,8 +113,9 @@ pub struct NodeArguments {
     #[arg(long, value_name = "HOST:PORT", env = "DLC_HTTP")]
     pub http: Option<HttpOption>,
     /// Directory or s3://BUCKET/PREFIX whose images may be read in place, or the start of the http(s)
-    /// URLs that lists may name. A directory must have the same path on all machines that share it.
-    /// May be repeated [env: DLC_SHARE, comma-separated]
+    /// URLs that lists may name. 'https://*' and 'http://*' allow all public addresses. A directory
+    /// must have the same path on all machines that share it. May be repeated
+    /// [env: DLC_SHARE, comma-separated]
     #[arg(long, value_name = "DIR|S3|URL")]
     pub(crate) share: Vec<PathBuf>,
     /// Directory or s3://BUCKET/PREFIX below which jobs may write Parquet parts. May be repeated

@@ -30,6 +30,7 @@
 //! | `writer` | one for each job whose Parquet parts this node writes | `parts` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | up to 16 per directory, 64 per bucket: make all accesses to it, and may hang | `dlc_source::IoThreads` |
+//! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
 //! | `compute-N` | decodes for `preprocess`, one thread per core. Each runner has its own | `start` |

@@ -355,6 +355,9 @@ impl NodeDriver {
             Output::CheckSource { job, source } => {
                 self.source_commands.push_back(SourceCommand::Check { job, source });
             }
+            Output::Download(order) => {
+                self.source_commands.push_back(SourceCommand::Download(order))
+            }
             Output::List(request) => self.source_commands.push_back(SourceCommand::List(request)),
             Output::Write(orders) => self.failures.extend(self.outputs.writers.send(*orders)),
             Output::StopWriter(job) => self.outputs.writers.stop(job),

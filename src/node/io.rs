@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{Placement, Reply, Request};
+use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source};
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
@@ -156,6 +157,8 @@ pub enum NodeEvent {
         /// The page; `None` if this node cannot read the directory.
         page: Option<ListedPage>,
     },
+    /// Completes an [`Output::Download`].
+    Downloads(DownloadReport),
     /// The state of a writer that an [`Output::Write`] has started.
     Writer(WriterReport),
     /// Completes an [`Output::Load`].
@@ -244,6 +247,8 @@ pub enum Output {
     /// List a page of a job's directory. Completes with [`NodeEvent::Listed`], even if the mount
     /// hangs.
     List(ListRequest),
+    /// Start and drop downloads. Completes at once with [`NodeEvent::Downloads`].
+    Download(DownloadOrder),
     /// Give these orders to the writer of their job, which starts if there is none. It sends
     /// [`NodeEvent::Writer`] until it is stopped.
     Write(Box<WriterOrders>),

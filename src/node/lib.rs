@@ -241,6 +241,9 @@ impl Node {
                 }
             }
             NodeEvent::Listed { request, page } => self.handle_listed(request, page),
+            NodeEvent::Downloads(report) => {
+                self.send_to_leader(SchedulerMessage::Downloads(report))
+            }
             NodeEvent::Writer(report) => self.writers.handle_report(&self.ctx, report),
             NodeEvent::TaskDone(result) => self.worker.handle_result(result),
             NodeEvent::ModelLoaded { model, result } => {
@@ -413,11 +416,14 @@ impl Node {
     /// Sends a page to the current leader. It is valid whoever has asked for it.
     fn handle_listed(&mut self, request: ListRequest, page: Option<ListedPage>) {
         self.worker.sources.end_listing(&request);
-        if let (Some(page), Some(leader)) = (page, self.ctx.raft.leader().cloned()) {
-            self.ctx.send(
-                leader,
-                PeerMessage::Scheduler(SchedulerMessage::Listed(request, page.into())),
-            );
+        if let Some(page) = page {
+            self.send_to_leader(SchedulerMessage::Listed(request, page.into()));
+        }
+    }
+
+    fn send_to_leader(&mut self, message: SchedulerMessage) {
+        if let Some(leader) = self.ctx.raft.leader().cloned() {
+            self.ctx.send(leader, PeerMessage::Scheduler(message));
         }
     }
 
@@ -438,6 +444,14 @@ impl Node {
             }
             SchedulerMessage::Listed(request, page) => self.with_coordinator(|coordinator, ctx| {
                 coordinator.handle_listed(ctx, &from.node, &request, *page)
+            }),
+            // A deposed leader must not drop what its successor has ordered.
+            SchedulerMessage::Download(order) if self.ctx.raft.leader() == Some(&from) => {
+                self.ctx.outputs.push_back(Output::Download(order));
+            }
+            SchedulerMessage::Download(_) => {}
+            SchedulerMessage::Downloads(report) => self.with_coordinator(|coordinator, ctx| {
+                coordinator.handle_downloads(ctx, &from.node, report)
             }),
             SchedulerMessage::Lookup(request) => self.writers.handle_lookup(from, request),
             SchedulerMessage::LookupReply(reply) => {

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::is_below;
+use crate::address::{is_below, is_url};
 use crate::failpoints;
 use crate::failpoints::Failpoint;
 use crate::kept::KeptColumn;
@@ -157,6 +157,14 @@ impl Locator {
             Locator::Row { bytes, .. } => Some(*bytes),
             Locator::Compressed { range, .. } => Some(range.length),
             Locator::Address(_) => None,
+        }
+    }
+
+    /// Returns its address, if that is a URL.
+    pub fn url(&self) -> Option<&Arc<str>> {
+        match self {
+            Locator::Address(address) if is_url(address) => Some(address),
+            _ => None,
         }
     }
 

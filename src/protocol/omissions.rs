@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::address::redact;
 use crate::format::{Format, glob_like};
 
 /// Maximum number of causes in a [`Tally`], apart from [`OTHER_CAUSES`].
@@ -27,9 +28,10 @@ pub struct Group {
 pub struct Tally(Vec<Group>);
 
 impl Tally {
-    /// Counts one path.
+    /// Counts one path. A URL is redacted, because summaries end up in logs.
     pub fn add(&mut self, cause: &str, path: &str) {
-        self.add_group(Group { cause: shorten(cause), count: 1, example: shorten(path) });
+        let example = shorten(&redact(path));
+        self.add_group(Group { cause: shorten(cause), count: 1, example });
     }
 
     /// Counts all paths of `other`.

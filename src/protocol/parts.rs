@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::identity::{Identity, IdentityKind, hash};
 pub use self::names::{DestinationFile, PartName, SettingsTag};
-pub use self::signatures::without_signature;
+pub(crate) use self::signatures::without_signature;
 use crate::encode;
 use crate::kept::KeptColumn;
 use crate::model::ModelIdentity;

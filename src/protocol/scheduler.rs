@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::downloads::{DownloadOrder, DownloadReport};
 use crate::job::{JobSpec, OutputSpec};
 use crate::listing::{Access, Cursor, CursorId, Findings, ListRequest, ListedPage, SharedFile};
 use crate::model::{Model, ModelKey};
@@ -411,4 +412,8 @@ pub enum SchedulerMessage {
     Lookup(LookupRequest),
     /// To the leader.
     LookupReply(LookupReply),
+    /// To a worker. Retransmitted until the report arrives.
+    Download(DownloadOrder),
+    /// To the leader.
+    Downloads(DownloadReport),
 }

@@ -3,7 +3,7 @@
 //! A node receives inputs in this order of priority:
 //!
 //! 1. failed inputs, one per task;
-//! 2. inputs that are reserved for it, then requeued ones;
+//! 2. inputs that are reserved for it, then requeued ones, then URLs that it has downloaded;
 //! 3. fresh inputs that it was told to prefetch;
 //! 4. fresh inputs of which it has a replica;
 //! 5. other fresh inputs;
@@ -49,6 +49,10 @@ enum InputState {
     Hinted(NodeId),
     /// Never assigned, and left to this node.
     Held(NodeId),
+    /// A URL that no node has settled. See [`crate::downloads`].
+    Downloading,
+    /// A URL that this node has settled. No other node may take it.
+    Downloaded(NodeId),
     /// Its task is late, or ended without a result.
     Requeued,
     /// This node reported an error. Another node retries, if there is one.
@@ -66,7 +70,7 @@ enum InputState {
 use InputState::*;
 
 fn is_waiting(state: &InputState) -> bool {
-    matches!(state, Fresh | Hinted(_) | Held(_) | Requeued)
+    matches!(state, Fresh | Hinted(_) | Held(_) | Downloaded(_) | Requeued)
 }
 
 fn is_deferred(state: &InputState) -> bool {
@@ -98,6 +102,8 @@ pub(super) struct Backlog {
     /// Inverse index of `states`. Only [`Backlog::set`] modifies either.
     by_state: BTreeMap<InputState, BTreeSet<u32>>,
     failures: BTreeMap<u32, FailureHistory>,
+    /// The tracked inputs that are URLs, each with its state while it is in no task.
+    urls: BTreeMap<u32, InputState>,
     /// Whether an input has ever been held.
     has_holders: bool,
 }
@@ -184,6 +190,7 @@ impl Backlog {
             for input in finished {
                 self.set(input, None);
                 self.failures.remove(&input);
+                self.urls.remove(&input);
             }
         }
         self.total = job.total as u32;
@@ -238,7 +245,7 @@ impl Backlog {
     /// Returns whether `node` may take such an input.
     pub(super) fn has_new_work_for(&self, node: &NodeId) -> bool {
         self.by_state.keys().any(|state| match state {
-            Held(holder) => holder == node,
+            Held(holder) | Downloaded(holder) => holder == node,
             // A node has the images of its shards in memory, and another would read them again.
             Hinted(holder) => holder == node || !self.has_holders,
             _ => is_waiting(state),
@@ -280,6 +287,38 @@ impl Backlog {
         held.is_some_and(|held| held.range(inputs).next().is_some())
     }
 
+    /// Tracks `input` as a URL, which waits for [`Backlog::set_downloaded`].
+    pub(super) fn add_url(&mut self, input: u32) {
+        self.urls.insert(input, Downloading);
+        self.set(input, Some(Downloading));
+    }
+
+    pub(super) fn has_urls(&self) -> bool {
+        !self.urls.is_empty()
+    }
+
+    pub(super) fn is_url(&self, input: u32) -> bool {
+        self.urls.contains_key(&input)
+    }
+
+    /// Records which node has settled the URL `input`, if any.
+    pub(super) fn set_downloaded(&mut self, input: u32, node: Option<&NodeId>) {
+        let state = node.cloned().map_or(Downloading, Downloaded);
+        self.urls.entry(input).and_modify(|old| *old = state.clone());
+        if matches!(self.states.get(&input), Some(Downloading | Downloaded(_))) {
+            self.set(input, Some(state));
+        }
+    }
+
+    pub(super) fn is_downloaded_on(&self, node: &NodeId, input: u32) -> bool {
+        matches!(self.urls.get(&input), Some(Downloaded(holder)) if holder == node)
+    }
+
+    /// Iterates over the URLs that wait for a task on `node`.
+    pub(super) fn downloaded(&self, node: &NodeId) -> impl Iterator<Item = u32> + use<'_> {
+        self.inputs(&Downloaded(node.clone()))
+    }
+
     /// Returns whether an input is waiting that `node` may take.
     pub(super) fn has_work_for(&self, node: &NodeId, is_only_node: impl Fn() -> bool) -> bool {
         self.has_new_work_for(node)
@@ -303,12 +342,15 @@ impl Backlog {
         count: usize,
     ) -> Vec<u32> {
         // Retry it alone, because another input of its batch may have caused the error.
-        if let Some(failed) = self.next_retry(node, is_only_node) {
+        let failed_url =
+            || self.downloaded(node).take(count).find(|input| self.failures.contains_key(input));
+        if let Some(failed) = self.next_retry(node, is_only_node).or_else(failed_url) {
             return vec![failed];
         }
         let is_foreign = |state: &InputState| matches!(state, Hinted(other) if other != node);
         let order = (self.inputs(&Reserved(node.clone())))
             .chain(self.inputs(&Requeued))
+            .chain(self.downloaded(node))
             .chain(self.inputs(&Hinted(node.clone())))
             .chain(self.fresh(node));
         let mut chosen: Vec<u32> = order.take(count).collect();
@@ -336,7 +378,8 @@ impl Backlog {
     ) -> Option<u32> {
         // A deferred input may be unreadable for good, and would then never show that the node has
         // recovered. So deferred inputs come last, and take turns.
-        let waiting = self.sets(|state| is_waiting(state) || matches!(state, Failed(_)));
+        let waiting =
+            self.sets(|state| matches!(state, Fresh | Hinted(_) | Held(_) | Requeued | Failed(_)));
         let deferred = || self.inputs(&Deferred).nth(turn.checked_rem(self.count_of(&Deferred))?);
         waiting.flatten().next().copied().or_else(|| deferred().filter(|input| is_spare(*input)))
     }
@@ -434,6 +477,9 @@ impl Backlog {
     }
 
     fn waiting_state(&self, input: u32) -> InputState {
+        if let Some(state) = self.urls.get(&input) {
+            return state.clone();
+        }
         let failed_on = self.failures.get(&input).and_then(|history| history.failed_on.clone());
         failed_on.map_or(Requeued, Failed)
     }
@@ -455,9 +501,11 @@ impl Backlog {
     }
 
     /// Returns whether a second node may run `input` speculatively. An input with a failure history
-    /// is excluded, because it would probably fail on both.
+    /// is excluded, because it would probably fail on both, and a URL, because only one has it.
     pub(super) fn may_speculate(&self, input: u32) -> bool {
-        self.states.get(&input) == Some(&Running(1)) && !self.failures.contains_key(&input)
+        self.states.get(&input) == Some(&Running(1))
+            && !self.failures.contains_key(&input)
+            && !self.is_url(input)
     }
 
     pub(super) fn needs_row(&self, job: &Job, input: u32) -> bool {

@@ -23,11 +23,11 @@ const STRIKES_MIN: u32 = 3;
 /// The same once a strike has turned out wrong in this job, because the source may fail at random.
 const STRIKES_MIN_IF_FLAKY: u32 = 10;
 /// In a large cluster, the strikes of this many nodes are enough.
-const NODES_MAX: usize = 8;
+pub(crate) const NODES_MAX: usize = 8;
 /// Counted from the first failure of the job.
 const NEVER_READ_PATIENCE: Duration = Duration::from_secs(45);
 /// How long an input waits for the nodes that are still loading the model or checking the source.
-const STARTUP_PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const STARTUP_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The timing of retries, which depends on where the inputs are.
 struct Timing {

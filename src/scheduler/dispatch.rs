@@ -259,12 +259,12 @@ impl Scheduler {
     }
 
     /// Returns for how long `node` has waited for its next task of `job`. A free node gets a task as
-    /// soon as there are inputs, so it has waited for the listing, if that is still going on.
+    /// soon as there are inputs, so it has waited for any listing or downloads that are going on.
     fn idle_time(&self, now: Time, node: &NodeId, job: &Job) -> StageTimes {
         let mut times = StageTimes::default();
         if let Some((_, since)) = self.nodes[node].idle_since.filter(|(last, _)| *last == job.id) {
             let stage =
-                if self.jobs[&job.id].awaits_listing { Stage::Reading } else { Stage::Waiting };
+                if self.jobs[&job.id].awaits_source { Stage::Reading } else { Stage::Waiting };
             times.add(stage, now.since(since));
         }
         times
@@ -357,8 +357,8 @@ impl ActiveJob {
             // Guided self-scheduling: when few inputs are left, every node gets some.
             rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));
         }
-        let size_min =
-            if query.is_none() && !self.blame.is_empty() { FAILING_TASK_INPUTS } else { 1 };
+        let has_failures = !self.blame.is_empty() || self.accepted_rows > 0;
+        let size_min = if query.is_none() && has_failures { FAILING_TASK_INPUTS } else { 1 };
         let size = (rounds.max(1) * parallelism).max(size_min);
         size.min(self.fairness.batch as usize).min(self.inputs_within_bytes())
     }

@@ -34,7 +34,8 @@
 //! # Prefetching
 //!
 //! Nodes do not queue tasks. Instead, an assignment carries *hints*: inputs that the node will
-//! probably get next, and that it reads and decodes while the current task runs.
+//! probably get next, and that it reads and decodes while the current task runs. URLs are
+//! different: `downloads` has them fetched before any task gets them.
 
 // No files, sockets, clocks or threads: see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -43,6 +44,7 @@ mod backlog;
 mod blame;
 mod buffer;
 mod dispatch;
+mod downloads;
 pub(crate) mod fairness;
 mod holdings;
 pub mod job_file;
@@ -70,6 +72,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, ModelDevice, Straggler};
+use dlc_protocol::downloads::DownloadOrder;
 use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::model::{Model, ModelKey};
 use dlc_protocol::parts::LookupRequest;
@@ -82,6 +85,7 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 use self::backlog::Backlog;
 use self::blame::Blame;
 use self::buffer::RowBuffer;
+use self::downloads::Downloads;
 use self::fairness::StrideState;
 use self::job_file::JobFile;
 use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
@@ -140,6 +144,8 @@ pub enum SchedulerOutput {
     List(NodeId, ListRequest),
     /// Send the request to this writer, which may be the leader itself.
     Lookup(NodeId, LookupRequest),
+    /// Send the order to this node, which may be the leader itself.
+    Download(NodeId, DownloadOrder),
     /// Read the page of this job that begins with this input, and call [`Scheduler::handle_page`].
     LoadPage(JobId, u32),
     /// Replicate the file, append its commands to the log, and call [`Scheduler::handle_stored`].
@@ -231,6 +237,7 @@ struct ActiveJob {
     backlog: Backlog,
     blame: Blame,
     controls: Controls,
+    downloads: Downloads,
     /// Where and why an input was last not read.
     last_read_failure: Option<String>,
     buffer: RowBuffer,
@@ -240,8 +247,8 @@ struct ActiveJob {
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
     node_stats: BTreeMap<NodeId, NodeStats>,
-    /// Whether its listing was going on when a node last became free, and nothing else held it up.
-    awaits_listing: bool,
+    /// Whether it was listing or downloading when a node last became free, and nothing else held it up.
+    awaits_source: bool,
     /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
     /// See [`Job::is_ahead_of_writer`].
@@ -269,13 +276,14 @@ impl ActiveJob {
             backlog: Backlog::new(),
             blame: Blame::default(),
             controls: Controls::default(),
+            downloads: Downloads::default(),
             last_read_failure: None,
             buffer: RowBuffer::default(),
             drop_count: job.drop_count,
             row_count: job.row_count,
             slowest_query: None,
             node_stats: BTreeMap::new(),
-            awaits_listing: false,
+            awaits_source: false,
             paused: job.paused,
             is_ahead_of_writer: false,
             runnable: false,
@@ -297,8 +305,8 @@ impl ActiveJob {
     /// whether `runnable` or `competing` may be stale.
     fn sync_share(&mut self) -> bool {
         self.fairness.set_served(self.row_count + self.backlog.served());
-        // With holders, a single node can run out of inputs while the job still has some.
-        self.runnable != self.has_work() || self.backlog.has_holders()
+        // With holders or URLs, a single node can run out of inputs while the job still has some.
+        self.runnable != self.has_work() || self.backlog.has_holders() || self.backlog.has_urls()
     }
 
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.
@@ -685,7 +693,11 @@ impl Scheduler {
         let is_current = |active: &ActiveJob| {
             jobs.job(active.id).is_some_and(|job| job.drop_count == active.drop_count)
         };
-        self.jobs.retain(|id, active| unfinished.contains(id) && is_current(active));
+        let has_ended =
+            |id: &JobId, active: &mut ActiveJob| !unfinished.contains(id) || !is_current(active);
+        for (id, ended) in self.jobs.extract_if(.., has_ended) {
+            self.outputs.extend(ended.downloads.cancel(id, self.term));
+        }
         if self.jobs.len() < count_before {
             self.competition_stale = true;
             for node in self.nodes.values_mut() {
@@ -722,7 +734,12 @@ impl Scheduler {
             active.buffer.drop_sealed(job);
         }
         // This precedes the refill of the window, which would offer the new inputs to all nodes.
-        self.files[&job.id].holdings.hand_over(job, known..open_end, &mut active.backlog);
+        let JobFiles { holdings, pages, .. } = &self.files[&job.id];
+        holdings.hand_over(job, known..open_end, &mut active.backlog);
+        for (input, url) in pages.urls(known..open_end).filter(|(input, _)| !job.has_row(*input)) {
+            active.backlog.add_url(input);
+            active.downloads.add(input, url.clone());
+        }
         active.backlog.handle_applied(job, new_rows, open_end);
         active.backlog.start(job, &running);
         active.row_count = job.row_count;

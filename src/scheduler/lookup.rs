@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use dlc_protocol::address::redact;
 use dlc_protocol::listing::{CursorId, ListedPage};
 use dlc_protocol::parts::{
-    Identity, IdentityKind, InputState, LookupReply, LookupRequest, Verdict, without_signature,
+    Identity, IdentityKind, InputState, LookupReply, LookupRequest, Verdict,
 };
 use dlc_protocol::types::{Digest, JobId, Time};
 use rangemap::RangeSet;
@@ -99,7 +100,7 @@ pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
         if let Some(reason) = state.reason_to_repeat()
             && file.locator.is_ok()
         {
-            log::debug!("job {job} computes {} again: {reason}", without_signature(&file.key));
+            log::debug!("job {job} computes {} again: {reason}", redact(&file.key));
         }
         // A retained input stays in the page, because its row carries its new values to the writer.
         file.is_retained |= *state == InputState::Retained;

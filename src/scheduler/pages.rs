@@ -120,6 +120,13 @@ impl Pages {
         &files[(input - first) as usize]
     }
 
+    /// Iterates over the URLs in the pages that begin within `inputs`, each with its index.
+    pub(crate) fn urls(&self, inputs: Range<u32>) -> impl Iterator<Item = (u32, &Arc<str>)> {
+        let pages = self.loaded.iter().filter(move |(first, _)| inputs.contains(first));
+        let files = pages.flat_map(|(first, files)| (*first..).zip(&**files));
+        files.filter_map(|(index, file)| Some((index, file.locator.as_ref().ok()?.url()?)))
+    }
+
     /// Returns the content of an input of an open page.
     pub(crate) fn input(&self, job: &Job, index: u32) -> InputRef {
         match &job.inputs {

@@ -36,6 +36,7 @@ impl Scheduler {
             .or_else(|| self.explain_slow_writer(job))
             .or_else(|| self.explain_model(job, active))
             .or_else(|| self.explain_tasks(active, now))
+            .or_else(|| active.downloads.explain())
             .or_else(|| files?.lister.explain(job, &self.nodes))
             .unwrap_or_else(|| {
                 "no node takes its inputs, or SDFS is slow to store its rows: see `status`".into()

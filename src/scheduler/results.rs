@@ -105,19 +105,21 @@ impl Scheduler {
         let Some(job) = jobs.job(task.job).filter(|job| self.jobs.contains_key(&job.id)) else {
             return;
         };
-        let outcome_count = result.rows.len().min(task.inputs.len());
+        // Dead URLs take no time, and would make the model look fast.
+        let is_timed = |(_, outcome): &&(u32, Outcome)| !matches!(outcome, Outcome::Unreadable(_));
+        let outcome_count = result.rows.iter().filter(is_timed).count().min(task.inputs.len());
         let rows = self.accept_outcomes(now, job, node, &task, result.rows);
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let elapsed = now.since(task.dispatched);
-        let queries = outcome_count.max(1) as u32;
-        active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
-        active.awaits_listing = job.is_listing() && !active.is_held();
+        let queries = outcome_count as u32;
+        active.slowest_query = active.slowest_query.max(elapsed.checked_div(queries));
+        active.awaits_source = (job.is_listing() || active.backlog.has_urls()) && !active.is_held();
         let mut stages = result.stages;
         // The node cannot measure how long the assignment and the result were under way.
         stages.add(Stage::Waiting, elapsed.saturating_sub(result.duration));
         stages.merge(&task.idle);
         // A task without any accepted row says nothing about the node's speed.
-        if !rows.is_empty() {
+        if !rows.is_empty() && queries > 0 {
             let stats = active.node_stats.entry(node.clone()).or_default();
             stats.queries += queries;
             stats.elapsed += elapsed;
@@ -263,6 +265,9 @@ impl ActiveJob {
             return failpoints::is_active(Failpoint::RowTwice);
         }
         let becomes_row = match outcome {
+            _ if self.backlog.is_url(input) => {
+                self.accept_url(attempt.node, task_size, input, outcome)
+            }
             Outcome::Row(_) => {
                 self.blame.handle_read(attempt.node, input);
                 true

@@ -49,7 +49,7 @@ impl WorkerRecord {
     }
 
     /// Returns whether the node has neither refused the job, nor got ready for it.
-    fn is_starting(&self, active: &ActiveJob) -> bool {
+    pub(crate) fn is_starting(&self, active: &ActiveJob) -> bool {
         let has_failed = |status: &WorkerStatus| status.failed_models.contains_key(&active.model);
         let has_refused = self.status.as_ref().is_some_and(has_failed)
             || self.access(active.id) == Some(&Access::NotShared)
@@ -144,20 +144,22 @@ impl Scheduler {
         else {
             return Evidence::Inconclusive;
         };
-        let mut read = outcomes.iter().filter(|(_, outcome)| outcome.row().is_ok());
+        if outcomes.iter().any(|(_, outcome)| outcome.row().is_ok()) {
+            record.has_read.insert(job.id);
+        }
+        // A URL says nothing about the files and objects of its list.
+        let outcomes = outcomes.iter().filter(|(input, _)| !active.backlog.is_url(*input));
+        let mut read = outcomes.clone().filter(|(_, outcome)| outcome.row().is_ok());
         let has_read = read.clone().next().is_some();
         let has_read_control = read.any(|(input, _)| task.control == Some(*input));
         active.controls.failures += usize::from(task.control.is_some() && !has_read_control);
         let was_cut_off = record.cut_off(job.id).is_some();
-        let reason = outcomes.iter().rev().find_map(|(_, outcome)| match outcome {
+        let reason = outcomes.rev().find_map(|(_, outcome)| match outcome {
             Outcome::Unavailable(reason) | Outcome::Postponed(reason) => Some(reason.clone()),
             _ => None,
         });
         if let Some(reason) = &reason {
             active.last_read_failure = Some(format!("on {node}, {reason}"));
-        }
-        if has_read {
-            record.has_read.insert(job.id);
         }
         if has_read || failpoints::is_active(Failpoint::OutageBlamedOnInputs) {
             record.misses.remove(&job.id);
@@ -196,7 +198,8 @@ impl Scheduler {
         // A new job takes all its controls at once, so that one deleted file does not look like an
         // outage. After that they are renewed one at a time, to keep the log small.
         let count = (CONTROLS_MAX - job.controls.len()).max(is_due.into());
-        let read = rows.iter().rev().filter(|(_, outcome)| outcome.row().is_ok()).take(count);
+        let read = rows.iter().rev().filter(|(_, outcome)| outcome.row().is_ok());
+        let read = read.filter(|(input, _)| !active.backlog.is_url(*input)).take(count);
         let control = |(index, _): &(u32, Outcome)| {
             let mut content = files.pages.input(job, *index);
             if let InputRef::Shared(file) = &mut content {

@@ -120,6 +120,7 @@ impl Scheduler {
             self.outputs.extend(command.map(SchedulerOutput::Log));
             self.plan_listing(now, job, &mut timer);
             self.balance_holdings(job);
+            self.plan_downloads(now, job, &mut timer);
         }
         self.files_timer = timer;
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::{RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash, without_signature};
+use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash};
 use dlc_protocol::results::Row;
 use serde::{Deserialize, Serialize};
 
@@ -105,7 +105,7 @@ impl PartIndex {
             index.row_bytes = index.row_bytes.saturating_add(row.bytes() as u32);
             if let Err(cause) = row.outcome.row() {
                 // The examples appear in messages, and the signature of a URL is a credential.
-                index.errors.add(cause, &without_signature(&row.file));
+                index.errors.add(cause, &row.file);
             }
             match index.spans.last_mut() {
                 Some(last) if last.is_continued_by(&span) => last.rows += 1,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{DestinationFile, Identity, PartName, RunSummary, without_signature};
+use dlc_protocol::parts::{DestinationFile, Identity, PartName, RunSummary};
 use dlc_protocol::results::Row;
 use rangemap::RangeSet;
 
@@ -162,9 +162,7 @@ impl Reconciling {
                     || old.revision != Identity::UNKNOWN && old == identity_of(&note);
                 match &note.outcome {
                     Outcome::Unavailable(_) if is_computed => self.summary.computed += 1,
-                    Outcome::Unavailable(reason) => {
-                        self.summary.stale.add(reason, &without_signature(&note.file))
-                    }
+                    Outcome::Unavailable(reason) => self.summary.stale.add(reason, &note.file),
                     _ => self.summary.unchanged += 1,
                 }
                 // A writer that keeps failing in a later stage must not add these rows each time.

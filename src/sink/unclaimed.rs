@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{IdentityKind, without_signature};
+use dlc_protocol::parts::IdentityKind;
 use dlc_protocol::results::Row;
 use dlc_protocol::selection::literal_start;
 use rangemap::RangeSet;
@@ -119,7 +119,7 @@ impl Unclaimed {
             Fate::Stays
         } else if self.is_dataset_empty {
             // A missing mount looks like a dataset whose images were all deleted.
-            self.stale.add(EMPTY_DATASET, &without_signature(&row.file));
+            self.stale.add(EMPTY_DATASET, &row.file);
             Fate::Stays
         } else {
             Fate::Removed

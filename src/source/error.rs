@@ -42,7 +42,8 @@ pub enum ShareError {
     InvalidAddress,
     /// It begins like a URL, but is not a plain one. It is not repeated, as it may hold a password.
     #[error(
-        "cannot share this URL: use https://HOST or https://HOST/PREFIX, without a user or a query"
+        "cannot share this URL: use https://HOST or https://HOST/PREFIX, without a user, a query or a \
+         wildcard, or 'https://*' for all public addresses"
     )]
     InvalidUrl,
     /// It is the address of another kind of storage.

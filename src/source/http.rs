@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_transport::secure::tls_provider;
-use ureq::config::Config;
+use ureq::config::ConfigBuilder;
 use ureq::http::Uri;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::typestate::AgentScope;
 use ureq::{Agent, Proxy, ProxyProtocol};
 
 /// How long a server may be silent while this node connects, sends or receives, as in boto3.
@@ -21,7 +22,9 @@ pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Configures an agent that uses a proxy only for requests that name one. `ca_bundle` is a PEM file
 /// that replaces the system's root certificates.
-pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<Config, HttpConfigError> {
+pub(crate) fn config(
+    ca_bundle: Option<&Path>,
+) -> Result<ConfigBuilder<AgentScope>, HttpConfigError> {
     let roots = ca_bundle.map(read_certificates).transpose()?;
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(tls_provider()))
@@ -37,7 +40,7 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<Config, HttpConfigError
         .timeout_connect(Some(TIMEOUT))
         .timeout_per_write(Some(TIMEOUT))
         .timeout_per_read(Some(TIMEOUT));
-    Ok(config.build())
+    Ok(config)
 }
 
 fn read_certificates(path: &Path) -> Result<RootCerts, HttpConfigError> {

@@ -7,6 +7,7 @@
 //! | [`Source`] | the files that a job selects in a store, by a [`Glob`]; reads their inputs |
 //! | [`Listing`] | those files in pages, with the [`witnesses`] that identify the root |
 //! | [`list_shard`] | the inputs in a tar archive, a Parquet file or a list |
+//! | [`Downloader`] | the images at the URLs of a list |
 //! | [`Labels`] | their ground-truth labels |
 //! | [`Writable`] | the directories and buckets to which a node's owner lets it write parts |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
@@ -15,7 +16,7 @@
 //! [`local_images`], which uses the same walk and selects the same files.
 //!
 //! A [`RootError`] interrupts a listing, and a [`FileError`] concerns one of its entries. When a job
-//! cannot read an input, the kind of error does not matter: the scheduler finds out who is to blame.
+//! cannot read a file, the kind of error does not matter: the scheduler finds out who is to blame.
 
 mod address;
 mod bucket;
@@ -65,7 +66,7 @@ pub use self::source::Source;
 pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
 pub use self::table_kind::TableKind;
 pub use self::threads::{IoThreads, Operation};
-pub use self::web::WebError;
+pub use self::web::{Body, Downloader, WebError};
 pub use self::writable::Writable;
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::http::Proxies;
 use crate::s3::Client;
 use crate::store::Store;
 use crate::threads::{IoThreads, Limits};
-use crate::web::{UrlPrefix, Web, WebError};
+use crate::web::{Downloader, UrlShare, WebClient, WebError};
 
 /// How long a starting node waits for its shares. One that takes longer is checked on each use.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub struct Shares {
     /// `None` if no bucket is shared.
     s3: Option<Arc<Client>>,
     /// `None` if no URL may be read.
-    web: Option<Arc<Web>>,
+    web: Option<Arc<WebClient>>,
     urls: Arc<[String]>,
     /// For what is below none of `all`: uploaded lists, and the entries of lists.
     other_threads: IoThreads,
@@ -72,7 +72,7 @@ impl Shares {
     pub fn new(paths: &[PathBuf], private: &[PathBuf]) -> Result<Shares, ShareError> {
         let (urls, paths): (Vec<&PathBuf>, Vec<&PathBuf>) =
             paths.iter().partition(|path| path.to_str().is_some_and(is_url));
-        let prefixes = urls.iter().map(|url| url.to_str().and_then(UrlPrefix::parse));
+        let prefixes = urls.iter().map(|url| url.to_str().and_then(UrlShare::parse));
         let prefixes = prefixes.collect::<Option<Vec<_>>>().ok_or(ShareError::InvalidUrl)?;
         let (addresses, directories): (Vec<&PathBuf>, Vec<&PathBuf>) =
             paths.into_iter().partition(|path| path.to_str().is_some_and(is_in_bucket));
@@ -108,7 +108,7 @@ impl Shares {
         let shares = Shares::new(paths, &[])?;
         // A fault in the AWS configuration must not stop a job that does not use it.
         let s3 = shares.s3.clone().or_else(|| Client::from_environment().ok().map(Arc::new));
-        Shares { s3, trusts_lists: true, ..shares }.with_web(Vec::new())
+        Shares { s3, trusts_lists: true, ..shares }.with_web(UrlShare::all_public())
     }
 
     /// Declares that the cluster will never have another machine.
@@ -121,10 +121,15 @@ impl Shares {
         self.is_alone && matches!(error, SourceError::File(error) if error.is_lasting())
     }
 
-    fn with_web(self, prefixes: Vec<UrlPrefix>) -> Result<Shares, ShareError> {
+    fn with_web(self, urls: Vec<UrlShare>) -> Result<Shares, ShareError> {
         let proxies = Proxies::read(&|name| std::env::var(name).ok());
-        let web = Web::new(prefixes, self.trusts_lists, proxies)?;
+        let web = WebClient::new(urls, proxies)?;
         Ok(Shares { web: Some(web.into()), ..self })
+    }
+
+    /// Creates a downloader for the shared URLs. A node needs only one.
+    pub fn downloader(&self) -> Downloader {
+        Downloader::new(self.web.clone())
     }
 
     /// Reads the entry of a list. May block.

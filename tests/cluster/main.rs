@@ -48,5 +48,6 @@ mod terminal;
 mod transcript;
 mod transfer_faults;
 mod upgrade;
+mod urls;
 mod web;
 mod workers;

@@ -65,7 +65,7 @@ pub fn parquet_shard(shard: usize) -> Vec<u8> {
 }
 
 /// Writes `net.onnx`, and all images into `photos`.
-fn write_model_and_photos(dir: &Path) {
+pub fn write_model_and_photos(dir: &Path) {
     fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
     fs::create_dir(dir.join("photos")).unwrap();
     for number in 0..SHARDS * SHARD_IMAGES {
@@ -74,12 +74,12 @@ fn write_model_and_photos(dir: &Path) {
 }
 
 /// Returns the command line of a job whose rows go to standard output.
-fn infer<'a>(dataset: &'a str, options: &[&'a str]) -> Vec<&'a str> {
+pub fn infer<'a>(dataset: &'a str, options: &[&'a str]) -> Vec<&'a str> {
     [&["--json", "infer", "net.onnx", dataset, "--task", "raw", "--out", "-"], options].concat()
 }
 
 /// Returns the rows of a command that has ended with this `status`, by their files.
-fn rows(output: Output, status: i32) -> BTreeMap<String, Value> {
+pub fn rows(output: Output, status: i32) -> BTreeMap<String, Value> {
     assert_eq!(output.status, status, "{}", output.stderr);
     let parse = |line| serde_json::from_str::<Value>(line).unwrap();
     let rows = output.stdout.lines().map(parse).filter(|row| row["file"].is_string());

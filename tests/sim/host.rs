@@ -81,6 +81,7 @@ pub struct Process {
     next_token: u64,
     /// The task that the infer thread is running.
     pub running_task: Option<AssignmentId>,
+    pub downloads: crate::web::Downloads,
     pub loaded_models: BTreeSet<ModelKey>,
     /// Number of fetches in progress.
     pub active_fetches: usize,
@@ -307,6 +308,7 @@ impl Sim {
             requests: BTreeMap::new(),
             next_token: 0,
             running_task: None,
+            downloads: BTreeMap::new(),
             loaded_models: BTreeSet::new(),
             active_fetches: 0,
             ping_timer: None,
@@ -513,6 +515,7 @@ impl Sim {
             }
             Output::Run(assignment) => self.run_task(id, assignment),
             Output::CheckSource { job, source } => self.check_source(id, job, &source),
+            Output::Download(order) => self.follow_download_order(id, order),
             Output::List(request) => self.list_page(id, request),
             Output::Write(orders) => self.send_orders(id, *orders),
             Output::StopWriter(job) => self.stop_writer(id, job),

@@ -15,7 +15,7 @@ use dlc_scheduler::jobs::Job;
 
 use crate::event_loop::Sim;
 use crate::network::HostId;
-use crate::shares;
+use crate::{shares, web};
 
 /// Returns the file of a job that `entry` commits, if any.
 fn committed_file(entry: &Entry) -> Option<UploadedFile> {
@@ -80,7 +80,8 @@ impl Sim {
             return Err(format!("the pages of job {job} outlive it"));
         }
         let files = BTreeSet::from_iter(rows.iter().map(|row| &row.file));
-        if record.spec.dataset == shares::SHARDS && files.len() < rows.len() {
+        if [shares::SHARDS, web::LIST].contains(&&*record.spec.dataset) && files.len() < rows.len()
+        {
             return Err(format!("job {job} has listed a member of a shard twice"));
         }
         let inputs = Some(inputs).filter(|_| !record.cancelled);
@@ -103,10 +104,11 @@ impl Sim {
     fn is_correct(&self, job: &Job, Row { index, file, truth, outcome, .. }: &Row) -> bool {
         if job.spec.dataset.starts_with(shares::ROOT) {
             let Some(number) = shares::file_number(file) else { return false };
-            let is_unordered = job.spec.dataset == shares::SHARDS && job.spec.limit.is_none();
+            let is_unordered = job.spec.dataset != shares::ROOT && job.spec.limit.is_none();
             return (number == *index || is_unordered)
                 && *truth == Some(shares::truth(number))
                 && (self.poison.explains_shared_row(*index, outcome)
+                    || web::explains_row(job, number, outcome)
                     || self.shares.is_correct(job.id, number, outcome));
         }
         let list = &self.checker.inputs[&(job.id, job.submitted)];

@@ -45,6 +45,7 @@ mod shares;
 mod temporary_datasets;
 mod trace;
 mod transfers;
+mod web;
 mod workers;
 mod workload;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::client::Placement;
-use dlc_protocol::listing::ListedFile;
+use dlc_protocol::listing::{ListedFile, Locator};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::scheduler::{
@@ -262,7 +262,9 @@ impl Sim {
         if let InputRef::Shared(_) = assignment.inputs[0].content {
             let (elapsed, fault) = self.use_mount(id);
             let read = |AssignedInput { index, content, .. }: &AssignedInput| match content {
-                InputRef::Shared(file) if fault.is_none() => {
+                InputRef::Shared(file)
+                    if fault.is_none() || matches!(file.locator, Ok(Locator::Address(_))) =>
+                {
                     (*index, self.classify_in_place(id, file))
                 }
                 _ => (*index, Outcome::Unavailable("the mount is broken".into())),

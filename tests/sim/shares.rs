@@ -22,6 +22,7 @@ use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::node_io::expected_outcome;
 use crate::parts::{self, Night};
+use crate::web::{self, Web};
 use crate::workload::{HEAL_AT, Operation, Plan};
 
 const SHARE: &str = "/share";
@@ -72,6 +73,7 @@ pub struct Shares {
     unreadable: BTreeSet<(JobId, u32)>,
     /// Whether the directory has ever been missing on a node, which may fail a job.
     pub was_unusable: bool,
+    pub web: Web,
 }
 
 /// Returns the shares of a node. One in three has none.
@@ -83,7 +85,7 @@ pub fn shares_of(id: HostId) -> Vec<String> {
 pub fn operations(rng: &mut Rng, nodes: usize) -> Vec<(Duration, Operation)> {
     let start = rng.duration_between(Duration::from_secs(11), Duration::from_secs(35));
     let batch = 1 + rng.below(8) as u32;
-    let dataset = if batch.is_multiple_of(2) { SHARDS } else { ROOT };
+    let dataset = [web::LIST, ROOT, SHARDS][batch as usize % 3];
     let mut operations = vec![(start, Operation::Infer(dataset.into(), batch, 1))];
     for _ in 0..rng.below(4) {
         let damage = ShareEvent::Damage(rng.below(FILES.into()) as u32);
@@ -207,11 +209,12 @@ impl Sim {
         // A cursor is the number of files before it.
         let first = request.cursor.0.first().copied().unwrap_or(0);
         let night = request.source.selection.glob.as_deref().and_then(Night::of_dataset);
-        let page = match request.id {
+        let mut page = match request.id {
             _ if let Some(night) = night => night.list(&request),
             CursorId::ROOT => self.list_root(&request, first),
             _ => self.list_shard(id, request.job, first),
         };
+        web::replace_with_urls(&request, &mut page);
         let page = fault.is_none().then_some(page);
         self.count("pages listed");
         self.after_in_process(delay, self.boot_id(id), move |sim| {
@@ -280,6 +283,9 @@ impl Sim {
     pub fn classify_in_place(&mut self, id: HostId, file: &SharedFile) -> Outcome {
         if let Some(outcome) = file.locator.as_ref().ok().and_then(parts::outcome_of) {
             return outcome;
+        }
+        if let Ok(Locator::Address(url)) = &file.locator {
+            return self.classify_download(id, file, url);
         }
         let job = file.job;
         let Ok(Locator::Bytes(FilePart { path, stamp: listed, .. })) = file.locator.clone() else {

@@ -20,7 +20,7 @@ use dlc_predictor::decoder::{self, Decoded};
 use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::JobId;
-use dlc_source::{IoThreads, Operation, RootError, Shares, Source, SourceError};
+use dlc_source::{Body, IoThreads, Operation, RootError, Shares, Source, SourceError};
 use dlc_util::compute_threads;
 
 use super::inputs::{InputKey, error_row, unavailable};
@@ -104,6 +104,8 @@ struct ExpectedFile {
     locator: Locator,
     /// The job for which this node may hold the image.
     held_for: Option<JobId>,
+    /// The image of a URL, which a task never requests itself.
+    downloaded: Option<Arc<Body>>,
 }
 
 #[derive(Clone)]
@@ -331,7 +333,8 @@ impl InPlaceReader {
 
 impl ExpectedFile {
     fn bytes(&self) -> u64 {
-        self.locator.bytes().unwrap_or(UNKNOWN_BYTES)
+        let downloaded = self.downloaded.as_ref().map(|body| body.bytes().len() as u64);
+        downloaded.or(self.locator.bytes()).unwrap_or(UNKNOWN_BYTES)
     }
 }
 
@@ -349,7 +352,7 @@ fn fail(reads: &[QueuedRead], outcome: Outcome) -> impl Iterator<Item = Finished
 }
 
 fn expect(sources: &JobSources, input: SharedFile) -> Result<ExpectedFile, Outcome> {
-    let SharedFile { job, locator, is_control, .. } = input;
+    let SharedFile { job, index, locator, is_control } = input;
     let locator = locator.map_err(error_row)?;
     let root = sources.verified_root(job).map_err(|fault| Outcome::Postponed(fault.to_string()))?;
     let origin = match &locator {
@@ -357,7 +360,13 @@ fn expect(sources: &JobSources, input: SharedFile) -> Result<ExpectedFile, Outco
         _ => Origin::Job(root),
     };
     let held_for = (locator.shard().is_some() && !is_control).then_some(job);
-    let file = ExpectedFile { origin, locator, held_for };
+    let downloaded = match locator.url().map(|url| sources.downloader.result(job, index, url)) {
+        None => None,
+        Some(Some(Ok(body))) => Some(body),
+        Some(Some(Err(error))) => return Err(Outcome::Unreadable(error.to_string())),
+        Some(None) => return Err(Outcome::Postponed("the URL is not downloaded yet".into())),
+    };
+    let file = ExpectedFile { origin, locator, held_for, downloaded };
     match file.bytes() {
         0..=UNCONVERTED_BYTES_MAX => Ok(file),
         bytes => Err(error_row(ConvertError::TooLarge(bytes))),
@@ -366,8 +375,10 @@ fn expect(sources: &JobSources, input: SharedFile) -> Result<ExpectedFile, Outco
 
 /// Reads the files of a chunk, which have the same origin. This may block forever.
 fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
-    let take =
-        |read: &QueuedRead| sources.held.lock().take(read.file.held_for?, &read.file.locator);
+    let take = |QueuedRead { file, .. }: &QueuedRead| match &file.downloaded {
+        Some(body) => Some(body.bytes().to_vec()),
+        None => sources.held.lock().take(file.held_for?, &file.locator),
+    };
     let held = Vec::from_iter(reads.iter().map(take));
     let others = reads.iter().zip(&held).filter(|(_, image)| image.is_none());
     let others = Vec::from_iter(others.map(|(read, _)| read.file.locator.clone()));

@@ -1,4 +1,5 @@
-//! The `sources` thread: checks and lists the directories and buckets of the jobs that read in place.
+//! The `sources` thread: checks and lists the directories and buckets of the jobs that read in place,
+//! and passes their URLs to the [`Downloader`].
 //!
 //! The accesses themselves run on the [`IoThreads`](dlc_source::IoThreads) of each share. This thread answers in their
 //! place if the share stalls, so every command completes.
@@ -9,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
+use dlc_protocol::downloads::DownloadOrder;
 use dlc_protocol::listing::{self, Access, Cursor, CursorId, ListRequest, ListedPage, Witness};
 use dlc_protocol::selection::{Selection, UPLOADED_BYTES_MAX};
 use dlc_protocol::types::{Digest, JobId};
 use dlc_source::{
-    Decompressors, Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares, Source,
-    Store, list_shard, revise_entries, witnesses,
+    Decompressors, Downloader, Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares,
+    Source, Store, list_shard, revise_entries, witnesses,
 };
 use parking_lot::Mutex;
 
@@ -33,6 +35,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 pub(crate) enum SourceCommand {
     Check { job: JobId, source: listing::Source },
     List(ListRequest),
+    Download(DownloadOrder),
 }
 
 /// Why this node cannot read the inputs of a job, although another one may. Each message can follow
@@ -63,6 +66,7 @@ impl NodeFault {
 #[derive(Clone, Default)]
 pub(crate) struct JobSources {
     pub(crate) shares: Shares,
+    pub(crate) downloader: Downloader,
     pub(crate) held: Arc<Mutex<HeldImages>>,
     jobs: Arc<Mutex<BTreeMap<JobId, Arc<JobSource>>>>,
 }
@@ -78,7 +82,7 @@ pub(crate) struct VerifiedRoot {
 
 impl JobSources {
     pub(crate) fn new(shares: Shares) -> JobSources {
-        JobSources { shares, ..JobSources::default() }
+        JobSources { downloader: shares.downloader(), shares, ..JobSources::default() }
     }
 
     /// Returns the directory of `job`, without touching the file system.
@@ -130,7 +134,10 @@ impl JobSources {
             source.state.lock().renewed.is_none_or(|at| at.elapsed() >= FORGET_AFTER)
         };
         let ended: Vec<_> = self.jobs.lock().extract_if(.., has_ended).collect();
-        ended.iter().for_each(|(job, _)| self.held.lock().forget(*job));
+        for (job, _) in &ended {
+            self.held.lock().forget(*job);
+            self.downloader.forget(*job);
+        }
         // This closes directories, so it must not hold the lock.
         drop(ended);
     }
@@ -310,6 +317,10 @@ impl SourcesThread {
         let source = match &command {
             SourceCommand::Check { job, source } => self.sources.renew(*job, source),
             SourceCommand::List(request) => self.sources.renew(request.job, &request.source),
+            SourceCommand::Download(order) => {
+                self.send(NodeEvent::Downloads(self.sources.downloader.follow(order)));
+                return None;
+            }
         };
         let threads = self.sources.shares.threads(&source.root);
         let command = Arc::new(Mutex::new(Some(command)));
@@ -334,7 +345,7 @@ impl SourcesThread {
             Some(SourceCommand::List(request)) => self
                 .list(directory, &request)
                 .map(|page| NodeEvent::Listed { request, page: Some(page) }),
-            None => return,
+            Some(SourceCommand::Download(_)) | None => return,
         };
         match event {
             Ok(event) => {
@@ -373,7 +384,7 @@ impl SourcesThread {
                 self.send(self.sources.record_fault(request.job, fault));
                 self.send(NodeEvent::Listed { request, page: None });
             }
-            None => {}
+            Some(SourceCommand::Download(_)) | None => {}
         }
     }
 

@@ -16,6 +16,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use dlc_model::postprocess::detection::{self, Detections};
+use dlc_protocol::address::redact;
 use dlc_protocol::results::{ResultSummary, Row};
 
 pub use self::annotations::{Annotations, AnnotationsError, AnnotationsProblem};
@@ -43,7 +44,7 @@ pub struct Tally {
 impl Tally {
     fn add(&mut self, file: &str) {
         if self.count == 0 {
-            self.example = file.into();
+            self.example = redact(file);
         }
         self.count += 1;
     }

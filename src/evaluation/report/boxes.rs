@@ -1,5 +1,6 @@
 //! The report of a detection job: thumbnails with their boxes.
 
+use dlc_protocol::address::redact;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::progress;
 use dlc_util::terminal::counted;
@@ -123,7 +124,7 @@ fn cards(
              <svg>{shapes}</svg></div><figcaption><b>{}</b><br><span class=\"dim\">{}</span>\
              </figcaption></figure>\n",
             caption(image),
-            escape(file)
+            escape(&redact(file))
         )
     });
     format!("<div class=\"detections\">\n{}</div>\n", cards.collect::<String>())

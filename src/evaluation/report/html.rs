@@ -4,6 +4,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use dlc_protocol::address::redact;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::progress;
@@ -58,7 +59,7 @@ pub(super) fn paragraphs(class: &str, texts: &[String]) -> String {
 pub(super) fn thumbnail(job: &mut impl EndedJob, file: &str, side: u32) -> String {
     match job.thumbnail(file, side).map(|jpeg| BASE64_STANDARD.encode(jpeg)) {
         Some(data) => {
-            format!("<img alt=\"{}\" src=\"data:image/jpeg;base64,{data}\">", escape(file))
+            format!("<img alt=\"{}\" src=\"data:image/jpeg;base64,{data}\">", escape(&redact(file)))
         }
         None => "<div class=\"missing dim\">The image is not available</div>".into(),
     }
@@ -80,7 +81,7 @@ pub(super) fn cards(job: &mut impl EndedJob, entries: &[(&str, String)]) -> Stri
         format!(
             "<figure>{}<figcaption>{caption}<span class=\"dim\">{}</span></figcaption></figure>\n",
             thumbnail(job, file, CARD_SIDE),
-            escape(file)
+            escape(&redact(file))
         )
     });
     format!("<div class=\"cards\">\n{}</div>\n", cards.collect::<String>())

@@ -1,6 +1,7 @@
 //! The part of a report that needs no ground truth: some results, and the first errors.
 
 use dlc_model::postprocess::{self, classification};
+use dlc_protocol::address::redact;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
@@ -32,7 +33,7 @@ pub(super) fn render<J: EndedJob>(
         if let Err(error) = row.outcome.row() {
             error_count += 1;
             if errors.len() < ERRORS_MAX {
-                errors.push(format!("{}: {error}", row.file));
+                errors.push(format!("{}: {error}", redact(&row.file)));
             }
         } else if (sample.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
             sample.push(row);

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dlc_protocol::client::{Placement, Refusal};
+use dlc_protocol::downloads::DownloadReport;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
@@ -155,6 +156,16 @@ impl Coordinator {
     /// Handles a writer's reply to a lookup.
     pub(crate) fn handle_lookup_reply(&mut self, reply: LookupReply) {
         self.scheduler.handle_lookup_reply(reply);
+    }
+
+    /// Handles a node's report on its downloads.
+    pub(crate) fn handle_downloads(
+        &mut self,
+        ctx: &Context,
+        node: &NodeId,
+        report: DownloadReport,
+    ) {
+        self.scheduler.handle_downloads(ctx.now, node, report);
     }
 
     /// Handles a page that a node has listed.

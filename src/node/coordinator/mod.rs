@@ -399,6 +399,9 @@ impl Coordinator {
                 request.uploaded = uploaded.and_then(|file| ctx.locate_file(file));
                 send_to_worker(ctx, &to, SchedulerMessage::List(request))
             }
+            SchedulerOutput::Download(to, order) => {
+                send_to_worker(ctx, &to, SchedulerMessage::Download(order))
+            }
             SchedulerOutput::Lookup(to, request) => {
                 send_to_worker(ctx, &to, SchedulerMessage::Lookup(request))
             }

@@ -77,7 +77,7 @@ impl Client {
     pub(crate) fn new(environment: Environment) -> Result<Client, ConfigError> {
         let config = Config::load(&environment)?;
         Ok(Client {
-            agent: http::config(config.ca_bundle.as_deref())?.into(),
+            agent: http::config(config.ca_bundle.as_deref())?.build().into(),
             environment,
             config: Mutex::new((Instant::now(), Arc::new(config))),
             sessions: SessionCache::default(),

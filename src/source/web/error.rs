@@ -1,17 +1,24 @@
 //! Why a URL was not downloaded.
 
-use dlc_image::FILE_BYTES_MAX;
+use std::io::ErrorKind;
+use std::time::Duration;
 
-use crate::http::HttpConfigError;
+use dlc_image::FILE_BYTES_MAX;
+use ureq::Timeout;
+
+use crate::http::{self, HttpConfigError};
 
 /// The message is meant for an error row, which has the URL. Without it, equal causes form a group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WebError {
-    /// It cannot be parsed, has a user name, or redirects to another scheme.
-    #[error("the URL or its redirect is not a valid HTTP URL without a user name")]
+    /// It cannot be parsed, or redirects to another scheme.
+    #[error("the URL or its redirect is not a valid HTTP URL")]
     Invalid,
     /// It is below no share.
-    #[error("the URL is not shared: start the nodes with --share https://HOST/PREFIX")]
+    #[error(
+        "the URL is not shared: start the nodes with --share https://HOST/PREFIX, or with \
+         --share 'https://*' and --share 'http://*' for all public addresses"
+    )]
     NotShared,
     /// It redirects to a URL that is below no share.
     #[error("the URL redirects to one that is not shared: add that with --share")]
@@ -25,19 +32,93 @@ pub enum WebError {
     /// The server has answered with this status.
     #[error("the server answers: {}", describe_status(*.0))]
     Status(u16),
+    /// The server asks for fewer requests.
+    #[error("the server answers: {}{}", describe_status(*status), describe_pause(*pause))]
+    Throttled {
+        /// The status of its response.
+        status: u16,
+        /// Its `Retry-After`.
+        pause: Option<Duration>,
+    },
+    /// The body is empty, HTML or XML, as is common for an image that was deleted.
+    #[error("the server sends a web page or an empty response, which is not an image")]
+    NotAnImage,
     /// The body is too large.
     #[error("the download exceeds {} MiB", FILE_BYTES_MAX >> 20)]
     TooLarge,
-    /// The request has failed for this reason.
-    #[error("the download has failed: {0}")]
+    /// No connection was made, for this reason.
+    #[error("cannot connect to the server: {0}")]
     Unreachable(String),
+    /// The response is malformed or incomplete, for this reason.
+    #[error("the download has failed: {0}")]
+    Interrupted(String),
+    /// The server has sent little or nothing until the deadline.
+    #[error("the download has timed out")]
+    TimedOut,
+    /// The body was still arriving at the deadline.
+    #[error("the download has timed out: the server or this node's link is too slow")]
+    TooSlow,
+    /// This node lacks the memory or a thread for it at the moment.
+    #[error("too many downloads run at once: try again")]
+    Overloaded,
+    /// It was not requested, because its host keeps failing like this.
+    #[error("the host was given up, so run the job again later: {0}")]
+    HostGivenUp(Box<WebError>),
     /// A proxy variable is unusable.
     #[error(transparent)]
     Proxy(HttpConfigError),
+}
+
+impl WebError {
+    /// Returns whether the same request may succeed a little later.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            WebError::Status(408 | 500 | 502..=504 | 520..=524)
+                | WebError::Throttled { .. }
+                | WebError::Unreachable(_)
+                | WebError::Interrupted(_)
+        )
+    }
+
+    /// Returns whether the cause may be this node's network or options.
+    pub(super) fn may_be_local(&self) -> bool {
+        match self {
+            WebError::HostGivenUp(cause) => cause.may_be_local(),
+            WebError::NotShared
+            | WebError::NotPublic
+            | WebError::Unreachable(_)
+            | WebError::Proxy(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Classifies the failure of a request that has got no response.
+    pub(super) fn of_request(error: ureq::Error) -> WebError {
+        let has_connected = match &error {
+            ureq::Error::Other(cause) if let Some(own) = cause.downcast_ref::<WebError>() => {
+                return own.clone();
+            }
+            ureq::Error::Timeout(Timeout::Resolve | Timeout::Connect) => false,
+            ureq::Error::Timeout(_) => return WebError::TimedOut,
+            ureq::Error::Protocol(_) | ureq::Error::LargeResponseHeader(..) => true,
+            ureq::Error::Io(error) => matches!(
+                error.kind(),
+                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+            ),
+            _ => false,
+        };
+        let reason = http::describe(error);
+        if has_connected { WebError::Interrupted(reason) } else { WebError::Unreachable(reason) }
+    }
 }
 
 fn describe_status(status: u16) -> String {
     let reason =
         ureq::http::StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
     format!("{status} {}", reason.unwrap_or("(an unknown status)"))
+}
+
+fn describe_pause(pause: Option<Duration>) -> String {
+    pause.map(|pause| format!(", and asks to wait {} s", pause.as_secs())).unwrap_or_default()
 }

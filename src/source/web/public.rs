@@ -4,44 +4,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ureq::config::Config;
-use ureq::http::Uri;
-use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
-use ureq::unversioned::transport::NextTimeout;
-use url::Url;
-
-use super::error::WebError;
-
-/// Refuses a host with any address that is not public. The connection uses exactly the addresses
-/// that were checked, so a name that changes its answer gains nothing.
-#[derive(Debug)]
-pub(super) struct PublicResolver;
-
-impl Resolver for PublicResolver {
-    fn resolve(
-        &self,
-        uri: &Uri,
-        config: &Config,
-        timeout: NextTimeout,
-    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
-        let addresses = DefaultResolver::default().resolve(uri, config, timeout)?;
-        match addresses.iter().all(|address| is_public(address.ip())) {
-            true => Ok(addresses),
-            false => Err(ureq::Error::Other(WebError::NotPublic.into())),
-        }
-    }
-}
-
-/// Checks that all addresses of the host of `url` are public.
-pub(super) fn check(url: &Url) -> Result<(), WebError> {
-    let unknown = |_| WebError::Unreachable("unknown host".into());
-    let addresses = url.socket_addrs(|| None).map_err(unknown)?;
-    if addresses.iter().any(|address| !is_public(address.ip())) {
-        return Err(WebError::NotPublic);
-    }
-    Ok(())
-}
-
 pub(super) fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => is_public_v4(address),

@@ -15,9 +15,11 @@ import figures
 import hosts
 import one_machine
 import scenarios
+import urls
 import workloads
 
 WORKLOAD_ROUNDS = int(os.environ.get("ROUNDS") or 5)
+URL_ROUNDS = int(os.environ.get("ROUNDS") or 3)
 SCENARIO_ROUNDS = int(os.environ.get("ROUNDS") or 1)
 SIZE = float(os.environ.get("SIZE") or 1)
 
@@ -59,6 +61,13 @@ def compare_first_row(name):
     return take_turns(f"peers.{name}", one_machine.SYSTEMS, WORKLOAD_ROUNDS, measure)
 
 
+def compare_urls(name):
+    workload = workloads.prepare("free", SIZE)
+    entries = urls.make_list(workload, SIZE)
+    measure = functools.partial(urls.measure, workload=workload, urls=entries)
+    return take_turns(f"peers.{name}", urls.SYSTEMS, URL_ROUNDS, measure)
+
+
 def compare_scenario(name):
     workload = workloads.prepare("small", SIZE)
     measure = functools.partial(scenarios.measure, scenario=name, workload=workload)
@@ -77,6 +86,7 @@ def main():
         **dict.fromkeys(workloads.IMAGE_COUNTS, compare_workload),
         "free-shards": compare_shards,
         "first-row": compare_first_row,
+        "urls": compare_urls,
         **dict.fromkeys(scenarios.SCENARIOS, compare_scenario),
     }
     selected = sys.argv[1:] or list(parts)

@@ -14,5 +14,9 @@ isolate=(unshare --net)
         "Install util-linux and iproute2. Run as root if user namespaces are disabled."
 
 venv=$(python_environment bench-peers tests/bench/peers/requirements.txt)
+if [[ " ${*:-urls} " = *" urls "* ]]; then
+    downloader=$(python_environment bench-img2dataset tests/bench/peers/img2dataset-requirements.txt)
+    export IMG2DATASET=$downloader/bin/img2dataset
+fi
 tests/bench/resnet18.sh
 exec "${isolate[@]}" "$venv/bin/python" -B -u tests/bench/peers/main.py "$@"

@@ -1,0 +1,96 @@
+//! Reads the body of a response, within the limits for one download and for its job.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use dlc_image::FILE_BYTES_MAX;
+use flate2::read::{MultiGzDecoder, ZlibDecoder};
+use ureq::http::Response;
+
+use super::error::WebError;
+use crate::http;
+
+/// A body stops growing once those of its job take this many bytes together.
+const JOB_BYTES_MAX: usize = 320 << 20;
+/// A body up to this size is exempt, so that endless ones do not crowd out ordinary images.
+const SMALL_BYTES: usize = 256 << 10;
+const STEP_BYTES: u64 = 64 << 10;
+
+/// Counts the bytes of all bodies of one job, also while they arrive. Clones share the count.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MemoryUse(Arc<AtomicUsize>);
+
+impl MemoryUse {
+    pub(super) fn bytes(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// A downloaded file, which counts towards its job's memory while it exists.
+#[derive(Debug, Default)]
+pub struct Body {
+    bytes: Vec<u8>,
+    memory: MemoryUse,
+}
+
+impl Body {
+    pub(super) fn read(
+        response: Response<ureq::Body>,
+        memory: &MemoryUse,
+    ) -> Result<Body, WebError> {
+        if response.body().content_length().is_some_and(|length| length > FILE_BYTES_MAX) {
+            return Err(WebError::TooLarge);
+        }
+        let mut reader = decode(response);
+        let mut body = Body { bytes: Vec::new(), memory: memory.clone() };
+        while body.read_step(&mut reader)? > 0 {
+            if body.bytes.len() as u64 > FILE_BYTES_MAX {
+                return Err(WebError::TooLarge);
+            }
+            if body.bytes.len() > SMALL_BYTES && memory.bytes() > JOB_BYTES_MAX {
+                return Err(WebError::Overloaded);
+            }
+        }
+        body.bytes.shrink_to_fit();
+        // The content type is no evidence, because many servers get it wrong.
+        match body.bytes.trim_ascii_start() {
+            [] | [b'<', b'!' | b'?' | b'a'..=b'z' | b'A'..=b'Z', ..] => Err(WebError::NotAnImage),
+            _ => Ok(body),
+        }
+    }
+
+    /// Returns the file, without any content encoding.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn read_step(&mut self, reader: &mut dyn Read) -> Result<usize, WebError> {
+        let before = self.bytes.len();
+        let result = reader.take(STEP_BYTES).read_to_end(&mut self.bytes);
+        self.memory.0.fetch_add(self.bytes.len() - before, Ordering::Relaxed);
+        result.map_err(|error: io::Error| match error.into() {
+            ureq::Error::Timeout(_) if before == 0 => WebError::TimedOut,
+            ureq::Error::Timeout(_) => WebError::TooSlow,
+            error => WebError::Interrupted(http::describe(error)),
+        })
+    }
+}
+
+impl Drop for Body {
+    fn drop(&mut self) {
+        self.memory.0.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
+}
+
+/// No request asks for an encoding, but an object store sends whichever the object was stored with.
+fn decode(response: Response<ureq::Body>) -> Box<dyn Read> {
+    let encoding = response.headers().get("content-encoding");
+    let encoding = encoding.map(|name| name.as_bytes().to_ascii_lowercase());
+    let reader = response.into_body().into_reader().take(FILE_BYTES_MAX + 1);
+    match encoding.as_deref() {
+        Some(b"gzip" | b"x-gzip") => Box::new(MultiGzDecoder::new(reader)),
+        Some(b"deflate") => Box::new(ZlibDecoder::new(reader)),
+        _ => Box::new(reader),
+    }
+}

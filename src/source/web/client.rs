@@ -1,0 +1,137 @@
+//! Makes single requests, to the URLs that the node's shares allow.
+
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+use ureq::Agent;
+use ureq::http::{HeaderMap, Response};
+use ureq::unversioned::transport::DefaultConnector;
+
+use super::body::{Body, MemoryUse};
+use super::error::WebError;
+use super::resolver::{CheckedResolver, Scope};
+use super::share::UrlShare;
+use super::target::Target;
+use crate::http::{self, HttpConfigError, Proxies};
+
+/// The limit for all requests for one URL together, from the name lookup to the last byte.
+pub(super) const TIME_MAX: Duration = Duration::from_secs(30);
+/// The limit for a name lookup, and for a connection. It allows for the loss of a DNS query, or of
+/// three SYN packets.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+/// Each connection has two such buffers. The head of a request or a response must fit.
+const BUFFER_BYTES: usize = 64 << 10;
+const USER_AGENT: &str = concat!("dlc/", env!("CARGO_PKG_VERSION"));
+
+/// A successful response.
+pub(super) enum Reply {
+    Body(Body),
+    Redirect(Target),
+}
+
+/// This node's access to web servers.
+pub(crate) struct WebClient {
+    shares: Vec<UrlShare>,
+    /// For the hosts and the proxies that the node's owner has named.
+    agent: Agent,
+    /// For all other hosts. It shares no connection with `agent`.
+    public_agent: Agent,
+    public_resolver: CheckedResolver,
+    proxies: Proxies,
+}
+
+impl WebClient {
+    pub(crate) fn new(shares: Vec<UrlShare>, proxies: Proxies) -> Result<Self, HttpConfigError> {
+        let config = http::config(None)?
+            .user_agent(USER_AGENT)
+            .input_buffer_size(BUFFER_BYTES)
+            .output_buffer_size(BUFFER_BYTES)
+            .timeout_resolve(Some(CONNECT_TIME_MAX))
+            .timeout_connect(Some(CONNECT_TIME_MAX))
+            .build();
+        let agent = |resolver| Agent::with_parts(config.clone(), DefaultConnector::new(), resolver);
+        let public_resolver = CheckedResolver::new(Scope::Public);
+        Ok(WebClient {
+            shares,
+            agent: agent(CheckedResolver::new(Scope::Any)),
+            public_agent: agent(public_resolver.clone()),
+            public_resolver,
+            proxies,
+        })
+    }
+
+    /// Returns the body of `address`, without any retry. May block for [`TIME_MAX`].
+    pub(crate) fn download(&self, address: &str) -> Result<Vec<u8>, WebError> {
+        let deadline = Instant::now() + TIME_MAX;
+        let mut target = Target::parse(address)?;
+        loop {
+            match self.request(&target, deadline, &MemoryUse::default())? {
+                Reply::Body(body) => return Ok(body.bytes().into()),
+                Reply::Redirect(next) => target = next,
+            }
+        }
+    }
+
+    pub(super) fn request(
+        &self,
+        target: &Target,
+        deadline: Instant,
+        memory: &MemoryUse,
+    ) -> Result<Reply, WebError> {
+        let response = self.send(target, deadline)?;
+        let status = response.status().as_u16();
+        let pause = retry_after(response.headers(), Timestamp::now());
+        match (status, response.headers().get("location")) {
+            (200..=203, _) => Body::read(response, memory).map(Reply::Body),
+            (300..400, Some(location)) => target.redirect(location.as_bytes()).map(Reply::Redirect),
+            (429, _) => Err(WebError::Throttled { status, pause }),
+            (500.., _) if pause.is_some() => Err(WebError::Throttled { status, pause }),
+            _ => Err(WebError::Status(status)),
+        }
+    }
+
+    fn send(&self, target: &Target, deadline: Instant) -> Result<Response<ureq::Body>, WebError> {
+        let scope = self.scope(target)?;
+        let uri = target.uri()?;
+        let proxy = self.proxies.select(&uri).map_err(WebError::Proxy)?;
+        let agent = match (scope, &proxy) {
+            (Scope::Any, _) => &self.agent,
+            (Scope::Public, None) => &self.public_agent,
+            (Scope::Public, Some(_)) => {
+                self.public_resolver.check_for_proxy(uri.host().unwrap_or_default())?;
+                &self.agent
+            }
+        };
+        let mut request = agent.get(uri);
+        if let Some(authorization) = target.authorization() {
+            request = request.header("authorization", authorization);
+        }
+        let timeout = deadline.checked_duration_since(Instant::now()).ok_or(WebError::TimedOut)?;
+        let request = request.config().proxy(proxy).timeout_global(Some(timeout)).build();
+        request.call().map_err(WebError::of_request)
+    }
+
+    fn scope(&self, target: &Target) -> Result<Scope, WebError> {
+        let shares = Vec::from_iter(self.shares.iter().filter(|share| share.contains(&target.url)));
+        match shares[..] {
+            [] if target.redirects == 0 => Err(WebError::NotShared),
+            [] => Err(WebError::Redirected),
+            _ if shares.iter().all(|share| matches!(share, UrlShare::Public(_))) => {
+                Ok(Scope::Public)
+            }
+            _ => Ok(Scope::Any),
+        }
+    }
+}
+
+/// Reads `Retry-After`. A date is compared with the server's own, because the clocks may differ.
+pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| DateTimeParser::new().parse_timestamp(text(name)?).ok();
+    if let Ok(seconds) = text("retry-after")?.trim().parse() {
+        return Duration::try_from_secs_f64(seconds).ok();
+    }
+    let pause = date("retry-after")?.duration_since(date("date").unwrap_or(now));
+    Some(pause.try_into().unwrap_or_default())
+}

@@ -1,0 +1,116 @@
+//! The threads that make the requests of a [`Schedule`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
+use dlc_protocol::types::JobId;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use rustix::process::{Resource, getrlimit};
+
+use super::body::Body;
+use super::client::WebClient;
+use super::error::WebError;
+use super::schedule::{Request, Schedule};
+
+/// A silent URL takes a thread for 30 s, so a list in which 2 % are silent needs hundreds.
+const THREADS_MAX: u64 = 512;
+/// The requests may take one in this many of the process's file descriptors.
+const DESCRIPTORS_PER_THREAD: u64 = 8;
+/// A thread ends after this long without work.
+const IDLE_TIME: Duration = Duration::from_secs(10);
+
+/// Downloads URLs ahead of their tasks, and keeps the results in memory. No method waits for a
+/// server. Clones share the downloads.
+///
+/// It has no timer: a pause ends with the next of the coordinator's frequent orders.
+#[derive(Clone)]
+pub struct Downloader(Arc<Pool>);
+
+struct Pool {
+    /// `None` if no URL is shared.
+    client: Option<Arc<WebClient>>,
+    state: Mutex<State>,
+    has_request: Condvar,
+}
+
+struct State {
+    schedule: Schedule,
+    /// Started requests that no thread has taken yet.
+    requests: VecDeque<Request>,
+    /// The threads that are not making a request.
+    free_threads: usize,
+}
+
+impl Default for Downloader {
+    /// Refuses all URLs.
+    fn default() -> Downloader {
+        Downloader::new(None)
+    }
+}
+
+impl Downloader {
+    pub(crate) fn new(client: Option<Arc<WebClient>>) -> Downloader {
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let threads = (descriptors / DESCRIPTORS_PER_THREAD).clamp(1, THREADS_MAX);
+        let schedule = Schedule::new(threads as usize);
+        let state = Mutex::new(State { schedule, requests: VecDeque::new(), free_threads: 0 });
+        Downloader(Arc::new(Pool { client, state, has_request: Condvar::new() }))
+    }
+
+    /// Starts and drops downloads as `order` says, and reports on them.
+    pub fn follow(&self, order: &DownloadOrder) -> DownloadReport {
+        let mut state = self.0.state.lock();
+        let report = state.schedule.follow(Instant::now(), order);
+        self.dispatch(&mut state);
+        report
+    }
+
+    /// Drops all downloads of `job`.
+    pub fn forget(&self, job: JobId) {
+        self.0.state.lock().schedule.retain(job, &[]);
+    }
+
+    /// Returns the image of an input or why there is none, if its `url` is settled.
+    pub fn result(&self, job: JobId, index: u32, url: &str) -> Option<Result<Arc<Body>, WebError>> {
+        self.0.state.lock().schedule.result(job, index, url)
+    }
+
+    /// Gives a thread to each request that may start.
+    fn dispatch(&self, state: &mut State) {
+        while let Some(request) = state.schedule.start(Instant::now()) {
+            state.requests.push_back(request);
+            if state.requests.len() <= state.free_threads {
+                self.0.has_request.notify_one();
+                continue;
+            }
+            let downloader = self.clone();
+            let builder = std::thread::Builder::new().name("download".into());
+            if let Err(error) = builder.spawn(move || downloader.work()) {
+                log::warn!("cannot start another thread for downloads: {error}");
+                let Some(request) = state.requests.pop_back() else { return };
+                return state.schedule.finish(Instant::now(), request, Err(WebError::Overloaded));
+            }
+            state.free_threads += 1;
+        }
+    }
+
+    fn work(&self) {
+        let Pool { client, state, has_request } = &*self.0;
+        let mut state = state.lock();
+        loop {
+            has_request.wait_while_for(&mut state, |state| state.requests.is_empty(), IDLE_TIME);
+            state.free_threads -= 1;
+            let Some(request) = state.requests.pop_front() else { return };
+            let reply = MutexGuard::unlocked(&mut state, || {
+                let client = client.as_ref().ok_or(WebError::NotShared)?;
+                let download = &request.download;
+                client.request(&download.target, request.deadline(), &download.memory)
+            });
+            state.schedule.finish(Instant::now(), request, reply);
+            state.free_threads += 1;
+            self.dispatch(&mut state);
+        }
+    }
+}

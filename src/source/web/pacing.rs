@@ -1,0 +1,170 @@
+//! Decides when one host gets its next request, and when it is given up.
+//!
+//! The number of concurrent requests follows AIMD. A host that asks for a pause, or fails for many
+//! URLs in a row, gets exponential back-off, with a single request after each pause.
+
+use std::time::{Duration, Instant};
+
+use super::error::WebError;
+
+/// The most concurrent requests, not counting those that are stuck.
+const WINDOW_MAX: f32 = 16.0;
+/// The same including them.
+const CONNECTIONS_MAX: usize = 64;
+/// A request of this age is stuck if a later one was answered: its URL is slow, and not the host.
+const STUCK_AGE: Duration = Duration::from_secs(3);
+/// Back-off begins when this many URLs in a row have failed.
+const FAILURES_MAX: u32 = 8;
+/// A host is given up when this many URLs in a row have timed out, which takes three deadlines.
+const TIMEOUTS_MAX: u32 = 33;
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// A host that asks for a longer pause is given up.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+/// How long back-off lasts: for a host that throttles, that was never reached, and for any other.
+const THROTTLED_PATIENCE: Duration = Duration::from_secs(90);
+const UNREACHED_PATIENCE: Duration = Duration::from_secs(6);
+const PATIENCE: Duration = Duration::from_secs(45);
+/// For this long, the URLs of a host that was given up fail without a request.
+pub(super) const GIVEN_UP_TIME: Duration = Duration::from_secs(60);
+
+/// The failures since a host's last answer.
+#[derive(Default)]
+struct Trouble {
+    failures: u32,
+    timeouts: u32,
+    last_error: Option<WebError>,
+    /// When the back-off began.
+    since: Option<Instant>,
+    /// Whether the back-off has ended without an answer.
+    is_lasting: bool,
+    given_up_at: Option<Instant>,
+}
+
+/// The state of one host.
+pub(super) struct Pacing {
+    /// When each running request began.
+    running: Vec<Instant>,
+    window: f32,
+    /// When the newest request began that was answered.
+    newest_answered: Option<Instant>,
+    paused_until: Instant,
+    trouble: Trouble,
+}
+
+impl Pacing {
+    pub(super) fn new(now: Instant) -> Pacing {
+        Pacing {
+            running: Vec::new(),
+            window: WINDOW_MAX,
+            newest_answered: None,
+            paused_until: now,
+            trouble: Trouble::default(),
+        }
+    }
+
+    pub(super) fn running(&self) -> usize {
+        self.running.len()
+    }
+
+    pub(super) fn is_idle(&self, now: Instant) -> bool {
+        self.running.is_empty() && self.paused_until <= now
+    }
+
+    pub(super) fn is_backing_off(&self) -> bool {
+        self.trouble.since.is_some() && !self.trouble.is_lasting
+    }
+
+    /// Returns whether it has failed for so long that retries are useless.
+    pub(super) fn is_broken(&self) -> bool {
+        self.trouble.is_lasting
+    }
+
+    /// Returns the last failure, unless an answer has followed it.
+    pub(super) fn last_error(&self) -> Option<&WebError> {
+        self.trouble.last_error.as_ref()
+    }
+
+    /// Returns the error of all waiting URLs, while the host is given up.
+    pub(super) fn refusal(&self, now: Instant) -> Option<WebError> {
+        self.trouble.given_up_at.filter(|at| now < *at + GIVEN_UP_TIME)?;
+        Some(WebError::HostGivenUp(self.last_error()?.clone().into()))
+    }
+
+    pub(super) fn has_room(&self, now: Instant) -> bool {
+        let is_stuck =
+            |started: Instant| Some(started) < self.newest_answered && started + STUCK_AGE <= now;
+        let active = self.running.iter().filter(|started| !is_stuck(**started)).count();
+        let window = if self.is_backing_off() { 1 } else { self.window as usize };
+        self.paused_until <= now && active < window && self.running.len() < CONNECTIONS_MAX
+    }
+
+    pub(super) fn begin(&mut self, now: Instant) {
+        self.running.push(now);
+    }
+
+    /// Ends the request that has `started`. Its URL had `earlier_failures`.
+    pub(super) fn end(
+        &mut self,
+        now: Instant,
+        started: Instant,
+        earlier_failures: u32,
+        error: Option<&WebError>,
+    ) {
+        if let Some(position) = self.running.iter().position(|other| *other == started) {
+            self.running.swap_remove(position);
+        }
+        match error {
+            Some(WebError::TimedOut) if Some(started) < self.newest_answered => {}
+            Some(WebError::TimedOut) => {
+                self.trouble.last_error = Some(WebError::TimedOut);
+                self.trouble.timeouts += 1;
+                // Single requests would take hours to reach the limit.
+                self.trouble.since = None;
+                self.window = WINDOW_MAX;
+                if self.trouble.timeouts >= TIMEOUTS_MAX {
+                    self.trouble.given_up_at = Some(now);
+                }
+            }
+            Some(error) if error.is_transient() => {
+                self.trouble.last_error = Some(error.clone());
+                // The retries of a few bad URLs say nothing about their host.
+                self.trouble.failures += u32::from(earlier_failures == 0);
+                let is_throttled = matches!(error, WebError::Throttled { .. });
+                if is_throttled || self.trouble.failures >= FAILURES_MAX {
+                    self.back_off(now, started, error);
+                }
+            }
+            _ => {
+                self.newest_answered = self.newest_answered.max(Some(started));
+                self.window = WINDOW_MAX.min(self.window + 1.0 / self.window);
+                self.trouble = Trouble::default();
+            }
+        }
+    }
+
+    fn back_off(&mut self, now: Instant, started: Instant, error: &WebError) {
+        // Requests that ran together halve the window only once.
+        if self.trouble.since.is_none() && self.paused_until <= started {
+            self.window = (self.window / 2.0).max(1.0);
+        }
+        let duration = now - *self.trouble.since.get_or_insert(now);
+        let (patience, asked) = match error {
+            WebError::Throttled { pause, .. } => (THROTTLED_PATIENCE, *pause),
+            WebError::Unreachable(_) if self.newest_answered.is_none() => {
+                (UNREACHED_PATIENCE, None)
+            }
+            _ => (PATIENCE, None),
+        };
+        // Waiting for as long as the trouble has lasted doubles the pause.
+        let pause = asked.unwrap_or(duration.min(PAUSE_MAX)).max(PAUSE_MIN);
+        if duration < patience && pause <= RETRY_AFTER_MAX {
+            self.paused_until = self.paused_until.max(now + pause);
+        } else if matches!(error, WebError::Throttled { .. } | WebError::Unreachable(_)) {
+            self.trouble.given_up_at = Some(now);
+        } else {
+            // Such errors may concern only some URLs, so each still gets one request.
+            self.trouble.is_lasting = true;
+        }
+    }
+}

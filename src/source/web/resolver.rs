@@ -1,0 +1,125 @@
+//! Resolves host names with a deadline and a cache, and refuses private addresses.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use ureq::config::Config;
+use ureq::http::Uri;
+use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::NextTimeout;
+
+use super::error::WebError;
+use super::public::is_public;
+
+/// ureq resolves for each request, even if it has a connection.
+const CACHE_TIME: Duration = Duration::from_secs(10);
+/// Behind a proxy, the local name server may never answer.
+const PROXY_CHECK_TIME_MAX: Duration = Duration::from_secs(2);
+/// The capacity of [`ResolvedSocketAddrs`].
+const ADDRESSES_MAX: usize = 16;
+
+#[derive(Debug)]
+struct Answer {
+    addresses: Vec<IpAddr>,
+    received: Instant,
+}
+
+/// Which addresses a host may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    Any,
+    Public,
+}
+
+/// A connection uses exactly the addresses that were checked, so a name that changes its answer
+/// gains nothing. Clones share the cache.
+#[derive(Clone, Debug)]
+pub(super) struct CheckedResolver {
+    scope: Scope,
+    cache: Arc<Mutex<HashMap<String, Answer>>>,
+}
+
+impl CheckedResolver {
+    pub(super) fn new(scope: Scope) -> CheckedResolver {
+        CheckedResolver { scope, cache: Arc::default() }
+    }
+
+    /// Checks a host that a proxy will resolve. A name that is unknown here is left to the proxy.
+    pub(super) fn check_for_proxy(&self, host: &str) -> Result<(), WebError> {
+        match self.lookup(host, PROXY_CHECK_TIME_MAX) {
+            Err(WebError::NotPublic) => return Err(WebError::NotPublic),
+            Err(_) => self.remember(host, Vec::new()),
+            Ok(_) => {}
+        }
+        Ok(())
+    }
+
+    fn lookup(&self, host: &str, timeout: Duration) -> Result<Vec<IpAddr>, WebError> {
+        // These names are loopback by definition (RFC 6761), also for a proxy.
+        let is_local = host.trim_end_matches('.').rsplit('.').next() == Some("localhost");
+        if self.scope == Scope::Public && is_local {
+            return Err(WebError::NotPublic);
+        }
+        let literal = host.trim_matches(['[', ']']).parse().ok().map(|address| vec![address]);
+        let addresses = match literal.or_else(|| self.cached(host)) {
+            Some(addresses) => addresses,
+            None => {
+                ask_system(host, timeout).inspect(|found| self.remember(host, found.clone()))?
+            }
+        };
+        if self.scope == Scope::Public && !addresses.iter().copied().all(is_public) {
+            return Err(WebError::NotPublic);
+        }
+        Ok(addresses)
+    }
+
+    fn cached(&self, host: &str) -> Option<Vec<IpAddr>> {
+        let cache = self.cache.lock();
+        let answer = cache.get(host).filter(|answer| answer.received.elapsed() < CACHE_TIME)?;
+        Some(answer.addresses.clone())
+    }
+
+    fn remember(&self, host: &str, addresses: Vec<IpAddr>) {
+        let received = Instant::now();
+        let mut cache = self.cache.lock();
+        if cache.len() == cache.capacity() {
+            cache.retain(|_, answer| received < answer.received + CACHE_TIME);
+        }
+        cache.insert(host.into(), Answer { addresses, received });
+    }
+}
+
+impl Resolver for CheckedResolver {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        _: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        let addresses = self.lookup(uri.host().unwrap_or_default(), *timeout.after);
+        let addresses = addresses.map_err(|error| ureq::Error::Other(error.into()))?;
+        let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
+        let mut resolved = self.empty();
+        for address in addresses.into_iter().take(ADDRESSES_MAX) {
+            resolved.push(SocketAddr::new(address, uri.port_u16().unwrap_or(default_port)));
+        }
+        Ok(resolved)
+    }
+}
+
+/// `getaddrinfo` cannot be interrupted, so it gets a thread, which ends with the system's timeout.
+fn ask_system(host: &str, timeout: Duration) -> Result<Vec<IpAddr>, WebError> {
+    let (sender, answer) = mpsc::sync_channel(1);
+    let name = (host.to_string(), 0);
+    let ask = move || drop(sender.send(name.to_socket_addrs()));
+    let thread = std::thread::Builder::new().name("resolve".into()).spawn(ask);
+    thread.map_err(|error| WebError::Unreachable(error.to_string()))?;
+    match answer.recv_timeout(timeout) {
+        Ok(Ok(addresses)) => Ok(addresses.map(|address| address.ip()).collect()),
+        Ok(Err(_)) => Err(WebError::Unreachable("unknown host".into())),
+        Err(_) => Err(WebError::Unreachable("the name server does not answer".into())),
+    }
+}

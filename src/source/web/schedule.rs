@@ -1,0 +1,311 @@
+//! Decides which URL is requested next, and when it is settled. It does no I/O and reads no clock.
+//!
+//! A URL waits in the queue of its host, and takes a thread only for a request. A redirect moves it
+//! to the queue of the next host.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_protocol::types::JobId;
+
+use super::body::{Body, MemoryUse};
+use super::client::{Reply, TIME_MAX};
+use super::error::WebError;
+use super::pacing::{GIVEN_UP_TIME, Pacing};
+use super::target::Target;
+
+/// The pause before each retry of a URL.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
+/// A URL whose requests have taken this long is not retried.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(9);
+/// No request of a job starts while its bodies take its share of this many bytes.
+const HELD_BYTES_MAX: usize = 128 << 20;
+/// Congestion never lowers the number of concurrent requests below this.
+const WINDOW_MIN: usize = 4;
+
+pub(super) type Settled = Result<Arc<Body>, WebError>;
+
+/// One input of a job.
+struct Entry {
+    address: Arc<str>,
+    /// The host in whose queue it was last.
+    origin: String,
+    result: Option<Settled>,
+}
+
+#[derive(Default)]
+struct JobEntries {
+    entries: BTreeMap<u32, Entry>,
+    memory: MemoryUse,
+}
+
+/// The progress of an entry that is not settled.
+pub(super) struct Download {
+    job: JobId,
+    index: u32,
+    address: Arc<str>,
+    pub(super) target: Target,
+    pub(super) memory: MemoryUse,
+    failures: u32,
+    /// The duration of its requests so far.
+    spent: Duration,
+    not_before: Instant,
+}
+
+/// A download that has a thread.
+pub(super) struct Request {
+    pub(super) download: Download,
+    started: Instant,
+    /// Whether it is the single request after a pause of its host.
+    is_probe: bool,
+}
+
+impl Request {
+    pub(super) fn deadline(&self) -> Instant {
+        self.started + TIME_MAX.saturating_sub(self.download.spent)
+    }
+}
+
+struct Host {
+    pacing: Pacing,
+    last_used: Instant,
+}
+
+/// The downloads of one node.
+pub(super) struct Schedule {
+    jobs: BTreeMap<JobId, JobEntries>,
+    newest_job: Option<JobId>,
+    /// By origin, as are the queues.
+    hosts: HashMap<String, Host>,
+    queues: BTreeMap<String, Vec<Download>>,
+    /// The host that got the last request. The hosts take turns.
+    turn: String,
+    running: usize,
+    /// The limit of `running`. It shrinks if downloads compete for the link or for memory.
+    window: usize,
+    window_max: usize,
+    last_congestion: Option<Instant>,
+}
+
+impl Schedule {
+    pub(super) fn new(requests_max: usize) -> Schedule {
+        Schedule {
+            jobs: BTreeMap::new(),
+            newest_job: None,
+            hosts: HashMap::new(),
+            queues: BTreeMap::new(),
+            turn: String::new(),
+            running: 0,
+            window: requests_max,
+            window_max: requests_max,
+            last_congestion: None,
+        }
+    }
+
+    pub(super) fn follow(&mut self, now: Instant, order: &DownloadOrder) -> DownloadReport {
+        let job = order.id.job;
+        // A user who runs a job again expects new attempts, also on a host that was given up.
+        let is_new_job = Some(job) > self.newest_job;
+        self.newest_job = self.newest_job.max(Some(job));
+        self.retain(job, &order.inputs);
+        self.hosts.retain(|origin, host| {
+            (now < host.last_used + GIVEN_UP_TIME && !is_new_job)
+                || !host.pacing.is_idle(now)
+                || self.queues.contains_key(origin)
+        });
+        for (index, address) in &order.urls {
+            if self.entry(job, *index, address).is_none() {
+                self.add(now, job, *index, address.clone());
+            }
+        }
+        let states = order.inputs.iter().map(|index| self.state(job, *index)).collect();
+        DownloadReport { id: order.id, states, delay: self.explain(job) }
+    }
+
+    /// Drops all entries of `job` but `inputs`, which are sorted. Their running requests go on.
+    pub(super) fn retain(&mut self, job: JobId, inputs: &[u32]) {
+        let is_kept = |index: &u32| inputs.binary_search(index).is_ok();
+        let Some(JobEntries { entries, .. }) = self.jobs.get_mut(&job) else { return };
+        for (index, entry) in entries.extract_if(.., |index, _| !is_kept(index)) {
+            if let Some(queue) = self.queues.get_mut(&entry.origin) {
+                queue.retain(|download| download.job != job || download.index != index);
+            }
+        }
+        self.queues.retain(|_, queue| !queue.is_empty());
+        if inputs.is_empty() {
+            self.jobs.remove(&job);
+        }
+    }
+
+    pub(super) fn result(&mut self, job: JobId, index: u32, address: &str) -> Option<Settled> {
+        self.entry(job, index, address)?.result.clone()
+    }
+
+    /// The address is compared too, because `rebuild` may reuse the id of a job.
+    fn entry(&mut self, job: JobId, index: u32, address: &str) -> Option<&mut Entry> {
+        self.jobs.get_mut(&job)?.entries.get_mut(&index).filter(|entry| *entry.address == *address)
+    }
+
+    fn state(&self, job: JobId, index: u32) -> DownloadState {
+        let entry = self.jobs.get(&job).and_then(|own| own.entries.get(&index));
+        match entry.map(|entry| &entry.result) {
+            None => DownloadState::Missing,
+            Some(None) => DownloadState::Pending,
+            Some(Some(Err(error))) if error.may_be_local() => DownloadState::Unreachable,
+            Some(Some(_)) => DownloadState::Settled,
+        }
+    }
+
+    fn explain(&self, job: JobId) -> Option<String> {
+        let mut entries = self.jobs.get(&job)?.entries.values();
+        let origin = &entries.find(|entry| entry.result.is_none())?.origin;
+        Some(match self.hosts.get(origin)?.pacing.last_error() {
+            Some(error) => format!("{origin}: {error}"),
+            None => format!("{origin}: a download may take {} s", TIME_MAX.as_secs()),
+        })
+    }
+
+    fn add(&mut self, now: Instant, job: JobId, index: u32, address: Arc<str>) {
+        let own = self.jobs.entry(job).or_default();
+        let target = Target::parse(&address);
+        let result = target.as_ref().err().cloned().map(Err);
+        own.entries
+            .insert(index, Entry { address: address.clone(), origin: String::new(), result });
+        let Ok(target) = target else { return };
+        let memory = own.memory.clone();
+        let spent = Duration::ZERO;
+        let download =
+            Download { job, index, address, target, memory, failures: 0, spent, not_before: now };
+        self.enqueue(now, download);
+    }
+
+    fn enqueue(&mut self, now: Instant, download: Download) {
+        let origin = download.target.origin();
+        let Some(entry) = self.entry(download.job, download.index, &download.address) else {
+            return;
+        };
+        entry.origin = origin.clone();
+        match self.pacing(now, &origin).refusal(now) {
+            Some(error) => self.settle(&download, Err(error)),
+            None => self.queues.entry(origin).or_default().push(download),
+        }
+    }
+
+    fn settle(&mut self, download: &Download, result: Settled) {
+        if let Some(entry) = self.entry(download.job, download.index, &download.address) {
+            entry.result.get_or_insert(result);
+        }
+    }
+
+    fn pacing(&mut self, now: Instant, origin: &str) -> &mut Pacing {
+        let new = || Host { pacing: Pacing::new(now), last_used: now };
+        let host = self.hosts.entry(origin.into()).or_insert_with(new);
+        host.last_used = now;
+        &mut host.pacing
+    }
+
+    /// Starts a request, if one may start. The caller must pass it to [`Schedule::finish`].
+    pub(super) fn start(&mut self, now: Instant) -> Option<Request> {
+        if self.running >= self.window {
+            return None;
+        }
+        let later = self.queues.range::<String, _>((Excluded(&self.turn), Unbounded));
+        let earlier = self.queues.range::<String, _>(..=&self.turn);
+        let (origin, position) = later.chain(earlier).find_map(|(origin, queue)| {
+            let position = self.choose(now, &self.hosts[origin].pacing, queue)?;
+            Some((origin.clone(), position))
+        })?;
+        let download = self.queues.get_mut(&origin)?.remove(position);
+        let pacing = self.pacing(now, &origin);
+        pacing.begin(now);
+        let is_probe = pacing.is_backing_off();
+        self.running += 1;
+        self.turn = origin;
+        Some(Request { download, started: now, is_probe })
+    }
+
+    /// Returns the position of the download that a host gets now, if any.
+    fn choose(&self, now: Instant, pacing: &Pacing, queue: &[Download]) -> Option<usize> {
+        // The last quarter of the threads is kept for hosts that have none, whatever the others do.
+        let is_crowded = self.running >= self.window - self.window / 4;
+        if (is_crowded && pacing.running() > 0) || !pacing.has_room(now) {
+            return None;
+        }
+        let bytes_max = HELD_BYTES_MAX / self.jobs.len().max(1);
+        let due = queue.iter().enumerate().filter(|(_, download)| {
+            download.not_before <= now && download.memory.bytes() < bytes_max
+        });
+        let failures = |(_, download): &(usize, &Download)| download.failures;
+        // Neighbors in a list often fail together, so a host in trouble is tried with distant URLs.
+        let chosen = match pacing.last_error() {
+            Some(_) => due.rev().min_by_key(failures),
+            None => due.min_by_key(failures),
+        };
+        chosen.map(|(position, _)| position)
+    }
+
+    pub(super) fn finish(
+        &mut self,
+        now: Instant,
+        mut request: Request,
+        reply: Result<Reply, WebError>,
+    ) {
+        self.running -= 1;
+        request.download.spent += now - request.started;
+        let origin = request.download.target.origin();
+        let pacing = self.pacing(now, &origin);
+        pacing.end(now, request.started, request.download.failures, reply.as_ref().err());
+        let is_broken = pacing.is_broken();
+        if let Some(error) = pacing.refusal(now) {
+            for download in self.queues.remove(&origin).unwrap_or_default() {
+                self.settle(&download, Err(error.clone()));
+            }
+        }
+        match reply {
+            Ok(Reply::Body(body)) => {
+                self.window = self.window_max.min(self.window + 1);
+                self.settle(&request.download, Ok(body.into()));
+            }
+            Ok(Reply::Redirect(target)) => {
+                self.enqueue(now, Download { target, ..request.download })
+            }
+            Err(error) if !is_broken && self.prepare_retry(now, &mut request, &error) => {
+                self.enqueue(now, request.download)
+            }
+            Err(error) => self.settle(&request.download, Err(error)),
+        }
+    }
+
+    /// Returns whether the download of a failed `request` goes on.
+    fn prepare_retry(&mut self, now: Instant, request: &mut Request, error: &WebError) -> bool {
+        let download = &mut request.download;
+        if matches!(error, WebError::TooSlow | WebError::Overloaded) && self.running >= WINDOW_MIN {
+            self.window = WINDOW_MIN.max(self.window.min(self.running));
+            self.last_congestion = Some(now);
+        }
+        let is_congested = self.last_congestion > Some(request.started);
+        let counts = match error {
+            // This node has run too many requests at once, which is no fault of the URL.
+            WebError::Overloaded => false,
+            WebError::Throttled { .. } => request.is_probe,
+            WebError::TooSlow if is_congested => true,
+            _ if error.is_transient() && download.spent < RETRY_TIME_MAX => true,
+            _ => return false,
+        };
+        if !counts || *error == WebError::TooSlow {
+            download.spent = Duration::ZERO;
+        }
+        if counts {
+            let Some(delay) = RETRY_DELAYS.get(download.failures as usize) else { return false };
+            download.failures += 1;
+            download.not_before = now + *delay;
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests;

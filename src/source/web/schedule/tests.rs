@@ -1,0 +1,149 @@
+//! Runs the schedule against servers in virtual time.
+
+use dlc_protocol::downloads::OrderId;
+use dlc_protocol::types::Term;
+
+use super::*;
+
+const TICK: Duration = Duration::from_millis(200);
+const JOB: JobId = JobId(0);
+
+/// A request, as its server sees it.
+#[derive(Clone, Copy)]
+struct Visit {
+    index: u32,
+    second: u64,
+    /// The number of other running requests.
+    others: usize,
+}
+
+#[derive(Default)]
+struct Run {
+    visits: Vec<Visit>,
+    /// The second in which each image has arrived.
+    images: BTreeMap<u32, u64>,
+    seconds: u64,
+}
+
+fn order(job: JobId, count: u32, hosts: u32) -> DownloadOrder {
+    let url = |index| (index, format!("http://host-{}/{index}", index % hosts).into());
+    let id = OrderId { job, term: Term(1), counter: 1 };
+    DownloadOrder { id, inputs: (0..count).collect(), urls: (0..count).map(url).collect() }
+}
+
+/// Settles `count` URLs that alternate between `hosts`. A response takes one tick, or times out.
+fn run(count: u32, hosts: u32, mut serve: impl FnMut(Visit) -> Option<WebError>) -> Run {
+    let order = order(JOB, count, hosts);
+    let mut schedule = Schedule::new(512);
+    let mut running = Vec::new();
+    let mut run = Run::default();
+    let start = Instant::now();
+    let mut now = start;
+    while schedule.follow(now, &order).states.contains(&DownloadState::Pending) {
+        while let Some(request) = schedule.start(now) {
+            let index = request.download.index;
+            let visit = Visit { index, second: run.seconds, others: running.len() };
+            run.visits.push(visit);
+            let error = serve(visit);
+            let is_late = matches!(error, Some(WebError::TimedOut | WebError::TooSlow));
+            running.push((if is_late { request.deadline() } else { now }, request, error));
+        }
+        now += TICK;
+        run.seconds = (now - start).as_secs();
+        assert!(run.seconds < 300, "it does not end");
+        for (_, request, error) in running.extract_if(.., |(end, ..)| *end <= now) {
+            run.images.extend(error.is_none().then_some((request.download.index, run.seconds)));
+            schedule.finish(now, request, error.map_or(Ok(Reply::Body(Body::default())), Err));
+        }
+    }
+    run
+}
+
+fn throttled(seconds: u64) -> WebError {
+    WebError::Throttled { status: 429, pause: Some(Duration::from_secs(seconds)) }
+}
+
+fn refused() -> WebError {
+    WebError::Unreachable("refused".into())
+}
+
+#[test]
+fn only_transient_failures_are_retried_and_bad_urls_do_not_slow_their_host() {
+    for (status, requests) in [(404, 1), (403, 1), (500, 3)] {
+        let run = run(100, 1, |visit| (visit.index % 10 < 3).then_some(WebError::Status(status)));
+        assert_eq!((run.images.len(), run.visits.len()), (70, 70 + 30 * requests));
+        assert_eq!(run.visits.iter().map(|visit| visit.others + 1).max(), Some(16));
+        assert!(run.seconds < 8);
+    }
+}
+
+#[test]
+fn silent_urls_do_not_use_up_the_connections_to_their_host() {
+    let run = run(1_000, 1, |visit| (visit.index % 25 == 0).then_some(WebError::TimedOut));
+    assert_eq!((run.images.len(), run.visits.len()), (960, 1_000));
+    assert!(run.images.values().all(|second| *second < 30));
+}
+
+#[test]
+fn a_host_gets_no_request_during_its_pause() {
+    let run = run(200, 1, |visit| (visit.second < 40).then(|| throttled(40)));
+    assert_eq!((run.images.len(), run.visits.len()), (200, 216));
+}
+
+#[test]
+fn a_rate_limit_costs_no_image() {
+    let mut served = BTreeMap::new();
+    let run = run(300, 1, |visit| {
+        let count = served.entry(visit.second).or_insert(0);
+        *count += 1;
+        (*count > 10).then_some(WebError::Throttled { status: 429, pause: None })
+    });
+    assert_eq!(run.images.len(), 300);
+    assert!(run.seconds < 70 && run.visits.len() < 400);
+}
+
+#[test]
+fn a_brief_outage_costs_no_image_and_few_requests() {
+    for error in [WebError::Status(503), refused()] {
+        let run = run(200, 1, |visit| (1..35).contains(&visit.second).then(|| error.clone()));
+        assert_eq!(run.images.len(), 200, "{error}");
+        assert!(run.visits.len() < 230, "{error}");
+    }
+}
+
+#[test]
+fn a_run_of_bad_urls_does_not_cost_the_others_of_their_host() {
+    for error in [WebError::Status(500), WebError::TimedOut] {
+        let run = run(90, 1, |visit| (visit.index < 60).then(|| error.clone()));
+        assert_eq!(run.images.len(), 30, "{error}");
+    }
+}
+
+#[test]
+fn a_host_that_never_recovers_is_given_up_and_delays_no_other() {
+    let errors = [WebError::TimedOut, throttled(5), throttled(86_400), refused()];
+    for error in errors.into_iter().chain([WebError::Status(502)]) {
+        let run = run(800, 2, |visit| (visit.index % 2 == 0).then(|| error.clone()));
+        assert_eq!(run.images.values().filter(|second| **second < 7).count(), 400, "{error}");
+        assert!(run.seconds < 100, "{error}: {} s", run.seconds);
+    }
+}
+
+#[test]
+fn a_slow_link_gets_fewer_requests_at_once() {
+    let run = run(200, 50, |visit| (visit.second == 0).then_some(WebError::TooSlow));
+    assert_eq!(run.images.len(), 200);
+    assert_eq!(run.visits[200 + WINDOW_MIN].others, 0);
+}
+
+#[test]
+fn a_cancelled_job_makes_no_request_and_the_next_job_tries_its_hosts_again() {
+    let now = Instant::now();
+    let mut schedule = Schedule::new(4);
+    schedule.follow(now, &order(JOB, 9, 2));
+    let request = schedule.start(now).unwrap();
+    schedule.finish(now, request, Err(throttled(86_400)));
+    schedule.follow(now, &order(JOB, 0, 2));
+    assert!(schedule.start(now).is_none() && schedule.jobs.is_empty());
+    assert_eq!(schedule.follow(now, &order(JobId(1), 2, 2)).states, [DownloadState::Pending; 2]);
+}

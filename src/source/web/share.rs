@@ -1,0 +1,59 @@
+//! The part of the web that one `--share` opens.
+
+use percent_encoding::percent_decode_str;
+use url::{Origin, Url};
+
+#[derive(Clone, Debug)]
+pub(crate) enum UrlShare {
+    /// The URLs with this scheme whose hosts have only public addresses.
+    Public(String),
+    /// The URLs with one scheme, host and port whose paths begin with the same names.
+    Prefix { origin: Origin, names: Vec<Vec<u8>> },
+}
+
+impl UrlShare {
+    /// Returns the shares of a private node.
+    pub(crate) fn all_public() -> Vec<UrlShare> {
+        vec![UrlShare::Public("http".into()), UrlShare::Public("https".into())]
+    }
+
+    /// Returns `None` unless `text` is `SCHEME://*`, or a URL without a user, a query, a fragment
+    /// and a wildcard.
+    pub(crate) fn parse(text: &str) -> Option<UrlShare> {
+        if let Some((scheme, "*" | "*/")) = text.split_once("://") {
+            return Some(UrlShare::Public(scheme.to_ascii_lowercase()));
+        }
+        let url = Url::parse(text).ok()?;
+        let is_plain = url.username().is_empty()
+            && url.password().is_none()
+            && url.query().is_none()
+            && url.fragment().is_none();
+        if !is_plain || text.contains('*') {
+            return None;
+        }
+        let mut names = names(&url)?;
+        names.pop_if(|last| last.is_empty());
+        Some(UrlShare::Prefix { origin: url.origin(), names })
+    }
+
+    pub(crate) fn contains(&self, url: &Url) -> bool {
+        match self {
+            UrlShare::Public(scheme) => url.scheme() == scheme,
+            UrlShare::Prefix { origin, names: prefix } => {
+                url.origin() == *origin && names(url).is_some_and(|path| path.starts_with(prefix))
+            }
+        }
+    }
+}
+
+/// Returns the decoded names of a path, or `None` if a server could take one as a step upward.
+/// Parsing has already resolved `..` and `%2e%2e`, but not `..%2f`, `..;` or `%252e%252e`.
+fn names(url: &Url) -> Option<Vec<Vec<u8>>> {
+    let names =
+        Vec::from_iter(url.path_segments()?.map(|segment| percent_decode_str(segment).collect()));
+    let goes_up = |name: &Vec<u8>| {
+        let twice_decoded: Vec<u8> = percent_encoding::percent_decode(name).collect();
+        twice_decoded.split(|byte| b"/\\;\0".contains(byte)).any(|part| part.trim_ascii() == b"..")
+    };
+    (!names.iter().any(goes_up)).then_some(names)
+}

@@ -1,6 +1,7 @@
 //! What can be wrong with the content of a shard. It is below `shards`, whose formats all raise it,
 //! because the errors of a source contain it.
 
+use dlc_protocol::address::redact;
 use dlc_protocol::kept::TypeConflict;
 use parquet::errors::ParquetError;
 use serde::{Deserialize, Serialize};
@@ -198,7 +199,8 @@ fn describe_choice(names: &[String]) -> String {
 }
 
 fn quote(names: &[String]) -> String {
-    let quote = |name: &String| format!("`{}`", String::from_iter(name.chars().take(64)));
+    // In a list without a header, a URL may be taken for a name.
+    let quote = |name: &String| format!("`{}`", String::from_iter(redact(name).chars().take(64)));
     match Vec::from_iter(names.iter().take(NAMES_MAX).map(quote)) {
         quoted if quoted.is_empty() => "none".into(),
         quoted => quoted.join(", "),

@@ -4,12 +4,14 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
-use ureq::Agent;
 use ureq::http::{HeaderMap, Response};
+use ureq::typestate::WithoutBody;
 use ureq::unversioned::transport::DefaultConnector;
+use ureq::{Agent, RequestBuilder};
 
 use super::body::{Body, MemoryUse};
 use super::error::WebError;
+use super::forwarding::ForwardingAgent;
 use super::resolver::{CheckedResolver, Scope};
 use super::share::UrlShare;
 use super::target::Target;
@@ -39,6 +41,7 @@ pub(crate) struct WebClient {
     public_agent: Agent,
     public_resolver: CheckedResolver,
     proxies: Proxies,
+    forwarding_agent: ForwardingAgent,
 }
 
 impl WebClient {
@@ -58,6 +61,7 @@ impl WebClient {
             public_agent: agent(public_resolver.clone()),
             public_resolver,
             proxies,
+            forwarding_agent: ForwardingAgent::new(config),
         })
     }
 
@@ -103,13 +107,22 @@ impl WebClient {
                 &self.agent
             }
         };
-        let mut request = agent.get(uri);
-        if let Some(authorization) = target.authorization() {
-            request = request.header("authorization", authorization);
+        let request = agent.get(&uri).config().proxy(proxy.clone()).build();
+        // A tunnel comes first, because it tells the proxy's failures from the server's answers.
+        match (call(request, target, deadline), proxy) {
+            (Err(ureq::Error::ConnectProxyFailed(_)), Some(proxy))
+                if target.url.scheme() == "http" =>
+            {
+                let request = self.forwarding_agent.get(&proxy, &uri);
+                let response = call(request, target, deadline).map_err(WebError::of_request)?;
+                match response.status().as_u16() {
+                    _ if response.headers().contains_key("retry-after") => Ok(response),
+                    status @ (403 | 405 | 407 | 500..) => Err(WebError::ProxyStatus(status)),
+                    _ => Ok(response),
+                }
+            }
+            (response, _) => response.map_err(WebError::of_request),
         }
-        let timeout = deadline.checked_duration_since(Instant::now()).ok_or(WebError::TimedOut)?;
-        let request = request.config().proxy(proxy).timeout_global(Some(timeout)).build();
-        request.call().map_err(WebError::of_request)
     }
 
     fn scope(&self, target: &Target) -> Result<Scope, WebError> {
@@ -123,6 +136,18 @@ impl WebClient {
             _ => Ok(Scope::Any),
         }
     }
+}
+
+fn call(
+    mut request: RequestBuilder<WithoutBody>,
+    target: &Target,
+    deadline: Instant,
+) -> Result<Response<ureq::Body>, ureq::Error> {
+    if let Some(authorization) = target.authorization() {
+        request = request.header("authorization", authorization);
+    }
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    request.config().timeout_global(Some(timeout)).build().call()
 }
 
 /// Reads `Retry-After`. A date is compared with the server's own, because the clocks may differ.

@@ -32,6 +32,9 @@ pub enum WebError {
     /// The server has answered with this status.
     #[error("the server answers: {}", describe_status(*.0))]
     Status(u16),
+    /// This status may be a proxy's own.
+    #[error("the proxy or the server answers: {}", describe_status(*.0))]
+    ProxyStatus(u16),
     /// The server asks for fewer requests.
     #[error("the server answers: {}{}", describe_status(*status), describe_pause(*pause))]
     Throttled {
@@ -75,6 +78,7 @@ impl WebError {
         matches!(
             self,
             WebError::Status(408 | 500 | 502..=504 | 520..=524)
+                | WebError::ProxyStatus(500 | 502..=504)
                 | WebError::Throttled { .. }
                 | WebError::Unreachable(_)
                 | WebError::Interrupted(_)
@@ -88,6 +92,7 @@ impl WebError {
             WebError::NotShared
             | WebError::NotPublic
             | WebError::Unreachable(_)
+            | WebError::ProxyStatus(_)
             | WebError::Proxy(_) => true,
             _ => false,
         }

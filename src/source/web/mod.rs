@@ -10,6 +10,7 @@ mod body;
 mod client;
 mod downloader;
 mod error;
+mod forwarding;
 mod pacing;
 mod public;
 mod resolver;

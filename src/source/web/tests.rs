@@ -16,7 +16,7 @@ use super::target::Target;
 use super::*;
 use crate::http::Proxies;
 
-/// Starts a server that is a proxy too, and returns its URL.
+/// Starts a server that is a proxy too, with tunnels only to port 80, and returns its URL.
 fn serve() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -32,11 +32,13 @@ fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     let path = head[0].split(' ').nth(1).unwrap();
     let credentials = head.iter().find_map(|line| line.strip_prefix("authorization:"));
     let name = path.rsplit('/').next().unwrap();
+    let is_tunnel = head[0].starts_with("CONNECT") && path.ends_with(":80");
     let response = match name {
         _ if let Some((_, to)) = path.split_once("?to=") => {
             format!("302 Found\r\nLocation: {to}\r\n\r\n")
         }
-        _ if head[0].starts_with("CONNECT") => "200 OK\r\n\r\n".into(),
+        _ if is_tunnel => "200 OK\r\n\r\n".into(),
+        _ if head[0].starts_with("CONNECT") => "403 Forbidden\r\n\r\n".into(),
         "loop" => "302 Found\r\nLocation: loop\r\n\r\n".into(),
         "moved" => "301 Moved\r\nLocation: é 1\r\n\r\n".into(),
         "gone" => "404 Not Found\r\n\r\n".into(),
@@ -48,7 +50,7 @@ fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     };
     write!(stream, "HTTP/1.1 {}", response.replacen("\r\n", "\r\nConnection: close\r\n", 1))?;
     match name {
-        _ if head[0].starts_with("CONNECT") => respond(stream),
+        _ if is_tunnel => respond(stream),
         "gzip" => GzEncoder::new(stream, Compression::fast()).write_all(b"image"),
         "endless" => loop {
             stream.write_all(&[1; 1 << 16])?;
@@ -129,11 +131,13 @@ fn a_pause_is_given_in_seconds_or_as_a_date_of_the_server() {
 }
 
 #[test]
-fn a_proxy_needs_no_local_name_server() {
+fn a_proxy_needs_neither_a_local_name_server_nor_tunnels() {
     let web = web(&["http://*"], Some(&serve()));
     // The label is too long for a query, so none leaves this machine.
     let host = format!("{}.invalid", "a".repeat(64));
     assert_eq!(web.download(&format!("http://{host}/a")), Ok(b"/a".into()));
+    let forwarded = format!("http://{host}:81/a?b");
+    assert_eq!(web.download(&forwarded), Ok(forwarded.into()));
     assert_eq!(web.download(&format!("https://{host}/a")), Err(WebError::NotShared));
 }
 

@@ -118,7 +118,7 @@ pub(crate) struct TableOutput {
 }
 
 impl TableOutput {
-    /// Replaces the schema. The types of kept columns are known only once the job has begun.
+    /// Replaces the schema. The types of kept columns are known only once the job has ended.
     ///
     /// # Errors
     /// The format cannot hold the columns.

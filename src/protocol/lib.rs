@@ -17,6 +17,7 @@
 //! | [`publication`] | the commands that keep a model's files while it is being published |
 //! | [`address`] | the paths, S3 addresses and URLs of roots and shares |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
+//! | [`kept`] | the columns that a job copies from its dataset, and how their types are unified |
 //! | [`downloads`] | the URLs of a list, which nodes download ahead of their tasks |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |

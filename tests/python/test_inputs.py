@@ -46,8 +46,8 @@ def test_kept_columns_have_their_own_types():
     frame = pd.DataFrame({"path": PATHS, "wait": waits, "junk": [1, "a", {}, 2.0, None]})
     table = dlc.infer("colors.onnx", frame.rename_axis("row"), keep=["row", "wait"])
     assert table["wait"].to_pylist() == list(waits) and table["row"].to_pylist() == [0, 1, 2, 3, 4]
-    with pytest.raises(dlc.InvalidInputError, match="'wait' is duration"):
-        dlc.infer("colors.onnx", frame, keep="wait", out="rows")
+    dlc.infer("colors.onnx", frame, keep="wait", out="rows")
+    assert sorted(pd.read_parquet("rows")["wait"]) == sorted(waits)
 
 
 def test_a_limit_takes_the_first_inputs_and_is_refused_for_parts():

@@ -121,7 +121,7 @@ def _append_kept(rows: Any, dataset: _inputs.Dataset, offset: int) -> Any:
     if dataset.kept is None:
         return rows
     for name, values in zip(dataset.kept.column_names, dataset.kept.columns):
-        if name in rows.schema.names:
+        if name.lower() in map(str.lower, rows.schema.names):
             raise InvalidInputError(f"cannot keep {name!r}, because the rows have such a column")
         rows = rows.append_column(name, values.slice(offset, rows.num_rows).combine_chunks())
     return rows

@@ -74,23 +74,17 @@ def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool)
 
 
 def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
-    """Writes the columns whose types the rows of a job can have."""
+    """Writes the columns to keep, and those that may have the addresses or the true labels."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
     columns = {}
     for name, values in zip(table.column_names, table.columns):
-        if is_text(values.type):
+        if is_text(values.type) and "view" in str(values.type):
+            # Polars exports views, which older releases of pyarrow cannot write.
             columns[name] = values.cast(pa.large_string())
-        elif pa.types.is_integer(values.type):
-            # A hash may need all 64 bits, which matters only if it is kept.
-            columns[name] = values.cast(pa.int64(), safe=name in keep)
-        elif str(values.type) in ("float", "double", "bool"):
+        elif is_text(values.type) or name in (*keep, "label"):
             columns[name] = values
-        elif name in keep:
-            raise InvalidInputError(
-                f"a job can keep only text, numbers and booleans, but {name!r} is {values.type}"
-            )
     if not any(is_text(values.type) for values in columns.values()):
         raise InvalidInputError("the table has no column of paths or encoded images")
     file = scratch / "list.parquet"

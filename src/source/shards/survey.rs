@@ -8,12 +8,13 @@ use super::error::ShardError;
 use super::kept::{Lacking, with_own_columns};
 use super::partitions::Partition;
 use super::{archive, parquet, text_list};
+use crate::content::ContentError;
 use crate::error::{RootError, SourceError};
 use crate::progress::record_progress;
 use crate::source::Source;
 use crate::store::{Entry, EntryKind};
 
-/// The selection is resolved with the first readable one of this many shards.
+/// The selection is resolved with the first readable one of this many shards that are not empty.
 const SURVEYED_SHARDS_MAX: usize = 8;
 /// A kept column that this shard lacks is looked for in at most this many shards.
 const SEARCHED_SHARDS_MAX: usize = 256;
@@ -38,7 +39,8 @@ pub(crate) fn resolve_selection(
         // The earlier run has done it, and the first shard may not need to be read at all.
         return Ok(given);
     }
-    for file in shards.iter().take(SURVEYED_SHARDS_MAX) {
+    let mut failures = 0;
+    for file in shards {
         let refuse =
             |cause| RootError::Selection(source.store.path().join(file.path.as_path()), cause);
         match resolve(source, file, &given) {
@@ -51,8 +53,12 @@ pub(crate) fn resolve_selection(
             Err(ShardError::Content(cause)) if cause.is_about_selection() => {
                 return Err(refuse(cause));
             }
+            Err(ShardError::Content(ContentError::NoRows)) => {}
             // It gets its error row when it is listed.
-            Err(_) => {}
+            Err(_) => failures += 1,
+        }
+        if failures == SURVEYED_SHARDS_MAX {
+            break;
         }
     }
     Ok(given)
@@ -98,8 +104,11 @@ fn search(
         }
         partitions().next().is_none()
     });
+    // An archive has no header, so much of it must be read.
+    let count =
+        if selection.format() == Format::Tar { SURVEYED_SHARDS_MAX } else { SEARCHED_SHARDS_MAX };
     // Columns are usually added over time, so the last shard is the most likely to have them.
-    for file in shards.iter().rev().step_by(shards.len().div_ceil(SEARCHED_SHARDS_MAX).max(1)) {
+    for file in shards.iter().rev().step_by(shards.len().div_ceil(count).max(1)) {
         if lacking.is_empty() {
             break;
         }

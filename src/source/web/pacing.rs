@@ -20,7 +20,7 @@ const TIMEOUTS_MAX: u32 = 33;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// A host that asks for a longer pause is given up.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// How long back-off lasts: for a host that throttles, that was never reached, and for any other.
 const THROTTLED_PATIENCE: Duration = Duration::from_secs(90);
 const UNREACHED_PATIENCE: Duration = Duration::from_secs(6);
@@ -87,16 +87,26 @@ impl Pacing {
 
     /// Returns the error of all waiting URLs, while the host is given up.
     pub(super) fn refusal(&self, now: Instant) -> Option<WebError> {
-        self.trouble.given_up_at.filter(|at| now < *at + GIVEN_UP_TIME)?;
+        // The answer to a running request may still show that only some URLs are bad.
+        if !self.is_given_up(now) || !self.running.is_empty() {
+            return None;
+        }
         Some(WebError::HostGivenUp(self.last_error()?.clone().into()))
     }
 
+    fn is_given_up(&self, now: Instant) -> bool {
+        self.trouble.given_up_at.is_some_and(|at| now < at + GIVEN_UP_TIME)
+    }
+
     pub(super) fn has_room(&self, now: Instant) -> bool {
+        if now < self.paused_until || self.is_given_up(now) {
+            return false;
+        }
         let is_stuck =
             |started: Instant| Some(started) < self.newest_answered && started + STUCK_AGE <= now;
         let active = self.running.iter().filter(|started| !is_stuck(**started)).count();
         let window = if self.is_backing_off() { 1 } else { self.window as usize };
-        self.paused_until <= now && active < window && self.running.len() < CONNECTIONS_MAX
+        active < window && self.running.len() < CONNECTIONS_MAX
     }
 
     pub(super) fn begin(&mut self, now: Instant) {

@@ -14,7 +14,7 @@ use dlc_protocol::types::JobId;
 use super::body::{Body, MemoryUse};
 use super::client::{Reply, TIME_MAX};
 use super::error::WebError;
-use super::pacing::{GIVEN_UP_TIME, Pacing};
+use super::pacing::{GIVEN_UP_TIME, Pacing, RETRY_AFTER_MAX};
 use super::target::Target;
 
 /// The pause before each retry of a URL.
@@ -290,6 +290,8 @@ impl Schedule {
         let counts = match error {
             // This node has run too many requests at once, which is no fault of the URL.
             WebError::Overloaded => false,
+            WebError::Throttled { pause, .. } if *pause > Some(RETRY_AFTER_MAX) => return false,
+            // The host has refused all requests for a moment, unless this one was alone.
             WebError::Throttled { .. } => request.is_probe,
             WebError::TooSlow if is_congested => true,
             _ if error.is_transient() && download.spent < RETRY_TIME_MAX => true,

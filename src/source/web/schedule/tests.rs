@@ -91,6 +91,14 @@ fn a_host_gets_no_request_during_its_pause() {
 }
 
 #[test]
+fn a_url_that_is_always_throttled_costs_no_other() {
+    for seconds in [1, 86_400] {
+        let run = run(100, 1, |visit| (visit.index == 3).then(|| throttled(seconds)));
+        assert_eq!(run.images.len(), 99);
+    }
+}
+
+#[test]
 fn a_rate_limit_costs_no_image() {
     let mut served = BTreeMap::new();
     let run = run(300, 1, |visit| {

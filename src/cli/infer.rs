@@ -37,8 +37,9 @@ pub struct InferArguments {
     /// NAME.onnx
     model: String,
     /// A path or s3:// address below a share: a directory, a glob, .tar or .parquet shards, or a
-    /// .txt or .csv list. Or an uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg.
-    /// Or - for a list on standard input. Local images below no share are uploaded, up to 1 GB
+    /// .txt, .csv, .tsv or .jsonl list. Archives and lists may end in .gz or .zst. Or an uploaded
+    /// dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg. Or - for a list on standard
+    /// input. Local images below no share are uploaded, up to 1 GB
     #[arg(value_parser = command::dataset)]
     dataset: String,
     /// The maximum number of images per task [default: chosen for each node]

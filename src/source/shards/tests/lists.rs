@@ -29,6 +29,7 @@ fn a_malformed_record_is_named_by_its_line() {
     let ragged = b"path,note\na.png,\"x\r\ny\"\n\nb.png\nc.png,1,2\nd.png,\xe9\ne.png,\n";
     let rows = ["a.png ->", "line 5 has another", "line 6 has", "line 7 is not valid", "e.png ->"];
     assert_rows("l.csv", ragged, &["note"], &rows);
+    assert_rows("l.csv", "id;path\n1\n2\n3;a.png", &[], &["line 2 has", "line 3 has", "a.png ->"]);
     let spark = "path,note\na.png,x\nb.png,\"8\\\"\"\nc.png,y\nd.png,\"red, large\"\n";
     assert_rows("l.csv", spark, &[], &["a.png ->", "line 3 has a misplaced quote"]);
     let json = "{\"p\":\"a.png\"}\n{\"p\":\"b.png\",}\n7\n{}{}\n{}\n{\"p\":[\"c.png\",{\"path\":\"d.png\"}]}";

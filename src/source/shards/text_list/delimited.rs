@@ -103,10 +103,15 @@ fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardE
         }
         Err(_) => Vec::new(),
     };
+    // Even a few regular records are a better explanation than a single column named `id;path`.
+    let has_rival = usual_head.as_ref().is_ok_and(|head| head.first.field_count() > 1);
+    let is_likely = |head: &Head| {
+        is_table(head) || !has_rival && head.regular_rows().any(|row| row.field_count() > 1)
+    };
     for delimiter in candidates {
         records.delimiter = Some(delimiter);
         match Head::read(records) {
-            Ok(head) if is_table(&head) => return Ok((delimiter, head)),
+            Ok(head) if is_likely(&head) => return Ok((delimiter, head)),
             Ok(_) | Err(ShardError::Content(_)) => {}
             Err(error) => return Err(error),
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use dlc_protocol::listing::RelativePath;
-use dlc_protocol::selection::{Format, Selection, UnsupportedFormat};
+use dlc_protocol::selection::{Format, UnsupportedFormat};
 
 use crate::error::RootError;
 use crate::managed_tables::TableCheck;
@@ -17,7 +17,7 @@ use crate::source::Source;
 use crate::store::{Entry, EntryKind, Skip};
 
 impl Source {
-    /// Sets [`Selection::detected`] if the source has shards and no images.
+    /// Selects the shards of a source that has no images.
     ///
     /// # Errors
     /// The root has failed, or has shards of several kinds, or columns are selected from images.
@@ -42,10 +42,7 @@ impl Source {
             (Some((Format::Unsupported(cause), path)), _) => {
                 Err(RootError::Format(root.join(path.as_path()), cause))
             }
-            (Some((format, _)), None) => {
-                let selection = Selection { detected: Some(format), ..(*self.selection).clone() };
-                Ok(Source { selection: selection.into(), ..self })
-            }
+            (Some((format, _)), None) => self.with_format(format),
             (Some((_, first)), Some((_, second))) => {
                 TableCheck::default().check(self.store(), Path::new(""))?;
                 Err(RootError::MixedShards(root.into(), first, second))

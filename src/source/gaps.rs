@@ -32,8 +32,7 @@ pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     let mut gaps = Vec::new();
     for series in all_series.iter().filter(|series| has_range(series)) {
         let selection = Selection { glob: Some(series.clone()), ..(*source.selection).clone() };
-        let part = Source { selection: selection.into(), ..source.clone() };
-        match find_in_series(&part, series)? {
+        match find_in_series(&source.selecting(&selection), series)? {
             Some(found) => gaps.extend(found),
             // A job without any input fails by itself.
             None if all_series.len() == 1 => {}

@@ -98,10 +98,19 @@ impl Listing {
             page.findings.survey = Some(Survey {
                 witnesses: witnesses::choose(&self.source, &files),
                 labelled_files: self.labels.table_length(),
-                selection: shards::resolve_selection(&self.source, &files)?,
+                selection: shards::resolve_selection(&self.source, &self.surveyed(files)?)?,
             });
         }
         Ok(page)
+    }
+
+    /// Returns the files that decide about the columns, given those of the `first_page`. Under a limit,
+    /// that has only one shard, and the first one that Spark writes is often empty.
+    fn surveyed(&self, first_page: Vec<FilePart>) -> Result<Vec<FilePart>, RootError> {
+        if self.source.selection.limit.is_none() || self.source.format() == Format::Images {
+            return Ok(first_page);
+        }
+        self.source.files()?.take(PAGE_SHARDS_MAX).collect()
     }
 
     /// Returns `count` inputs after the cursor, to replace a page that had as many.

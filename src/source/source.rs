@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{Locator, RelativePath};
+use dlc_protocol::listing::{FilePart, Locator, RelativePath};
 use dlc_protocol::parts::{DestinationFile, SettingsTag};
 use dlc_protocol::selection::{Format, Selection, literal_start};
 
@@ -15,7 +15,7 @@ use crate::memory::MemoryFile;
 use crate::shard_files::select_shards;
 use crate::shards::{self, Decompressors};
 use crate::shares::Shares;
-use crate::store::{Entries, Entry, Store};
+use crate::store::{Entries, Entry, EntryKind, Store};
 
 /// The inputs of a job. All methods that return a `Result` may block.
 #[derive(Clone)]
@@ -23,11 +23,13 @@ pub struct Source {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) selection: Arc<Selection>,
     pub(crate) decompressors: Decompressors,
+    /// Those through which the store was opened.
+    pub(crate) shares: Option<Shares>,
 }
 
 impl Source {
     fn new(store: Arc<dyn Store>, selection: Arc<Selection>) -> Source {
-        Source { store, selection, decompressors: Decompressors::default() }
+        Source { store, selection, decompressors: Decompressors::default(), shares: None }
     }
 
     /// Opens the `selection` of the files below `root`.
@@ -44,7 +46,7 @@ impl Source {
             true => shares.store(root)?,
             false => shares.store_of_images(root)?,
         };
-        Ok(Source::new(store, selection))
+        Ok(Source { shares: Some(shares.clone()), ..Source::new(store, selection) })
     }
 
     /// Opens the `selection` of the files below a `directory` of the user's own.
@@ -67,6 +69,15 @@ impl Source {
     /// Returns another selection in the same store.
     pub(crate) fn selecting(&self, selection: &Selection) -> Source {
         Source { selection: selection.clone().into(), ..self.clone() }
+    }
+
+    /// Records the detected `format`. The store is opened again, because text lists are confined.
+    pub(crate) fn with_format(&self, format: Format) -> Result<Source, RootError> {
+        let source =
+            self.selecting(&Selection { detected: Some(format), ..(*self.selection).clone() });
+        let Some(shares) = &self.shares else { return Ok(source) };
+        let root = self.store.path().to_string_lossy();
+        Ok(Source::open(shares, &root, source.selection)?.resuming(&self.decompressors))
     }
 
     /// Lets it continue in compressed shards where the other users of `decompressors` have stopped.
@@ -102,6 +113,17 @@ impl Source {
             Format::Images => select_images(self.store.clone(), entries),
             format => select_shards(entries, format, glob),
         })
+    }
+
+    /// Lists the selected files that could be examined.
+    pub(crate) fn files(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<FilePart, RootError>>, RootError> {
+        let file = |Entry { path, kind }| match kind {
+            EntryKind::File(stamp) => Some(FilePart::whole(path, stamp)),
+            _ => None,
+        };
+        Ok(self.entries(None)?.filter_map(move |entry| entry.map(file).transpose()))
     }
 
     /// Returns the encoded image of each input, in order. Neighbors in a shard share one request.

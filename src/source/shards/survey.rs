@@ -12,7 +12,6 @@ use crate::content::ContentError;
 use crate::error::{RootError, SourceError};
 use crate::progress::record_progress;
 use crate::source::Source;
-use crate::store::{Entry, EntryKind};
 
 /// The selection is resolved with the first readable one of this many shards that are not empty.
 const SURVEYED_SHARDS_MAX: usize = 8;
@@ -88,12 +87,7 @@ fn search(
     if lacking.is_empty() {
         return Ok(lacking);
     }
-    let mut shards = Vec::new();
-    for entry in source.entries(None)? {
-        if let Entry { path, kind: EntryKind::File(stamp) } = entry? {
-            shards.push(FilePart::whole(path, stamp));
-        }
-    }
+    let shards: Vec<FilePart> = source.files()?.collect::<Result<_, _>>()?;
     lacking.retain(|(name, _)| {
         let partitions =
             || shards.iter().filter_map(|file| Partition::find(source.store(), file, name));

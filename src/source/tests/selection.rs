@@ -122,6 +122,10 @@ fn only_a_private_node_follows_links_out_of_its_root_and_never_to_a_text_list() 
         };
         assert_eq!((reads(&private), reads(&tree.shares())), (is_allowed, false), "{name}");
     }
+    tree.write("share/lists/a.csv", b"");
+    tree.link("share/lists/b.csv", "blob");
+    let lists = Source::open(&private, root.join("lists").to_str().unwrap(), Arc::default());
+    assert!(lists.unwrap().detect_format().unwrap().store().stamp(&relative("b.csv")).is_err());
     let read = |name| private.read_address(root.join(name).to_str().unwrap());
     assert_eq!(read("b.png").unwrap(), PNG);
     let missing = read("c.png").unwrap_err();

@@ -138,7 +138,13 @@ def test_a_requeued_job_continues_its_parts():
     assert written > 0 and missing > 0
 
     show = [*AS_USER, "scontrol", "show", "job", job]
-    wait_until("the second run has ended", lambda: "JobState=COMPLETED" in run(*show))
+
+    def state():
+        return "completed" if "JobState=COMPLETED" in run(*show) else set(parts())
+
+    # The timeout applies to each part, so a slow machine passes too.
+    while (before := state()) != "completed":
+        wait_until("the second run makes progress", lambda before=before: state() != before)
     log = (HOME / f"slurm-{job}.out").read_text()
     print(log)
     assert f'"computed":{missing},' in log

@@ -21,7 +21,7 @@ BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples models \
-	test extended-test test-inputs cluster-test python-test rerun-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
+	test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -101,7 +101,10 @@ python-test: build data models ## installs the wheel for this machine, and runs 
 	@tests/python/run.sh $(ARGS)
 
 rerun-test: build ## changes datasets at random between runs of `infer --out DIR/`, and checks each table; MINUTES=30
-	@RERUN_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/test_repeated_runs.py
+	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/test_repeated_runs.py
+
+reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
+	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/readers
 
 model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop reproducible from-torch coco), ONLY=REGEX, COCO=DIR
 	@tests/models/python.sh tests/models/main.py $(PARTS)

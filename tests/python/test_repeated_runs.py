@@ -5,7 +5,6 @@ The cases are a short fixed sample. `make rerun-test MINUTES=30` draws new ones 
 """
 
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -19,11 +18,11 @@ import psutil
 import pytest
 from changing_dataset import BAD, GROUPS, KINDS, UNREADABLE, Dataset, Record, Row
 from conftest import wait_until
-from hypothesis import HealthCheck, Phase, settings, stateful
+from hypothesis import stateful
 from hypothesis import strategies as st
 from numbered_images import infer_command, read_rows, write_number_model
+from sampling import MINUTES, samples
 
-MINUTES = float(os.environ.get("RERUN_MINUTES", 0))
 TABLE = Path("table")
 
 names = st.sampled_from("abcde")
@@ -214,18 +213,8 @@ def stop(process, how):
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_table_follows_its_dataset(kind):
     write_number_model()
-    sample = settings(
-        max_examples=5 if MINUTES else 3,
-        stateful_step_count=16 if MINUTES else 6,
-        derandomize=not MINUTES,
-        database=None,
-        deadline=None,
-        suppress_health_check=list(HealthCheck),
-        # Shrinking would start thousands of nodes.
-        phases=[Phase.generate],
-    )
-    end = time.monotonic() + 60 * MINUTES / len(KINDS)
+    examples, steps = (5, 16) if MINUTES else (3, 6)
     Nights.runs.clear()
-    while not Nights.runs or time.monotonic() < end:
+    for sample in samples(tests=len(KINDS), max_examples=examples, stateful_step_count=steps):
         stateful.run_state_machine_as_test(lambda: Nights(kind), settings=sample)
     print(kind, dict(Nights.runs))

@@ -1,0 +1,79 @@
+"""What the generators of all formats share."""
+
+import io
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+
+from hypothesis import strategies as st
+from numbered_images import png
+from PIL import Image
+
+DATA = Path("data")
+IMAGES = [png(number) for number in range(251)]
+
+
+class Refusal(Enum):
+    """The only reasons for which dlc may leave records out, each with a pattern of its message."""
+
+    RAGGED_RECORD = "fields"
+    UNMATCHED_CAPTION = "match"
+    INCOMPATIBLE_TYPES = "type"
+    NO_RECORDS = "no (inputs|images|rows|entries)"
+
+
+@dataclass
+class Record:
+    file: str
+    # That of its image, or `None` if it has no image.
+    number: int | None
+    kept: dict
+
+
+@dataclass
+class Case:
+    """A dataset below `DATA`, and what the format's own library reads from it."""
+
+    extension: str
+    records: list[Record]
+    # The Arrow type of each kept column, if the format has types.
+    kept: dict
+    options: list[str] = field(default_factory=list)
+    # The generator sets this only if it has caused that reason.
+    refusal: Refusal | None = None
+
+
+# One piece of a shard cannot hold the largest count.
+record_counts = st.sampled_from([*range(5, 40), *range(5), 150, 5300])
+column_names = st.sampled_from(["id", "Caption", "a b", "a.b", "größe", "_1", "0", "min(x)"])
+input_names = st.sampled_from(["image", "jpg", "URL", "content", "my photo"])
+shard_names = st.lists(
+    st.sampled_from(["0", "10", "9", "part-00000-c000.snappy", "a b", "été", "x%20[1]"]),
+    min_size=1,
+    max_size=3,
+    unique=True,
+)
+
+
+def image_numbers(count):
+    def count_from(first):
+        return [(first + index) % len(IMAGES) for index in range(count)]
+
+    return st.integers(0, len(IMAGES)).map(count_from)
+
+
+def image_file(number):
+    """Writes an image beside the dataset, and returns its absolute path."""
+    stem = ["", "a b ", "é", "a,b;", 'a"', "#%20?", "_DSC"][number % 7]
+    path = Path(f"photos/{stem}{number}.png").absolute()
+    if not path.exists():
+        path.write_bytes(IMAGES[number])
+    return str(path)
+
+
+def read_number(image):
+    """Decodes an image from its bytes or its path."""
+    if not image:
+        return None
+    with Image.open(io.BytesIO(image) if isinstance(image, bytes) else DATA / image) as decoded:
+        return decoded.getpixel((0, 0))[0]

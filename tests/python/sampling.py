@@ -1,0 +1,26 @@
+"""How many cases a property test tries: a fixed sample, or new cases for `PROPERTY_MINUTES`."""
+
+import os
+import time
+
+from hypothesis import HealthCheck, Phase, settings
+
+MINUTES = float(os.environ.get("PROPERTY_MINUTES", 0))
+
+
+def samples(tests, **sizes):
+    """Yields the settings of each round of one test. That many `tests` share the time."""
+    sample = settings(
+        derandomize=not MINUTES,
+        database=None,
+        deadline=None,
+        suppress_health_check=list(HealthCheck),
+        # Shrinking would start thousands of nodes.
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+        **sizes,
+    )
+    end = time.monotonic() + 60 * MINUTES / tests
+    yield sample
+    while time.monotonic() < end:
+        yield sample

@@ -49,7 +49,7 @@ pub enum Unshared {
     /// The content of a list. The nodes must be able to read its entries.
     List(Vec<u8>),
     /// A directory or a glob of images.
-    Images(TemporaryDataset),
+    Images(Box<TemporaryDataset>),
 }
 
 impl PreparedJob {

@@ -177,7 +177,7 @@ fn list_images(
     if images.is_empty() {
         return Err(LocalDatasetError::NoImages(dataset.into()).into());
     }
-    Ok(Dataset { name, unshared: Some(Unshared::Images(images)) })
+    Ok(Dataset { name, unshared: Some(Unshared::Images(images.into())) })
 }
 
 fn read_list(path: &str, selection: &Selection) -> Result<Dataset, LocalDatasetError> {

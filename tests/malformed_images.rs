@@ -21,7 +21,7 @@ const OVERHEAD_BYTES_MAX: usize = 32 << 20;
 /// Most files take milliseconds, and the largest a second or two. The limit leaves room for a busy
 /// machine.
 const TIME_MAX: Duration = Duration::from_secs(20);
-/// The limits for a bomb, which has few pixels.
+/// The limits for each of the known bombs.
 const BOMB_BYTES_MAX: usize = 112 << 20;
 const BOMB_CPU_TIME_MAX: Duration = Duration::from_secs(5);
 

@@ -12,6 +12,7 @@
 use std::io::ErrorKind;
 use std::panic::catch_unwind;
 
+use image::codecs::pnm::PnmDecoder;
 use image::error::ImageError as CodecError;
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
@@ -144,7 +145,7 @@ pub(crate) fn decode_for(
         Format::WebP => decode_webp(bytes),
         Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF"),
         Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP"),
-        Format::Pnm => decode_generic(bytes, ImageFormat::Pnm, "PNM"),
+        Format::Pnm => decode_pnm(bytes),
         Format::Tga => decode_tga(bytes),
         Format::Tiff | Format::Raw => match raw::extract_preview(bytes) {
             Some(preview) => jpeg::decode(&preview, input),
@@ -201,6 +202,18 @@ fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
     };
     let bits = reader.info().bit_depth as u16;
     Ok(DecodedImage::full_size(image, orientation, permit).with_sample_bits(bits))
+}
+
+/// The decoder would keep a header of any length, and quote it in an error at ten times its size.
+fn decode_pnm(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+    const HEADER_BYTES_MAX: usize = 1 << 20;
+    if let Some(mut unread) = bytes.get(..HEADER_BYTES_MAX) {
+        let _ = PnmDecoder::new(&mut unread);
+        if unread.is_empty() {
+            return Err(ImageError::MemoryLimit);
+        }
+    }
+    decode_generic(bytes, ImageFormat::Pnm, "PNM")
 }
 
 fn decode_tga(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
@@ -268,7 +281,7 @@ fn decode_generic(
     limits.max_alloc = Some(3 * length + bytes.len() as u64 + OVERHEAD_BYTES_MAX as u64);
     reader.limits(limits);
     let image = match reader.decode() {
-        Err(CodecError::Limits(_)) => return Err(ImageError::TooLarge { width, height }),
+        Err(CodecError::Limits(_)) => return Err(ImageError::MemoryLimit),
         decoded => decoded.map_err(convert_error)?,
     };
     let bits = image.color().bits_per_pixel() / u16::from(image.color().channel_count());

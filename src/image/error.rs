@@ -47,8 +47,10 @@ pub enum ImageError {
     /// Decoding takes far more CPU time than an image of its size needs.
     #[error("decoding takes too long, and has exceeded its time limit: encode the image again")]
     TimeLimit,
-    /// The metadata or the tables of the file need far more memory than its pixels.
-    #[error("the file's metadata or tables exceed the memory limit: encode the image again")]
+    /// The metadata, the tables or a frame of the file need far more memory than its pixels.
+    #[error(
+        "a part of the file is too large, and exceeds the memory limit: encode the image again"
+    )]
     MemoryLimit,
     /// A file of the named format ends before its pixel data is complete.
     #[error("the {0} file is truncated: use the complete file")]

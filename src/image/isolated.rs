@@ -40,6 +40,9 @@ pub enum DecodeError {
     /// This machine cannot decode the file, which says nothing about the file.
     #[error("{0}")]
     NoDecoder(String),
+    /// The sandbox has used up its CPU time for the file.
+    #[error("{}", ImageError::TimeLimit)]
+    TimeLimit,
     /// The sandbox died while it decoded the file.
     #[error("this image crashes its decoder ({0}): convert it to another format")]
     Crashed(SandboxError),
@@ -47,7 +50,9 @@ pub enum DecodeError {
 
 impl From<SandboxError> for DecodeError {
     fn from(error: SandboxError) -> DecodeError {
-        if error.is_death() {
+        if error == SandboxError::TimedOut {
+            DecodeError::TimeLimit
+        } else if error.is_death() {
             DecodeError::Crashed(error)
         } else {
             DecodeError::NoDecoder(error.to_string())
@@ -116,7 +121,7 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
 }
 
 /// A sandbox may also die of a signal, or because the others need the memory. So only a second
-/// failure counts, in a new process that runs alone.
+/// failure counts, in a new process that runs alone. Its CPU time does not depend on the others.
 fn request(parts: &[&[u8]]) -> Result<Vec<u8>, DecodeError> {
     static RUNNING: RwLock<()> = RwLock::new(());
     let mut sandbox = IDLE.lock().pop().unwrap_or_else(|| OnDemandSandbox::new(WORKLOAD));
@@ -124,7 +129,7 @@ fn request(parts: &[&[u8]]) -> Result<Vec<u8>, DecodeError> {
         let _with_others = RUNNING.read();
         sandbox.request(parts)
     };
-    if !sandbox.is_running() {
+    if !sandbox.is_running() && response != Err(DecodeError::TimeLimit) {
         let _alone = RUNNING.write();
         response = sandbox.request(parts);
     }

@@ -14,12 +14,12 @@ use self::bindings::{
     J_COLOR_SPACE, J_MESSAGE_CODE, JCS_CMYK, JCS_EXT_RGBX, JCS_GRAYSCALE, JCS_RGB, JCS_YCCK,
     JCS_YCbCr, JDCT_IFAST, JMSG_LENGTH_MAX, JPEG_LIB_VERSION, JWRN_ARITH_BAD_CODE, JWRN_HIT_MARKER,
     JWRN_HUFF_BAD_CODE, JWRN_JPEG_EOF, JWRN_MUST_RESYNC, Libjpeg, j_common_ptr, j_decompress_ptr,
-    jpeg_decompress_struct, jpeg_error_mgr, jpeg_progress_mgr,
+    jpeg_decompress_struct, jpeg_error_mgr,
 };
 use crate::error::{ImageError, corrupt, reject};
 use crate::geometry::{decoded_side_min, region_needed};
 use crate::input_spec::{Filter, Fit, InputSpec};
-use crate::jpeg_segments::find_exif;
+use crate::jpeg_segments::{count_scans, find_exif};
 use crate::limits::{DecodePermit, PIXELS_MAX, check_size};
 use crate::orientation::orientation_from_tiff;
 use crate::pixels::{DecodedImage, from_pixels};
@@ -30,7 +30,7 @@ mod bindings;
 const LIBRARY_FILE: &str = "libjpeg.so.62";
 /// Maximum number of scans. A progressive JPEG usually has about 10, or 18 with four components.
 /// Each scan visits every block, so a small file with many scans could take hours.
-const SCANS_MAX: c_int = 32;
+const SCANS_MAX: usize = 32;
 /// Maximum number of pixels before DCT scaling. Larger images take seconds to read at any scale.
 const SOURCE_PIXELS_MAX: u64 = 4 * PIXELS_MAX;
 /// At the edge of a cropped scanline, this many pixels may get their color from fewer neighbours.
@@ -57,6 +57,10 @@ pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
     let library = LIBRARY.as_ref().map_err(|error| ImageError::NoDecoder(error.to_string()))?;
     let mut decoder = Decoder::read_header(library, bytes);
     decoder.configure(input)?;
+    // Only a file with several scans has its coefficients buffered.
+    if decoder.coefficient_bytes() > 0 && count_scans(bytes) > SCANS_MAX {
+        return Err(corrupt("JPEG", "too many scans"));
+    }
     let permit = decoder.check_size()?;
     let state = decoder.state();
     let size = (state.output_width, state.output_height);
@@ -80,7 +84,6 @@ pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
 struct Context {
     state: jpeg_decompress_struct,
     errors: jpeg_error_mgr,
-    progress: jpeg_progress_mgr,
     /// Whether libjpeg has tried to read past the end of the file.
     has_hit_eof: bool,
 }
@@ -109,8 +112,6 @@ impl<'a> Decoder<'a> {
             (*context).errors.emit_message = Some(on_message);
             let state_size = size_of::<jpeg_decompress_struct>();
             library.jpeg_CreateDecompress(state, JPEG_LIB_VERSION as c_int, state_size);
-            (*context).progress.progress_monitor = Some(limit_scans);
-            (*state).progress = &raw mut (*context).progress;
             library.jpeg_mem_src(state, file.as_ptr(), file.len() as c_ulong);
             library.jpeg_read_header(state, 1);
         }
@@ -280,13 +281,6 @@ unsafe extern "C-unwind" fn on_message(state: j_common_ptr, level: c_int) {
             code if FATAL_WARNINGS.contains(&code) => on_error(state),
             _ => {}
         }
-    }
-}
-
-unsafe extern "C-unwind" fn limit_scans(state: j_common_ptr) {
-    // SAFETY: `state` points to a `Context`.
-    if unsafe { (*state.cast::<Context>()).state.input_scan_number } > SCANS_MAX {
-        reject(corrupt("JPEG", "too many scans"));
     }
 }
 

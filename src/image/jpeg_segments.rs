@@ -7,24 +7,36 @@ use std::ops::Range;
 const SEGMENTS_MAX: usize = 64;
 const FILL_BYTES_MAX: usize = 64;
 
-/// Returns the content of the first EXIF segment. Like libjpeg, it skips garbage between segments.
-/// That library would copy all segments of this kind, at 20 times the size of an empty one.
+/// Returns the content of the first EXIF segment. libjpeg would copy all segments of this kind, at
+/// 20 times the size of an empty one.
 pub(crate) fn find_exif(jpeg: &[u8]) -> Option<&[u8]> {
-    let mut rest = jpeg;
-    loop {
-        rest = match rest {
-            [] | [0xff, 0xda, ..] => return None,
-            [0xff, marker @ (0xc0..=0xcf | 0xdb..=0xfe), high, low, after @ ..] => {
-                let length = u16::from_be_bytes([*high, *low]).saturating_sub(2);
-                let (payload, after) = after.split_at_checked(length.into())?;
-                if let (0xe1, Some(exif)) = (marker, payload.strip_prefix(b"Exif\0\0")) {
-                    return Some(exif);
+    let headers = lenient_segments(jpeg).take_while(|(marker, _)| *marker != 0xda);
+    let mut candidates = headers.filter(|(marker, _)| *marker == 0xe1);
+    candidates.find_map(|(_, payload)| payload.strip_prefix(b"Exif\0\0"))
+}
+
+pub(crate) fn count_scans(jpeg: &[u8]) -> usize {
+    lenient_segments(jpeg).filter(|(marker, _)| *marker == 0xda).count()
+}
+
+/// Yields the marker and the payload of each segment up to the end of the image. Like libjpeg, it
+/// skips whatever is between them.
+fn lenient_segments(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    std::iter::from_fn(move || {
+        loop {
+            rest = &rest[rest.iter().position(|byte| *byte == 0xff)? + 1..];
+            match rest {
+                [0xd9, ..] => return None,
+                [marker @ (0xc0..=0xcf | 0xda..=0xfe), high, low, after @ ..] => {
+                    let length = u16::from_be_bytes([*high, *low]).saturating_sub(2);
+                    let (payload, after) = after.split_at_checked(length.into())?;
+                    rest = after;
+                    return Some((*marker, payload));
                 }
-                after
+                _ => {}
             }
-            [_, after @ ..] => after,
-        };
-    }
+        }
+    })
 }
 
 /// Returns the pixel count of a lossy 8-bit JPEG, or `None` for any other data.

@@ -14,12 +14,12 @@ use crate::error::{ImageError, reject};
 use crate::limits::{DecodePermit, check_size, time_for};
 
 /// What any file may use, in addition to the allowance for its size.
-const BASE_TIME: Duration = Duration::from_secs(2);
+const BASE_TIME: Duration = Duration::from_secs(1);
 const BASE_BYTES: u64 = 48 << 20;
 /// The usage is measured once per this many bytes, so a small file costs no system call.
 const INTERVAL_BYTES: usize = 32 << 10;
 /// Some hypervisors count a pause of the machine as CPU time, so no interval costs more than this.
-const INTERVAL_TIME_MAX: Duration = Duration::from_millis(500);
+const INTERVAL_TIME_MAX: Duration = Duration::from_millis(400);
 
 /// What is left of the allowance for decoding one file on the current thread.
 pub(crate) struct Meter {

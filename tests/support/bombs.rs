@@ -6,20 +6,22 @@ use flate2::{Compress, Compression, FlushCompress};
 use crate::forge::{FlatJpeg, chunk, deflate, png, png_header, segment};
 use crate::onnx::{message, node, value};
 
-/// Returns image files, each with a description. All declare a small size.
+/// Returns image files, each with a description.
 pub fn images() -> Vec<(&'static str, Vec<u8>)> {
     let headers = b"\xff\xd8\xff\xe0\xff\xfa".repeat(20_000);
     let raw = [&b"FOVb"[..], &headers, &vec![0xff; 4 << 20]].concat();
     let text = [&b"Raw profile type exif\0\0"[..], &deflated_zeros(256)].concat();
     let mut segments = FlatJpeg::new(8, 8, &[0]).encode();
     segments.splice(2..2, segment(0xe1, b"").repeat(4 << 20));
-    let scans = FlatJpeg { progressive: true, refinements: 5_000, ..FlatJpeg::new(64, 64, &[0]) };
+    let scans =
+        FlatJpeg { progressive: true, refinements: 5_000, ..FlatJpeg::new(8192, 8192, &[0]) };
     vec![
         ("raw file whose JPEG headers lead into fill bytes", raw),
         ("PNG with 256 MiB of EXIF text", small_png(chunk(b"zTXt", &text))),
         ("PNG with millions of texts", small_png(chunk(b"iTXt", b"a\0\0\0\0\0").repeat(3 << 19))),
         ("JPEG with millions of EXIF segments", segments),
         ("JPEG with thousands of scans", scans.encode()),
+        ("PAM with an endless header", [&b"P7\nTUPLTYPE a\n"[..], &vec![1; 20 << 20]].concat()),
         ("TIFF whose strips share a stream of empty blocks", tiff_with_shared_strips()),
         ("TIFF with a huge tile", tiff_with_huge_tile()),
         ("TIFF whose strip is a huge JPEG", tiff_with_huge_jpeg()),

@@ -266,7 +266,7 @@ fn a_list_has_a_row_for_each_entry_as_it_is_written() {
     let list = "\u{feff}a, \"b\".png\r\n\n  \n../b.png\na.png\na.png\ngs://b/a.png\nhttps://h/a?b";
     let rows = Shard::new("l.txt", list, &[]).describe();
     assert_eq!(rows[..2], ["a, \"b\".png -> /data/a, \"b\".png", "../b.png -> /b.png"]);
-    assert!(rows[2] == rows[3] && rows[4].contains("unknown scheme"), "{rows:?}");
+    assert!(rows[2] == rows[3] && rows[4].contains("not supported"), "{rows:?}");
     assert_eq!(rows[5..], ["https://h/a?b -> https://h/a?b"]);
     assert_eq!(Shard::new("l.csv", "a.png\nb.png", &[]).files().len(), 2, "it has no header");
     let rows = Shard::new("l.csv", "url,note\na.png,\"x\n\"\nb.png,\"y\nc.png,z\n", &[]).describe();

@@ -75,9 +75,13 @@ fn a_record_beyond_the_limits_costs_one_error_row() {
     }
     let deep = format!("{{\"p\":{}\n{{\"p\":\"a.png\"}}", "[".repeat(100_000));
     assert_rows("l.jsonl", deep, &[], &["line 1 is nested", "a.png ->"]);
-    assert_rows("l.txt", vec![b'x'; 65 << 20], &[], &["without a complete record"]);
     let garbage = format!("path,note\na.png,\n{}", "x\n".repeat(50_000));
     assert_eq!(Shard::new("l.csv", garbage, &[]).files().len(), 1_002);
+}
+
+#[test]
+fn extended_an_endless_line_ends_its_list() {
+    assert_rows("l.txt", vec![b'x'; 65 << 20], &[], &["without a complete record"]);
 }
 
 #[test]
@@ -107,7 +111,7 @@ fn json_values_keep_their_types_and_all_their_digits() {
     let page = Shard::new("l.jsonl", list, &["x", "m", "m.a"]).pages().remove(0).page;
     let types = Vec::from_iter(page.findings.kept.iter().map(|column| column.kind.to_string()));
     assert_eq!(types, ["float64", "struct<z: list<int64>, a: bool, hash: decimal[38, 0]>", "bool"]);
-    assert_eq!(kept(&page.files[0]), [Value::Integer(1), Value::Null, Value::Null]);
+    assert_eq!(kept(&page.files[0]), [Value::Integer(1)], "final nulls are not encoded");
     assert_eq!(kept(&page.files[1])[0], Value::Double(0.212_918_907_267_134_58));
     assert_eq!(kept(&page.files[2])[0], Value::Double(f64::NEG_INFINITY));
     assert_eq!(page.findings.skipped.total(), 1);

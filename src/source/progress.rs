@@ -11,6 +11,8 @@ pub(crate) enum Phase {
     Queued,
     /// With the time of its last progress.
     Running(Instant),
+    /// It does not wait for the store: see [`while_computing`].
+    Computing,
     Finished,
 }
 
@@ -23,9 +25,22 @@ thread_local! {
 
 /// Records that the calling thread is not stuck.
 pub(crate) fn record_progress() {
+    enter(Phase::Running(Instant::now()));
+}
+
+/// Runs `work`, which has a time limit of its own and does not touch the store. However long it
+/// takes, the store does not count as stalled.
+pub(crate) fn while_computing<T>(work: impl FnOnce() -> T) -> T {
+    enter(Phase::Computing);
+    let result = work();
+    record_progress();
+    result
+}
+
+fn enter(next: Phase) {
     CURRENT.with_borrow(|phase| {
         if let Some(phase) = phase {
-            *phase.lock() = Phase::Running(Instant::now());
+            *phase.lock() = next;
         }
     });
 }

@@ -51,7 +51,7 @@ impl Operation {
         match phase {
             Phase::Queued => self.pool.silence(),
             Phase::Running(progress) => progress.elapsed(),
-            Phase::Finished => Duration::ZERO,
+            Phase::Computing | Phase::Finished => Duration::ZERO,
         }
     }
 
@@ -131,7 +131,7 @@ impl Pool {
             || (state.queue.is_empty() && state.threads < self.limits.threads_max);
         let silence = |phase: &SharedPhase| match *phase.lock() {
             Phase::Running(progress) => progress.elapsed(),
-            Phase::Queued | Phase::Finished => Duration::ZERO,
+            Phase::Queued | Phase::Computing | Phase::Finished => Duration::ZERO,
         };
         if has_room {
             return Duration::ZERO;

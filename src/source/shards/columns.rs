@@ -15,6 +15,8 @@ pub(super) const LABEL_COLUMN: &str = "label";
 pub(super) const SURVEY_ROWS: usize = 100;
 /// A format without a header must show each kept column within this many bytes of some shard.
 pub(super) const SEARCHED_BYTES: u64 = 8 << 20;
+/// Shorter values are flags or keys, even if an image could begin with them.
+const IMAGE_BYTES_MIN: usize = 8;
 /// The base64 text of an image's first bytes is this long.
 const ENCODED_HEADER_BYTES: usize = 88;
 
@@ -50,7 +52,7 @@ impl Likeness {
         match str::from_utf8(value).map(str::trim) {
             _ if encoded_image(value).is_some() => Likeness::Images,
             Ok(text) if is_address(text) => Likeness::Addresses,
-            Err(_) if is_image_header(value) => Likeness::Images,
+            Err(_) if value.len() >= IMAGE_BYTES_MIN && is_image_header(value) => Likeness::Images,
             _ => Likeness::Other,
         }
     }

@@ -150,8 +150,12 @@ impl Decoder {
             Some(scan) => scan,
             None => self.file.scan(group, &self.layout.leaves, rows.start)?,
         };
-        // A small file must not make the node hold much, however well it is compressed.
-        let bytes_max = (PIECE_BYTES + 2 * self.stored_bytes(group)).min(HELD_BYTES_MAX);
+        let bytes_max = match self.stored_bytes(group) {
+            // It is split anyway. Larger pieces would push each other out of the node's memory.
+            HELD_BYTES_MAX.. => 2 * PIECE_BYTES,
+            // A small file must not make the node hold much, however well it is compressed.
+            stored => (PIECE_BYTES + 2 * stored).min(HELD_BYTES_MAX),
+        };
         while rows.start < rows.end.min(group.rows.end) && !piece.is_full() {
             let (batch, index) = scan.advance_to(rows.start)?;
             let contents = self.layout.contents(batch, index, rows.start, bytes_max);

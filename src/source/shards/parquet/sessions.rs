@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::{Query, RANGE_BYTES_MAX, Response, Task, WORKLOAD};
 use crate::content::ContentError;
-use crate::progress::record_progress;
+use crate::progress::while_computing;
 use crate::shards::error::ShardError;
 use crate::shards::piece::Piece;
 use crate::store::Store;
@@ -84,9 +84,11 @@ fn converse(
     let mut message = encode(query);
     let mut bytes: u64 = 0;
     while bytes.saturating_sub(EXTRA_BYTES_MAX) / PASSES_MAX <= file.stamp.bytes {
-        let response = sandbox.request::<SandboxError>(&[&std::mem::take(&mut message)])??;
-        record_progress();
-        match decode_large(&response).map_err(|_| SandboxError::MalformedMessage)? {
+        let exchange = || {
+            let response = sandbox.request::<SandboxError>(&[&std::mem::take(&mut message)])??;
+            decode_large(&response).map_err(|_| SandboxError::MalformedMessage)
+        };
+        match while_computing(exchange)? {
             Response::Need(ByteRange { offset, length }) if length <= RANGE_BYTES_MAX => {
                 bytes += length.max(REQUEST_BYTES_MIN);
                 message = store.read(&file.part(offset, length))?;

@@ -18,13 +18,14 @@ pub(crate) const PIXELS_MAX: u64 = 64 << 20;
 pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
 /// Images that need more memory than this are decoded one at a time.
 const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
-/// A tenth of the rate at which slow decoders read files and write pixels, in bytes per second.
+/// Far below the rate at which slow decoders read files and write pixels, in bytes per second.
 const BYTES_PER_SECOND_MIN: f64 = (4 << 20) as f64;
 
-/// Returns the CPU time after which the decoder of `file` is given up, whatever it is doing. An
-/// image of 64 megapixels takes about a tenth of it.
+/// Returns the CPU time after which the decoder of `file` is given up, whatever it is doing. The
+/// slowest valid images, WebP files of 64 megapixels, take about 10 s and have many megabytes.
 pub fn decoding_time_max(file: &[u8]) -> Duration {
-    Duration::from_secs(20) + time_for(file.len() as u64)
+    let mebibytes = file.len() as u64 >> 20;
+    Duration::from_secs((20 + 2 * mebibytes).min(180))
 }
 
 /// Returns the CPU time in which even a slow machine decodes this many bytes.

@@ -191,4 +191,19 @@ mod tests {
         let _second = get_stuck();
         assert!(matches!(threads.submit(|| ()), Err(RootError::Stalled(..))));
     }
+
+    #[test]
+    fn an_operation_is_not_silent_while_it_computes() {
+        let threads = IoThreads::new("/share".into(), Limits::DIRECTORY);
+        let barrier = Arc::new(std::sync::Barrier::new(2));
+        let inside = barrier.clone();
+        let work = move || {
+            inside.wait();
+            inside.wait();
+        };
+        let operation = threads.submit(|| crate::progress::while_computing(work)).unwrap();
+        barrier.wait();
+        assert_eq!(operation.silence(), Duration::ZERO);
+        barrier.wait();
+    }
 }

@@ -82,6 +82,9 @@ impl Decoder {
                 break;
             }
         }
+        if self.scan.is_none() {
+            self.file.remote.release();
+        }
         let offset = rows.start + lost;
         if self.file.groups.last().is_some_and(|last| offset < last.rows.end) {
             let records = start.records + piece.samples.len() as u64 + lost;

@@ -104,6 +104,12 @@ impl RemoteFile {
         }
     }
 
+    /// Frees all windows, so that the response can reuse their memory.
+    pub(super) fn release(&self) {
+        self.focus(std::iter::empty());
+        self.cache.lock().common = Window::default();
+    }
+
     /// Returns about how many bytes it takes to enter the current chunks anew.
     pub(super) fn seek_bytes(&self) -> u64 {
         self.cache.lock().page_bytes + READ_AHEAD_BYTES

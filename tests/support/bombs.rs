@@ -16,6 +16,8 @@ pub fn images() -> Vec<(&'static str, Vec<u8>)> {
     let scans =
         FlatJpeg { progressive: true, refinements: 5_000, ..FlatJpeg::new(8192, 8192, &[0]) };
     vec![
+        // First, because it would reuse the memory that the others free, which is not metered.
+        ("WebP with 65,536 groups of Huffman tables", webp_with_many_tables()),
         ("raw file whose JPEG headers lead into fill bytes", raw),
         ("PNG with 256 MiB of EXIF text", small_png(chunk(b"zTXt", &text))),
         ("PNG with millions of texts", small_png(chunk(b"iTXt", b"a\0\0\0\0\0").repeat(3 << 19))),
@@ -27,7 +29,6 @@ pub fn images() -> Vec<(&'static str, Vec<u8>)> {
         ("TIFF whose strip is a huge JPEG", tiff_with_huge_jpeg()),
         ("TIFF with millions of strips", tiff_with_many_strips()),
         ("WebP with a huge frame", webp_with_huge_frame()),
-        ("WebP with 65,536 groups of Huffman tables", webp_with_many_tables()),
     ]
 }
 

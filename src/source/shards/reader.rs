@@ -1,6 +1,6 @@
 //! Reads one piece of an archive or a text list in few requests, and almost nothing beyond it.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
 
 use dlc_protocol::listing::FilePart;
 use dlc_protocol::selection::is_compressed;
@@ -120,6 +120,18 @@ impl Read for PieceReader<'_> {
         let count = self.fill(target.len() as u64).map_err(io::Error::other)?.read(target)?;
         self.offset += count as u64;
         Ok(count)
+    }
+}
+
+impl Seek for PieceReader<'_> {
+    fn seek(&mut self, target: SeekFrom) -> io::Result<u64> {
+        let offset = match target {
+            SeekFrom::Start(offset) => Some(offset),
+            SeekFrom::Current(step) => self.offset.checked_add_signed(step),
+            SeekFrom::End(_) => None,
+        };
+        self.offset = offset.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.offset)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads what precedes the content of a member in a tar archive, or follows the last member.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::path::Component;
 
 use dlc_protocol::listing::RelativePath;
@@ -51,9 +51,10 @@ pub(super) fn read_header(reader: &mut PieceReader) -> Result<Option<Header>, Sh
     Err(error.into())
 }
 
-fn parse(bytes: impl Read) -> io::Result<Option<Header>> {
+fn parse(bytes: impl Read + Seek) -> io::Result<Option<Header>> {
     let mut archive = tar::Archive::new(bytes);
-    let Some(mut entry) = archive.entries()?.next().transpose()? else { return Ok(None) };
+    // Without seeking, the library clears a buffer of 32 KiB for each header.
+    let Some(mut entry) = archive.entries_with_seek()?.next().transpose()? else { return Ok(None) };
     let kind = entry.header().entry_type();
     let length = if kind.is_gnu_sparse() { entry.header().entry_size()? } else { entry.size() };
     let kind = if kind.is_dir() || kind.is_pax_global_extensions() {

@@ -64,9 +64,15 @@ pub(super) fn match_images<I, S>(
     sidecars: &[Member<S>],
     extension: &str,
 ) -> Vec<Match> {
+    if sidecars.iter().all(|sidecar| strip_extension(&sidecar.name, extension).is_none()) {
+        return vec![Match::Missing; images.len()];
+    }
     let index = Index::new(images, sidecars, extension);
     let own = |image: &Member<I>| index.find(image, [stem(&image.name), &image.name]);
     let mut matches = Vec::from_iter(images.iter().map(own));
+    if !matches.contains(&Match::Missing) {
+        return matches;
+    }
     let owned: HashSet<usize> = matches.iter().filter_map(|found| found.index()).collect();
     // If `shoe.red.png` has its own caption, then `shoe.txt` is not about `shoe.blue.png` either.
     let unshared_keys: HashSet<&str> = (images.iter().zip(&matches))
@@ -126,7 +132,7 @@ struct Index<'a> {
 
 impl<'a> Index<'a> {
     fn new<I, S>(images: &'a [Member<I>], sidecars: &'a [Member<S>], extension: &str) -> Self {
-        let mut by_name = HashMap::new();
+        let mut by_name = HashMap::with_capacity(2 * sidecars.len());
         for (index, sidecar) in sidecars.iter().enumerate() {
             let Some(name) = strip_extension(&sidecar.name, extension) else { continue };
             for sample in [Some(sidecar.sample), None] {
@@ -134,7 +140,7 @@ impl<'a> Index<'a> {
                 entry.and_modify(|found| *found = Match::Ambiguous).or_insert(Match::Own(index));
             }
         }
-        let mut image_counts = HashMap::new();
+        let mut image_counts = HashMap::with_capacity(images.len());
         for image in images {
             *image_counts.entry(&*image.name).or_default() += 1;
         }

@@ -34,7 +34,8 @@ pub struct KeptColumn {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(
     "its column `{name}` has another type ({found}) than in the other files or in the table of an \
-     earlier run ({known}), and no type holds all their values: write them with one type"
+     earlier run ({known}), and no type holds all their values: write them with one type, or \
+     begin a new table"
 )]
 pub struct TypeConflict {
     name: Box<str>,

@@ -2,11 +2,15 @@
 
 use dlc_protocol::address::{S3_SCHEME, is_in_bucket, is_url};
 use dlc_protocol::scheme::check_scheme;
+use rustix::io::Errno;
 
 use crate::error::FileError;
 
+/// The most symbolic links that one path may pass, as in Linux.
+const LINKS_MAX: u32 = 40;
+
 /// Returns the absolute path, S3 address or URL that `entry` names in the list with the absolute
-/// path or address `list`. Paths lose their `.` and `..`.
+/// path or address `list`. Paths lose their `.` and `..`. May block.
 pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     if is_url(entry.trim()) {
         return Ok(entry.trim().into());
@@ -17,25 +21,51 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     }
     let path = entry.strip_prefix("file://").unwrap_or(entry);
     check_scheme(path)?;
-    let directory = list.rsplit_once('/').unwrap_or_default().0;
+    let mut links_left = LINKS_MAX;
+    resolve_path(list, path, &mut links_left)
+}
+
+/// Resolves `path` from the directory of `file`.
+fn resolve_path(file: &str, path: &str, links_left: &mut u32) -> Result<String, FileError> {
+    let directory = file.rsplit_once('/').unwrap_or_default().0;
     let (top, below) = match directory.strip_prefix(S3_SCHEME) {
         _ if path.starts_with('/') => ("", ""),
         Some(rest) => directory.split_at(S3_SCHEME.len() + rest.find('/').unwrap_or(rest.len())),
         None => ("", directory),
     };
-    let mut names: Vec<&str> = below.split('/').skip(1).collect();
+    let mut resolved = below.to_string();
     for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
-        match name {
-            ".." => drop(names.pop()),
-            _ => names.push(name),
+        if name != ".." {
+            resolved.extend(["/", name]);
+            continue;
         }
+        // The parent of a link is that of its target, as for every program that opens the path.
+        // A broken link is followed too, so that an entry keeps its address while a mount is missing.
+        while top.is_empty()
+            && let Ok(target) = std::fs::read_link(&resolved)
+        {
+            *links_left = links_left.checked_sub(1).ok_or(FileError::Unreadable(Errno::LOOP))?;
+            resolved = resolve_path(&resolved, &target.to_string_lossy(), links_left)?;
+        }
+        resolved.truncate(resolved.rfind('/').unwrap_or(0));
     }
-    Ok(format!("{top}/{}", names.join("/")))
+    Ok(format!("{top}/{}", resolved.strip_prefix('/').unwrap_or_default()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_parent_of_a_link_is_that_of_its_target() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap().display().to_string();
+        std::fs::create_dir_all(format!("{root}/real/lists")).unwrap();
+        std::os::unix::fs::symlink("real/lists", format!("{root}/link")).unwrap();
+        for (list, entry) in [("link/a.txt", "../b.png"), ("a.txt", "link/../b.png")] {
+            assert_eq!(resolve(&format!("{root}/{list}"), entry), Ok(format!("{root}/real/b.png")));
+        }
+    }
 
     #[test]
     fn relative_paths_start_at_the_list_and_stay_in_its_bucket() {

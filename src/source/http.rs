@@ -127,6 +127,7 @@ pub(crate) fn describe(error: ureq::Error) -> String {
         ureq::Error::Rustls(error) => error.to_string(),
         ureq::Error::HostNotFound => "unknown host".into(),
         ureq::Error::ConnectProxyFailed(_) => "the proxy refuses or cannot connect".into(),
+        ureq::Error::Protocol(_) => "the response is not valid HTTP".into(),
         _ => "the connection failed".into(),
     }
 }

@@ -45,9 +45,9 @@ fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
     }
 }
 
-/// Lists, structs and maps are JSON.
+/// Lists, structs and maps are JSON. Text is never escaped as a formula, because joins depend on it.
 fn kept_csv_field<'a>(kind: &KeptType, value: &'a Value) -> Cow<'a, [u8]> {
-    if matches!((kind.plain(), value), (KeptType::Text, _) | (_, Value::Null | Value::Double(_))) {
+    if matches!(value, Value::Null | Value::Double(_)) {
         return csv_field(Some(value));
     }
     match to_json(kind, value) {

@@ -15,7 +15,7 @@ use super::open;
 use super::root::{Root, as_path, stamp_of};
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::{Glob, is_ignored};
-use crate::names::is_ignored_name;
+use crate::names::{is_hidden_by_spark, is_ignored_name};
 use crate::progress::record_progress;
 use crate::store::{Entry, EntryKind, Skip};
 
@@ -29,9 +29,9 @@ const ALLOWED_DIRECTORIES_MAX: usize = 100_000;
 /// a link is followed never depends on the links that came before it.
 ///
 /// - A link to a file is a file under its own name.
-/// - A link to a directory is followed, unless its target is listed under its real name, or is an
-///   ancestor. Inside a linked directory a further such link is a failure, so the number of entries
-///   cannot grow exponentially.
+/// - A link to a directory is followed, unless its target is an ancestor, or is certainly listed
+///   under its real name. Inside a linked directory a further such link is a failure, so the number
+///   of entries cannot grow exponentially.
 /// - A link that leaves the shares is a failure. So is a broken link without an extension: it may
 ///   lead to a directory that is not mounted.
 /// - Whatever is left out is an entry too, with its [`Skip`], unless the glob does not match it.
@@ -190,7 +190,8 @@ impl Walk {
                 return Ok(Some(Skip::BrokenLink.into()));
             }
             EntryKind::Failed(_) | EntryKind::Skipped(Skip::Hidden) => child.may_be_directory(),
-            _ => kind == EntryKind::Skipped(Skip::EmptyDirectory),
+            EntryKind::Skipped(Skip::EmptyDirectory | Skip::RedundantLink) => true,
+            _ => false,
         };
         Ok((is_match || may_hide_matches).then_some(Visit::Entry(kind)))
     }
@@ -233,7 +234,9 @@ impl Walk {
             return visit_file(&stat);
         }
         let mut walked = std::iter::once(&self.real).chain(&parent.link_target);
-        if walked.any(|walked| walked.starts_with(&target) || is_listed_below(&target, walked)) {
+        // A glob may match the files under the name of the link, and not under their real names.
+        let is_listed = |walked: &Path| self.glob.is_none() && is_listed_below(&target, walked);
+        if walked.any(|walked| walked.starts_with(&target) || is_listed(walked)) {
             return Ok(Skip::RedundantLink.into());
         }
         if parent.link_target.is_some() {
@@ -302,9 +305,10 @@ fn visit_file(stat: &Stat) -> Result<Visit, SourceError> {
     Ok(Visit::Entry(EntryKind::File(stamp_of(stat))))
 }
 
-/// Returns whether a walk of the directory `walked` comes to `target`. Both are real paths.
+/// Returns whether each kind of dataset in `walked` includes `target`. Both are real paths.
 fn is_listed_below(target: &Path, walked: &Path) -> bool {
-    target.strip_prefix(walked).is_ok_and(|rest| !rest.iter().any(is_ignored_name))
+    let is_hidden = |name| is_ignored_name(name) || is_hidden_by_spark(name);
+    target.strip_prefix(walked).is_ok_and(|rest| !rest.iter().any(is_hidden))
 }
 
 fn list(directory: &OwnedFd) -> Result<Vec<Child>, Errno> {

@@ -43,6 +43,15 @@ fn a_directory_without_images_is_read_as_its_one_kind_of_shards() {
 }
 
 #[test]
+fn a_linked_directory_is_read_if_its_target_is_not() {
+    let tree = Tree::with_files(&["v1/0.tar", "_old/1.tar"]);
+    tree.link("share/train", "share/v1");
+    tree.link("share/val", "share/_old");
+    assert_eq!(tree.selected("share/{train,val}/*.tar"), ["train/0.tar", "val/1.tar"]);
+    assert_eq!(tree.selected("share"), ["v1/0.tar", "val/1.tar"]);
+}
+
+#[test]
 fn what_spark_hides_is_read_only_if_it_is_named() {
     let tree = Tree::with_files(&[
         "t.csv/_x=1/a.csv",

@@ -19,6 +19,7 @@ class Refusal(Enum):
     RAGGED_RECORD = "fields"
     UNMATCHED_CAPTION = "match"
     INCOMPATIBLE_TYPES = "type"
+    BROTLI = "Brotli"
     NO_RECORDS = "no (inputs|images|rows|entries)"
 
 

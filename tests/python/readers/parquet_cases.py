@@ -35,7 +35,7 @@ FORMS = {
 }
 
 common_settings = {
-    "compression": st.sampled_from(["snappy", "zstd", "gzip", "lz4"]),
+    "compression": st.sampled_from(["snappy", "zstd", "gzip", "lz4", "brotli"]),
     "row_group_size": st.sampled_from([3, 16, 1000]),
     "data_page_size": st.sampled_from([1, 300, 5000]),
 }
@@ -125,8 +125,15 @@ def generate(draw, writer):
         (DATA / "_temporary").mkdir()
         (DATA / "_temporary/0.parquet").write_bytes(path.read_bytes())
     case = read_back(column, form, [*kept, "day"] if days else list(kept))
+    if any(map(has_brotli, DATA.rglob("*.parquet"))):
+        case.refusal = Refusal.BROTLI
     case.options = draw(st.sampled_from([[], ["--column", column]]))
     return case
+
+
+def has_brotli(path):
+    footer = pq.read_metadata(path)
+    return footer.num_row_groups and footer.row_group(0).column(0).compression == "BROTLI"
 
 
 def read_back(column, form, kept):

@@ -1,7 +1,6 @@
 //! Why an image gives no pixels. The message ends up in an error row, so it is one short line that
 //! says what to do.
 
-use crate::limits::SIDE_MAX;
 
 /// Decoder messages are truncated to this many characters.
 const REASON_LENGTH_MAX: usize = 80;
@@ -29,7 +28,7 @@ pub enum ImageError {
     NotAnImage,
     /// The image exceeds the limit of a side, of its pixels or of the decoder's memory.
     #[error(
-        "the image is too large ({width}x{height} pixels): resize it to at most {SIDE_MAX} pixels \
+        "the image is too large ({width}x{height} pixels): resize it to at most 65,535 pixels \
          per side and 64 megapixels"
     )]
     TooLarge {

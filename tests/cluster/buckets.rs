@@ -112,8 +112,8 @@ fn each_node_uses_its_own_credentials() {
     minio.put("digits/a.png", &digits[0].1);
     minio.put("digits/b.png", &digits[1].1);
     // The label of a.png is in the second range that the node reads.
-    let padding = "x".repeat(9 << 20);
-    let labels = format!("file,label,padding\nb.png,x,{padding}\na.png,{},\n", digits[0].0);
+    let padding = format!("b.png,x,{}\n", "x".repeat(1 << 20)).repeat(9);
+    let labels = format!("file,label,padding\n{padding}a.png,{},\n", digits[0].0);
     minio.put("digits/labels.csv", labels.as_bytes());
     let mut cluster = Cluster::new(dir.path());
     start_node(&mut cluster, "n1", &minio, "wrong-secret");

@@ -28,6 +28,7 @@ use dlc_protocol::client::Refusal;
 use dlc_protocol::types::NodeId;
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
+use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -181,6 +182,9 @@ pub struct TemporaryNode {
     directory: NodeDirectory,
     /// The number of its warnings about GPUs that the user has seen.
     relayed: usize,
+    /// Keeps Ctrl-C from ending the process between the node's death and the removal of its
+    /// directory. As the last field, it is dropped last.
+    cleanup: Option<Interruptible>,
 }
 
 impl TemporaryNode {
@@ -229,7 +233,7 @@ impl TemporaryNode {
         let program = command.get_program().into();
         let process =
             command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })?;
-        let mut node = TemporaryNode { process, directory, relayed: 0 };
+        let mut node = TemporaryNode { process, directory, relayed: 0, cleanup: None };
         let addr =
             node.read_address().ok_or_else(|| TemporaryNodeError::Exited(read_reason(log)))?;
         node.relay_gpu_warnings();
@@ -266,6 +270,7 @@ impl TemporaryNode {
 impl Drop for TemporaryNode {
     fn drop(&mut self) {
         self.relay_gpu_warnings();
+        self.cleanup = Some(Interruptible::begin());
         // Its data is about to be removed, so an orderly shutdown would gain nothing.
         let _ = self.process.kill();
         let _ = self.process.wait();

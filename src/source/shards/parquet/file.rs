@@ -26,7 +26,7 @@ const BATCH_BYTES: u64 = 1 << 20;
 const BATCH_ROWS_MAX: u64 = 256;
 /// A few bytes can stand for billions of nulls, each of which would get an error row. So beyond
 /// this many rows, a file must have a byte for every few of them.
-const FREE_ROWS: u64 = 1 << 20;
+const FREE_ROWS: u64 = 10_000_000;
 const ROWS_PER_BYTE_MAX: u64 = 16;
 
 /// The indexes of some leaf columns.

@@ -20,13 +20,14 @@ pub struct Limits {
 
 impl Limits {
     /// Runs `decode` within the limits. Only libFuzzer's `-rss_limit_mb` covers C libraries.
-    pub fn enforce(self, decode: impl FnOnce()) {
+    pub fn enforce(self, decode: fn(&[u8]), input: &[u8]) {
         // SAFETY: the handler never returns, so it cannot corrupt what it interrupts.
         unsafe { libc::signal(libc::SIGXCPU, on_time_limit as *const () as libc::sighandler_t) };
         let _timer = TimeLimit::of_process(self.cpu_time).expect("a timer");
         let total = self.bytes.max(HEAP_BYTES_MAX).saturating_add(ALLOCATOR.total.load(Relaxed));
-        ALLOCATOR.limit(self.bytes, total);
-        decode();
+        // A target may have to copy its input twice.
+        ALLOCATOR.limit(self.bytes.max(input.len()), total.saturating_add(2 * input.len()));
+        decode(input);
         ALLOCATOR.limit(usize::MAX, usize::MAX);
     }
 }

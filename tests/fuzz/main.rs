@@ -40,5 +40,5 @@ fuzz_target!(
         write_inputs("SEEDS", DECODER.seeds);
         write_inputs("BOMBS", DECODER.bombs);
     },
-    |bytes: &[u8]| DECODER.limits.enforce(|| (DECODER.decode)(bytes))
+    |bytes: &[u8]| DECODER.limits.enforce(DECODER.decode, bytes)
 );

@@ -1,7 +1,6 @@
 //! Why an image gives no pixels. The message ends up in an error row, so it is one short line that
 //! says what to do.
 
-
 /// Decoder messages are truncated to this many characters.
 const REASON_LENGTH_MAX: usize = 80;
 

@@ -34,6 +34,9 @@ use crate::{shard_bombs, shards};
 
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
+/// These targets read an input in several formats, and the instrumentation traces several
+/// comparisons for each byte of text.
+const TEXT_TIME_MAX: Duration = Duration::from_secs(120);
 
 pub struct Decoder {
     pub name: &'static str,
@@ -108,15 +111,19 @@ pub const DECODERS: [Decoder; 15] = [
         ..Decoder::new("tar", shards::archive, 8 * MIB)
     },
     Decoder {
+        name: "list",
+        decode: shards::list,
         seeds: shards::list_seeds,
         bombs: shard_bombs::lists,
-        ..Decoder::new("list", shards::list, 8 * MIB)
+        limits: Limits { bytes: 8 * MIB, cpu_time: TEXT_TIME_MAX },
     },
     // A small file may have several valid images of 64 MiB.
     Decoder {
+        name: "compressed",
+        decode: shards::compressed,
         seeds: shards::compressed_seeds,
         bombs: shard_bombs::compressed_files,
-        ..Decoder::new("compressed", shards::compressed, 256 * MIB)
+        limits: Limits { bytes: 256 * MIB, cpu_time: TEXT_TIME_MAX },
     },
     // Its sandbox limits the memory.
     Decoder {

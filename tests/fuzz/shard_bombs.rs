@@ -9,9 +9,13 @@ use tar::{Builder, EntryType, Header};
 
 use crate::shards::compress;
 
+/// Beyond the limit of a record. A longer record would only leave less time for mutations.
+const RECORD_MIB: usize = 9;
+
 /// Records of endless fields, an unclosed quote, an endless line, and deep or wide JSON.
 pub fn lists() -> Vec<Vec<u8>> {
-    let endless = |start: &str, filler: &str| (start.to_owned() + &filler.repeat(48 << 20)).into();
+    let endless =
+        |start: &str, filler: &str| (start.to_owned() + &filler.repeat(RECORD_MIB << 20)).into();
     vec![
         endless("file,label,path\n0.png,a,0.png\n1.png", ","),
         endless("file,label,path", ","),
@@ -22,11 +26,15 @@ pub fn lists() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A gigabyte of zeros or of one line, and members without content.
+/// A gigabyte of zeros, a huge line, and members without content.
 pub fn compressed_files() -> Vec<Vec<u8>> {
     let repeated = |content: &[u8], count| compress(content).map(|member| member.repeat(count));
-    [repeated(&[0; 1 << 20], 1 << 10), repeated(&[b'a'; 1 << 20], 1 << 10), repeated(b"", 1 << 20)]
-        .concat()
+    [
+        repeated(&[0; 1 << 20], 1 << 10),
+        repeated(&[b'a'; 1 << 20], RECORD_MIB),
+        repeated(b"", 1 << 20),
+    ]
+    .concat()
 }
 
 /// A huge name, huge extensions and huge sidecars: present, or only declared.

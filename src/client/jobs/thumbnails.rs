@@ -13,7 +13,7 @@ use crate::{Client, ClientError, ask, transfer};
 
 /// Returns the image that now has the name `file` at `location`, as a new JPEG whose longer side has
 /// `side` pixels. It is decoded in a sandbox, so the calling program must start with
-/// [`dlc_inference::run_if_sandboxed`].
+/// `dlc_inference::run_if_sandboxed`.
 ///
 /// # Errors
 /// It is gone or cannot be decoded, or no node can read it.

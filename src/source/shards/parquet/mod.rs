@@ -13,7 +13,7 @@
 //! | [`server`] | sandbox | the limits in time and memory |
 //! | [`decode`] | sandbox | cuts the rows into pieces |
 //! | [`layout`], [`inputs`] | sandbox | which columns are read, and what their values mean |
-//! | [`file`], [`remote_file`] | sandbox | the footer and the rows, in few requests |
+//! | [`mod@file`], [`remote_file`] | sandbox | the footer and the rows, in few requests |
 
 mod decode;
 mod file;

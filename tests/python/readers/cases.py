@@ -17,7 +17,7 @@ class Refusal(Enum):
     """The only reasons for which dlc may leave records out, each with a pattern of its message."""
 
     RAGGED_RECORD = "fields"
-    UNMATCHED_CAPTION = "match"
+    UNMATCHED_CAPTION = "matches no image"
     INCOMPATIBLE_TYPES = "type"
     BROTLI = "Brotli"
     NO_RECORDS = "no (inputs|images|rows|entries)"

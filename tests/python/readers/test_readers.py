@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -75,7 +76,11 @@ def check(case, dataset, out):
 
     expected = count(case.records, case.kept)
     results = [record for record in records if record.number is not None]
-    assert not count(results, case.kept) - expected, "a result is wrong, or repeated"
+    tolerated = expected.copy()
+    if case.refusal == Refusal.UNMATCHED_CAPTION:
+        # The caption gets the error row, and its image a null.
+        tolerated |= count([replace(record, kept={}) for record in case.records], case.kept)
+    assert not count(results, case.kept) - tolerated, "a result is wrong, or repeated"
     if records and count(records, case.kept) == expected:
         assert run.returncode == (3 if errors else 0)
         return None

@@ -106,8 +106,8 @@ rerun-test: build ## changes datasets at random between runs of `infer --out DIR
 reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
 	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/readers
 
-model-test: build data-flowers ## compares exported models with transformers and timm; PARTS= (hub architectures wrong-crop reproducible from-torch coco), ONLY=REGEX, COCO=DIR
-	@tests/models/python.sh tests/models/main.py $(PARTS)
+model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub architectures wrong-crop reproducible from-torch checkpoints workloads full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
+	@tests/models/run.sh $(PARTS)
 
 examples: build data data-flowers ## runs the programs in bin/examples against MinIO, and checks their results; ARGS=
 	@tests/examples/run.sh $(ARGS)

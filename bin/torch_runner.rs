@@ -19,9 +19,9 @@ fn serve(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
     let server =
         if options.gpu.is_some() { enter_with_gpus()?.0 } else { Server::enter(Hardware::Cpu)? };
-    let RunnerOptions { architecture, input, gpu, .. } = options;
+    let RunnerOptions { architecture, ref input, gpu, .. } = options;
     let gpu = gpu.map(|gpu| gpu.index);
-    serve_model(server, &options, |file| TorchModel::new(architecture, input, file, gpu))
+    serve_model(server, &options, |file| TorchModel::new(architecture, input.clone(), file, gpu))
 }
 
 fn serve_gpu_count() -> io::Result<()> {

@@ -248,7 +248,8 @@ pub struct InferenceOptions {
     /// label per line, which may contain commas
     #[arg(long, value_name = "LIST")]
     pub(crate) labels: Option<String>,
-    /// What the rows hold: classification, embedding, detection or raw [default: the model's own]
+    /// What the rows hold: classification, multi-label, embedding, detection or raw [default: the
+    /// model's own]
     #[arg(long)]
     pub(crate) task: Option<OutputKind>,
     /// Use this output of the model. Repeat it to select several raw outputs
@@ -266,6 +267,9 @@ pub struct InferenceOptions {
     /// Scale embeddings to length 1
     #[arg(long)]
     pub(crate) normalize: bool,
+    /// Never decode a large JPEG at a reduced scale. That is slower, and closer to Python's pixels
+    #[arg(long)]
+    pub(crate) full_decode: bool,
 }
 
 impl InferenceOptions {
@@ -278,6 +282,7 @@ impl InferenceOptions {
             threshold: self.threshold,
             has_embedding: self.embeddings,
             is_normalized: self.normalize,
+            is_full_decode: self.full_decode,
         }
     }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use dlc_client::registry::{LocalModelError, published, saved_probes};
-use dlc_client::{Client, ClientError, registry};
+use dlc_client::{Client, ClientError, ErrorKind, registry};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::{ModelOrigin, OutputKind};
@@ -96,7 +96,12 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
 pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
     // A file whose task is unclear needs a manifest most, so it gets the task that always applies.
     let request = OutputRequest { task: Some(OutputKind::Raw), ..OutputRequest::default() };
-    let model = registry::find_for(client, name, &request)?;
+    let model = match registry::find(client, name) {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            registry::find_for(client, name, &request)
+        }
+        found => found,
+    }?;
     let mut manifest = registry::read_manifest(client, &model)?;
     // The text is meant for editing, and publishing computes this part again.
     manifest.source = Default::default();

@@ -110,7 +110,7 @@ fn describe_column(info: &JobInfo) -> Option<String> {
 
 fn action(info: &JobInfo) -> &'static str {
     match info.output.kind {
-        OutputKind::Classification => "classifying",
+        OutputKind::Classification | OutputKind::MultiLabel => "classifying",
         OutputKind::Embedding => "embedding",
         OutputKind::Detection => "detecting",
         OutputKind::Raw => "inference",

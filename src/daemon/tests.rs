@@ -482,7 +482,8 @@ fn hinted_inputs_are_prefetched() {
         assigned(1, 11, &png(80), vec![]),
     ];
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    first.hints = vec![PrefetchHint { model: model_key(), inputs: inputs.clone() }];
+    first.hints =
+        vec![PrefetchHint { model: model_key(), is_full_decode: false, inputs: inputs.clone() }];
     preprocessor.begin(task(first));
     let (waiting, next) = bounded(1);
     assert!(preprocessor.advance(&next));

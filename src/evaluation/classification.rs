@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification;
-use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::{FileLocation, ResultSummary, SharedLocation};
 use dlc_source::{Labels, Root};
 use dlc_util::progress;
@@ -27,7 +26,7 @@ pub fn evaluate<J: EndedJob>(
     job: &mut J,
     summary: &ResultSummary,
 ) -> Result<Option<Evaluation>, J::Error> {
-    if summary.spec.output.kind != OutputKind::Classification {
+    if !summary.spec.output.kind.is_classifier() {
         return Ok(None);
     }
     let mut evaluator = Evaluator::new(MISTAKES_MAX);
@@ -45,7 +44,7 @@ pub fn evaluate<J: EndedJob>(
 /// Says why [`evaluate`] has found nothing to evaluate.
 pub fn explain_absence(summary: &ResultSummary) -> EvaluationError {
     let job = summary.job;
-    if summary.spec.output.kind != OutputKind::Classification {
+    if !summary.spec.output.kind.is_classifier() {
         return EvaluationError::NoPredictions { job, model: summary.spec.model.name.clone() };
     }
     if let FileLocation::Shared(SharedLocation { root, .. }) = &summary.location {

@@ -291,6 +291,7 @@ fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> 
         threshold: fields.optional("threshold")?,
         has_embedding: fields.optional("embeddings")?.unwrap_or(false),
         is_normalized: fields.optional("normalize")?.unwrap_or(false),
+        is_full_decode: fields.optional("full_decode")?.unwrap_or(false),
     };
     if request.top == Some(0) {
         return Err(JobsError::InvalidTop);

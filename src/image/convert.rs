@@ -1,11 +1,11 @@
-//! Converts HEIC and AVIF files, camera raw files, and very large files to JPEG.
+//! Converts HEIC and AVIF files, camera raw files, and very large files to a common format.
 
 use std::borrow::Cow;
 
 use crate::decode::{Format, decode};
+use crate::encode::transcode;
 use crate::error::ImageError;
 use crate::heif::{self, HeifError};
-use crate::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
 use crate::limits::FILE_BYTES_MAX;
 use crate::raw::extract_preview;
 
@@ -30,24 +30,24 @@ pub enum ConvertError {
     TooLarge(u64),
 }
 
-/// Returns a file that can be decoded: `file` itself, or a JPEG of it. The program must serve
+/// Returns a file that can be decoded: `file` itself, or a JPEG or PNG of it. The program must serve
 /// [`heif::WORKLOAD`].
 ///
 /// # Errors
 /// It is not an image, cannot be converted, or is still too large.
 pub fn convert(file: &[u8]) -> Result<Cow<'_, [u8]>, ConvertError> {
-    let jpeg = match Format::detect(file)? {
-        Format::Heif => heif::to_jpeg_sandboxed(file)?,
+    let converted = match Format::detect(file)? {
+        Format::Heif => heif::transcode_sandboxed(file)?,
         Format::Raw => extract_preview(file).ok_or(ConvertError::NoPreview)?,
         Format::Tiff if let Some(preview) = extract_preview(file) => preview,
         _ if file.len() as u64 > FILE_BYTES_MAX => match decode(file)?.into_upright() {
             image if image.as_bytes().is_empty() => return Err(ImageError::Empty.into()),
-            image => to_jpeg(image, TRANSCODE_QUALITY),
+            image => transcode(image),
         },
         _ => return Ok(file.into()),
     };
-    match jpeg.len() as u64 {
-        0..=FILE_BYTES_MAX => Ok(jpeg.into()),
+    match converted.len() as u64 {
+        0..=FILE_BYTES_MAX => Ok(converted.into()),
         bytes => Err(ConvertError::TooLarge(bytes)),
     }
 }

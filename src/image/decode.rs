@@ -4,7 +4,6 @@
 //!
 //! - 16-bit samples are truncated to their high byte. Palettes and lower bit depths are expanded.
 //! - Only the first frame of an animation is decoded.
-//! - Transparent pixels are composited onto white.
 //! - Color profiles and gamma are ignored, as in torchvision.
 //! - A file with missing or corrupt pixel data is rejected, not partially decoded. A bad checksum
 //!   or a missing trailer is tolerated.
@@ -17,14 +16,15 @@ use image::error::ImageError as CodecError;
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
-use png::{DecodingError, Transformations};
+use png::{BitDepth, ColorType, DecodingError, Transformations};
 
 use crate::error::{ImageError, corrupt};
 use crate::input_spec::InputSpec;
 use crate::limits::check_size;
 use crate::meter::Meter;
+use crate::modes::Mode;
 use crate::orientation::{orientation_from_png_text, orientation_from_tiff};
-use crate::pixels::{DecodedImage, composite_on_white, from_pixels};
+use crate::pixels::{DecodedImage, from_pixels};
 use crate::{headers, inner_sizes, jpeg, jpeg_tiff, raw};
 
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
@@ -143,7 +143,8 @@ pub(crate) fn decode_for(
         Format::Png => decode_png(bytes),
         Format::Jpeg => jpeg::decode(bytes, input),
         Format::WebP => decode_webp(bytes),
-        Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF"),
+        Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF")
+            .map(|decoded| DecodedImage { mode: Mode::Palette, ..decoded }),
         Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP"),
         Format::Pnm => decode_pnm(bytes),
         Format::Tga => decode_tga(bytes),
@@ -155,14 +156,10 @@ pub(crate) fn decode_for(
         },
         Format::Heif => Err(ImageError::Heif),
     });
-    let mut decoded = decoded.unwrap_or_else(|panic| {
+    decoded.unwrap_or_else(|panic| {
         let error = panic.downcast().map(|error| *error);
         Err(error.unwrap_or_else(|_| corrupt("image", "the decoder panicked")))
-    })?;
-    if format != Format::Jpeg {
-        composite_on_white(&mut decoded.image);
-    }
-    Ok(decoded)
+    })
 }
 
 /// Decodes a PNG. The decoder requires an `IEND` chunk, so a missing one is appended.
@@ -200,8 +197,15 @@ fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
         Some(exif) => orientation_from_tiff(exif),
         None => orientation_from_png_text(reader.info())?,
     };
-    let bits = reader.info().bit_depth as u16;
-    Ok(DecodedImage::full_size(image, orientation, permit).with_sample_bits(bits))
+    let png::Info { bit_depth, color_type, .. } = *reader.info();
+    let has_key = reader.info().trns.is_some();
+    let mut decoded = DecodedImage::full_size(image, orientation, permit);
+    if color_type == ColorType::Indexed || bit_depth == BitDepth::One {
+        decoded.mode = Mode::Palette;
+    } else if matches!(color_type, ColorType::Grayscale | ColorType::Rgb) && has_key {
+        decoded.mode = Mode::ColorKey;
+    }
+    Ok(decoded.with_sample_bits(bit_depth as u16))
 }
 
 /// The decoder would keep a header of any length, and quote it in an error at ten times its size.

@@ -36,6 +36,19 @@ pub enum ImageError {
         /// Height in pixels.
         height: u32,
     },
+    /// The model's preprocessing does not limit the size of its tensor enough.
+    #[error(
+        "the model's preprocessing would make a tensor of {width}x{height} pixels, but the limit \
+         is {pixels_max} pixels: give it a resize that limits both sides"
+    )]
+    TensorTooLarge {
+        /// Width in pixels.
+        width: u32,
+        /// Height in pixels.
+        height: u32,
+        /// The limit of their product.
+        pixels_max: u64,
+    },
     /// Decoding needs this many MiB, which are not available at the moment.
     #[error(
         "decoding needs {0} MiB of memory, which is more than is free: close other programs, or \

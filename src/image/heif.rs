@@ -13,9 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ImageError;
 use crate::limits::{DecodePermit, SIDE_MAX, check_size};
-use crate::pixels::composite_on_white;
 
-/// The name of the sandbox workload that calls [`to_jpeg`] on each request.
+/// The name of the sandbox workload that calls [`transcode`] on each request.
 pub const WORKLOAD: &str = "heif";
 /// Maximum number of sandbox processes, each of which converts one image at a time.
 const SANDBOXES_MAX: usize = 8;
@@ -56,7 +55,7 @@ pub enum HeifError {
     /// Decoding needs this many MiB, which are not available at the moment.
     #[error("{}", ImageError::OutOfMemory(*.0))]
     OutOfMemory(u64),
-    /// The sandbox of [`to_jpeg_sandboxed`] failed.
+    /// The sandbox of [`transcode_sandboxed`] failed.
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
 }
@@ -203,26 +202,22 @@ pub fn check_installed() -> Result<(), HeifError> {
     Ok(())
 }
 
-/// Transcodes the primary image of a HEIC or AVIF file to JPEG.
+/// Transcodes the primary image of a HEIC or AVIF file to JPEG, or to PNG if it has transparency.
 ///
 /// # Errors
 ///
 /// Fails if libheif is not installed, or if the image is corrupt or too large.
-pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
-    decode(bytes, |image| {
-        let mut image = image.into();
-        composite_on_white(&mut image);
-        crate::jpeg_encoder::to_jpeg(image, crate::jpeg_encoder::TRANSCODE_QUALITY)
-    })
+pub fn transcode(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
+    decode(bytes, |image| crate::encode::transcode(image.into()))
 }
 
-/// Runs [`to_jpeg`] in a sandbox process, so that an untrusted file cannot crash this one. The
+/// Runs [`transcode`] in a sandbox process, so that an untrusted file cannot crash this one. The
 /// program must serve the [`WORKLOAD`], as `node` does.
 ///
 /// # Errors
 ///
-/// As for [`to_jpeg`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
-pub(crate) fn to_jpeg_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
+/// As for [`transcode`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
+pub(crate) fn transcode_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     static SANDBOXES: LazyLock<Vec<Mutex<OnDemandSandbox>>> = LazyLock::new(|| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         (0..cores.min(SANDBOXES_MAX)).map(|_| OnDemandSandbox::new(WORKLOAD).into()).collect()
@@ -301,7 +296,7 @@ mod tests {
             return test_support::skipped("libheif is not installed");
         }
         let file = include_bytes!("../../data/fixtures/half-red.heic");
-        let error = to_jpeg(&file[..32]).expect_err("truncated");
+        let error = transcode(&file[..32]).expect_err("truncated");
         assert!(matches!(error, HeifError::Undecodable(_)), "{error}");
     }
 
@@ -320,7 +315,7 @@ mod tests {
                     .copy_from_slice(&[9000, 1].map(u32::to_be_bytes).concat().repeat(2));
             }
         }
-        let error = to_jpeg(&file).expect_err("too large").to_string();
+        let error = transcode(&file).expect_err("too large").to_string();
         assert!(error.contains("too large (9000x9000 pixels)"), "{error}");
     }
 }

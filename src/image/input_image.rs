@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::input_spec::InputSpec;
 
+/// The weights of ITU-R BT.601, as Pillow has them. The `image` crate uses BT.709 instead.
+const LUMA: [u32; 3] = [19_595, 38_470, 7_471];
+
 /// An upright image that is resized, and cropped or padded.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InputImage<'a> {
@@ -27,6 +30,46 @@ pub struct Layout {
     pub width: u32,
     /// What its bytes are.
     pub samples: Samples,
+    /// Which of its pixels do not show the image.
+    pub padding: Padding,
+}
+
+/// The number of padded columns or rows at each edge of an [`InputImage`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Padding {
+    /// Columns before the image.
+    pub left: u32,
+    /// Rows above the image.
+    pub top: u32,
+    /// Columns after the image.
+    pub right: u32,
+    /// Rows below the image.
+    pub bottom: u32,
+}
+
+impl Layout {
+    /// Describes an image without padding.
+    pub fn new(height: u32, width: u32, samples: Samples) -> Layout {
+        Layout { height, width, samples, padding: Padding::default() }
+    }
+
+    /// Returns the number of pixels.
+    pub fn area(&self) -> usize {
+        self.height as usize * self.width as usize
+    }
+
+    /// Sets the padding of `plane`, which is `[height, width]`, to `value`.
+    pub fn fill_padding(&self, plane: &mut [f32], value: f32) {
+        let Padding { left, top, right, bottom } = self.padding;
+        for (row, values) in (0..).zip(plane.chunks_exact_mut(self.width as usize)) {
+            if (top..self.height - bottom).contains(&row) {
+                values[..left as usize].fill(value);
+                values[(self.width - right) as usize..].fill(value);
+            } else {
+                values.fill(value);
+            }
+        }
+    }
 }
 
 /// The encoding of an [`InputImage`].
@@ -60,7 +103,7 @@ pub struct InputTensor {
 impl From<InputTensor> for InputImage<'_> {
     fn from(InputTensor { height, width, values }: InputTensor) -> Self {
         let bytes = values.into_iter().flat_map(f32::to_ne_bytes).collect();
-        InputImage { layout: Layout { height, width, samples: Samples::Floats }, bytes }
+        InputImage { layout: Layout::new(height, width, Samples::Floats), bytes }
     }
 }
 
@@ -69,6 +112,8 @@ impl From<InputTensor> for InputImage<'_> {
 pub struct Normalization {
     /// One for each channel of the model.
     planes: Vec<Plane>,
+    /// If all planes get one gray, the weights of red, green and blue in it. Their sum is 65,536.
+    gray: Option<[u32; 3]>,
 }
 
 /// The formula is rearranged to avoid slow divisions. The result differs by one or two ulps.
@@ -78,17 +123,25 @@ struct Plane {
     color: usize,
     scale: f32,
     shift: f32,
+    /// The level of the padding, which 8 bits may be unable to hold.
+    fill: f32,
 }
 
 impl Normalization {
     /// Takes one `mean` and one `std` for each channel of `input`.
     pub fn new(input: &InputSpec, mean: &[f32], std: &[f32]) -> Normalization {
-        let plane = |(index, (mean, std)): (usize, (&f32, &f32))| Plane {
-            color: if input.is_bgr { 2 - index.min(2) } else { index.min(2) },
-            scale: 1.0 / (255.0 * std),
-            shift: -mean / std,
+        let window = input.steps().last().and_then(|step| step.window);
+        let plane = |(index, (mean, std)): (usize, (&f32, &f32))| {
+            let color = if input.is_bgr { 2 - index.min(2) } else { index.min(2) };
+            let fill = window.map_or(0.0, |window| window.fill[color]);
+            Plane { color, scale: 1.0 / (255.0 * std), shift: -mean / std, fill }
         };
-        Normalization { planes: mean.iter().zip(std).enumerate().map(plane).collect() }
+        let gray =
+            input.gray.map(|weights| weights.map(|weight| (weight * 65_536.0).round() as u32));
+        Normalization {
+            planes: mean.iter().zip(std).enumerate().map(plane).collect(),
+            gray: if mean.len() == 1 { gray.or(Some(LUMA)) } else { gray },
+        }
     }
 
     /// Returns the input tensor of `image`.
@@ -99,12 +152,11 @@ impl Normalization {
 
     /// Returns `[channels, height, width]` values for each of `images`, one after the other.
     pub fn batch(&self, images: &[InputImage]) -> Vec<f32> {
-        let area = |image: &InputImage| image.layout.height as usize * image.layout.width as usize;
-        let mut values =
-            Vec::with_capacity(self.planes.len() * images.iter().map(area).sum::<usize>());
+        let pixels: usize = images.iter().map(|image| image.layout.area()).sum();
+        let mut values = Vec::with_capacity(self.planes.len() * pixels);
         for InputImage { layout, bytes } in images {
             match layout.samples {
-                Samples::Pixels(channels) => self.append(bytes, channels, &mut values),
+                Samples::Pixels(channels) => self.append(bytes, channels, layout, &mut values),
                 Samples::Floats => {
                     values.extend(bytes.as_chunks().0.iter().copied().map(f32::from_ne_bytes))
                 }
@@ -115,32 +167,34 @@ impl Normalization {
 
     /// A grayscale image is replicated to all planes. Color is converted to grayscale here, after
     /// resizing, because there are fewer pixels by then.
-    fn append(&self, pixels: &[u8], channels: u8, values: &mut Vec<f32>) {
-        for &Plane { color, scale, shift } in &self.planes {
+    fn append(&self, pixels: &[u8], channels: u8, layout: &Layout, values: &mut Vec<f32>) {
+        for &Plane { color, scale, shift, fill } in &self.planes {
+            let start = values.len();
             let normalize = |value: u8| f32::from(value) * scale + shift;
             let bits = 8 * color as u32;
             let rgb = pixels.as_chunks::<3>().0.iter();
             let rgba = pixels.as_chunks::<4>().0.iter();
-            match (channels, self.planes.len()) {
+            match (channels, self.gray) {
                 (1, _) => values.extend(pixels.iter().map(|pixel| normalize(*pixel))),
-                (3, 1) => values.extend(rgb.map(|pixel| normalize(to_luma(pixel)))),
-                (3, _) => values.extend(rgb.map(|pixel| normalize(pixel[color]))),
-                (_, 1) => values.extend(rgba.map(|pixel| normalize(to_luma(pixel)))),
+                (3, Some(gray)) => values.extend(rgb.map(|pixel| normalize(mix(pixel, gray)))),
+                (3, None) => values.extend(rgb.map(|pixel| normalize(pixel[color]))),
+                (_, Some(gray)) => values.extend(rgba.map(|pixel| normalize(mix(pixel, gray)))),
                 // Extracting the channel from a 32-bit word with an unchecked shift lets the
                 // compiler vectorize the loop.
-                (_, _) => values.extend(rgba.map(|pixel| {
+                (_, None) => values.extend(rgba.map(|pixel| {
                     let value = u32::from_le_bytes(*pixel).wrapping_shr(bits) & 0xff;
                     value as i32 as f32 * scale + shift
                 })),
+            }
+            if layout.padding != Padding::default() {
+                layout.fill_padding(&mut values[start..], fill * scale + shift);
             }
         }
     }
 }
 
-/// Converts RGB to luma with the ITU-R BT.601 weights, as Pillow and JPEG do. The `image` crate
-/// uses BT.709 instead.
-fn to_luma<const N: usize>(pixel: &[u8; N]) -> u8 {
-    let [red, green, blue] = [pixel[0], pixel[1], pixel[2]].map(u32::from);
-    // The result is below 256, because the weights sum to 65,536.
-    ((red * 19_595 + green * 38_470 + blue * 7_471 + 0x8000) >> 16) as u8
+/// Returns the gray of a pixel.
+fn mix<const N: usize>(pixel: &[u8; N], weights: [u32; 3]) -> u8 {
+    let [red, green, blue] = [0, 1, 2].map(|color| u32::from(pixel[color]) * weights[color]);
+    ((red + green + blue + 0x8000) >> 16).min(255) as u8
 }

@@ -1,20 +1,32 @@
 //! The input of a model: the size of its tensor, and how an image is fitted into it.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
+
+use crate::is_default;
+use crate::modes::Modes;
+use crate::steps::{Extent, Filter, Formula, Rounding, Scaling, Step, Window};
 
 const SIDE_MAX: u32 = 4096;
 /// Bounds memory use: a runner holds the tensors of several images, at 12 bytes per pixel.
 const PIXELS_MAX: u32 = 2 << 20;
 
-/// The shape of one input tensor, and how an image is resized to it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+const STEPS_MAX: usize = 4;
+/// The gray with which YOLO pads its input.
+const LETTERBOX_GRAY: f32 = 114.0;
+
+/// The shape of one input tensor, and how an image is brought to it.
+///
+/// The fields from `fit` to `rounds_down` are a short form of the usual `steps`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InputSpec {
     /// 1 (grayscale) or 3 (RGB).
     pub channels: u32,
-    /// Height in pixels. For [`Fit::Variable`], the shorter side.
+    /// Height in pixels. If the size varies, the height of the largest tensor in landscape format.
     pub height: u32,
-    /// Width in pixels. For [`Fit::Variable`], the limit of the longer side.
+    /// Width in pixels. If the size varies, the width of that tensor.
     pub width: u32,
     /// What happens to an image with another aspect ratio.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -34,6 +46,19 @@ pub struct InputSpec {
     /// Whether the channel order is BGR. Its TOML key is `bgr`.
     #[serde(rename = "bgr", default, skip_serializing_if = "is_default")]
     pub is_bgr: bool,
+    /// The weights of red, green and blue in a gray that all channels get. A single channel has
+    /// those of ITU-R BT.601 by default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gray: Option<[f32; 3]>,
+    /// Whether a JPEG is never decoded at a reduced scale. Its TOML key is `full_decode`.
+    #[serde(rename = "full_decode", default, skip_serializing_if = "is_default")]
+    pub is_full_decode: bool,
+    /// What happens to transparency and palettes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub modes: Modes,
+    /// If there are any, they replace the short form.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub steps: Vec<Step>,
 }
 
 /// How an image is fitted into the input tensor.
@@ -45,7 +70,7 @@ pub enum Fit {
     Crop,
     /// The whole image is centered on a gray background, as in YOLO.
     Letterbox,
-    /// The tensor takes the aspect ratio of the image, as in DETR.
+    /// The shorter side becomes `height`, unless the longer one would exceed `width`, as in DETR.
     Variable,
 }
 
@@ -57,28 +82,6 @@ pub enum Resize {
     Shorter(u32),
     /// Resizes to `[height, width]`, ignoring the aspect ratio.
     Exact([u32; 2]),
-}
-
-/// A resampling filter. All except [`Filter::Linear`] match the Pillow filter of the same name.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Filter {
-    /// Nearest neighbor.
-    Nearest,
-    /// Box filter (area average).
-    Box,
-    /// Triangle filter with antialiasing.
-    #[default]
-    Bilinear,
-    /// Hamming-windowed sinc.
-    Hamming,
-    /// Catmull-Rom spline.
-    Bicubic,
-    /// Lanczos with three lobes.
-    Lanczos,
-    /// Interpolates between the four nearest pixels without antialiasing, which TensorFlow and
-    /// OpenCV call bilinear.
-    Linear,
 }
 
 /// What is wrong with an [`InputSpec`].
@@ -123,6 +126,12 @@ pub enum InputSpecError {
          1 <= multiple_of <= height <= width"
     )]
     Fit,
+    /// The steps are invalid. This says what they need.
+    #[error("the steps need {0}")]
+    Steps(&'static str),
+    /// The weights of the gray are invalid.
+    #[error("`gray` needs three weights from 0 to 1 whose sum is 1")]
+    Gray,
 }
 
 impl InputSpec {
@@ -142,61 +151,69 @@ impl InputSpec {
         self.resize.unwrap_or(default)
     }
 
-    /// Returns the width and height to which an upright image of this width and height is resized,
-    /// before it is cropped or padded.
-    pub fn resized_size(&self, (width, height): (u32, u32)) -> (u32, u32) {
-        let size = (width.max(1), height.max(1));
+    /// Returns `steps`, or those that the short form stands for.
+    pub fn steps(&self) -> Cow<'_, [Step]> {
+        if !self.steps.is_empty() {
+            return self.steps[..].into();
+        }
+        let size = [self.height, self.width];
+        let mut scaling = Scaling { filter: self.filter, ..Scaling::default() };
+        let mut window = Window::centered(Extent::Pixels(size));
         match (self.fit, self.effective_resize()) {
-            (Fit::Crop, Resize::Exact([height, width])) => (width, height),
-            (Fit::Crop, Resize::Shorter(side)) => with_shorter_side(size, side),
-            (Fit::Letterbox, _) => self.letterboxed_size(size),
-            (Fit::Variable, _) => self.variable_size(size),
+            (Fit::Crop, Resize::Exact(sides)) => scaling.to = Some(sides),
+            (Fit::Crop, Resize::Shorter(side)) => scaling.cover = Some([side; 2]),
+            (Fit::Letterbox, _) => {
+                scaling.within = Some(size);
+                scaling.formula = Formula::Scale;
+                scaling.rounding = Rounding::Even;
+                window.fill = [LETTERBOX_GRAY; 3];
+            }
+            (Fit::Variable, _) => {
+                scaling.cover = Some([self.height; 2]);
+                scaling.within = Some([self.width; 2]);
+                scaling.formula = Formula::Detr;
+                scaling.multiple_of = self.multiple_of;
+                return vec![Step { resize: Some(scaling), window: None }].into();
+            }
+        }
+        window.crop = if self.rounds_down { Rounding::Down } else { Rounding::Even };
+        vec![Step { resize: Some(scaling), window: Some(window) }].into()
+    }
+
+    /// Returns the same input with other steps.
+    pub fn with_steps(&self, steps: Vec<Step>) -> InputSpec {
+        let InputSpec { channels, height, width, is_bgr, gray, is_full_decode, modes, .. } = *self;
+        let short_form = InputSpec::default();
+        InputSpec {
+            channels,
+            height,
+            width,
+            is_bgr,
+            gray,
+            is_full_decode,
+            modes,
+            steps,
+            ..short_form
         }
     }
 
-    /// Returns the width and height of the tensor for an upright image of this width and height.
-    pub fn tensor_size(&self, image: (u32, u32)) -> (u32, u32) {
-        match self.fit {
-            Fit::Crop | Fit::Letterbox => (self.width, self.height),
-            Fit::Variable => self.resized_size(image),
+    /// Returns whether the size of the tensor depends on the image.
+    pub fn has_variable_size(&self) -> bool {
+        self.fixed_size().is_none()
+    }
+
+    fn fixed_size(&self) -> Option<[u32; 2]> {
+        match *self.steps().last()? {
+            Step { window: Some(Window { size: Extent::Pixels(size), .. }), .. } => Some(size),
+            Step { window: None, resize: Some(scaling) } => scaling.to,
+            _ => None,
         }
     }
 
-    /// Returns the width of the padding on the left of an image, and its height above the image.
-    pub fn padding(&self, image: (u32, u32)) -> (u32, u32) {
-        let (width, height) = self.resized_size(image);
-        match self.fit {
-            Fit::Letterbox => ((self.width - width) / 2, (self.height - height) / 2),
-            Fit::Crop | Fit::Variable => (0, 0),
-        }
-    }
-
-    /// Rounds as `LetterBox` in Ultralytics does.
-    fn letterboxed_size(&self, (width, height): (u32, u32)) -> (u32, u32) {
-        let ratio = |limit: u32, side: u32| f64::from(limit) / f64::from(side);
-        let scale = ratio(self.width, width).min(ratio(self.height, height));
-        let scaled = |side: u32| (f64::from(side) * scale).round_ties_even() as u32;
-        (scaled(width).clamp(1, self.width), scaled(height).clamp(1, self.height))
-    }
-
-    /// Rounds as `get_size_with_aspect_ratio` in transformers does.
-    fn variable_size(&self, (width, height): (u32, u32)) -> (u32, u32) {
-        let shorter = f64::from(width.min(height));
-        let longer = f64::from(width.max(height));
-        let limit = f64::from(self.width);
-        let mut exact = f64::from(self.height);
-        if longer / shorter * exact > limit {
-            exact = limit * shorter / longer;
-        }
-        let new_shorter = exact.round_ties_even();
-        let new_longer = if new_shorter == shorter { longer } else { exact * longer / shorter };
-        let multiple = self.multiple_of.unwrap_or(1);
-        let round = |side: f64| (side.min(limit) as u32 / multiple).max(1) * multiple;
-        if width < height {
-            (round(new_shorter), round(new_longer))
-        } else {
-            (round(new_longer), round(new_shorter))
-        }
+    /// Returns whether the JPEG decoder should be that of TensorFlow. In the short form, only models
+    /// of Keras stretch or crop without antialiasing.
+    pub(crate) fn is_from_tensorflow(&self) -> bool {
+        self.filter == Filter::Linear && self.fit == Fit::Crop
     }
 
     /// Validates settings that come from a file.
@@ -217,6 +234,16 @@ impl InputSpec {
         if height * width > PIXELS_MAX {
             return Err(InputSpecError::TooManyPixels { width, height });
         }
+        let is_gray = |weights: [f32; 3]| {
+            weights.iter().all(|weight| *weight >= 0.0)
+                && (weights.iter().sum::<f32>() - 1.0).abs() < 1e-3
+        };
+        if !self.gray.is_none_or(is_gray) {
+            return Err(InputSpecError::Gray);
+        }
+        if !self.steps.is_empty() {
+            return self.check_steps().map_err(InputSpecError::Steps);
+        }
         match (self.fit, self.resize, self.multiple_of) {
             (Fit::Crop, _, None) => self.check_resize(),
             (Fit::Letterbox, None, None) => Ok(()),
@@ -227,6 +254,23 @@ impl InputSpec {
             }
             _ => Err(InputSpecError::Fit),
         }
+    }
+
+    fn check_steps(&self) -> Result<(), &'static str> {
+        if self.steps.len() > STEPS_MAX {
+            return Err("to be at most 4");
+        }
+        if *self != self.with_steps(self.steps.clone()) {
+            return Err("no `fit`, `resize`, `filter`, `multiple_of` or `rounds_down` beside them");
+        }
+        for step in &self.steps {
+            step.resize.as_ref().map_or(Ok(()), check_scaling)?;
+            step.window.as_ref().map_or(Ok(()), check_window)?;
+        }
+        if self.fixed_size().is_some_and(|size| size != [self.height, self.width]) {
+            return Err("to end with the `height` and the `width` of the input");
+        }
+        Ok(())
     }
 
     fn check_resize(&self) -> Result<(), InputSpecError> {
@@ -243,15 +287,40 @@ impl InputSpec {
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
+fn check_sides<'a>(mut sides: impl Iterator<Item = &'a u32>) -> Result<(), &'static str> {
+    if sides.all(|side| (1..=SIDE_MAX).contains(side)) {
+        Ok(())
+    } else {
+        Err("sizes of 1 to 4,096 pixels")
+    }
 }
 
-/// The longer side is rounded down, as in torchvision's `Resize`.
-fn with_shorter_side((width, height): (u32, u32), side: u32) -> (u32, u32) {
-    let scaled = |pixels: u32| {
-        let scaled = u64::from(pixels) * u64::from(side) / u64::from(width.min(height));
-        u32::try_from(scaled).unwrap_or(u32::MAX).max(1)
-    };
-    (scaled(width), scaled(height))
+fn check_scaling(scaling: &Scaling) -> Result<(), &'static str> {
+    let Scaling { to, cover, within, multiple_of, .. } = scaling;
+    if to.is_some() == (cover.is_some() || within.is_some()) {
+        return Err("either `to` in a resize, or `cover` or `within`");
+    }
+    if to.is_some() && multiple_of.is_some() {
+        return Err("no `multiple_of` beside `to`");
+    }
+    check_sides([to, cover, within].into_iter().flatten().flatten().chain(multiple_of))
+}
+
+fn check_window(window: &Window) -> Result<(), &'static str> {
+    if !window.position.iter().all(|share| (0.0..=1.0).contains(share)) {
+        return Err("a `position` from 0 to 1");
+    }
+    if !window.fill.iter().all(|level| level.is_finite()) {
+        return Err("a finite `fill`");
+    }
+    match window.size {
+        Extent::Pixels(_) | Extent::MultipleOf(_) if window.rounding != Rounding::Down => {
+            Err("no `rounding` for a window of whole pixels")
+        }
+        Extent::Pixels(size) => check_sides(size.iter()),
+        Extent::MultipleOf(stride) => check_sides([stride].iter()),
+        Extent::Shorter(fraction) | Extent::Longer(fraction) | Extent::Each(fraction) => {
+            if (0.01..=4.0).contains(&fraction) { Ok(()) } else { Err("fractions of 0.01 to 4") }
+        }
+    }
 }

@@ -13,14 +13,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::convert::{ConvertError, convert};
 use crate::decode::Format;
+use crate::encode::to_jpeg;
 use crate::error::ImageError;
 use crate::geometry::Geometry;
 use crate::heif::HeifError;
 use crate::input_image::{InputImage, Layout, Samples};
 use crate::input_spec::{Fit, InputSpec};
-use crate::jpeg_encoder::to_jpeg;
 use crate::limits::decoding_time_max;
+use crate::modes::Modes;
 use crate::pixels::from_pixels;
+use crate::plan::Plan;
 use crate::view::View;
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
@@ -94,11 +96,13 @@ pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, DecodeError> {
 /// The response is untrusted, so its pixels must have exactly the size that `input` needs.
 pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
     let ((geometry, warning), pixels) = split_header::<(Geometry, _)>(response)?;
-    let (width, height) = input.tensor_size(geometry.size());
+    let plan = Plan::checked(input, geometry.size()).ok()?;
+    let (width, height) = plan.tensor_size();
     let area = height as usize * width as usize;
     let channels =
         [1, 3, 4].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
-    let layout = Layout { height, width, samples: Samples::Pixels(channels) };
+    let layout =
+        Layout { height, width, samples: Samples::Pixels(channels), padding: plan.padding() };
     Some(View { image: InputImage { layout, bytes: pixels.to_vec().into() }, geometry, warning })
 }
 
@@ -109,8 +113,14 @@ pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
 /// As for [`prepare`].
 pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
     let side = side.clamp(1, THUMBNAIL_SIDE_MAX);
-    let fit = Fit::Variable;
-    let input = InputSpec { channels: 3, height: side, width: side, fit, ..InputSpec::default() };
+    let input = InputSpec {
+        channels: 3,
+        height: side,
+        width: side,
+        fit: Fit::Variable,
+        modes: Modes::ON_WHITE,
+        ..InputSpec::default()
+    };
     let InputImage { layout, bytes } = prepare(file, &input)?.image;
     let size = (layout.width, layout.height);
     let image = match layout.samples {

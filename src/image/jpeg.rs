@@ -17,12 +17,15 @@ use self::bindings::{
     jpeg_decompress_struct, jpeg_error_mgr,
 };
 use crate::error::{ImageError, corrupt, reject};
-use crate::geometry::{decoded_side_min, region_needed};
-use crate::input_spec::{Filter, Fit, InputSpec};
+use crate::geometry::{decompose_orientation, swap_if};
+use crate::input_spec::InputSpec;
 use crate::jpeg_segments::{count_scans, find_exif};
 use crate::limits::{DecodePermit, PIXELS_MAX, check_size};
+use crate::modes::Mode;
 use crate::orientation::orientation_from_tiff;
 use crate::pixels::{DecodedImage, from_pixels};
+use crate::plan::Plan;
+use crate::resample::{Resampling, reduction_max};
 
 mod bindings;
 
@@ -56,7 +59,15 @@ pub fn preload() {
 pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
     let library = LIBRARY.as_ref().map_err(|error| ImageError::NoDecoder(error.to_string()))?;
     let mut decoder = Decoder::read_header(library, bytes);
-    decoder.configure(input)?;
+    let original_size = (decoder.state().image_width, decoder.state().image_height);
+    let orientation = orientation_from_tiff(find_exif(bytes).unwrap_or_default());
+    let upright_size = swap_if(original_size, decompose_orientation(orientation).0);
+    let stage = input.map(|input| Plan::new(input, upright_size).stages[0]);
+    let reduction = match (input, &stage) {
+        (Some(input), Some(stage)) if !input.is_full_decode => reduction_max(stage),
+        _ => 1,
+    };
+    decoder.configure(input, reduction)?;
     // Only a file with several scans has its coefficients buffered.
     if decoder.coefficient_bytes() > 0 && count_scans(bytes) > SCANS_MAX {
         return Err(corrupt("JPEG", "too many scans"));
@@ -64,9 +75,7 @@ pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
     let permit = decoder.check_size()?;
     let state = decoder.state();
     let size = (state.output_width, state.output_height);
-    let original_size = (state.image_width, state.image_height);
-    let orientation = orientation_from_tiff(find_exif(bytes).unwrap_or_default());
-    let region = input.map(|input| region_needed(size, original_size, orientation, input));
+    let region = stage.map(|stage| Resampling::new(stage, orientation, reduction).region_needed());
     let [columns, rows] = region.unwrap_or([0..size.0, 0..size.1]);
     let pixels = decoder.read_region(columns, rows.end)?;
     let image = match decoder.state().out_color_space {
@@ -74,7 +83,8 @@ pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
         _ => from_pixels(decoder.state().output_components as u8, size, pixels),
     };
     let image = image.expect("the buffer matches the dimensions");
-    Ok(DecodedImage { image, original_size, orientation, _permit: permit, warning: None })
+    let decoded = DecodedImage::full_size(image, orientation, permit);
+    Ok(DecodedImage { mode: Mode::Opaque, original_size, reduction, ..decoded })
 }
 
 /// Everything that libjpeg and the callbacks share while one file is decoded.
@@ -128,19 +138,16 @@ impl<'a> Decoder<'a> {
     }
 
     /// Chooses the color space, the inverse DCT and the scale, and computes the output size.
-    fn configure(&mut self, input: Option<&InputSpec>) -> Result<(), ImageError> {
+    fn configure(&mut self, input: Option<&InputSpec>, reduction: u32) -> Result<(), ImageError> {
         // SAFETY: `self` is borrowed exclusively, and libjpeg is not running.
         let state = unsafe { &mut *self.as_ptr() };
         state.out_color_space = output_color_space(state.jpeg_color_space, input)?;
-        if input.is_some_and(|input| input.filter == Filter::Linear && input.fit == Fit::Crop) {
+        if input.is_some_and(InputSpec::is_from_tensorflow) {
             // TensorFlow decodes with this less accurate inverse DCT, and small models are
             // sensitive to the difference.
             state.dct_method = JDCT_IFAST;
         }
-        let shorter = state.image_width.min(state.image_height);
-        let is_large_enough =
-            |divisor: &u32| input.is_some_and(|input| shorter / divisor >= decoded_side_min(input));
-        state.scale_denom = [8, 4, 2].into_iter().find(is_large_enough).unwrap_or(1);
+        state.scale_denom = reduction;
         // SAFETY: the header has been read.
         unsafe { self.library.jpeg_calc_output_dimensions(self.as_ptr()) };
         Ok(())
@@ -227,12 +234,13 @@ fn output_color_space(
     stored: J_COLOR_SPACE,
     input: Option<&InputSpec>,
 ) -> Result<J_COLOR_SPACE, ImageError> {
-    match (stored, input.map(|input| input.channels)) {
-        (JCS_GRAYSCALE, _) | (JCS_YCbCr, Some(1)) => Ok(JCS_GRAYSCALE),
-        (JCS_CMYK | JCS_YCCK, _) => Ok(JCS_CMYK),
+    match stored {
+        // The luma of a color file is not the gray of its colors where those are saturated.
+        JCS_GRAYSCALE => Ok(JCS_GRAYSCALE),
+        JCS_CMYK | JCS_YCCK => Ok(JCS_CMYK),
         // Four-byte pixels, with one byte of padding, resize twice as fast as three-byte ones.
-        (JCS_RGB | JCS_YCbCr, Some(3)) => Ok(JCS_EXT_RGBX),
-        (JCS_RGB | JCS_YCbCr, _) => Ok(JCS_RGB),
+        JCS_RGB | JCS_YCbCr if input.is_some() => Ok(JCS_EXT_RGBX),
+        JCS_RGB | JCS_YCbCr => Ok(JCS_RGB),
         _ => Err(corrupt("JPEG", "unknown color space")),
     }
 }
@@ -333,7 +341,7 @@ mod tests {
         let bytes_per_pixel = |components: &[i8]| {
             let file = FlatJpeg::new(24, 16, components).encode();
             let mut decoder = read_header(&file);
-            decoder.configure(None).expect("a known color space");
+            decoder.configure(None, 1).expect("a known color space");
             decoder.peak_bytes() / (24 * 16)
         };
         assert_eq!(bytes_per_pixel(&[0; 3]), 3);

@@ -7,12 +7,16 @@
 //! [`decode()`] keeps every pixel, so that many views can follow. For one view of the whole image,
 //! [`prepare`] takes both steps, and is much faster on a large JPEG.
 //!
+//! An [`InputSpec`] has the [`steps`] of a view. A [`Plan`] applies their arithmetic to the size of
+//! one image, and [`resample`] computes the pixels.
+//!
 //! Image files are untrusted. [`limits`] and [`inner_sizes`] check what a file declares, the
 //! [`meter`] checks what its decoder uses, and [`isolated`] runs the decoders in a sandbox. HEIC and
 //! AVIF files pass [`convert`] first, which always decodes them in a sandbox.
 
 pub mod convert;
 mod decode;
+mod encode;
 mod error;
 mod geometry;
 mod headers;
@@ -22,31 +26,38 @@ mod input_image;
 mod input_spec;
 pub mod isolated;
 mod jpeg;
-mod jpeg_encoder;
 mod jpeg_segments;
 mod jpeg_tiff;
 mod limits;
 mod meter;
+mod modes;
 mod orientation;
 mod permit;
 mod pixels;
+mod plan;
 mod raw;
+mod resample;
+mod steps;
+mod taps;
 mod view;
 
 pub use self::decode::{Format, decode};
 pub use self::error::ImageError;
-pub use self::geometry::{Geometry, margin};
-pub use self::input_image::{InputImage, InputTensor, Layout, Normalization, Samples};
-pub use self::input_spec::{Filter, Fit, InputSpec, InputSpecError, Resize};
+pub use self::geometry::Geometry;
+pub use self::input_image::{InputImage, InputTensor, Layout, Normalization, Padding, Samples};
+pub use self::input_spec::{Fit, InputSpec, InputSpecError, Resize};
 pub use self::jpeg::preload as preload_libjpeg;
 pub use self::limits::{DECODED_BYTES_MAX, FILE_BYTES_MAX, decoding_time_max};
+pub use self::modes::{Modes, Treatment};
 pub use self::permit::revoke_permits;
 pub use self::pixels::{DecodedImage, Warning};
+pub use self::plan::Plan;
+pub use self::steps::{Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window};
 pub use self::view::View;
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// so that no table mixes the rows of both.
-pub const DECODER_VERSION: u32 = 4;
+pub const DECODER_VERSION: u32 = 5;
 
 /// Returns the view of a whole image file. A JPEG is decoded only at the scale that `input` needs,
 /// and without what its crop discards.
@@ -56,6 +67,10 @@ pub const DECODER_VERSION: u32 = 4;
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, ImageError> {
     decode::decode_for(file, Some(input))?.into_view(input)
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[cfg(test)]

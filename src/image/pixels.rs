@@ -1,12 +1,13 @@
-//! The common output of all decoders, an image with 8 bits per channel, and alpha compositing.
+//! The common output of all decoders: an image with 8 bits per channel.
 
 use std::fmt;
 
 use image::metadata::Orientation;
-use image::{DynamicImage, ImageBuffer, Luma};
+use image::{DynamicImage, ImageBuffer};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::DecodePermit;
+use crate::modes::Mode;
 
 /// Why the row of an image may mislead, although the image was decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,10 +31,13 @@ impl fmt::Display for Warning {
 ///
 /// While a large one exists, other threads wait before they decode another large one.
 pub struct DecodedImage {
-    /// In the stored orientation. A fourth channel must be ignored: it is already composited.
+    /// In the stored orientation.
     pub(crate) image: DynamicImage,
-    /// Width and height declared in the file. `image` is smaller if decoded at a reduced scale.
+    pub(crate) mode: Mode,
+    /// Width and height declared in the file.
     pub(crate) original_size: (u32, u32),
+    /// The factor by which `image` is smaller. Its sides are rounded up.
+    pub(crate) reduction: u32,
     /// The transform that makes the image upright.
     pub(crate) orientation: Orientation,
     /// Must be held for as long as `image` is in memory.
@@ -49,7 +53,20 @@ impl DecodedImage {
         permit: DecodePermit,
     ) -> DecodedImage {
         let original_size = (image.width(), image.height());
-        DecodedImage { original_size, image, orientation, _permit: permit, warning: None }
+        let mode = match image {
+            DynamicImage::ImageLumaA8(_) => Mode::GrayAlpha,
+            DynamicImage::ImageRgba8(_) => Mode::ColorAlpha,
+            _ => Mode::Opaque,
+        };
+        DecodedImage {
+            image,
+            mode,
+            original_size,
+            reduction: 1,
+            orientation,
+            _permit: permit,
+            warning: None,
+        }
     }
 
     /// Records the size of the file's samples. Of 16-bit ones, `image` must hold the high bytes.
@@ -80,30 +97,5 @@ pub(crate) fn from_pixels(
         2 => ImageBuffer::from_raw(width, height, pixels).map(DynamicImage::ImageLumaA8),
         3 => ImageBuffer::from_raw(width, height, pixels).map(DynamicImage::ImageRgb8),
         _ => ImageBuffer::from_raw(width, height, pixels).map(DynamicImage::ImageRgba8),
-    }
-}
-
-/// Composites an 8-bit image onto a white background. A gray image loses its alpha channel, and a color
-/// image keeps it unchanged.
-pub(crate) fn composite_on_white(image: &mut DynamicImage) {
-    fn blend<const N: usize>(pixels: &mut [u8]) {
-        for pixel in pixels.as_chunks_mut::<N>().0 {
-            let alpha = u32::from(pixel[N - 1]);
-            if alpha < 255 {
-                let on_white =
-                    |value: u8| (u32::from(value) * alpha + 255 * (255 - alpha) + 127) / 255;
-                let colors = pixel[..N - 1].iter_mut();
-                colors.for_each(|value| *value = on_white(*value) as u8);
-            }
-        }
-    }
-    match image {
-        DynamicImage::ImageLumaA8(pixels) => {
-            blend::<2>(pixels);
-            let gray = |x, y| Luma([pixels.get_pixel(x, y)[0]]);
-            *image = ImageBuffer::from_fn(pixels.width(), pixels.height(), gray).into();
-        }
-        DynamicImage::ImageRgba8(image) => blend::<4>(image),
-        _ => {}
     }
 }

@@ -8,9 +8,7 @@ use image::{DynamicImage, GrayImage, ImageFormat, Luma, Rgb, RgbImage, Rgba, Rgb
 use test_support::forge;
 
 use crate::decode::decode_for;
-use crate::geometry::{Span, crop_offset};
 use crate::raw::extract_preview;
-use crate::view::scale;
 use crate::*;
 
 fn decode(file: &[u8]) -> Result<DynamicImage, ImageError> {
@@ -64,7 +62,7 @@ fn value(byte: u8) -> f32 {
 fn normalize(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
     let channels = mean.len() as u32;
     let samples = Samples::Pixels(channels as u8);
-    let layout = Layout { height: 1, width: pixels.len() as u32 / channels, samples };
+    let layout = Layout::new(1, pixels.len() as u32 / channels, samples);
     Normalization::new(&InputSpec::default(), mean, std)
         .batch(&[InputImage { layout, bytes: pixels.into() }])
 }
@@ -110,17 +108,30 @@ fn every_pixel_format_converts_to_the_input_channels() {
     assert_flat(&color([10, 20, 30]), &[10, 20, 30]);
     assert_flat(&color([200; 3]), &[200]);
     assert_flat(&png(GrayImage::from_pixel(4, 4, Luma([50]))), &[50; 3]);
-    // Transparent pixels are composited onto white.
-    for (alpha, expected) in [(0, 255), (51, 214), (255, 50)] {
-        let image = RgbaImage::from_pixel(4, 4, Rgba([50, 50, 50, alpha]));
-        assert_flat(&png(image), &[expected; 3]);
-    }
     // 16-bit samples are truncated to their high byte.
     let rgb16 = image::ImageBuffer::from_pixel(4, 4, Rgb([0x12ff_u16, 0x8000, 0xfffe]));
     assert_flat(&png(rgb16), &[0x12, 0x80, 0xff]);
     let gray = image::ImageBuffer::from_pixel(4, 4, Luma([0x43ff_u16]));
     assert_flat(&png(gray.clone()), &[0x43]);
     assert_flat(&encode(&gray.into(), ImageFormat::Tiff), &[0x43]);
+}
+
+#[test]
+fn transparency_gets_the_treatment_of_its_mode() {
+    let on_white = Treatment::Background([255; 3]);
+    for (treatment, alpha, expected) in [
+        (Treatment::Convert, 0, 50),
+        (Treatment::ResizeFirst, 0, 0),
+        (Treatment::ResizeFirst, 51, 50),
+        (on_white, 0, 255),
+        (on_white, 51, 214),
+    ] {
+        let color = DynamicImage::from(RgbaImage::from_pixel(8, 8, Rgba([50, 50, 50, alpha])));
+        let modes = Modes { rgba: treatment, ..Modes::default() };
+        let input = InputSpec { modes, ..cropped(1, 4, 4, 4) };
+        assert_eq!(preprocess_image(&png(color.to_luma_alpha8()), &input), Ok(vec![value(50); 16]));
+        assert_eq!(preprocess_image(&png(color), &input), Ok(vec![value(expected); 16]));
+    }
 }
 
 #[test]
@@ -234,11 +245,13 @@ fn size_and_crop_rounding_matches_torchvision() {
         ((100, 100), 28, (28, 28)),
         ((1, 16_384), 256, (256, 4_194_304)),
     ] {
-        assert_eq!(cropped(3, 1, 1, side).resized_size(size), expected);
+        let stage = Plan::new(&cropped(3, 1, 1, side), size).stages[0];
+        assert_eq!((stage.columns.resized as u32, stage.rows.resized as u32), expected);
     }
     // Python: round(0.5) = 0, round(1.5) = 2, round(2.5) = 2, round(58.5) = 58.
     for (whole, expected_offset) in [(224, 0), (225, 0), (226, 1), (227, 2), (229, 2), (341, 58)] {
-        assert_eq!(crop_offset(whole, 224), expected_offset, "{whole}");
+        let stage = Plan::new(&cropped(3, 224, 224, 224), (whole, 224)).stages[0];
+        assert_eq!(stage.columns.offset, f64::from(expected_offset), "{whole}");
     }
 }
 
@@ -247,15 +260,10 @@ fn resizing_only_the_crop_matches_resizing_the_full_image() {
     for (width, height) in [(61, 40), (40, 61), (27, 28), (90, 33), (29, 300), (28, 28), (7, 5)] {
         let image = DynamicImage::from(textured(width, height));
         let input = cropped(3, 20, 23, 28);
-        let (scaled_width, scaled_height) = input.resized_size((width, height));
-        let all = [width, height].map(Span::full);
-        let size = (scaled_width, scaled_height);
-        let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
-        let left = crop_offset(scaled_width, 23);
-        let top = crop_offset(scaled_height, 20);
-        let expected = whole.crop_imm(left, top, 23, 20).into_rgb8();
+        let Step { resize, window } = input.steps()[0];
+        let steps = vec![Step { resize, window: None }, Step { resize: None, window }];
+        let expected = preprocess_image(&png(image.clone()), &input.with_steps(steps)).unwrap();
         let tensor = preprocess_image(&png(image), &input).expect("accepted");
-        let expected = normalize(&expected, &[0.5; 3], &[0.25; 3]);
         assert!(max_difference(&tensor, &expected) < 1.01, "{width}x{height}");
     }
 }
@@ -447,6 +455,104 @@ fn dct_scaling_respects_the_reducing_gap() {
     flat.components[0].0 = 2;
     flat.components[0].1 = 2;
     assert!(preprocess_image(&flat.encode(), &input).is_ok());
+}
+
+/// The last pixel of a reduced image stands for fewer pixels than the others.
+#[test]
+fn a_reduced_jpeg_with_odd_sides_is_not_stretched() {
+    let checkers =
+        RgbImage::from_fn(523, 393, |x, y| Rgb([((x / 24 + y / 24) % 2 * 255) as u8; 3]));
+    for orientation in 1..=8 {
+        let file = jpeg_with_orientation(&checkers.clone().into(), orientation);
+        let reduced = cropped(3, 24, 24, 24);
+        let full = InputSpec { is_full_decode: true, ..reduced.clone() };
+        let reduction = |input| decode_for(&file, Some(input)).expect("accepted").reduction;
+        assert_eq!((reduction(&reduced), reduction(&full)), (8, 1));
+        let [reduced, full] = [reduced, full].map(|input| preprocess_image(&file, &input).unwrap());
+        assert!(max_difference(&reduced, &full) < 20.0, "{orientation}");
+    }
+}
+
+#[test]
+fn every_filter_and_step_is_independent_of_the_orientation() {
+    use Filter::*;
+    let upright = DynamicImage::from(textured(61, 40));
+    let square = Window { fill: [1.0, 2.0, 3.0], ..Window::centered(Extent::Longer(1.0)) };
+    let crop = Window { position: [0.0, 0.5], ..Window::centered(Extent::Pixels([17, 20])) };
+    for filter in [Nearest, Box, Linear, Cubic, Lanczos4, Area, OpencvNearest, TorchNearestExact] {
+        let resize = Some(Scaling { cover: Some([23; 2]), filter, ..Scaling::default() });
+        let last = Step { resize, window: Some(crop) };
+        for steps in [vec![last], vec![Step { resize: None, window: Some(square) }, last]] {
+            let input = cropped(3, 17, 20, 23).with_steps(steps);
+            let expected = preprocess_image(&png(upright.clone()), &input).expect("accepted");
+            for (orientation, inverse) in (1..=8).zip([1, 2, 3, 4, 5, 8, 7, 6]) {
+                let mut stored = upright.clone();
+                stored.apply_orientation(Orientation::from_exif(inverse).expect("1 to 8"));
+                let file = png_with_orientation(&stored, orientation);
+                let tensor = preprocess_image(&file, &input).expect("accepted");
+                assert!(max_difference(&tensor, &expected) < 1.01, "{filter:?} {orientation}");
+            }
+        }
+    }
+}
+
+/// A manifest is untrusted, and its steps can be combined in any way.
+#[test]
+fn any_valid_steps_give_the_planned_tensor_or_an_error() {
+    let mut rng = dlc_protocol::types::Rng::new(5);
+    let mut pick = |count: usize| rng.below(count as u64) as usize;
+    let roundings =
+        [Rounding::Down, Rounding::Even, Rounding::HalfUp, Rounding::Up, Rounding::None];
+    let filters = [Filter::Nearest, Filter::Box, Filter::Bicubic, Filter::Area, Filter::Lanczos4];
+    let mut valid = 0;
+    for _ in 0..3_000 {
+        let mut step = || {
+            let [to, cover, within] = [4, 2, 2]
+                .map(|odds| (pick(odds) == 0).then(|| [1 + pick(20) as u32, 1 + pick(20) as u32]));
+            let rounding = roundings[pick(5)];
+            let scaling = Scaling {
+                to,
+                cover,
+                within,
+                rounding,
+                filter: filters[pick(5)],
+                ..Default::default()
+            };
+            let sizes = [
+                Extent::Pixels([9, 14]),
+                Extent::Shorter(0.3),
+                Extent::Longer(1.5),
+                Extent::MultipleOf(7),
+            ];
+            let window = Window {
+                rounding: roundings[pick(5) * pick(2)],
+                crop: roundings[pick(5)],
+                pad: roundings[pick(5)],
+                position: [0.5 * pick(3) as f64, 0.5 * pick(3) as f64],
+                ..Window::centered(sizes[pick(4)])
+            };
+            Step {
+                resize: (pick(3) > 0).then_some(scaling),
+                window: (pick(3) > 0).then_some(window),
+            }
+        };
+        let steps = vec![step(), step()];
+        let (height, width) = if pick(2) == 0 { (9, 14) } else { (60, 60) };
+        let input = fitted(Fit::Crop, height, width).with_steps(steps);
+        let size = (1 + pick(30) as u32, 1 + pick(30) as u32);
+        if input.check().is_ok() {
+            valid += 1;
+            match preprocess(&jpeg_with_orientation(&gradient(size.0, size.1).into(), 7), &input) {
+                Ok((tensor, image)) => {
+                    let planned = Plan::new(&input, image.size()).tensor_size();
+                    assert_eq!((tensor.width, tensor.height), planned, "{size:?} {input:?}");
+                }
+                Err(ImageError::TensorTooLarge { .. }) => {}
+                Err(error) => panic!("{error} for {size:?} {input:?}"),
+            }
+        }
+    }
+    assert!(valid > 300, "{valid}");
 }
 
 #[test]
@@ -650,16 +756,16 @@ fn a_letterbox_centers_the_whole_upright_image_on_gray() {
 #[test]
 fn a_variable_input_has_the_size_of_transformers() {
     let detr = fitted(Fit::Variable, 800, 1333);
-    let yolos = InputSpec { multiple_of: Some(16), ..detr };
+    let yolos = InputSpec { multiple_of: Some(16), ..detr.clone() };
     for (input, image, expected) in [
-        (detr, (640, 480), (1066, 800)),
-        (detr, (427, 640), (800, 1199)),
-        (detr, (900, 400), (1333, 592)),
-        (detr, (60_000, 1), (1333, 1)),
-        (yolos, (640, 480), (1056, 800)),
-        (yolos, (1, 60_000), (16, 1328)),
+        (&detr, (640, 480), (1066, 800)),
+        (&detr, (427, 640), (800, 1199)),
+        (&detr, (900, 400), (1333, 592)),
+        (&detr, (60_000, 1), (1333, 1)),
+        (&yolos, (640, 480), (1056, 800)),
+        (&yolos, (1, 60_000), (16, 1328)),
     ] {
-        assert_eq!(input.tensor_size(image), expected, "{image:?}");
+        assert_eq!(Plan::new(input, image).tensor_size(), expected, "{image:?}");
     }
     let (tensor, _) = preprocess(&png(gradient(30, 60)), &fitted(Fit::Variable, 8, 12)).unwrap();
     assert_eq!((tensor.width, tensor.height, tensor.values.len()), (6, 12, 3 * 6 * 12));

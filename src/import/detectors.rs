@@ -1,6 +1,6 @@
 //! Recognizes the [`Layout`] of a detector by its outputs, its metadata and its labels.
 
-use dlc_model::manifest::{Detector, Layout};
+use dlc_model::manifest::{Detector, Layout, Output, Role};
 use dlc_model::onnx::{GraphInfo, GraphOutput};
 
 use crate::exporters::ExportMetadata;
@@ -14,8 +14,19 @@ const FEWER_PAIRS_MAX: u32 = 100;
 /// A detector, and the names of its outputs.
 pub(crate) struct Found {
     pub(crate) detector: Detector,
-    pub(crate) scores: Option<String>,
-    pub(crate) boxes: String,
+    roles: Vec<(String, Role)>,
+}
+
+impl Found {
+    /// Gives `outputs` their roles, and takes their activations, because the layout has its own.
+    pub(crate) fn assign_roles(&self, outputs: &mut [Output]) {
+        for output in outputs {
+            let own = self.roles.iter().find(|(name, _)| *name == output.name);
+            let kept = output.role.filter(|role| *role == Role::Embedding);
+            output.role = own.map(|(_, role)| *role).or(kept);
+            output.activation = None;
+        }
+    }
 }
 
 /// Returns the detector if the files show that the model is one.
@@ -37,6 +48,7 @@ pub(crate) fn recognize(
     // YOLOv5 writes `stride` and `names`, but no task.
     let is_detector = architecture.ends_with("ForObjectDetection")
         || output(graph, "pred_boxes").is_some()
+        || find_torchvision(graph).is_some()
         || graph.metadata.contains_key("stride") && matrix(graph).is_some();
     if is_detector {
         return assume(graph, metadata).map(Some);
@@ -57,6 +69,7 @@ pub(crate) fn recognize(
 /// Its outputs fit no layout, or several.
 pub(crate) fn assume(graph: &GraphInfo, metadata: &ExportMetadata) -> Result<Found, DetectorError> {
     find_detr(graph, metadata)
+        .or_else(|| find_torchvision(graph))
         .or_else(|| find_yolo(graph, metadata))
         .ok_or(DetectorError::UnknownLayout)
 }
@@ -81,8 +94,16 @@ fn find_detr(graph: &GraphInfo, metadata: &ExportMetadata) -> Option<Found> {
     let boxes_max = FEWER_PAIRS.contains(&model_type).then_some(FEWER_PAIRS_MAX);
     Some(Found {
         detector: Detector { boxes_max, ..layout.into() },
-        scores: Some(logits.name.clone()),
-        boxes: boxes.name.clone(),
+        roles: vec![(logits.name.clone(), Role::Scores), (boxes.name.clone(), Role::Boxes)],
+    })
+}
+
+fn find_torchvision(graph: &GraphInfo) -> Option<Found> {
+    let roles = [("boxes", Role::Boxes), ("scores", Role::Scores), ("labels", Role::Classes)];
+    let roles = roles.map(|(name, role)| Some((output(graph, name)?.name.clone(), role)));
+    Some(Found {
+        detector: Layout::Torchvision.into(),
+        roles: roles.into_iter().collect::<Option<_>>()?,
     })
 }
 
@@ -109,7 +130,7 @@ fn cell_counts(graph: &GraphInfo) -> impl Iterator<Item = i64> {
 fn find_yolo(graph: &GraphInfo, metadata: &ExportMetadata) -> Option<Found> {
     let (output, shape) = matrix(graph)?;
     let layout = yolo_layout(graph, metadata, shape)?;
-    Some(Found { detector: layout.into(), scores: None, boxes: output.name.clone() })
+    Some(Found { detector: layout.into(), roles: vec![(output.name.clone(), Role::Boxes)] })
 }
 
 /// A size of -1 is not declared.
@@ -155,8 +176,8 @@ fn yolo_layout(
 pub enum DetectorError {
     /// A detector has another layout than we know, or its shape fits several.
     #[error(
-        "They are not clearly those of DETR, RT-DETR, YOLOv5, YOLOv8 or an end-to-end export: check \
-         that its labels match, or use --task raw. After that, `models show` prints a manifest in \
+        "They are not clearly those of DETR, RT-DETR, YOLOv5, YOLOv8, torchvision or an end-to-end \
+         export: check that its labels match, or use --task raw. After that, `models show` prints a manifest in \
          which you can name the layout"
     )]
     UnknownLayout,

@@ -208,6 +208,8 @@ fn open(path: &Path) -> Result<(File, u64), ModelFileError> {
 
 fn read(file: File, length: u64) -> Result<Vec<u8>, ModelFileError> {
     let mut bytes = Vec::new();
+    // Growing would need up to twice the memory. The reservation of a false length fails harmlessly.
+    let _ = bytes.try_reserve_exact(length as usize);
     file.take(length).read_to_end(&mut bytes)?;
     if bytes.len() as u64 != length {
         return Err(ModelFileError::Truncated);
@@ -226,9 +228,9 @@ pub enum ReadError {
     Onnx(#[from] OnnxError),
     /// The model and its external data exceed the size limit.
     #[error(
-        "the model is {:.1} GB or more, but the limit for a model is 2 GB: export it with 16-bit \
+        "the model is {:.1} GB or more, but the limit for a model is {} GB: export it with 16-bit \
          or 8-bit weights",
-        *.bytes as f64 / 1e9
+        *.bytes as f64 / 1e9, FILE_BYTES_MAX / 1_000_000_000
     )]
     TooLarge {
         /// The size that was counted until the limit was reached.

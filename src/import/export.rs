@@ -1,20 +1,22 @@
-//! Exports a transformers or timm model to ONNX on its first use, and verifies the export.
+//! Exports a checkpoint to ONNX on its first use, and verifies the export.
 //!
 //! The exporter itself is the Python package in `src/python/dlc_export`. It runs offline on a
-//! local directory. Its output goes through the ordinary [`prepare`](fn@prepare), so that processor settings
-//! have one interpreter. The result is `NAME.onnx` with its verified manifest `NAME.toml`.
+//! local directory, measures the preprocessing, and describes the model. `dlc.Model` runs the same
+//! package in the user's interpreter. The result is `NAME.onnx` with its verified manifest `NAME.toml`.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`checkpoint`] | downloads and checks the model's files, without Python |
 //! | [`python`] | finds an interpreter, and runs the exporter in it |
 //! | [`environment`] | creates an environment if no interpreter has the packages |
+//! | [`description`] | turns what the exporter has measured into a manifest |
 //! | [`verify`] | compares dlc with the original pipeline, from file to row |
 //! | [`labels`] | embeds zero-shot labels with the model's text tower |
 //! | [`cache`] | keeps all of these results, whatever is interrupted |
 
 mod cache;
 mod checkpoint;
+mod description;
 mod environment;
 mod error;
 pub(crate) mod labels;
@@ -24,6 +26,7 @@ mod verify;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dlc_image::DECODER_VERSION;
 use dlc_model::manifest::TextEncoder;
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::types::Digest;
@@ -31,13 +34,12 @@ use dlc_util::{atomic_file, progress};
 
 use self::cache::Entry;
 use self::checkpoint::Checkpoint;
+use self::description::Description;
 pub use self::error::ExportError;
-use self::verify::Reference;
 use crate::file_names::{MODULE_FILE, ONNX_FILES};
 use crate::hub::Repository;
 use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
-use crate::preprocessor::Strictness;
 
 /// Returns the commit that `repository` stood for at its last use, if its export is in the cache.
 pub(crate) fn last_commit(repository: Repository) -> Option<String> {
@@ -77,7 +79,7 @@ pub(crate) fn of_repository(
     export.entry.ensure(|out| {
         let source = checkpoint::download(pinned)?;
         // Only zero-shot labels need the checkpoint again.
-        if export.create(&Checkpoint::open(source.path())?, out)?.is_none() {
+        if export.create(&Checkpoint::open_downloaded(source.path())?, out)?.is_none() {
             source.remove();
         }
         Ok(())
@@ -94,20 +96,24 @@ pub(crate) fn of_repository(
 pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryModel, ExportError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let directory = checkpoint::open_directory(path)?;
-    if let Err(refusal) = checkpoint::check_directory(&directory) {
-        let mut files = ONNX_FILES.into_iter().chain([MODULE_FILE]);
-        let file = files.find(|file| directory.has(file)).ok_or(refusal)?;
-        let target = directory.resolve(file).map_err(ExportError::file(file))?;
-        if file != MODULE_FILE {
-            return Ok(DirectoryModel::Onnx(path.join(file)));
+    let checked = checkpoint::check_directory(&directory);
+    if directory.has(MODULE_FILE) {
+        if checked.is_ok() {
+            progress::notice(&format!(
+                "{display_name}: the model that `dlc.Model.save` has written there runs, and not the \
+                 checkpoint beside it"
+            ));
         }
-        // A module is verified at each use: it is too short-lived for the cache, and a result in
-        // its directory could be forged.
+        let target = directory.resolve(MODULE_FILE).map_err(ExportError::file(MODULE_FILE))?;
         let mut module = prepare_verified(&name, "", &target)?;
-        let source = identity::of_onnx(&module.file).map_err(PrepareError::from);
-        module.manifest.source = source?;
+        module.manifest.source = identity::of_onnx(&module.file).map_err(PrepareError::from)?;
         module.path = path.join(format!("{name}.onnx"));
         return Ok(DirectoryModel::Exported(module.into()));
+    }
+    if let Err(refusal) = checked {
+        let file = ONNX_FILES.into_iter().find(|file| directory.has(file)).ok_or(refusal)?;
+        directory.resolve(file).map_err(ExportError::file(file))?;
+        return Ok(DirectoryModel::Onnx(path.join(file)));
     }
     let checkpoint = Checkpoint::open(path)?;
     let export = Export::new(display_name, &name, &checkpoint.digest)?;
@@ -144,7 +150,11 @@ impl Export {
     }
 
     fn read(&self) -> Result<PreparedModel, ExportError> {
-        Ok(prepare(&self.file(), &OutputRequest::default(), Strictness::Strict)?)
+        let mut prepared = prepare(&self.file(), &OutputRequest::default())?;
+        let path = self.file().with_extension("txt");
+        let measured = fs::read_to_string(&path).map_err(ExportError::io(path))?;
+        prepared.note = format!("{measured}; {}", prepared.note);
+        Ok(prepared)
     }
 
     /// Exports, verifies and saves the checkpoint. Returns the model's text encoder, if any.
@@ -157,11 +167,13 @@ impl Export {
         let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
         let work = work.path();
         python::run(python::Task::Export, display_name, checkpoint, work)?;
-        let PreparedModel { file, mut manifest, .. } =
+        let PreparedModel { file, mut manifest, note, .. } =
             prepare_verified(display_name, &self.revision, &work.join("model.onnx"))?;
         manifest.source = checkpoint.identity()?;
         checkpoint.check_unchanged()?;
-        for (extension, bytes) in [("onnx", file), ("toml", manifest.to_bytes())] {
+        for (extension, bytes) in
+            [("onnx", file), ("toml", manifest.to_bytes()), ("txt", note.into())]
+        {
             let path = self.file().with_extension(extension);
             fs::write(&path, &bytes).map_err(ExportError::io(path))?;
         }
@@ -176,18 +188,25 @@ fn prepare_verified(
     path: &Path,
 ) -> Result<PreparedModel, ExportError> {
     let directory = checkpoint::open_directory(&path.with_file_name(""))?;
-    let reference = Reference::read(&directory)?;
-    let mut prepared = prepare(path, &OutputRequest::default(), Strictness::Verified)?;
+    let (description, text) = Description::read(&directory)?;
+    let mut prepared = description.prepare(&directory, path, revision)?;
     let PreparedModel { file, manifest, .. } = &mut prepared;
     manifest.digest = Some(Digest::of(file).to_string());
-    if let Some(detector) = &mut manifest.detector {
-        detector.boxes_max = reference.boxes_max;
-    }
-    let revision = revision.into();
-    manifest.text_encoder =
-        reference.text_activation.map(|activation| TextEncoder { activation, revision });
-    progress::notice(&format!("{display_name}: verifying the export"));
-    let agreement = verify::verify(manifest, file, &reference, &directory)?;
+    // The verdict is in the user's cache, because one in the model's directory could be forged.
+    let version = format!("{} {DECODER_VERSION}", python::exporter_version());
+    let subject = Digest::of(&[text, manifest.to_bytes(), version.into()].concat());
+    let verdict = cache::file("verdicts", &subject.to_string()).ok();
+    let agreement = match verdict.as_ref().and_then(|path| fs::read_to_string(path).ok()) {
+        Some(agreement) => agreement,
+        None => {
+            progress::notice(&format!("{display_name}: verifying the export"));
+            let agreement =
+                verify::verify(manifest, file, &description.samples, &directory)?.to_string();
+            // Without this file, the next use only verifies the model again.
+            let _ = verdict.map(|path| atomic_file::write(path, agreement.as_bytes()));
+            agreement
+        }
+    };
     progress::notice(&format!("{display_name} {agreement}"));
     Ok(prepared)
 }

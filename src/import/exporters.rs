@@ -35,7 +35,7 @@ use crate::preprocessor::{Sourced, read_processor_file};
 
 const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
 const KERAS_GUESS: &str = "a guess, as usual in Keras";
-/// The side of the input of YOLO, in pixels, if neither the graph nor its metadata gives one.
+/// The side of the input of YOLO, in pixels, if neither the graph nor its metadata says anything.
 const YOLO_SIDE: u32 = 640;
 
 /// The metadata found in and beside an ONNX file.
@@ -72,17 +72,18 @@ impl ExportMetadata {
         for name in LABEL_FILES {
             lists.push(Sourced::new(directory.read_text(name)?.map(|text| lines(&text)), name));
         }
-        let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
-        lists.push(Sourced::new(embedded.or(Some(model.class_names.clone())), "the file"));
         Ok(ExportMetadata {
             preprocessing: preprocessing.into_iter().flatten().collect(),
-            label_lists: lists
-                .into_iter()
-                .flatten()
-                .filter(|list| !list.value.is_empty())
-                .collect(),
+            label_lists: with_embedded_labels(lists, model),
             config,
         })
+    }
+
+    /// Has only the `labels` that a user has given, and those in the file.
+    pub(crate) fn of_labels(labels: &[String], model: &GraphInfo) -> ExportMetadata {
+        let lists = vec![Sourced::new(Some(labels.to_vec()), "Python")];
+        let label_lists = with_embedded_labels(lists, model);
+        ExportMetadata { preprocessing: Vec::new(), label_lists, config: Value::Null }
     }
 
     /// Returns the labels of a model with `count` classes. The directory may also hold another
@@ -102,7 +103,14 @@ impl ExportMetadata {
     }
 
     /// Adds the usual settings of a detector's family, below all others.
-    pub(crate) fn add_family_settings(&mut self, layout: Layout, model: &GraphInfo) {
+    ///
+    /// # Errors
+    /// The model is a YOLO of an unknown size.
+    pub(crate) fn add_family_settings(
+        &mut self,
+        layout: Layout,
+        model: &GraphInfo,
+    ) -> Result<(), MetadataError> {
         let (value, source) = match layout {
             Layout::Detr => {
                 let is_yolos = self.config["model_type"] == "yolos";
@@ -114,14 +122,49 @@ impl ExportMetadata {
                 json!({ "image_processor_type": "RTDetrImageProcessor" }),
                 "a guess, as for RT-DETR",
             ),
+            // This class has the sizes and the filter with which those models resize by default.
+            Layout::Torchvision => (
+                json!({ "image_processor_type": "RfDetrImageProcessor", "do_normalize": false }),
+                "a guess, as for torchvision's detectors",
+            ),
             Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd => {
-                (letterbox_settings(image_size(model).unwrap_or(json!(YOLO_SIDE))), "as in YOLO")
+                (letterbox_settings(self.yolo_size(model)?), "as in YOLO")
             }
         };
         // The guess for Keras applies to any graph whose channels come last.
         self.preprocessing.retain(|settings| settings.source != KERAS_GUESS);
         self.preprocessing.push(Sourced { value, source });
+        Ok(())
     }
+
+    /// A dynamic export of YOLOv5 records its stride, but not whether it was trained at 640 or 1,280.
+    fn yolo_size(&self, model: &GraphInfo) -> Result<Value, MetadataError> {
+        let is_file = |settings: &&Sourced<Value>| settings.source.ends_with(".json");
+        let mut files = self.preprocessing.iter().filter(is_file);
+        let is_configured = files.any(|settings| !settings.value["size"].is_null());
+        match image_size(model) {
+            None if dynamic_stride(model).is_some() && !is_configured => {
+                Err(MetadataError::YoloSize)
+            }
+            size => Ok(size.unwrap_or(json!(YOLO_SIDE))),
+        }
+    }
+}
+
+/// Appends the labels in the file itself to `lists`, and drops those that are empty.
+fn with_embedded_labels(
+    mut lists: Vec<Option<Sourced<Vec<String>>>>,
+    model: &GraphInfo,
+) -> Vec<Sourced<Vec<String>>> {
+    let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
+    lists.push(Sourced::new(embedded.or(Some(model.class_names.clone())), "the file"));
+    lists.into_iter().flatten().filter(|list| !list.value.is_empty()).collect()
+}
+
+/// Returns the stride that YOLO has recorded, if both sides of the input are dynamic.
+pub(crate) fn dynamic_stride(model: &GraphInfo) -> Option<u32> {
+    let [_, _, None, None] = model.input_shape[..] else { return None };
+    model.metadata.get("stride")?.parse().ok().filter(|stride| *stride > 0)
 }
 
 /// Settings with a `longest_edge` have a meaning only for a processor class.
@@ -195,7 +238,7 @@ fn scaling_settings(scaling: PixelRange) -> Value {
 }
 
 fn keras_settings(model: &GraphInfo) -> Option<Value> {
-    if !model.is_channels_last && !["tf2onnx", "keras2onnx"].contains(&&model.producer[..]) {
+    if !model.form.is_channels_last && !["tf2onnx", "keras2onnx"].contains(&&model.producer[..]) {
         return None;
     }
     let layer = model.first_convolution.to_lowercase();
@@ -267,6 +310,13 @@ pub enum MetadataError {
         "the model has a gap in `id2label` of config.json: label every output, starting at \"0\""
     )]
     LabelGap,
+    /// Nothing says at which size a dynamic YOLO runs.
+    #[error(
+        "the model takes any size, and does not record the one that it was trained for: put a \
+         preprocessor_config.json such as {{\"size\": 1280, \"letterbox\": true}} beside it, or use \
+         `dlc.Model.from_onnx` in Python"
+    )]
+    YoloSize,
 }
 
 #[cfg(test)]

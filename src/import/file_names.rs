@@ -9,16 +9,23 @@ pub(crate) const CONFIG_FILES: [&str; 3] =
     ["config.json", "preprocessor_config.json", "processor_config.json"];
 /// Where a directory may have an ONNX file of its own.
 pub const ONNX_FILES: [&str; 2] = ["model.onnx", MODEL_FILE];
-/// Where `dlc.Model.from_torch` leaves its export, among the exporter's other files.
-pub(crate) const MODULE_FILE: &str = "unverified/model.onnx";
-pub(crate) const WEIGHTS: &str = "model.safetensors";
-/// Lists the shards, if the weights are in several files.
-pub(crate) const WEIGHTS_INDEX: &str = "model.safetensors.index.json";
-pub(crate) const PICKLES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
-pub(crate) const ADAPTER_FILES: [&str; 2] = ["adapter_config.json", "adapter_model.safetensors"];
+/// Where a `dlc.Model` has its graph, among the exporter's other files.
+pub(crate) const MODULE_FILE: &str = "dlc-export/model.onnx";
+/// The weights of transformers and timm, in their order of precedence. An index lists shards.
+pub(crate) const WEIGHTS: [&str; 4] = [
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+];
+pub(crate) const OPEN_CLIP_CONFIG: &str = "open_clip_config.json";
+pub(crate) const OPEN_CLIP_WEIGHTS: [&str; 2] =
+    ["open_clip_model.safetensors", "open_clip_pytorch_model.bin"];
+pub(crate) const ADAPTER_CONFIG: &str = "adapter_config.json";
+pub(crate) const ADAPTER_WEIGHTS: [&str; 2] = ["adapter_model.safetensors", "adapter_model.bin"];
 
 /// Returns whether `directory` holds a model of any kind, even one that cannot be imported.
 pub fn has_model(directory: &Path) -> bool {
-    let names = [[WEIGHTS, WEIGHTS_INDEX], PICKLES, ADAPTER_FILES, ONNX_FILES];
-    names.into_iter().flatten().chain([MODULE_FILE]).any(|name| directory.join(name).exists())
+    let names = [&WEIGHTS[..], &OPEN_CLIP_WEIGHTS, &ADAPTER_WEIGHTS, &ONNX_FILES, &[MODULE_FILE]];
+    names.concat().into_iter().any(|name| directory.join(name).exists())
 }

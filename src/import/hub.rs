@@ -26,7 +26,7 @@ use url::Url;
 use self::digest::FileDigest;
 pub use self::error::{DownloadError, HubError};
 use crate::directory::CONFIG_BYTES_MAX;
-use crate::file_names::{CONFIG_FILES, MODEL_FILE, has_model};
+use crate::file_names::{ADAPTER_CONFIG, CONFIG_FILES, MODEL_FILE, OPEN_CLIP_CONFIG, has_model};
 
 /// Interval between checks for Ctrl-C during a download.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -95,7 +95,7 @@ impl<'a> Repository<'a> {
         if settings::is_offline() {
             return self.cached_commit().map(Some).ok_or(HubError::Offline);
         }
-        for name in [CONFIG_FILES[0], MODEL_FILE] {
+        for name in [CONFIG_FILES[0], MODEL_FILE, OPEN_CLIP_CONFIG, ADAPTER_CONFIG] {
             if let Some(file) = self.head(name, timeout)? {
                 return Ok(file.commit);
             }

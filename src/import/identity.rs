@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use dlc_image::DECODER_VERSION;
-use dlc_model::manifest::{InputSpec, Manifest};
+use dlc_model::manifest::Manifest;
 use dlc_model::onnx::{self, Fingerprint, OnnxError};
 use dlc_protocol::model::ModelIdentity;
 use dlc_protocol::types::Digest;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 /// Returns the identity of a model whose file has the digest `weights`.
 pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
-    let input = InputSpec { resize: Some(manifest.input.effective_resize()), ..manifest.input };
+    let input = manifest.input.with_steps(manifest.input.steps().into());
     // The declared shapes depend on the exporter's version.
     let outputs = manifest.outputs.iter();
     let outputs = outputs.map(|output| (&output.name, (output.role, output.activation)));

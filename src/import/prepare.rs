@@ -4,17 +4,15 @@ use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use dlc_model::manifest::{
-    Activation, Architecture, Layout, MANIFEST_VERSION, Manifest, ManifestError, Role,
-};
+use dlc_image::Extent;
+use dlc_model::manifest::{Activation, Fit, InputSpec, Layout, Manifest, ManifestError, Role};
 use dlc_model::onnx::{self, GraphInfo, OnnxError};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::model::OutputKind;
-use dlc_protocol::types::ModelName;
 
 use crate::directory::{ModelDirectory, ReadError};
-use crate::exporters::{ExportMetadata, MetadataError};
-use crate::preprocessor::{InputError, Preprocessing, Sourced, Strictness};
+use crate::exporters::{self, ExportMetadata, MetadataError};
+use crate::preprocessor::{InputError, Preprocessing, Sourced};
 use crate::tasks::{self, Meaning, UnclearTask};
 
 const IMAGENET_CLASSES: u64 = 1_000;
@@ -34,14 +32,10 @@ pub(crate) struct PreparedModel {
 
 /// Reads the ONNX file at `path`. A manifest of the same name beside it replaces all inference from
 /// other files. `request` decides the task if the files leave a choice.
-pub(crate) fn prepare(
-    path: &Path,
-    request: &OutputRequest,
-    strictness: Strictness,
-) -> Result<PreparedModel, PrepareError> {
+pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedModel, PrepareError> {
     let directory = ModelDirectory::locate(path).map_err(ReadError::from)?;
     let file = directory.read_model(path)?;
-    let graph = onnx::describe(&file)?;
+    let mut graph = onnx::describe(&file)?;
     let manifest_path = path.with_extension("toml");
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
     // `models show > NAME.toml` creates the file before it has any content.
@@ -51,7 +45,7 @@ pub(crate) fn prepare(
             let note = format!("its manifest is {}", manifest_path.display());
             (Manifest::parse(text.as_bytes(), name)?, note, false)
         }
-        None => derive_manifest(&graph, &directory, request, strictness)?,
+        None => derive_manifest(&graph, &directory, request)?,
     };
     if !graph.unusable_outputs.is_empty() && manifest.task == OutputKind::Raw {
         note += &format!(", without {:?}, which are not numbers", graph.unusable_outputs);
@@ -59,6 +53,8 @@ pub(crate) fn prepare(
     if let Some(range) = &graph.integer_range {
         check_pixel_range(&manifest, range)?;
     }
+    graph.form.masks_padding =
+        manifest.input.fit == Fit::Letterbox || !manifest.input.steps.is_empty();
     let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
     Ok(PreparedModel { path: path.into(), file, manifest, note, is_chosen })
 }
@@ -68,37 +64,41 @@ fn derive_manifest(
     graph: &GraphInfo,
     directory: &ModelDirectory,
     request: &OutputRequest,
-    strictness: Strictness,
 ) -> Result<(Manifest, String, bool), PrepareError> {
     let mut metadata = ExportMetadata::collect(graph, directory)?;
     let meaning = tasks::interpret(graph, &metadata, request)?;
     if let Some(detector) = meaning.detector {
-        metadata.add_family_settings(detector.layout, graph);
+        metadata.add_family_settings(detector.layout, graph)?;
     }
-    let Preprocessing { input, mean, std, description } =
-        Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape, strictness)?;
+    let Preprocessing { mut input, mean, std, mut description } =
+        Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape)?;
+    if input.fit == Fit::Letterbox
+        && let Some(stride) = exporters::dynamic_stride(graph)
+    {
+        input = padded_to_stride(&input, stride);
+        description += &format!(", padded only to a multiple of {stride}");
+    }
     let labels = choose_labels(&meaning, &metadata);
     let note = format!("{description}, {}", describe(&meaning, labels.as_ref()));
-    let name = ModelName::new("model").expect("a valid name");
     let manifest = Manifest {
-        version: MANIFEST_VERSION,
-        weights: name.file("onnx"),
-        name,
-        architecture: Architecture::Onnx,
-        digest: None,
         task: meaning.task,
-        input,
-        mean,
-        std,
         labels: labels.map(|labels| labels.value).unwrap_or_default(),
         outputs: meaning.outputs,
         detector: meaning.detector,
-        text_encoder: None,
-        backbone: None,
-        head: None,
-        source: Default::default(),
+        ..Manifest::of_onnx(input, mean, std)
     };
     Ok((manifest, note, meaning.is_chosen))
+}
+
+/// Turns a letterbox into the smallest rectangle that suits the model, as Ultralytics does.
+fn padded_to_stride(letterbox: &InputSpec, stride: u32) -> InputSpec {
+    let height = letterbox.height.checked_next_multiple_of(stride).unwrap_or(u32::MAX);
+    let width = letterbox.width.checked_next_multiple_of(stride).unwrap_or(u32::MAX);
+    let letterbox = InputSpec { height, width, ..letterbox.clone() };
+    let mut steps = letterbox.steps().to_vec();
+    let windows = steps.iter_mut().filter_map(|step| step.window.as_mut());
+    windows.for_each(|window| window.size = Extent::MultipleOf(stride));
+    letterbox.with_steps(steps)
 }
 
 /// Normalized values would wrap around in an 8-bit input, or be rounded to a few levels.
@@ -128,19 +128,25 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
             }
             Some(Sourced { value, source })
         }
-        None if is_classifier && classes == Some(IMAGENET_CLASSES) => {
-            let path = dlc_util::dirs::install_root().join("models/imagenet.toml");
-            let manifest = Manifest::read(&path).ok()?;
-            Some(Sourced { value: manifest.labels, source: "ImageNet" })
-        }
+        None if is_classifier => Sourced::new(imagenet_labels(classes), "ImageNet"),
         None => None,
     }
+}
+
+/// Returns the labels of ImageNet, if there are as many `classes`.
+pub(crate) fn imagenet_labels(classes: Option<u64>) -> Option<Vec<String>> {
+    if classes != Some(IMAGENET_CLASSES) {
+        return None;
+    }
+    let path = dlc_util::dirs::install_root().join("models/imagenet.toml");
+    Some(Manifest::read(&path).ok()?.labels)
 }
 
 fn count_classes(meaning: &Meaning) -> Option<u64> {
     let Some(detector) = meaning.detector else {
         // A single score stands for two classes.
-        return Some(meaning.output(Role::Scores)?.length()?.max(2));
+        let least = if meaning.task == OutputKind::MultiLabel { 1 } else { 2 };
+        return Some(meaning.output(Role::Scores)?.length()?.max(least));
     };
     let size = |role, axis: usize| meaning.output(role)?.shape.as_ref()?.get(axis).copied();
     let classes = match detector.layout {
@@ -148,7 +154,7 @@ fn count_classes(meaning: &Meaning) -> Option<u64> {
         Layout::RtDetr => size(Role::Scores, 1)?,
         Layout::Yolov5 => size(Role::Boxes, 1)? - 5,
         Layout::Yolov8 => size(Role::Boxes, 0)? - 4,
-        Layout::EndToEnd => return None,
+        Layout::EndToEnd | Layout::Torchvision => return None,
     };
     classes.try_into().ok()
 }
@@ -163,8 +169,10 @@ fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String 
     };
     let embedding = name(Role::Embedding).unwrap_or("the same".into());
     match (meaning.task, meaning.output(Role::Scores), meaning.detector) {
-        (_, _, Some(detector)) => format!("boxes in the layout of {}, {labels}", detector.layout),
-        (OutputKind::Classification, Some(scores), _) => {
+        (OutputKind::Detection, _, Some(detector)) => {
+            format!("boxes in the layout of {}, {labels}", detector.layout)
+        }
+        (OutputKind::Classification | OutputKind::MultiLabel, Some(scores), _) => {
             let activation = match scores.activation {
                 Some(Activation::None) => "as probabilities",
                 Some(Activation::Sigmoid) => "after a sigmoid",

@@ -16,7 +16,6 @@ use crate::file_names::has_model;
 use crate::hub::{DownloadError, HubError, Repository};
 use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
-use crate::preprocessor::Strictness;
 
 /// A model that a runner can load.
 pub struct ImportedModel {
@@ -131,7 +130,7 @@ fn resolve_file(
 }
 
 fn read_onnx(path: &Path, request: &OutputRequest) -> Result<PreparedModel, PrepareError> {
-    let mut prepared = prepare(path, request, Strictness::Strict)?;
+    let mut prepared = prepare(path, request)?;
     prepared.manifest.source = identity::of_onnx(&prepared.file)?;
     Ok(prepared)
 }
@@ -159,8 +158,8 @@ pub fn zero_shot_head(
 pub enum ImportError {
     /// The name is that of a local file of another format.
     #[error(
-        "{0} is not an ONNX file: name the directory that `save_pretrained` has written, or export \
-         the model with `torch.onnx.export` to NAME.onnx"
+        "{0} is not an ONNX file: name the directory that `save_pretrained` has written, load the \
+         model in Python and use `dlc.Model.from_torch`, or export it with `torch.onnx.export`"
     )]
     NotOnnx(PathBuf),
     /// A user's ONNX file, or one of its companion files, is unusable.

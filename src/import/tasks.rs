@@ -4,10 +4,11 @@
 //! |---|---|
 //! | the outputs of a known detector: see [`detectors`] | detection |
 //! | `problem_type` is `regression` in `config.json` | raw |
-//! | exactly one vector that is not named like an embedding | classification |
+//! | exactly one vector that is not named like an embedding | classification, or multi-label if `problem_type` says so |
 //! | no such vector, but an embedding or tokens | embedding |
 //!
-//! Where that gives no answer, the options of the command that imports the file decide.
+//! Where that gives no answer, or one that the model's warm-up could refute, the options of the command
+//! that imports the file decide.
 
 use dlc_model::manifest::{Activation, Detector, Output, Role};
 use dlc_model::onnx::{Ending, GraphInfo, GraphOutput};
@@ -49,17 +50,19 @@ pub(crate) fn interpret(
     let mut meaning = Meaning { task: OutputKind::Raw, outputs, detector: None, is_chosen: false };
     let embedding = find_embedding(&meaning.outputs, metadata);
     meaning.assign(embedding.as_deref().ok(), Role::Embedding);
-    let result = meaning.follow_evidence(graph, metadata).or_else(|unclear| {
-        let has_choice = request.task.is_some() || request.has_embedding;
-        if !has_choice && request.outputs.is_empty() {
-            return Err(unclear);
-        }
-        meaning.is_chosen = true;
-        meaning.follow_request(graph, metadata, request).map_err(|cause| cause.unwrap_or(unclear))
-    });
+    let has_choice = request.task.is_some() || request.has_embedding || !request.outputs.is_empty();
+    let result = match meaning.follow_evidence(graph, metadata) {
+        Ok(()) if request.task.is_some_and(|task| meaning.yields_to(task, metadata)) => meaning
+            .follow_request(graph, metadata, request)
+            .or_else(|cause| cause.map_or(Ok(()), Err)),
+        Err(unclear) if has_choice => meaning
+            .follow_request(graph, metadata, request)
+            .map_err(|cause| cause.unwrap_or(unclear)),
+        result => result,
+    };
     match result {
         Ok(()) => Ok(meaning),
-        Err(cause) => Err(UnclearTask { cause, outputs: describe_outputs(&meaning.outputs) }),
+        Err(cause) => Err(UnclearTask::new(cause, &meaning.outputs)),
     }
 }
 
@@ -80,17 +83,28 @@ impl Meaning {
     }
 
     fn set_detector(&mut self, found: detectors::Found) {
-        self.assign(found.scores.as_deref(), Role::Scores);
-        self.assign(Some(&found.boxes), Role::Boxes);
-        // The layout has its own activation.
-        self.outputs.iter_mut().for_each(|output| output.activation = None);
+        found.assign_roles(&mut self.outputs);
         self.detector = Some(found.detector);
         self.task = OutputKind::Detection;
     }
 
-    fn set_scores(&mut self, name: &str) {
+    fn set_scores(&mut self, name: &str, task: OutputKind) {
         self.assign(Some(name), Role::Scores);
-        self.task = OutputKind::Classification;
+        self.task = task;
+    }
+
+    /// Returns whether the model must be published with `task` in place of the one that its files
+    /// suggest. Otherwise each job can choose, but only a model whose own task works is published.
+    fn yields_to(&self, task: OutputKind, metadata: &ExportMetadata) -> bool {
+        let is_certain = match (self.task, self.output(Role::Scores)) {
+            (OutputKind::Detection, _) => false,
+            (own, Some(scores)) if own.is_classifier() => {
+                let lacks_labels = metadata.labels(None).is_none() && scores.length().is_some();
+                lacks_labels || metadata.has_labels_for(scores)
+            }
+            _ => self.outputs.iter().all(|output| output.length().is_some()),
+        };
+        task != self.task && (!is_certain || task == OutputKind::Detection)
     }
 
     fn follow_evidence(
@@ -118,7 +132,7 @@ impl Meaning {
         match &candidates[..] {
             [scores] => {
                 check_scores(scores, metadata)?;
-                self.set_scores(&scores.name);
+                self.set_scores(&scores.name, classifier_task(metadata));
             }
             [] => {
                 find_embedding(&self.outputs, metadata)?;
@@ -136,6 +150,7 @@ impl Meaning {
         metadata: &ExportMetadata,
         request: &OutputRequest,
     ) -> Result<(), Option<TaskError>> {
+        self.is_chosen = true;
         let named = |name: &String| self.outputs.iter().find(|output| output.name == *name);
         if let Some(unknown) = request.outputs.iter().find(|name| named(name).is_none()) {
             return Err(Some(TaskError::UnknownOutput(unknown.clone())));
@@ -151,17 +166,17 @@ impl Meaning {
                 && metadata.has_labels_for(output)
         };
         let task = request.task.unwrap_or(match &chosen {
-            Some(output) if is_classifier(output) => OutputKind::Classification,
+            Some(output) if is_classifier(output) => classifier_task(metadata),
             _ if request.has_embedding => OutputKind::Embedding,
             _ => OutputKind::Raw,
         });
         match (task, chosen) {
-            (OutputKind::Raw, _) => {}
+            (OutputKind::Raw, _) => self.task = task,
             (OutputKind::Detection, _) => {
                 self.set_detector(detectors::assume(graph, metadata).map_err(TaskError::from)?);
             }
-            (OutputKind::Classification, Some(output)) if output.activation.is_some() => {
-                self.set_scores(&output.name);
+            (task, Some(output)) if task.is_classifier() && output.activation.is_some() => {
+                self.set_scores(&output.name, task);
             }
             (OutputKind::Embedding, Some(output)) if can_embed(&output, metadata) => {
                 self.assign(Some(&output.name), Role::Embedding);
@@ -176,17 +191,22 @@ impl Meaning {
     }
 }
 
+fn classifier_task(metadata: &ExportMetadata) -> OutputKind {
+    let is_multi_label = metadata.config["problem_type"] == "multi_label_classification";
+    if is_multi_label { OutputKind::MultiLabel } else { OutputKind::Classification }
+}
+
 fn to_output(graph_output: &GraphOutput, metadata: &ExportMetadata) -> Output {
     let GraphOutput { name, shape, is_integer, ending } = graph_output.clone();
     let output = Output { name, shape, is_integer, ..Output::default() };
-    let is_multi_label = metadata.config["problem_type"] == "multi_label_classification";
+    let is_multi_label = classifier_task(metadata) == OutputKind::MultiLabel;
     let activation = match ending {
         // The scale of quantized scores is not in the graph.
         _ if is_integer || !output.may_be_vector() || is_tokens(&output) => None,
         Ending::Sorted => None,
         Ending::Probabilities => Some(Activation::None),
-        Ending::Other if is_multi_label || output.length() == Some(1) => Some(Activation::Sigmoid),
-        Ending::Other => Some(Activation::Auto),
+        _ if is_multi_label || output.length() == Some(1) => Some(Activation::Sigmoid),
+        Ending::Squashed | Ending::Other => Some(Activation::Auto),
     };
     Output { activation, ..output }
 }
@@ -254,9 +274,15 @@ pub struct UnclearTask {
     outputs: String,
 }
 
+impl UnclearTask {
+    pub(crate) fn new(cause: TaskError, outputs: &[Output]) -> UnclearTask {
+        UnclearTask { cause, outputs: describe_outputs(outputs) }
+    }
+}
+
 /// What is unclear. The message follows a list of the outputs.
 #[derive(Debug, thiserror::Error)]
-enum TaskError {
+pub(crate) enum TaskError {
     /// Several outputs could be the result.
     #[error("Choose one with --output NAME, or get all of them unchanged with --task raw")]
     Several,

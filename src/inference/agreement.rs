@@ -1,6 +1,6 @@
 //! Compares a GPU's result for a test image with the CPU's, before the GPU gets real images.
 
-use dlc_image::{InputImage, Layout, Samples};
+use dlc_image::{InputImage, Layout, Plan, Samples};
 use dlc_model::backend::{BackendError, GpuError};
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_model::tensor::{NamedTensors, Tensor};
@@ -37,13 +37,13 @@ pub(crate) fn check(
 
 /// Has gradients and edges, and another pattern in each color.
 fn test_image(input: &InputSpec) -> InputImage<'static> {
-    let (width, height) = input.tensor_size((4, 3));
+    let (width, height) = Plan::new(input, (input.width, input.height)).tensor_size();
     let pixel = |index: u32| {
         let x = index % width * 255 / width;
         let y = index / width * 255 / height;
         [x, y, x ^ y].map(|value| value as u8)
     };
-    let layout = Layout { height, width, samples: Samples::Pixels(3) };
+    let layout = Layout::new(height, width, Samples::Pixels(3));
     InputImage { layout, bytes: (0..width * height).flat_map(pixel).collect() }
 }
 

@@ -118,7 +118,7 @@ impl ModelLoader {
 fn options(manifest: &Manifest, gpu: Option<Gpu>) -> RunnerOptions {
     RunnerOptions {
         architecture: manifest.architecture,
-        input: manifest.input,
+        input: manifest.input.clone(),
         normalization: manifest.normalization(),
         threads: if gpu.is_some() { 1 } else { compute_threads::count() },
         gpu,

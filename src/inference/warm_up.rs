@@ -1,10 +1,11 @@
 //! Checks a loaded model against its manifest, before it gets real images.
 
-use dlc_image::{Geometry, InputImage};
+use dlc_image::{Geometry, InputImage, Plan};
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::{Activation, InputSpec, Manifest};
 use dlc_model::postprocess::{OutputRequest, postprocessor, resolve};
 use dlc_model::tensor::{InputTensor, NamedTensors};
+use dlc_model::vector;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::Rng;
@@ -51,15 +52,12 @@ fn decide_activations(
     Ok(())
 }
 
-/// Returns whether the values are not negative and sum to 1. The tolerance allows for 8-bit
-/// quantization.
 fn is_distribution(tensors: &NamedTensors, name: &str) -> bool {
-    let scores = tensors[name].clone().into_floats();
-    scores.iter().all(|score| *score >= 0.0) && (scores.iter().sum::<f32>() - 1.0).abs() < 0.02
+    vector::is_distribution(&tensors[name].clone().into_floats())
 }
 
 fn image(input: &InputSpec, value: impl FnMut() -> f32) -> InputImage<'static> {
-    let (width, height) = input.tensor_size((1, 1));
+    let (width, height) = Plan::new(input, (input.width, input.height)).tensor_size();
     let length = (input.channels * height * width) as usize;
     let values = std::iter::repeat_with(value).take(length).collect();
     InputTensor { height, width, values }.into()

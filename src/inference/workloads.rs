@@ -58,13 +58,13 @@ fn serve_onnx(options: &str) -> io::Result<()> {
     }
     onnx::preload();
     let server = Server::enter(Hardware::Cpu)?;
-    serve_model(server, &options, |file| CpuModel::load_with_limits(file, options.input))
+    serve_model(server, &options, |file| CpuModel::load_with_limits(file, options.input.clone()))
 }
 
 fn serve_heif() -> io::Result<()> {
     // If it is missing, every request says so.
     let _ = heif::check_installed();
-    serve_with_fixed_limits(heif::to_jpeg)
+    serve_with_fixed_limits(heif::transcode)
 }
 
 fn serve_decoder() -> io::Result<()> {

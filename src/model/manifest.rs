@@ -91,7 +91,8 @@ pub struct Manifest {
     /// Per-channel mean, subtracted from pixel values in the range 0 to 1. The channels are in the
     /// model's order.
     pub mean: Vec<f32>,
-    /// Per-channel standard deviation, by which the centered values are divided.
+    /// Per-channel standard deviation, by which the centered values are divided. A negative one
+    /// inverts the image.
     pub std: Vec<f32>,
     /// One label per class, in order. If empty, predictions are class indices.
     #[serde(default)]
@@ -131,6 +132,29 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Manifest {
+    /// Describes an ONNX model whose outputs are yet to be listed. Its names are placeholders.
+    pub fn of_onnx(input: InputSpec, mean: Vec<f32>, std: Vec<f32>) -> Manifest {
+        let name = ModelName::new("model").expect("a valid name");
+        Manifest {
+            version: MANIFEST_VERSION,
+            weights: name.file("onnx"),
+            name,
+            architecture: Architecture::Onnx,
+            digest: None,
+            task: OutputKind::Raw,
+            input,
+            mean,
+            std,
+            labels: Vec::new(),
+            outputs: Vec::new(),
+            detector: None,
+            text_encoder: None,
+            backbone: None,
+            head: None,
+            source: ModelIdentity::default(),
+        }
+    }
+
     /// Parses and validates a manifest. `path` is used only in error messages.
     ///
     /// # Errors
@@ -254,14 +278,14 @@ impl Manifest {
 
     fn check_input(&self) -> Result<(), FieldError> {
         self.input.check()?;
-        let InputSpec { channels, height, width, fit, .. } = self.input;
+        let InputSpec { channels, height, width, .. } = self.input;
         let shape = [channels, height, width];
         match self.architecture {
             Architecture::Lenet if shape != [1, 28, 28] => Err(FieldError::LenetShape(shape)),
             Architecture::Resnet50 if channels != 3 || height < 32 || width < 32 => {
                 Err(FieldError::ResnetShape(shape))
             }
-            Architecture::Lenet | Architecture::Resnet50 if fit == Fit::Variable => {
+            Architecture::Lenet | Architecture::Resnet50 if self.input.has_variable_size() => {
                 Err(FieldError::VariableSize)
             }
             _ => Ok(()),
@@ -280,10 +304,7 @@ impl Manifest {
     }
 
     fn check_std(&self) -> Result<(), FieldError> {
-        match self.std.iter().find(|value| **value <= 0.0) {
-            Some(value) => Err(FieldError::NotPositive(*value)),
-            None => Ok(()),
-        }
+        if self.std.contains(&0.0) { Err(FieldError::Zero) } else { Ok(()) }
     }
 
     fn check_labels(&self) -> Result<(), FieldError> {
@@ -315,14 +336,13 @@ impl Manifest {
     }
 
     fn check_detector(&self) -> Result<(), FieldError> {
-        let Some(Detector { layout, iou, .. }) = self.detector else {
+        let Some(Detector { layout, iou, suppresses_across_classes, .. }) = self.detector else {
             return Ok(());
         };
-        if iou.is_some_and(|iou| !(0.0..=1.0).contains(&iou)) {
+        if iou.map_or(suppresses_across_classes, |iou| !(0.0..=1.0).contains(&iou)) {
             return Err(FieldError::Iou);
         }
-        let lacks_scores = layout.has_separate_scores() && self.output(Role::Scores).is_none();
-        if lacks_scores || self.output(Role::Boxes).is_none() {
+        if layout.roles().iter().any(|role| self.output(*role).is_none()) {
             return Err(FieldError::DetectorOutputs);
         }
         Ok(())
@@ -331,8 +351,8 @@ impl Manifest {
     fn check_task(&self) -> Result<(), FieldError> {
         let scores = self.output(Role::Scores);
         let needs = match self.task {
-            OutputKind::Classification if self.head.is_some() => return Ok(()),
-            OutputKind::Classification
+            task if task.is_classifier() && self.head.is_some() => return Ok(()),
+            OutputKind::Classification | OutputKind::MultiLabel
                 if scores.is_none_or(|scores| scores.activation.is_none()) =>
             {
                 "an output with role = \"scores\" and an activation"

@@ -3,10 +3,14 @@
 //! An ONNX file can reference external data files for its weights. The client inlines them before
 //! publishing a model. Nodes reject such references, because a malicious model could use them to
 //! read local files.
+//!
+//! The result can exceed the 2 GB of a protobuf message. Only this crate's parser reads such a file:
+//! ONNX Runtime gets its graph [without the weights](detach_weights).
 
 mod adapt;
 mod complexity;
 mod describe;
+mod detach;
 mod error;
 mod fingerprint;
 mod protobuf;
@@ -14,8 +18,9 @@ mod schema;
 
 use std::borrow::Cow;
 
-pub use self::adapt::adapt;
+pub use self::adapt::{InputForm, MASK_NAME, adapt};
 pub use self::describe::{Ending, GraphInfo, GraphOutput, PixelRange, describe};
+pub use self::detach::{DETACHED_FILE, detach_weights};
 pub use self::error::OnnxError;
 pub use self::fingerprint::{Fingerprint, fingerprint};
 use self::protobuf::{Value, encode_header, fields, get_string};
@@ -24,8 +29,8 @@ use self::schema::{
     node_proto, sparse_tensor_proto, tensor_proto, training_proto,
 };
 
-/// Maximum size of an ONNX file in bytes, which is the limit for a protobuf message.
-pub const FILE_BYTES_MAX: u64 = i32::MAX as u64;
+/// Maximum size of an ONNX file with its weights, in bytes. Clients and nodes hold it in memory.
+pub const FILE_BYTES_MAX: u64 = 16_000_000_000;
 /// Maximum nesting depth of messages, to prevent a stack overflow.
 const DEPTH_MAX: usize = 100;
 

@@ -115,7 +115,7 @@ impl From<OutputError> for Outcome {
 /// Returns the columns of the rows that `spec` describes.
 pub fn schema(spec: &OutputSpec) -> Schema {
     let own = match spec.kind {
-        OutputKind::Classification => classification::schema(spec),
+        OutputKind::Classification | OutputKind::MultiLabel => classification::schema(spec),
         OutputKind::Embedding => Schema::new(vec![embedding::column()]),
         OutputKind::Detection => detection::schema(),
         OutputKind::Raw => raw::schema(spec),
@@ -139,7 +139,9 @@ pub fn postprocessor<'a>(
     labels: Option<&'a LabelSet>,
 ) -> Box<dyn Postprocessor + 'a> {
     match spec.kind {
-        OutputKind::Classification => Box::new(Classification::new(spec, manifest, labels)),
+        OutputKind::Classification | OutputKind::MultiLabel => {
+            Box::new(Classification::new(spec, manifest, labels))
+        }
         OutputKind::Embedding => Box::new(embedding::Embedding::new(spec, manifest)),
         OutputKind::Detection => Box::new(detection::Decoder::new(spec, manifest)),
         OutputKind::Raw => Box::new(raw::Raw(&spec.outputs)),

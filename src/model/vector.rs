@@ -41,6 +41,12 @@ pub fn top_k(probabilities: &[f32], count: usize) -> Option<Vec<(usize, f32)>> {
     Some(top)
 }
 
+/// Returns whether the values are not negative and sum to 1. The tolerance allows for 8-bit
+/// quantization.
+pub fn is_distribution(scores: &[f32]) -> bool {
+    scores.iter().all(|score| *score >= 0.0) && (scores.iter().sum::<f32>() - 1.0).abs() < 0.02
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

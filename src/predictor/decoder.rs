@@ -94,7 +94,7 @@ pub fn decode_all<E: Send + 'static>(
     input: &InputSpec,
 ) -> Vec<Result<Decoded, E>> {
     let (sender, results) = crossbeam_channel::bounded(1);
-    spawn(files.into_iter().map(|file| (file, *input)), move |all| drop(sender.send(all)));
+    spawn(files.into_iter().map(|file| (file, input.clone())), move |all| drop(sender.send(all)));
     results.recv().expect("every file gets a reply")
 }
 

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use dlc_image::View;
+use dlc_image::{InputSpec, View};
 use dlc_model::backend::{Backend, BackendError};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::LabelSet;
@@ -63,6 +63,12 @@ pub struct LoadedModel {
 }
 
 impl LoadedModel {
+    /// Returns how a job prepares its images. See [`OutputSpec::is_full_decode`].
+    pub fn input(&self, is_full_decode: bool) -> InputSpec {
+        let own = &self.manifest.input;
+        InputSpec { is_full_decode: is_full_decode || own.is_full_decode, ..own.clone() }
+    }
+
     /// Returns what turns this model's tensors into the rows of `spec`.
     pub fn postprocessor<'a>(&'a self, spec: &'a RowSpec) -> Box<dyn Postprocessor + 'a> {
         postprocess::postprocessor(&spec.output, &self.manifest, spec.labels.as_deref())

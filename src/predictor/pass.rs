@@ -23,7 +23,7 @@ pub struct Pass {
     pub model: Arc<LoadedModel>,
     /// Takes its images. The pass ends only once this is closed.
     pub feed: Arc<Feed>,
-    spec: RowSpec,
+    pub(crate) spec: RowSpec,
     image_count: usize,
 }
 

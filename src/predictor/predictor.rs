@@ -150,6 +150,7 @@ fn fill_feed<'a>(
     let feed = Arc::new(OpenFeed(pass.feed.clone()));
     // A semaphore, which holds one message per file that is under way.
     let (acquire, release) = bounded(FILES_PER_THREAD * compute_threads::count());
+    let input = pass.model.input(pass.spec.output.is_full_decode);
     for (index, file) in files {
         acquire.send(()).expect("this function has a receiver");
         while pass.feed.room() == 0 {
@@ -159,7 +160,7 @@ fn fill_feed<'a>(
         let file = file.to_vec();
         let feed = feed.clone();
         let release = release.clone();
-        decoder::spawn([(|| Ok(file), pass.model.manifest.input)], move |mut decoded| {
+        decoder::spawn([(|| Ok(file), input.clone())], move |mut decoded| {
             feed.0.push(index, decoded.remove(0).flatten());
             let _ = release.recv();
         });

@@ -5,7 +5,7 @@
 //! that is `false` at compile time, so release executables contain none of them. A test activates
 //! one failpoint for its own thread, as does `make sim SEEDS=2000 FAILPOINT=vote-twice`.
 
-/// A bug that can be injected. P1 to P21 are the guarantees in `bin/docs/reference/guarantees.md`.
+/// A bug that can be injected. P1 to P22 are the guarantees in `bin/docs/reference/guarantees.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "failpoints", derive(clap::ValueEnum))]
 pub enum Failpoint {

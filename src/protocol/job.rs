@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::kept::KeptColumn;
 use crate::model::{FileRef, ModelKey, OutputKind};
 use crate::parts::PartsSpec;
+use crate::stored::since_v2;
 use crate::types::{Digest, FileName};
 
 /// The parameters of a job.
@@ -92,6 +93,9 @@ pub struct OutputSpec {
     pub kept: Vec<KeptColumn>,
     /// An SDFS file with what is too large for the log: the head for zero-shot labels.
     pub parameters: Option<FileRef>,
+    /// Whether JPEG files are never decoded at a reduced scale.
+    #[serde(deserialize_with = "since_v2")]
+    pub is_full_decode: bool,
 }
 
 /// An output of a model, with the type of its column. A job's table outlives its model.
@@ -160,7 +164,7 @@ impl OutputSpec {
 
     /// Returns whether each row is small enough for the log.
     pub fn has_small_rows(&self) -> bool {
-        self.kind == OutputKind::Classification && !self.has_ranking() && !self.has_embedding
+        self.kind.is_classifier() && !self.has_ranking() && !self.has_embedding
     }
 
     /// Returns whether the rows of a classifier have the column `top`.

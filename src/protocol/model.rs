@@ -95,7 +95,7 @@ impl fmt::Display for ModelOrigin {
 
 /// What a postprocessor makes of a model's outputs. Users know it as the model's *task*.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum OutputKind {
     /// The most probable labels.
     #[default]
@@ -106,11 +106,18 @@ pub enum OutputKind {
     Detection,
     /// The outputs as they are.
     Raw,
+    /// The most probable labels, each with a probability that is independent of the others.
+    MultiLabel,
 }
 
 impl OutputKind {
-    const ALL: [OutputKind; 4] =
-        [OutputKind::Classification, OutputKind::Embedding, OutputKind::Detection, OutputKind::Raw];
+    const ALL: [OutputKind; 5] = [
+        OutputKind::Classification,
+        OutputKind::MultiLabel,
+        OutputKind::Embedding,
+        OutputKind::Detection,
+        OutputKind::Raw,
+    ];
 
     /// Returns the value of `--task` that selects it.
     pub fn name(self) -> &'static str {
@@ -119,7 +126,13 @@ impl OutputKind {
             OutputKind::Embedding => "embedding",
             OutputKind::Detection => "detection",
             OutputKind::Raw => "raw",
+            OutputKind::MultiLabel => "multi-label",
         }
+    }
+
+    /// Returns whether its rows have the columns `label` and `confidence`.
+    pub fn is_classifier(self) -> bool {
+        matches!(self, OutputKind::Classification | OutputKind::MultiLabel)
     }
 }
 
@@ -134,7 +147,7 @@ impl FromStr for OutputKind {
 
     fn from_str(name: &str) -> Result<OutputKind, &'static str> {
         let kind = OutputKind::ALL.into_iter().find(|kind| kind.name() == name);
-        kind.ok_or("use classification, embedding, detection or raw")
+        kind.ok_or("use classification, multi-label, embedding, detection or raw")
     }
 }
 

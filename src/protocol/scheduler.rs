@@ -257,6 +257,8 @@ pub struct AssignedInput {
 pub struct PrefetchHint {
     /// The model that the inputs are for.
     pub model: ModelKey,
+    /// See [`OutputSpec::is_full_decode`].
+    pub is_full_decode: bool,
     /// The inputs to prefetch.
     pub inputs: Vec<AssignedInput>,
 }

@@ -1,4 +1,4 @@
-//! Image resizing on top of `fast_image_resize`.
+//! Image resizing: with the filters of `fast_image_resize`, or with given weights.
 //!
 //! This is a separate crate because the resampling filters are generic and are therefore
 //! monomorphized here. They run three times as fast when they are optimized in the same codegen
@@ -6,8 +6,8 @@
 
 use fast_image_resize::images::{TypedImage, TypedImageRef};
 use fast_image_resize::pixels::{U8, U8x3, U8x4};
-pub use fast_image_resize::{FilterType, ResizeAlg, ResizeError};
-use fast_image_resize::{PixelTrait, ResizeOptions, Resizer};
+pub use fast_image_resize::{FilterType, ResizeError};
+use fast_image_resize::{PixelTrait, ResizeAlg, ResizeOptions, Resizer};
 
 /// The dimensions of an image in pixels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,11 +55,11 @@ pub struct Image<'a> {
 pub fn resize(
     image: &Image<'_>,
     region: Rect,
-    algorithm: ResizeAlg,
+    filter: FilterType,
     size: Size,
 ) -> Result<Vec<u8>, ResizeError> {
     let options = ResizeOptions::new()
-        .resize_alg(algorithm)
+        .resize_alg(ResizeAlg::Convolution(filter))
         .crop(region.left, region.top, region.width, region.height)
         .use_alpha(false);
     // `Resizer::resize` would instantiate the filter for all 13 pixel types, in 10 s each.
@@ -83,4 +83,57 @@ fn resize_pixels<P: PixelTrait>(
     let mut target = target.expect("the buffer matches the image size");
     Resizer::new().resize_typed(&source, &mut target, options)?;
     Ok(pixels)
+}
+
+/// The share of one row or column of an image in a resampled one.
+#[derive(Clone, Copy, Debug)]
+pub struct Tap {
+    /// The row or column of the image.
+    pub index: usize,
+    /// The weights of one resampled row or column sum to 1.
+    pub weight: f32,
+}
+
+/// Resamples `image` with the taps of each new column and row, and rounds only once.
+///
+/// # Panics
+///
+/// Panics if a tap is not within the image, or the image has 2 channels.
+pub fn apply_taps(image: &Image<'_>, columns: &[Vec<Tap>], rows: &[Vec<Tap>]) -> Vec<u8> {
+    match image.channels {
+        1 => apply_taps_to::<1>(image, columns, rows),
+        3 => apply_taps_to::<3>(image, columns, rows),
+        4 => apply_taps_to::<4>(image, columns, rows),
+        channels => panic!("cannot resize an image with {channels} channels"),
+    }
+}
+
+fn apply_taps_to<const N: usize>(
+    image: &Image<'_>,
+    columns: &[Vec<Tap>],
+    rows: &[Vec<Tap>],
+) -> Vec<u8> {
+    let row_length = N * image.size.width as usize;
+    let mut pixels = Vec::with_capacity(N * columns.len() * rows.len());
+    let mut blended = vec![0.0_f32; row_length];
+    for row_taps in rows {
+        blended.fill(0.0);
+        for Tap { index, weight } in row_taps {
+            let row = &image.pixels[index * row_length..][..row_length];
+            blended.iter_mut().zip(row).for_each(|(sum, value)| *sum += weight * f32::from(*value));
+        }
+        let (blended, _) = blended.as_chunks::<N>();
+        for column_taps in columns {
+            // The conversion truncates, and saturates.
+            let mut pixel = [0.5_f32; N];
+            for Tap { index, weight } in column_taps {
+                pixel
+                    .iter_mut()
+                    .zip(blended[*index])
+                    .for_each(|(sum, value)| *sum += weight * value);
+            }
+            pixels.extend(pixel.map(|value| value as u8));
+        }
+    }
+    pixels
 }

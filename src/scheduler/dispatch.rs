@@ -323,7 +323,8 @@ impl Scheduler {
             let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size);
             let model = active.model.clone();
             let inputs = self.assigned_inputs(&inputs, job);
-            (!inputs.is_empty()).then_some(PrefetchHint { model, inputs })
+            let is_full_decode = job.spec.output.is_full_decode;
+            (!inputs.is_empty()).then_some(PrefetchHint { model, is_full_decode, inputs })
         };
         next.into_iter().filter_map(hint).collect()
     }

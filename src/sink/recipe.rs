@@ -37,6 +37,7 @@ impl Recipe {
             ("threshold", json!(output.threshold.map(|threshold| threshold.to_string()))),
             ("embeddings", json!(output.has_embedding)),
             ("normalize", json!(output.is_normalized)),
+            ("full-decode", json!(output.is_full_decode)),
             ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
             ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
             ("column", json!(spec.column)),
@@ -59,6 +60,9 @@ impl Recipe {
     pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
         // Another task implies other options, so it comes first.
         let mut names = vec!["task", "embeddings", "keep", "column"];
+        if self.is_classifier() && wanted.is_classifier() {
+            names.remove(0);
+        }
         // These options change the schema only by adding or removing the column `top`.
         if self.has_ranking() != wanted.has_ranking() {
             names.extend(["top", "threshold"]);
@@ -106,9 +110,14 @@ impl Recipe {
         names.first().map(|name| self.describe_option(name))
     }
 
+    fn is_classifier(&self) -> bool {
+        let task = self.options.get("task").and_then(|task| task.as_str()?.parse().ok());
+        task.is_some_and(OutputKind::is_classifier)
+    }
+
     /// Returns whether the rows have the column `top`.
     fn has_ranking(&self) -> bool {
-        self.options.get("task") == Some(&json!(OutputKind::Classification))
+        self.is_classifier()
             && ["top", "threshold"].iter().any(|name| self.options.contains_key(*name))
     }
 

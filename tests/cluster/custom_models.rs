@@ -248,7 +248,7 @@ fn check_that_retraining_asks(cluster: &Cluster) {
 }
 
 /// Serves the repositories in `directory` like huggingface.co, and returns the URL. Downloads from
-/// the owner `cut` are truncated, those from `huge` claim to be 3 GB, and `gated` refuses all.
+/// the owner `cut` are truncated, those from `huge` claim to be 30 GB, and `gated` refuses all.
 /// The files `COMMIT` and `FILE.head` override the commit, and the status and headers of FILE.
 pub fn serve_hub(directory: PathBuf) -> String {
     const COMMIT: &str = "0123456789012345678901234567890123456789";
@@ -269,7 +269,7 @@ pub fn serve_hub(directory: PathBuf) -> String {
                 Err(_) => ("404 Not Found", Vec::new()),
             };
             let length = body.len() + usize::from(path.starts_with("/cut") && !body.is_empty());
-            let length = if path.starts_with("/huge") { 3 << 30 } else { length };
+            let length = if path.starts_with("/huge") { 30 << 30 } else { length };
             let head = format!(
                 "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nX-Repo-Commit: {commit}\r\n\
                  Connection: close\r\n\r\n"
@@ -305,7 +305,7 @@ fn a_model_is_fetched_by_name_from_hugging_face() {
     for (endpoint, model, expected) in [
         (&hub[..], "some/other", "has no file onnx/model.onnx"),
         (&hub[..], "cut/bars", "the download was interrupted"),
-        (&hub[..], "huge/bars", "the limit is 2 GB"),
+        (&hub[..], "huge/bars", "the limit is 16 GB"),
         (nowhere, "some/bars", "is unreachable"),
     ] {
         let (rows, error) = infer(endpoint, model);

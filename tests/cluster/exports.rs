@@ -26,6 +26,7 @@ if [ -e crash ]; then echo Traceback >&2; echo 'failed: KeyError'; exit 1; fi
 ls "$4" >visible
 cp prepared/* "$5"
 "#;
+const DESCRIPTION: &str = "prepared/description.json";
 const NOWHERE: &str = "http://127.0.0.1:9";
 
 /// A node, a user's cache, and the checkpoint `hub/some/bars`, whose export finds bright columns.
@@ -71,24 +72,30 @@ impl Fixture {
             &[value(output, 1, &[-1, 4])],
         );
         self.write("prepared/model.onnx", file(model));
-        self.write("prepared/preprocessor_config.json", r#"{"size": 4, "do_normalize": false}"#);
         self.write("prepared/test.png", fs::read(self.path("bars/bar0.png")).unwrap());
-        let row = [200.0f32, 9.0, 9.0, 9.0].map(|level| level / 255.0);
-        self.write("prepared/test.f32", row.map(f32::to_le_bytes).concat().repeat(12));
-        let mut sample = json!({
-            "image": "test.png", "tensor": "test.f32", "shape": [3, 4, 4],
-            "outputs": {output: row}, "predictions": [],
+        let row = [200.0f32, 9.0, 9.0, 9.0].map(|level| (level / 255.0).to_le_bytes()).concat();
+        self.write("prepared/test.f32", row.repeat(12));
+        self.write("prepared/output.f32", row);
+        let mut description = json!({
+            "input": {"channels": 3, "height": 4, "width": 4, "steps": [{"resize": {"to": [4, 4]}}]},
+            "mean": [0, 0, 0], "std": [1, 1, 1], "summary": "images resized to 4x4",
+            "task": "embedding", "text_activation": "sigmoid",
+            "outputs": [{"name": output, "role": "embedding", "shape": [4]}],
+            "samples": [{
+                "image": "test.png", "tensor": "test.f32", "shape": [3, 4, 4],
+                "outputs": {output: "output.f32"},
+            }],
         });
-        let mut text_activation = Some("sigmoid");
         if output == "logits" {
-            self.write("prepared/config.json", r#"{"id2label": ["a", "b", "c", "d"]}"#);
             let classes = [("a", 0.413), ("b", 0.196), ("c", 0.196), ("d", 0.196)];
             let class = |(label, confidence)| json!({"label": label, "confidence": confidence});
-            sample["predictions"] = json!(classes.map(class));
-            text_activation = None;
+            description["samples"][0]["predictions"] = json!(classes.map(class));
+            description["labels"] = json!(classes.map(|(label, _)| label));
+            description["task"] = json!("classification");
+            description["outputs"][0]["role"] = json!("scores");
+            description["text_activation"] = Value::Null;
         }
-        let reference = json!({"samples": [sample], "text_activation": text_activation});
-        self.write("prepared/reference.json", reference.to_string());
+        self.write(DESCRIPTION, description.to_string());
     }
 
     fn infer(&self, model: &str, endpoint: &str) -> Command {
@@ -212,12 +219,12 @@ fn an_interrupted_or_concurrent_export_leaves_nothing_broken() {
 #[test]
 fn an_export_that_differs_from_the_original_is_refused() {
     let fixture = Fixture::new("logits");
-    let crop = r#"{"size": {"shortest_edge": 6}, "crop_size": 4, "do_normalize": false}"#;
-    let reference = fs::read_to_string(fixture.path("prepared/reference.json")).unwrap();
+    let description = fs::read_to_string(fixture.path(DESCRIPTION)).unwrap();
+    let crop = r#""to":[6,6]},"window":{"size":{"pixels":[4,4]}"#;
     for (name, content, expected) in [
-        ("prepared/preprocessor_config.json", crop, "its preprocessing"),
-        ("prepared/reference.json", &reference.replace("[0.78", "[0.88"), "the output logits"),
-        ("prepared/config.json", r#"{"id2label": ["b", "a", "c", "d"]}"#, "a confidence differs"),
+        (DESCRIPTION, &description.replace(r#""to":[4,4]"#, crop)[..], "its preprocessing"),
+        ("prepared/output.f32", "sixteen bytes...", "the output logits"),
+        (DESCRIPTION, &description.replace(r#"["a","b""#, r#"["b","a""#), "a confidence differs"),
         ("crash", "", "the exporter failed (KeyError): see "),
     ] {
         fixture.prepare_export("logits");
@@ -237,8 +244,12 @@ fn an_unsupported_model_gets_one_sentence_without_python() {
     fixture.write_checkpoint("masks", json!({"architectures": ["DetrForSegmentation"]}));
     fixture.write("hub/some/text/config.json", r#"{"architectures": ["BertModel"]}"#);
     fixture.write("hub/some/text/model.safetensors", "");
-    fixture.write("hub/some/pickle/config.json", "{}");
-    fixture.write("hub/some/pickle/pytorch_model.bin", "");
+    // The adapter of a repository must not choose one of the user's own checkpoints.
+    let base = json!({"base_model_name_or_path": fixture.path("hub/some/bars")});
+    fixture.write("hub/some/lora/adapter_config.json", base.to_string());
+    fixture.write("hub/some/lora/adapter_model.safetensors", "");
+    fixture.write("lora/adapter_config.json", r#"{"base_model_name_or_path": "gone"}"#);
+    fixture.write("lora/adapter_model.bin", "");
     fixture.write("weights.pt", "");
     let hub = serve_hub(fixture.path("hub"));
     for (model, expected) in [
@@ -246,8 +257,7 @@ fn an_unsupported_model_gets_one_sentence_without_python() {
         ("hub/some/remote", "remote code"),
         ("some/masks", "DetrForSegmentation is not supported"),
         ("some/text", "choose a model for images"),
-        ("some/pickle", "pickle"),
-        ("hub/some/pickle", "pickle"),
+        ("./lora", "its base model \"gone\""),
         ("gated/bars", "is gated"),
         ("weights.pt", "torch.onnx.export"),
         ("./bars", "no model.onnx"),
@@ -255,7 +265,40 @@ fn an_unsupported_model_gets_one_sentence_without_python() {
         let messages = expect_refusal(&mut fixture.infer(model, &hub), expected);
         assert_eq!(messages.lines().count(), 1, "{messages}");
     }
+    expect_refusal(&mut fixture.infer("some/lora", &hub), "only an adapter");
     assert!(fixture.calls().is_empty());
+}
+
+#[test]
+fn the_exporter_gets_the_files_that_each_library_would_load() {
+    let fixture = Fixture::new("logits");
+    let index = json!({"weight_map": {"a": "part-1.bin"}}).to_string();
+    for (name, content) in [
+        ("bars/pytorch_model.bin", "unused"),
+        ("pickle/config.json", r#"{"architecture": "resnet18"}"#),
+        ("pickle/pytorch_model.bin.index.json", &index),
+        ("pickle/part-1.bin", ""),
+        ("pickle/training_args.bin", ""),
+        ("clip/open_clip_config.json", "{}"),
+        ("clip/open_clip_model.safetensors", ""),
+        ("clip/open_clip_pytorch_model.bin", ""),
+        ("lora/adapter_config.json", r#"{"base_model_name_or_path": "some/bars"}"#),
+        ("lora/adapter_model.safetensors", ""),
+    ] {
+        fixture.write(&format!("hub/some/{name}"), content);
+    }
+    let hub = serve_hub(fixture.path("hub"));
+    for (name, files) in [
+        ("pickle", "config.json part-1.bin pytorch_model.bin.index.json"),
+        ("clip", "open_clip_config.json open_clip_model.safetensors"),
+        ("lora", "adapter config.json model.safetensors preprocessor_config.json"),
+    ] {
+        for model in [format!("some/{name}"), format!("hub/some/{name}")] {
+            expect_bars(&mut fixture.infer(&model, &hub));
+            let visible = fs::read_to_string(fixture.path("visible")).unwrap();
+            assert_eq!(visible.trim().replace('\n', " "), files, "{model}");
+        }
+    }
 }
 
 #[test]
@@ -399,14 +442,14 @@ fn a_model_directory_neither_reads_nor_writes_other_files() {
     symlink(&notes, fixture.path(snapshot).join("processor_config.json")).unwrap();
     expect_refusal(&mut fixture.infer(snapshot, NOWHERE), "points outside");
 
-    // This is how `from_torch` hands over its export.
+    // This is how `dlc.Model` hands over its export.
     fs::create_dir(fixture.path("module")).unwrap();
-    fs::rename(fixture.path("prepared"), fixture.path("module/unverified")).unwrap();
+    fs::rename(fixture.path("prepared"), fixture.path("module/dlc-export")).unwrap();
     symlink(&notes, fixture.path("module/module.onnx")).unwrap();
     expect_bars(&mut fixture.infer("./module", NOWHERE));
     assert_eq!(fs::read(notes).unwrap(), b"{}");
     assert_eq!(fs::read_dir(fixture.path("module")).unwrap().count(), 2);
-    let reference = fixture.path("module/unverified/reference.json");
+    let reference = fixture.path("module/dlc-export/description.json");
     let text = fs::read_to_string(&reference).unwrap();
     fs::write(reference, text.replace("test.png", "../../bars/bar0.png")).unwrap();
     expect_refusal(&mut fixture.infer("./module", NOWHERE), "points outside");

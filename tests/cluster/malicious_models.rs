@@ -152,9 +152,9 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         assert_rejected("last.onnx", &four_channels, "1 or 3 channels");
         assert_rejected("lost.onnx", &with_external_data("lost.data"), "lost.data");
         // Each external tensor is within the size limit, but their sum is not.
-        std::fs::File::create(dir.join("part.data")).unwrap().set_len(1 << 30).unwrap();
+        std::fs::File::create(dir.join("part.data")).unwrap().set_len(6 << 30).unwrap();
         let parts = ["a", "b", "c"].map(|name| external(name, &[1], "part.data", 0));
-        assert_rejected("many.onnx", &model(&[], &parts), "the limit for a model is 2 GB");
+        assert_rejected("many.onnx", &model(&[], &parts), "the limit for a model is 16 GB");
         let private = tempfile::NamedTempFile::new().unwrap();
         symlink(private.path(), dir.join("link.data")).unwrap();
         assert_rejected(
@@ -179,9 +179,9 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         symlink(private.path(), dir.join("spy/labels.txt")).unwrap();
         assert_rejected("spy/spy.onnx", &valid, "is a link that points outside");
         let huge = std::fs::File::create(dir.join("huge.onnx")).unwrap();
-        huge.set_len(3 << 30).unwrap();
+        huge.set_len(30 << 30).unwrap();
         let error = cluster.refused("n1", &["infer", "huge.onnx", "bars", "--out", "-"]);
-        assert!(error.contains("3.2 GB"), "{error}");
+        assert!(error.contains("32.2 GB"), "{error}");
         // Other models keep working while the endless one is warming up.
         std::fs::write(dir.join("good.onnx"), &valid).unwrap();
         cluster.ok("n2", &["infer", "good.onnx", "bars", "--out", "-"]);

@@ -90,7 +90,7 @@ pub(crate) fn refresh_labels(
     let Model { origin, task, labels, .. } = &existing.model;
     let request = OutputRequest { task: Some(*task), ..OutputRequest::default() };
     if *labels == 0
-        && matches!(task, OutputKind::Classification | OutputKind::Detection)
+        && (task.is_classifier() || *task == OutputKind::Detection)
         && let ModelOrigin::OnnxFile(path) = origin
         && dlc_import::is_onnx_path(path)
         && let Ok(Some(model)) = dlc_import::resolve(path, &request)

@@ -136,7 +136,7 @@ pub fn find_by_name(client: &mut Client, name: &ModelName) -> Result<PublishedMo
 /// Returns the request that gives a file the task and the output of `manifest` again.
 fn choice_of(manifest: &Manifest) -> OutputRequest {
     let output = match manifest.task {
-        OutputKind::Classification => manifest.output(Role::Scores),
+        OutputKind::Classification | OutputKind::MultiLabel => manifest.output(Role::Scores),
         OutputKind::Embedding => manifest.output(Role::Embedding),
         OutputKind::Detection | OutputKind::Raw => None,
     };

@@ -13,9 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
-use dlc_image::InputImage;
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_predictor::LoadedModel;
+use dlc_image::{InputImage, InputSpec};
 use dlc_predictor::decoder::{self, Decoded};
 use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
@@ -50,7 +49,7 @@ const SILENCE_FAILURE: Duration = Duration::from_secs(50);
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
     pub(crate) input: SharedFile,
-    pub(crate) model: Arc<LoadedModel>,
+    pub(crate) spec: Arc<InputSpec>,
 }
 
 /// The result of a [`ReadRequest`].
@@ -112,7 +111,7 @@ struct ExpectedFile {
 struct QueuedRead {
     key: InputKey,
     file: ExpectedFile,
-    model: Arc<LoadedModel>,
+    spec: Arc<InputSpec>,
     /// Whether it needs a chunk of its own, because some file of its last one has hung.
     is_alone: bool,
 }
@@ -255,9 +254,9 @@ impl InPlaceReader {
     }
 
     /// Returns `None` if the request fails without a read. The next poll reports that.
-    fn locate(&mut self, ReadRequest { key, input, model }: ReadRequest) -> Option<QueuedRead> {
+    fn locate(&mut self, ReadRequest { key, input, spec }: ReadRequest) -> Option<QueuedRead> {
         match expect(&self.sources, input) {
-            Ok(file) => Some(QueuedRead { key, file, model, is_alone: false }),
+            Ok(file) => Some(QueuedRead { key, file, spec, is_alone: false }),
             Err(failure) => {
                 self.finished.push(FinishedRead { key, decoded: Err(failure) });
                 None
@@ -314,7 +313,7 @@ impl InPlaceReader {
             let reads = own_reads;
             let contents = read_files(&sources, &reads);
             let files = contents.into_iter().map(|content| || content);
-            let inputs = reads.iter().map(|read| read.model.manifest.input);
+            let inputs = reads.iter().map(|read| InputSpec::clone(&read.spec));
             decoder::spawn(files.zip(inputs), move |decoded| {
                 let inputs = decoded.into_iter().map(Result::flatten);
                 // Fails only during shutdown.
@@ -341,7 +340,7 @@ impl ExpectedFile {
 impl QueuedRead {
     /// Returns the size of the file and of its pixels.
     fn bytes(&self) -> u64 {
-        self.file.bytes() + InputImage::decoded_bytes_max(&self.model.manifest.input) as u64
+        self.file.bytes() + InputImage::decoded_bytes_max(&self.spec) as u64
     }
 }
 

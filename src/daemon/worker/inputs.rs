@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_model::manifest::Manifest;
+use dlc_image::{FILE_BYTES_MAX, InputSpec};
 use dlc_predictor::decoder::{self, Decoded};
 use dlc_protocol::listing::SharedFile;
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, InputRef};
 use dlc_protocol::sdfs::LocatedBlob;
@@ -45,12 +45,26 @@ pub(crate) enum InputId {
     Shared(SharedFile),
 }
 
+/// Identifies how files become pixels.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Preparation {
+    pub(crate) model: ModelKey,
+    pub(crate) is_full_decode: bool,
+}
+
+impl Preparation {
+    pub(crate) fn key(&self, id: InputId) -> InputKey {
+        InputKey { id, model: self.model.digest, is_full_decode: self.is_full_decode }
+    }
+}
+
 /// Identifies the pixels of an input.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InputKey {
     pub(crate) id: InputId,
     /// The digest of the model.
-    pub(crate) model: Digest,
+    model: Digest,
+    is_full_decode: bool,
 }
 
 /// An input, and the members that hold it.
@@ -71,10 +85,6 @@ impl LocatedInput {
             }),
             InputRef::Shared(file) => LocatedInput::Shared(file.clone()),
         }
-    }
-
-    pub(crate) fn key(&self, model: Digest) -> InputKey {
-        InputKey { id: self.id(), model }
     }
 
     pub(crate) fn id(&self) -> InputId {
@@ -112,7 +122,7 @@ pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -
 pub(crate) fn read_and_decode(
     reader: &mut ReplicaReader,
     inputs: &[LocatedInput],
-    manifest: &Manifest,
+    spec: &InputSpec,
     should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Fetched> {
     let mut fetched = BTreeMap::new();
@@ -125,7 +135,7 @@ pub(crate) fn read_and_decode(
             // Large files are read one at a time, to bound memory use.
             LocatedInput::Stored(file) if should_continue() => {
                 let content = reader.read(file, UNCONVERTED_BYTES_MAX).map_err(unreadable);
-                let decoded = content.and_then(|file| decoder::decode(file, &manifest.input));
+                let decoded = content.and_then(|file| decoder::decode(file, spec));
                 fetched.insert(position, Fetched::Decoded(decoded));
             }
             LocatedInput::Stored(_) => {}
@@ -134,7 +144,7 @@ pub(crate) fn read_and_decode(
             }
         }
     }
-    let decoded = decode_stored(reader, &stored, manifest, should_continue).into_iter();
+    let decoded = decode_stored(reader, &stored, spec, should_continue).into_iter();
     fetched.extend(decoded.map(|(position, decoded)| (position, Fetched::Decoded(decoded))));
     fetched
 }
@@ -144,7 +154,7 @@ pub(crate) fn read_and_decode(
 fn decode_stored(
     reader: &mut ReplicaReader,
     files: &[(usize, &LocatedBlob)],
-    manifest: &Manifest,
+    spec: &InputSpec,
     should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Decoded> {
     let mut decoded = BTreeMap::new();
@@ -164,8 +174,7 @@ fn decode_stored(
     let mut positions = Vec::new();
     let mut unread = Vec::new();
     let mut local_errors = Vec::new();
-    for (&(position, file), result) in files.iter().zip(decoder::decode_all(local, &manifest.input))
-    {
+    for (&(position, file), result) in files.iter().zip(decoder::decode_all(local, spec)) {
         match result {
             Ok(result) => drop(decoded.insert(position, result)),
             Err(None) => {}
@@ -179,7 +188,7 @@ fn decode_stored(
     if !unread.is_empty() {
         let contents = reader.read_remote(&unread, local_errors);
         let remote = contents.into_iter().map(|content| || content.map_err(unreadable));
-        let remote = decoder::decode_all(remote, &manifest.input).into_iter().map(Result::flatten);
+        let remote = decoder::decode_all(remote, spec).into_iter().map(Result::flatten);
         decoded.extend(positions.into_iter().zip(remote));
     }
     decoded

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
+use dlc_model::onnx;
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
 use dlc_protocol::model::{ModelFiles, ModelKey};
@@ -22,9 +23,6 @@ use super::download_cache::DownloadCache;
 use crate::clock::Clock;
 use crate::storage::reader::{ReadError, ReplicaReader};
 use dlc_util::priority::Priority;
-
-/// Size limit of a model file, in bytes.
-const MODEL_BYTES_MAX: u64 = 2 << 30;
 
 pub(crate) enum LoadCommand {
     /// Loads a model. If memory is low, the models that are not `needed` are evicted.
@@ -127,12 +125,12 @@ impl LoadThread {
 
     fn read(&mut self, file: &LocatedBlob) -> Result<Vec<u8>, ReadError> {
         let Some(downloads) = &self.downloads else {
-            return self.reader.read(file, MODEL_BYTES_MAX);
+            return self.reader.read(file, onnx::FILE_BYTES_MAX);
         };
         if let Some(content) = downloads.get(file.blob.digest) {
             return Ok(content);
         }
-        let content = self.reader.read(file, MODEL_BYTES_MAX)?;
+        let content = self.reader.read(file, onnx::FILE_BYTES_MAX)?;
         let free_bytes = self.reader.scrubber.blobs.free_bytes().unwrap_or(0);
         downloads.insert(file.blob.digest, &content, free_bytes);
         Ok(content)

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use dlc_predictor::Lookahead;
 use dlc_predictor::decoder::Prepared;
-use dlc_protocol::model::ModelKey;
 use dlc_protocol::scheduler::Assignment;
 use dlc_protocol::types::Time;
 
-use super::inputs::{InputKey, LocatedInput, batch_length};
+use super::inputs::{InputKey, LocatedInput, Preparation, batch_length};
 
 /// Maximum number of queued inputs. Further hints are ignored.
 const PENDING_MAX: usize = 8_192;
@@ -27,7 +26,7 @@ pub(crate) struct Prefetcher {
 }
 
 struct Hint {
-    model: ModelKey,
+    preparation: Preparation,
     input: LocatedInput,
     received: Time,
 }
@@ -52,12 +51,18 @@ impl Prefetcher {
     /// Moves the hints out of a task.
     pub(crate) fn add_hints(&mut self, assignment: &mut Assignment, now: Time) {
         for hint in std::mem::take(&mut assignment.hints) {
+            let preparation =
+                Preparation { model: hint.model, is_full_decode: hint.is_full_decode };
             for input in &hint.inputs {
                 if self.pending.len() >= PENDING_MAX {
                     return;
                 }
                 let input = LocatedInput::new(input, &assignment.holders);
-                self.pending.push_back(Hint { model: hint.model.clone(), input, received: now });
+                self.pending.push_back(Hint {
+                    preparation: preparation.clone(),
+                    input,
+                    received: now,
+                });
             }
         }
     }
@@ -69,16 +74,16 @@ impl Prefetcher {
 
     /// Drops the hints for the inputs that a task reads itself.
     pub(crate) fn cancel(&mut self, is_read: impl Fn(&InputKey) -> bool) {
-        self.pending.retain(|hint| !is_read(&hint.input.key(hint.model.digest)));
+        self.pending.retain(|hint| !is_read(&hint.preparation.key(hint.input.id())));
     }
 
-    /// Returns the next batch to prefetch and its model, unless the cache has `capacity` bytes. The
+    /// Returns the next batch to prefetch and its preparation, unless the cache has `capacity` bytes. The
     /// inputs that are being read and decoded may exceed that.
     pub(crate) fn next_batch(
         &mut self,
         now: Time,
         capacity: usize,
-    ) -> Option<(ModelKey, Vec<LocatedInput>)> {
+    ) -> Option<(Preparation, Vec<LocatedInput>)> {
         if self.decoded.bytes() >= capacity && !self.is_idle() {
             self.drop_stale(now);
         }
@@ -86,10 +91,11 @@ impl Prefetcher {
             return None;
         }
         let first = self.pending.front()?;
-        let model = first.model.clone();
-        let is_alike = |hint: &&Hint| hint.model == model && hint.is_shared() == first.is_shared();
+        let preparation = first.preparation.clone();
+        let is_alike =
+            |hint: &&Hint| hint.preparation == preparation && hint.is_shared() == first.is_shared();
         let count = batch_length(self.pending.iter().take_while(is_alike).map(|hint| &hint.input));
-        Some((model, self.pending.drain(..count).map(|hint| hint.input).collect()))
+        Some((preparation, self.pending.drain(..count).map(|hint| hint.input).collect()))
     }
 
     fn drop_stale(&mut self, now: Time) {
@@ -98,9 +104,18 @@ impl Prefetcher {
     }
 
     /// Returns the unprocessed inputs of a batch to the front of the queue.
-    pub(crate) fn requeue(&mut self, model: &ModelKey, inputs: Vec<LocatedInput>, now: Time) {
+    pub(crate) fn requeue(
+        &mut self,
+        preparation: &Preparation,
+        inputs: Vec<LocatedInput>,
+        now: Time,
+    ) {
         for input in inputs.into_iter().rev() {
-            self.pending.push_front(Hint { model: model.clone(), input, received: now });
+            self.pending.push_front(Hint {
+                preparation: preparation.clone(),
+                input,
+                received: now,
+            });
         }
     }
 
@@ -112,6 +127,7 @@ impl Prefetcher {
 #[cfg(test)]
 mod tests {
     use dlc_image::InputSpec;
+    use dlc_protocol::model::ModelKey;
     use dlc_protocol::scheduler::{AssignedInput, AssignmentId, InputRef, PrefetchHint};
     use dlc_protocol::types::{Blob, Digest, JobId, Term};
 
@@ -141,7 +157,11 @@ mod tests {
             output: Default::default(),
             parameters: None,
             inputs: Vec::new(),
-            hints: vec![PrefetchHint { model: model(1), inputs: inputs.map(input).collect() }],
+            hints: vec![PrefetchHint {
+                model: model(1),
+                is_full_decode: false,
+                inputs: inputs.map(input).collect(),
+            }],
             holders: Vec::new(),
             isolates_decoder: false,
         }
@@ -153,10 +173,10 @@ mod tests {
 
     /// Decodes each input of the next batch to `count` copies of its index.
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
-        let (model, inputs) = prefetcher.next_batch(now, CAPACITY).expect("pending");
+        let (preparation, inputs) = prefetcher.next_batch(now, CAPACITY).expect("pending");
         for input in inputs {
             let InputId::Stored(blob) = input.id() else { panic!("not stored") };
-            let key = InputKey { id: input.id(), model: model.digest };
+            let key = preparation.key(input.id());
             let file = crate::tests::png(blob.counter as u8);
             let row =
                 InputSpec { channels: 1, height: 1, width: count as u32, ..Default::default() };
@@ -171,8 +191,8 @@ mod tests {
 
     /// Takes these inputs, and returns the first element of each cache hit.
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
-        let key =
-            |counter: &u64| InputKey { id: (&input(*counter).content).into(), model: model.digest };
+        let preparation = Preparation { model: model.clone(), is_full_decode: false };
+        let key = |counter: &u64| preparation.key((&input(*counter).content).into());
         let taken = counters.iter().map(|counter| prefetcher.take(&key(counter)));
         taken.map(|entry| entry.map(|decoded| decoded.view.image.bytes[0].into())).collect()
     }

@@ -15,15 +15,18 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
+use dlc_image::InputSpec;
 use dlc_node::io::NodeEvent;
-use dlc_predictor::{Feed, LoadedModel, Pass, RowSpec, decoder};
+use dlc_predictor::{Feed, Pass, RowSpec, decoder};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, TaskResult};
-use dlc_protocol::types::{Digest, Member, Time};
+use dlc_protocol::types::{Member, Time};
 
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
 use super::infer::InferenceTask;
-use super::inputs::{Fetched, InputId, InputKey, LocatedInput, batch_length, read_and_decode};
+use super::inputs::{
+    Fetched, InputId, InputKey, LocatedInput, Preparation, batch_length, read_and_decode,
+};
 use super::label_sets::LabelSets;
 use super::load::ModelCache;
 use super::prefetch::Prefetcher;
@@ -43,8 +46,8 @@ pub(crate) struct AssignedTask {
 
 /// A task with inputs that have not arrived. Dropping it closes its feed.
 struct OpenTask {
-    model: Digest,
-    loaded: Arc<LoadedModel>,
+    preparation: Preparation,
+    spec: Arc<InputSpec>,
     /// The index of each such input. If two have the same content, one returns to the coordinator.
     awaited: BTreeMap<InputKey, u32>,
     /// Those whose reads have not begun.
@@ -62,7 +65,7 @@ impl OpenTask {
     /// Passes on those of `inputs` that are prefetched, and awaits the others.
     fn add(&mut self, inputs: &[AssignedInput], holders: &[Member], prefetcher: &mut Prefetcher) {
         for input in inputs {
-            let key = InputKey { id: InputId::from(&input.content), model: self.model };
+            let key = self.preparation.key(InputId::from(&input.content));
             if let Some(prepared) = prefetcher.take(&key) {
                 self.feed.push(input.index, Ok(prepared));
             } else {
@@ -179,9 +182,10 @@ impl PreprocessThread {
             waited: Arc::default(),
         };
         self.feed = Some(inference.pass.feed.clone());
+        let is_full_decode = assignment.output.is_full_decode;
         let mut task = OpenTask {
-            model: assignment.model.digest,
-            loaded,
+            preparation: Preparation { model: assignment.model.clone(), is_full_decode },
+            spec: loaded.input(is_full_decode).into(),
             awaited: BTreeMap::new(),
             unread: VecDeque::new(),
             first_read: None,
@@ -222,15 +226,17 @@ impl PreprocessThread {
         let count = if is_overdue { task.unread.len() } else { batch_length(task.unread.iter()) };
         let mut inputs = Vec::from_iter(task.unread.drain(..count));
         if is_overdue {
-            inputs.drain(..).for_each(|input| _ = task.awaited.remove(&input.key(task.model)));
+            inputs
+                .drain(..)
+                .for_each(|input| _ = task.awaited.remove(&task.preparation.key(input.id())));
         }
         // A prefetch may have finished since.
-        inputs.retain(|input| task.awaited.contains_key(&input.key(task.model)));
-        let fetched = read_and_decode(&mut self.reader, &inputs, &task.loaded.manifest, || true);
+        inputs.retain(|input| task.awaited.contains_key(&task.preparation.key(input.id())));
+        let fetched = read_and_decode(&mut self.reader, &inputs, &task.spec, || true);
         task.waited += self.reader.waited_since(now);
-        let loaded = task.loaded.clone();
-        let model = task.model;
-        let requests = self.sort_out(&inputs, fetched, model, &loaded);
+        let spec = task.spec.clone();
+        let preparation = task.preparation.clone();
+        let requests = self.sort_out(&inputs, fetched, &preparation, &spec);
         self.in_place.prioritize(requests);
         true
     }
@@ -241,21 +247,21 @@ impl PreprocessThread {
         let now = self.shared.clock.now();
         // Hints come with a task, so there are none before the first feed.
         let Some(feed) = &self.feed else { return false };
-        let Some((model, inputs)) = self.prefetcher.next_batch(now, feed.room()) else {
+        let Some((preparation, inputs)) = self.prefetcher.next_batch(now, feed.room()) else {
             return false;
         };
-        let Some(loaded) = self.models.get(&model, now) else {
+        let Some(loaded) = self.models.get(&preparation.model, now) else {
             return true;
         };
+        let spec = Arc::new(loaded.input(preparation.is_full_decode));
         let tasks = tasks.clone();
-        let fetched =
-            read_and_decode(&mut self.reader, &inputs, &loaded.manifest, move || tasks.is_empty());
+        let fetched = read_and_decode(&mut self.reader, &inputs, &spec, move || tasks.is_empty());
         let is_skipped = Vec::from_iter((0..inputs.len()).map(|at| !fetched.contains_key(&at)));
-        for request in self.sort_out(&inputs, fetched, model.digest, &loaded) {
+        for request in self.sort_out(&inputs, fetched, &preparation, &spec) {
             self.in_place.prefetch(request);
         }
         let skipped = inputs.into_iter().zip(is_skipped).filter(|(_, is_skipped)| *is_skipped);
-        self.prefetcher.requeue(&model, skipped.map(|(input, _)| input).collect(), now);
+        self.prefetcher.requeue(&preparation, skipped.map(|(input, _)| input).collect(), now);
         true
     }
 
@@ -264,16 +270,16 @@ impl PreprocessThread {
         &mut self,
         inputs: &[LocatedInput],
         fetched: BTreeMap<usize, Fetched>,
-        model: Digest,
-        loaded: &Arc<LoadedModel>,
+        preparation: &Preparation,
+        spec: &Arc<InputSpec>,
     ) -> Vec<ReadRequest> {
         let mut requests = Vec::new();
         for (position, fetched) in fetched {
-            let key = inputs[position].key(model);
+            let key = preparation.key(inputs[position].id());
             match fetched {
                 Fetched::Decoded(decoded) => self.pass_on(FinishedRead { key, decoded }),
                 Fetched::InPlace(input) => {
-                    requests.push(ReadRequest { key, input, model: loaded.clone() })
+                    requests.push(ReadRequest { key, input, spec: spec.clone() })
                 }
             }
         }

@@ -3,7 +3,6 @@
 use dlc_model::postprocess::{self, classification};
 use dlc_protocol::address::redact;
 use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::terminal::counted;
@@ -56,7 +55,7 @@ pub(super) fn render<J: EndedJob>(
 }
 
 fn caption(output: &OutputSpec, outcome: &Outcome) -> String {
-    if output.kind != OutputKind::Classification {
+    if !output.kind.is_classifier() {
         return first_values(output, outcome);
     }
     let mut ranking = classification::ranking(outcome).unwrap_or_default();

@@ -101,8 +101,8 @@ impl Sample {
 fn sample_size(output: &OutputSpec) -> usize {
     match output.kind {
         OutputKind::Embedding | OutputKind::Raw => TILES,
-        OutputKind::Classification if !output.has_embedding => 10_000,
-        OutputKind::Classification | OutputKind::Detection => 2_000,
+        OutputKind::Classification | OutputKind::MultiLabel if !output.has_embedding => 10_000,
+        OutputKind::Classification | OutputKind::MultiLabel | OutputKind::Detection => 2_000,
     }
 }
 
@@ -122,7 +122,9 @@ impl Tile {
         let tile = Tile { row, file, ..Tile::default() };
         let completed = match kind {
             _ if let Outcome::Error(error) = &outcome => Err(error.to_string()),
-            OutputKind::Classification => label_of(&outcome).map(|label| (None, label)),
+            OutputKind::Classification | OutputKind::MultiLabel => {
+                label_of(&outcome).map(|label| (None, label))
+            }
             OutputKind::Detection => boxes_of(&outcome),
             OutputKind::Embedding | OutputKind::Raw => Ok((None, Vec::new())),
         };

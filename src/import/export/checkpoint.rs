@@ -1,7 +1,8 @@
-//! The files that `save_pretrained` writes. What can be refused without Python is refused here,
+//! The files that transformers, timm, open_clip and PEFT save. What can be refused without Python is refused here,
 //! before the weights are downloaded or an environment is created.
 
 mod identity;
+mod library;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -9,13 +10,14 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use dlc_model::onnx::FILE_BYTES_MAX;
 use dlc_util::progress;
-use serde_json::Value;
 
+use self::library::{Library, read_json};
 use super::cache::Entry;
 use super::error::{ExportError, invalid};
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
-use crate::file_names::{ADAPTER_FILES, CONFIG_FILES, MODEL_FILE, PICKLES, WEIGHTS, WEIGHTS_INDEX};
+use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_FILE};
 use crate::hub::Repository;
 
 const TOKENIZER_FILES: [&str; 9] = [
@@ -29,8 +31,8 @@ const TOKENIZER_FILES: [&str; 9] = [
     "vocab.txt",
     "merges.txt",
 ];
-/// More than the limit of a model, because a checkpoint may also hold a text tower.
-const FILE_BYTES_MAX: u64 = 8 << 30;
+/// The exporter finds an adapter in this subdirectory, where transformers does not apply it by itself.
+const ADAPTER_DIRECTORY: &str = "adapter";
 
 /// The files of a checkpoint that determine its export. The exporter sees no others.
 pub(super) struct Checkpoint {
@@ -43,27 +45,43 @@ pub(super) struct Checkpoint {
 impl Checkpoint {
     /// Finds, checks and hashes the files in the untrusted directory `path`.
     pub(super) fn open(path: &Path) -> Result<Checkpoint, ExportError> {
+        Checkpoint::with_base(path, |name| {
+            // PEFT starts at the working directory of the training, which is often the parent.
+            let mut candidates = [PathBuf::from(name), path.with_file_name(name)].into_iter();
+            candidates.find(|base| base.is_dir())
+        })
+    }
+
+    /// Like [`Checkpoint::open`], for a download. Its adapter must not choose among local files.
+    pub(super) fn open_downloaded(path: &Path) -> Result<Checkpoint, ExportError> {
+        Checkpoint::with_base(path, |_| None)
+    }
+
+    fn with_base(
+        path: &Path,
+        find_local: impl Fn(&str) -> Option<PathBuf>,
+    ) -> Result<Checkpoint, ExportError> {
         let directory = open_directory(path)?;
-        check_directory(&directory)?;
         let mut files = BTreeMap::new();
-        for name in CONFIG_FILES.map(String::from).into_iter().chain(data_files(&directory)?) {
-            if directory.has(&name) {
-                let file = directory.resolve(&name).map_err(ExportError::file(&name))?;
-                files.insert(name, file);
-            }
+        let mut library = check_directory(&directory)?;
+        if library == Library::Peft {
+            let base = open_directory(&locate_base(&directory, find_local)?)?;
+            library = Library::of_base(&base, &directory)?;
+            add_files(&mut files, &base, library)?;
+            files.retain(|name, _| !is_adapter(name));
         }
-        if !files.contains_key(WEIGHTS) {
-            let index =
-                directory.resolve(WEIGHTS_INDEX).map_err(ExportError::file(WEIGHTS_INDEX))?;
-            files.insert(WEIGHTS_INDEX.into(), index);
-        }
+        add_files(&mut files, &directory, library)?;
         Ok(Checkpoint { digest: digest(&files)?, files })
     }
 
     /// Creates `directory` with a link to each file.
     pub(super) fn link_into(&self, directory: &Path) -> io::Result<()> {
-        fs::create_dir(directory)?;
-        self.files.iter().try_for_each(|(name, path)| symlink(path, directory.join(name)))
+        for (name, path) in &self.files {
+            let parent = directory.join(if is_adapter(name) { ADAPTER_DIRECTORY } else { "" });
+            fs::create_dir_all(&parent)?;
+            symlink(path, parent.join(name))?;
+        }
+        Ok(())
     }
 
     /// Fails if a training has saved again, since the cache would keep new weights as the old ones.
@@ -79,96 +97,90 @@ pub(super) fn open_directory(path: &Path) -> Result<ModelDirectory, ExportError>
     ModelDirectory::new(path).map_err(ExportError::io(path))
 }
 
-/// Fails unless `directory` holds a checkpoint that the exporter may understand.
-pub(super) fn check_directory(directory: &ModelDirectory) -> Result<(), ExportError> {
-    if directory.has(CONFIG_FILES[0]) && (directory.has(WEIGHTS) || directory.has(WEIGHTS_INDEX)) {
-        return check_configuration(directory);
+fn is_adapter(name: &str) -> bool {
+    name == ADAPTER_CONFIG || ADAPTER_WEIGHTS.contains(&name)
+}
+
+/// Returns the directory of the model that the adapter in `directory` belongs to.
+fn locate_base(
+    directory: &ModelDirectory,
+    find_local: impl Fn(&str) -> Option<PathBuf>,
+) -> Result<PathBuf, ExportError> {
+    let config = read_json(directory, ADAPTER_CONFIG)?;
+    let name = config["base_model_name_or_path"].as_str().unwrap_or_default();
+    if let Some(path) = find_local(name).filter(|_| !name.is_empty()) {
+        return Ok(path);
     }
-    let has_pickle = PICKLES.iter().any(|name| directory.has(name));
-    Err(if has_pickle { ExportError::Pickle } else { ExportError::NoModel })
+    let address = format!("{name}@{}", config["revision"].as_str().unwrap_or("main"));
+    let repository = Repository::parse(&address).ok_or_else(|| ExportError::NoBase(name.into()))?;
+    let commit = repository.commit(None).map_err(|cause| repository.error(cause))?;
+    let pinned = commit.as_deref().map_or(repository, |commit| repository.at(commit));
+    Ok(download(pinned)?.path().into())
+}
+
+fn add_files(
+    files: &mut BTreeMap<String, PathBuf>,
+    directory: &ModelDirectory,
+    library: Library,
+) -> Result<(), ExportError> {
+    let has = |name: &str| Ok(directory.has(name));
+    let weights = weights_files(library, has)?;
+    let mut names = further_files(directory, &weights)?;
+    names.extend(library.configuration_files().into_iter().chain(weights).map(String::from));
+    for name in names.into_iter().filter(|name| directory.has(name)) {
+        let file = directory.resolve(&name).map_err(ExportError::file(&name))?;
+        files.insert(name, file);
+    }
+    Ok(())
+}
+
+/// Returns the library of the checkpoint in `directory`. Fails unless the exporter may understand it.
+pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, ExportError> {
+    let library = Library::detect(|name| Ok(directory.has(name)))?.ok_or(ExportError::NoModel)?;
+    library.check_configuration(directory).map(|()| library)
 }
 
 /// Like [`check_directory`]. Returns `false` if the repository has no model at all, or if its ONNX
 /// file can be used instead.
 pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError> {
-    let refusal = if repository.has(WEIGHTS)? || repository.has(WEIGHTS_INDEX)? {
-        let directory = tempfile::tempdir().map_err(ExportError::io(std::env::temp_dir()))?;
-        download_configuration(repository, directory.path())?;
-        match check_configuration(&open_directory(directory.path())?) {
-            Ok(()) => return Ok(true),
-            Err(refusal) => refusal,
-        }
-    } else if repository.has(PICKLES[0])? || repository.has(PICKLES[1])? {
-        ExportError::Pickle
-    } else {
+    let Some(library) = Library::detect(|name| Ok(repository.has(name)?))? else {
         return Ok(false);
     };
-    if repository.has(MODEL_FILE)? { Ok(false) } else { Err(refusal) }
+    let directory = tempfile::tempdir().map_err(ExportError::io(std::env::temp_dir()))?;
+    fetch(repository, library.configuration_files(), directory.path(), CONFIG_BYTES_MAX)?;
+    match library.check_configuration(&open_directory(directory.path())?) {
+        Err(_) if repository.has(MODEL_FILE)? => Ok(false),
+        checked => checked.map(|()| true),
+    }
 }
 
-fn check_configuration(directory: &ModelDirectory) -> Result<(), ExportError> {
-    let mut files = Vec::new();
-    for name in CONFIG_FILES {
-        let file = read_json(directory, name)?;
-        if !file["auto_map"].is_null() || !file["image_processor"]["auto_map"].is_null() {
-            return Err(ExportError::RemoteCode(name));
+/// Returns the file with the weights, or their index, and that of an adapter. As in the libraries,
+/// safetensors take precedence over a pickle, and a single file over the shards of an earlier save.
+fn weights_files(
+    library: Library,
+    has: impl Fn(&str) -> Result<bool, ExportError>,
+) -> Result<Vec<&'static str>, ExportError> {
+    let own = library::first_of(library.weights_files(), &has)?;
+    Ok(own.into_iter().chain(library::first_of(&ADAPTER_WEIGHTS, &has)?).collect())
+}
+
+/// Returns the names of the shards of `weights`, and of the tokenizer if there is a text tower.
+fn further_files(
+    directory: &ModelDirectory,
+    weights: &[&str],
+) -> Result<BTreeSet<String>, ExportError> {
+    let mut names = BTreeSet::new();
+    for index in weights.iter().filter(|name| name.ends_with(".json")) {
+        let extension = index.rsplit('.').nth(2).unwrap_or_default();
+        let shards = read_json(directory, index)?["weight_map"].take();
+        for shard in shards.as_object().into_iter().flat_map(|shards| shards.values()) {
+            let is_plain =
+                |name: &&str| name.ends_with(&format!(".{extension}")) && !name.contains('/');
+            let reason = || invalid(index, format!("{shard} is not a {extension} file"));
+            names.insert(shard.as_str().filter(is_plain).ok_or_else(reason)?.into());
         }
-        files.push(file);
     }
-    let config = &files[0];
-    let processors = &files[1..];
-    // transformers would load the weights from the path in this setting.
-    if config["transformers_weights"].as_str().is_some_and(|name| name != WEIGHTS) {
-        return Err(invalid(CONFIG_FILES[0], "`transformers_weights` names another file"));
-    }
-    let is_timm = config["architecture"].is_string();
-    if is_timm {
-        return Ok(());
-    }
-    if let Some(class) = config["architectures"][0].as_str()
-        && !is_supported_class(class, config["is_encoder_decoder"] == true)
-    {
-        return Err(ExportError::UnsupportedTask(class.into()));
-    }
-    if processors.iter().all(Value::is_null) {
-        return Err(ExportError::NoProcessor);
-    }
-    Ok(())
-}
-
-/// Classes with a head are named `ModelForTask`. "For" also occurs inside of names: `PoolFormer`.
-fn is_supported_class(class: &str, is_encoder_decoder: bool) -> bool {
-    let mut tasks = class.rmatch_indices("For").map(|(index, word)| &class[index + word.len()..]);
-    match tasks.find(|task| task.starts_with(char::is_uppercase)) {
-        Some(task) => task.starts_with("ImageClassification") || task == "ObjectDetection",
-        None => !is_encoder_decoder,
-    }
-}
-
-/// Returns `Null` if the file does not exist.
-fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value, ExportError> {
-    if !directory.has(name) {
-        return Ok(Value::Null);
-    }
-    let bytes = directory.read_document(name).map_err(ExportError::file(name))?;
-    serde_json::from_slice(&bytes).map_err(|error| invalid(name, error))
-}
-
-/// Returns the names of the files with weights, and of the tokenizer's if there is a text tower.
-fn data_files(directory: &ModelDirectory) -> Result<BTreeSet<String>, ExportError> {
-    let mut names = BTreeSet::from([WEIGHTS.to_string()]);
-    names.extend(ADAPTER_FILES.map(String::from));
-    // As in transformers, a single file takes precedence over the shards of an earlier save.
-    let index =
-        if directory.has(WEIGHTS) { Value::Null } else { read_json(directory, WEIGHTS_INDEX)? };
-    for shard in index["weight_map"].as_object().into_iter().flat_map(|shards| shards.values()) {
-        let is_plain = |name: &&str| name.ends_with(".safetensors") && !name.contains('/');
-        let name = shard.as_str().filter(is_plain);
-        let reason = || invalid(WEIGHTS_INDEX, format!("{shard} is not a safetensors file"));
-        names.insert(name.ok_or_else(reason)?.into());
-    }
-    let config = read_json(directory, CONFIG_FILES[0])?;
-    if !config["text_config"].is_null() || !config["text_config_dict"].is_null() {
+    if library::has_text_tower(directory)? {
         names.extend(TOKENIZER_FILES.map(String::from));
     }
     Ok(names)
@@ -194,42 +206,26 @@ pub(super) fn download(repository: Repository) -> Result<Entry, ExportError> {
         Entry::new("checkpoints", repository.name(), &[&repository.to_string(), "verified"])?;
     entry.ensure(|directory| {
         progress::notice(&format!("downloading {repository}"));
-        download_configuration(repository, directory)?;
-        repository.fetch(WEIGHTS_INDEX, &directory.join(WEIGHTS_INDEX), CONFIG_BYTES_MAX)?;
-        let downloaded = open_directory(directory)?;
-        for name in data_files(&downloaded)? {
-            repository.fetch(&name, &directory.join(&name), FILE_BYTES_MAX)?;
-        }
-        check_directory(&downloaded)
+        let has = |name: &str| Ok(repository.has(name)?);
+        let library = Library::detect(has)?.ok_or(ExportError::NoModel)?;
+        fetch(repository, library.configuration_files(), directory, CONFIG_BYTES_MAX)?;
+        let weights = weights_files(library, has)?;
+        fetch(repository, &weights, directory, FILE_BYTES_MAX)?;
+        let names = further_files(&open_directory(directory)?, &weights)?;
+        fetch(repository, names, directory, FILE_BYTES_MAX)
     })?;
     Ok(entry)
 }
 
-fn download_configuration(repository: Repository, directory: &Path) -> Result<(), ExportError> {
-    for name in CONFIG_FILES {
-        repository.fetch(name, &directory.join(name), CONFIG_BYTES_MAX)?;
+/// Downloads those of the files that exist.
+fn fetch(
+    repository: Repository,
+    names: impl IntoIterator<Item = impl AsRef<str>>,
+    directory: &Path,
+    bytes_max: u64,
+) -> Result<(), ExportError> {
+    for name in names {
+        repository.fetch(name.as_ref(), &directory.join(name.as_ref()), bytes_max)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_task_is_the_end_of_the_class_name() {
-        for class in [
-            "PoolFormerModel",
-            "PoolFormerForImageClassification",
-            "DeiTForImageClassificationWithTeacher",
-            "CLIPVisionModelWithProjection",
-        ] {
-            assert!(is_supported_class(class, false), "{class}");
-        }
-        assert!(is_supported_class("DetrForObjectDetection", true));
-        for class in ["Mask2FormerForUniversalSegmentation", "BertForMaskedLM"] {
-            assert!(!is_supported_class(class, false), "{class}");
-        }
-        assert!(!is_supported_class("VisionEncoderDecoderModel", true));
-    }
 }

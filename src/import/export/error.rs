@@ -10,7 +10,6 @@ use super::verify::Mismatch;
 use crate::directory::ModelFileError;
 use crate::hub::DownloadError;
 use crate::prepare::PrepareError;
-use crate::preprocessor::{InputError, PreprocessingError};
 
 /// Why a model cannot be exported to ONNX, or cannot embed labels.
 #[derive(Debug, thiserror::Error)]
@@ -24,19 +23,20 @@ pub enum ExportError {
     /// The directory has no weights in a known format.
     #[error(
         "the directory has no model.onnx, and no config.json with model.safetensors: name the \
-         directory that `save_pretrained` has written"
+         directory that `save_pretrained` or `dlc.Model.save` has written"
     )]
     NoModel,
-    /// The weights exist only as a pickle.
+    /// The base model of an adapter, which has this name, is missing.
     #[error(
-        "its weights are only in a pickle (pytorch_model.bin), which can run code: use a copy or a \
-         revision with safetensors, such as OWNER/NAME@refs/pr/NUMBER"
+        "it is only an adapter, and its base model {0:?} is neither a directory nor a repository \
+         with a checkpoint: correct `base_model_name_or_path` in adapter_config.json, or merge the \
+         adapter with `merge_and_unload`"
     )]
-    Pickle,
+    NoBase(String),
     /// The configuration refers to Python files of the repository.
     #[error(
-        "it needs remote code (`auto_map` in {0}), which dlc never runs: if you trust it, export \
-         it yourself with `torch.onnx.export`"
+        "it needs remote code (`auto_map` in {0}), which dlc never runs: if you trust it, load \
+         it in Python, and use `dlc.Model.from_torch`"
     )]
     RemoteCode(&'static str),
     /// The model's class has another task.
@@ -120,10 +120,7 @@ pub enum ExportError {
     },
     /// The exported files are not understood.
     #[error(transparent)]
-    Prepare(PrepareError),
-    /// The model's processor does something that a manifest cannot express.
-    #[error("{0}. Choose another model, or export it to ONNX yourself and write its manifest")]
-    Preprocessing(PreprocessingError),
+    Prepare(#[from] PrepareError),
     /// The exported graph does not run.
     #[error("the exported model does not run in ONNX Runtime: {0}")]
     Runtime(#[from] BackendError),
@@ -138,18 +135,6 @@ pub enum ExportError {
         /// What differs.
         mismatch: Mismatch,
     },
-}
-
-impl From<PrepareError> for ExportError {
-    fn from(error: PrepareError) -> ExportError {
-        match error {
-            // Its own advice is about files that the user does not have.
-            PrepareError::Input(InputError::Preprocessing(cause)) => {
-                ExportError::Preprocessing(cause)
-            }
-            error => ExportError::Prepare(error),
-        }
-    }
 }
 
 impl ExportError {

@@ -59,7 +59,7 @@ fn embed(
     let display_name = origin.to_string();
     let checkpoint = match origin {
         ModelOrigin::Hub(name) if let Some(repository) = Repository::parse(name) => {
-            Checkpoint::open(checkpoint::download(repository.at(revision))?.path())?
+            Checkpoint::open_downloaded(checkpoint::download(repository.at(revision))?.path())?
         }
         ModelOrigin::Checkpoint(path) => match Checkpoint::open(path.as_ref()) {
             Ok(checkpoint) if checkpoint.digest == revision => checkpoint,

@@ -27,14 +27,27 @@ macro_rules! embed {
 }
 
 /// The name and the text of each file of the package that its command line needs.
-const SOURCES: [(&str, &str); 9] = embed!(
+const SOURCES: [(&str, &str); 22] = embed!(
     "__init__.py",
     "__main__.py",
-    "export.py",
+    "adapters.py",
+    "convert.py",
+    "from_open_clip.py",
     "from_timm.py",
     "from_transformers.py",
+    "outputs.py",
     "packages.py",
     "pipeline.py",
+    "preprocessing/__init__.py",
+    "preprocessing/filters.py",
+    "preprocessing/guesses.py",
+    "preprocessing/modes.py",
+    "preprocessing/probes.py",
+    "preprocessing/search.py",
+    "preprocessing/steps.py",
+    "preprocessing/summary.py",
+    "preprocessing/values.py",
+    "reference.py",
     "test_images.py",
     "zero_shot.py"
 );
@@ -130,7 +143,7 @@ pub(super) fn succeeds(command: &mut Command, directory: &Path) -> Result<bool, 
 }
 
 fn unpack(directory: &Path) -> io::Result<()> {
-    fs::create_dir(directory)?;
+    fs::create_dir_all(directory.join("preprocessing"))?;
     SOURCES.iter().try_for_each(|(name, text)| fs::write(directory.join(name), text))
 }
 

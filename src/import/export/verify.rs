@@ -4,88 +4,72 @@
 //! pixels, and a real detector finds nothing in a drawn image.
 //!
 //! 1. Our decoder and resizer give Python's input tensor.
-//! 2. On Python's tensor, a runner gives the same logits and embeddings, or nearly all the same
-//!    boxes at a threshold of 0.
-//! 3. On the file, the predictor gives the same row. Jobs take this path.
+//! 2. On Python's tensors, all in one request, a runner gives the outputs that Python has computed
+//!    for each alone. A detector gives nearly all the same boxes at a threshold of 0.
+//! 3. On the file, the predictor gives the same row. Jobs take this path. After the first two checks,
+//!    only the model's response to rounded pixels can differ, so a few outliers are merely reported.
+//!
+//! The checks decode JPEG files in full. The effect of reduced decoding is only reported, because a
+//! job can turn it off.
 
 mod compare;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use dlc_image::{Geometry, prepare};
+use dlc_image::{InputImage, InputSpec, Layout, Samples, View, prepare};
 use dlc_inference::ModelLoader;
 use dlc_model::backend::Device;
-use dlc_model::manifest::{Activation, Manifest};
+use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::{OutputRequest, detection, embedding};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
-use serde::Deserialize;
 
 pub use self::compare::Mismatch;
-use self::compare::Prediction;
-use super::error::{ExportError, invalid};
+pub(super) use self::compare::Prediction;
+use super::description::{Sample, read, read_floats};
+use super::error::ExportError;
 use crate::directory::ModelDirectory;
 
-const REFERENCE_FILE: &str = "reference.json";
-/// Size limit of that file, of a test image, and of its tensor.
-const FILE_BYTES_MAX: u64 = 512 << 20;
-const EMBEDDING_OUTPUT: &str = "image_embeds";
+/// In the third check, one of this many test images may exceed a limit. Trained models do so on a
+/// dark image, whose rounding errors are large beside its contrast.
+const IMAGES_PER_OUTLIER: usize = 4;
 
-/// What the exporter has found out by running the original pipeline.
-#[derive(Deserialize)]
-pub(super) struct Reference {
-    /// How many boxes a detector keeps, unless it keeps one per query.
-    pub(super) boxes_max: Option<u32>,
-    /// How zero-shot labels are scored, if the model has a text tower.
-    pub(super) text_activation: Option<Activation>,
-    samples: Vec<Sample>,
-}
-
-/// One test image in the original pipeline.
-#[derive(Deserialize)]
-struct Sample {
-    /// The names of the image file, and of the file with its input tensor.
-    image: String,
-    tensor: String,
-    /// `[channels, height, width]`.
+/// A [`Sample`] with the contents of its files.
+struct Original {
+    name: String,
+    file: Vec<u8>,
     shape: [usize; 3],
-    /// The flattened outputs of the model, by name.
-    outputs: BTreeMap<String, Vec<f32>>,
-    /// All classes of a classifier, or all boxes of a detector.
-    predictions: Vec<Prediction>,
+    tensor: Vec<f32>,
+    outputs: Vec<(String, Vec<f32>)>,
+    predictions: Option<Vec<Prediction>>,
 }
 
-impl Sample {
-    fn read_tensor(&self, directory: &ModelDirectory) -> Result<InputTensor, ExportError> {
-        let bytes = read(directory, &self.tensor)?;
-        let [_, height, width] = self.shape.map(|size| size as u32);
-        let values = bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
-        Ok(InputTensor { height, width, values })
+impl Original {
+    fn read(sample: &Sample, directory: &ModelDirectory) -> Result<Original, ExportError> {
+        let output = |(name, file): (&String, &String)| {
+            Ok::<_, ExportError>((name.clone(), read_floats(directory, file)?))
+        };
+        Ok(Original {
+            name: sample.image.clone(),
+            file: read(directory, &sample.image)?,
+            shape: sample.shape,
+            tensor: read_floats(directory, &sample.tensor)?,
+            outputs: sample.outputs.iter().map(output).collect::<Result<_, _>>()?,
+            predictions: sample.predictions.clone(),
+        })
+    }
+
+    fn predictions(&self) -> &[Prediction] {
+        self.predictions.as_deref().unwrap_or_default()
     }
 
     fn error(&self, mismatch: Mismatch) -> ExportError {
-        ExportError::Mismatch { image: self.image.clone(), mismatch }
+        ExportError::Mismatch { image: self.name.clone(), mismatch }
     }
-}
-
-impl Reference {
-    pub(super) fn read(directory: &ModelDirectory) -> Result<Reference, ExportError> {
-        let reference: Reference = serde_json::from_slice(&read(directory, REFERENCE_FILE)?)
-            .map_err(|error| invalid(REFERENCE_FILE, error))?;
-        match reference.samples.is_empty() {
-            true => Err(invalid(REFERENCE_FILE, "it has no test images")),
-            false => Ok(reference),
-        }
-    }
-}
-
-fn read(directory: &ModelDirectory, name: &str) -> Result<Vec<u8>, ExportError> {
-    directory.read(name, FILE_BYTES_MAX).map_err(ExportError::file(name))
 }
 
 /// The largest differences over all test images. It displays as a predicate of the model.
@@ -94,6 +78,8 @@ pub(super) struct Agreement {
     images: usize,
     /// The mean difference of an input tensor, in 8-bit levels.
     pixels: f64,
+    /// The same without `--full-decode`.
+    reduced_pixels: f64,
     /// The relative error of an output.
     outputs: Option<f64>,
     confidence: Option<f64>,
@@ -101,6 +87,8 @@ pub(super) struct Agreement {
     cosine_distance: Option<f64>,
     /// How many boxes were compared, and their largest distance in pixels.
     boxes: Option<(usize, f64)>,
+    /// The test images that have exceeded a limit.
+    outliers: Vec<(String, Mismatch)>,
 }
 
 impl fmt::Display for Agreement {
@@ -108,6 +96,9 @@ impl fmt::Display for Agreement {
         let Agreement { images, pixels, .. } = self;
         write!(f, "agrees with the original on {images} test images: ")?;
         write!(f, "input tensors within {pixels:.2} of 255 levels")?;
+        if self.reduced_pixels > self.pixels {
+            write!(f, " ({:.2} for a large JPEG without --full-decode)", self.reduced_pixels)?;
+        }
         if let Some(error) = self.outputs {
             write!(f, ", outputs within {:.3} %", 100.0 * error)?;
         }
@@ -120,54 +111,55 @@ impl fmt::Display for Agreement {
         if let Some(distance) = self.cosine_distance {
             write!(f, ", cosine {:.5}", 1.0 - distance)?;
         }
+        for (image, mismatch) in &self.outliers {
+            write!(f, "; but rounded pixels affect the model so much that {mismatch} for {image}")?;
+        }
         Ok(())
     }
 }
 
 /// Each method compares one of our results with the original, and records the difference.
 impl Agreement {
-    fn add_input(
-        &mut self,
-        sample: &Sample,
-        file: &[u8],
-        theirs: &InputTensor,
-        manifest: &Manifest,
-    ) -> Result<Geometry, Mismatch> {
-        let view = prepare(file, &manifest.input).map_err(no_result)?;
-        let ours = manifest.normalization().tensor(&view.image);
-        let actual = [manifest.input.channels, ours.height, ours.width].map(|size| size as usize);
-        if actual != sample.shape || ours.values.len() != theirs.values.len() {
-            return Err(Mismatch::InputShape { actual, expected: sample.shape });
-        }
-        let pixels = compare::pixels(&ours.values, &theirs.values, &manifest.std)?;
-        self.pixels = self.pixels.max(pixels);
+    fn add_input(&mut self, original: &Original, manifest: &Manifest) -> Result<View, Mismatch> {
+        let view_and_difference = |is_full_decode| {
+            let input = InputSpec { is_full_decode, ..manifest.input.clone() };
+            let view = prepare(&original.file, &input).map_err(no_result)?;
+            let ours = manifest.normalization().tensor(&view.image);
+            let actual = [input.channels, ours.height, ours.width].map(|size| size as usize);
+            if actual != original.shape || ours.values.len() != original.tensor.len() {
+                return Err(Mismatch::InputShape { actual, expected: original.shape });
+            }
+            Ok((view, compare::levels(&ours.values, &original.tensor, &manifest.std)))
+        };
+        let (view, levels) = view_and_difference(true)?;
+        self.pixels = self.pixels.max(compare::pixels(levels)?);
+        self.reduced_pixels = self.reduced_pixels.max(view_and_difference(false)?.1);
         self.images += 1;
-        Ok(view.geometry)
+        Ok(view)
     }
 
-    fn add_outputs(&mut self, sample: &Sample, tensors: &NamedTensors) -> Result<(), Mismatch> {
-        for (name, expected) in &sample.outputs {
-            let actual = tensors[name].clone().into_floats();
-            raise(&mut self.outputs, compare::output(name, &actual, expected)?);
+    fn add_outputs(&mut self, original: &Original, tensors: &NamedTensors) -> Result<(), Mismatch> {
+        for (name, expected) in &original.outputs {
+            let actual = tensors.get(name).map(|tensor| tensor.clone().into_floats());
+            raise(&mut self.outputs, compare::output(name, &actual.unwrap_or_default(), expected)?);
         }
         Ok(())
     }
 
-    fn add_ranking(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
+    fn add_ranking(&mut self, original: &Original, row: &Outcome) -> Result<(), Mismatch> {
         let ranking = classification::ranking(row).map_err(no_result)?;
-        raise(&mut self.confidence, compare::ranking(&ranking, &sample.predictions)?);
+        raise(&mut self.confidence, compare::ranking(&ranking, original.predictions())?);
         Ok(())
     }
 
-    fn add_embedding(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
+    fn add_embedding(&mut self, expected: &[f32], row: &Outcome) -> Result<(), Mismatch> {
         let actual = embedding::of_row(row).map_err(no_result)?;
-        let cosine = compare::embedding(&actual, &sample.outputs[EMBEDDING_OUTPUT])?;
-        raise(&mut self.cosine_distance, 1.0 - cosine);
+        raise(&mut self.cosine_distance, 1.0 - compare::embedding(&actual, expected)?);
         Ok(())
     }
 
-    fn add_all_boxes(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
-        let all = compare::all_boxes(&boxes(row)?, &sample.predictions)?;
+    fn add_all_boxes(&mut self, original: &Original, row: &Outcome) -> Result<(), Mismatch> {
+        let all = compare::all_boxes(&boxes(row)?, original.predictions())?;
         let (count, distance) = self.boxes.get_or_insert_default();
         *count += all.count;
         *distance = distance.max(all.pixels);
@@ -175,8 +167,8 @@ impl Agreement {
         Ok(())
     }
 
-    fn add_confident_boxes(&mut self, sample: &Sample, row: &Outcome) -> Result<(), Mismatch> {
-        let confident = compare::confident_boxes(&boxes(row)?, &sample.predictions)?;
+    fn add_confident_boxes(&mut self, original: &Original, row: &Outcome) -> Result<(), Mismatch> {
+        let confident = compare::confident_boxes(&boxes(row)?, original.predictions())?;
         let (_, distance) = self.boxes.get_or_insert_default();
         *distance = distance.max(confident.pixels);
         raise(&mut self.confidence, confident.confidence);
@@ -200,98 +192,150 @@ fn raise(largest: &mut Option<f64>, value: f64) {
 /// Runs the ONNX `file` on the test images in `directory`. The calling program must start with
 /// [`dlc_inference::run_if_sandboxed`].
 pub(super) fn verify(
-    manifest: &mut Manifest,
+    manifest: &Manifest,
     file: &[u8],
-    reference: &Reference,
+    samples: &[Sample],
     directory: &ModelDirectory,
 ) -> Result<Agreement, ExportError> {
+    let originals = samples.iter().map(|sample| Original::read(sample, directory));
+    let originals = originals.collect::<Result<Vec<_>, _>>()?;
+    let mut agreement = Agreement::default();
+    let mut views = Vec::new();
+    for original in &originals {
+        let view = agreement.add_input(original, manifest);
+        views.push(view.map_err(|mismatch| original.error(mismatch))?);
+    }
     let mut loader = ModelLoader::new(Device::Cpu, Path::new("")).expect("there is always a CPU");
     let predictor = Predictor::load(&mut loader, manifest.clone(), file)?;
-    // The warm-up has decided which outputs are probabilities already.
-    manifest.clone_from(&predictor.model().manifest);
-    let samples = &reference.samples[..];
-    let images = samples.iter().map(|sample| read(directory, &sample.image));
-    let images = images.collect::<Result<_, _>>()?;
-    let mut verifier = Verifier { predictor, samples, images, agreement: Agreement::default() };
-    verifier.check_tensors(directory)?;
+    let mut verifier = Verifier { predictor, manifest, originals, agreement };
+    verifier.check_outputs(&views)?;
     verifier.check_rows()?;
     Ok(verifier.agreement)
 }
 
 struct Verifier<'a> {
     predictor: Predictor<'a>,
-    /// Not empty. All come from one pipeline, so they have the same kinds of results.
-    samples: &'a [Sample],
-    /// The file of each sample.
-    images: Vec<Vec<u8>>,
+    manifest: &'a Manifest,
+    /// Not empty.
+    originals: Vec<Original>,
     agreement: Agreement,
 }
 
 impl Verifier<'_> {
-    /// Makes the first two checks.
-    fn check_tensors(&mut self, directory: &ModelDirectory) -> Result<(), ExportError> {
-        let model = self.predictor.model();
-        let mut tensors = Vec::new();
-        let mut geometries = Vec::new();
-        for (sample, image) in self.samples.iter().zip(&self.images) {
-            let theirs = sample.read_tensor(directory)?;
-            let geometry = self.agreement.add_input(sample, image, &theirs, &model.manifest);
-            geometries.push(geometry.map_err(|mismatch| sample.error(mismatch))?);
-            tensors.push(theirs.into());
+    /// Makes the second check. `views` are our own of the test images.
+    fn check_outputs(&mut self, views: &[View]) -> Result<(), ExportError> {
+        let with_our_padding = |(original, view): (&Original, &View)| {
+            let Layout { height, width, .. } = view.image.layout;
+            let tensor = InputTensor { height, width, values: original.tensor.clone() };
+            let layout = Layout { samples: Samples::Floats, ..view.image.layout };
+            InputImage { layout, ..tensor.into() }
+        };
+        let tensors = Vec::from_iter(self.originals.iter().zip(views).map(with_our_padding));
+        let names = Vec::from_iter(self.manifest.outputs.iter().map(|output| output.name.as_str()));
+        let outputs = self.predictor.model().backend.run(&tensors, &names)?;
+        let has_predictions = self.originals[0].predictions.is_some();
+        // Boxes can change places, so they are compared as sets.
+        if self.manifest.task == OutputKind::Detection && has_predictions {
+            return self
+                .compare(&self.rows(above_zero(), outputs, views)?, Agreement::add_all_boxes);
         }
-        let names = Vec::from_iter(self.samples[0].outputs.keys().map(String::as_str));
-        let outputs = model.backend.run(&tensors, &names)?;
-        if model.manifest.task != OutputKind::Detection {
-            return self.compare(&outputs, Agreement::add_outputs);
+        self.compare(&outputs, Agreement::add_outputs)?;
+        if !self.manifest.task.is_classifier() {
+            return Ok(());
         }
-        // Queries can change places, so a detector's outputs are compared only as sets of boxes.
-        let rows = model.postprocessor(&self.spec(all_boxes())?).rows(outputs, &geometries);
-        self.compare(&rows, Agreement::add_all_boxes)
+        let rankings = self.rows(above_zero(), outputs, views)?;
+        if has_predictions {
+            return self.compare(&rankings, Agreement::add_ranking);
+        }
+        // A module has no postprocessor of its own, so the third check expects the rows of its outputs.
+        for (original, row) in self.originals.iter_mut().zip(&rankings) {
+            let ranking = classification::ranking(row).unwrap_or_default().into_iter();
+            original.predictions = Some(ranking.map(Prediction::from).collect());
+        }
+        Ok(())
     }
 
-    /// Makes the third check. The row of a regression is the output itself, which has been checked.
+    fn rows(
+        &self,
+        request: OutputRequest,
+        outputs: Vec<NamedTensors>,
+        views: &[View],
+    ) -> Result<Vec<Outcome>, ExportError> {
+        let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
+        Ok(self.predictor.model().postprocessor(&self.spec(request)?).rows(outputs, &geometries))
+    }
+
+    /// Makes the third check. A raw row is the outputs themselves, which have been checked.
     fn check_rows(&mut self) -> Result<(), ExportError> {
-        let task = self.predictor.model().manifest.task;
-        if task == OutputKind::Detection {
-            let rows = self.predict(all_boxes())?;
-            return self.compare(&rows, Agreement::add_confident_boxes);
+        let Manifest { task, detector, .. } = self.manifest;
+        if let (OutputKind::Detection, Some(detector)) = (task, detector) {
+            let rows = self.predict(above_zero())?;
+            // Where boxes suppress each other, a single level of a pixel can decide which one stays.
+            if !detector.layout.has_relative_boxes() || self.originals[0].predictions.is_none() {
+                return self.compare(&rows, |_, _, row| boxes(row).map(drop));
+            }
+            return self.compare_most(&rows, Agreement::add_confident_boxes);
         }
-        if task == OutputKind::Classification || !self.samples[0].predictions.is_empty() {
+        if task.is_classifier() {
             let rows =
                 self.predict(OutputRequest { top: Some(USUAL_TOP), ..Default::default() })?;
-            self.compare(&rows, Agreement::add_ranking)?;
+            self.compare_most(&rows, Agreement::add_ranking)?;
         }
-        if self.samples[0].outputs.contains_key(EMBEDDING_OUTPUT) {
+        if let Some(embedding) = self.manifest.output(Role::Embedding) {
             let task = Some(OutputKind::Embedding);
             let rows = self.predict(OutputRequest { task, ..Default::default() })?;
-            self.compare(&rows, Agreement::add_embedding)?;
+            self.compare_most(&rows, |agreement, original, row| {
+                let expected = original.outputs.iter().find(|(name, _)| *name == embedding.name);
+                agreement.add_embedding(expected.map_or(&[], |(_, values)| values), row)
+            })?;
         }
         Ok(())
     }
 
     fn spec(&self, request: OutputRequest) -> Result<RowSpec, ExportError> {
-        RowSpec::new(&request, &self.predictor.model().manifest)
-            .map_err(|error| self.samples[0].error(no_result(error)))
+        RowSpec::new(&OutputRequest { is_full_decode: true, ..request }, self.manifest)
+            .map_err(|error| self.originals[0].error(no_result(error)))
     }
 
     fn predict(&mut self, request: OutputRequest) -> Result<Vec<Outcome>, ExportError> {
-        let rows = self.predictor.predict(&self.images, &self.spec(request)?)?;
+        let files = Vec::from_iter(self.originals.iter().map(|original| &original.file));
+        let rows = self.predictor.predict(&files, &self.spec(request)?)?;
         Ok(rows.into_iter().map(|row| row.outcome).collect())
     }
 
-    /// Compares each sample with our result for it.
+    /// Compares each original with our result for it.
     fn compare<T>(
         &mut self,
         results: &[T],
-        add: fn(&mut Agreement, &Sample, &T) -> Result<(), Mismatch>,
+        add: impl Fn(&mut Agreement, &Original, &T) -> Result<(), Mismatch>,
     ) -> Result<(), ExportError> {
-        for (sample, result) in self.samples.iter().zip(results) {
-            add(&mut self.agreement, sample, result).map_err(|mismatch| sample.error(mismatch))?;
+        for (original, result) in self.originals.iter().zip(results) {
+            add(&mut self.agreement, original, result)
+                .map_err(|mismatch| original.error(mismatch))?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::compare`], but records a few outliers instead of failing.
+    fn compare_most(
+        &mut self,
+        rows: &[Outcome],
+        add: impl Fn(&mut Agreement, &Original, &Outcome) -> Result<(), Mismatch>,
+    ) -> Result<(), ExportError> {
+        let mut allowance = self.originals.len() / IMAGES_PER_OUTLIER;
+        for (original, row) in self.originals.iter().zip(rows) {
+            let Err(mismatch) = add(&mut self.agreement, original, row) else { continue };
+            if allowance == 0 || matches!(mismatch, Mismatch::NoResult(_)) {
+                return Err(original.error(mismatch));
+            }
+            allowance -= 1;
+            self.agreement.outliers.push((original.name.clone(), mismatch));
         }
         Ok(())
     }
 }
 
-fn all_boxes() -> OutputRequest {
+/// Asks for all labels or boxes.
+fn above_zero() -> OutputRequest {
     OutputRequest { threshold: Some(0.0), ..OutputRequest::default() }
 }

@@ -68,9 +68,9 @@ pub enum HubError {
     /// A file exceeds its size limit.
     #[error(
         "{url} is too large: the limit is {}. Choose a smaller model",
-        match .bytes_max >> 20 {
-            megabytes @ ..1000 => format!("{megabytes} MB"),
-            megabytes => format!("{} GB", megabytes / 1000),
+        match .bytes_max / 1_000_000_000 {
+            0 => format!("{} MiB", .bytes_max >> 20),
+            gigabytes => format!("{gigabytes} GB"),
         }
     )]
     TooLarge {

@@ -78,7 +78,7 @@ pub(super) struct Class {
     /// Without a suffix.
     pub(super) name: &'static str,
     pub(super) family: Family,
-    pub(super) size: Option<Size>,
+    pub(super) size: Size,
     /// Whether an integer `size` is a square rather than the shorter side.
     pub(super) default_to_square: bool,
     pub(super) do_center_crop: bool,
@@ -86,21 +86,8 @@ pub(super) struct Class {
     pub(super) resample: Filter,
     pub(super) do_normalize: bool,
     /// `image_mean` and `image_std`.
-    pub(super) statistics: Option<Statistics>,
+    pub(super) statistics: Statistics,
 }
-
-/// The base class, which stands in for an unknown class whose tensors are verified.
-pub(super) static GENERIC: Class = Class {
-    name: "",
-    family: Family::Generic,
-    size: None,
-    default_to_square: true,
-    do_center_crop: false,
-    crop_size: None,
-    resample: Bilinear,
-    do_normalize: false,
-    statistics: None,
-};
 
 const DETR_SIZE: Size = Bounded { shorter: 800, longer: 1333 };
 
@@ -143,13 +130,13 @@ const fn class(name: &'static str, size: Size, resample: Filter, statistics: Sta
     Class {
         name,
         family: Family::Generic,
-        size: Some(size),
+        size,
         default_to_square: matches!(size, Exact(_)),
         do_center_crop: false,
         crop_size: None,
         resample,
         do_normalize: true,
-        statistics: Some(statistics),
+        statistics,
     }
 }
 

@@ -1,5 +1,7 @@
 //! Derives a model's image preprocessing (resize, crop, normalization) from exporter metadata.
 //!
+//! This is only for ONNX files that come without Python, where nothing can be measured.
+//!
 //! The setting names are those of Hugging Face `transformers` and timm. A processor file that
 //! names its class gives the tensor of `transformers`, or is refused.
 //!
@@ -66,16 +68,6 @@ impl<T> Sourced<T> {
     }
 }
 
-/// What happens to a processor class or setting that we do not know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Strictness {
-    /// It is refused.
-    Strict,
-    /// A class is taken for the base class, and a setting is ignored. This is only for our own
-    /// exports, whose tensors are compared with Python's afterwards.
-    Verified,
-}
-
 /// Reads the settings of a Hugging Face image processor. As in `transformers`, those inside
 /// `processor_config.json` replace `preprocessor_config.json`.
 ///
@@ -116,13 +108,12 @@ impl Preprocessing {
     pub(crate) fn resolve(
         sources: &[Sourced<Value>],
         graph: &[Option<u64>],
-        strictness: Strictness,
     ) -> Result<Preprocessing, InputError> {
         let (channels, sides) = split_shape(graph)?;
-        let sources = sources.iter().map(|source| Settings::new(source, strictness));
+        let sources = sources.iter().map(Settings::new);
         let sources = sources.collect::<Result<Vec<_>, _>>()?;
         sources.iter().try_for_each(check_steps)?;
-        let guess = Settings::new(&NO_SETTINGS, strictness)?;
+        let guess = Settings::new(&NO_SETTINGS)?;
         let find = |keys: &[&str]| {
             let has_any = |settings: &Settings| keys.iter().any(|key| settings.has(key));
             let mut sources = sources.iter();
@@ -142,6 +133,7 @@ impl Preprocessing {
             filter: find(&FILTER_KEYS).filter()?,
             rounds_down: size_settings.is_processor_file() && layout.resize.is_some(),
             is_bgr: colors.is_bgr,
+            ..InputSpec::default()
         };
         let description = format!(
             "{} ({}{}), {} ({})",
@@ -207,14 +199,15 @@ fn derive_colors(settings: &Settings, channels: u32) -> Result<Colors, Preproces
 pub enum InputError {
     /// The configuration files describe a preprocessing that we cannot reproduce.
     #[error(
-        "{0}. Correct that, or describe the preprocessing of NAME.onnx in a manifest NAME.toml \
+        "{0}. Correct that, measure the preprocessing with `dlc.Model.from_onnx` in Python, or \
+         describe the preprocessing of NAME.onnx in a manifest NAME.toml \
          beside it. Without that file, `models show NAME.onnx` prints a manifest to start from"
     )]
     Preprocessing(#[from] PreprocessingError),
     /// The input has this many dimensions instead of four.
     #[error(
         "the model takes an input with {0} dimensions instead of [batch, channels, height, \
-         width]: export an image model"
+         width]: use `dlc.Model.from_onnx` in Python, which measures the input"
     )]
     Rank(usize),
     /// The input is neither grayscale nor RGB.

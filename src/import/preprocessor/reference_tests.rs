@@ -41,8 +41,7 @@ fn derive_manifest(case_directory: &Path) -> Result<Manifest, InputError> {
     let timm = directory.read_json("config.json").unwrap()["pretrained_cfg"].clone();
     let source = read_processor_file(&directory).unwrap();
     let source = source.unwrap_or(Sourced { value: timm, source: "config.json" });
-    let Preprocessing { input, mean, std, .. } =
-        Preprocessing::resolve(&[source], &DYNAMIC, Strictness::Strict)?;
+    let Preprocessing { input, mean, std, .. } = Preprocessing::resolve(&[source], &DYNAMIC)?;
     let manifest = json!({
         "name": "net", "architecture": "onnx", "weights": "net.onnx",
         "input": input, "mean": mean, "std": std,
@@ -90,8 +89,9 @@ fn find_difference(root: &Path, case: &Case) -> Option<String> {
 fn find_size_difference(class: &str, rows: &[[u32; 4]]) -> Option<String> {
     let value = json!({ "image_processor_type": format!("{class}ImageProcessor") });
     let sources = [Sourced { value, source: HUGGING_FACE_CONFIG }];
-    let input = Preprocessing::resolve(&sources, &DYNAMIC, Strictness::Strict).unwrap().input;
-    let sizes = rows.iter().map(|row| (row, input.tensor_size((row[0], row[1]))));
+    let input = Preprocessing::resolve(&sources, &DYNAMIC).unwrap().input;
+    let sizes =
+        rows.iter().map(|row| (row, dlc_image::Plan::new(&input, (row[0], row[1])).tensor_size()));
     let wrong: Vec<_> = sizes.filter(|(row, size)| *size != (row[2], row[3])).collect();
     let example = wrong.first()?;
     Some(format!("{class}: {} of {} sizes differ, as {example:?}", wrong.len(), rows.len()))

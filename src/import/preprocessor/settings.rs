@@ -3,8 +3,8 @@
 use dlc_model::manifest::Filter;
 use serde_json::Value;
 
-use super::classes::{CLASSES, Class, Family, GENERIC};
-use super::{HUGGING_FACE_CONFIG, PROCESSOR_CONFIG, Sourced, Strictness};
+use super::classes::{CLASSES, Class, Family};
+use super::{HUGGING_FACE_CONFIG, PROCESSOR_CONFIG, Sourced};
 
 /// The settings that name the class, in order of precedence.
 const CLASS_KEYS: [&str; 2] = ["image_processor_type", "feature_extractor_type"];
@@ -94,29 +94,24 @@ impl<'a> Settings<'a> {
     /// Looks up the class of a source, and checks the names of its settings.
     pub(super) fn new(
         Sourced { value: values, source }: &'a Sourced<Value>,
-        strictness: Strictness,
     ) -> Result<Settings<'a>, PreprocessingError> {
         let mut settings = Settings { values, source, class: None };
-        settings.class = settings.find_class(strictness)?;
+        settings.class = settings.find_class()?;
         // The other sources are written by us, or mix in unrelated metadata as timm's does.
-        if strictness == Strictness::Strict && settings.is_processor_file() {
+        if settings.is_processor_file() {
             settings.check_names()?;
         }
         Ok(settings)
     }
 
-    fn find_class(
-        &self,
-        strictness: Strictness,
-    ) -> Result<Option<&'static Class>, PreprocessingError> {
+    fn find_class(&self) -> Result<Option<&'static Class>, PreprocessingError> {
         let Some(name) = CLASS_KEYS.iter().map(|key| self.get(key)).find(|name| !name.is_null())
         else {
             return Ok(None);
         };
-        match (name.as_str().and_then(Class::find), strictness) {
-            (Some(class), _) => Ok(Some(class)),
-            (None, Strictness::Verified) => Ok(Some(&GENERIC)),
-            (None, Strictness::Strict) => Err(PreprocessingError::UnknownClass {
+        match name.as_str().and_then(Class::find) {
+            Some(class) => Ok(Some(class)),
+            None => Err(PreprocessingError::UnknownClass {
                 file: self.source,
                 class: name.to_string(),
                 choices: CLASSES.iter().map(|class| class.name).collect(),

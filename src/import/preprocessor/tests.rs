@@ -12,7 +12,7 @@ fn fixed(side: u64) -> [Option<u64>; 4] {
 
 fn resolve(settings: &Value, graph: [Option<u64>; 4]) -> Result<Preprocessing, InputError> {
     let sources = [Sourced { value: settings.clone(), source: HUGGING_FACE_CONFIG }];
-    Preprocessing::resolve(&sources, &graph, Strictness::Strict)
+    Preprocessing::resolve(&sources, &graph)
 }
 
 fn with_class(name: &str, mut settings: Value) -> Value {
@@ -155,25 +155,11 @@ fn a_refusal_names_the_file_the_cause_the_choices_and_the_way_out() {
 }
 
 #[test]
-fn a_verified_export_may_have_an_unknown_class_and_unknown_settings() {
-    let resolve = |value| {
-        let sources = [Sourced { value, source: HUGGING_FACE_CONFIG }];
-        Preprocessing::resolve(&sources, &DYNAMIC, Strictness::Verified)
-    };
-    let settings = json!({"size": 96, "crop_size": 64, "crop_pct": 0.5, "novelty": 1});
-    let Preprocessing { input, std, .. } = resolve(with_class("New", settings)).unwrap();
-    assert_eq!((input.height, input.resize), (96, Some(Exact([96; 2]))));
-    assert_close(&std, [1.0; 3]);
-    assert!(resolve(with_class("New", json!({}))).is_err());
-    assert!(resolve(with_class("New", json!({"size": 96, "do_resize": false}))).is_err());
-}
-
-#[test]
 fn normalization_comes_from_the_first_source_that_sets_it() {
     let resolve = |settings: Value| {
         let sources = [json!({"size": 9}), settings, json!({"mean": 7, "std": 7})]
             .map(|value| Sourced { value, source: "" });
-        Preprocessing::resolve(&sources, &DYNAMIC, Strictness::Strict).unwrap()
+        Preprocessing::resolve(&sources, &DYNAMIC).unwrap()
     };
     assert_close(&resolve(json!({"do_normalize": false})).std, [1.0; 3]);
     assert_close(&resolve(json!({})).std, [7.0; 3]);

@@ -61,7 +61,7 @@ pub(super) fn layout(
 
 /// Reads `size`, and gives an integer the meaning that it has for the class.
 fn read_size(settings: &Settings, class: &Class) -> Result<Size, PreprocessingError> {
-    let size = settings.size("size", class.size)?;
+    let size = settings.size("size", Some(class.size))?;
     let size = size.ok_or_else(|| settings.refuse("size", "a size in pixels"))?;
     let Size::Integer(side) = size else {
         return Ok(size);
@@ -164,12 +164,12 @@ pub(super) fn colors(
         let values = settings.per_channel(key, default, channels)?;
         values.ok_or_else(|| settings.refuse(key, "a number for each channel"))
     };
-    let read_std = || read("image_std", class.statistics.map(|statistics| statistics.std));
+    let read_std = || read("image_std", Some(class.statistics.std));
     let mut colors = Colors::identity(channels);
     if class.family == Family::MobileVit {
         colors.is_bgr = settings.flag("do_flip_channel_order", true)?;
     } else if settings.flag("do_normalize", class.do_normalize)? {
-        colors.mean = read("image_mean", class.statistics.map(|statistics| statistics.mean))?;
+        colors.mean = read("image_mean", Some(class.statistics.mean))?;
         colors.std = read_std()?;
     }
     if class.family == Family::EfficientNet {

@@ -89,6 +89,19 @@ fn one_vector_is_class_scores_unless_it_may_be_something_else() {
 }
 
 #[test]
+fn an_explicit_task_wins_over_a_guess_that_the_warm_up_could_refute() {
+    let map = || model(&[("y", &[1, -1, -1])]);
+    map().gives("=classification");
+    map().task(OutputKind::Raw).gives("=raw");
+    model(&[("y", &[9])]).labels(5).task(OutputKind::Raw).gives("=raw");
+    model(&[("y", &[-1, 6])]).task(OutputKind::Detection).labels(80).gives("=EndToEnd");
+    // Any job can choose another task of a model that works.
+    model(&[("y", &[9])]).labels(9).task(OutputKind::Raw).gives("=classification");
+    let tagger = json!({ "problem_type": "multi_label_classification" });
+    model(&[("y", &[9])]).config(tagger).gives("=multi-label y -");
+}
+
+#[test]
 fn several_heads_need_a_choice() {
     let heads = || model(&[("age", &[1]), ("species", &[2])]).labels(2);
     heads().gives("\"age\" [1], \"species\" [2]. Choose one");
@@ -121,6 +134,7 @@ fn a_detector_has_the_only_layout_that_fits() {
     detr(80).labels(80).gives("=RtDetr");
     detr(80).config(json!({ "model_type": "rt_detr" })).gives("=RtDetr");
     detr(80).gives("not clearly");
+    model(&[("boxes", &[4]), ("labels", &[]), ("scores", &[])]).gives("=Torchvision");
     let yolo = |rows, columns| model(&[("output0", &[rows, columns])]);
     yolo(84, 8400).gives("=Yolov8");
     yolo(25_200, 85).gives("=Yolov5");

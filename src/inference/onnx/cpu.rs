@@ -25,6 +25,9 @@ use crate::runner::{Images, Model, Readiness};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
+/// A larger file gets no second session, with its second copy of the weights. The operators of such a
+/// model are large enough to be split between the threads.
+const SECOND_SESSION_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of images in one session run, unless they have fewer input values than this.
 const BATCH_SIZE_MAX: usize = 8;
 const SMALL_BATCH_VALUES: usize = 32 << 10;
@@ -51,7 +54,8 @@ pub(crate) struct CpuModel {
     signature: Signature,
     /// Uses all compute threads, for rounds that are too small to split.
     intra_op: Session,
-    /// Computes on the calling threads. `None` if there is one compute thread, or too little memory.
+    /// Computes on the calling threads. `None` if there is one compute thread, or if it would need too
+    /// much memory.
     per_thread: Option<Session>,
     /// Maximum number of images in one session run.
     batch_size: usize,
@@ -76,7 +80,7 @@ impl CpuModel {
     ) -> Result<CpuModel, BackendError> {
         limit_memory(first_session_bytes(file));
         let limit = TimeLimit::of_thread(warm_up_time(file, &input))?;
-        let mut model = CpuModel::start(file, input)?;
+        let mut model = CpuModel::start(file, input.clone())?;
         drop(limit);
         // The second session only repeats what the first has done, so it needs no limit.
         limit_memory(None);
@@ -124,7 +128,8 @@ impl CpuModel {
     pub(super) fn add_session(&mut self, file: &[u8]) -> Result<(), BackendError> {
         let threads = rayon::current_num_threads() as u64;
         let needed = self.session_bytes + threads * self.image_bytes;
-        if threads > 1 && available_memory().is_none_or(|free| free / 2 >= needed) {
+        let is_worthwhile = threads > 1 && file.len() <= SECOND_SESSION_BYTES_MAX;
+        if is_worthwhile && available_memory().is_none_or(|free| free / 2 >= needed) {
             self.per_thread = Some(start_session(file, SessionOptions::new(1, &self.input))?);
             release_freed_memory();
         }
@@ -149,8 +154,7 @@ impl CpuModel {
         let count = self.signature.fixed_batch.unwrap_or(range.len());
         let time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
         let _limit = TimeLimit::of_thread(time)?;
-        let layout = images.list[range.start].layout;
-        self.signature.run(session, &images.values(range), layout, names)
+        self.signature.run(session, &images.values(range.clone()), &images.layouts(range), names)
     }
 }
 
@@ -171,8 +175,10 @@ impl Model for CpuModel {
         let next_batch = || -> Option<Range<usize>> {
             let mut taken = taken.lock();
             let first = Some(*taken).filter(|first| *first < count)?;
-            *taken = count.min(first + ((count - first) / shares).clamp(batch_min, batch_size));
-            Some(first..*taken)
+            let batch =
+                images.batch(first, ((count - first) / shares).clamp(batch_min, batch_size));
+            *taken = batch.end;
+            Some(batch)
         };
         let run = |range: Range<usize>| {
             Ok((range.start, self.run_batch(session, images, range, outputs)?))

@@ -47,22 +47,22 @@ impl GpuModel {
     ///
     /// Fails if the file is invalid, or if the GPU cannot run any part of it.
     pub(crate) fn load(file: &[u8], options: &RunnerOptions) -> Result<GpuModel, BackendError> {
-        let RunnerOptions { input, threads, gpu, .. } = *options;
+        let RunnerOptions { ref input, threads, gpu, .. } = *options;
         limit_resident_memory(first_session_bytes(file))?;
-        let _limit = TimeLimit::of_wall_clock(TIME_SLACK + warm_up_time(file, &input))?;
+        let _limit = TimeLimit::of_wall_clock(TIME_SLACK + warm_up_time(file, input))?;
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
         let session =
-            start_session(file, SessionOptions { gpu, ..SessionOptions::new(threads, &input) })?;
+            start_session(file, SessionOptions { gpu, ..SessionOptions::new(threads, input) })?;
         release_freed_memory();
         let mut model = GpuModel {
             operators: count_operators(&session)?,
-            signature: Signature::probe(&session, &input, &graph)?,
+            signature: Signature::probe(&session, input, &graph)?,
             session: session.into(),
             batch_size: AtomicUsize::new(1),
             batch_time: Duration::ZERO,
         };
-        model.grow_batches(&input)?;
+        model.grow_batches(input)?;
         Ok(model)
     }
 
@@ -85,11 +85,11 @@ impl GpuModel {
     }
 
     fn time_batch(&self, input: &InputSpec, size: usize) -> Result<Duration, BackendError> {
-        let layout = Layout { height: input.height, width: input.width, samples: Samples::Floats };
+        let layout = Layout::new(input.height, input.width, Samples::Floats);
         let values = vec![0.5; size * input.len()];
         let names = self.signature.batched_outputs(size);
         let started = Instant::now();
-        self.run_batch(&values, layout, &names)?;
+        self.run_batch(&values, &vec![layout; size], &names)?;
         Ok(started.elapsed())
     }
 
@@ -98,12 +98,12 @@ impl GpuModel {
     fn run_batch(
         &self,
         values: &[f32],
-        layout: Layout,
+        layouts: &[Layout],
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
         rayon::scope(|_| {
             let _limit = TimeLimit::of_wall_clock(TIME_SLACK + TIME_FACTOR * self.batch_time)?;
-            self.signature.run(&self.session.lock(), values, layout, names)
+            self.signature.run(&self.session.lock(), values, layouts, names)
         })
     }
 }
@@ -112,11 +112,11 @@ impl Model for GpuModel {
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         let can_split = self.signature.can_split(outputs)?;
         let mut tensors = Vec::with_capacity(images.list.len());
-        while let Some(first) = images.list.get(tensors.len()) {
+        while tensors.len() < images.list.len() {
             let size = if can_split { self.batch_size.load(Ordering::Relaxed) } else { 1 };
-            let size = size.min(images.list.len() - tensors.len());
-            let values = images.values(tensors.len()..tensors.len() + size);
-            match self.run_batch(&values, first.layout, outputs) {
+            let batch = images.batch(tensors.len(), size);
+            let size = batch.len();
+            match self.run_batch(&images.values(batch.clone()), &images.layouts(batch), outputs) {
                 Err(BackendError::BatchOutOfMemory) if size > 1 => {
                     self.batch_size.fetch_min(size / 2, Ordering::Relaxed);
                 }

@@ -5,12 +5,14 @@ use std::ptr::{NonNull, null, null_mut};
 use std::sync::OnceLock;
 
 use dlc_model::backend::{BackendError, GpuError, SignatureError};
-use dlc_model::manifest::{Fit, InputSpec};
+use dlc_model::manifest::InputSpec;
+use dlc_model::onnx::{DETACHED_FILE, MASK_NAME, detach_weights};
 use dlc_model::tensor::{Elements, Tensor};
 use half::f16;
 use ort::AsPointer as _;
 use ort::environment::Environment;
 use ort::session::Session;
+use ort::session::builder::SessionBuilder;
 use ort::value::{
     DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, TensorRef, ValueType,
 };
@@ -53,7 +55,7 @@ pub(crate) struct SessionOptions {
 impl SessionOptions {
     pub(super) fn new(threads: usize, input: &InputSpec) -> SessionOptions {
         let shapes =
-            if input.fit == Fit::Variable { InputShapes::Varying } else { InputShapes::Repeated };
+            if input.has_variable_size() { InputShapes::Varying } else { InputShapes::Repeated };
         SessionOptions { threads, shapes, gpu: None }
     }
 }
@@ -70,6 +72,7 @@ pub(crate) fn environment() -> Result<&'static Environment, BackendError> {
 pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Session, BackendError> {
     let SessionOptions { threads, shapes, gpu } = options;
     let environment = environment()?;
+    let graph = detach_weights(file)?;
     let start = || {
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
         // Spin-waiting threads would take CPU time from other processes.
@@ -80,9 +83,26 @@ pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Sess
             builder = builder.with_config_entry("session.record_ep_graph_assignment_info", "1")?;
             builder = gpu.attach(environment, builder)?;
         }
-        builder.commit_from_memory(file)
+        lend_weights(&mut builder, file)?;
+        builder.commit_from_memory(&graph)
     };
     start().map_err(|error: ort::Error| BackendError::Rejected(first_line(error.message())))
+}
+
+/// Tells `builder` where a detached graph has its weights. It must be committed while `file` lives,
+/// and copies what its session needs.
+fn lend_weights(builder: &mut SessionBuilder, file: &[u8]) -> ort::Result<()> {
+    let name = CString::new(DETACHED_FILE)?;
+    // SAFETY: each array has one element. ONNX Runtime copies the name, and only reads the buffer.
+    unsafe {
+        ort::Error::result_from_status((ort::api().AddExternalInitializersFromMemory)(
+            builder.ptr_mut(),
+            [name.as_ptr()].as_ptr(),
+            [file.as_ptr().cast_mut().cast()].as_ptr(),
+            [file.len()].as_ptr(),
+            1,
+        ))
+    }
 }
 
 /// Asks a session with a GPU which provider has taken each operator.
@@ -118,10 +138,12 @@ pub(super) fn check_input(
     inputs: &[Outlet],
     input: &InputSpec,
 ) -> Result<Option<usize>, SignatureError> {
-    let [outlet] = inputs else {
-        return Err(SignatureError::InputCount(inputs.len()));
+    let outlet = match inputs {
+        [images] => images,
+        [images, mask] if mask.name() == MASK_NAME => images,
+        _ => return Err(SignatureError::InputCount(inputs.len())),
     };
-    let side = |pixels: u32| if input.fit == Fit::Variable { -1 } else { pixels.into() };
+    let side = |pixels: u32| if input.has_variable_size() { -1 } else { pixels.into() };
     let expected = [-1, input.channels.into(), side(input.height), side(input.width)];
     let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {
         return Err(SignatureError::InputType(outlet.dtype().to_string()));
@@ -135,20 +157,31 @@ pub(super) fn check_input(
 
 /// Runs one batch of the `shape` `[images, channels, height, width]`, and returns the whole outputs
 /// with these `names`. On the CPU, several threads may do so at once.
+///
+/// `mask` is called if the graph takes one, and returns `[images, height, width]`.
 pub(crate) fn evaluate(
     session: &Session,
     pixels: &[f32],
+    mask: impl FnOnce() -> Vec<f32>,
     shape: [usize; 4],
     names: &[&str],
 ) -> Result<Vec<Tensor>, BackendError> {
-    let input = TensorRef::from_array_view((shape, pixels)).map_err(ort_error)?;
-    let outputs = run(session, &input, names).map_err(ort_error)?;
+    let mut inputs = vec![TensorRef::from_array_view((shape, pixels)).map_err(ort_error)?];
+    let mask = (session.inputs().len() > 1).then(mask);
+    if let Some(mask) = &mask {
+        let shape = [shape[0], shape[2], shape[3]];
+        inputs.push(TensorRef::from_array_view((shape, &mask[..])).map_err(ort_error)?);
+    }
+    let outputs = run(session, &inputs, names).map_err(ort_error)?;
     outputs.iter().map(|output| to_tensor(output).map_err(ort_error)).collect()
 }
 
 /// `Session::run` needs exclusive access, because some providers do. That of the CPU does not.
-fn run(session: &Session, input: &TensorRef<f32>, names: &[&str]) -> ort::Result<Vec<DynValue>> {
-    let input_name = CString::new(session.inputs()[0].name())?;
+fn run(session: &Session, inputs: &[TensorRef<f32>], names: &[&str]) -> ort::Result<Vec<DynValue>> {
+    let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
+    let input_names = input_names.collect::<Result<Vec<_>, _>>()?;
+    let input_name_pointers = Vec::from_iter(input_names.iter().map(|name| name.as_ptr()));
+    let input_pointers = Vec::from_iter(inputs.iter().map(|input| input.ptr()));
     let names = names.iter().map(|name| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
     let name_pointers = Vec::from_iter(names.iter().map(|name| name.as_ptr()));
     let mut outputs = vec![null_mut(); names.len()];
@@ -158,9 +191,9 @@ fn run(session: &Session, input: &TensorRef<f32>, names: &[&str]) -> ort::Result
         ort::Error::result_from_status((ort::api().Run)(
             session.ptr().cast_mut(),
             null(),
-            [input_name.as_ptr()].as_ptr(),
-            [input.ptr()].as_ptr(),
-            1,
+            input_name_pointers.as_ptr(),
+            input_pointers.as_ptr(),
+            inputs.len().min(input_names.len()),
             name_pointers.as_ptr(),
             names.len(),
             outputs.as_mut_ptr(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use dlc_image::Layout;
 use dlc_model::backend::{BackendError, SignatureError};
-use dlc_model::manifest::{Fit, InputSpec};
+use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::GraphInfo;
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_protocol::types::Rng;
@@ -47,11 +47,13 @@ impl Signature {
             let length = images.checked_mul(input.len()).filter(|length| *length <= VALUES_MAX);
             let length = length.ok_or(BackendError::BatchOutOfMemory)?;
             let noise: Vec<f32> = (0..length).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
-            let tensors = evaluate(session, &noise, [images, channels, height, width], &names)?;
+            let mask = || vec![1.0; images * height * width];
+            let tensors =
+                evaluate(session, &noise, mask, [images, channels, height, width], &names)?;
             let has_batch = |tensor: Tensor| tensor.shape.first() == Some(&images);
             Ok::<_, BackendError>((images, Vec::from_iter(tensors.into_iter().map(has_batch))))
         };
-        let may_share = !graph.depends_on_batch && input.fit != Fit::Variable;
+        let may_share = !graph.depends_on_batch;
         let (images, is_batched) = match fixed_batch {
             None if may_share => run(2).or_else(|_| run(1))?,
             _ => run(fixed_batch.unwrap_or(1))?,
@@ -97,19 +99,20 @@ impl Signature {
         &self,
         session: &Session,
         pixels: &[f32],
-        layout: Layout,
+        layouts: &[Layout],
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
-        let [height, width] = [layout.height, layout.width].map(|side| side as usize);
+        let [height, width] = [layouts[0].height, layouts[0].width].map(|side| side as usize);
         let length = self.channels * height * width;
-        let count = pixels.len() / length;
+        let count = layouts.len();
         let batch_size = self.fixed_batch.unwrap_or(count);
         let pixels = match batch_size == count {
             true => Cow::Borrowed(pixels),
             false => pixels.iter().copied().cycle().take(batch_size * length).collect(),
         };
+        let mask = || layouts.iter().cycle().take(batch_size).flat_map(mask_of).collect();
         let batches =
-            evaluate(session, &pixels, [batch_size, self.channels, height, width], names)?;
+            evaluate(session, &pixels, mask, [batch_size, self.channels, height, width], names)?;
         let mut images = vec![NamedTensors::new(); count];
         for (name, batch) in names.iter().zip(batches) {
             for (image, tensor) in images.iter_mut().zip(split(batch, batch_size)?) {
@@ -118,6 +121,12 @@ impl Signature {
         }
         Ok(images)
     }
+}
+
+fn mask_of(layout: &Layout) -> Vec<f32> {
+    let mut mask = vec![1.0; layout.area()];
+    layout.fill_padding(&mut mask, 0.0);
+    mask
 }
 
 /// Returns one tensor per image. For a single image, an output need not have a batch dimension.

@@ -83,7 +83,7 @@ fn a_fixed_batch_size_takes_any_number_of_images() {
 #[test]
 fn images_of_different_sizes_share_a_round() {
     let input = InputSpec { fit: Fit::Variable, ..input(1, 3) };
-    let model = load(input, &mean([-1, 1, -1, -1])).expect("valid");
+    let model = load(input.clone(), &mean([-1, 1, -1, -1])).expect("valid");
     let list =
         [(2, 3, 1.0), (1, 1, 2.0), (3, 3, 3.0), (3, 1, 4.0)].map(|(height, width, value)| {
             InputTensor { height, width, values: vec![value; (height * width) as usize] }.into()

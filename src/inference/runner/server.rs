@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use dlc_image::{InputImage, Normalization};
+use dlc_image::{InputImage, Layout, Normalization};
 use dlc_model::backend::BackendError;
 use dlc_model::tensor::NamedTensors;
 use dlc_sandbox::{Request, SandboxError, Server};
@@ -14,13 +14,24 @@ use super::{Readiness, Round, RunnerOptions, tensors};
 /// The images of a round.
 #[derive(Clone, Copy)]
 pub struct Images<'a> {
-    /// Their sizes differ only for [`Fit::Variable`](dlc_model::manifest::Fit::Variable).
+    /// Their sizes differ only if the input has a variable size.
     pub list: &'a [InputImage<'a>],
     /// How their pixels become the model's input.
     pub normalization: &'a Normalization,
 }
 
 impl Images<'_> {
+    /// Returns the next batch: up to `count` images from `first` on, which all have the same size.
+    pub(crate) fn batch(&self, first: usize, count: usize) -> Range<usize> {
+        let size = |image: &InputImage| (image.layout.height, image.layout.width);
+        let candidates = self.list[first..].iter().take(count);
+        first..first + candidates.take_while(|image| size(image) == size(&self.list[first])).count()
+    }
+
+    pub(crate) fn layouts(&self, range: Range<usize>) -> Vec<Layout> {
+        self.list[range].iter().map(|image| image.layout).collect()
+    }
+
     /// Returns the input tensors of the images in `range`: one `[channels, height, width]` after the
     /// other.
     pub fn values(&self, range: Range<usize>) -> Vec<f32> {

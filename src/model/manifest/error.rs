@@ -134,8 +134,8 @@ pub enum FieldError {
     /// This output has the name or the role of an earlier one.
     #[error("{0:?}: give each name and each role to one output only")]
     RepeatedOutput(String),
-    /// The threshold of non-maximum suppression is out of range.
-    #[error("use an `iou` from 0 to 1")]
+    /// The threshold of non-maximum suppression is out of range, or missing.
+    #[error("use an `iou` from 0 to 1, which `across_classes` needs too")]
     Iou,
     /// A detector lacks an output.
     #[error(
@@ -173,9 +173,9 @@ pub enum FieldError {
     /// This value is NaN or infinite.
     #[error("{0}: use finite numbers")]
     NotFinite(f32),
-    /// This value is zero or negative.
-    #[error("{0}: use numbers above 0")]
-    NotPositive(f32),
+    /// A divisor is zero.
+    #[error("0: use another number")]
+    Zero,
     /// There are no labels, or too many.
     #[error("{count} labels: give one label per model output, 1 to {max} in total")]
     LabelCount {

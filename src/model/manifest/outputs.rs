@@ -35,6 +35,8 @@ pub enum Role {
     Embedding,
     /// The boxes of a detector. See [`Layout`].
     Boxes,
+    /// The class of each box, in the layout of torchvision.
+    Classes,
 }
 
 /// A function from the scores of all classes to their confidences.
@@ -104,6 +106,12 @@ pub struct Detector {
     pub iou: Option<f32>,
     /// The maximum number of boxes per image. The default is one per query or anchor.
     pub boxes_max: Option<u32>,
+    /// Whether a better box of any class suppresses a box. Its TOML key is `across_classes`.
+    #[serde(rename = "across_classes", default, skip_serializing_if = "is_default")]
+    pub suppresses_across_classes: bool,
+    /// Whether relative boxes refer to the image without its padding, as in transformers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ignores_padding: bool,
 }
 
 /// The outputs of a family of detectors with `C` classes, for one image.
@@ -123,11 +131,22 @@ pub enum Layout {
     Yolov8,
     /// `[boxes, 6]`: corners in input pixels, confidence, and class.
     EndToEnd,
+    /// The same in three outputs: `[boxes, 4]`, `[boxes]` and `[boxes]`.
+    Torchvision,
 }
 
 impl Layout {
-    /// Returns whether the scores are an output of their own.
-    pub fn has_separate_scores(self) -> bool {
+    /// Returns the outputs that it needs.
+    pub fn roles(self) -> &'static [Role] {
+        match self {
+            Layout::Detr | Layout::RtDetr => &[Role::Scores, Role::Boxes],
+            Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd => &[Role::Boxes],
+            Layout::Torchvision => &[Role::Scores, Role::Boxes, Role::Classes],
+        }
+    }
+
+    /// Returns whether its coordinates are from 0 to 1, rather than pixels.
+    pub fn has_relative_boxes(self) -> bool {
         matches!(self, Layout::Detr | Layout::RtDetr)
     }
 }
@@ -140,6 +159,7 @@ impl fmt::Display for Layout {
             Layout::Yolov5 => "YOLOv5",
             Layout::Yolov8 => "YOLOv8",
             Layout::EndToEnd => "an end-to-end export",
+            Layout::Torchvision => "torchvision",
         })
     }
 }
@@ -150,9 +170,15 @@ impl From<Layout> for Detector {
         let (iou, boxes_max) = match layout {
             Layout::Yolov5 => (Some(0.45), Some(1_000)),
             Layout::Yolov8 => (Some(0.7), Some(300)),
-            Layout::Detr | Layout::RtDetr | Layout::EndToEnd => (None, None),
+            Layout::Detr | Layout::RtDetr | Layout::EndToEnd | Layout::Torchvision => (None, None),
         };
-        Detector { layout, iou, boxes_max }
+        Detector {
+            layout,
+            iou,
+            boxes_max,
+            suppresses_across_classes: false,
+            ignores_padding: false,
+        }
     }
 }
 

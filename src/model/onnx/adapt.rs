@@ -1,5 +1,7 @@
-//! Wraps an ONNX graph in extra operators, so that nodes need to support only one signature: the only
-//! input is float32 in NCHW layout, and the outputs are tensors.
+//! Wraps an ONNX graph in extra operators, so that nodes need to support only one signature: the
+//! input is float32 in NCHW layout, perhaps with a mask, and the outputs are tensors.
+
+use serde::Deserialize;
 
 use super::describe::{GraphInfo, ValueInfo};
 use super::error::OnnxError;
@@ -12,6 +14,24 @@ use super::schema::{
 };
 
 const INPUT_NAME: &[u8] = b"dlc/images";
+/// The optional second input, float32 `[batch, height, width]`: 1 on the image, and 0 on its padding.
+pub const MASK_NAME: &str = "dlc/mask";
+
+/// How a graph takes its images.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InputForm {
+    /// Whether the channels of a pixel follow each other.
+    pub is_channels_last: bool,
+    /// Whether the input has no axis for its only channel.
+    pub lacks_channel_axis: bool,
+    /// Whether it has no axis for the batch, and so takes one image.
+    pub lacks_batch_axis: bool,
+    /// Whether each image is one vector.
+    pub is_flat: bool,
+    /// Whether its `pixel_mask` marks the padding. Otherwise that input is filled with ones.
+    pub masks_padding: bool,
+}
 
 /// Builds a chain of operators, each of which consumes the previous one's output.
 struct ChainBuilder {
@@ -51,11 +71,12 @@ impl ChainBuilder {
 
     /// Converts the images to the layout and the type of the graph's own input.
     fn convert_images(&mut self, info: &GraphInfo) {
-        if info.is_channels_last {
+        if info.form.is_channels_last {
             let order =
                 [0, 2, 3, 1].map(|axis| encode_integer(attribute_proto::INTS, axis)).concat();
             self.apply("Transpose", &attribute("perm", attribute_type::INTS, order));
         }
+        self.reshape(&info.form);
         let element_type = info.image_input.element_type;
         if data_type::is_integer(element_type) {
             // `Cast` truncates, and `Round` needs opset 11.
@@ -68,7 +89,28 @@ impl ChainBuilder {
         }
     }
 
-    /// Fills `mask`, which is `[batch, height, width]`, with ones: no image is padded.
+    /// Merges or drops axes, which keeps the order of the values.
+    fn reshape(&mut self, form: &InputForm) {
+        let mut axes = vec![0, 1, 2, 3];
+        if form.is_flat {
+            self.apply("Flatten", &[]);
+            axes.truncate(2);
+        } else if form.lacks_channel_axis {
+            axes.remove(if form.is_channels_last { 3 } else { 1 });
+        }
+        if form.lacks_batch_axis {
+            axes.remove(0);
+        }
+        if axes.len() < 4 {
+            let images = self.output.clone();
+            let shape = self.add_node("Shape", &[&images], &[]);
+            let axes = self.add_integers(&axes);
+            let shape = self.add_node("Gather", &[&shape, &axes], &[]);
+            self.output = self.add_node("Reshape", &[&images, &shape], &[]);
+        }
+    }
+
+    /// Fills `mask`, which is `[batch, height, width]`, with ones.
     fn fill_mask(&mut self, mask: &ValueInfo) {
         let shape = self.add_node("Shape", &[INPUT_NAME], &[]);
         let mut sizes = Vec::new();
@@ -98,7 +140,17 @@ impl ChainBuilder {
 pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError> {
     let mut chain = ChainBuilder { nodes: Vec::new(), output: INPUT_NAME.into() };
     chain.convert_images(info);
-    info.mask_input.iter().for_each(|mask| chain.fill_mask(mask));
+    let mut mask_input = Vec::new();
+    match &info.mask_input {
+        Some(mask) if info.form.masks_padding => {
+            let name = MASK_NAME.as_bytes();
+            let to_type = integer_attribute("to", mask.element_type);
+            chain.nodes.extend(node("Cast", &[name], mask.name, &to_type));
+            mask_input = field(graph_proto::INPUT, &float_value_info(name, Some(&[None; 3])));
+        }
+        Some(mask) => chain.fill_mask(mask),
+        None => {}
+    }
     let graph = get_bytes(file, model_proto::GRAPH)?;
     let declared = get_repeated(graph, graph_proto::OUTPUT)?;
     let declared =
@@ -109,14 +161,14 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     let inner = names.filter(|name| !declared.contains(name));
     let added = inner.flat_map(|name| field(graph_proto::OUTPUT, &float_value_info(name, None)));
     let added: Vec<u8> = added.collect();
-    if chain.nodes.is_empty() && added.is_empty() {
+    if chain.nodes.is_empty() && added.is_empty() && info.input_shape == info.image_input.shape {
         return Ok(None);
     }
     let bridge = node("Identity", &[&chain.output], info.image_input.name, &[]);
     let input = field(graph_proto::INPUT, &float_value_info(INPUT_NAME, Some(&info.input_shape)));
     let replaced = [Some(&info.image_input), info.mask_input.as_ref()];
     let is_replaced = |name| replaced.iter().flatten().any(|input| input.name == name);
-    let mut chunks = vec![&chain.nodes[..], &bridge, &input, &added];
+    let mut chunks = vec![&chain.nodes[..], &bridge, &input, &mask_input, &added];
     for old in fields(graph) {
         let old = old?;
         match (old.number, old.value) {

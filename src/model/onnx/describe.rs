@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
+use super::adapt::{InputForm, MASK_NAME};
 use super::error::OnnxError;
 use super::protobuf::{Value, fields, get_bytes, get_integer, get_repeated, get_string};
 use super::schema::{
@@ -35,6 +36,9 @@ const DYNAMIC_QUANTIZATION_OPERATORS: [&str; 5] = [
 ];
 /// The operators of a layer with weights. The meaning of an output is decided after the last one.
 const LAYER_OPERATORS: [&str; 3] = ["Gemm", "MatMul", "Conv"];
+/// The operators with which a graph may compute probabilities in several steps.
+const SQUASHING_OPERATORS: [&str; 7] =
+    ["Softmax", "Sigmoid", "HardSigmoid", "Exp", "Reciprocal", "Tanh", "Clip"];
 /// The second input of a DETR-like model, which marks the pixels that are not padding.
 const MASK_INPUT: &[u8] = b"pixel_mask";
 /// Number of leading operators that are searched for built-in normalization.
@@ -45,8 +49,8 @@ const NORMALIZATION_DEPTH_MAX: usize = 8;
 pub struct GraphInfo<'a> {
     /// The input shape, reordered to NCHW. Dynamic dimensions are `None`.
     pub input_shape: Vec<Option<u64>>,
-    /// Whether the graph takes its input as NHWC.
-    pub is_channels_last: bool,
+    /// How the graph's own input differs from that.
+    pub form: InputForm,
     /// The expected range of pixel values, if the input type or built-in normalization implies
     /// one.
     pub pixel_range: Option<PixelRange>,
@@ -91,6 +95,8 @@ pub enum Ending {
     Probabilities,
     /// They come from `TopK`, so that a position is a rank and not a class.
     Sorted,
+    /// An operator after the last layer may confine them to the range from 0 to 1.
+    Squashed,
     /// Nothing is known.
     Other,
 }
@@ -190,6 +196,8 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     // Older exporters also list the weights as inputs.
     let mut inputs = value_infos(graph_proto::INPUT)?;
     inputs.retain(|input| !constants.contains_key(input.name));
+    // The mask of an adapted graph.
+    inputs.retain(|input| input.name != MASK_NAME.as_bytes());
     let (image_input, mask_input) = split_inputs(inputs)?;
     let mut outputs = value_infos(graph_proto::OUTPUT)?;
     let class_names = unwrap_class_map(&mut outputs, &nodes)?;
@@ -211,7 +219,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let first_convolution = nodes.iter().find(|node| node.operator == "Conv");
     Ok(GraphInfo {
         input_shape,
-        is_channels_last,
+        form: InputForm { is_channels_last, ..InputForm::default() },
         pixel_range: match image_input.element_type {
             data_type::INT8 => Some(PixelRange::SignedBytes),
             element_type if data_type::is_integer(element_type) => Some(PixelRange::Bytes),
@@ -398,6 +406,23 @@ fn find_ending(producers: &HashMap<&[u8], &Node>, name: &[u8]) -> Ending {
     match operators.iter().find(|operator| !PASS_THROUGH_OPERATORS.contains(operator)) {
         _ if operators.contains(&"TopK") => Ending::Sorted,
         Some(&("Softmax" | "Sigmoid")) => Ending::Probabilities,
+        _ if is_squashed(producers, name) => Ending::Squashed,
         _ => Ending::Other,
     }
+}
+
+/// Follows all inputs back from the output `name`, up to the last layers.
+fn is_squashed(producers: &HashMap<&[u8], &Node>, name: &[u8]) -> bool {
+    let mut nodes = Vec::from_iter(producers.get(name).copied());
+    for index in 0..DEPTH_MAX {
+        let Some(node) = nodes.get(index).copied() else { break };
+        if SQUASHING_OPERATORS.contains(&node.operator) {
+            return true;
+        }
+        if !LAYER_OPERATORS.contains(&node.operator) && node.operator != "Shape" {
+            let inputs = node.inputs.iter().take(DEPTH_MAX);
+            nodes.extend(inputs.filter_map(|input| producers.get(input).copied()));
+        }
+    }
+    false
 }

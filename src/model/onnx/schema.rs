@@ -152,4 +152,5 @@ pub(super) mod data_type {
 /// Values of `TensorProto.DataLocation`.
 pub(super) mod data_location {
     pub(crate) const DEFAULT: u64 = 0;
+    pub(crate) const EXTERNAL: u64 = 1;
 }

@@ -118,6 +118,7 @@ impl<'a> Classification<'a> {
         let logits = head.logits(&matrix);
         let text_encoder = self.manifest.text_encoder.as_ref();
         let activation = text_encoder.map_or(Activation::Softmax, |encoder| encoder.activation);
+        let activation = self.activation_for_task(activation, head.biases.len());
         let outcomes =
             embeddings.into_iter().zip(logits.outer_iter()).map(|(embedding, logits)| {
                 let embedding = embedding?;
@@ -143,16 +144,27 @@ impl<'a> Classification<'a> {
             return Err(OutputError::shape(name, scores, "one score per label"));
         }
         let mut confidences = scores.clone().into_floats();
+        let activation = self.activation_for_task(*activation, confidences.len());
         activation.apply(&mut confidences);
-        if let [positive] = confidences[..] {
+        if let ([positive], OutputKind::Classification) = (&confidences[..], self.spec.kind) {
             if matches!(activation, Activation::Softmax | Activation::Auto) {
                 return Err(OutputError::SingleScore);
             }
-            confidences = vec![1.0 - positive, positive];
+            confidences = vec![1.0 - positive, *positive];
         }
         let embedding = self.spec.has_embedding.then(|| self.embedding.extract(tensors));
         let embedding = embedding.transpose()?.map(|values| self.embedding.to_value(values));
         Ok(row(self.spec, self.rank(name, &confidences)?, embedding))
+    }
+
+    /// The task of the job decides how logits become probabilities, if it is not the model's `own`.
+    fn activation_for_task(&self, own: Activation, classes: usize) -> Activation {
+        match (own, self.spec.kind, self.manifest.task) {
+            (Activation::None, ..) => own,
+            (_, OutputKind::MultiLabel, _) => Activation::Sigmoid,
+            (.., OutputKind::MultiLabel) if classes > 1 => Activation::Softmax,
+            _ => own,
+        }
     }
 
     /// Returns the top labels in descending order, at least one.
@@ -248,7 +260,7 @@ pub fn ranking(outcome: &Outcome) -> Result<Vec<Prediction>, &str> {
 /// classifier count. Only a correct row shows [`Accuracy::has_known_label`] here.
 pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
     let mut accuracy = Accuracy::default();
-    if spec.kind != OutputKind::Classification {
+    if !spec.kind.is_classifier() {
         return accuracy;
     }
     for row in rows {

@@ -2,14 +2,14 @@
 
 mod layouts;
 
-use dlc_image::{Geometry, margin};
+use dlc_image::{Geometry, Padding, Plan};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
 use self::layouts::{Candidate, Outputs};
 use super::{OutputError, Postprocessor, label_of};
-use crate::manifest::{Detector, Fit, InputSpec, Manifest, Role};
+use crate::manifest::{Detector, Manifest};
 use crate::tensor::NamedTensors;
 
 /// The confidence that a box must exceed, unless the job has another threshold.
@@ -103,25 +103,29 @@ impl<'a> Decoder<'a> {
 
     fn decode(&self, tensors: NamedTensors, image: Geometry) -> Result<Detections, OutputError> {
         let Manifest { input, labels, detector, .. } = self.manifest;
-        let Detector { layout, iou, boxes_max } = detector.ok_or(OutputError::Missing)?;
+        let detector = detector.ok_or(OutputError::Missing)?;
+        let Detector { layout, iou, boxes_max, .. } = detector;
+        let plan = Plan::new(input, image.size());
         let outputs = Outputs { tensors, manifest: self.manifest };
-        let decoded = outputs.decode(layout, input.tensor_size(image.size()), self.threshold)?;
+        let decoded = outputs.decode(layout, unit_square(&plan, &detector), self.threshold)?;
         let mut candidates = decoded.candidates;
         let corners = candidates.iter().flat_map(|candidate| candidate.corners);
         let extent = corners.fold(0.0, f32::max);
-        if !layout.has_separate_scores() && 0.0 < extent && extent < NORMALIZED_EXTENT_MAX {
+        if !layout.has_relative_boxes() && 0.0 < extent && extent < NORMALIZED_EXTENT_MAX {
             return Err(OutputError::NormalizedBoxes);
         }
         candidates.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
         let count = boxes_max.map_or(decoded.queries, |count| count as usize);
         match iou {
-            Some(iou) => candidates = suppress(&candidates, iou, count),
+            Some(iou) => {
+                candidates = suppress(&candidates, iou, detector.suppresses_across_classes, count)
+            }
             None => candidates.truncate(count),
         }
         let to_detection = |Candidate { class, confidence, corners }| {
-            let mut corners = to_image_pixels(corners, input, image);
+            let mut corners = to_image_pixels(corners, &plan, image);
             // Each family's own pipeline does the same: transformers leaves boxes as they are.
-            if !layout.has_separate_scores() {
+            if !layout.has_relative_boxes() {
                 corners = clip(corners, image);
             }
             Ok(Detection { label: label_of(labels, class)?, confidence, corners })
@@ -133,8 +137,9 @@ impl<'a> Decoder<'a> {
 
 impl Postprocessor for Decoder<'_> {
     fn outputs(&self) -> Vec<&str> {
-        let outputs = [Role::Scores, Role::Boxes].map(|role| self.manifest.output(role));
-        outputs.into_iter().flatten().map(|output| output.name.as_str()).collect()
+        let roles = self.manifest.detector.iter().flat_map(|detector| detector.layout.roles());
+        let outputs = roles.filter_map(|role| self.manifest.output(*role));
+        outputs.map(|output| output.name.as_str()).collect()
     }
 
     fn rows(&self, tensors: Vec<NamedTensors>, geometry: &[Geometry]) -> Vec<Outcome> {
@@ -144,12 +149,26 @@ impl Postprocessor for Decoder<'_> {
     }
 }
 
-/// Greedy non-maximum suppression within each class. `candidates` are sorted, best first.
-fn suppress(candidates: &[Candidate], iou_max: f32, count_max: usize) -> Vec<Candidate> {
+/// Returns the corners, in pixels of the tensor, that the relative box `[0, 0, 1, 1]` stands for.
+fn unit_square(plan: &Plan, detector: &Detector) -> [f32; 4] {
+    let (width, height) = plan.tensor_size();
+    let Padding { left, top, right, bottom } =
+        if detector.ignores_padding { plan.padding() } else { Padding::default() };
+    [left, top, width - right, height - bottom].map(|pixels| pixels as f32)
+}
+
+/// Greedy non-maximum suppression. `candidates` are sorted, best first.
+fn suppress(
+    candidates: &[Candidate],
+    iou_max: f32,
+    is_across_classes: bool,
+    count_max: usize,
+) -> Vec<Candidate> {
     let mut kept: Vec<Candidate> = Vec::new();
     for candidate in candidates.iter().take(CANDIDATES_MAX) {
         let covers = |better: &Candidate| {
-            better.class == candidate.class && iou(better.corners, candidate.corners) > iou_max
+            (is_across_classes || better.class == candidate.class)
+                && iou(better.corners, candidate.corners) > iou_max
         };
         if kept.len() < count_max && !kept.iter().any(covers) {
             kept.push(*candidate);
@@ -166,18 +185,10 @@ fn iou(a: [f32; 4], b: [f32; 4]) -> f32 {
 }
 
 /// Undoes the padding or the crop, and the resizing, of corners in pixels of the input tensor.
-fn to_image_pixels([x0, y0, x1, y1]: [f32; 4], input: &InputSpec, image: Geometry) -> [f32; 4] {
-    let (width, height) = input.resized_size(image.size());
-    let (left, top) = input.padding(image.size());
-    let cropped = |resized, crop| match input.fit {
-        Fit::Crop => margin(resized, crop, input.rounds_down) as f32,
-        Fit::Letterbox | Fit::Variable => 0.0,
-    };
-    let x_offset = cropped(width, input.width) - left as f32;
-    let y_offset = cropped(height, input.height) - top as f32;
-    let to_x = |x: f32| image.left as f32 + (x + x_offset) * (image.width as f32 / width as f32);
-    let to_y = |y: f32| image.top as f32 + (y + y_offset) * (image.height as f32 / height as f32);
-    [to_x(x0), to_y(y0), to_x(x1), to_y(y1)]
+fn to_image_pixels([x0, y0, x1, y1]: [f32; 4], plan: &Plan, image: Geometry) -> [f32; 4] {
+    let [[x0, y0], [x1, y1]] = [[x0, y0], [x1, y1]].map(|corner| plan.to_image(corner));
+    let [left, top] = [image.left, image.top].map(|pixels| pixels as f32);
+    [left + x0, top + y0, left + x1, top + y1]
 }
 
 fn clip([x0, y0, x1, y1]: [f32; 4], image: Geometry) -> [f32; 4] {

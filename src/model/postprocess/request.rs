@@ -23,6 +23,8 @@ pub struct OutputRequest {
     pub has_embedding: bool,
     /// `--normalize`.
     pub is_normalized: bool,
+    /// `--full-decode`.
+    pub is_full_decode: bool,
 }
 
 /// Why a model cannot give the requested rows. The message follows the model's name.
@@ -115,6 +117,7 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
         threshold: request.threshold,
         has_embedding: request.has_embedding || kind == OutputKind::Embedding,
         is_normalized: request.is_normalized,
+        is_full_decode: request.is_full_decode,
         ..OutputSpec::default()
     };
     if !is_suitable(&spec, &selected, manifest) {
@@ -122,9 +125,9 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
         return Err(RequestError::Unsuitable { task: kind, outputs });
     }
     match kind {
-        OutputKind::Classification => {
+        OutputKind::Classification | OutputKind::MultiLabel => {
             let scores = selected.first().copied().or(manifest.output(Role::Scores));
-            let classes = count_classes(scores, manifest)?;
+            let classes = count_classes(kind, scores, manifest)?;
             // CSV has columns for each rank.
             spec.top = request.top.map(|top| top.min(classes.max(USUAL_TOP)));
         }
@@ -157,28 +160,22 @@ fn choose_task(request: &OutputRequest, selected: &[&Output], manifest: &Manifes
         (None, [Output { role: Some(Role::Scores), .. }]) => manifest.task,
         (None, [Output { role: Some(Role::Embedding), .. }]) => OutputKind::Embedding,
         (None, [_]) if request.has_embedding => OutputKind::Embedding,
-        (None, [output]) if has_labels(output) && manifest.task == OutputKind::Classification => {
-            OutputKind::Classification
-        }
+        (None, [output]) if has_labels(output) && manifest.task.is_classifier() => manifest.task,
         (None, _) => OutputKind::Raw,
     };
     // The class indices of a model without labels are of no use beside its embedding.
     let wants_labels =
         !manifest.labels.is_empty() || request.top.is_some() || request.threshold.is_some();
-    match task {
-        OutputKind::Classification if request.has_embedding && !wants_labels => {
-            OutputKind::Embedding
-        }
-        task => task,
-    }
+    let wants_only_embedding = task.is_classifier() && request.has_embedding && !wants_labels;
+    if wants_only_embedding { OutputKind::Embedding } else { task }
 }
 
 fn check_options(request: &OutputRequest, task: OutputKind) -> Result<(), RequestError> {
-    use OutputKind::{Classification, Detection, Embedding, Raw};
-    let has_embedding = task == Embedding || task == Classification && request.has_embedding;
+    use OutputKind::{Detection, Embedding, Raw};
+    let has_embedding = task == Embedding || task.is_classifier() && request.has_embedding;
     let options = [
-        ("--top", request.top.is_some(), task == Classification),
-        ("--threshold", request.threshold.is_some(), matches!(task, Classification | Detection)),
+        ("--top", request.top.is_some(), task.is_classifier()),
+        ("--threshold", request.threshold.is_some(), task.is_classifier() || task == Detection),
         ("--embeddings", request.has_embedding, has_embedding),
         ("--normalize without embeddings", request.is_normalized, has_embedding),
         ("--output", !request.outputs.is_empty(), task != Detection),
@@ -207,8 +204,10 @@ fn select<'a>(names: &[String], manifest: &'a Manifest) -> Result<Vec<&'a Output
 fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> bool {
     let selected = selected.first().copied();
     match spec.kind {
-        OutputKind::Classification if manifest.head.is_some() => selected.is_none(),
-        OutputKind::Classification => {
+        OutputKind::Classification | OutputKind::MultiLabel if manifest.head.is_some() => {
+            selected.is_none()
+        }
+        OutputKind::Classification | OutputKind::MultiLabel => {
             let scores = selected.or(manifest.output(Role::Scores));
             scores.is_some_and(|scores| scores.activation.is_some() && scores.may_be_vector())
         }
@@ -222,10 +221,15 @@ fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> 
 }
 
 /// Returns the number of classes, or an upper bound of it.
-fn count_classes(scores: Option<&Output>, manifest: &Manifest) -> Result<u32, RequestError> {
+fn count_classes(
+    task: OutputKind,
+    scores: Option<&Output>,
+    manifest: &Manifest,
+) -> Result<u32, RequestError> {
     let scores = if manifest.head.is_none() { scores } else { None };
     // The single score of a binary classifier stands for two classes.
-    let is_own = scores.is_some_and(|scores| scores.role == Some(Role::Scores));
+    let is_own = task == OutputKind::Classification
+        && scores.is_some_and(|scores| scores.role == Some(Role::Scores));
     let classes = scores.and_then(Output::length).map(|length| length.max(1 + u64::from(is_own)));
     match (scores, classes, manifest.labels.len()) {
         (_, classes, 0) => Ok(classes.unwrap_or(u64::MAX).min(LABELS_MAX as u64) as u32),

@@ -251,6 +251,8 @@ fn each_yolo_layout_gives_the_same_boxes_in_image_pixels() {
     let v8 = [("boxes", matrix(&v8))];
     assert_eq!(boxes(&yolo("layout = 'yolov8', iou = 0.7"), None, &v8), expected);
     assert_eq!(boxes(&yolo("layout = 'yolov8', iou = 0.7"), Some(0.3), &v8).len(), 4);
+    let across_classes = yolo("layout = 'yolov8', iou = 0.7, across_classes = true");
+    assert_eq!(boxes(&across_classes, None, &v8), [expected[0], expected[2]]);
     let normalized = [("boxes", matrix(&[[0.5], [0.5], [0.2], [0.2], [0.9], [0.0]]))];
     assert!(
         boxes(&yolo("layout = 'yolov8', iou = 0.7"), None, &normalized)[0].contains("fractions")
@@ -268,6 +270,48 @@ fn each_yolo_layout_gives_the_same_boxes_in_image_pixels() {
         boxes(&yolo("layout = 'end-to-end'"), Some(0.0), &[("boxes", final_boxes)]),
         expected
     );
+}
+
+#[test]
+fn a_single_box_of_torchvision_is_mapped_back_through_each_step() {
+    let model = manifest(
+        "task = 'detection'
+         input = { channels = 1, height = 40, width = 40, steps = [
+             { window = { size = { longer = 1.0 } } },
+             { resize = { to = [50, 50] }, window = { size = { pixels = [40, 40] } } },
+         ] }
+         outputs = [
+             { name = 'boxes', role = 'boxes' },
+             { name = 'scores', role = 'scores' },
+             { name = 'labels', role = 'classes' },
+         ]
+         detector = { layout = 'torchvision' }",
+    );
+    let tensors = [
+        ("boxes", Tensor::vector(vec![0.0, 10.0, 20.0, 30.0])),
+        ("scores", Tensor::new(vec![], vec![0.9])),
+        ("labels", Tensor { shape: vec![], elements: Elements::Integers(vec![1]) }),
+    ];
+    assert_eq!(boxes(&model, None, &tensors), ["y 0.90 [20, 10, 100, 90]"]);
+}
+
+#[test]
+fn the_task_of_a_job_decides_how_logits_become_confidences() {
+    use OutputKind::{Classification, MultiLabel};
+    for (own, activation, task, expected) in [
+        (Classification, "softmax", None, 0.62),
+        (Classification, "softmax", Some(MultiLabel), 0.71),
+        (MultiLabel, "sigmoid", None, 0.71),
+        (MultiLabel, "sigmoid", Some(Classification), 0.62),
+        (Classification, "none", Some(MultiLabel), 0.9),
+    ] {
+        let scores = format!("{{ name = 'y', role = 'scores', activation = '{activation}' }}");
+        let model = manifest(&format!("task = '{own}'\noutputs = [{scores}]"));
+        let request = OutputRequest { task, ..OutputRequest::default() };
+        let row = json_row(&model, &request, &[("y", Tensor::vector(vec![0.4, 0.9]))]);
+        let confidence = row["confidence"].as_f64().expect("a number");
+        assert!((confidence - expected).abs() < 0.01, "{own} {task:?}: {confidence}");
+    }
 }
 
 #[test]

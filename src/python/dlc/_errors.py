@@ -12,7 +12,7 @@ class InvalidInputError(DlcError, ValueError):
 
 
 class UnsupportedModelError(InvalidInputError):
-    """`Model.from_torch` cannot export the module, or reproduce its transform."""
+    """`Model` cannot export the model, or reproduce its preprocessing."""
 
 
 class NotFoundError(DlcError, LookupError):

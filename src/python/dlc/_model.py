@@ -1,23 +1,45 @@
-"""A model that exists only in this interpreter."""
+"""A model that is defined in Python: a module or an ONNX file, with its preprocessing."""
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 import weakref
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Literal, Sequence
+from typing import Any, Callable, Iterator, Mapping, Sequence, TypedDict, get_args
 
-from ._errors import UnsupportedModelError
+from ._errors import InvalidInputError, UnsupportedModelError
+from ._options import Task
+
+# The subdirectory by which the command line recognizes such a model: see src/import/file_names.rs.
+_EXPORT = "dlc-export"
+
+
+class Suppression(TypedDict, total=False):
+    """How the boxes of a detector suppress each other. The defaults are those of its family."""
+
+    # A box is dropped if its intersection over union with a better box exceeds this.
+    iou: float
+    # Whether that better box may have another class.
+    across_classes: bool
+    # The maximum number of boxes per image.
+    boxes_max: int
 
 
 class Model:
-    """An exported model. Use it wherever the name or the path of a model is expected."""
+    """An exported model. Use it wherever the name or the path of a model is expected.
+
+    Its first job compares dlc with the original on test images, from the file to the row, and is
+    refused if they disagree.
+    """
 
     def __init__(self, name: str) -> None:
         parent = tempfile.mkdtemp(prefix="dlc-model-")
-        weakref.finalize(self, shutil.rmtree, parent, ignore_errors=True)
+        weakref.finalize(self, _remove, parent, os.getpid())
         self._directory = Path(parent, name)
+        (self._directory / _EXPORT).mkdir(parents=True)
 
     def __fspath__(self) -> str:
         return str(self._directory)
@@ -26,34 +48,117 @@ class Model:
     def from_torch(
         cls,
         module: Any,
-        transform: Any,
+        preprocess: Callable[[Any], Any],
         *,
-        labels: Sequence[str] | None = None,
-        task: Literal["classification", "embedding"] | None = None,
+        labels: Sequence[str] | Mapping[Any, str] | None = None,
+        task: Task | None = None,
+        output: str | None = None,
+        nms: Suppression | None = None,
     ) -> Model:
         """Exports a `torch.nn.Module` to ONNX. It needs the extra `export`.
 
-        Each job first compares dlc with `module(transform(image))` on test images, from the file to
-        the row, and is refused if they disagree.
-
         Args:
-            module: Maps [batch, channels, height, width] to [batch, values]. It is not changed.
-            transform: The evaluation transform, of torchvision or timm: a resize, optionally a
-                center crop, the conversion to a tensor, and optionally a normalization.
-            labels: The names of the classes. The default is ImageNet's for 1,000 classes, and
-                otherwise their indices.
-            task: By default, the values are logits if there are `labels` or the module ends with a
-                linear layer, and otherwise an embedding.
+            module: Takes a batch of the tensors of `preprocess`. It may return a tensor, a tuple, a
+                dictionary or a `ModelOutput`, or be a detector of torchvision. It is not changed.
+                A method such as `clip.encode_image` works too.
+            preprocess: Any deterministic function from a Pillow image to a tensor or an array. It
+                is measured by calling it about a hundred times, and does not run in a job.
+            labels: The names of the classes. A classifier without them has ImageNet's for 1,000
+                classes, and otherwise their indices.
+            task: By default, classification if there are `labels`, and otherwise `raw`. Scores get
+                a softmax, or a sigmoid for `multi-label`, unless they are probabilities already.
+            output: The name of the output with the scores or the embedding, if several could be.
+                The items of a tuple are named `output_0`, `output_1` and so on.
+            nms: Replaces the non-maximum suppression of a detector.
 
         Raises:
-            UnsupportedModelError: It names a step of the transform that dlc cannot reproduce, or
-                says why the module cannot be exported.
+            UnsupportedModelError: The preprocessing is random or cannot be reproduced, the outputs
+                do not suit the task, or the module cannot be exported.
         """
-        from dlc_export import Refusal, from_torch
+        from dlc_export.packages import check_packages
 
         model = cls(type(module).__name__.lower())
-        try:
-            from_torch.write(module, transform, labels, task, model._directory / "unverified")
-        except Refusal as refusal:
-            raise UnsupportedModelError(str(refusal)) from refusal.__cause__
+        with _refusals():
+            check_packages([], "run `pip install 'dlc-cluster[export]'` with the wheel's path")
+            from dlc_export import from_torch
+
+            pipeline = _declare(preprocess, labels, task, output, nms)
+            from_torch.write(module, pipeline, model._directory / _EXPORT)
         return model
+
+    @classmethod
+    def from_onnx(
+        cls,
+        path: str | os.PathLike[str],
+        preprocess: Callable[[Any], Any],
+        *,
+        labels: Sequence[str] | Mapping[Any, str] | None = None,
+        task: Task | None = None,
+        output: str | None = None,
+        nms: Suppression | None = None,
+    ) -> Model:
+        """Pairs an ONNX file with its preprocessing. It needs the extra `onnx`, but not torch.
+
+        The other arguments, and the errors, are those of `from_torch`.
+        """
+        from dlc_export.packages import check_modules
+
+        file = Path(path).expanduser()
+        model = cls(file.stem.lstrip(".") or "model")
+        with _refusals():
+            check_modules({"onnxruntime": "onnxruntime", "numpy": "numpy", "PIL": "pillow"})
+            from dlc_export import from_onnx
+
+            pipeline = _declare(preprocess, labels, task, output, nms)
+            from_onnx.write(file, pipeline, model._directory / _EXPORT)
+        return model
+
+    def save(self, directory: str | os.PathLike[str]) -> None:
+        """Makes `directory` a MODEL for the command line, which then needs no Python.
+
+        It writes only the subdirectory `dlc-export`, and replaces a model that was saved there.
+        """
+        target = Path(directory).expanduser() / _EXPORT
+        if target.exists() and not (target / "description.json").exists():
+            raise InvalidInputError(f"{target} is not a saved model: choose another directory")
+        target.parent.mkdir(parents=True, exist_ok=True)
+        # An interrupted copy must not leave half of a model, or destroy the earlier one.
+        with tempfile.TemporaryDirectory(prefix=f".{_EXPORT}-", dir=target.parent) as scratch:
+            complete = shutil.copytree(self._directory / _EXPORT, Path(scratch, "new"))
+            if target.exists():
+                target.rename(Path(scratch, "old"))
+            complete.rename(target)
+
+
+def _remove(directory: str, owner: int) -> None:
+    """A forked process leaves the files to its parent."""
+    if os.getpid() == owner:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+@contextmanager
+def _refusals() -> Iterator[None]:
+    from dlc_export import Refusal
+
+    try:
+        yield
+    except Refusal as refusal:
+        raise UnsupportedModelError(str(refusal)) from refusal.__cause__
+
+
+def _declare(preprocess: Any, labels: Any, task: Any, output: Any, nms: Any) -> Any:
+    """Checks the arguments, and returns them as a `Pipeline` that lacks only its model."""
+    from dlc_export.outputs import to_labels
+    from dlc_export.pipeline import Pipeline
+
+    if not callable(preprocess):
+        raise InvalidInputError("`preprocess` must be a function from a Pillow image to a tensor")
+    nms = dict(nms or {})
+    if not set(nms) <= set(Suppression.__annotations__) or not 0 <= nms.get("iou", 0) <= 1:
+        raise InvalidInputError("`nms` takes `iou` from 0 to 1, `across_classes` and `boxes_max`")
+    if task not in (None, *get_args(Task)):
+        raise InvalidInputError(f"the task is {task!r}, but must be one of {get_args(Task)}")
+    task = task or ("detection" if nms else None)
+    if nms and task != "detection":
+        raise InvalidInputError(f"`nms` does not apply to the task {task}: remove it")
+    return Pipeline(None, preprocess, task, to_labels(labels), output, detector=nms)

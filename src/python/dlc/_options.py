@@ -7,11 +7,13 @@ from typing import Any, Literal, Sequence, TypedDict
 
 from ._errors import InvalidInputError
 
+Task = Literal["classification", "multi-label", "embedding", "detection", "raw"]
+
 
 class Options(TypedDict, total=False):
     """The keyword arguments of `infer` and `Cluster.submit`. `dlc help infer` describes them."""
 
-    task: Literal["classification", "embedding", "detection", "raw"]
+    task: Task
     # Zero-shot labels in place of the model's own: a list, or whatever `--labels` takes.
     labels: str | Path | Sequence[str]
     output: str | Sequence[str]
@@ -19,6 +21,8 @@ class Options(TypedDict, total=False):
     threshold: float
     embeddings: bool
     normalize: bool
+    # Never decode a large JPEG at a reduced scale.
+    full_decode: bool
     # The column of a table that has the images or their addresses, if several could.
     column: str
     # Columns of a table, or members of tar shards, to copy into the rows.

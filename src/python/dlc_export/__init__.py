@@ -1,13 +1,19 @@
-"""Exports transformers and timm models to ONNX. `dlc` embeds this package, and runs it offline.
+"""Exports models to ONNX, and measures their preprocessing.
+
+`dlc` embeds this package, and runs it offline on a checkpoint. `dlc.Model` runs it in the user's
+own interpreter.
 
 | module | purpose |
 |---|---|
 | `pipeline` | what the exporter needs to know about a model |
-| `from_transformers`, `from_timm` | load a directory as a `Pipeline` |
-| `from_torch`, `transforms` | do the same for a module in memory, for `dlc.Model.from_torch` |
+| `from_transformers`, `from_timm`, `from_open_clip` | load a directory as a `Pipeline` |
+| `adapters` | applies a PEFT adapter |
+| `from_torch`, `from_onnx` | make a `Pipeline` of a module or a file, for `dlc.Model` |
+| `outputs` | names a model's outputs, and finds those that its task needs |
 | `packages` | checks that the libraries are installed |
-| `export` | writes the graph, its configuration, and the reference data for the verification |
-| `test_images` | draws the images of the verification |
+| `preprocessing` | measures the function from an image to a tensor |
+| `reference` | runs the original on the `test_images`, and writes the model's description |
+| `convert` | writes the graph of a module |
 | `zero_shot` | embeds labels with the text tower of a CLIP-like model |
 
 The other half, which downloads, verifies and caches, is in src/import/export.rs.
@@ -16,3 +22,11 @@ The other half, which downloads, verifies and caches, is in src/import/export.rs
 
 class Refusal(Exception):
     """The model cannot be exported. The message is a sentence that says why, and what to do."""
+
+
+def summarize(error):
+    """Returns the first line of the error's root cause."""
+    while error.__cause__:
+        error = error.__cause__
+    first_line = str(error).strip().partition("\n")[0]
+    return f"{type(error).__name__}: {first_line[:200]}"

@@ -3,7 +3,7 @@
 | COMMAND | effect |
 |---|---|
 | `check` | fails unless this Python has the packages that MODEL needs |
-| `export` | writes the files that `export.py` lists into OUT |
+| `export` | writes model.onnx and the files that `reference.py` lists into OUT |
 | `embed-labels` | reads OUT/labels.json, and writes OUT/embeddings.json |
 
 Standard output has lines for the user: `step: TEXT`, and at the end possibly `refused: TEXT` or
@@ -12,53 +12,73 @@ Standard output has lines for the user: `step: TEXT`, and at the end possibly `r
 
 import json
 import os
+import pickle
 import sys
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
-from . import Refusal
-from .packages import check_packages
+from . import Refusal, adapters, summarize
+from .packages import OLDEST_TORCH_FOR_PICKLES, OLDEST_VERSIONS, check_packages
 
 
-def refuse_pickle(*_, **__):
-    raise Refusal("the model reads a pickle, which can run code: save it as safetensors")
+def find_library(directory):
+    """Returns the module that loads the checkpoint. Fails unless this Python has its packages."""
+    if (directory / "config.json").exists():
+        config = json.loads((directory / "config.json").read_text("utf-8"))
+        library = "timm" if "architecture" in config else "transformers"
+        # The backbones of detectors often come from timm.
+        has_backbone = "backbone" in config or "backbone_config" in config
+        packages = [library, "timm"] if has_backbone else [library]
+    else:
+        library = "open_clip"
+        packages = ["open_clip_torch"]
+    remedy = "install that, or unset DLC_PYTHON"
+    if adapters.read_config(directory):
+        packages.append("peft")
+        remedy += f". It has an adapter, so you can also {adapters.MERGE}"
+    versions = dict(OLDEST_VERSIONS)
+    if any(directory.rglob("*.bin")):
+        versions["torch"] = OLDEST_TORCH_FOR_PICKLES
+        remedy += ". An older torch cannot read the pickle with its weights safely"
+    check_packages(["torchvision", *packages], remedy, versions)
+    return library
+
+
+def restrict_pickles():
+    """Lets every library read only tensors from a pickle, whatever it asks for."""
+    torch = import_module("torch")
+    load = torch.load
+
+    def load_weights(file, map_location=None, pickle_module=None, **options):
+        try:
+            return load(file, map_location, **{**options, "weights_only": True})
+        except pickle.UnpicklingError as error:
+            raise Refusal(
+                "its weights are in a pickle that has more than tensors, and can run code: if you "
+                "trust it, load it in Python, and use `dlc.Model.from_torch`"
+            ) from error
+
+    torch.load = load_weights
 
 
 def run(command, directory, out, report):
-    config = json.loads((directory / "config.json").read_text("utf-8"))
-    library = "timm" if "architecture" in config else "transformers"
-    # The backbones of detectors often come from timm.
-    has_backbone = "backbone" in config or "backbone_config" in config
-    libraries = [library, "timm"] if has_backbone else [library]
-    check_packages(libraries, "install that, or unset DLC_PYTHON")
+    library = find_library(directory)
     if command == "check":
         return
-    # The libraries would silently leave the adapter out.
-    has_adapter = (directory / "adapter_config.json").exists()
-    if has_adapter and (library == "timm" or not find_spec("peft")):
-        raise Refusal(
-            "it has an adapter, which only transformers with PEFT can apply: merge the adapter "
-            "with `merge_and_unload`, and save the model in a new directory"
-        )
-    import_module("torch").load = refuse_pickle
+    restrict_pickles()
+    loader = import_module(f".from_{library}", __package__)
     if command == "export":
-        from . import export
-
-        export.write(import_module(f".from_{library}", __package__).load(directory), out, report)
+        import_module(".convert", __package__).write(*loader.load(directory), out, report)
     else:
-        from . import zero_shot
-
         labels = json.loads((out / "labels.json").read_text("utf-8"))
-        (out / "embeddings.json").write_text(json.dumps(zero_shot.embed(directory, labels)))
+        (out / "embeddings.json").write_text(json.dumps(loader.embed_labels(directory, labels)))
 
 
-def summarize(error):
-    """Returns the first line of the error's root cause."""
-    while error.__cause__:
-        error = error.__cause__
-    first_line = str(error).strip().partition("\n")[0]
-    return f"{type(error).__name__}: {first_line[:200]}"
+def find_refusal(error):
+    """Libraries wrap the errors of `torch.load` in their own."""
+    while error and not isinstance(error, Refusal):
+        error = error.__cause__ or error.__context__
+    return error
 
 
 def main():
@@ -67,10 +87,10 @@ def main():
     os.dup2(2, 1)
     try:
         run(command, Path(directory), Path(out), lambda text: print("step:", text, file=messages))
-    except Refusal as refusal:
-        print("refused:", refusal, file=messages)
-        sys.exit(1)
     except Exception as error:
+        if refusal := find_refusal(error):
+            print("refused:", " ".join(str(refusal).split()), file=messages)
+            sys.exit(1)
         print("failed:", summarize(error), file=messages)
         raise
 

@@ -5,12 +5,14 @@ import json
 import timm
 import timm.data
 
-from . import Refusal
-from .pipeline import Graph, Pipeline, class_predictor, classifier_config
+from . import Refusal, adapters
+from .convert import Graph
+from .outputs import to_labels
+from .pipeline import Pipeline, classifier_settings
 
 
 def load(directory):
-    """Returns the `Pipeline` of a classifier, or of a backbone that has no classes."""
+    """Returns the `Graph` and the `Pipeline` of a classifier, or of a backbone without classes."""
     config = json.loads((directory / "config.json").read_text("utf-8"))
     architecture = config["architecture"]
     if not timm.is_model(architecture):
@@ -19,19 +21,24 @@ def load(directory):
             "DLC_PYTHON to a Python with a version that does"
         )
     model = timm.create_model(f"local-dir:{directory}", pretrained=True, exportable=True).eval()
+    original, model = adapters.apply(model, directory)
     data_config = timm.data.resolve_model_data_config(model)
     transform = timm.data.create_transform(**data_config)
     mode = "L" if data_config["input_size"][0] == 1 else "RGB"
 
     def preprocess(image):
-        return transform(image.convert(mode))[None]
+        return transform(image.convert(mode))
 
-    exported = {"pretrained_cfg": data_config}
     if model.num_classes == 0:
-        return Pipeline(Graph(model, embed), preprocess, None, {"config.json": exported})
-    exported.update(classifier_config(labels_of(model), config.get("problem_type")))
-    predict = class_predictor(model, exported)
-    return Pipeline(Graph(model, classify), preprocess, predict, {"config.json": exported})
+        graph = Graph(model, embed)
+        return graph, Pipeline(Graph(original, embed).run, preprocess, "embedding")
+    settings = classifier_settings(
+        labels_of(model),
+        config.get("problem_type"),
+        lambda image: original(preprocess(image)[None]),
+    )
+    graph = Graph(model, classify)
+    return graph, Pipeline(graph.run, preprocess, **settings)
 
 
 def embed(model, pixel_values):
@@ -47,9 +54,8 @@ def classify(model, pixel_values):
 
 
 def labels_of(model):
-    names = model.pretrained_cfg.get("label_names")
-    if names:
-        return [str(name) for name in names]
+    if names := model.pretrained_cfg.get("label_names"):
+        return to_labels(names)
     classes = range(model.num_classes)
     subset = timm.data.infer_imagenet_subset(model)
     if subset is None:

@@ -1,93 +1,109 @@
-"""Exports a `torch.nn.Module` with its transform, in the user's own interpreter."""
+"""Exports a `torch.nn.Module` with its preprocessing, in the user's own interpreter."""
 
 import copy
-import warnings
+import dataclasses
+import inspect
 
-from . import Refusal
-from .packages import check_packages
+import torch
 
-IMAGENET_CLASSES = 1000
+from . import Refusal, convert, summarize
+from .convert import Graph
+from .outputs import choose_task
+from .pipeline import box_predictions
+from .preprocessing.values import call
 
-
-def write(module, transform, labels, task, out):
-    """Writes the files of `export.write` into the new directory `out`."""
-    check_packages([], "run `pip install 'dlc-cluster[export]'` with the wheel's path")
-    import torch
-
-    from . import export
-
-    out.mkdir(parents=True)
-    pipeline = load(module, transform, labels, task)
-    try:
-        # The exporter warns of its own deprecations.
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", FutureWarning)
-            export.write(pipeline, out, lambda _step: None)
-    except torch.onnx.OnnxExporterError as error:
-        raise Refusal("PyTorch cannot export the module to ONNX: see the cause above") from error
+BOX_OUTPUTS = ("boxes", "scores", "labels")
 
 
-def load(module, transform, labels, task):
-    """Returns the `Pipeline` of a classifier or of an embedding model."""
-    import torch
-    from PIL import Image
-
-    from .pipeline import Graph, Pipeline, class_predictor, classifier_config
-    from .transforms import describe
-
+def write(module, pipeline, out):
+    """`pipeline` has all that the user has declared, and no `run` yet."""
+    method = None
+    if inspect.ismethod(module):
+        method = module.__name__
+        module = module.__self__
     if not isinstance(module, torch.nn.Module):
         raise Refusal(f"the module is a {type(module).__name__}, and no torch.nn.Module")
-    if task not in (None, "classification", "embedding"):
-        raise Refusal(f"the task is {task!r}, but must be classification or embedding")
-    config = {"pretrained_cfg": describe(transform)}
-    model = copy.deepcopy(module).cpu().float().eval()
-
-    def preprocess(image):
-        return transform(image.convert("RGB"))[None].as_subclass(torch.Tensor)
-
-    count, ends_with_linear = probe(model, preprocess(Image.new("RGB", (256, 256))))
-    is_classifier = labels is not None or ends_with_linear
-    if task == "embedding" or (task is None and not is_classifier):
-        graph = Graph(model, lambda model, pixels: {"image_embeds": model(pixels).flatten(1)})
-        return Pipeline(graph, preprocess, None, {"config.json": config})
-    config.update(classifier_config(choose_labels(labels, count), None))
-    graph = Graph(model, lambda model, pixels: {"logits": model(pixels).flatten(1)})
-    predict = class_predictor(lambda pixels: graph(pixels)["logits"], config)
-    return Pipeline(graph, preprocess, predict, {"config.json": config})
+    model = copy_module(module).cpu().float().eval()
+    if resizer := find_resizer(model):
+        graph, pipeline = torchvision_detector(model, resizer, pipeline)
+        # The newer exporter fails on these models, after minutes.
+        exporters = [convert.with_torchscript]
+    else:
+        graph = Graph(model, caller(model, method))
+        exporters = None
+    pipeline = dataclasses.replace(pipeline, run=graph.run, task=choose_task(pipeline))
+    convert.write(graph, pipeline, out, lambda _step: None, exporters)
 
 
-def probe(model, pixel_values):
-    """Returns the number of values per image, and whether they are those of a linear layer."""
-    import torch
-
-    linear_outputs = []
-    hooks = [
-        layer.register_forward_hook(lambda _layer, _inputs, output: linear_outputs.append(output))
-        for layer in model.modules()
-        if isinstance(layer, torch.nn.Linear)
-    ]
-    with torch.no_grad():
-        output = model(pixel_values)
-    for hook in hooks:
-        hook.remove()
-    is_tensor = isinstance(output, torch.Tensor)
-    if not is_tensor or output.dim() < 2 or output.numel() != output.shape[1]:
-        found = f"the shape {list(output.shape)}" if is_tensor else f"a {type(output).__name__}"
-        raise Refusal(
-            f"the module returns {found}, but must return [batch, values]: wrap it in a module "
-            "that does, or export it to ONNX yourself"
-        )
-    if output.min() >= 0 and output.shape[1] > 1 and abs(output.sum() - 1) < 1e-4:
-        raise Refusal("the module returns probabilities, but must return logits: drop its softmax")
-    return output.shape[1], any(output is candidate for candidate in linear_outputs)
+def copy_module(module):
+    """Also copies tensors that were computed from parameters, as by `weight_norm`."""
+    values = [value for layer in module.modules() for value in vars(layer).values()]
+    computed = [value for value in values if torch.is_tensor(value) and not value.is_leaf]
+    try:
+        return copy.deepcopy(module, {id(value): value.detach().clone() for value in computed})
+    except Exception as error:
+        raise Refusal(f"the module cannot be copied ({summarize(error)})") from error
 
 
-def choose_labels(labels, count):
-    if labels is None and count == IMAGENET_CLASSES:
-        from torchvision.models import ResNet18_Weights
+def caller(model, method):
+    """Returns a function that calls the model, or its `method`, as its user would."""
+    parameters = {}
+    if not isinstance(model, torch.jit.ScriptModule):
+        parameters = inspect.signature(getattr(model, method or "forward")).parameters
 
-        return ResNet18_Weights.DEFAULT.meta["categories"]
-    labels = [str(label) for label in (range(count) if labels is None else labels)]
-    if len(labels) != count:
-        raise Refusal(f"there are {len(labels)} labels, but the module returns {count} values")
-    return labels
+    def call_model(model, pixel_values, pixel_mask=None):
+        function = getattr(model, method) if method else model
+        arguments = {"pixel_mask": pixel_mask} if "pixel_mask" in parameters else {}
+        # A model of transformers may take text first.
+        if "pixel_values" in parameters:
+            return function(pixel_values=pixel_values, **arguments)
+        return function(pixel_values, **arguments)
+
+    return call_model
+
+
+def find_resizer(model):
+    """Returns the layer with which a detector of torchvision resizes its images, or None."""
+    layers = (
+        layer for layer in model.modules() if type(layer).__name__ == "GeneralizedRCNNTransform"
+    )
+    return next(layers, None)
+
+
+def torchvision_detector(model, resizer, pipeline):
+    """Moves the resize from the graph into the preprocessing.
+
+    The graph would compute the new size in single precision, and so sometimes miss it by a pixel.
+    Nodes would also have to pass it every pixel of a large image.
+    """
+    if pipeline.task not in (None, "detection"):
+        raise Refusal(f'the module is a detector: use task="detection" instead of {pipeline.task}')
+    resize = resizer.resize
+
+    def to_tensor(image):
+        return torch.from_numpy(call(pipeline.preprocess, image)[0])
+
+    def detect(model, pixel_values):
+        resizer.resize = lambda image, target: (image, target)
+        try:
+            [found] = model([pixel_values[0]])
+        finally:
+            del resizer.resize
+        return {name: found[name][None] for name in BOX_OUTPUTS}
+
+    def predict(image):
+        [found] = model([to_tensor(image)])
+        if len(found["labels"]) and 0 < len(pipeline.labels) <= found["labels"].max():
+            raise Refusal(
+                f"the module predicts class {found['labels'].max()}, but there are only "
+                f"{len(pipeline.labels)} labels: the first one belongs to the background"
+            )
+        return box_predictions(found, pipeline.labels)
+
+    return Graph(model, detect), dataclasses.replace(
+        pipeline,
+        task="detection",
+        preprocess=lambda image: resize(to_tensor(image))[0],
+        # The module knows nothing of a further suppression.
+        predict=None if pipeline.detector else predict,
+    )

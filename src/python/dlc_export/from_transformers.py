@@ -2,57 +2,74 @@
 
 import inspect
 import json
+import re
 
 import torch
 import transformers
+from PIL import Image
+from transformers.image_utils import load_image
 from transformers.models.auto import modeling_auto
 
-from . import Refusal
-from .pipeline import Graph, Pipeline, class_predictor, classifier_config
+from . import Refusal, adapters
+from .convert import Graph
+from .outputs import to_labels
+from .pipeline import Pipeline, box_predictions, classifier_settings
+from .zero_shot import batches_of_prompts
 
 SUPPORTED = "choose an image classifier, an object detector or an image embedding model"
 # Parameters that inference does not use, and that checkpoints therefore omit.
 UNUSED_PARAMETERS = ("num_batches_tracked", "mask_token")
 CLASS_TOKENS = ("cls_token", "class_embedding")
+VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "spiece.model", "tokenizer.model")
 
 
 def load(directory):
-    """Returns the `Pipeline` of the model in `directory`."""
-    model, has_pooler = load_model(directory)
+    """Returns the `Graph` and the `Pipeline` of the model in `directory`."""
+    original, model, has_pooler = load_model(directory)
     processor = load_processor(directory)
 
-    def preprocess(image):
-        pixel_values = processor(images=image, return_tensors="pt").get("pixel_values")
-        if pixel_values is None or pixel_values.ndim != 4:
-            raise Refusal(
-                f"{type(processor).__name__} does not make one tensor of pixels per image: choose "
-                "a variant of the model with a fixed resolution"
-            )
-        return pixel_values.float()
+    def process(image):
+        return processor(images=load_image(image), return_tensors="pt")
 
     name = type(model).__name__
-    config = {"model_type": model.config.model_type, "architectures": [name]}
-    # This includes the defaults of the processor's class, which its own file may omit.
-    resolved = json.loads(processor.to_json_string())
-    files = {"config.json": config, "preprocessor_config.json": resolved}
     if name.endswith("ForObjectDetection"):
-        config["id2label"] = dict(enumerate(labels_of(model)))
-        settings = {"boxes_max": boxes_max(processor)}
-        predict = box_predictor(model, processor)
-        return Pipeline(Graph(model, detect), preprocess, predict, files, settings)
-    if "ForImageClassification" in name:
-        config.update(classifier_config(labels_of(model), model.config.problem_type))
-        predict = class_predictor(lambda pixels: model(pixel_values=pixels).logits, config)
-        return Pipeline(Graph(model, classify), preprocess, predict, files)
-    if hasattr(model, "get_image_features"):
-        settings = {"text_activation": text_activation(model)}
-        return Pipeline(Graph(model, embed_with_image_tower), preprocess, None, files, settings)
-    graph = Graph(model, lambda model, pixels: embed(model, pixels, has_pooler))
-    return Pipeline(graph, preprocess, None, files)
+        function = detect
+        settings = detector_settings(original, processor, process)
+    elif "ForImageClassification" in name:
+        function = classify
+        labels = labels_of(model)
+        problem_type = model.config.problem_type
+        settings = classifier_settings(
+            labels, problem_type, lambda image: original(**process(image)).logits
+        )
+    elif hasattr(model, "get_image_features"):
+        function = embed_with_image_tower
+        settings = {"task": "embedding", "text_activation": text_activation(model)}
+    else:
+        function = embed if has_pooler else embed_without_pooler
+        settings = {"task": "embedding"}
+    preprocess = select_inputs(process, type(processor).__name__, takes_mask=function is detect)
+    return Graph(model, function), Pipeline(Graph(original, function).run, preprocess, **settings)
+
+
+def select_inputs(process, name, takes_mask):
+    """Returns the function that gives only the inputs of the graph."""
+    inputs = [process(Image.new("RGB", size)) for size in [(300, 200), (101, 333)]]
+    if "pixel_values" not in inputs[0] or inputs[0]["pixel_values"].ndim != 4:
+        raise Refusal(
+            f"{name} does not make one tensor of pixels per image: choose a variant of the model "
+            "with a fixed resolution"
+        )
+    # A mask without padding is the model's default.
+    pads = any("pixel_mask" in one and not one["pixel_mask"].all() for one in inputs)
+    return process if takes_mask and pads else lambda image: process(image)["pixel_values"]
 
 
 def load_model(directory):
-    """Returns the model, and False if the checkpoint has no weights for its pooler."""
+    """Returns the model as transformers runs it, and the same for the export.
+
+    The third value is False if the checkpoint has no weights for its pooler.
+    """
     model_type = json.loads((directory / "config.json").read_text("utf-8")).get("model_type")
     if model_type not in transformers.CONFIG_MAPPING:
         raise Refusal(
@@ -60,24 +77,37 @@ def load_model(directory):
             "set DLC_PYTHON to a Python with a version that does"
         )
     config = transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
+    adapted = adapters.read_weights(directory)
+    follow_adapter(config, adapters.read_config(directory), adapted)
     model, loading = model_class(config).from_pretrained(
         directory,
+        config=config,
         dtype=torch.float32,
-        use_safetensors=True,
+        ignore_mismatched_sizes=True,
         trust_remote_code=False,
         # It also overrides a config.json that names an attention kernel, which is remote code.
         attn_implementation="eager",
         output_loading_info=True,
     )
     # Missing weights are random, and the verification would compare them with themselves.
-    missing = sorted(key for key in loading["missing_keys"] if not key.endswith(UNUSED_PARAMETERS))
+    missing = {*loading["missing_keys"], *(entry[0] for entry in loading["mismatched_keys"])}
+    missing = sorted(key for key in missing - set(adapted) if not key.endswith(UNUSED_PARAMETERS))
     required = [key for key in missing if not key.startswith("pooler.")]
     if required:
         raise Refusal(
-            f"the checkpoint has no weights for {required[0]}, so that {type(model).__name__} "
-            "would give random results: save the whole model again"
+            f"the checkpoint has no fitting weights for {required[0]}, so that "
+            f"{type(model).__name__} would give random results: save the whole model again"
         )
-    return model.eval(), not missing
+    return *adapters.apply(model.eval(), directory), not missing
+
+
+def follow_adapter(config, adapter_config, adapted):
+    """An adapter may bring a head that its base model lacks, or has in another size."""
+    if name := (adapter_config.get("auto_mapping") or {}).get("base_model_class"):
+        config.architectures = [name]
+    heads = [adapted[key] for key in adapted if re.fullmatch(r"classifier\.(\d+\.)?bias", key)]
+    if heads and len(heads[0]) != config.num_labels:
+        config.id2label = {index: str(index) for index in range(len(heads[0]))}
 
 
 def model_class(config):
@@ -100,7 +130,7 @@ def load_processor(directory):
 
 def labels_of(model):
     id2label = model.config.id2label
-    return [str(id2label.get(index, index)) for index in range(model.config.num_labels)]
+    return to_labels(id2label.get(index, index) for index in range(model.config.num_labels))
 
 
 def classify(model, pixel_values):
@@ -116,27 +146,23 @@ def classify(model, pixel_values):
     return outputs
 
 
-def detect(model, pixel_values):
-    """Needs no `pixel_mask`, because each image runs alone, without padding."""
-    outputs = model(pixel_values=pixel_values)
+def detect(model, pixel_values, pixel_mask=None):
+    mask = {} if pixel_mask is None else {"pixel_mask": pixel_mask}
+    outputs = model(pixel_values=pixel_values, **mask)
     return {"logits": outputs.logits, "pred_boxes": outputs.pred_boxes}
 
 
-def box_predictor(model, processor):
+def detector_settings(model, processor, process):
     labels = labels_of(model)
 
-    def predict(pixel_values, size):
-        outputs = model(pixel_values=pixel_values)
+    def predict(image):
         [found] = processor.post_process_object_detection(
-            outputs, threshold=0.0, target_sizes=[size[::-1]]
+            model(**process(image)), threshold=0.0, target_sizes=[image.size[::-1]]
         )
-        rows = zip(*(found[key].tolist() for key in ("labels", "scores", "boxes")))
-        return [
-            {"label": labels[index], "confidence": score, "corners": corners}
-            for index, score, corners in rows
-        ]
+        return box_predictions(found, labels)
 
-    return predict
+    detector = {"boxes_max": boxes_max(processor), "ignores_padding": True}
+    return {"task": "detection", "labels": labels, "predict": predict, "detector": detector}
 
 
 def boxes_max(processor):
@@ -156,7 +182,11 @@ def embed_with_image_tower(model, pixel_values):
     return {"image_embeds": model.get_image_features(pixel_values=pixel_values).pooler_output}
 
 
-def embed(model, pixel_values, has_pooler):
+def embed_without_pooler(model, pixel_values):
+    return embed(model, pixel_values, has_pooler=False)
+
+
+def embed(model, pixel_values, has_pooler=True):
     """Returns the model's projection, or else its pooled output, or else its class token."""
     outputs = model(pixel_values=pixel_values)
     if outputs.get("image_embeds") is not None:
@@ -168,6 +198,44 @@ def embed(model, pixel_values, has_pooler):
     if not has_class_token or tokens is None or tokens.ndim != 3:
         raise Refusal(
             f"{type(model).__name__} has neither a pooled output nor a class token, so its "
-            "embedding is undefined: add the pooling that you want, and export it to ONNX yourself"
+            "embedding is undefined: add the pooling that you want, and use `dlc.Model.from_torch`"
         )
     return {"image_embeds": tokens[:, 0]}
+
+
+@torch.no_grad()
+def embed_labels(directory, labels):
+    """Returns one unit vector per label, with the `scale` and `bias` from cosines to logits."""
+    # Without a vocabulary, transformers builds a tokenizer to which every word is unknown.
+    if not any((directory / name).exists() for name in VOCABULARIES):
+        raise Refusal("the model has no tokenizer: save its whole processor with `save_pretrained`")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
+    model, _, _ = load_model(directory)
+    padding = {"padding": True, "truncation": True}
+    if "siglip" in model.config.model_type:
+        # SigLIP was trained on lower case, padded to a fixed length. The tokenizer of SigLIP 2 is
+        # case-sensitive nevertheless.
+        labels = [label.lower() for label in labels]
+        length = min(64, model.config.text_config.max_position_embeddings)
+        padding.update(padding="max_length", max_length=length)
+    image = load_processor(directory)(images=Image.new("RGB", (64, 64)), return_tensors="pt")
+    scale = model.logit_scale.exp().item()
+    bias = model.logit_bias.item() if hasattr(model, "logit_bias") else 0.0
+    embeddings = []
+    for prompts in batches_of_prompts(labels):
+        outputs = model(**tokenizer(prompts, return_tensors="pt", **padding), **image)
+        texts = torch.nn.functional.normalize(outputs.text_embeds)
+        check_logits(model, image, scale * texts, bias, outputs.logits_per_image)
+        embeddings += texts.tolist()
+    return {"embeddings": embeddings, "scale": scale, "bias": bias}
+
+
+def check_logits(model, image, weights, bias, expected):
+    """Refuses a model whose own logits are not a linear function of the exported embedding."""
+    embedding = model.get_image_features(pixel_values=image["pixel_values"]).pooler_output
+    logits = torch.nn.functional.normalize(embedding) @ weights.T + bias
+    if not torch.allclose(logits, expected, atol=0.01):
+        raise Refusal(
+            f"{type(model).__name__} does not score labels by cosine similarity: choose a CLIP or "
+            "SigLIP model"
+        )

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from importlib import metadata
+from importlib import metadata, util
 
 from . import Refusal
 
@@ -12,18 +12,29 @@ OLDEST_VERSIONS = {
     "onnxscript": (0, 5),
     "transformers": (5, 0),
     "timm": (1, 0, 20),
+    "open_clip_torch": (3, 2),
+    "peft": (0, 18),
 }
+# Older releases have had faults through which a pickle runs code in spite of `weights_only`. This
+# is the older one of the two that src/import/export/environment.rs pins.
+OLDEST_TORCH_FOR_PICKLES = (2, 12, 1)
 
 
-def check_packages(libraries, remedy):
+def check_packages(libraries, remedy, oldest_versions=OLDEST_VERSIONS):
     """Reads only the packages' metadata, because importing them takes many seconds."""
     missing = []
-    for name in ["torch", "torchvision", "onnxscript", *libraries]:
+    for name in ["torch", "onnxscript", *libraries]:
         try:
             version = tuple(map(int, re.findall(r"\d+", metadata.version(name))))
         except metadata.PackageNotFoundError:
             version = ()
-        if version < OLDEST_VERSIONS[name]:
-            missing.append(f"{name}>={'.'.join(map(str, OLDEST_VERSIONS[name]))}")
+        if version < oldest_versions[name]:
+            missing.append(f"{name}>={'.'.join(map(str, oldest_versions[name]))}")
     if missing:
         raise Refusal(f"{sys.executable} lacks {', '.join(missing)}: {remedy}")
+
+
+def check_modules(packages):
+    """`packages` has the usual package of each module. Several packages may provide it."""
+    if missing := [package for name, package in packages.items() if not util.find_spec(name)]:
+        raise Refusal(f"{sys.executable} lacks packages: run `pip install {' '.join(missing)}`")

@@ -5,60 +5,65 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Callable
 
-import torch
+# The verification compares the best few classes, which are among this many.
+CLASSES_MAX = 1000
 
 
 @dataclass
 class Pipeline:
-    """What `export.write` needs."""
+    """What `Reference` needs."""
 
-    # Takes [batch, channels, height, width], and returns a dictionary of outputs: `logits` and
-    # `image_embeds`, `logits` and `pred_boxes`, or only `image_embeds`.
-    graph: torch.nn.Module
-    # Converts a Pillow image to [1, channels, height, width].
+    # Takes a batch of the arrays of `preprocess`, and their pixel masks or None. Returns a
+    # dictionary of arrays.
+    run: Callable
+    # Converts a Pillow image to a tensor, an array, or the result of a processor.
     preprocess: Callable
-    # Takes that tensor and the image's (width, height), and returns every label with its confidence
-    # according to the original model. A detector adds `corners`. None if there are no labels.
-    predict: Callable | None
-    # The contents of config.json and of any other JSON files for the importer, by file name.
-    files: dict
-    # What these files cannot say: `boxes_max` and `text_activation`.
-    settings: dict = field(default_factory=dict)
+    # A value of `--task`. Until `outputs.choose_task` has run, None if the user has named none.
+    task: str | None
+    labels: list = field(default_factory=list)
+    # The name of the output that has the class scores, or else the embedding, if several could.
+    output: str | None = None
+    # The name of a classifier's embedding, if its model may have that output.
+    embedding: str | None = None
+    # How the scores become confidences, if the library says so.
+    activation: str | None = None
+    # Takes a Pillow image, and returns each label with its `confidence` as the model's library
+    # computes it. A detector adds `corners`. None if there is no such postprocessor.
+    predict: Callable | None = None
+    # The settings of the manifest's table `detector` that differ from the defaults of its layout.
+    detector: dict = field(default_factory=dict)
+    # How zero-shot labels are scored, if the model has a text tower.
+    text_activation: str | None = None
 
 
-class Graph(torch.nn.Module):
-    """Applies `function(model, pixel_values)`, as a module that owns the model's weights."""
+def classifier_settings(labels, problem_type, compute_logits):
+    """Returns the fields of a `Pipeline` whose outputs are `logits` and perhaps `image_embeds`.
 
-    def __init__(self, model, function):
-        super().__init__()
-        self.model = model
-        self.function = function
-        self.eval()
+    `compute_logits` takes a Pillow image. By default, a single output is a regression.
+    """
+    settings = {"labels": labels, "output": "logits", "embedding": "image_embeds"}
+    if problem_type == "regression" or (problem_type is None and len(labels) == 1):
+        return {**settings, "task": "raw"}
+    is_multi_label = problem_type == "multi_label_classification" or len(labels) == 1
 
-    def forward(self, pixel_values):
-        return self.function(self.model, pixel_values)
-
-
-def classifier_config(labels, problem_type):
-    """Returns the config.json of a classifier. By default, a single output is a regression."""
-    default = "regression" if len(labels) == 1 else "single_label_classification"
-    return {"id2label": dict(enumerate(labels)), "problem_type": problem_type or default}
-
-
-def class_predictor(compute_logits, config):
-    """Returns `Pipeline.predict` for a `classifier_config`, or None for a regression."""
-    if config["problem_type"] == "regression":
-        return None
-    is_multi_label = config["problem_type"] == "multi_label_classification"
-    labels = list(config["id2label"].values())
-
-    def predict(pixel_values, _size):
-        logits = compute_logits(pixel_values)[0]
+    def predict(image):
+        logits = compute_logits(image)[0].detach()
         confidences = logits.sigmoid() if is_multi_label else logits.softmax(-1)
-        pairs = list(zip(labels, confidences.tolist()))
-        if len(pairs) == 1:
-            # dlc reports a single score as two classes.
-            pairs.append((f"not {labels[0]}", 1 - confidences.item()))
+        pairs = sorted(zip(labels, confidences.tolist()), key=lambda pair: -pair[1])[:CLASSES_MAX]
         return [{"label": label, "confidence": confidence} for label, confidence in pairs]
 
-    return predict
+    return {
+        **settings,
+        "task": "multi-label" if is_multi_label else "classification",
+        "activation": "sigmoid" if is_multi_label else "softmax",
+        "predict": predict,
+    }
+
+
+def box_predictions(found, labels):
+    """Converts the `labels`, `scores` and `boxes` of one image for `Pipeline.predict`."""
+    rows = zip(*(found[key].tolist() for key in ("labels", "scores", "boxes")))
+    return [
+        {"label": labels[index] if labels else str(index), "confidence": score, "corners": corners}
+        for index, score, corners in rows
+    ]

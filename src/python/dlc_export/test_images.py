@@ -1,30 +1,46 @@
 """Draws the images of the verification.
 
 Like photographs, they have detail at every scale and sharp edges, so that a wrong crop or filter
-changes the tensor. They are opaque, because dlc composites transparent pixels onto white.
+changes the tensor. The measurement of the preprocessing has seen none of them.
 """
 
 import numpy as np
 from PIL import Image, ImageDraw
 
 SHAPES_PER_IMAGE = 12
+# The size of the cells of each layer of noise, in pixels.
+OCTAVES = (2, 4, 8, 16, 32, 64, 128)
 
 
-def write(directory, input_side):
-    """Writes the images for a model whose input has this side in pixels. Returns their paths."""
-    # dlc decodes a JPEG at a reduced scale if it is several times larger than the input.
-    jpeg_width = min(427, input_side * 3 // 2 + 1)
-    sizes = {
-        "landscape.png": (640, 481),
-        "portrait.jpg": (jpeg_width, jpeg_width * 3 // 2),
-        "square.png": (500, 500),
-        "panorama.png": (1103, 260),
-        "small.png": (61, 90),
-    }
+def write(directory, is_usable):
+    """Writes the images for which `is_usable` holds. Returns their paths."""
     random = np.random.default_rng(0)
-    for name, size in sizes.items():
-        draw(size, random).save(directory / name, quality=90)
-    return [directory / name for name in sizes]
+    # The first two have one size, so that they can share a batch with any preprocessing.
+    images = {
+        "landscape.png": draw((640, 481), random),
+        "dark.png": draw((640, 481), random).point(lambda level: level // 4),
+        "portrait.jpg": draw((337, 505), random),
+        "gray.jpg": draw((500, 500), random).convert("L"),
+        "panorama.png": draw((1103, 260), random),
+        "small.png": draw((61, 90), random),
+        "transparent.png": cut_out(draw((415, 311), random)),
+        "palette.png": draw((301, 402), random).quantize(method=Image.Quantize.FASTOCTREE),
+        "large.jpg": draw((1803, 1153), random),
+    }
+    paths = {directory / name: image for name, image in images.items() if is_usable(image)}
+    for path, image in paths.items():
+        image.save(path, quality=90, compress_level=1)
+    return list(paths)
+
+
+def cut_out(image):
+    """Leaves an opaque ellipse and a translucent one. The transparent pixels keep their colors."""
+    alpha = Image.new("L", image.size)
+    canvas = ImageDraw.Draw(alpha)
+    for corners, level in [((0.1, 0.1, 0.9, 0.9), 140), ((0.3, 0.2, 0.8, 0.7), 255)]:
+        canvas.ellipse(list(np.multiply(corners, image.size * 2)), fill=level)
+    image.putalpha(alpha)
+    return image
 
 
 def draw(size, random):
@@ -43,9 +59,9 @@ def draw(size, random):
 def texture(size, random):
     """Sums octaves of noise: [height, width, 3], around 0."""
     width, height = size
-    total = np.zeros((height, width, 3))
-    for cell in (2, 4, 8, 16, 32, 64, 128):
+    total = np.zeros((height, width, 3), np.int16)
+    for cell in OCTAVES:
         noise = random.integers(0, 256, (height // cell + 2, width // cell + 2, 3), dtype=np.uint8)
         octave = Image.fromarray(noise).resize(size, Image.Resampling.BICUBIC)
-        total += (np.asarray(octave) - 127.5) / 6
-    return total
+        total += np.asarray(octave)
+    return (total - 128 * len(OCTAVES)) // 6

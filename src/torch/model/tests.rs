@@ -25,7 +25,7 @@ pub(crate) fn read_builtin(name: &str) -> (Manifest, Vec<u8>) {
 }
 
 fn load(manifest: &Manifest, weights: &[u8]) -> Result<TorchModel, BackendError> {
-    TorchModel::new(manifest.architecture, manifest.input, weights, None)
+    TorchModel::new(manifest.architecture, manifest.input.clone(), weights, None)
 }
 
 /// Returns one output of each image.
@@ -142,8 +142,13 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
             assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");
         };
         let load = |kind| {
-            TorchModel::load(manifest.architecture, manifest.input, &weights, (kind, Device::Cpu))
-                .expect("valid")
+            TorchModel::load(
+                manifest.architecture,
+                manifest.input.clone(),
+                &weights,
+                (kind, Device::Cpu),
+            )
+            .expect("valid")
         };
         check(&load(Kind::Half), 1, 1, 0.1);
         let model = load(Kind::Float);

@@ -8,8 +8,9 @@ use std::path::Path;
 use dlc_protocol::model::ModelIdentity;
 use serde_json::{Value, json};
 
-use super::{ADAPTER_FILES, CONFIG_FILES, Checkpoint, TOKENIZER_FILES, hash};
+use super::{Checkpoint, TOKENIZER_FILES, hash, is_adapter};
 use crate::export::ExportError;
+use crate::file_names::{CONFIG_FILES, OPEN_CLIP_CONFIG};
 use crate::identity::digest_of;
 
 /// The limit of a safetensors header, which also suffices for a tokenizer.
@@ -38,10 +39,10 @@ impl Checkpoint {
         let mut contents: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
         for (name, path) in &self.files {
             let aspect = match name.as_str() {
-                name if name == CONFIG_FILES[0] => "configuration",
-                name if ADAPTER_FILES.contains(&name) => "adapters",
+                name if name == CONFIG_FILES[0] || name == OPEN_CLIP_CONFIG => "configuration",
+                name if is_adapter(name) => "adapters",
                 name if TOKENIZER_FILES.contains(&name) => "tokenizer",
-                name if name.ends_with(".safetensors") => "weights",
+                name if name.ends_with(".safetensors") || name.ends_with(".bin") => "weights",
                 _ => continue,
             };
             for (item, digest) in hash_items(name, path).map_err(ExportError::io(path))? {

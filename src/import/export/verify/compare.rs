@@ -1,6 +1,7 @@
 //! The comparisons of the verification. Each returns how close the two sides are, or a
 //! [`Mismatch`] beyond its tolerance. NaN is beyond every tolerance.
 
+use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::detection::{DEFAULT_THRESHOLD, Detection};
 use serde::Deserialize;
 
@@ -19,7 +20,7 @@ const UNMATCHED_SHARE_MAX: f64 = 0.05;
 
 /// A class of a classifier, or a box of a detector.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Prediction {
+pub(crate) struct Prediction {
     label: String,
     confidence: f64,
     #[serde(default)]
@@ -32,12 +33,23 @@ impl From<Detection> for Prediction {
     }
 }
 
-/// Compares input tensors of the same shape. `std` has the divisor of each channel.
-pub(super) fn pixels(actual: &[f32], expected: &[f32], std: &[f32]) -> Result<f64, Mismatch> {
+impl From<classification::Prediction> for Prediction {
+    fn from((label, confidence): classification::Prediction) -> Prediction {
+        Prediction { label, confidence: confidence.into(), corners: [0.0; 4] }
+    }
+}
+
+/// Returns the mean difference of input tensors of the same shape, in 8-bit levels. `std` has the
+/// divisor of each channel.
+pub(super) fn levels(actual: &[f32], expected: &[f32], std: &[f32]) -> f64 {
     let plane = actual.len() / std.len();
     let differences = actual.iter().zip(expected).enumerate();
     let differences = differences.map(|(index, (a, b))| ((a - b) * std[index / plane]).abs());
-    let levels = 255.0 * differences.map(f64::from).sum::<f64>() / actual.len() as f64;
+    255.0 * differences.map(f64::from).sum::<f64>() / actual.len() as f64
+}
+
+/// Judges the result of [`levels`].
+pub(super) fn pixels(levels: f64) -> Result<f64, Mismatch> {
     if levels <= LEVELS_MAX { Ok(levels) } else { Err(Mismatch::Pixels(levels)) }
 }
 
@@ -79,7 +91,11 @@ pub(super) fn ranking(actual: &[(String, f32)], expected: &[Prediction]) -> Resu
         let classes = expected.iter().filter(|class| class.label == *label);
         classes.map(|class| (class.confidence - f64::from(*confidence)).abs()).fold(1.0, f64::min)
     };
-    let largest = actual.iter().map(difference).fold((best - actual_best).abs(), f64::max);
+    let largest = actual
+        .iter()
+        .take(USUAL_TOP as usize)
+        .map(difference)
+        .fold((best - actual_best).abs(), f64::max);
     let is_close = largest <= CONFIDENCE_DIFFERENCE_MAX;
     if is_close { Ok(largest) } else { Err(Mismatch::Confidence(largest)) }
 }
@@ -243,6 +259,8 @@ mod tests {
         assert!(embedding(&[1.0, f32::NAN], &[1.0, 2.0]).is_err());
         assert!(embedding(&[0.0, 0.0], &[1.0, 2.0]).is_err());
         assert!(embedding(&[0.0, 0.0], &[0.0, 0.0]).is_ok());
+        let pixels =
+            |actual: &[f32], expected: &[f32], std: &[f32]| pixels(levels(actual, expected, std));
         assert!(pixels(&[f32::NAN], &[0.0], &[1.0]).is_err());
         assert!(
             pixels(&[0.01], &[0.0], &[0.1]).is_ok() && pixels(&[0.01], &[0.0], &[1.0]).is_err()

@@ -30,14 +30,17 @@ pub(super) struct Outputs<'a> {
 }
 
 impl Outputs<'_> {
-    /// Returns the boxes above `threshold`. `size` is the width and height of the input tensor.
+    /// Returns the boxes above `threshold`. Relative boxes are fractions of `unit_square`.
     pub(super) fn decode(
         mut self,
         layout: Layout,
-        size: (u32, u32),
+        unit_square: [f32; 4],
         threshold: f32,
     ) -> Result<Decoded, OutputError> {
-        let boxes = self.matrix(Role::Boxes)?;
+        let boxes = match layout {
+            Layout::Torchvision => self.join_lists()?,
+            _ => self.matrix(Role::Boxes)?,
+        };
         let boxes = if layout == Layout::Yolov8 { boxes.t() } else { boxes.view() };
         let mut candidates = Vec::new();
         let mut add = |(class, confidence): (usize, f32), corners| {
@@ -49,7 +52,7 @@ impl Outputs<'_> {
             Layout::Detr | Layout::RtDetr => {
                 let logits = self.logits(layout, boxes)?;
                 for (query, logits) in boxes.outer_iter().zip(logits.outer_iter()) {
-                    let corners = scale(from_center(query), size);
+                    let corners = scale(from_center(query), unit_square);
                     query_classes(layout, logits).into_iter().for_each(|class| add(class, corners));
                 }
             }
@@ -62,7 +65,7 @@ impl Outputs<'_> {
                     add((class, objectness * probability), from_center(anchor));
                 }
             }
-            Layout::EndToEnd => {
+            Layout::EndToEnd | Layout::Torchvision => {
                 self.check_columns(boxes, 6)?;
                 // Exporters fill the unused rows with zeros or with -1.
                 for found in boxes.outer_iter().filter(|found| found[4] > threshold) {
@@ -87,6 +90,28 @@ impl Outputs<'_> {
         let matrix = Array2::from_shape_vec((rows, columns), finite_values(&name, tensor)?);
         let shape = vec![rows, columns];
         matrix.map_err(|_| OutputError::Shape { name, shape, expected: "a smaller one".into() })
+    }
+
+    /// Joins the three outputs of torchvision into the matrix of an end-to-end export. It ignores
+    /// their shapes, in which a single box looks like a batch of one.
+    fn join_lists(&mut self) -> Result<Array2<f32>, OutputError> {
+        let mut values = |role| {
+            let name = self.name(role)?.to_string();
+            finite_values(&name, self.tensors.remove(&name).ok_or(OutputError::Missing)?)
+        };
+        let corners = values(Role::Boxes)?;
+        let scores = values(Role::Scores)?;
+        let classes = values(Role::Classes)?;
+        if corners.len() != 4 * scores.len() || classes.len() != scores.len() {
+            let name = self.name(Role::Boxes)?.into();
+            let expected = "four corners for each score and class".into();
+            return Err(OutputError::Shape { name, shape: vec![corners.len()], expected });
+        }
+        Ok(Array2::from_shape_fn((scores.len(), 6), |(row, column)| match column {
+            0..4 => corners[4 * row + column],
+            4 => scores[row],
+            _ => classes[row],
+        }))
     }
 
     /// Returns the logits that belong to the `boxes` of a DETR-like model.
@@ -161,8 +186,10 @@ fn from_center(values: ArrayView1<f32>) -> [f32; 4] {
     [x - width / 2.0, y - height / 2.0, x + width / 2.0, y + height / 2.0]
 }
 
-fn scale([x0, y0, x1, y1]: [f32; 4], (width, height): (u32, u32)) -> [f32; 4] {
-    [x0 * width as f32, y0 * height as f32, x1 * width as f32, y1 * height as f32]
+fn scale([x0, y0, x1, y1]: [f32; 4], [left, top, right, bottom]: [f32; 4]) -> [f32; 4] {
+    let to_x = |x: f32| left + x * (right - left);
+    let to_y = |y: f32| top + y * (bottom - top);
+    [to_x(x0), to_y(y0), to_x(x1), to_y(y1)]
 }
 
 fn to_class(value: f32) -> Result<usize, OutputError> {

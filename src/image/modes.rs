@@ -1,0 +1,109 @@
+//! What a model's preprocessing does with transparency and palettes. The names are Pillow's.
+
+use image::{DynamicImage, GrayImage, Luma};
+use serde::{Deserialize, Serialize};
+
+use crate::is_default;
+
+/// How a file stores its colors, as far as that can change a tensor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// Gray or color. A fourth channel is padding.
+    Opaque,
+    GrayAlpha,
+    ColorAlpha,
+    /// Gray or color, of which one value is transparent. It has been given an alpha channel.
+    ColorKey,
+    /// Indexed or bilevel, and already expanded. It may have an alpha channel.
+    Palette,
+}
+
+/// The treatment of each mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Modes {
+    /// Color with an alpha channel.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rgba: Treatment,
+    /// Gray with an alpha channel.
+    #[serde(skip_serializing_if = "is_default")]
+    pub la: Treatment,
+    /// A PNG or GIF file with a palette, which may have transparent entries, or a bilevel PNG file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub p: Treatment,
+}
+
+/// How an image of some mode becomes opaque RGB.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Treatment {
+    /// The alpha channel is dropped, as by `convert("RGB")`.
+    #[default]
+    Convert,
+    /// That happens only after the resize. Pillow then weights colors by their alpha, and resizes a
+    /// palette image with the nearest pixel.
+    ResizeFirst,
+    /// The image is composited onto this red, green and blue.
+    Background([u8; 3]),
+}
+
+impl Modes {
+    /// Composites every transparent image onto white.
+    pub(crate) const ON_WHITE: Modes = {
+        let white = Treatment::Background([u8::MAX; 3]);
+        Modes { rgba: white, la: white, p: white }
+    };
+
+    pub(crate) fn treatment(&self, mode: Mode) -> Treatment {
+        match mode {
+            Mode::Opaque => Treatment::Convert,
+            Mode::GrayAlpha => self.la,
+            Mode::ColorAlpha => self.rgba,
+            // Pillow sees the key only if it is asked for transparency, as it is for a palette.
+            Mode::ColorKey if self.p == Treatment::ResizeFirst => Treatment::Convert,
+            Mode::ColorKey | Mode::Palette => self.p,
+        }
+    }
+}
+
+impl Treatment {
+    /// Does what precedes the resize. The result has 1, 3 or 4 channels.
+    pub(crate) fn apply(self, image: DynamicImage) -> DynamicImage {
+        match (self, image) {
+            (Treatment::Convert, DynamicImage::ImageLumaA8(pixels)) => {
+                let gray = |x, y| Luma([pixels.get_pixel(x, y)[0]]);
+                GrayImage::from_fn(pixels.width(), pixels.height(), gray).into()
+            }
+            (_, image @ DynamicImage::ImageLumaA8(_)) => self.apply(image.into_rgba8().into()),
+            (Treatment::Background(background), mut image) => {
+                map_colors(&mut image, |color, alpha, channel| {
+                    (color * alpha + u32::from(background[channel]) * (255 - alpha) + 127) / 255
+                });
+                image
+            }
+            (_, image) => image,
+        }
+    }
+}
+
+/// Multiplies the colors by their alpha, so that invisible ones do not bleed into visible ones.
+pub(crate) fn premultiply(image: &mut DynamicImage) {
+    map_colors(image, |color, alpha, _| (color * alpha + 127) / 255);
+}
+
+/// Undoes [`premultiply`], as far as it can.
+pub(crate) fn unpremultiply(image: &mut DynamicImage) {
+    map_colors(image, |color, alpha, _| (255 * color).checked_div(alpha).unwrap_or(color).min(255));
+}
+
+/// Replaces each color of a pixel that is not opaque by `function(color, alpha, channel)`.
+fn map_colors(image: &mut DynamicImage, function: impl Fn(u32, u32, usize) -> u32) {
+    let DynamicImage::ImageRgba8(pixels) = image else { return };
+    for [colors @ .., alpha] in pixels.as_chunks_mut::<4>().0 {
+        if *alpha < u8::MAX {
+            for (channel, color) in colors.iter_mut().enumerate() {
+                *color = function((*color).into(), (*alpha).into(), channel) as u8;
+            }
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! What the steps of an input do to an image of one size.
+
+use std::ops::Range;
+
+use crate::error::ImageError;
+use crate::input_image::Padding;
+use crate::input_spec::InputSpec;
+use crate::steps::{Filter, Step};
+
+/// What one step does along one axis of the upright image.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Placement {
+    /// The number of pixels before the step.
+    pub(crate) source: u32,
+    /// Their number after the resize.
+    pub(crate) resized: f64,
+    /// Where the result begins among those. It is negative if there is padding before them.
+    pub(crate) offset: f64,
+    /// The number of pixels of the result.
+    pub(crate) length: u32,
+}
+
+impl Placement {
+    /// Returns the pixels of the result that show the image. There is at least one.
+    pub(crate) fn content(&self) -> Range<u32> {
+        let start = (-self.offset as u32).min(self.length - 1);
+        let remaining = (self.resized - self.cropped()).round() as u32;
+        start..start + remaining.clamp(1, self.length - start)
+    }
+
+    /// Returns how many resized pixels are cropped before the content.
+    pub(crate) fn cropped(&self) -> f64 {
+        self.offset.clamp(0.0, self.resized - 1.0)
+    }
+
+    /// Returns the size of a resized pixel, in pixels of the source.
+    pub(crate) fn scale(&self) -> f64 {
+        f64::from(self.source) / self.resized
+    }
+
+    /// Returns whether the pixels of the result are not simply pixels of the source.
+    pub(crate) fn resamples(&self) -> bool {
+        self.resized != f64::from(self.source) || self.offset.fract() != 0.0
+    }
+}
+
+/// One step, for one image.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Stage {
+    pub(crate) rows: Placement,
+    pub(crate) columns: Placement,
+    pub(crate) filter: Filter,
+    pub(crate) fill: [f32; 3],
+}
+
+impl Stage {
+    fn new(step: &Step, source: [u32; 2]) -> Stage {
+        let size = source.map(f64::from);
+        let resized = step.resize.map_or(size, |scaling| scaling.apply(size));
+        let [rows, columns] = [0, 1].map(|axis| {
+            let window = step.window.map(|window| window.apply(resized, axis));
+            let (offset, length) = window.unwrap_or((0.0, resized[axis]));
+            Placement {
+                source: source[axis],
+                resized: resized[axis],
+                offset,
+                length: length as u32,
+            }
+        });
+        let mut stage = Stage {
+            rows,
+            columns,
+            filter: step.resize.unwrap_or_default().filter,
+            fill: step.window.map_or([0.0; 3], |window| window.fill),
+        };
+        if stage.enlarges()
+            && let Some(filter) = step.resize.and_then(|scaling| scaling.enlarging_filter)
+        {
+            stage.filter = filter;
+        }
+        stage
+    }
+
+    /// Returns whether any side grows.
+    pub(crate) fn enlarges(&self) -> bool {
+        self.rows.scale() < 1.0 || self.columns.scale() < 1.0
+    }
+
+    pub(crate) fn resamples(&self) -> bool {
+        self.rows.resamples() || self.columns.resamples()
+    }
+
+    /// Returns the width and the height of the result.
+    pub(crate) fn size(&self) -> (u32, u32) {
+        (self.columns.length, self.rows.length)
+    }
+
+    pub(crate) fn padding(&self) -> Padding {
+        let rows = self.rows.content();
+        let columns = self.columns.content();
+        Padding {
+            left: columns.start,
+            top: rows.start,
+            right: self.columns.length - columns.end,
+            bottom: self.rows.length - rows.end,
+        }
+    }
+}
+
+/// How an upright image of one size becomes a model's input.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Plan {
+    /// Not empty.
+    pub(crate) stages: Vec<Stage>,
+}
+
+impl Plan {
+    /// Plans the steps of `input` for an image of this width and height.
+    pub fn new(input: &InputSpec, (width, height): (u32, u32)) -> Plan {
+        let mut size = [height.max(1), width.max(1)];
+        let mut stages = Vec::new();
+        for step in input.steps().iter() {
+            let stage = Stage::new(step, size);
+            size = [stage.rows.length, stage.columns.length];
+            stages.push(stage);
+        }
+        Plan { stages }
+    }
+
+    /// Like [`Plan::new`], but fails if the tensor would be larger than `input` allows.
+    pub(crate) fn checked(input: &InputSpec, size: (u32, u32)) -> Result<Plan, ImageError> {
+        let plan = Plan::new(input, size);
+        let (width, height) = plan.tensor_size();
+        let pixels_max = u64::from(input.height) * u64::from(input.width);
+        if u64::from(width) * u64::from(height) > pixels_max {
+            return Err(ImageError::TensorTooLarge { width, height, pixels_max });
+        }
+        Ok(plan)
+    }
+
+    fn last(&self) -> &Stage {
+        self.stages.last().expect("an input has a step")
+    }
+
+    /// Returns the width and the height of the tensor.
+    pub fn tensor_size(&self) -> (u32, u32) {
+        self.last().size()
+    }
+
+    /// Returns the padding that the last step adds.
+    pub fn padding(&self) -> Padding {
+        self.last().padding()
+    }
+
+    /// Maps `[x, y]` in pixels of the tensor to pixels of the image. Points in the padding lie
+    /// outside of the image.
+    pub fn to_image(&self, point: [f32; 2]) -> [f32; 2] {
+        let undo = |position: f32, placement: &Placement| {
+            ((f64::from(position) + placement.offset) * placement.scale()) as f32
+        };
+        let stages = self.stages.iter().rev();
+        stages.fold(point, |[x, y], stage| [undo(x, &stage.columns), undo(y, &stage.rows)])
+    }
+}

@@ -1,0 +1,224 @@
+//! Computes the content of one stage from the pixels as a file stores them.
+//!
+//! Only what survives the crop is resized, and only the result is rotated. That yields the same
+//! pixels as rotating, resizing and cropping the whole image.
+
+use std::ops::Range;
+
+use dlc_resize::{FilterType, Rect, Size, Tap};
+use image::DynamicImage;
+use image::metadata::Orientation;
+
+use crate::error::ImageError;
+use crate::geometry::{decompose_orientation, swap_if};
+use crate::limits::check_size;
+use crate::pixels::from_pixels;
+use crate::plan::{Placement, Stage};
+use crate::steps::Filter;
+use crate::taps::taps;
+
+/// A JPEG is decoded at no less than this multiple of the target size, so that the resampling
+/// filter rather than DCT scaling determines the result. Equivalent to Pillow's `reducing_gap`.
+const REDUCING_GAP: f64 = 2.0;
+/// The radius of the widest filter, in pixels of the coarser of the two images.
+const FILTER_RADIUS_MAX: f64 = 4.0;
+
+/// A stage, as it applies to stored pixels.
+pub(crate) struct Resampling {
+    stage: Stage,
+    orientation: Orientation,
+    columns: StoredAxis,
+    rows: StoredAxis,
+}
+
+#[derive(Clone, Copy)]
+struct StoredAxis {
+    placement: Placement,
+    is_reversed: bool,
+    /// One decoded pixel stands for this many of the file.
+    reduction: u32,
+}
+
+/// A fractional range of pixels along one axis of an image.
+#[derive(Clone, Copy)]
+struct Span {
+    start: f64,
+    length: f64,
+}
+
+impl Span {
+    fn full(side: u32) -> Span {
+        Span { start: 0.0, length: side.into() }
+    }
+}
+
+impl StoredAxis {
+    fn count(&self) -> u32 {
+        self.placement.content().len() as u32
+    }
+
+    /// Returns the decoded pixels that the content covers. The last pixel of a reduced image may
+    /// stand for fewer pixels than the others, so its side is fractional here.
+    fn span(&self) -> Span {
+        let scale = self.placement.scale() / f64::from(self.reduction);
+        let extent = f64::from(self.placement.source) / f64::from(self.reduction);
+        let length = f64::from(self.count()) * scale;
+        let start = self.placement.cropped() * scale;
+        let start = if self.is_reversed { extent - start - length } else { start }.max(0.0);
+        // Rounding errors can make it overshoot the image.
+        let mut length = length.min(extent - start);
+        if start + length > extent {
+            length = length.next_down();
+        }
+        Span { start, length }
+    }
+
+    /// Returns the decoded pixels that any filter reads for the content.
+    fn needed(&self) -> Range<u32> {
+        let Span { start, length } = self.span();
+        let radius = FILTER_RADIUS_MAX * (length / f64::from(self.count())).max(1.0) + 1.0;
+        let extent = self.placement.source.div_ceil(self.reduction);
+        (start - radius) as u32..extent.min((start + length + radius).ceil() as u32)
+    }
+
+    fn taps(&self, stage: &Stage) -> Vec<Vec<Tap>> {
+        let mut taps = taps(&self.placement, stage.filter, stage.enlarges());
+        if self.is_reversed {
+            let last = self.placement.source as usize - 1;
+            taps.reverse();
+            taps.iter_mut().flatten().for_each(|tap| tap.index = last - tap.index);
+        }
+        taps
+    }
+}
+
+/// Returns the largest factor by which a JPEG may be reduced for `stage`: 1, 2, 4 or 8.
+pub(crate) fn reduction_max(stage: &Stage) -> u32 {
+    // The other filters depend on where the individual pixels are.
+    if convolution(stage.filter).is_none() {
+        return 1;
+    }
+    let is_enough = |reduction: &u32| {
+        let axes = [stage.rows, stage.columns];
+        axes.iter().all(|axis| f64::from(axis.source / reduction) >= REDUCING_GAP * axis.resized)
+    };
+    [8, 4, 2].into_iter().find(is_enough).unwrap_or(1)
+}
+
+fn convolution(filter: Filter) -> Option<FilterType> {
+    match filter {
+        Filter::Bilinear => Some(FilterType::Bilinear),
+        Filter::Hamming => Some(FilterType::Hamming),
+        Filter::Bicubic => Some(FilterType::CatmullRom),
+        Filter::Lanczos => Some(FilterType::Lanczos3),
+        _ => None,
+    }
+}
+
+impl Resampling {
+    /// `reduction` must not exceed [`reduction_max`].
+    pub(crate) fn new(stage: Stage, orientation: Orientation, reduction: u32) -> Resampling {
+        let (is_transposed, columns_reversed, rows_reversed) = decompose_orientation(orientation);
+        let (columns, rows) = swap_if((stage.columns, stage.rows), is_transposed);
+        Resampling {
+            stage,
+            orientation,
+            columns: StoredAxis { placement: columns, is_reversed: columns_reversed, reduction },
+            rows: StoredAxis { placement: rows, is_reversed: rows_reversed, reduction },
+        }
+    }
+
+    /// Returns the columns and the rows that must be decoded.
+    pub(crate) fn region_needed(&self) -> [Range<u32>; 2] {
+        [self.columns.needed(), self.rows.needed()]
+    }
+
+    /// Returns the upright content of the stage, without its padding.
+    pub(crate) fn apply(&self, image: DynamicImage) -> Result<DynamicImage, ImageError> {
+        let size = (self.columns.count(), self.rows.count());
+        let mut content = if self.stage.resamples() {
+            // Between two passes, an image of 1 x 65,535 pixels is far larger than before or after.
+            let area = |width: u32, height: u32| u64::from(width) * u64::from(height);
+            let pixels = area(size.0, image.height().max(size.1)).max(area(image.width(), size.1));
+            let _permit = check_size(size, pixels * u64::from(image.color().channel_count()))?;
+            match convolution(self.stage.filter) {
+                Some(filter) => self.convolve(&image, filter)?,
+                None => self.apply_taps(&image),
+            }
+        } else if size == (image.width(), image.height()) {
+            image
+        } else {
+            let range = |Span { start, length }| start as u32..(start + length) as u32;
+            cut_out(&image, [range(self.columns.span()), range(self.rows.span())])
+        };
+        content.apply_orientation(self.orientation);
+        Ok(content)
+    }
+
+    /// The order of the two passes affects the result: even rounding alone changes a confidence of
+    /// ViT by 0.02. So the horizontal pass of the upright image runs first, as in Pillow.
+    fn convolve(
+        &self,
+        image: &DynamicImage,
+        filter: FilterType,
+    ) -> Result<DynamicImage, ImageError> {
+        let horizontally = |image: &DynamicImage| {
+            let spans = [self.columns.span(), Span::full(image.height())];
+            resize(image, spans, filter, (self.columns.count(), image.height()))
+        };
+        let vertically = |image: &DynamicImage| {
+            let spans = [Span::full(image.width()), self.rows.span()];
+            resize(image, spans, filter, (image.width(), self.rows.count()))
+        };
+        let (is_transposed, ..) = decompose_orientation(self.orientation);
+        if is_transposed {
+            horizontally(&vertically(image)?)
+        } else {
+            vertically(&horizontally(image)?)
+        }
+    }
+
+    fn apply_taps(&self, image: &DynamicImage) -> DynamicImage {
+        let source = borrow(image);
+        let columns = self.columns.taps(&self.stage);
+        let pixels = dlc_resize::apply_taps(&source, &columns, &self.rows.taps(&self.stage));
+        let size = (self.columns.count(), self.rows.count());
+        from_pixels(source.channels, size, pixels).expect("the buffer matches the dimensions")
+    }
+}
+
+fn borrow(image: &DynamicImage) -> dlc_resize::Image<'_> {
+    dlc_resize::Image {
+        pixels: image.as_bytes(),
+        channels: image.color().channel_count(),
+        size: Size { width: image.width(), height: image.height() },
+    }
+}
+
+fn resize(
+    image: &DynamicImage,
+    [columns, rows]: [Span; 2],
+    filter: FilterType,
+    (width, height): (u32, u32),
+) -> Result<DynamicImage, ImageError> {
+    let source = borrow(image);
+    let region =
+        Rect { left: columns.start, top: rows.start, width: columns.length, height: rows.length };
+    let pixels = dlc_resize::resize(&source, region, filter, Size { width, height });
+    let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
+    Ok(from_pixels(source.channels, (width, height), pixels)
+        .expect("the buffer matches the dimensions"))
+}
+
+/// Copies these columns and rows.
+pub(crate) fn cut_out(image: &DynamicImage, [columns, rows]: [Range<u32>; 2]) -> DynamicImage {
+    let channels = image.color().channel_count();
+    let bytes = |pixels: u32| pixels as usize * usize::from(channels);
+    let size = (columns.end - columns.start, rows.end - rows.start);
+    let mut pixels = Vec::with_capacity(bytes(size.0) * rows.len());
+    let all_rows = image.as_bytes().chunks_exact(bytes(image.width()));
+    for row in all_rows.skip(rows.start as usize).take(rows.len()) {
+        pixels.extend_from_slice(&row[bytes(columns.start)..bytes(columns.end)]);
+    }
+    from_pixels(channels, size, pixels).expect("the buffer matches the dimensions")
+}

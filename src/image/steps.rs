@@ -1,0 +1,296 @@
+//! The steps that bring an image to the size of a model's input, as a manifest describes them.
+//!
+//! Libraries agree on what a resize or a crop is, but not on how its sizes are rounded. A difference
+//! of one pixel shifts the whole image, so each rounding is a setting. `dlc_export.preprocessing`
+//! measures these settings, and has the same arithmetic. All sizes are `[height, width]` in pixels.
+
+use serde::{Deserialize, Serialize};
+
+use crate::is_default;
+
+/// Resizes an image, and then crops or pads it. Either part may be absent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Step {
+    /// The first part.
+    pub resize: Option<Scaling>,
+    /// The second part.
+    pub window: Option<Window>,
+}
+
+/// How the size of an image changes. It needs either `to`, or at least one of `cover` and `within`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Scaling {
+    /// Stretches the image to this size.
+    pub to: Option<[u32; 2]>,
+    /// Keeps the aspect ratio, and makes the image just cover this size.
+    pub cover: Option<[u32; 2]>,
+    /// Keeps the aspect ratio, and makes the image just fit this size. It limits `cover`.
+    pub within: Option<[u32; 2]>,
+    /// Whether an image keeps its size instead of being enlarged.
+    #[serde(skip_serializing_if = "is_default")]
+    pub only_shrinks: bool,
+    /// How a new side is computed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub formula: Formula,
+    /// If this is given, the side that determines the scale gets its target without the formula. In a
+    /// square, that is this side.
+    pub exact_side: Option<Side>,
+    /// How it becomes a whole number.
+    pub rounding: Rounding,
+    /// Both sides are then rounded down to a multiple of this.
+    pub multiple_of: Option<u32>,
+    /// The resampling filter.
+    pub filter: Filter,
+    /// Replaces `filter` if a side grows.
+    pub enlarging_filter: Option<Filter>,
+}
+
+/// The floating-point expression for a new `side`, if a side of `reference` pixels becomes `target`.
+/// They differ where the exact result is on the edge of a rounding, as it often is for 4:3.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Formula {
+    /// `side * target / reference`
+    #[default]
+    Exact,
+    /// `side * (target / reference)`
+    Scale,
+    /// `side / (reference / target)`
+    Ratio,
+    /// `side / reference * target`
+    Aspect,
+    /// `target * (width / height)` for a width, and `target / (width / height)` for a height.
+    WidthOverHeight,
+    /// Applies `within` to the rounded result of `cover`, as `max_size` does in torchvision.
+    Twice,
+    /// `get_size_with_aspect_ratio` of transformers, for a square `cover` and `within`.
+    Detr,
+}
+
+/// One of the two sides of an image. Its value is its index in a size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Side {
+    /// The number of rows.
+    Height = 0,
+    /// The number of columns.
+    Width = 1,
+}
+
+/// How a number of pixels becomes a whole number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Rounding {
+    /// Python's `int`.
+    #[default]
+    Down,
+    /// Python's `round`: halves go to the even number.
+    Even,
+    /// `int(x + 0.5)`.
+    HalfUp,
+    /// `math.ceil`.
+    Up,
+    /// The fraction stays, as in Pillow's `ImageOps.fit`.
+    None,
+}
+
+/// A resampling filter. The first six are those of Pillow, which antialias, except for the first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Filter {
+    /// The pixel under the center of the new one.
+    Nearest,
+    /// The mean of the pixels whose centers the new one covers.
+    Box,
+    /// A triangle.
+    #[default]
+    Bilinear,
+    /// A Hamming-windowed sinc.
+    Hamming,
+    /// A Catmull-Rom spline.
+    Bicubic,
+    /// Lanczos with three lobes.
+    Lanczos,
+    /// Interpolates between 2 x 2 pixels, like OpenCV, TensorFlow, and PyTorch without antialiasing.
+    Linear,
+    /// Interpolates between 4 x 4 pixels, like OpenCV, and PyTorch without antialiasing.
+    Cubic,
+    /// OpenCV's `INTER_LANCZOS4`, which interpolates between 8 x 8 pixels.
+    Lanczos4,
+    /// OpenCV's `INTER_AREA`.
+    Area,
+    /// The pixel under the top left corner of the new one.
+    OpencvNearest,
+    /// The same in single precision, which decides some ties differently.
+    TorchNearest,
+    /// [`Filter::Nearest`] in single precision.
+    TorchNearestExact,
+}
+
+/// A rectangle on an image. What lies outside of it is cropped, and what it lacks is padded.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Window {
+    /// The size of the rectangle.
+    pub size: Extent,
+    /// Rounds the size. With [`Rounding::None`], both edges of a crop are rounded instead.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rounding: Rounding,
+    /// The share of the margins that lies above the image, and to its left.
+    #[serde(default = "center")]
+    pub position: [f64; 2],
+    /// Rounds that margin if it is cropped.
+    #[serde(default)]
+    pub crop: Rounding,
+    /// Rounds that margin if it is padded.
+    #[serde(default)]
+    pub pad: Rounding,
+    /// The red, green and blue of the padding, from 0 to 255. Padding after the normalization has
+    /// fractions.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fill: [f32; 3],
+}
+
+fn center() -> [f64; 2] {
+    [0.5; 2]
+}
+
+/// The size of a [`Window`].
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Extent {
+    /// A fixed size.
+    Pixels([u32; 2]),
+    /// A square of this fraction of the image's shorter side.
+    Shorter(f64),
+    /// A square of this fraction of its longer side.
+    Longer(f64),
+    /// This fraction of each side.
+    Each(f64),
+    /// Each side is rounded up to a multiple of this stride.
+    MultipleOf(u32),
+}
+
+impl Rounding {
+    fn apply(self, pixels: f64) -> f64 {
+        match self {
+            Rounding::Down => pixels.floor(),
+            Rounding::Even => pixels.round_ties_even(),
+            Rounding::HalfUp => (pixels + 0.5).floor(),
+            Rounding::Up => pixels.ceil(),
+            Rounding::None => pixels,
+        }
+    }
+}
+
+/// A side of `reference` pixels, on the axis `axis`, becomes `target` pixels.
+#[derive(Clone, Copy)]
+struct Factor {
+    axis: usize,
+    target: f64,
+    reference: f64,
+}
+
+impl Factor {
+    /// Returns the smaller and the larger one of the factors that bring each side to `target`.
+    fn both(size: [f64; 2], target: [u32; 2]) -> [Factor; 2] {
+        let mut factors =
+            [0, 1].map(|axis| Factor { axis, target: target[axis].into(), reference: size[axis] });
+        factors.sort_by(|a, b| a.value().total_cmp(&b.value()));
+        factors
+    }
+
+    fn value(self) -> f64 {
+        self.target / self.reference
+    }
+}
+
+impl Scaling {
+    /// Returns the new size of an image. It is whole, except for [`Rounding::None`].
+    pub(crate) fn apply(&self, size: [f64; 2]) -> [f64; 2] {
+        let scaled = match (self.to, self.formula, self.cover, self.within) {
+            (Some(to), ..) => to.map(f64::from),
+            (_, Formula::Detr, Some([shorter, _]), Some([longer, _])) => {
+                detr_size(size, shorter.into(), longer.into())
+            }
+            (_, Formula::Twice, Some(_), Some(_)) => {
+                let covering = Scaling { within: None, ..*self }.keep_aspect_ratio(size);
+                Scaling { cover: None, only_shrinks: true, ..*self }.keep_aspect_ratio(covering)
+            }
+            _ => self.keep_aspect_ratio(size),
+        };
+        match self.multiple_of.map(f64::from) {
+            Some(multiple) => scaled.map(|side| (side / multiple).floor().max(1.0) * multiple),
+            None => scaled.map(|side| side.max(1.0)),
+        }
+    }
+
+    fn keep_aspect_ratio(&self, size: [f64; 2]) -> [f64; 2] {
+        let cover = self.cover.map(|target| Factor::both(size, target)[1]);
+        let within = self.within.map(|target| Factor::both(size, target)[0]);
+        let factor = cover.into_iter().chain(within).min_by(|a, b| a.value().total_cmp(&b.value()));
+        let Some(factor) = factor.filter(|factor| !self.only_shrinks || factor.value() < 1.0)
+        else {
+            return size;
+        };
+        let Factor { target, reference, .. } = factor;
+        let exact_axis = self
+            .exact_side
+            .map(|side| if size[0] == size[1] { side as usize } else { factor.axis });
+        let scale = |axis: usize| match self.formula {
+            _ if exact_axis == Some(axis) => target,
+            Formula::Exact | Formula::Twice | Formula::Detr => size[axis] * target / reference,
+            Formula::Scale => size[axis] * (target / reference),
+            Formula::Ratio => size[axis] / (reference / target),
+            Formula::WidthOverHeight if axis < factor.axis => target / (reference / size[axis]),
+            Formula::Aspect | Formula::WidthOverHeight => size[axis] / reference * target,
+        };
+        [0, 1].map(|axis| self.rounding.apply(scale(axis)))
+    }
+}
+
+fn detr_size([height, width]: [f64; 2], shorter_target: f64, limit: f64) -> [f64; 2] {
+    let shorter = width.min(height);
+    let longer = width.max(height);
+    let mut exact = shorter_target;
+    if longer / shorter * exact > limit {
+        exact = limit * shorter / longer;
+    }
+    let new_shorter = exact.round_ties_even();
+    let new_longer = if new_shorter == shorter { longer } else { exact * longer / shorter };
+    let new_longer = new_longer.floor();
+    if width < height { [new_longer, new_shorter] } else { [new_shorter, new_longer] }
+}
+
+impl Window {
+    /// Returns a centered window whose margins are rounded down, and whose padding is black.
+    pub fn centered(size: Extent) -> Window {
+        let rounding = Rounding::Down;
+        Window { size, rounding, position: center(), crop: rounding, pad: rounding, fill: [0.0; 3] }
+    }
+
+    /// Returns where it begins on one `axis` of an image of `size`, and its length. It begins below 0
+    /// if it pads.
+    pub(crate) fn apply(&self, size: [f64; 2], axis: usize) -> (f64, f64) {
+        let side = size[axis];
+        let length = self.rounding.apply(match self.size {
+            Extent::Pixels(pixels) => pixels[axis].into(),
+            Extent::Shorter(fraction) => fraction * size[0].min(size[1]),
+            Extent::Longer(fraction) => fraction * size[0].max(size[1]),
+            Extent::Each(fraction) => fraction * side,
+            Extent::MultipleOf(stride) => (side / f64::from(stride)).ceil() * f64::from(stride),
+        });
+        let length = length.max(1.0);
+        let margin = (side - length).abs() * self.position[axis];
+        if length > side {
+            return (-self.pad.apply(margin).floor(), length.floor());
+        }
+        let start = self.crop.apply(margin);
+        match self.rounding {
+            Rounding::None => (start, (self.crop.apply(margin + length) - start).round().max(1.0)),
+            _ => (start, length),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The weights of the filters that `fast_image_resize` lacks, or whose ties it decides differently.
+//!
+//! The formulas keep the order of operations and the precision of their libraries, because those
+//! decide which pixel is the nearest one. Pixels beyond an edge repeat the edge.
+
+use std::f64::consts::PI;
+
+use dlc_resize::Tap;
+
+use crate::plan::Placement;
+use crate::steps::Filter;
+
+/// The slope of the cubic kernel at 1, in OpenCV and PyTorch (Keys, 1981).
+const CUBIC_SLOPE: f64 = -0.75;
+
+/// Returns the source pixels of each pixel of the content. `enlarges` says whether any side of the
+/// image grows.
+pub(crate) fn taps(placement: &Placement, filter: Filter, enlarges: bool) -> Vec<Vec<Tap>> {
+    let scale = placement.scale();
+    let last = f64::from(placement.source - 1);
+    let to_taps = |weights: Vec<(f64, f64)>| {
+        let total: f64 = weights.iter().map(|(_, weight)| weight).sum();
+        let to_tap = |(index, weight): (f64, f64)| Tap {
+            index: index.clamp(0.0, last) as usize,
+            weight: (weight / total) as f32,
+        };
+        weights.into_iter().map(to_tap).collect()
+    };
+    let count = placement.content().len();
+    if filter == Filter::Nearest {
+        // Pillow adds up the steps, and with them their rounding errors.
+        let first = (placement.cropped().fract() + 0.5) * scale;
+        let centers = std::iter::successors(Some(first), |center| Some(center + scale));
+        let centers = centers.skip(placement.cropped() as usize).take(count);
+        return centers.map(|center| to_taps(vec![(center.floor(), 1.0)])).collect();
+    }
+    let positions = (0..count).map(|index| placement.cropped() + index as f64);
+    positions.map(|position| to_taps(weights(placement, filter, enlarges, position))).collect()
+}
+
+/// Returns pairs of an index and a weight for the resized pixel that begins at `position`.
+fn weights(
+    placement: &Placement,
+    filter: Filter,
+    enlarges: bool,
+    position: f64,
+) -> Vec<(f64, f64)> {
+    let scale = placement.scale();
+    let inverse = placement.resized / f64::from(placement.source);
+    let single_scale = placement.source as f32 / placement.resized as f32;
+    let nearest = |at: f64| vec![(at.floor(), 1.0)];
+    let center = (position + 0.5) * scale;
+    match filter {
+        Filter::OpencvNearest => nearest(position * (1.0 / inverse)),
+        Filter::TorchNearest => nearest((position as f32 * single_scale).into()),
+        Filter::TorchNearestExact => nearest(((position as f32 + 0.5) * single_scale).into()),
+        Filter::Cubic => interpolate(center, 2, cubic),
+        Filter::Lanczos4 => interpolate(center, 4, |x| sinc(x) * sinc(x / 4.0)),
+        Filter::Area if enlarges => {
+            let first = (position * (1.0 / inverse)).floor();
+            let share = (position + 1.0 - (first + 1.0) * inverse).max(0.0) as f32;
+            let share = f64::from(share.fract());
+            vec![(first, 1.0 - share), (first + 1.0, share)]
+        }
+        Filter::Area => overlaps(position * scale, (position + 1.0) * scale),
+        Filter::Box => covered_centers(center, scale.max(1.0), placement.source),
+        _ => interpolate(center, 1, |x| 1.0 - x),
+    }
+}
+
+/// Weights the `radius` pixels on each side of `center` by their distance.
+fn interpolate(center: f64, radius: i32, kernel: impl Fn(f64) -> f64) -> Vec<(f64, f64)> {
+    let at = center - 0.5;
+    let indices = (1 - radius..=radius).map(|step| at.floor() + f64::from(step));
+    indices.map(|index| (index, kernel((index - at).abs()))).collect()
+}
+
+fn cubic(x: f64) -> f64 {
+    if x <= 1.0 {
+        ((CUBIC_SLOPE + 2.0) * x - (CUBIC_SLOPE + 3.0)) * x * x + 1.0
+    } else {
+        (((x - 5.0) * x + 8.0) * x - 4.0) * CUBIC_SLOPE
+    }
+}
+
+fn sinc(x: f64) -> f64 {
+    if x == 0.0 { 1.0 } else { (PI * x).sin() / (PI * x) }
+}
+
+/// Weights each pixel by its overlap with the range from `start` to `end`.
+fn overlaps(start: f64, end: f64) -> Vec<(f64, f64)> {
+    let indices = (start as u32..end.ceil() as u32).map(f64::from);
+    indices.map(|index| (index, end.min(index + 1.0) - start.max(index))).collect()
+}
+
+/// Gives the same weight to each pixel whose center lies in a box of `width` around `center`.
+fn covered_centers(center: f64, width: f64, source: u32) -> Vec<(f64, f64)> {
+    let bound = |edge: f64| ((edge + 0.5) as u32).min(source);
+    let indices = (bound(center - width / 2.0)..bound(center + width / 2.0)).map(f64::from);
+    let is_inside = |index: &f64| {
+        let distance = (index - center + 0.5) * (1.0 / width);
+        -0.5 < distance && distance <= 0.5
+    };
+    indices.filter(is_inside).map(|index| (index, 1.0)).collect()
+}

@@ -1,0 +1,169 @@
+//! Recognizes the library that has saved a checkpoint, and refuses what its configuration rules out.
+
+use serde_json::Value;
+
+use crate::directory::ModelDirectory;
+use crate::export::error::{ExportError, invalid};
+use crate::file_names::{
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES, OPEN_CLIP_CONFIG, OPEN_CLIP_WEIGHTS, WEIGHTS,
+};
+
+/// A kind of checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Library {
+    /// Or timm, which has the same files. There may be an adapter beside them.
+    Transformers,
+    OpenClip,
+    /// An adapter without its base model.
+    Peft,
+}
+
+impl Library {
+    /// Some repositories have the files of several libraries. The first one counts.
+    pub(super) fn detect(
+        has: impl Fn(&str) -> Result<bool, ExportError>,
+    ) -> Result<Option<Library>, ExportError> {
+        for (library, config) in [
+            (Library::Transformers, CONFIG_FILES[0]),
+            (Library::OpenClip, OPEN_CLIP_CONFIG),
+            (Library::Peft, ADAPTER_CONFIG),
+        ] {
+            let weights =
+                if library == Library::Peft { &ADAPTER_WEIGHTS } else { library.weights_files() };
+            if has(config)? && first_of(weights, &has)?.is_some() {
+                return Ok(Some(library));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks the `base` model of an `adapter`, which may have the processor that the base lacks.
+    pub(super) fn of_base(
+        base: &ModelDirectory,
+        adapter: &ModelDirectory,
+    ) -> Result<Library, ExportError> {
+        let library = Library::Transformers;
+        if Library::detect(|name| Ok(base.has(name)))? != Some(library) {
+            let name = read_json(adapter, ADAPTER_CONFIG)?["base_model_name_or_path"].take();
+            return Err(ExportError::NoBase(name.as_str().unwrap_or_default().into()));
+        }
+        let read = |name| read_json(if adapter.has(name) { adapter } else { base }, name);
+        check_transformers(read).map(|()| library)
+    }
+
+    /// Returns the files that may hold the model's own weights, in order of precedence.
+    pub(super) fn weights_files(self) -> &'static [&'static str] {
+        match self {
+            Library::Transformers => &WEIGHTS,
+            Library::OpenClip => &OPEN_CLIP_WEIGHTS,
+            Library::Peft => &[],
+        }
+    }
+
+    pub(super) fn configuration_files(self) -> Vec<&'static str> {
+        match self {
+            Library::Transformers | Library::Peft => {
+                [&CONFIG_FILES[..], &[ADAPTER_CONFIG]].concat()
+            }
+            Library::OpenClip => vec![OPEN_CLIP_CONFIG, ADAPTER_CONFIG],
+        }
+    }
+
+    pub(super) fn check_configuration(self, directory: &ModelDirectory) -> Result<(), ExportError> {
+        match self {
+            Library::Transformers => check_transformers(|name| read_json(directory, name)),
+            Library::OpenClip | Library::Peft => Ok(()),
+        }
+    }
+}
+
+/// Returns the first of `names` that exists.
+pub(super) fn first_of(
+    names: &[&'static str],
+    has: impl Fn(&str) -> Result<bool, ExportError>,
+) -> Result<Option<&'static str>, ExportError> {
+    for name in names {
+        if has(name)? {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn has_text_tower(directory: &ModelDirectory) -> Result<bool, ExportError> {
+    let config = read_json(directory, CONFIG_FILES[0])?;
+    let has_text_config = !config["text_config"].is_null() || !config["text_config_dict"].is_null();
+    Ok(has_text_config || directory.has(OPEN_CLIP_CONFIG))
+}
+
+fn check_transformers(
+    read: impl Fn(&'static str) -> Result<Value, ExportError>,
+) -> Result<(), ExportError> {
+    let mut files = Vec::new();
+    for name in CONFIG_FILES {
+        let file = read(name)?;
+        if !file["auto_map"].is_null() || !file["image_processor"]["auto_map"].is_null() {
+            return Err(ExportError::RemoteCode(name));
+        }
+        files.push(file);
+    }
+    let config = &files[0];
+    let processors = &files[1..];
+    // transformers would load the weights from the path in this setting.
+    if config["transformers_weights"].as_str().is_some_and(|name| name != WEIGHTS[0]) {
+        return Err(invalid(CONFIG_FILES[0], "`transformers_weights` names another file"));
+    }
+    let is_timm = config["architecture"].is_string();
+    if is_timm {
+        return Ok(());
+    }
+    if let Some(class) = config["architectures"][0].as_str()
+        && !is_supported_class(class, config["is_encoder_decoder"] == true)
+    {
+        return Err(ExportError::UnsupportedTask(class.into()));
+    }
+    if processors.iter().all(Value::is_null) {
+        return Err(ExportError::NoProcessor);
+    }
+    Ok(())
+}
+
+/// Classes with a head are named `ModelForTask`. "For" also occurs inside of names: `PoolFormer`.
+fn is_supported_class(class: &str, is_encoder_decoder: bool) -> bool {
+    let mut tasks = class.rmatch_indices("For").map(|(index, word)| &class[index + word.len()..]);
+    match tasks.find(|task| task.starts_with(char::is_uppercase)) {
+        Some(task) => task.starts_with("ImageClassification") || task == "ObjectDetection",
+        None => !is_encoder_decoder,
+    }
+}
+
+/// Returns `Null` if the file does not exist.
+pub(super) fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value, ExportError> {
+    if !directory.has(name) {
+        return Ok(Value::Null);
+    }
+    let bytes = directory.read_document(name).map_err(ExportError::file(name))?;
+    serde_json::from_slice(&bytes).map_err(|error| invalid(name, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_task_is_the_end_of_the_class_name() {
+        for class in [
+            "PoolFormerModel",
+            "PoolFormerForImageClassification",
+            "DeiTForImageClassificationWithTeacher",
+            "CLIPVisionModelWithProjection",
+        ] {
+            assert!(is_supported_class(class, false), "{class}");
+        }
+        assert!(is_supported_class("DetrForObjectDetection", true));
+        for class in ["Mask2FormerForUniversalSegmentation", "BertForMaskedLM"] {
+            assert!(!is_supported_class(class, false), "{class}");
+        }
+        assert!(!is_supported_class("VisionEncoderDecoderModel", true));
+    }
+}

@@ -1,0 +1,137 @@
+"""Converts a module to model.onnx, whose inputs are `pixel_values` and perhaps `pixel_mask`."""
+
+import tempfile
+import warnings
+
+import numpy as np
+import torch
+from onnxscript import ir
+
+from . import Refusal, summarize
+from .outputs import flatten
+from .preprocessing.values import to_array
+from .reference import Reference, stack
+
+# The limit of a model in dlc, as in src/model/onnx.rs.
+MODEL_BYTES_MAX = 16e9
+# Larger weights go into a file of their own, because a protobuf message holds at most 2 GB.
+INLINE_BYTES_MAX = 1e9
+
+
+class Graph(torch.nn.Module):
+    """Applies `function(model, *inputs)`, as a module that owns the model's weights."""
+
+    def __init__(self, model, function):
+        super().__init__()
+        self.model = model
+        self.function = function
+        self.eval()
+
+    def forward(self, *inputs):
+        return tuple(flatten(self.function(self.model, *inputs)).values())
+
+    @torch.no_grad()
+    def run(self, arrays, masks):
+        """Is a `Pipeline.run`."""
+        outputs = flatten(self.function(self.model, *to_inputs(arrays, masks)))
+        return {name: to_array(tensor) for name, tensor in outputs.items()}
+
+    def size(self):
+        """Returns the bytes of its weights."""
+        tensors = [*self.parameters(), *self.buffers()]
+        return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+
+
+def to_inputs(arrays, masks):
+    return tuple(torch.tensor(array) for array in (arrays, masks) if array is not None)
+
+
+def write(graph, pipeline, out, report, exporters=None):
+    """Writes model.onnx and the files of `Reference` into the directory `out`.
+
+    Calls `report` with the name of each step.
+    """
+    if graph.size() > MODEL_BYTES_MAX:
+        raise Refusal(
+            f"the model has {graph.size() / 1e9:.1f} GB of float32 weights, but the limit is "
+            f"{MODEL_BYTES_MAX / 1e9:.0f} GB: choose a smaller variant"
+        )
+    with torch.no_grad():
+        reference = Reference(pipeline, out, report)
+    report("converting the model to ONNX, which can take a few minutes")
+    attempts = [(exporter, 1) for exporter in exporters or (with_dynamo, with_torchscript)]
+    if reference.preprocessing.has_fixed_size and not exporters and reference.takes_batches():
+        attempts.insert(0, (with_dynamo, None))
+    errors = []
+    for exporter, batch_size in attempts:
+        try:
+            # The exporters warn of their own deprecations, and of what the verification checks.
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                exporter(graph, *example(reference, batch_size), list(reference.shapes), out)
+        except Exception as error:
+            errors.append(error)
+        else:
+            reference.write(batch_size, reference.form())
+            return
+    cause = errors[0]
+    raise Refusal(f"PyTorch cannot export the model to ONNX ({summarize(cause)})") from cause
+
+
+def example(reference, batch_size):
+    """Returns the inputs for a trace, and the dynamic axes of each by its name."""
+    # The tracer takes a size of 1 for a constant.
+    samples = reference.samples[:1] * (batch_size or 2)
+    masks = stack([sample.mask for sample in samples])
+    inputs = to_inputs(np.stack([sample.array for sample in samples]), masks)
+    axes = {"pixel_values": [], "pixel_mask": []}
+    if not reference.preprocessing.has_fixed_size:
+        form = reference.form()
+        first = 1 if form["is_channels_last"] or form["lacks_channel_axis"] else 2
+        axes = {"pixel_values": [first, first + 1], "pixel_mask": [1, 2]}
+    batch_axis = [] if batch_size else [0]
+    return inputs, {name: batch_axis + axes[name] for name in list(axes)[: len(inputs)]}
+
+
+def with_dynamo(graph, inputs, dynamic_axes, output_names, out):
+    shapes = [dict.fromkeys(axes, torch.export.Dim.DYNAMIC) for axes in dynamic_axes.values()]
+    program = torch.onnx.export(
+        graph,
+        inputs,
+        dynamo=True,
+        dynamic_shapes=(tuple(shapes),),
+        input_names=list(dynamic_axes),
+        output_names=output_names,
+        verbose=False,
+    )
+    strip_metadata(program.model)
+    program.save(out / "model.onnx", external_data=graph.size() > INLINE_BYTES_MAX)
+
+
+def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
+    """The older exporter copes with shapes that depend on data, and with scripted modules."""
+    names = {name: {axis: f"{name}_{axis}" for axis in axes} for name, axes in dynamic_axes.items()}
+    with tempfile.TemporaryDirectory(dir=out) as scratch:
+        path = f"{scratch}/model.onnx"
+        torch.onnx.export(
+            graph,
+            inputs,
+            path,
+            dynamo=False,
+            dynamic_axes=names,
+            input_names=list(dynamic_axes),
+            output_names=output_names,
+        )
+        # It gives each tensor of a large model a file of its own.
+        weights = "model.onnx.data" if graph.size() > INLINE_BYTES_MAX else None
+        ir.save(ir.load(path), out / "model.onnx", external_data=weights)
+
+
+def strip_metadata(model):
+    """Makes the file reproducible: PyTorch records stack traces, with paths and line numbers."""
+    for graph in [*model.graphs(), *model.functions.values()]:
+        values = [*graph.inputs, *getattr(graph, "initializers", {}).values()]
+        values += [value for node in graph for value in node.outputs]
+        for item in [graph, *graph, *values]:
+            item.metadata_props.clear()
+            item.doc_string = None

@@ -1,0 +1,53 @@
+"""Loads a directory that open_clip has saved: the image tower, and the text tower for labels."""
+
+import open_clip
+import torch
+
+from . import Refusal, adapters
+from .convert import Graph
+from .pipeline import Pipeline
+from .zero_shot import batches_of_prompts
+
+
+def load_model(directory):
+    """Returns the model as open_clip runs it, the same for the export, and its transform."""
+    config = (directory / "open_clip_config.json").read_text("utf-8")
+    if "trust_remote_code" in config:
+        raise Refusal("it needs remote code, which dlc never runs: use `dlc.Model.from_torch`")
+    try:
+        model, _, transform = open_clip.create_model_and_transforms(
+            f"local-dir:{directory}", require_pretrained=True
+        )
+    except OSError as error:
+        if "hf_model_name" not in config:
+            raise
+        raise Refusal(
+            "its text tower is defined in another repository: load it once with open_clip, which "
+            "caches that, or use `dlc.Model.from_torch`"
+        ) from error
+    return *adapters.apply(model.float().eval(), directory), transform
+
+
+def load(directory):
+    """Returns the `Graph` and the `Pipeline` of the image tower."""
+    original, model, transform = load_model(directory)
+    activation = "softmax" if getattr(model, "logit_bias", None) is None else "sigmoid"
+    run = Graph(original, embed).run
+    return Graph(model, embed), Pipeline(run, transform, "embedding", text_activation=activation)
+
+
+def embed(model, pixel_values):
+    return {"image_embeds": model.encode_image(pixel_values, normalize=False)}
+
+
+@torch.no_grad()
+def embed_labels(directory, labels):
+    """Returns one unit vector per label, with the `scale` and `bias` from cosines to logits."""
+    model, _, _ = load_model(directory)
+    tokenizer = open_clip.get_tokenizer(f"local-dir:{directory}")
+    embeddings = []
+    for prompts in batches_of_prompts(labels):
+        embeddings += model.encode_text(tokenizer(prompts), normalize=True).tolist()
+    bias = getattr(model, "logit_bias", None)
+    scale = model.logit_scale.exp().item()
+    return {"embeddings": embeddings, "scale": scale, "bias": 0.0 if bias is None else bias.item()}

@@ -1,0 +1,154 @@
+"""Measures a preprocessing function by calling it on synthetic images. It never reads its steps.
+
+| module | finds or defines |
+|---|---|
+| `values` | the axes, the channels and the scale of the tensor, from solid colors |
+| `steps`, `filters` | the family of geometries that nodes can reproduce |
+| `guesses` | its members that explain the slopes of ramps |
+| `probes`, `search` | their exact roundings and filters, from noise of many sizes |
+| `modes` | the treatment of transparency and palettes |
+| `summary` | the result in words |
+
+It needs only NumPy and Pillow.
+"""
+
+import math
+
+import numpy as np
+from PIL import Image
+
+from .. import Refusal
+from . import summary
+from .guesses import SIDE_MAX
+from .modes import Modes
+from .search import Search
+from .steps import has_fixed_size, plan, tensor_size, to_manifest
+from .values import Values, call, solid
+
+# The limit of a tensor, as in src/image/input_spec.rs.
+PIXELS_MAX = 2 << 20
+# If a function does not limit the longer side, images up to this aspect ratio get a row.
+UNLIMITED_ASPECT = 8
+# If it does not resize at all, images with up to as many pixels as this do.
+UNLIMITED_SIZE = (1024, 2048)
+RANDOMNESS_CALLS = 16
+
+
+class Preprocessing:
+    """A function from a Pillow image to a tensor, and the settings that reproduce it.
+
+    Raises:
+        Refusal: The function is random, or outside of the family.
+    """
+
+    def __init__(self, function):
+        try:
+            self.values = Values(function)
+        except Refusal:
+            raise
+        except Exception as error:
+            reason = f"{type(error).__name__}: {error}"
+            raise Refusal(
+                f"the preprocessing fails on an RGB image of Pillow ({reason})"
+            ) from error
+        side = min(min(self.values.levels(solid("gray")).shape[:2]), SIDE_MAX // 4)
+        search = Search(self.values, side)
+        if not search.probes:
+            raise Refusal("the preprocessing fails on most sizes of images: give it a resize")
+        self.steps, difference, probe = search.run()
+        plans = [plan(self.steps, size) for size in search.tried]
+        self.pads = any(
+            placement.length > placement.resized
+            for rows, columns in plans
+            for placement in rows + columns
+        )
+        self.fill = [float(level) for level in self.values.to_rgb(search.fill)]
+        self.summary = summary.describe(self.steps, self.fill if self.pads else None, self.values)
+        self.check(difference, probe)
+        self.has_fixed_size = has_fixed_size(self.steps)
+        self.size = self.largest_size(search.sizes)
+        self.modes = Modes(self.values, self.steps, search.fill, side)
+        self.summary += ", " + summary.describe_modes(self.modes)
+        if self.overshoots(side):
+            self.summary += ", and sharp edges clipped at black and white, which Python exceeds"
+
+    def check(self, difference, probe):
+        repeats = (self.values.levels(probe.image()) for _ in range(RANDOMNESS_CALLS))
+        is_random = any(not np.array_equal(levels, probe.observed) for levels in repeats)
+        if difference.is_rounding and not is_random:
+            return
+        ours = summary.pixels(tensor_size(self.steps, probe.size))
+        theirs = summary.pixels(probe.observed.shape)
+        mean, largest = difference
+        amount = f"differs by {mean:.2f} of 255 levels, and by up to {largest:.0f},"
+        if ours != theirs:
+            amount = f"gives {ours} pixels instead of {theirs}"
+        nearest = (
+            f"The nearest settings are: {self.summary}. That {amount} for an image of "
+            f"{summary.pixels(probe.size)}"
+        )
+        if is_random:
+            raise Refusal(f"the preprocessing is random: use the one for evaluation. {nearest}")
+        raise Refusal(
+            f"dlc cannot reproduce the preprocessing. {nearest}. Move what comes after the resize "
+            "into the model, or remove the step that these settings lack"
+        )
+
+    def overshoots(self, side):
+        """A cubic filter on floats leaves the range of 8 bits, in which nodes resize."""
+        stripes = np.uint8(np.arange(2 * side + 7) // 9 % 2 * 255)
+        levels = self.values.levels(
+            Image.fromarray(np.tile(stripes, (len(stripes), 1))).convert("RGB")
+        )
+        return levels is not None and abs(levels - 127.5).max() > max(
+            130, *abs(np.array(self.fill) - 127)
+        )
+
+    def largest_size(self, sizes):
+        """Returns the size of the largest tensor, in landscape format if that varies."""
+        scaling = self.steps[-1].resize
+        if not self.has_fixed_size and not scaling:
+            return UNLIMITED_SIZE
+        size = tensor_size(self.steps, (1, 1))
+        if not self.has_fixed_size:
+            extremes = [(SIDE_MAX, SIDE_MAX), (SIDE_MAX, SIDE_MAX * UNLIMITED_ASPECT)]
+            sizes = [size for size in sizes if max(size) <= UNLIMITED_ASPECT * min(size)] + extremes
+            tensors = np.sort([tensor_size(self.steps, size) for size in sizes])
+            size = tuple(tensors.max(0).tolist())
+            if not scaling.within:
+                stride = math.gcd(*tensors.ravel().tolist())
+                longest = min(size[1], SIDE_MAX, PIXELS_MAX // size[0]) // stride * stride
+                size = (size[0], max(longest, size[0]))
+        if size[0] * size[1] > PIXELS_MAX or max(size) > SIDE_MAX:
+            raise Refusal(
+                f"the preprocessing makes tensors of {summary.pixels(size)} pixels, but the limit "
+                f"is 2 megapixels and {SIDE_MAX} per side: choose a smaller size"
+            )
+        return size
+
+    def takes(self, image):
+        """Returns whether both the function and dlc have a tensor for an image of this size."""
+        fits = math.prod(tensor_size(self.steps, image.size[::-1])) <= math.prod(self.size)
+        return fits and self.values.levels(self.convert(image)) is not None
+
+    def __call__(self, image):
+        """Returns the function's own array without a batch axis, and its pixel mask or None."""
+        return call(self.values.function, self.convert(image))
+
+    def convert(self, image):
+        """Converts an image to RGB if the function cannot take its mode, as a loader would."""
+        return image.convert("RGB") if image.mode in self.modes.converted else image
+
+    def to_description(self):
+        """Returns its fields of description.json."""
+        mean, std = self.values.statistics()
+        settings = {
+            "channels": self.values.channels,
+            "height": self.size[0],
+            "width": self.size[1],
+            "bgr": self.values.is_bgr,
+            "gray": self.values.gray,
+            "modes": self.modes.treatments,
+            "steps": to_manifest(self.steps, self.fill),
+        }
+        return {"input": settings, "mean": mean, "std": std, "summary": self.summary}

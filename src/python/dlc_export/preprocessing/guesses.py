@@ -1,0 +1,119 @@
+"""Estimates the scale and the padding of a function, and lists the steps that may explain them."""
+
+import math
+from dataclasses import replace
+from functools import reduce
+from itertools import product
+
+import numpy as np
+from PIL import Image
+
+from .steps import Scaling, Step, Window
+from .values import solid
+
+SIDE_MAX = 4096
+# Beyond this aspect ratio, a limit of the longer side is not looked for.
+ASPECT_MAX = 12
+# The ways to resize the shorter side unless the longer one would exceed a limit.
+LIMITED_FORMULAS = ["exact", "twice", "detr"]
+
+
+def measure_fill(values, side):
+    """Returns the level of the padding in each plane. Black if no padding shows."""
+    for aspects in [(0.7, 3.1), (3.1, 0.7), (0.2, 0.3), (1.9, 2.6), (1.3, 3.7), (2.1, 2.9)]:
+        size = tuple(math.ceil(side * aspect) for aspect in aspects)
+        black, white = (values.levels(solid(color, size)) for color in ("black", "white"))
+        if black is None or white is None or black.shape != white.shape:
+            continue
+        is_padding = abs(white - black).max(2) < 0.1
+        if is_padding.any():
+            fill = np.median(black[is_padding], 0).astype(float)
+            # Half precision has errors of a twentieth of a level.
+            return np.where(abs(fill - fill.round()) < 0.07, fill.round(), fill.round(3)) + 0.0
+    return np.zeros(values.channels)
+
+
+def measure_resized(values, size, axis):
+    """Returns the length to which one axis of an image is resized, if it were not cropped.
+
+    The slope of a ramp shows that length, to about a pixel.
+    """
+    ramp = np.round((np.arange(size[axis]) + 0.5) * (255 / size[axis])).astype(np.uint8)
+    pixels = np.broadcast_to(ramp[:, None] if axis == 0 else ramp, size)
+    images = [
+        solid("black", size),
+        solid("white", size),
+        Image.fromarray(pixels.copy()).convert("RGB"),
+    ]
+    black, white, levels = (values.levels(image) for image in images)
+    if any(tensor is None or tensor.shape != black.shape for tensor in (black, white, levels)):
+        return size[axis]
+    response = (white - black)[..., 0].swapaxes(0, axis)
+    line = (abs(response - 255) < 2).sum(0).argmax()
+    positions = np.flatnonzero(abs(response[:, line] - 255) < 2)
+    # A filter bends the ramp near an edge.
+    positions = positions[2:-2] if len(positions) > 7 else positions
+    if len(positions) < 2:
+        return size[axis]
+    slope = np.polyfit(positions, levels[..., 0].swapaxes(0, axis)[positions, line], 1)[0]
+    return 255 / max(abs(slope), 255 / SIDE_MAX)
+
+
+def whole(lengths, tensor):
+    """Rounds an estimated size. Sides that are nearly equal, or nearly the tensor's, become so."""
+    if np.allclose(lengths, tensor, rtol=0, atol=0.8):
+        return tensor
+    if abs(lengths[0] - lengths[1]) < 1.5 + 0.01 * lengths[0]:
+        lengths = [sum(lengths) / 2] * 2
+    return tuple(min(max(round(length), 1), SIDE_MAX) for length in lengths)
+
+
+def guesses(values, side, tensor_sizes):
+    """Returns steps with default roundings and filters. `tensor_sizes` are of various images."""
+    base = min(max(2 * side, 600), 1400)
+    tensor = tensor_sizes[0]
+    square = [measure_resized(values, (base, base), axis) for axis in (0, 1)]
+    wide = [measure_resized(values, (base, 3 * base), axis) for axis in (0, 1)]
+    tall = [measure_resized(values, (3 * base, base), axis) for axis in (0, 1)]
+    limit = measure_resized(values, (400, ASPECT_MAX * 400), 1)
+    stretch = Scaling(to=whole(square, tensor))
+    scalings = [
+        Scaling(cover=whole([wide[0], tall[1]], tensor)),
+        Scaling(within=whole([tall[0], wide[1]], tensor)),
+        None,
+    ]
+    if limit < 0.9 * ASPECT_MAX * np.mean(square):
+        cover, within = ((min(round(side), SIDE_MAX),) * 2 for side in (np.mean(square), limit))
+        # A stride hides the roundings, so the search cannot reach these formulas step by step.
+        scalings += [Scaling(cover=cover, within=within, formula=name) for name in LIMITED_FORMULAS]
+    if len(set(tensor_sizes)) > 1:
+        return variable_guesses(scalings, tensor_sizes)
+    window = Window("pixels", tensor)
+    after = None if stretch.to == tensor else window
+    fractions = np.clip(np.divide(tensor, square), 0.01, 4)
+    fit = Step(Scaling(cover=tensor, rounding="none"), replace(window, crop="none"))
+    before = [Window("pixels", whole(fractions * base, tensor))]
+    # A fraction near 1 would only imitate one of the other guesses.
+    if abs((fraction := round(float(fractions.mean()), 3)) - 1) > 0.015:
+        before += [Window(kind, fraction) for kind in ("shorter", "longer", "each")]
+    plain = Step(Scaling(to=tensor))
+    stretches = dict.fromkeys([plain, Step(stretch, after)])
+    squares = [Step(None, Window(kind, 1.0)) for kind in ("shorter", "longer")]
+    return [
+        *((step,) for step in stretches),
+        *((Step(scaling, window),) for scaling in scalings),
+        (fit,),
+        *product(squares, stretches),
+        *((Step(None, first), plain) for first in before),
+    ]
+
+
+def variable_guesses(scalings, tensor_sizes):
+    steps = [Step(scaling) for scaling in scalings]
+    # The few sizes so far may have a common factor by chance.
+    common = reduce(math.gcd, [side for size in tensor_sizes for side in size])
+    strides = [common // factor for factor in (1, 2, 3) if common % factor == 0]
+    for stride in (stride for stride in strides if stride > 1):
+        steps += [Step(scaling, Window("multiple_of", stride)) for scaling in scalings]
+        steps += [Step(replace(scaling, multiple_of=stride)) for scaling in scalings if scaling]
+    return [(step,) for step in steps]

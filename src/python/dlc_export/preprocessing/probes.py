@@ -1,0 +1,134 @@
+"""Synthetic images, and how far some steps are from what the function makes of them.
+
+Each image is the sum of a signal along its rows and one along its columns. Resampling is linear and
+separable, so its result follows from two one-dimensional signals. That makes trying a candidate
+hundreds of times cheaper than resizing an image.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image
+
+from . import filters
+from .steps import plan
+
+# Libraries round in different places, which stays within these differences in 8-bit levels.
+MEAN_DIFFERENCE_MAX = 0.45
+DIFFERENCE_MAX = 4
+# The difference of a tensor that has another size.
+WRONG_SIZE = 100
+
+
+class Difference(NamedTuple):
+    """In 8-bit levels."""
+
+    mean: float
+    largest: float
+
+    @property
+    def is_rounding(self):
+        return self.mean <= MEAN_DIFFERENCE_MAX and self.largest <= DIFFERENCE_MAX
+
+
+def draw_signal(length, cell, channels, random):
+    """Returns [length, channels] from -44 to 44, with detail per pixel, per `cell` and overall.
+
+    The coarse part makes a nearly right candidate nearer than a wrong one. The range leaves room
+    for the overshoot of a filter, which would be clipped.
+    """
+
+    def octave(cell, amplitude):
+        knots = random.uniform(-amplitude, amplitude, (channels, int(length / cell) + 2))
+        positions = np.arange(length) / cell
+        return np.transpose([np.interp(positions, range(len(row)), row) for row in knots])
+
+    return np.round(octave(1, 16) + octave(max(cell, 1), 16) + octave(max(length / 4, 1), 12))
+
+
+def with_margins(signals, level):
+    """Fades an image into bars of `level`, beside it for black and above and below it for white."""
+    axis = 0 if level else 1
+    signal = signals[axis]
+    distance = 0.5 - abs(np.linspace(-0.5, 0.5, len(signal)))[:, None]
+    faded = np.round(level + (2 * signal - level) * np.clip(5 * distance - 0.8, 0, 1) ** 2)
+    return [faded if index == axis else 0 * signals[index] for index in (0, 1)]
+
+
+class Probe:
+    """An image of `size`, for a function whose tensors have about `side` pixels per side."""
+
+    def __init__(self, values, size, side, *, is_gray=False, level=128, contrast=1, margin=None):
+        random = np.random.default_rng(size)
+        signals = [
+            draw_signal(length, min(size) / side, 1 if is_gray else 3, random) for length in size
+        ]
+        signals = [np.round(signal * contrast + level / 2) * np.ones(3) for signal in signals]
+        if margin is not None:
+            signals = with_margins(signals, margin)
+        self.size = size
+        self.values = values
+        self.colors = [signal.astype(np.uint8) for signal in signals]
+        # The last channel becomes the weight of the image, as opposed to the padding.
+        self.signals = [np.c_[signal @ values.mixing.T, np.ones(len(signal))] for signal in signals]
+        self.resampled = {}
+        self.differences = {}
+
+    def image(self):
+        return Image.fromarray(self.colors[0][:, None] + self.colors[1])
+
+    def observe(self):
+        """Calls the function. Returns False if that has no tensor for this image."""
+        self.observed = self.values.levels(self.image())
+        if self.observed is None:
+            return False
+        # The search looks at the rows and columns that vary most, which are not all padding.
+        self.lines = [np.argsort(self.observed[..., 0].std(axis))[-2:] for axis in (1, 0)]
+        return True
+
+    def resample(self, axis, placements):
+        if (axis, placements) not in self.resampled:
+            signal = self.signals[axis]
+            for placement in placements:
+                signal = filters.apply(placement, signal)
+            self.resampled[axis, placements] = signal.astype(np.float32)
+        return self.resampled[axis, placements]
+
+    def render(self, steps, rows=slice(None), columns=slice(None)):
+        """Returns a part of the tensor with black padding, and the image's weight."""
+        placements = plan(steps, self.size)
+        down = self.resample(0, placements[0])[rows, None]
+        across = self.resample(1, placements[1])[None, columns]
+        image = down[..., :-1] * across[..., -1:] + down[..., -1:] * across[..., :-1]
+        return image, down[..., -1:] * across[..., -1:]
+
+    def errors(self, steps, fill, rows=slice(None), columns=slice(None)):
+        image, weight = self.render(steps, rows, columns)
+        expected = image + (1 - weight) * fill
+        errors = abs(expected.clip(0, 255) - self.observed[rows][:, columns].clip(0, 255))
+        # At the edge of white or black padding, Pillow also clips between its two passes.
+        return np.where(abs(weight - weight.round()) > 0.002, errors / 16, errors).ravel()
+
+    def size_difference(self, placements):
+        pairs = zip(placements, self.observed.shape)
+        pixels = sum(abs(axis[-1].length - length) for axis, length in pairs)
+        return pixels and Difference(WRONG_SIZE + pixels, WRONG_SIZE)
+
+    def estimate(self, steps, fill):
+        """Returns the `Difference` on a few rows and columns."""
+        placements = plan(steps, self.size)
+        if placements not in self.differences:
+            difference = self.size_difference(placements)
+            if not difference:
+                along_rows = self.errors(steps, fill, rows=self.lines[0])
+                errors = np.r_[along_rows, self.errors(steps, fill, columns=self.lines[1])]
+                difference = Difference(errors.mean(), errors.max())
+            self.differences[placements] = difference
+        return self.differences[placements]
+
+    def compare(self, steps, fill):
+        """Returns the `Difference` on the whole tensor."""
+        if difference := self.size_difference(plan(steps, self.size)):
+            return difference
+        errors = self.errors(steps, fill)
+        return Difference(errors.mean(), errors.max())

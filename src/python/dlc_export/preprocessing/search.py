@@ -1,0 +1,270 @@
+"""Finds the steps that reproduce a function, by counterexample-guided search.
+
+Coordinate descent turns each guess into the best steps for the probes so far. Then the function is
+called on sizes at which those steps differ from their neighbors, until no neighbor is left that
+agrees with all probes and yet differs elsewhere.
+"""
+
+import math
+from dataclasses import replace
+from fractions import Fraction
+from itertools import product
+from typing import NamedTuple
+
+import numpy as np
+
+from . import filters
+from .guesses import ASPECT_MAX, SIDE_MAX, guesses, measure_fill
+from .probes import Probe
+from .steps import plan
+
+ROUNDS_MAX = 6
+# If no guess fits, this many of the nearest ones get the slower search over coupled settings.
+FINALISTS = 3
+# A smaller gain in 8-bit levels is the luck of rounding.
+GAIN_MIN = 0.02
+# The sizes of the first probes, and of those that check the result, in sides of the tensor.
+FIRST_SIZES = [(2.3, 2.3), (1.71, 2.93), (3.07, 1.53), (0.61, 0.83), (1.37, 5.9), (0.43, 0.31)]
+CHECK_SIZES = [(1, 1), (1, 1.5), (1.5, 1), (0.8, 1.7), (1.9, 0.9), (0.1, 0.1), (0.55, 0.55)]
+# In pixels: large, thin, and the sizes of cameras.
+ABSOLUTE_CHECK_SIZES = [(3024, 4032), (130, 130 * ASPECT_MAX), (107 * ASPECT_MAX, 107), (480, 640)]
+CAMERA_SIZES = [(720, 1280), (1080, 1920), (1536, 2048), (3000, 4000), (3024, 4032), (4000, 6000)]
+# At these aspect ratios, the exact size is often on the edge of a rounding.
+ASPECTS = [(1, 1), (3, 4), (2, 3), (9, 16), (1, 2), (4, 5), (5, 8)]
+FORMULAS = ["exact", "scale", "ratio", "aspect", "width-over-height"]
+# An error in one of these topics can make up for an error in another.
+COUPLED_TOPICS = [
+    ("formula", "margin"),
+    ("formula", "filter"),
+    ("size", "filter"),
+    ("size", "formula"),
+    ("size", "filter", "margin"),
+]
+
+
+def candidate_sizes(side):
+    """Returns the sizes among which probes are chosen."""
+    random = np.random.default_rng(0)
+    longest = max(min(4 * side, 2400), 800)
+    sizes = []
+    for index in range(400):
+        height, width = ASPECTS[index % len(ASPECTS)]
+        factor = int(random.integers(2, longest // width))
+        arbitrary = random.integers(max(side // 3, 4), longest, 2).tolist()
+        sizes += [tuple(arbitrary), (height * factor, width * factor)[:: 1 if index % 2 else -1]]
+    return sizes + CAMERA_SIZES + [size[::-1] for size in CAMERA_SIZES]
+
+
+def nearby_sizes(size, radius=2):
+    changes = [(step, step) for step in sorted(range(-radius, radius + 1), key=abs)]
+    # A size that is nearly square would only imitate another rounding.
+    changes += [(-1, 0), (1, 0), (0, -1), (0, 1)] if size[0] != size[1] else []
+    sizes = [(size[0] + down, size[1] + across) for down, across in changes]
+    return [size for size in sizes if min(size) >= 1 and max(size) <= SIDE_MAX]
+
+
+def nearby_fractions(fraction):
+    if fraction == 1:
+        return [fraction]
+    simple = [float(Fraction(fraction).limit_denominator(limit)) for limit in (20, 100, 400)]
+    near = [
+        fraction,
+        round(fraction, 2),
+        *simple,
+        *(round(fraction + step, 3) for step in (-1e-3, 1e-3)),
+    ]
+    return [value for value in dict.fromkeys(near) if 0.01 <= value <= 4]
+
+
+def scaling_changes(scaling):
+    """Yields the topic and the alternatives of each group of settings."""
+    yield "filter", [{"filter": name, "enlarging_filter": name} for name in filters.FILTERS]
+    if not scaling.to and scaling.rounding != "none":
+        rules = [*product(FORMULAS, ["down", "even", "half-up", "up"], [None])]
+        rules += product(["scale", "ratio"], ["down", "up"], ["height", "width"])
+        if scaling.cover and scaling.within:
+            rules += [("twice", "down", None), ("detr", "down", None)]
+        yield "formula", [dict(zip(["formula", "rounding", "exact_side"], rule)) for rule in rules]
+        yield "limit", [{"only_shrinks": not scaling.only_shrinks}]
+    for name in ("to", "cover", "within"):
+        if size := getattr(scaling, name):
+            yield "size", [{name: other} for other in nearby_sizes(size, scaling.multiple_of or 2)]
+    yield "shrinking", [{"filter": name} for name in filters.FILTERS]
+    yield "enlarging", [{"enlarging_filter": name} for name in filters.FILTERS]
+
+
+def window_changes(window):
+    yield "position", [{"position": position} for position in product([0.5, 0.0, 1.0], repeat=2)]
+    if window.crop == "none":
+        return
+    roundings = ["down", "even", "up"]
+    yield "margin", [{"pad": rounding} for rounding in roundings]
+    if window.kind in ("pixels", "multiple_of"):
+        yield "margin", [{"crop": rounding} for rounding in roundings]
+    else:
+        settings = product(nearby_fractions(window.value), [*roundings, "none"], roundings)
+        yield (
+            "fraction",
+            [dict(zip(["value", "rounding", "crop"], setting)) for setting in settings],
+        )
+    if window.kind == "pixels":
+        yield "size", [{"value": size} for size in nearby_sizes(window.value, 4)]
+
+
+class Group(NamedTuple):
+    """Alternative settings for the `part` of the step at `index`."""
+
+    index: int
+    part: str
+    topic: str
+    settings: list
+
+    def apply(self, steps):
+        step = steps[self.index]
+        for settings in self.settings:
+            changed = step._replace(**{self.part: replace(getattr(step, self.part), **settings)})
+            yield (*steps[: self.index], changed, *steps[self.index + 1 :])
+
+
+def groups(steps):
+    found = []
+    for index, step in enumerate(steps):
+        # A wrong position would hide all other differences.
+        if step.window:
+            found += [Group(index, "window", *group) for group in window_changes(step.window)]
+        if step.resize:
+            found += [Group(index, "resize", *group) for group in scaling_changes(step.resize)]
+    return found
+
+
+def signature(steps, size):
+    """Is equal for two steps that give an image of this size the same pixels."""
+    return [
+        (placement._replace(filter=None), filters.taps(placement)[0].tolist())
+        if placement.filter in filters.NEAREST
+        else placement
+        for placements in plan(steps, size)
+        for placement in placements
+    ]
+
+
+class Search:
+    """The probes of one function, whose tensors have about `side` pixels per side."""
+
+    def __init__(self, values, side):
+        self.values = values
+        self.side = side
+        self.fill = measure_fill(values, side)
+        self.sizes = candidate_sizes(side)
+        self.tried = set()
+        self.probes = []
+        for size in [*self.in_pixels(FIRST_SIZES), *self.sizes[:4]]:
+            self.add(size)
+
+    def in_pixels(self, sizes):
+        return [tuple(max(round(self.side * factor), 2) for factor in size) for size in sizes]
+
+    def add(self, size, **appearance):
+        self.tried.add(size)
+        probe = Probe(self.values, size, self.side, **appearance)
+        if probe.observe():
+            self.probes.append(probe)
+
+    def loss(self, steps, bound=math.inf):
+        """Stops early once it exceeds `bound`."""
+        total = 0
+        for probe in self.probes:
+            difference = probe.estimate(steps, self.fill)
+            total += difference.mean + difference.largest / 20
+            if total > bound:
+                break
+        return total
+
+    def fits(self, steps):
+        return all(probe.estimate(steps, self.fill).is_rounding for probe in self.probes)
+
+    def improve(self, steps, alternatives):
+        """Returns the best alternative, or else `steps`. Of equally good ones, the first wins."""
+        least = self.loss(steps)
+        for other in alternatives:
+            if (loss := self.loss(other, least)) < least - GAIN_MIN:
+                steps = other
+                least = loss
+        return steps
+
+    def place(self, steps):
+        """Returns a guess with its best positions, without which it cannot be judged."""
+        for group in groups(steps):
+            if group.topic == "position":
+                steps = self.improve(steps, group.apply(steps))
+        return steps
+
+    def descend(self, steps):
+        start = None
+        while steps != start:
+            start = steps
+            for index in range(len(groups(steps))):
+                steps = self.improve(steps, groups(steps)[index].apply(steps))
+        return steps
+
+    def descend_jointly(self, steps):
+        for topics in COUPLED_TOPICS:
+            found = groups(steps)
+            for coupled in product(*([one for one in found if one.topic == it] for it in topics)):
+                alternatives = [steps]
+                for group in coupled:
+                    alternatives = [other for one in alternatives for other in group.apply(one)]
+                steps = self.improve(steps, alternatives)
+            if self.fits(steps):
+                break
+        return self.descend(steps)
+
+    def refine(self, candidates):
+        """Improves the candidates until one fits. Returns all of them, the best one first."""
+        for method, count in [(self.descend, len(candidates)), (self.descend_jointly, FINALISTS)]:
+            candidates = sorted(candidates, key=self.loss)
+            for index in range(count):
+                candidates[index] = method(candidates[index])
+                if self.fits(candidates[index]):
+                    return [candidates.pop(index), *candidates]
+        return sorted(candidates, key=self.loss)
+
+    def challenge(self, steps):
+        """Adds a probe for each neighbor that no probe tells from `steps`, if some size does."""
+        expected = {size: signature(steps, size) for size in [*self.tried, *self.sizes]}
+        neighbors = dict.fromkeys(other for group in groups(steps) for other in group.apply(steps))
+        for other in neighbors:
+            sizes = [*self.tried, *self.sizes] if other != steps else []
+            size = next((size for size in sizes if signature(other, size) != expected[size]), None)
+            if size and size not in self.tried:
+                self.add(size)
+
+    def add_checks(self):
+        """These show a function that only resembles the family."""
+        for size in [*self.in_pixels(CHECK_SIZES), *ABSOLUTE_CHECK_SIZES, *self.sizes[4:24]]:
+            self.add(size)
+        for level in (12, 242):
+            self.add(self.sizes[0], level=level, contrast=0.08)
+        for margin in (0, 255):
+            self.add(self.in_pixels(FIRST_SIZES)[1], margin=margin, contrast=0.5)
+
+    def run(self):
+        """Returns the nearest steps, and the probe on which they differ most."""
+        tensor_sizes = [probe.observed.shape[:2] for probe in self.probes]
+        candidates = self.refine(
+            list(map(self.place, guesses(self.values, self.side, tensor_sizes)))
+        )
+        for round_number in range(ROUNDS_MAX):
+            if not self.fits(candidates[0]):
+                break
+            count = len(self.probes)
+            if round_number == 0:
+                self.add_checks()
+            else:
+                self.challenge(candidates[0])
+            if len(self.probes) == count:
+                break
+            candidates = self.refine(candidates)
+        steps = candidates[0]
+        differences = [(probe.compare(steps, self.fill), probe) for probe in self.probes]
+        return steps, *max(differences, key=lambda pair: (not pair[0].is_rounding, pair[0]))

@@ -1,0 +1,61 @@
+"""Describes measured settings in words."""
+
+SIDES = {"shorter": "the shorter side", "longer": "the longer side", "each": "each side"}
+POSITIONS = [{0.0: "top", 1.0: "bottom"}, {0.0: "left", 1.0: "right"}]
+
+
+def pixels(size):
+    return f"{size[1]}x{size[0]}"
+
+
+def numbers(values):
+    texts = [f"{value:.4g}" for value in values]
+    return texts[0] if len(set(texts)) == 1 else f"({', '.join(texts)})"
+
+
+def describe_scaling(scaling):
+    goals = {"to": "to", "cover": "to cover", "within": "to fit"}
+    sizes = {goal: getattr(scaling, name) for name, goal in goals.items()}
+    text = " and ".join(f"{goal} {pixels(size)}" for goal, size in sizes.items() if size)
+    details = [scaling.filter]
+    if scaling.enlarging_filter != scaling.filter:
+        details.append(f"{scaling.enlarging_filter} to enlarge")
+    if scaling.multiple_of:
+        details.append(f"in multiples of {scaling.multiple_of}")
+    return f"{'shrunk' if scaling.only_shrinks else 'resized'} {text} ({', '.join(details)})"
+
+
+def describe_window(window, fill):
+    if window.kind == "pixels":
+        size = pixels(window.value)
+    elif window.kind == "multiple_of":
+        size = f"a multiple of {window.value}"
+    else:
+        size = f"{window.value:.4g} times {SIDES[window.kind]}"
+    edges = [names[share] for names, share in zip(POSITIONS, window.position) if share in names]
+    position = " ".join(edges) or "centered"
+    if fill is None:
+        return f"cropped to {size} ({position})"
+    return f"padded or cropped to {size} ({position}, on {numbers(fill)})"
+
+
+def describe(steps, fill, values):
+    """`fill` is the red, green and blue of the padding, or None if there is never any."""
+    parts = []
+    for scaling, window in steps:
+        parts += [describe_scaling(scaling)] if scaling else []
+        parts += [describe_window(window, fill)] if window else []
+    colors = "gray" if values.gray else "BGR" if values.is_bgr else "RGB"
+    extremes = f"{numbers(values.black)} to {numbers(values.black + values.span)}"
+    return f"images {', '.join(parts) or 'at their own size'}, {colors} from {extremes}"
+
+
+def describe_modes(modes):
+    treatment = modes.treatments.get("rgba", "convert")
+    if isinstance(treatment, dict):
+        text = f"transparency composited onto {numbers(treatment['background'])}"
+    else:
+        text = "transparency dropped" + ("" if treatment == "convert" else " after the resize")
+    if modes.unmatched:
+        text += f", {' and '.join(modes.unmatched)} images converted to RGB first, unlike in Python"
+    return text

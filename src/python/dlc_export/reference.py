@@ -1,0 +1,157 @@
+"""Runs the original pipeline, and writes what dlc needs to import and verify the model.
+
+| file | contents |
+|---|---|
+| description.json | the preprocessing, task and outputs: see src/import/export/description.rs |
+| NAME.png, NAME.jpg | a test image |
+| NAME.f32, NAME-N.f32 | its input tensor and each output, as little-endian floats |
+
+Whatever can be refused without the graph is refused here, before the slow conversion.
+"""
+
+import json
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image
+
+from . import Refusal, summarize, test_images
+from .outputs import choose_roles
+from .preprocessing import Preprocessing
+
+# Outputs in a batch and alone may differ by this share of their length, for rounding.
+BATCH_ERROR_MAX = 1e-3
+
+
+class Sample(NamedTuple):
+    """One test image in the original pipeline. Only the outputs have a batch axis."""
+
+    name: str
+    array: np.ndarray
+    mask: np.ndarray
+    outputs: dict
+    predictions: list
+
+
+def stack(masks):
+    return None if masks[0] is None else np.stack([mask.reshape(mask.shape[-2:]) for mask in masks])
+
+
+class Reference:
+    """The results of `pipeline` for the test images, which it writes into the directory `out`."""
+
+    def __init__(self, pipeline, out, report):
+        self.pipeline = pipeline
+        self.out = out
+        report("measuring the preprocessing")
+        self.preprocessing = Preprocessing(pipeline.preprocess)
+        report("running the original model on test images")
+        paths = test_images.write(out, self.preprocessing.takes)
+        self.samples = [self.run(path) for path in paths]
+        if not self.samples:
+            raise Refusal("the preprocessing fails on all test images: let it take any size")
+        if not self.samples[0].outputs:
+            raise Refusal("the model returns no tensor")
+        self.shapes = {name: self.observe_shape(name) for name in self.samples[0].outputs}
+        self.roles = choose_roles(self.shapes, pipeline)
+
+    def run(self, path):
+        with Image.open(path) as image:
+            array, mask = self.preprocessing(image)
+            try:
+                outputs = self.pipeline.run(array[None], stack([mask]))
+            except Refusal:
+                raise
+            except Exception as error:
+                raise Refusal(
+                    f"the model fails on the tensor {list(array[None].shape)} of an image of "
+                    f"{image.width}x{image.height} pixels ({summarize(error)}): the preprocessing "
+                    "must give it a size, channels and a type that it takes"
+                ) from error
+            predict = self.pipeline.predict
+            predictions = predict and predict(self.preprocessing.convert(image))
+        if not all(np.isfinite(values).all() for values in outputs.values()):
+            raise Refusal("the model returns NaN or infinity in Python: check its weights")
+        return Sample(path.name, array, mask, outputs, predictions)
+
+    def observe_shape(self, name):
+        """Returns the shape of an output for one image. A size that varies is -1."""
+        shapes = [sample.outputs[name].shape for sample in self.samples if name in sample.outputs]
+        if len(shapes) < len(self.samples) or len(set(map(len, shapes))) > 1:
+            raise Refusal(f"the model has the output {name!r} only for some images: remove it")
+        sizes = [axis[0] if len(set(axis)) == 1 and axis[0] else -1 for axis in zip(*shapes)]
+        return sizes[1:] if sizes[:1] == [1] else sizes
+
+    def takes_batches(self, count=3):
+        """Returns whether different images get the same outputs together as alone."""
+        shape = self.samples[0].array.shape
+        samples = [sample for sample in self.samples if sample.array.shape == shape][:count]
+        arrays = np.stack([sample.array for sample in samples])
+        try:
+            together = self.pipeline.run(arrays, stack([sample.mask for sample in samples]))
+            alone = {
+                name: np.concatenate([sample.outputs[name] for sample in samples]).astype(float)
+                for name in self.shapes
+            }
+        except Exception:
+            return False
+        return len(samples) > 1 and all(
+            name in together
+            and together[name].shape == expected.shape
+            and np.linalg.norm(together[name] - expected)
+            <= BATCH_ERROR_MAX * np.linalg.norm(expected)
+            for name, expected in alone.items()
+        )
+
+    def form(self):
+        """Returns how the model takes the function's arrays, if they only get a batch axis."""
+        values = self.preprocessing.values
+        return {
+            "is_channels_last": values.is_channels_last,
+            "lacks_channel_axis": values.lacks_channel_axis,
+            "lacks_batch_axis": False,
+            "is_flat": values.is_flat,
+            "masks_padding": self.samples[0].mask is not None and self.preprocessing.pads,
+        }
+
+    def write(self, batch_size, form):
+        """`batch_size` is the only one with which the graph may run, or None."""
+        pipeline = self.pipeline
+        description = {
+            **self.preprocessing.to_description(),
+            "form": form,
+            "batch_size": batch_size,
+            "task": pipeline.task,
+            "labels": pipeline.labels,
+            "outputs": [self.describe_output(name) for name in self.shapes],
+            "detector": pipeline.detector,
+            "text_activation": pipeline.text_activation,
+            "samples": [self.write_sample(sample) for sample in self.samples],
+        }
+        (self.out / "description.json").write_text(json.dumps(description), "utf-8")
+
+    def describe_output(self, name):
+        role = self.roles.get(name)
+        return {
+            "name": name,
+            "role": role,
+            "activation": self.pipeline.activation if role == "scores" else None,
+            "shape": self.shapes[name],
+            "integer": self.samples[0].outputs[name].dtype.kind != "f",
+        }
+
+    def write_sample(self, sample):
+        def save(array, suffix):
+            name = f"{sample.name.partition('.')[0]}{suffix}.f32"
+            array.astype("<f4").tofile(self.out / name)
+            return name
+
+        tensor = self.preprocessing.values.to_planes(sample.array).transpose(2, 0, 1)
+        outputs = enumerate(sample.outputs.items())
+        return {
+            "image": sample.name,
+            "tensor": save(tensor, ""),
+            "shape": tensor.shape,
+            "outputs": {name: save(values, f"-{index}") for index, (name, values) in outputs},
+            "predictions": sample.predictions,
+        }

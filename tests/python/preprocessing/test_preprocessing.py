@@ -1,0 +1,134 @@
+"""`Model.from_onnx` without torch. `make model-test` tries 500 functions, and more libraries."""
+
+import json
+import subprocess
+from pathlib import Path
+
+import differential
+import numpy as np
+import onnx
+import pytest
+from conftest import COLORS, require_file
+from PIL import Image, ImageFilter, ImageOps
+
+import dlc
+
+
+def shrink(image):
+    return np.float32(image.convert("RGB").resize((8, 8))).transpose(2, 0, 1) / 255
+
+
+def write_graph(signature, body):
+    text = f'<ir_version: 8, opset_import: ["" : 17]> model {signature} {{ {body} }}'
+    onnx.save(onnx.parser.parse_model(text), "model.onnx")
+    return "model.onnx"
+
+
+def test_generated_functions_give_pythons_tensors():
+    require_file("data/photographs/coffee.png", "make data")
+    print(differential.check("dlc", 12))
+
+
+@pytest.mark.parametrize(
+    "function, cause",
+    [
+        (lambda image: shrink(image) + np.random.random() / 20, "is random.*resized to 8x8"),
+        (lambda image: shrink(ImageOps.autocontrast(image)), r"nearest settings.*differs by \d"),
+        (lambda image: shrink(image.filter(ImageFilter.BoxBlur(2))), "nearest settings"),
+        (lambda image: shrink(image) / max(shrink(image).max(), 1e-6), "nearest settings"),
+        (lambda image: shrink(image.crop(image.getbbox())), "nearest settings"),
+        (
+            lambda image: shrink(image.rotate(180) if image.mode == "RGBA" else image),
+            "transparency",
+        ),
+        (lambda image: [shrink(image)] * 2, "one tensor"),
+        (lambda image: shrink(image)[:, 1:, 1:].missing, "fails on an RGB image"),
+        (lambda image: np.float32(image.resize((9, 9))), "the model fails on the tensor"),
+    ],
+)
+def test_a_refusal_names_its_cause(function, cause):
+    with pytest.raises(dlc.UnsupportedModelError, match=cause):
+        dlc.Model.from_onnx("colors.onnx", function)
+
+
+def test_the_task_is_never_guessed_and_an_explicit_one_wins():
+    raw = dlc.infer(dlc.Model.from_onnx("colors.onnx", shrink), "photos").to_pylist()[0]
+    assert raw["logits"] == pytest.approx([1, 0, 0], abs=1e-5)
+    dlc.Model.from_onnx("colors.onnx", shrink, labels=COLORS, task="multi-label").save("tagger")
+    Path("colors.onnx").unlink()
+    for options, confidence in [
+        ([], 1 / (1 + 1 / np.e)),
+        (["--task=classification"], np.e / (np.e + 2)),
+    ]:
+        command = ["dlc", "infer", "tagger/", "./photos", "--out", "rows.jsonl", *options]
+        subprocess.run(command, check=True)
+        row = json.loads(Path("rows.jsonl").read_text().partition("\n")[0])
+        assert (row["label"], row["confidence"]) == ("red", pytest.approx(confidence, abs=1e-4))
+
+
+def test_a_model_that_mixes_its_batch_gets_one_image_at_a_time():
+    path = write_graph(
+        "(float[n, 3, 8, 8] x) => (float[n, 3] y)",
+        """own = ReduceMean<axes = [2, 3], keepdims = 0>(x)
+           all = ReduceMean<axes = [0]>(own)
+           y = Add(own, all)""",
+    )
+    for number in range(12, 120):
+        Path(f"photos/{number}.png").write_bytes(Path(f"photos/{number % 3:02}.png").read_bytes())
+    rows = dlc.infer(dlc.Model.from_onnx(path, shrink), "photos")["y"].to_pylist()
+    assert {np.count_nonzero(np.round(row, 3)) for row in rows} == {1}
+
+
+@pytest.mark.parametrize(
+    "shape", ["uint8[n, 8, 6]", "float16[2, 8, 6, 1]", "float[8, 6]", "float[1, 1, 8, 6]"]
+)
+def test_a_gray_input_may_have_any_axes_and_type(shape):
+    def function(image):
+        return np.asarray(image.convert("L").resize((6, 8)))
+
+    axis = 0 if shape == "float[8, 6]" else 1
+    body = f"z = Cast<to = 1>(x)\ny = Flatten<axis = {axis}>(z)"
+    model = dlc.Model.from_onnx(write_graph(f"({shape} x) => (float[m, 48] y)", body), function)
+    Image.linear_gradient("L").rotate(30).save("photos/00.png")
+    row = dlc.infer(model, "photos")["y"][0].as_py()
+    assert row == pytest.approx(function(Image.open("photos/00.png")).ravel(), abs=1.01)
+
+
+def test_a_pixel_mask_marks_the_padding():
+    def function(image):
+        content = ImageOps.contain(image.convert("RGB"), (16, 16))
+        pixels = np.zeros((3, 16, 16), np.float32)
+        mask = np.zeros((16, 16), np.int64)
+        pixels[:, : content.height, : content.width] = np.float32(content).transpose(2, 0, 1) - 99.5
+        mask[: content.height, : content.width] = 1
+        return {"pixel_values": pixels, "pixel_mask": mask}
+
+    path = write_graph(
+        "(float[n, 3, 16, 16] x, int64[n, 16, 16] pixel_mask)"
+        "=> (float[n, 768] y, int64[n, 256] mask)",
+        "y = Flatten(x)\nmask = Flatten(pixel_mask)",
+    )
+    Image.new("RGB", (40, 10)).save("photos/00.png")
+    rows = dlc.infer(dlc.Model.from_onnx(path, function), "photos").to_pylist()
+    assert [sum(row["mask"]) for row in rows[:2]] == [64, 256]
+    assert rows[0]["y"][:256] == pytest.approx([-99.5] * 64 + [0] * 192, abs=0.01)
+
+
+def test_jobs_with_and_without_full_decode_keep_their_own_pixels(cluster):
+    def function(image):
+        return np.float32(image.convert("RGB").resize((8, 8))).transpose(2, 0, 1)
+
+    path = write_graph("(float[n, 3, 8, 8] x) => (float[n, 192] y)", "y = Flatten(x)")
+    model = dlc.Model.from_onnx(path, function)
+    noise = np.random.default_rng(0).integers(0, 256, (17, 17, 3), np.uint8)
+    for number in range(60):
+        Image.fromarray(noise).resize((131, 131), Image.Resampling.NEAREST).save(
+            f"photos/{number}.jpg"
+        )
+    expected = function(Image.open("photos/0.jpg")).ravel()
+    jobs = [
+        cluster.submit(model, "./photos/*.jpg", full_decode=flag, batch_size=4)
+        for flag in (False, True)
+    ]
+    reduced, full = (abs(job.wait().to_arrow()["y"].to_pylist() - expected).mean(1) for job in jobs)
+    assert full.max() < 0.1 < reduced.min()

@@ -32,7 +32,7 @@ class Model:
     """An exported model. Use it wherever the name or the path of a model is expected.
 
     Its first job compares dlc with the original on test images, from the file to the row, and is
-    refused if they disagree.
+    refused if they disagree. Its files last as long as this object, unless you `save` them.
     """
 
     def __init__(self, name: str) -> None:

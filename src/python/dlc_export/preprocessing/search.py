@@ -52,6 +52,8 @@ def candidate_sizes(side):
         factor = int(random.integers(2, longest // width))
         arbitrary = random.integers(max(side // 3, 4), longest, 2).tolist()
         sizes += [tuple(arbitrary), (height * factor, width * factor)[:: 1 if index % 2 else -1]]
+    # A thinner image can shrink to no pixel at all.
+    sizes = [size for size in sizes if max(size) <= ASPECT_MAX * min(size)]
     return sizes + CAMERA_SIZES + [size[::-1] for size in CAMERA_SIZES]
 
 

@@ -16,6 +16,8 @@ def numbers(values):
 def describe_scaling(scaling):
     goals = {"to": "to", "cover": "to cover", "within": "to fit"}
     sizes = {goal: getattr(scaling, name) for name, goal in goals.items()}
+    if scaling.cover == scaling.within:
+        del sizes["to cover"]
     text = " and ".join(f"{goal} {pixels(size)}" for goal, size in sizes.items() if size)
     details = [scaling.filter]
     if scaling.enlarging_filter != scaling.filter:

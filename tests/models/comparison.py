@@ -4,6 +4,8 @@ import json
 import math
 import os
 import subprocess
+import time
+from contextlib import suppress
 from pathlib import Path
 
 from PIL import Image
@@ -16,6 +18,7 @@ BOX_PIXELS_MAX = 4
 THRESHOLD = 0.5
 # However low their scores are, so that a detector with random weights is tested too.
 BEST_BOXES = 3
+START_SECONDS_MAX = 60
 LABELS = ["a daisy", "a dandelion", "roses", "sunflowers", "tulips", "a bee on a flower"]
 
 
@@ -32,9 +35,14 @@ def require(condition, text):
         raise Wrong(text)
 
 
+def program(name):
+    return os.path.join(os.environ["DLC_BIN"], name)
+
+
 def dlc(*arguments, **environment):
     """Returns the standard output. The working directory and the cache are those of `main.py`."""
-    command = [os.path.join(os.environ["DLC_BIN"], "dlc"), *map(str, arguments)]
+    words = (os.fspath(one) if isinstance(one, os.PathLike) else str(one) for one in arguments)
+    command = [program("dlc"), *words]
     environment = {**os.environ, "XDG_CACHE_HOME": os.path.abspath("cache"), **environment}
     result = subprocess.run(command, env=environment, capture_output=True, text=True)
     with open("dlc.log", "a") as log:
@@ -44,6 +52,35 @@ def dlc(*arguments, **environment):
         raise Refused(last_line.split(": ", 2)[2])
     require(result.returncode == 0, f"status {result.returncode}: {last_line}")
     return result.stdout
+
+
+def start(processes, name, *options):
+    """Starts a program that ends with the `ExitStack`, and returns its address."""
+    command = [program(name), "--listen", "127.0.0.1:0", "--cluster-key", "key", *options]
+    log = processes.enter_context(open(f"{name}.log", "a"))
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log)
+    processes.enter_context(process)
+    processes.callback(process.kill)
+    return process.stdout.readline().split()[1].decode()
+
+
+def start_cluster(processes, share, nodes):
+    """Returns a function like `dlc` for a new cluster, once that has all its nodes."""
+    options = ["--introducer", start(processes, "introducer"), "--http", "off", "--share", share]
+    for number in range(nodes):
+        names = ["--name", f"n{number}", "--data-dir", f"{Path(share).name}-n{number}"]
+        node = start(processes, "node", *options, *names, "--join")
+
+    def run(*arguments):
+        return dlc("--json", "--node", node, "--cluster-key", "key", *arguments)
+
+    deadline = time.monotonic() + START_SECONDS_MAX
+    while True:
+        require(time.monotonic() < deadline, "the nodes have not formed a cluster")
+        with suppress(Wrong):
+            if run("ls") and len(json.loads(run("list_mem"))["members"]) == nodes:
+                return run
+        time.sleep(0.2)
 
 
 def infer(model, photographs, *options, **environment):
@@ -75,20 +112,27 @@ def check_timm(model, photographs):
     return check_classifier(model, photographs, prefix + model, originals.classify_with_timm)
 
 
-def check_embedding(model, photographs):
-    def length(vector):
-        return math.hypot(*vector)
-
-    rows, images = infer(model, photographs)
+def lowest_cosine(rows, expected):
     smallest = 1
-    for row, expected in zip(rows, originals.embed(model, images)):
+    for row, vector in zip(rows, expected):
         actual = row["embedding"]
-        require(len(actual) == len(expected), "the embedding has another dimension")
-        require(math.isclose(length(actual), length(expected), rel_tol=0.02), "another length")
-        product = sum(one * other for one, other in zip(actual, expected))
-        smallest = min(smallest, product / length(actual) / length(expected))
-    require(smallest >= COSINE_MIN, f"the cosine is only {smallest:.4f}")
-    return f"cosine {smallest:.5f}"
+        require(len(actual) == len(vector), "the embedding has another dimension")
+        lengths = math.hypot(*actual), math.hypot(*vector)
+        require(math.isclose(*lengths, rel_tol=0.02), "another length")
+        product = sum(one * other for one, other in zip(actual, vector))
+        smallest = min(smallest, product / math.prod(lengths))
+    return smallest
+
+
+def compare_embeddings(rows, expected):
+    cosine = lowest_cosine(rows, expected)
+    require(cosine >= COSINE_MIN, f"the cosine is only {cosine:.4f}")
+    return f"cosine {cosine:.5f}"
+
+
+def check_embedding(model, photographs):
+    rows, images = infer(model, photographs)
+    return compare_embeddings(rows, originals.embed(model, images))
 
 
 def check_zero_shot(model, photographs):

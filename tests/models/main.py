@@ -6,7 +6,12 @@
 | `architectures` | small models with random weights; rewrites their table in models/README.md |
 | `wrong-crop` | that both the verification and this test notice a wrong crop |
 | `reproducible` | that two exports of one checkpoint are equal byte for byte |
-| `from-torch` | `dlc.Model.from_torch`, with torchvision's ResNet-18 and MobileNetV2 |
+| `from-torch` | `dlc.Model.from_torch`: trained models, kinds of outputs, and refusals |
+| `checkpoints` | pickles, PEFT adapters, open_clip, and a detector that pads |
+| `workloads` | published workloads, each with its own library and its own transform |
+| `full-decode` | ResNet-18 and DINOv2 on 12-megapixel JPEGs and panoramas |
+| `large` | a model of 2.5 GB on two nodes, and the memory of its runners |
+| `preprocessing` | FUNCTIONS generated preprocessing functions, 500 by default, from SEED |
 | `coco` | the mAP of DETR, if COCO names a directory with the images and their instances.json |
 
 The arguments select parts. ONLY selects the models whose names match a regular expression.
@@ -18,15 +23,14 @@ import re
 import shutil
 import sys
 import tempfile
-import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from subprocess import PIPE, Popen
 
 import torch
 import transformers
 
 import comparison
+import dlc
 from architectures import ARCHITECTURES
 from comparison import Refused, Wrong, require
 
@@ -44,13 +48,12 @@ AGREEING_ARCHITECTURES_MIN = 22
 # By pycocotools, for transformers on the 15 images of COCO val2017 that tests/README.md names.
 DETR_MAP = 0.445
 MAP_DIFFERENCE_MAX = 0.005
-START_SECONDS_MAX = 60
 TABLE = re.compile(r"(?<=<!-- make model-test -->\n).*?(?=<!-- end -->)", re.DOTALL)
 # What the table omits from a refusal.
 ADVICE = re.compile(r"dlc would .*?, because | for the test image .*|: see /.*|\. [A-Z].*")
 # Stands in for DLC_PYTHON, and changes the exported settings afterwards. $5 is the output.
 WRONG_CROP_EXPORTER = """#!/bin/sh
-"{python}" "$@" && sed -i '/shortest_edge/s/224/230/' "$5/preprocessor_config.json"
+"{python}" "$@" && sed -i 's/"cover": .224, 224./"cover": [230, 230]/' "$5/description.json"
 """
 
 
@@ -72,7 +75,7 @@ def judge(name, check, *arguments):
     """Prints and returns the verdict, which begins with `agrees`, `refused` or `WRONG`."""
     try:
         verdict = f"agrees: {check(*arguments)}"
-    except Refused as refusal:
+    except (Refused, dlc.UnsupportedModelError) as refusal:
         verdict = f"refused: {refusal}"
     except Wrong as difference:
         verdict = f"WRONG: {difference}"
@@ -132,7 +135,7 @@ def test_wrong_crop():
 
     comparison.check_embedding(directory, photographs(5))
     [manifest] = Path("cache").glob("dlc/export/exports/cropped-*/cropped.toml")
-    manifest.write_text(manifest.read_text().replace("resize = 224", "resize = 256"))
+    manifest.write_text(manifest.read_text().replace("cover = [224, 224]", "cover = [256, 256]"))
     check = comparison.check_embedding
     verdict = judge("a wrong crop after the verification is", check, directory, photographs(5))
     require(verdict.startswith("WRONG: the cosine"), "this test misses a wrong crop")
@@ -151,44 +154,16 @@ def test_reproducible():
         require(len(exports) == 1, f"two exports of {architecture.name} differ")
 
 
-def start(processes, program, *options):
-    """Starts a program that ends with the `ExitStack`, and returns its address."""
-    path = os.path.join(os.environ["DLC_BIN"], program)
-    command = [path, "--listen", "127.0.0.1:0", "--cluster-key", "key", *options]
-    log = processes.enter_context(open(f"{program}.log", "w"))
-    process = Popen(command, stdin=PIPE, stdout=PIPE, stderr=log, text=True)
-    processes.enter_context(process)
-    processes.callback(process.kill)
-    return process.stdout.readline().split()[1]
-
-
-def succeeds(function, *arguments):
-    with suppress(Wrong):
-        function(*arguments)
-        return True
-    return False
-
-
 def test_coco():
     if not os.environ.get("COCO"):
         print("coco: skipped, because COCO is not set")
         return
     coco = ROOT / os.environ["COCO"]
     with ExitStack() as processes:
-        introducer = start(processes, "introducer")
-        options = ["--data-dir", "node", "--http", "off", "--share", coco, "--join"]
-        node = start(processes, "node", "--introducer", introducer, *options)
-
-        def dlc(*arguments):
-            return comparison.dlc("--json", "--node", node, "--cluster-key", "key", *arguments)
-
-        deadline = time.monotonic() + START_SECONDS_MAX
-        while not succeeds(dlc, "ls"):
-            require(time.monotonic() < deadline, "the node has not formed a cluster")
-            time.sleep(0.2)
-        job = json.loads(dlc("infer", DETR, coco, "--threshold", 0))["job"]
-        dlc("wait", job)
-        report = dlc("evaluate", job, "--annotations", coco / "instances.json")
+        run = comparison.start_cluster(processes, coco, nodes=1)
+        job = json.loads(run("infer", DETR, coco, "--threshold", 0))["job"]
+        run("wait", job)
+        report = run("evaluate", job, "--annotations", coco / "instances.json")
     mean_precision = json.loads(report)["map"]
     print(f"{DETR} has a mAP of {mean_precision:.4f}")
     require(abs(mean_precision - DETR_MAP) <= MAP_DIFFERENCE_MAX, f"the mAP is not {DETR_MAP}")
@@ -200,12 +175,58 @@ def test_from_torch():
     torch_modules.compare_all(photographs(20))
 
 
+def judge_all(cases, *arguments):
+    verdicts = [judge(name, cases[name], *arguments) for name in filter(is_selected, cases)]
+    require(all(verdict.startswith("agrees") for verdict in verdicts), "a case does not agree")
+
+
+def test_checkpoints():
+    import checkpoints
+
+    judge_all(checkpoints.CASES, photographs(5))
+
+
+def test_workloads():
+    import workloads
+
+    judge_all(workloads.CASES, photographs(10))
+
+
+def test_full_decode():
+    import large_inputs
+
+    large_inputs.check_full_decode(photographs(20))
+
+
+def test_large():
+    import large_inputs
+
+    large_inputs.check_large_model(photographs(20))
+
+
+def test_preprocessing():
+    import differential
+
+    count = int(os.environ.get("FUNCTIONS") or 500)
+    try:
+        print(
+            differential.check(comparison.program("dlc"), count, int(os.environ.get("SEED") or 0))
+        )
+    except AssertionError as error:
+        raise Wrong(error) from None
+
+
 PARTS = {
     "hub": test_hub,
     "architectures": test_architectures,
     "wrong-crop": test_wrong_crop,
     "reproducible": test_reproducible,
     "from-torch": test_from_torch,
+    "checkpoints": test_checkpoints,
+    "workloads": test_workloads,
+    "full-decode": test_full_decode,
+    "large": test_large,
+    "preprocessing": test_preprocessing,
     "coco": test_coco,
 }
 
@@ -216,8 +237,11 @@ def main():
         sys.exit(f"the parts are {', '.join(PARTS)}")
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
+    # These libraries would otherwise install packages, or ask their makers for news.
+    os.environ.update(NO_ALBUMENTATIONS_UPDATE="1", YOLO_OFFLINE="1", YOLO_AUTOINSTALL="false")
     work = tempfile.mkdtemp(prefix="dlc-model-test-")
     os.chdir(work)
+    os.environ.update(YOLO_CONFIG_DIR=work, YOLOV5_CONFIG_DIR=work, YOLOv5_AUTOINSTALL="false")
     print(f"dlc writes its messages to {work}/dlc.log", flush=True)
     failures = []
     for name in names:

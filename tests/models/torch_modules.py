@@ -1,21 +1,18 @@
 """Compares `dlc.Model.from_torch` with PyTorch, from the file to the row."""
 
-import os
-import sys
-from pathlib import Path
+from collections import namedtuple
 
 import timm
 import torch
 import torchvision
+from torch import nn
 from torchvision import transforms
 from torchvision.transforms import v2
 
-from comparison import CONFIDENCE_DIFFERENCE_MAX, COSINE_MIN, Refused, infer, require
-
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "src/python"))
-
-import dlc  # noqa: E402
+import dlc
+from architectures import LABELS, randomize
+from comparison import compare_confidences, compare_embeddings, infer, require
+from originals import as_confidences
 
 NORMALIZE = {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
 
@@ -28,71 +25,128 @@ def with_weights(module, timm_name):
 
 
 def cases():
-    """Yields a name, a module and its transform."""
+    """Yields a name, a module, its transform and its task."""
     resnet = with_weights(torchvision.models.resnet18(), "resnet18.a1_in1k")
-    yield "ResNet-18", resnet, torchvision.models.ResNet18_Weights.DEFAULT.transforms()
+    yield (
+        "ResNet-18",
+        resnet,
+        torchvision.models.ResNet18_Weights.DEFAULT.transforms(),
+        "classification",
+    )
     mobilenet = with_weights(torchvision.models.mobilenet_v2(), "mobilenetv2_100.ra_in1k")
     steps = [transforms.Resize(232), transforms.CenterCrop(224), transforms.ToTensor()]
-    yield "MobileNetV2", mobilenet, transforms.Compose([*steps, transforms.Normalize(**NORMALIZE)])
+    yield (
+        "MobileNetV2",
+        mobilenet,
+        transforms.Compose([*steps, transforms.Normalize(**NORMALIZE)]),
+        "classification",
+    )
     resnet.fc = torch.nn.Identity()
     steps = [v2.ToImage(), v2.Resize((160, 200)), v2.ToDtype(torch.float32, scale=True)]
-    yield "a backbone with v2 transforms", resnet, v2.Compose(steps)
+    yield "a backbone with v2 transforms", resnet, v2.Compose(steps), "embedding"
     transform = timm.data.create_transform(224, interpolation="bicubic", crop_pct=0.95)
-    yield "a backbone with timm's transform", resnet, transform
+    yield "a backbone with timm's transform", resnet, transform, "embedding"
 
 
-def check(module, transform, photographs):
+@torch.no_grad()
+def apply(module, transform, images):
+    return module.eval()(torch.stack([transform(image) for image in images]))
+
+
+def compare_scores(rows, probabilities, labels):
+    pairs = (zip(labels, row) for row in probabilities.tolist())
+    expected = [
+        as_confidences({"label": label, "score": score} for label, score in row) for row in pairs
+    ]
+    return compare_confidences(rows, expected)
+
+
+def check(module, transform, task, photographs):
     """Returns how closely dlc agrees."""
-    model = dlc.Model.from_torch(module, transform)
-    rows, images = infer(os.fspath(model), photographs)
-    with torch.no_grad():
-        outputs = module.eval()(torch.stack([transform(image) for image in images]))
-    if "embedding" in rows[0]:
-        embeddings = torch.tensor([row["embedding"] for row in rows])
-        cosine = torch.cosine_similarity(embeddings, outputs).min().item()
-        require(cosine >= COSINE_MIN, f"an embedding has the cosine {cosine}")
-        return f"cosine {cosine:.5f}"
-    names = torchvision.models.ResNet18_Weights.DEFAULT.meta["categories"]
-    difference = 0
-    for row, expected in zip(rows, outputs.softmax(1)):
-        # Its label must be the best one, and have the same confidence.
-        own = expected[names.index(row["label"])].item()
-        difference = max(difference, abs(row["confidence"] - own), expected.max().item() - own)
-    require(difference <= CONFIDENCE_DIFFERENCE_MAX, f"a confidence differs by {difference}")
-    return f"{len({row['label'] for row in rows})} labels, confidences within {difference:.4f}"
+    if task == "embedding":
+        rows, images = infer(dlc.Model.from_torch(module, transform, task=task), photographs)
+        return compare_embeddings(rows, apply(module, transform, images).tolist())
+    labels = torchvision.models.ResNet18_Weights.DEFAULT.meta["categories"]
+    model = dlc.Model.from_torch(module, transform, labels=labels)
+    rows, images = infer(model, photographs, "--top", 3)
+    return compare_scores(rows, apply(module, transform, images).softmax(1), labels)
+
+
+class Heads(nn.Module):
+    """Returns `pack(logits, embedding)`."""
+
+    def __init__(self, pack):
+        super().__init__()
+        self.body = randomize(nn.Sequential(nn.Conv2d(3, 4, 8, 8), nn.Flatten(), nn.Linear(64, 8)))
+        self.head = nn.utils.weight_norm(randomize(nn.Linear(8, len(LABELS))))
+        self.pack = pack
+
+    def forward(self, pixels):
+        embedding = self.body(pixels)
+        return self.pack(self.head(embedding), embedding)
+
+
+SMALL = transforms.Compose([transforms.Resize((32, 32)), transforms.ToTensor()])
+Pair = namedtuple("Pair", ["tags", "vector"])
+
+
+def check_outputs(photographs):
+    """Each case has a module's ending, its arguments, and what its logits mean."""
+
+    def softmax(logits):
+        return logits.softmax(1)
+
+    for pack, arguments, activation in [
+        (lambda logits, vector: {"vector": vector, "tags": logits}, {}, softmax),
+        (lambda logits, vector: (logits, -logits), {"output": "output_0"}, softmax),
+        (Pair, {"task": "multi-label"}, torch.sigmoid),
+        (lambda logits, _: logits.sigmoid(), {"task": "multi-label"}, torch.sigmoid),
+        (lambda logits, _: 1 / (1 + (-logits).exp()), {}, torch.sigmoid),
+        (lambda logits, _: 1 - (-logits).sigmoid(), {"task": "multi-label"}, torch.sigmoid),
+        (lambda logits, _: logits.log_softmax(1), {}, softmax),
+        # These logits lie between 0 and 1.
+        (lambda logits, _: logits / 20 + 0.5, {}, lambda logits: softmax(logits / 20)),
+    ]:
+        module = Heads(pack)
+        model = dlc.Model.from_torch(module, SMALL, labels=LABELS, **arguments)
+        rows, images = infer(model, photographs, "--top", len(LABELS))
+        module.pack = lambda logits, _: logits
+        compare_scores(rows, activation(apply(module, SMALL, images)), LABELS)
+    module = Heads(lambda logits, vector: {"angles": logits, "best": {"index": logits.argmax(1)}})
+    rows, images = infer(dlc.Model.from_torch(module, SMALL), photographs)
+    require(set(rows[0]) == {"file", "error", "angles", "best_index"}, f"other columns: {rows[0]}")
+    angles = torch.tensor([row["angles"] for row in rows])
+    require(angles.allclose(apply(module, SMALL, images)["angles"], atol=0.02), "other raw values")
 
 
 def check_refusals():
-    resize = transforms.Resize((8, 8))
-    for steps, name in [
-        ([transforms.RandomResizedCrop(8)], "RandomResizedCrop"),
-        ([resize, transforms.Lambda(abs)], "Lambda"),
-        ([resize, lambda image: image], "<lambda>"),
-        ([transforms.CenterCrop(8), resize], "Resize at this place"),
-        ([transforms.Resize(8)], "aspect ratio"),
+    def then_tensor(*steps):
+        return transforms.Compose([*steps, transforms.ToTensor()])
+
+    twins = Heads(lambda logits, _: (logits, -logits))
+    for module, transform, arguments, cause in [
+        (twins, then_tensor(transforms.RandomResizedCrop(32)), {}, "is random"),
+        (
+            twins,
+            then_tensor(transforms.GaussianBlur(5, 1), transforms.Resize((32, 32))),
+            {},
+            "nearest settings",
+        ),
+        (twins, then_tensor(transforms.Resize(32)), {}, "the model fails on the tensor"),
+        (twins, SMALL, {"labels": LABELS}, "`output=NAME`"),
+        (twins, SMALL, {"labels": LABELS[1:]}, "each of the 4 labels"),
     ]:
         try:
-            dlc.Model.from_torch(torch.nn.Flatten(), transforms.Compose(steps))
+            dlc.Model.from_torch(module, transform, **arguments)
         except dlc.UnsupportedModelError as error:
-            require(name in str(error), f"the refusal does not name {name}: {error}")
+            require(cause in str(error), f"the refusal does not say {cause!r}: {error}")
         else:
-            require(False, f"{name} is not refused")
-
-
-def check_verification(photographs):
-    """Without `scale`, PyTorch sees values up to 255, which the transform's steps do not show."""
-    steps = v2.Compose([v2.ToImage(), v2.Resize((8, 8)), v2.ToDtype(torch.float32)])
-    model = dlc.Model.from_torch(torch.nn.Flatten(), steps)
-    try:
-        infer(os.fspath(model), photographs)
-    except Refused as error:
-        require("test image" in str(error), f"another error: {error}")
-    else:
-        require(False, "the verification has accepted other pixels")
+            require(False, f"no refusal says {cause!r}")
 
 
 def compare_all(photographs):
-    for name, module, transform in cases():
-        print(f"{name}: {check(module, transform, photographs)}", flush=True)
+    for name, *case in cases():
+        print(f"{name}: {check(*case, photographs)}", flush=True)
+    torch.manual_seed(0)
+    check_outputs(photographs)
     check_refusals()
-    check_verification(photographs)

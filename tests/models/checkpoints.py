@@ -1,0 +1,137 @@
+"""The kinds of checkpoints that people have. Each case takes photographs, and returns a verdict."""
+
+import json
+import os
+from pathlib import Path
+
+import open_clip
+import peft
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+
+import comparison
+from architectures import DETR, LABELS, VIT, classifier, detector, randomize
+from comparison import Refused, compare_embeddings, infer, require
+from torch_modules import apply, compare_scores
+
+OPEN_CLIP = {
+    "embed_dim": 16,
+    "vision_cfg": {"image_size": 64, "layers": 1, "width": 64, "patch_size": 16},
+    "text_cfg": {"context_length": 16, "width": 32, "heads": 2, "layers": 1},
+}
+
+
+def save(architecture, name):
+    torch.manual_seed(0)
+    directory = Path("checkpoints", name).absolute()
+    architecture.save(directory)
+    return directory
+
+
+def to_pickle(directory, **extra):
+    weights = load_file(directory / "model.safetensors")
+    torch.save({**weights, **extra}, directory / "pytorch_model.bin")
+    os.remove(directory / "model.safetensors")
+
+
+def refusal(model, photographs):
+    try:
+        infer(model, photographs)
+    except Refused as error:
+        return str(error)
+    return "it is not refused"
+
+
+def pickled_weights(photographs):
+    directory = save(classifier("ViT", "ViT", **VIT), "pickle")
+    to_pickle(directory)
+    return comparison.check_classifier(str(directory), photographs)
+
+
+def pickled_code(photographs):
+    class Payload:
+        def __reduce__(self):
+            return os.mkdir, (os.path.abspath("has-run"),)
+
+    directory = save(classifier("ViT", "ViT", **VIT), "payload")
+    to_pickle(directory, payload=Payload())
+    reason = refusal(directory, photographs)
+    require("can run code" in reason and not os.path.exists("has-run"), reason)
+    return "refused, and nothing has run"
+
+
+def adapter_with_a_new_head(photographs):
+    """As in PEFT's guide to image classification, the base model has no head at all."""
+    base = Path("checkpoints/backbone").absolute()
+    randomize(transformers.ViTModel(transformers.ViTConfig(**VIT))).save_pretrained(base)
+    processor = transformers.ViTImageProcessor()
+    processor.save_pretrained(base)
+    model = transformers.AutoModelForImageClassification.from_pretrained(base, num_labels=5)
+    config = peft.LoraConfig(target_modules="all-linear", modules_to_save=["classifier"])
+    model = peft.get_peft_model(model, config)
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and "bias" not in name:
+            torch.nn.init.normal_(parameter, std=0.2)
+    model.eval().save_pretrained("checkpoints/adapter")
+    rows, images = infer(os.path.abspath("checkpoints/adapter"), photographs, "--top", 5)
+    logits = model(**processor(images, return_tensors="pt")).logits
+    return compare_scores(rows, logits.softmax(1), list("01234"))
+
+
+def adapter_of_another_model(photographs):
+    directory = save(classifier("ViT", "ViT", **VIT), "misfit")
+    peft.LoraConfig(r=2, target_modules=["classifier"]).save_pretrained(directory)
+    weights = {"base_model.model.head.lora_A.weight": torch.ones(2, 32)}
+    save_file(weights, directory / "adapter_model.safetensors")
+    reason = refusal(directory, photographs)
+    require("does not fit its base model" in reason, reason)
+    return "refused"
+
+
+def save_open_clip(name, **preprocess):
+    """Returns the directory, and the model and the transform as open_clip loads them."""
+    directory = Path("checkpoints", name).absolute()
+    directory.mkdir(parents=True)
+    config = {"model_cfg": OPEN_CLIP, "preprocess_cfg": preprocess}
+    (directory / "open_clip_config.json").write_text(json.dumps(config))
+    torch.manual_seed(0)
+    weights = randomize(open_clip.CLIP(**OPEN_CLIP)).state_dict()
+    torch.save(weights, directory / "open_clip_pytorch_model.bin")
+    model, _, transform = open_clip.create_model_and_transforms(f"local-dir:{directory}")
+    return directory, model.eval(), transform
+
+
+@torch.no_grad()
+def open_clip_with_labels(photographs):
+    directory, model, transform = save_open_clip("open-clip", resize_mode="longest")
+    rows, images = infer(directory, photographs)
+    embeddings = apply(model.visual, transform, images)
+    verdict = compare_embeddings(rows, embeddings.tolist())
+    rows, _ = infer(directory, photographs, "--labels", ", ".join(LABELS), "--top", 5)
+    tokenizer = open_clip.get_tokenizer(f"local-dir:{directory}")
+    texts = tokenizer([f"This is a photo of {label}." for label in LABELS])
+    logits, _ = model.get_logits(torch.stack([transform(image) for image in images]), texts)
+    return f"{verdict}, zero-shot {compare_scores(rows, logits.softmax(1), LABELS)}"
+
+
+def padded_detector(photographs):
+    sizes = {
+        "size": {"max_height": 320, "max_width": 320},
+        "pad_size": {"height": 320, "width": 320},
+    }
+    directory = save(detector("Detr", "Detr", sizes, **DETR), "padded")
+    return comparison.check_detector(str(directory), photographs)
+
+
+CASES = {
+    case.__name__.replace("_", "-"): case
+    for case in [
+        pickled_weights,
+        pickled_code,
+        adapter_with_a_new_head,
+        adapter_of_another_model,
+        open_clip_with_labels,
+        padded_detector,
+    ]
+}

@@ -10,12 +10,13 @@
 //! | [`python`] | finds an interpreter, and runs the exporter in it |
 //! | [`environment`] | creates an environment if no interpreter has the packages |
 //! | [`description`] | turns what the exporter has measured into a manifest |
-//! | [`verify`] | compares dlc with the original pipeline, from file to row |
+//! | [`verify`], [`compare`] | compares dlc with the original pipeline from file to row, within fixed limits |
 //! | [`labels`] | embeds zero-shot labels with the model's text tower |
 //! | [`cache`] | keeps all of these results, whatever is interrupted |
 
 mod cache;
 mod checkpoint;
+mod compare;
 mod description;
 mod environment;
 mod error;

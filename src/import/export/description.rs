@@ -11,8 +11,8 @@ use dlc_model::vector::is_distribution;
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
+use super::compare::Prediction;
 use super::error::{ExportError, invalid};
-use super::verify::Prediction;
 use crate::detectors;
 use crate::directory::ModelDirectory;
 use crate::exporters::ExportMetadata;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use dlc_model::backend::BackendError;
 use dlc_util::signals::Interrupted;
 
-use super::verify::Mismatch;
+use super::compare::Mismatch;
 use crate::directory::ModelFileError;
 use crate::hub::DownloadError;
 use crate::prepare::PrepareError;

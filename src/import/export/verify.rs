@@ -12,8 +12,6 @@
 //! The checks decode JPEG files in full. The effect of reduced decoding is only reported, because a
 //! job can turn it off.
 
-mod compare;
-
 use std::fmt;
 use std::path::Path;
 
@@ -28,8 +26,7 @@ use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 
-pub use self::compare::Mismatch;
-pub(super) use self::compare::Prediction;
+use super::compare::{self, Mismatch, Prediction};
 use super::description::{Sample, read, read_floats};
 use super::error::ExportError;
 use crate::directory::ModelDirectory;

@@ -32,7 +32,7 @@ class Graph(torch.nn.Module):
 
     @torch.no_grad()
     def run(self, arrays, masks):
-        """Is a `Pipeline.run`."""
+        """Implements `Pipeline.run`."""
         outputs = flatten(self.function(self.model, *to_inputs(arrays, masks)))
         return {name: to_array(tensor) for name, tensor in outputs.items()}
 

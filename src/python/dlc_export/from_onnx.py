@@ -57,7 +57,7 @@ class Session:
         return arrays[0] if self.lacks_batch_axis else arrays
 
     def __call__(self, arrays, masks):
-        """Is a `Pipeline.run`. A fixed batch is filled with copies."""
+        """Implements `Pipeline.run`. A fixed batch is filled with copies."""
         count = len(arrays)
         arrays = self.fit_axes(arrays)
         self.fed_shape = arrays.shape

@@ -115,7 +115,7 @@ def judge(function, random, program, work):
 
 
 def generate(count, first_seed):
-    """Returns `count` functions that differ in more than their numbers."""
+    """Returns `count` functions, deduplicated by their operations with the sizes ignored."""
     found = {}
 
     @settings(

@@ -8,7 +8,7 @@ agrees with all probes and yet differs elsewhere.
 import math
 from dataclasses import replace
 from fractions import Fraction
-from itertools import product
+from itertools import chain, product
 from typing import NamedTuple
 
 import numpy as np
@@ -211,11 +211,13 @@ class Search:
 
     def descend_jointly(self, steps):
         for topics in COUPLED_TOPICS:
-            found = groups(steps)
-            for coupled in product(*([one for one in found if one.topic == it] for it in topics)):
+            by_topic = [
+                [group for group in groups(steps) if group.topic == topic] for topic in topics
+            ]
+            for coupled in product(*by_topic):
                 alternatives = [steps]
                 for group in coupled:
-                    alternatives = [other for one in alternatives for other in group.apply(one)]
+                    alternatives = list(chain.from_iterable(map(group.apply, alternatives)))
                 steps = self.improve(steps, alternatives)
             if self.fits(steps):
                 break

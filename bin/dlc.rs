@@ -300,7 +300,7 @@ fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<Tempora
     ensure!(
         command.can_run_standalone(),
         "this command needs a cluster, but --node or $DLC_NODE is `{PRIVATE}`: give it a node's \
-         HOST:PORT"
+         HOST:PORT. With `--out FILE`, `infer` needs none"
     );
     let (node, client) = TemporaryNode::start(command)?;
     Ok((client, Some(node)))

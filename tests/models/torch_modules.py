@@ -1,6 +1,7 @@
 """Compares `dlc.Model.from_torch` with PyTorch, from the file to the row."""
 
 from collections import namedtuple
+from types import SimpleNamespace
 
 import timm
 import torch
@@ -11,7 +12,7 @@ from torchvision.transforms import v2
 
 import dlc
 from architectures import LABELS, randomize
-from comparison import compare_confidences, compare_embeddings, infer, require
+from comparison import Refused, compare_confidences, compare_embeddings, infer, require
 from originals import as_confidences
 
 NORMALIZE = {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
@@ -119,6 +120,32 @@ def check_outputs(photographs):
     require(angles.allclose(apply(module, SMALL, images)["angles"], atol=0.02), "other raw values")
 
 
+class TurnsTallImages(nn.Module):
+    def forward(self, pixels):
+        is_tall = pixels.shape[2] > 5 * pixels.shape[3]
+        return (pixels.transpose(2, 3) if is_tall else pixels)[:, :, :4].mean((2, 3))
+
+
+def check_other_modules(photographs):
+    layers = [nn.Conv2d(3, 4, 8, 8), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(64, len(LABELS))]
+    plain = randomize(nn.Sequential(*layers)).eval()
+    for module in [torch.jit.script(plain), torch.jit.trace(plain, torch.rand(1, 3, 32, 32))]:
+        model = dlc.Model.from_torch(module, SMALL, labels=LABELS)
+        rows, images = infer(model, photographs, "--top", len(LABELS))
+        compare_scores(rows, apply(plain, SMALL, images).softmax(1), LABELS)
+    plain.config = SimpleNamespace(problem_type="multi_label_classification")
+    model = dlc.Model.from_torch(plain, SMALL, labels=LABELS)
+    rows, images = infer(model, photographs, "--top", len(LABELS))
+    compare_scores(rows, apply(plain, SMALL, images).sigmoid(), LABELS)
+    any_shape = transforms.Compose([transforms.Resize(32), transforms.ToTensor()])
+    try:
+        infer(dlc.Model.from_torch(TurnsTallImages(), any_shape), photographs)
+    except Refused as refusal:
+        require("tall.png" in str(refusal), f"another refusal: {refusal}")
+    else:
+        require(False, "a branch on the shape is not noticed")
+
+
 def check_refusals():
     def then_tensor(*steps):
         return transforms.Compose([*steps, transforms.ToTensor()])
@@ -135,6 +162,10 @@ def check_refusals():
         (twins, then_tensor(transforms.Resize(32)), {}, "the model fails on the tensor"),
         (twins, SMALL, {"labels": LABELS}, "`output=NAME`"),
         (twins, SMALL, {"labels": LABELS[1:]}, "each of the 4 labels"),
+        (twins, SMALL, {"labels": set(LABELS)}, "is a set"),
+        (twins, lambda image: SMALL(image).bfloat16(), {}, "bfloat16"),
+        (Heads(lambda logits, _: -logits if logits.max() > 99 else logits), SMALL, {}, __file__),
+        (Heads(lambda x, _: -x if x.max().item() > 99 else x), SMALL, {}, "reads values"),
     ]:
         try:
             dlc.Model.from_torch(module, transform, **arguments)
@@ -149,4 +180,5 @@ def compare_all(photographs):
         print(f"{name}: {check(*case, photographs)}", flush=True)
     torch.manual_seed(0)
     check_outputs(photographs)
+    check_other_modules(photographs)
     check_refusals()

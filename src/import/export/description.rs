@@ -141,7 +141,7 @@ impl Description {
             self.text_activation.map(|activation| TextEncoder { activation, revision });
         manifest.validate(DESCRIPTION_FILE).map_err(PrepareError::from)?;
         let file = onnx::adapt(&file, &graph).map_err(PrepareError::from)?.unwrap_or(file);
-        let note = format!("{} (measured), with the task {}", self.summary, self.task);
+        let note = format!("{} (measured). Its default task is {}", self.summary, self.task);
         Ok(PreparedModel { path: path.into(), file, manifest, note, is_chosen: false })
     }
 

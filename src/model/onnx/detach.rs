@@ -18,26 +18,29 @@ const DETACHED_BYTES_MIN: usize = 64 << 10;
 /// Fails if the file is malformed.
 pub fn detach_weights(file: &[u8]) -> Result<Vec<u8>, OnnxError> {
     let detach = |tensor: &[u8]| {
-        rewrite(tensor, tensor_proto::RAW_DATA, |data| {
+        // A location could otherwise redirect a detached tensor to a file of the node.
+        let locations = [tensor_proto::EXTERNAL_DATA, tensor_proto::DATA_LOCATION];
+        rewrite(tensor, tensor_proto::RAW_DATA, &locations, |data| {
             if data.len() < DETACHED_BYTES_MIN {
                 return Ok(field(tensor_proto::RAW_DATA, data));
             }
             Ok(reference(data.as_ptr().addr() - file.as_ptr().addr(), data.len()))
         })
     };
-    rewrite(file, model_proto::GRAPH, |graph| {
-        let detached = rewrite(graph, graph_proto::INITIALIZER, |tensor| {
+    rewrite(file, model_proto::GRAPH, &[], |graph| {
+        let detached = rewrite(graph, graph_proto::INITIALIZER, &[], |tensor| {
             Ok(field(graph_proto::INITIALIZER, &detach(tensor)?))
         });
         Ok(field(model_proto::GRAPH, &detached?))
     })
 }
 
-/// Copies `message`, and replaces each field with this `number` by the fields that `replace` encodes
-/// for its payload.
+/// Copies `message` without the `dropped` fields, and replaces each field with this `number` by the
+/// fields that `replace` encodes for its payload.
 fn rewrite(
     message: &[u8],
     number: u64,
+    dropped: &[u64],
     replace: impl Fn(&[u8]) -> Result<Vec<u8>, OnnxError>,
 ) -> Result<Vec<u8>, OnnxError> {
     let mut rewritten = Vec::new();
@@ -45,16 +48,11 @@ fn rewrite(
         let old = old?;
         match old.value {
             Value::Bytes(payload) if old.number == number => rewritten.extend(replace(payload)?),
-            // These could otherwise redirect a detached tensor to a file of the node.
-            _ if number == tensor_proto::RAW_DATA && is_location(old.number) => {}
+            _ if dropped.contains(&old.number) => {}
             _ => rewritten.extend(&message[old.start..old.end]),
         }
     }
     Ok(rewritten)
-}
-
-fn is_location(number: u64) -> bool {
-    matches!(number, tensor_proto::EXTERNAL_DATA | tensor_proto::DATA_LOCATION)
 }
 
 /// Encodes the fields of a tensor whose data is this part of [`DETACHED_FILE`].

@@ -14,6 +14,7 @@ own interpreter.
 | `preprocessing` | measures the function from an image to a tensor |
 | `reference` | runs the original on the `test_images`, and writes the model's description |
 | `convert` | writes the graph of a module |
+| `branches` | finds code whose trace would depend on the example image |
 | `zero_shot` | embeds labels with the text tower of a CLIP-like model |
 
 The other half, which downloads, verifies and caches, is in src/import/export.rs.

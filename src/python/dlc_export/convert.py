@@ -1,13 +1,17 @@
 """Converts a module to model.onnx, whose inputs are `pixel_values` and perhaps `pixel_mask`."""
 
+import io
+import logging
 import tempfile
 import warnings
+from contextlib import contextmanager, redirect_stderr
 
 import numpy as np
 import torch
 from onnxscript import ir
 
 from . import Refusal, summarize
+from .branches import check_traceable
 from .outputs import flatten
 from .preprocessing.values import to_array
 from .reference import Reference, stack
@@ -21,10 +25,12 @@ INLINE_BYTES_MAX = 1e9
 class Graph(torch.nn.Module):
     """Applies `function(model, *inputs)`, as a module that owns the model's weights."""
 
-    def __init__(self, model, function):
+    def __init__(self, model, function, is_users_code=False):
         super().__init__()
         self.model = model
         self.function = function
+        # Libraries leave their checks of values out of a trace. Other code does not.
+        self.is_users_code = is_users_code
         self.eval()
 
     def forward(self, *inputs):
@@ -66,9 +72,11 @@ def write(graph, pipeline, out, report, exporters=None):
     for exporter, batch_size in attempts:
         try:
             # The exporters warn of their own deprecations, and of what the verification checks.
-            with warnings.catch_warnings():
+            with warnings.catch_warnings(), silenced():
                 warnings.simplefilter("ignore")
                 exporter(graph, *example(reference, batch_size), list(reference.shapes), out)
+        except Refusal:
+            raise
         except Exception as error:
             errors.append(error)
         else:
@@ -76,6 +84,18 @@ def write(graph, pipeline, out, report, exporters=None):
             return
     cause = errors[0]
     raise Refusal(f"PyTorch cannot export the model to ONNX ({summarize(cause)})") from cause
+
+
+@contextmanager
+def silenced():
+    """An attempt that fails prints whole graphs. Its exception has the cause."""
+    level = logging.root.manager.disable
+    logging.disable()
+    try:
+        with redirect_stderr(io.StringIO()):
+            yield
+    finally:
+        logging.disable(level)
 
 
 def example(reference, batch_size):
@@ -110,6 +130,12 @@ def with_dynamo(graph, inputs, dynamic_axes, output_names, out):
 
 def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
     """The older exporter copes with shapes that depend on data, and with scripted modules."""
+    if graph.is_users_code:
+        check_traceable(graph, inputs)
+    weights = "model.onnx.data" if graph.size() > INLINE_BYTES_MAX else None
+    if any(isinstance(module, torch.jit.ScriptModule) for module in graph.modules()):
+        # The exporter's own tracer cannot call such a module.
+        graph = torch.jit.trace(graph, inputs, check_trace=False)
     names = {name: {axis: f"{name}_{axis}" for axis in axes} for name, axes in dynamic_axes.items()}
     with tempfile.TemporaryDirectory(dir=out) as scratch:
         path = f"{scratch}/model.onnx"
@@ -123,7 +149,6 @@ def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
             output_names=output_names,
         )
         # It gives each tensor of a large model a file of its own.
-        weights = "model.onnx.data" if graph.size() > INLINE_BYTES_MAX else None
         ir.save(ir.load(path), out / "model.onnx", external_data=weights)
 
 

@@ -29,9 +29,14 @@ def write(module, pipeline, out):
         # The newer exporter fails on these models, after minutes.
         exporters = [convert.with_torchscript]
     else:
-        graph = Graph(model, caller(model, method))
+        graph = Graph(model, caller(model, method), is_users_code=True)
         exporters = None
-    pipeline = dataclasses.replace(pipeline, run=graph.run, task=choose_task(pipeline))
+    task = choose_task(pipeline)
+    # A model of transformers declares this itself.
+    problem = getattr(getattr(model, "config", None), "problem_type", None)
+    if problem == "multi_label_classification" and pipeline.labels and not pipeline.task:
+        task = "multi-label"
+    pipeline = dataclasses.replace(pipeline, run=graph.run, task=task)
     convert.write(graph, pipeline, out, lambda _step: None, exporters)
 
 

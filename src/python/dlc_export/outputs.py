@@ -39,8 +39,9 @@ def choose_task(pipeline):
 
 def to_labels(labels):
     """Accepts a sequence, or a mapping from each index such as `id2label`."""
-    if isinstance(labels, (str, bytes)):
-        raise Refusal("`labels` is one string, but must be a list with the name of each class")
+    if isinstance(labels, (str, bytes, set, frozenset)):
+        kind = type(labels).__name__
+        raise Refusal(f"`labels` is a {kind}, but must be a list with the name of each class")
     if isinstance(labels, Mapping):
         by_index = {str(index): label for index, label in labels.items()}
         if set(by_index) != set(map(str, range(len(by_index)))):

@@ -46,7 +46,7 @@ class Reference:
         report("measuring the preprocessing")
         self.preprocessing = Preprocessing(pipeline.preprocess)
         report("running the original model on test images")
-        paths = test_images.write(out, self.preprocessing.takes)
+        paths = test_images.write(out, self.preprocessing)
         self.samples = [self.run(path) for path in paths]
         if not self.samples:
             raise Refusal("the preprocessing fails on all test images: let it take any size")
@@ -66,7 +66,8 @@ class Reference:
                 raise Refusal(
                     f"the model fails on the tensor {list(array[None].shape)} of an image of "
                     f"{image.width}x{image.height} pixels ({summarize(error)}): the preprocessing "
-                    "must give it a size, channels and a type that it takes"
+                    "must give it a size, channels and a type that it takes, and it must need no "
+                    "other argument"
                 ) from error
             predict = self.pipeline.predict
             predictions = predict and predict(self.preprocessing.convert(image))

@@ -12,8 +12,8 @@ SHAPES_PER_IMAGE = 12
 OCTAVES = (2, 4, 8, 16, 32, 64, 128)
 
 
-def write(directory, is_usable):
-    """Writes the images for which `is_usable` holds. Returns their paths."""
+def write(directory, preprocessing):
+    """Writes the images that `preprocessing` takes. Returns their paths."""
     random = np.random.default_rng(0)
     # The first two have one size, so that they can share a batch with any preprocessing.
     images = {
@@ -27,7 +27,13 @@ def write(directory, is_usable):
         "palette.png": draw((301, 402), random).quantize(method=Image.Quantize.FASTOCTREE),
         "large.jpg": draw((1803, 1153), random),
     }
-    paths = {directory / name: image for name, image in images.items() if is_usable(image)}
+    if not preprocessing.has_fixed_size:
+        # An export keeps only one branch of code that depends on the shape of its input.
+        images["tall.png"] = draw((101, 787), random)
+        images["wide.png"] = draw((787, 101), random)
+    paths = {
+        directory / name: image for name, image in images.items() if preprocessing.takes(image)
+    }
     for path, image in paths.items():
         image.save(path, quality=90, compress_level=1)
     return list(paths)

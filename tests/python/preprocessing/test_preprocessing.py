@@ -1,9 +1,11 @@
 """`Model.from_onnx` without torch. `make model-test` tries 500 functions, and more libraries."""
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
+import cv2
 import differential
 import numpy as np
 import onnx
@@ -12,6 +14,7 @@ from conftest import COLORS, require_file
 from PIL import Image, ImageFilter, ImageOps
 
 import dlc
+from dlc_export.preprocessing import Preprocessing
 
 
 def shrink(image):
@@ -29,6 +32,52 @@ def test_generated_functions_give_pythons_tensors():
     print(differential.check("dlc", 12))
 
 
+def test_the_positions_of_two_windows_are_found_together():
+    def function(image):
+        square = ImageOps.pad(image.convert("RGB"), (max(image.size),) * 2, centering=(1, 1))
+        return np.float32(square.resize((46, 46)).crop((0, 0, 24, 24))).transpose(2, 0, 1)
+
+    assert re.search("bottom right.*top left", Preprocessing(function).summary)
+
+
+def test_a_large_crop_does_not_hide_the_treatment_of_palettes():
+    def function(image):
+        left, top = ((side - 212) // 2 for side in image.size)
+        cropped = image.convert("RGB").crop((left, top, left + 212, top + 212))
+        return np.float32(
+            cv2.resize(np.asarray(cropped), (84, 24), interpolation=cv2.INTER_LANCZOS4)
+        )
+
+    assert Preprocessing(function).modes.treatments == {}
+
+
+def test_a_gray_image_with_other_padding_is_named():
+    def function(image):
+        padded = cv2.copyMakeBorder(
+            np.asarray(image.resize((30, 28))),
+            0,
+            2,
+            0,
+            0,
+            cv2.BORDER_CONSTANT,
+            value=(122, 116, 104),
+        )
+        return np.float32(Image.fromarray(padded).convert("RGB")).transpose(2, 0, 1)
+
+    assert "gray" in Preprocessing(function).modes.unmatched
+
+
+def with_draft(image):
+    image.draft("RGB", (8, 8))
+    return shrink(image)
+
+
+def with_twelve_bits(image):
+    return shrink(
+        Image.fromarray(np.uint8(np.asarray(image) >> 4)) if image.mode == "I;16" else image
+    )
+
+
 @pytest.mark.parametrize(
     "function, cause",
     [
@@ -41,6 +90,8 @@ def test_generated_functions_give_pythons_tensors():
             lambda image: shrink(image.rotate(180) if image.mode == "RGBA" else image),
             "transparency",
         ),
+        (with_draft, "image.draft"),
+        (with_twelve_bits, "16-bit"),
         (lambda image: [shrink(image)] * 2, "one tensor"),
         (lambda image: shrink(image)[:, 1:, 1:].missing, "fails on an RGB image"),
         (lambda image: np.float32(image.resize((9, 9))), "the model fails on the tensor"),

@@ -49,7 +49,8 @@ class Preprocessing:
         except Exception as error:
             reason = f"{type(error).__name__}: {error}"
             raise Refusal(
-                f"the preprocessing fails on an RGB image of Pillow ({reason})"
+                f"the preprocessing fails on an RGB image of Pillow ({reason}): if it takes "
+                "something else, wrap it: `lambda image: transform(image=numpy.asarray(image))`"
             ) from error
         side = min(min(self.values.levels(solid("gray")).shape[:2]), SIDE_MAX // 4)
         search = Search(self.values, side)

@@ -1,16 +1,23 @@
 """Finds what a function does with images that are not RGB. See src/image/modes.rs."""
 
+import io
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 from PIL import Image
 
 from .. import Refusal
 from .probes import Probe
+from .values import run, solid
 
 # Dividing by an alpha of one half doubles the rounding errors.
 MEAN_DIFFERENCE_MAX = 1.5
 NAMES = {"RGBA": "transparent", "LA": "transparent gray", "P": "palette", "L": "gray"}
+# In sides of the tensor. Each kind of padding shows on one of them.
+PROBE_SIZES = [(1.7, 2.3), (2.9, 1.3), (0.6, 0.7)]
+# Its high byte is nearly black. Its low byte is white, and so is the value if it is clipped.
+SIXTEEN_BIT_VALUE = 0x08FF
 
 
 def in_mode(image, mode, alpha):
@@ -48,38 +55,60 @@ class Modes:
         self.converted = []
         # Those among them on which the function runs, with a result that dlc cannot reproduce.
         self.unmatched = []
-        size = (round(1.7 * side) + 1, round(2.3 * side) + 2)
+        # An image that is smaller than a crop before the resize would be lost in the padding.
+        first = steps[0].window if not steps[0].resize else None
+        extent = max(side, *first.value) if first and first.kind == "pixels" else side
+        sizes = [
+            (round(down * extent) + 1, round(across * extent) + 2) for down, across in PROBE_SIZES
+        ]
         for mode in NAMES:
-            self.measure(mode, Probe(values, size, side, is_gray=mode != "RGBA"))
+            probes = (Probe(values, size, side, is_gray=mode != "RGBA") for size in sizes)
+            self.measure(mode, [probe for probe in probes if probe.observe()])
+        self.check_sixteen_bits(sizes[0])
+        self.check_jpeg_file(Probe(values, (4 * side + 1, 5 * side), side).image())
 
-    def measure(self, mode, probe):
-        alphas = [255] if mode == "L" else [255, 128, 0]
-        observed = {
-            alpha: self.values.levels(in_mode(probe.image(), mode, alpha)) for alpha in alphas
-        }
-        image, weight = probe.render(self.steps)
-        if any(levels is None or levels.shape != image.shape for levels in observed.values()):
+    def measure(self, mode, probes):
+        cases = list(product(probes, [255] if mode == "L" else [255, 128, 0]))
+        observed = {}
+        for probe, alpha in cases:
+            levels = self.values.levels(in_mode(probe.image(), mode, alpha))
+            if levels is not None and levels.shape == probe.observed.shape:
+                observed[probe, alpha] = levels.clip(0, 255)
+        if not observed:
             self.converted.append(mode)
             return
-        blending = abs(weight[..., 0] - 1)
-        is_content = blending < blending.min() + 0.001
-        background = np.median(observed[alphas[-1]][is_content], 0).round().clip(0, 255)
+        # The first of the most transparent images.
+        probe, alpha = min(observed, key=lambda case: case[1])
+        content = self.regions(probe)[0]
+        background = np.median(observed[probe, alpha][content], 0).round()
 
         def difference(treatment):
-            expected = (self.render(probe, mode, alpha, treatment, background) for alpha in alphas)
             return max(
-                abs(ours - theirs).mean() for ours, theirs in zip(expected, observed.values())
+                abs(self.render(probe, mode, alpha, treatment, background) - levels)[region].mean()
+                for (probe, alpha), levels in observed.items()
+                for region in self.regions(probe)
             )
 
-        treatments = ["convert"] if mode == "L" else ["convert", "resize-first", "background"]
+        # A function that fails on some images of a mode gets all of them converted.
+        has_choice = len(observed) == len(cases) and mode != "L"
+        treatments = ["convert", "resize-first", "background"] if has_choice else ["convert"]
         best = min(treatments, key=difference)
         if difference(best) > MEAN_DIFFERENCE_MAX:
             self.reject(mode, best, difference(best))
+        elif len(observed) < len(cases):
+            self.converted.append(mode)
         elif best == "background":
             color = [int(level) for level in self.values.to_rgb(background)]
             self.treatments[mode.lower()] = {"background": color}
         elif best != "convert":
             self.treatments[mode.lower()] = best
+
+    def regions(self, probe):
+        """Returns a mask of the content, and one of any padding. Neither can hide the other."""
+        weight = probe.render(self.steps)[1][..., 0]
+        blending = abs(weight - 1)
+        masks = [blending < blending.min() + 0.001, weight == 0]
+        return [mask for mask in masks if mask.any()]
 
     def render(self, probe, mode, alpha, treatment, background):
         is_nearest = treatment == "resize-first" and mode == "P"
@@ -88,7 +117,36 @@ class Modes:
             image = image * (alpha / 255) + weight * background * (1 - alpha / 255)
         elif treatment == "resize-first" and mode != "P" and alpha == 0:
             image = 0
-        return image + (1 - weight) * self.fill
+        return np.clip(image + (1 - weight) * self.fill, 0, 255)
+
+    def check_sixteen_bits(self, size):
+        """Code that is not meant for such an image fails on it, or makes it white."""
+        levels = self.values.levels(Image.fromarray(np.full(size, SIXTEEN_BIT_VALUE, np.uint16)))
+        black, white = (self.values.levels(solid(color, size)) for color in ("black", "white"))
+        if levels is None or black is None or levels.shape != black.shape:
+            return
+        content = levels[(black < 1) & (white > 254)]
+        level = np.median(content) if content.size else 255
+        if level < 250 and abs(level - SIXTEEN_BIT_VALUE / 257) > MEAN_DIFFERENCE_MAX:
+            raise Refusal(
+                "the preprocessing scales 16-bit images in its own way, but dlc keeps their high "
+                "bytes: convert those files to 8 bits, and remove that step"
+            )
+
+    def check_jpeg_file(self, image):
+        """Nodes give a file the tensor of its pixels, whatever its format."""
+        file = io.BytesIO()
+        image.save(file, "JPEG")
+        of_pixels = self.values.levels(Image.open(file).copy())
+        try:
+            of_file = self.values.to_levels(run(self.values.function, Image.open(file))[0])
+        except Exception:
+            return
+        if not np.array_equal(of_file, of_pixels):
+            raise Refusal(
+                "the preprocessing gives a JPEG file another tensor than its pixels, as after "
+                "`image.draft`: remove that step. dlc decodes large files at a reduced size itself"
+            )
 
     def reject(self, mode, nearest, difference):
         """Only transparency is ever treated on purpose. The rest is code that expects RGB."""

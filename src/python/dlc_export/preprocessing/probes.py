@@ -13,9 +13,9 @@ from PIL import Image
 from . import filters
 from .steps import plan
 
-# Libraries round in different places, which stays within these differences in 8-bit levels.
-MEAN_DIFFERENCE_MAX = 0.45
-DIFFERENCE_MAX = 4
+# Libraries round in different places, which stays within one of these pairs of a mean and a
+# largest difference, in 8-bit levels. The second is for Pillow's box filter, which rounds up twice.
+ROUNDING_LIMITS = [(0.45, 4), (0.52, 1.01)]
 # The difference of a tensor that has another size.
 WRONG_SIZE = 100
 
@@ -28,7 +28,9 @@ class Difference(NamedTuple):
 
     @property
     def is_rounding(self):
-        return self.mean <= MEAN_DIFFERENCE_MAX and self.largest <= DIFFERENCE_MAX
+        return any(
+            self.mean <= mean and self.largest <= largest for mean, largest in ROUNDING_LIMITS
+        )
 
 
 def draw_signal(length, cell, channels, random):
@@ -94,11 +96,15 @@ class Probe:
             self.resampled[axis, placements] = signal.astype(np.float32)
         return self.resampled[axis, placements]
 
+    def signals_after(self, steps, rows, columns):
+        placements = plan(steps, self.size)
+        return self.resample(0, placements[0])[rows, None], self.resample(1, placements[1])[
+            None, columns
+        ]
+
     def render(self, steps, rows=slice(None), columns=slice(None)):
         """Returns a part of the tensor with black padding, and the image's weight."""
-        placements = plan(steps, self.size)
-        down = self.resample(0, placements[0])[rows, None]
-        across = self.resample(1, placements[1])[None, columns]
+        down, across = self.signals_after(steps, rows, columns)
         image = down[..., :-1] * across[..., -1:] + down[..., -1:] * across[..., :-1]
         return image, down[..., -1:] * across[..., -1:]
 
@@ -107,7 +113,9 @@ class Probe:
         expected = image + (1 - weight) * fill
         errors = abs(expected.clip(0, 255) - self.observed[rows][:, columns].clip(0, 255))
         # At the edge of white or black padding, Pillow also clips between its two passes.
-        return np.where(abs(weight - weight.round()) > 0.002, errors / 16, errors).ravel()
+        weights = (signal[..., -1:] for signal in self.signals_after(steps, rows, columns))
+        down, across = (abs(weight - weight.round()) > 0.002 for weight in weights)
+        return np.where(down | across, errors / 16, errors).ravel()
 
     def size_difference(self, placements):
         pairs = zip(placements, self.observed.shape)

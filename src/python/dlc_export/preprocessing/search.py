@@ -20,7 +20,7 @@ from .steps import plan
 
 ROUNDS_MAX = 6
 # If no guess fits, this many of the nearest ones get the slower search over coupled settings.
-FINALISTS = 3
+FINALISTS = 5
 # A smaller gain in 8-bit levels is the luck of rounding.
 GAIN_MIN = 0.02
 # The sizes of the first probes, and of those that check the result, in sides of the tensor.
@@ -34,6 +34,7 @@ ASPECTS = [(1, 1), (3, 4), (2, 3), (9, 16), (1, 2), (4, 5), (5, 8)]
 FORMULAS = ["exact", "scale", "ratio", "aspect", "width-over-height"]
 # An error in one of these topics can make up for an error in another.
 COUPLED_TOPICS = [
+    ("position", "margin", "filter"),
     ("formula", "margin"),
     ("formula", "filter"),
     ("size", "filter"),
@@ -139,6 +140,14 @@ def groups(steps):
     return found
 
 
+def combine(steps, coupled):
+    """Returns `steps` with each combination of the settings of the `coupled` groups."""
+    alternatives = [steps]
+    for group in coupled:
+        alternatives = list(chain.from_iterable(map(group.apply, alternatives)))
+    return alternatives
+
+
 def signature(steps, size):
     """Is equal for two steps that give an image of this size the same pixels."""
     return [
@@ -196,10 +205,8 @@ class Search:
 
     def place(self, steps):
         """Returns a guess with its best positions, without which it cannot be judged."""
-        for group in groups(steps):
-            if group.topic == "position":
-                steps = self.improve(steps, group.apply(steps))
-        return steps
+        positions = [group for group in groups(steps) if group.topic == "position"]
+        return self.improve(steps, combine(steps, positions))
 
     def descend(self, steps):
         start = None
@@ -215,10 +222,7 @@ class Search:
                 [group for group in groups(steps) if group.topic == topic] for topic in topics
             ]
             for coupled in product(*by_topic):
-                alternatives = [steps]
-                for group in coupled:
-                    alternatives = list(chain.from_iterable(map(group.apply, alternatives)))
-                steps = self.improve(steps, alternatives)
+                steps = self.improve(steps, combine(steps, coupled))
             if self.fits(steps):
                 break
         return self.descend(steps)

@@ -26,15 +26,24 @@ def to_array(tensor):
 
 def call(function, image):
     """Returns the function's array without any batch axis, and its pixel mask or None."""
+    return run(function, image.copy())
+
+
+def run(function, image):
+    """Like `call`, but the function may change `image`."""
     with warnings.catch_warnings():
         # Synthetic images provoke divisions by zero, and Pillow's advice on palettes.
         warnings.simplefilter("ignore")
-        result = function(image.copy())
+        result = function(image)
     mask = None
     if isinstance(result, Mapping):
         if "pixel_mask" in result:
             mask = to_array(result["pixel_mask"])
         result = next((result[key] for key in TENSOR_KEYS if key in result), result)
+    if str(getattr(result, "dtype", "")).endswith("bfloat16"):
+        raise Refusal(
+            "the preprocessing rounds to bfloat16: return float32, in which dlc runs the model"
+        )
     array = to_array(result)
     if array.ndim in (2, 4) and len(array) == 1:
         array = array[0]
@@ -147,9 +156,12 @@ class Values:
         Returns None if the function fails on this image, or gives it another kind of tensor.
         """
         try:
-            planes = self.to_planes(call(self.function, image)[0])
+            return self.to_levels(call(self.function, image)[0])
         except Exception:
             return None
+
+    def to_levels(self, array):
+        planes = self.to_planes(array)
         if planes.ndim != 3 or planes.shape[2] != self.channels:
             return None
         levels = (planes - self.black) * (255 / self.span)

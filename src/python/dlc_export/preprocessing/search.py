@@ -18,7 +18,9 @@ from .guesses import ASPECT_MAX, SIDE_MAX, guesses, measure_fill
 from .probes import Probe
 from .steps import plan
 
-ROUNDS_MAX = 6
+ROUNDS_MAX = 12
+# Of the probes that the best steps fail, this many join the search in one round.
+COUNTEREXAMPLES = 3
 # If no guess fits, this many of the nearest ones get the slower search over coupled settings.
 FINALISTS = 5
 # A smaller gain in 8-bit levels is the luck of rounding.
@@ -171,6 +173,8 @@ class Search:
         self.probes = []
         for size in [*self.in_pixels(FIRST_SIZES), *self.sizes[:4]]:
             self.add(size)
+        # The search is as slow as these are many. The other probes only check its results.
+        self.examples = list(self.probes)
 
     def in_pixels(self, sizes):
         return [tuple(max(round(self.side * factor), 2) for factor in size) for size in sizes]
@@ -184,7 +188,7 @@ class Search:
     def loss(self, steps, bound=math.inf):
         """Stops early once it exceeds `bound`."""
         total = 0
-        for probe in self.probes:
+        for probe in self.examples:
             difference = probe.estimate(steps, self.fill)
             total += difference.mean + difference.largest / 20
             if total > bound:
@@ -192,7 +196,10 @@ class Search:
         return total
 
     def fits(self, steps):
-        return all(probe.estimate(steps, self.fill).is_rounding for probe in self.probes)
+        return not self.failures(steps, self.examples)
+
+    def failures(self, steps, probes):
+        return [probe for probe in probes if not probe.estimate(steps, self.fill).is_rounding]
 
     def improve(self, steps, alternatives):
         """Returns the best alternative, or else `steps`. Of equally good ones, the first wins."""
@@ -231,7 +238,7 @@ class Search:
         """Improves the candidates until one fits. Returns all of them, the best one first."""
         for method, count in [(self.descend, len(candidates)), (self.descend_jointly, FINALISTS)]:
             candidates = sorted(candidates, key=self.loss)
-            for index in range(count):
+            for index in range(min(count, len(candidates))):
                 candidates[index] = method(candidates[index])
                 if self.fits(candidates[index]):
                     return [candidates.pop(index), *candidates]
@@ -251,6 +258,9 @@ class Search:
         """These show a function that only resembles the family."""
         for size in [*self.in_pixels(CHECK_SIZES), *ABSOLUTE_CHECK_SIZES, *self.sizes[4:24]]:
             self.add(size)
+
+    def add_appearances(self):
+        """These show a function that depends on the content. No other steps would fit it better."""
         for level in (12, 242):
             self.add(self.sizes[0], level=level, contrast=0.08)
         for margin in (0, 255):
@@ -262,17 +272,21 @@ class Search:
         candidates = self.refine(
             list(map(self.place, guesses(self.values, self.side, tensor_sizes)))
         )
-        for round_number in range(ROUNDS_MAX):
+        if self.fits(candidates[0]):
+            self.add_checks()
+        for _ in range(ROUNDS_MAX):
             if not self.fits(candidates[0]):
                 break
             count = len(self.probes)
-            if round_number == 0:
-                self.add_checks()
-            else:
-                self.challenge(candidates[0])
+            if failures := self.failures(candidates[0], self.probes):
+                # Most alternatives fail on them too, which ends their loss early.
+                self.examples[:0] = failures[:COUNTEREXAMPLES]
+                candidates = self.refine(candidates)
+                continue
+            self.challenge(candidates[0])
             if len(self.probes) == count:
                 break
-            candidates = self.refine(candidates)
         steps = candidates[0]
+        self.add_appearances()
         differences = [(probe.compare(steps, self.fill), probe) for probe in self.probes]
         return steps, *max(differences, key=lambda pair: (not pair[0].is_rounding, pair[0]))

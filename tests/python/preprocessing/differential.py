@@ -130,7 +130,8 @@ def generate(count, first_seed):
         names = [operation.name for operation in function.operations[1:]]
         # Some combinations are not valid Python, such as a color for the padding of a gray image.
         with suppress(Exception):
-            function(Image.new("RGB", (400, 400)))
+            for size in [(400, 400), (400, 300)]:
+                function(Image.new("RGB", size))
             found.setdefault(re.sub(r"\d{2,}", "", str(names)), function)
 
     seeds = itertools.count(first_seed)

@@ -181,7 +181,9 @@ class Search:
 
     def add(self, size, **appearance):
         self.tried.add(size)
-        probe = Probe(self.values, size, self.side, **appearance)
+        # Rounding colors to gray adds noise, so only the probes of appearances have colors then.
+        is_gray = bool(self.values.gray) and not appearance
+        probe = Probe(self.values, size, self.side, is_gray=is_gray, **appearance)
         if probe.observe():
             self.probes.append(probe)
 

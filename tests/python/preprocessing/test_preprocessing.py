@@ -40,6 +40,15 @@ def test_the_positions_of_two_windows_are_found_together():
     assert re.search("bottom right.*top left", Preprocessing(function).summary)
 
 
+def test_formulas_that_differ_for_few_sizes_are_told_apart():
+    def function(image):
+        size = [round(side * (114 / max(image.size))) for side in image.size]
+        return np.float32(image.convert("RGB").resize(size)).transpose(2, 0, 1)
+
+    [step] = Preprocessing(function).steps
+    assert step.resize.apply((428, 321)) == [114, 85]
+
+
 def test_a_large_crop_does_not_hide_the_treatment_of_palettes():
     def function(image):
         left, top = ((side - 212) // 2 for side in image.size)

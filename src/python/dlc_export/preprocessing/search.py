@@ -8,6 +8,7 @@ agrees with all probes and yet differs elsewhere.
 import math
 from dataclasses import replace
 from fractions import Fraction
+from functools import cache, partial
 from itertools import chain, product
 from typing import NamedTuple
 
@@ -33,6 +34,8 @@ ABSOLUTE_CHECK_SIZES = [(3024, 4032), (130, 130 * ASPECT_MAX), (107 * ASPECT_MAX
 CAMERA_SIZES = [(720, 1280), (1080, 1920), (1536, 2048), (3000, 4000), (3024, 4032), (4000, 6000)]
 # At these aspect ratios, the exact size is often on the edge of a rounding.
 ASPECTS = [(1, 1), (3, 4), (2, 3), (9, 16), (1, 2), (4, 5), (5, 8)]
+# The range of the side that determines the scale, in the search for such sizes.
+EDGE_REFERENCES = (32, 1100)
 FORMULAS = ["exact", "scale", "ratio", "aspect", "width-over-height"]
 # An error in one of these topics can make up for an error in another.
 COUPLED_TOPICS = [
@@ -58,6 +61,16 @@ def candidate_sizes(side):
     # A thinner image can shrink to no pixel at all.
     sizes = [size for size in sizes if max(size) <= ASPECT_MAX * min(size)]
     return sizes + CAMERA_SIZES + [size[::-1] for size in CAMERA_SIZES]
+
+
+def sizes_on_edges(scaling):
+    """Yields the sizes that scale to a whole or a half pixel. Only there do formulas differ."""
+    targets = {*(scaling.cover or ()), *(scaling.within or ())}
+    for reference, target in product(range(*EDGE_REFERENCES), targets):
+        step = reference // math.gcd(reference, 2 * target)
+        first = step * math.ceil(reference / (1 + bool(scaling.within)) / step)
+        for side in range(first, reference * (1 + bool(scaling.cover)), step):
+            yield from [(side, reference), (reference, side)]
 
 
 def nearby_sizes(size, radius=2):
@@ -248,13 +261,21 @@ class Search:
 
     def challenge(self, steps):
         """Adds a probe for each neighbor that no probe tells from `steps`, if some size does."""
-        expected = {size: signature(steps, size) for size in [*self.tried, *self.sizes]}
-        neighbors = dict.fromkeys(other for group in groups(steps) for other in group.apply(steps))
-        for other in neighbors:
-            sizes = [*self.tried, *self.sizes] if other != steps else []
-            size = next((size for size in sizes if signature(other, size) != expected[size]), None)
-            if size and size not in self.tried:
-                self.add(size)
+        expected = cache(partial(signature, steps))
+        for group in groups(steps):
+            for other in group.apply(steps):
+                sizes = [*self.tried, *self.sizes] if other != steps else []
+                if sizes and group.topic == "formula":
+                    ours, theirs = steps[group.index].resize, other[group.index].resize
+                    edges = sizes_on_edges(ours)
+                    sizes = chain(
+                        sizes, (size for size in edges if ours.apply(size) != theirs.apply(size))
+                    )
+                size = next(
+                    (size for size in sizes if signature(other, size) != expected(size)), None
+                )
+                if size and size not in self.tried:
+                    self.add(size)
 
     def add_checks(self):
         """These show a function that only resembles the family."""

@@ -27,10 +27,11 @@ macro_rules! embed {
 }
 
 /// The name and the text of each file of the package that its command line needs.
-const SOURCES: [(&str, &str); 22] = embed!(
+const SOURCES: [(&str, &str); 23] = embed!(
     "__init__.py",
     "__main__.py",
     "adapters.py",
+    "branches.py",
     "convert.py",
     "from_open_clip.py",
     "from_timm.py",
@@ -174,4 +175,25 @@ fn exporter(mut python: Command, task: Task, source: &Path, work: &Path) -> Comm
     // Whatever a checkpoint says, nothing more is downloaded.
     python.env("HF_HUB_OFFLINE", "1").env("NO_COLOR", "1").env_remove("PYTHONSAFEPATH");
     python
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_file_but_those_of_the_python_api_is_embedded() {
+        let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/dlc_export");
+        let mut missing = Vec::new();
+        for directory in ["", "preprocessing/"] {
+            for file in std::fs::read_dir(package.join(directory)).unwrap() {
+                let name = format!("{directory}{}", file.unwrap().file_name().display());
+                if name.ends_with(".py") && SOURCES.iter().all(|(embedded, _)| *embedded != name) {
+                    missing.push(name);
+                }
+            }
+        }
+        missing.sort();
+        assert_eq!(missing, ["from_onnx.py", "from_torch.py"]);
+    }
 }

@@ -48,7 +48,9 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     }
     let keyring = load_key(arguments)?;
     let grants = arguments.grants(&keyring)?;
-    if !dlc_sandbox::has_landlock() {
+    if dlc_sandbox::is_off() {
+        log::warn!("DLC_SANDBOX is off: a malicious model or file can do all that this user can");
+    } else if !dlc_sandbox::has_landlock() {
         log::warn!(
             "this kernel has no Landlock, so a malicious model could read this user's files and the \
              cluster key: use Linux 5.13 or newer with Landlock enabled, or only models that you trust"

@@ -11,6 +11,7 @@ use dlc_protocol::client::{
     ModelDevice, NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
 use dlc_protocol::scheduler::Accuracy;
+use dlc_protocol::types::NodeId;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::AlternateScreen;
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
@@ -77,6 +78,7 @@ struct CoordinatorView {
     jobs: Vec<JobSummary>,
     late: Vec<Straggler>,
     devices: Vec<ModelDevice>,
+    unconfined: Vec<NodeId>,
 }
 
 impl Snapshot {
@@ -118,8 +120,9 @@ impl Snapshot {
         });
         let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
         let devices = Vec::from_iter(self.cluster.iter().flat_map(|cluster| &cluster.devices));
+        let unconfined = Vec::from_iter(self.cluster.iter().flat_map(|view| &view.unconfined));
         let json = json!({
-            "devices": devices,
+            "devices": devices, "without_sandbox": unconfined,
             "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members,
             "coordinator": coordinator.map(|member| &member.name),
             "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
@@ -136,6 +139,7 @@ impl Snapshot {
         match &self.cluster {
             Some(cluster) => parts.extend([
                 cluster.describe_late_nodes(),
+                cluster.describe_unconfined_nodes(),
                 cluster.describe_files(),
                 cluster.describe_jobs(),
                 cluster.describe_devices(),
@@ -161,6 +165,7 @@ impl CoordinatorView {
             jobs: ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?,
             late: ask!(client.request(ReadRequest::Stragglers), Reply::Stragglers)?,
             devices: ask!(client.request(ReadRequest::Devices), Reply::Devices)?,
+            unconfined: ask!(client.request(ReadRequest::UnconfinedNodes), Reply::UnconfinedNodes)?,
         })
     }
 
@@ -168,6 +173,11 @@ impl CoordinatorView {
         let describe = |node: &Straggler| format!("{} {}", node.name, node.reason);
         let lines: Vec<String> = self.late.iter().map(describe).collect();
         lines.join("\n")
+    }
+
+    fn describe_unconfined_nodes(&self) -> String {
+        let describe = |node| format!("{node} runs without a sandbox (DLC_SANDBOX=off)");
+        Vec::from_iter(self.unconfined.iter().map(describe)).join("\n")
     }
 
     fn describe_devices(&self) -> String {

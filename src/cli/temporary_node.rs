@@ -19,6 +19,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use dlc_client::transfer::UploadError;
 use dlc_client::{Client, ClientError};
@@ -60,6 +61,8 @@ const DIRECTORY_PREFIX: &str = "dlc-node-";
 /// The file in the data directory that the command keeps locked. It contains the boot id.
 const OWNER_FILE: &str = "owner";
 const STDERR_FILE: &str = "stderr";
+const EXIT_POLLS: usize = 40;
+const EXIT_POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Identifies the running kernel. Containers on one machine have the same one.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -234,12 +237,13 @@ impl TemporaryNode {
         let process =
             command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })?;
         let mut node = TemporaryNode { process, directory, relayed: 0, cleanup: None };
-        let addr =
-            node.read_address().ok_or_else(|| TemporaryNodeError::Exited(read_reason(log)))?;
+        let exited = || TemporaryNodeError::Exited(read_reason(&log));
+        let addr = node.read_address().ok_or_else(exited)?;
         node.relay_gpu_warnings();
         let mut client = Client::new(addr, keyring);
         if let Cluster::New(_) = cluster {
-            members::join(&mut client, JoinMode::New)?;
+            let joined = members::join(&mut client, JoinMode::New);
+            joined.map_err(|error| if node.exits_soon() { exited() } else { error.into() })?;
         }
         Ok((node, client))
     }
@@ -247,6 +251,15 @@ impl TemporaryNode {
     /// Returns whether the node's process has ended.
     pub(crate) fn has_exited(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(Some(_)))
+    }
+
+    /// A node announces its address before its threads start. If it then fails, it closes its sockets
+    /// shortly before it exits.
+    fn exits_soon(&mut self) -> bool {
+        (0..EXIT_POLLS).any(|_| {
+            std::thread::sleep(EXIT_POLL_PERIOD);
+            self.has_exited()
+        })
     }
 
     /// Nobody reads the log of this node, or can ask it for its `status`.
@@ -321,7 +334,7 @@ fn node_command(cluster: &Cluster, served: &command::Command) -> Command {
     command
 }
 
-fn read_reason(mut log: File) -> String {
+fn read_reason(mut log: &File) -> String {
     let text = log.rewind().and_then(|()| io::read_to_string(log)).unwrap_or_default();
     // A usage error ends with a hint about `--help`.
     let usage_error = text.lines().find_map(|line| line.strip_prefix("error: "));

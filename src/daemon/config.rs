@@ -5,7 +5,6 @@
 
 use std::ffi::OsStr;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
-use std::num::NonZero;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -95,7 +94,7 @@ pub struct NodeArguments {
     /// Resume a `join` after the node has restarted itself under a new name
     #[arg(long, hide = true)]
     pub resume_join: bool,
-    /// Number of inference threads, capped at the number of cores [default: all cores]
+    /// Number of inference threads, capped at the number of cores [default: all cores, if memory allows]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
     #[arg(env = "DLC_THREADS")]
     pub(crate) threads: Option<usize>,
@@ -235,13 +234,6 @@ impl NodeArguments {
             (None, Some(_)) => Ok((Ipv4Addr::UNSPECIFIED, 0).into()),
             (None, None) => Ok((Ipv4Addr::LOCALHOST, 0).into()),
         }
-    }
-
-    /// The size of the compute thread pool.
-    pub(crate) fn compute_threads(&self) -> usize {
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        // Oversubscribing the cores lowers throughput.
-        self.threads.unwrap_or(cores).min(cores)
     }
 
     /// The scrub period, or `None` if scrubbing is disabled.

@@ -29,7 +29,7 @@
 //! | `fetch` | in the wheel, one for each library or model that is being downloaded | `dlc_util::fetch` |
 //! | `writer` | one for each job whose Parquet parts this node writes | `parts` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
-//! | `share` | up to 16 per directory, 64 per bucket: make all accesses to it, and may hang | `dlc_source::IoThreads` |
+//! | `share` | up to 1 per core for a directory and 8 for a bucket, but at least 16 and 64: make all accesses to it, and may hang | `dlc_source::IoThreads` |
 //! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |

@@ -19,7 +19,7 @@ use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
 
 use crate::config::{Grants, HostPort, NodeArguments, ResolvedHosts};
-use crate::disk::{BlobStore, DataDirectory, DiskError, Journal};
+use crate::disk::{BlobStore, DataDirectory, DiskError, Journal, Users};
 use crate::keys::start_key_reloader;
 use crate::membership::driver::{MembershipChannels, MembershipDriver};
 use crate::membership::ping::PingThread;
@@ -85,7 +85,9 @@ pub fn start(
     if arguments.low_priority {
         Priority::yield_to_other_programs();
     }
-    dlc_util::compute_threads::set_count(arguments.compute_threads());
+    if let Some(count) = arguments.threads {
+        dlc_util::compute_threads::set_count(count);
+    }
     dlc_predictor::decoder::start_threads();
     let unchecked_blobs = local_blobs.clone();
     let clock = shared.clock;
@@ -97,6 +99,7 @@ pub fn start(
         seed,
         snapshot_bytes: SNAPSHOT_BYTES,
         parallelism: loader.parallelism(),
+        is_unconfined: dlc_sandbox::is_off(),
         shares: shares.paths(),
         writable: writable.paths(),
     };
@@ -159,10 +162,11 @@ pub fn open_directory(
 ) -> Result<DataDirectory, StartError> {
     let new_storage = StorageId(u128::from_le_bytes(random_bytes()?));
     let name_source = arguments.name_source();
+    let users = if arguments.temporary { Users::OneCommand } else { Users::Any };
     let mut attempts = arguments
         .candidates()
         .into_iter()
-        .map(|(name, path)| DataDirectory::open(&path, &name, name_source, new_storage));
+        .map(|(name, path)| DataDirectory::open(&path, &name, name_source, new_storage, users));
     let mut opened = attempts.next().expect("there is at least one candidate");
     while matches!(opened, Err(DiskError::InUse(_)))
         && let Some(next) = attempts.next()

@@ -48,6 +48,7 @@ use super::worker::preprocess::{AssignedTask, PreprocessThread};
 use super::*;
 use crate::clock::Clock;
 use crate::config::{NameSource, NodeArguments};
+use crate::disk::Users;
 use crate::disk::tests::small_disk;
 use crate::disk::{BlobStore, DataDirectory, FREE_BYTES_MIN, Journal};
 use crate::net::peers;
@@ -90,7 +91,8 @@ fn holder(contents: &[(u64, Vec<u8>)]) -> Holder {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let name = NodeId::new("holder").expect("a valid name");
     drop(
-        DataDirectory::open(dir.path(), &name, NameSource::Argument, StorageId(9)).expect("opened"),
+        DataDirectory::open(dir.path(), &name, NameSource::Argument, StorageId(9), Users::Any)
+            .expect("opened"),
     );
     let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
     for (counter, content) in contents {
@@ -634,7 +636,8 @@ fn identity_is_saved_once_a_full_disk_has_space() {
     };
     let me = NodeId::new("me").expect("a valid name");
     let open = || {
-        DataDirectory::open(&disk.path(), &me, NameSource::Argument, StorageId(1)).expect("opened")
+        DataDirectory::open(&disk.path(), &me, NameSource::Argument, StorageId(1), Users::Any)
+            .expect("opened")
     };
     drop(open());
     let (blobs, _) = BlobStore::open(&disk.path()).expect("opened");

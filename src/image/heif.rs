@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
 use dlc_sandbox::{OnDemandSandbox, SandboxError};
+use dlc_util::compute_threads;
+use dlc_util::memory::available_memory;
 use image::RgbaImage;
 use libloading::Library;
 use parking_lot::Mutex;
@@ -16,8 +18,8 @@ use crate::limits::{DecodePermit, SIDE_MAX, check_size};
 
 /// The name of the sandbox workload that calls [`transcode`] on each request.
 pub const WORKLOAD: &str = "heif";
-/// Maximum number of sandbox processes, each of which converts one image at a time.
-const SANDBOXES_MAX: usize = 8;
+/// There is one sandbox process per compute thread, if each can have this much memory.
+const SANDBOX_BYTES: u64 = 512 << 20;
 /// Images are stored as tiles, which may extend this many pixels past the edge.
 const TILE_SIDE: u32 = 1024;
 
@@ -219,8 +221,9 @@ pub fn transcode(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 /// As for [`transcode`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
 pub(crate) fn transcode_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     static SANDBOXES: LazyLock<Vec<Mutex<OnDemandSandbox>>> = LazyLock::new(|| {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        (0..cores.min(SANDBOXES_MAX)).map(|_| OnDemandSandbox::new(WORKLOAD).into()).collect()
+        let by_memory = available_memory().unwrap_or(u64::MAX) / SANDBOX_BYTES;
+        let count = by_memory.clamp(1, compute_threads::count() as u64);
+        (0..count).map(|_| OnDemandSandbox::new(WORKLOAD).into()).collect()
     });
     static WAITS: AtomicUsize = AtomicUsize::new(0);
     // A process starts on its first request, so prefer the first ones.

@@ -59,7 +59,7 @@ impl Layout {
     }
 
     /// Sets the padding of `plane`, which is `[height, width]`, to `value`.
-    pub fn fill_padding(&self, plane: &mut [f32], value: f32) {
+    pub fn fill_padding<T: Copy>(&self, plane: &mut [T], value: T) {
         let Padding { left, top, right, bottom } = self.padding;
         for (row, values) in (0..).zip(plane.chunks_exact_mut(self.width as usize)) {
             if (top..self.height - bottom).contains(&row) {
@@ -83,6 +83,11 @@ pub enum Samples {
 }
 
 impl InputImage<'_> {
+    /// Returns the same image without copying its bytes.
+    pub fn borrowed(&self) -> InputImage<'_> {
+        InputImage { layout: self.layout, bytes: self.bytes[..].into() }
+    }
+
     /// Returns the size in bytes of the largest one that a decoder returns for `input`.
     pub fn decoded_bytes_max(input: &InputSpec) -> usize {
         4 * input.height as usize * input.width as usize
@@ -152,43 +157,82 @@ impl Normalization {
 
     /// Returns `[channels, height, width]` values for each of `images`, one after the other.
     pub fn batch(&self, images: &[InputImage]) -> Vec<f32> {
+        self.convert(
+            images,
+            |plane, level| f32::from(level) * plane.scale + plane.shift,
+            |_, value| value,
+        )
+    }
+
+    /// Like [`Normalization::batch`], but returns the 8-bit levels to which [`Normalization::affine`]
+    /// applies.
+    pub fn levels(&self, images: &[InputImage]) -> Vec<u8> {
+        let to_level =
+            |plane: &Plane, value: f32| ((value - plane.shift) / plane.scale).round() as u8;
+        self.convert(images, |_, level| level, to_level)
+    }
+
+    /// Returns the scale and the shift of each channel. Returns `None` if the padding is no 8-bit level.
+    pub fn affine(&self) -> Option<Vec<[f32; 2]>> {
+        let is_level = |plane: &Plane| f32::from(plane.fill as u8) == plane.fill;
+        self.planes
+            .iter()
+            .map(|plane| is_level(plane).then_some([plane.scale, plane.shift]))
+            .collect()
+    }
+
+    fn convert<T: Copy>(
+        &self,
+        images: &[InputImage],
+        of_level: impl Fn(&Plane, u8) -> T + Copy,
+        of_value: impl Fn(&Plane, f32) -> T,
+    ) -> Vec<T> {
         let pixels: usize = images.iter().map(|image| image.layout.area()).sum();
         let mut values = Vec::with_capacity(self.planes.len() * pixels);
         for InputImage { layout, bytes } in images {
-            match layout.samples {
-                Samples::Pixels(channels) => self.append(bytes, channels, layout, &mut values),
-                Samples::Floats => {
-                    values.extend(bytes.as_chunks().0.iter().copied().map(f32::from_ne_bytes))
+            for (index, &plane) in self.planes.iter().enumerate() {
+                let start = values.len();
+                let Samples::Pixels(channels) = layout.samples else {
+                    let floats = &bytes.as_chunks().0[index * layout.area()..][..layout.area()];
+                    values.extend(
+                        floats.iter().map(|value| of_value(&plane, f32::from_ne_bytes(*value))),
+                    );
+                    continue;
+                };
+                let convert = move |level| of_level(&plane, level);
+                self.append(bytes, channels, plane.color, convert, &mut values);
+                if layout.padding != Padding::default() {
+                    let fill = of_value(&plane, plane.fill * plane.scale + plane.shift);
+                    layout.fill_padding(&mut values[start..], fill);
                 }
             }
         }
         values
     }
 
-    /// A grayscale image is replicated to all planes. Color is converted to grayscale here, after
-    /// resizing, because there are fewer pixels by then.
-    fn append(&self, pixels: &[u8], channels: u8, layout: &Layout, values: &mut Vec<f32>) {
-        for &Plane { color, scale, shift, fill } in &self.planes {
-            let start = values.len();
-            let normalize = |value: u8| f32::from(value) * scale + shift;
-            let bits = 8 * color as u32;
-            let rgb = pixels.as_chunks::<3>().0.iter();
-            let rgba = pixels.as_chunks::<4>().0.iter();
-            match (channels, self.gray) {
-                (1, _) => values.extend(pixels.iter().map(|pixel| normalize(*pixel))),
-                (3, Some(gray)) => values.extend(rgb.map(|pixel| normalize(mix(pixel, gray)))),
-                (3, None) => values.extend(rgb.map(|pixel| normalize(pixel[color]))),
-                (_, Some(gray)) => values.extend(rgba.map(|pixel| normalize(mix(pixel, gray)))),
-                // Extracting the channel from a 32-bit word with an unchecked shift lets the
-                // compiler vectorize the loop.
-                (_, None) => values.extend(rgba.map(|pixel| {
-                    let value = u32::from_le_bytes(*pixel).wrapping_shr(bits) & 0xff;
-                    value as i32 as f32 * scale + shift
-                })),
-            }
-            if layout.padding != Padding::default() {
-                layout.fill_padding(&mut values[start..], fill * scale + shift);
-            }
+    /// Appends one plane. A grayscale image is replicated to all of them. Color is converted to
+    /// grayscale here, after resizing, because there are fewer pixels by then.
+    fn append<T>(
+        &self,
+        pixels: &[u8],
+        channels: u8,
+        color: usize,
+        convert: impl Fn(u8) -> T,
+        values: &mut Vec<T>,
+    ) {
+        let bits = 8 * color as u32;
+        let rgb = pixels.as_chunks::<3>().0.iter();
+        let rgba = pixels.as_chunks::<4>().0.iter();
+        match (channels, self.gray) {
+            (1, _) => values.extend(pixels.iter().map(|pixel| convert(*pixel))),
+            (3, Some(gray)) => values.extend(rgb.map(|pixel| convert(mix(pixel, gray)))),
+            (3, None) => values.extend(rgb.map(|pixel| convert(pixel[color]))),
+            (_, Some(gray)) => values.extend(rgba.map(|pixel| convert(mix(pixel, gray)))),
+            // Extracting the channel from a 32-bit word with an unchecked shift lets the compiler
+            // vectorize the loop.
+            (_, None) => values.extend(
+                rgba.map(move |pixel| convert(u32::from_le_bytes(*pixel).wrapping_shr(bits) as u8)),
+            ),
         }
     }
 }

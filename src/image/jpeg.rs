@@ -202,17 +202,25 @@ impl<'a> Decoder<'a> {
         }
         let state = self.state();
         let row_length = state.output_width as usize * state.output_components as usize;
-        let mut pixels = vec![0; row_length * state.output_height as usize];
+        let height = state.output_height;
         let mut first = columns.start.saturating_sub(UPSAMPLING_MARGIN);
         let mut width = state.output_width.min(columns.end + UPSAMPLING_MARGIN) - first;
         // SAFETY: no row has been read. It moves `first` to the left, and increases `width` to match.
         unsafe { self.library.jpeg_crop_scanline(self.as_ptr(), &mut first, &mut width) };
         let pixel_bytes = self.state().output_components as usize;
-        for row in pixels.chunks_exact_mut(row_length).take(rows as usize) {
-            let row = &mut row[first as usize * pixel_bytes..][..width as usize * pixel_bytes];
-            // SAFETY: `row` has room for one cropped scanline.
-            unsafe { self.library.jpeg_read_scanlines(self.as_ptr(), &mut row.as_mut_ptr(), 1) };
+        let [left, decoded] = [first, width].map(|pixels| pixels as usize * pixel_bytes);
+        // Only what is not decoded gets cleared.
+        let mut pixels = Vec::<u8>::with_capacity(row_length * height as usize);
+        for row in 0..rows.min(height) as usize {
+            pixels.resize(row * row_length + left, 0);
+            let mut start = pixels.spare_capacity_mut()[..decoded].as_mut_ptr().cast();
+            // SAFETY: there is room for one cropped scanline, all of which is written if it is read.
+            unsafe {
+                let count = self.library.jpeg_read_scanlines(self.as_ptr(), &mut start, 1);
+                pixels.set_len(pixels.len() + decoded * count as usize);
+            }
         }
+        pixels.resize(row_length * height as usize, 0);
         Ok(pixels)
     }
 }

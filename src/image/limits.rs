@@ -16,7 +16,7 @@ pub(crate) const PIXELS_MAX: u64 = 64 << 20;
 /// Maximum memory in bytes for a decoded image and the decoder's buffers: two copies of
 /// [`PIXELS_MAX`] pixels at 16 bytes each.
 pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
-/// Images that need more memory than this are decoded one at a time.
+/// Images that need more memory than this share a budget.
 const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
 /// Far below the rate at which slow decoders read files and write pixels, in bytes per second.
 const BYTES_PER_SECOND_MIN: f64 = (4 << 20) as f64;
@@ -33,12 +33,12 @@ pub(crate) fn time_for(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
 }
 
-/// Held while a large image is in memory, so that a process has only one at a time. `None` for
+/// Held while a large image is in memory, so that a process does not have too many. `None` for
 /// small images.
 pub(crate) type DecodePermit = Option<Permit>;
 
 /// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
-/// decoding needs. For a large image, this blocks until no other one is in memory.
+/// decoding needs. For a large image, this blocks until the others leave room for it.
 ///
 /// # Errors
 ///
@@ -52,7 +52,7 @@ pub(crate) fn check_size(
     if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
         return Err(ImageError::TooLarge { width, height });
     }
-    let permit = (bytes > LARGE_IMAGE_BYTES).then(Permit::acquire).transpose()?;
+    let permit = (bytes > LARGE_IMAGE_BYTES).then(|| Permit::acquire(bytes)).transpose()?;
     if permit.is_some() && available_memory().is_some_and(|free| free < bytes) {
         return Err(ImageError::OutOfMemory(bytes >> 20));
     }

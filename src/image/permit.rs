@@ -1,51 +1,108 @@
-//! Lets one thread of a process at a time have a large image in memory.
+//! The memory budget that the large images of a process share.
 //!
-//! Unlike a mutex, the permit can be taken from a thread that will never return it.
+//! Unlike that of a semaphore, a permit can be taken from a thread that will never return it.
 
 use std::thread::{self, ThreadId};
 
+use dlc_util::memory::available_memory;
 use parking_lot::{Condvar, Mutex};
 
 use crate::error::ImageError;
 
+/// Large images may use the available memory divided by this.
+const MEMORY_DIVISOR: u64 = 4;
+
+static BUDGET: Budget = Budget::new();
+
+struct Budget {
+    state: Mutex<State>,
+    returned: Condvar,
+    /// Held by the thread that is served next, so that smaller images cannot starve a larger one.
+    turn: Mutex<()>,
+}
+
 struct State {
-    /// One entry per permit, all of the same thread: a strip of a large TIFF may be a large JPEG.
-    holders: Vec<ThreadId>,
+    /// The thread and the bytes of each permit.
+    permits: Vec<(ThreadId, u64)>,
     revoked: Vec<ThreadId>,
 }
 
-static STATE: Mutex<State> = Mutex::new(State { holders: Vec::new(), revoked: Vec::new() });
-static RETURNED: Condvar = Condvar::new();
+impl Budget {
+    const fn new() -> Budget {
+        let state = Mutex::new(State { permits: Vec::new(), revoked: Vec::new() });
+        Budget { state, returned: Condvar::new(), turn: Mutex::new(()) }
+    }
 
-/// Held while a large image is in memory.
-pub(crate) struct Permit(ThreadId);
-
-impl Permit {
-    /// Blocks until no other thread has a permit. Fails after [`revoke_permits`].
-    pub(crate) fn acquire() -> Result<Permit, ImageError> {
+    fn acquire(&'static self, bytes: u64, capacity: u64) -> Result<Permit, ImageError> {
         let me = thread::current().id();
-        let mut state = STATE.lock();
-        RETURNED.wait_while(&mut state, |state| state.holders.iter().any(|holder| *holder != me));
+        // A strip of a large TIFF may be a large JPEG. Two such threads would wait for each other.
+        let may_wait = self.state.lock().permits.iter().all(|(holder, _)| *holder != me);
+        let _turn = may_wait.then(|| self.turn.lock());
+        let mut state = self.state.lock();
+        self.returned.wait_while(&mut state, |state| {
+            let used: u64 = state.permits.iter().map(|(_, bytes)| bytes).sum();
+            may_wait && used > 0 && used + bytes > capacity
+        });
         if state.revoked.contains(&me) {
             return Err(ImageError::TimeLimit);
         }
-        state.holders.push(me);
-        Ok(Permit(me))
+        state.permits.push((me, bytes));
+        Ok(Permit { budget: self, entry: (me, bytes) })
+    }
+}
+
+/// Held while a large image is in memory.
+pub(crate) struct Permit {
+    budget: &'static Budget,
+    entry: (ThreadId, u64),
+}
+
+impl Permit {
+    /// Blocks until `bytes` fit the budget, or no other thread has a permit. Fails after
+    /// [`revoke_permits`].
+    pub(crate) fn acquire(bytes: u64) -> Result<Permit, ImageError> {
+        BUDGET.acquire(bytes, available_memory().unwrap_or(0) / MEMORY_DIVISOR)
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        STATE.lock().holders.pop_if(|holder| *holder == self.0);
-        RETURNED.notify_all();
+        let permits = &mut self.budget.state.lock().permits;
+        if let Some(index) = permits.iter().position(|entry| *entry == self.entry) {
+            permits.swap_remove(index);
+        }
+        self.budget.returned.notify_all();
     }
 }
 
 /// Ensures that no decoder ever waits for `thread` again, because it may never finish. From now on
 /// that thread fails to decode large images.
 pub fn revoke_permits(thread: ThreadId) {
-    let mut state = STATE.lock();
-    state.holders.retain(|holder| *holder != thread);
+    let mut state = BUDGET.state.lock();
+    state.permits.retain(|(holder, _)| *holder != thread);
     state.revoked.push(thread);
-    RETURNED.notify_all();
+    BUDGET.returned.notify_all();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_wait_only_while_they_exceed_the_budget_together() {
+        static BUDGET: Budget = Budget::new();
+        let elsewhere = |bytes| thread::spawn(move || BUDGET.acquire(bytes, 100).unwrap());
+        let first = elsewhere(60).join().unwrap();
+        let second = elsewhere(40).join().unwrap();
+        let oversized = elsewhere(500);
+        while !BUDGET.turn.is_locked() {
+            thread::yield_now();
+        }
+        drop(first);
+        assert_eq!(BUDGET.state.lock().permits, [second.entry]);
+        drop(second);
+        drop(oversized.join().unwrap());
+        let _own = BUDGET.acquire(90, 100).unwrap();
+        let _nested = BUDGET.acquire(90, 100).unwrap();
+    }
 }

@@ -29,7 +29,7 @@ impl fmt::Display for Warning {
 
 /// The pixels of an image file, of which [views](DecodedImage::view) are taken.
 ///
-/// While a large one exists, other threads wait before they decode another large one.
+/// While large ones fill their memory budget, other threads wait before they decode another.
 pub struct DecodedImage {
     /// In the stored orientation.
     pub(crate) image: DynamicImage,

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use dlc_resize::{FilterType, Rect, Size, Tap};
+use dlc_resize::{Axis, FilterType, FirstPass, Size, Tap};
 use image::DynamicImage;
 use image::metadata::Orientation;
 
@@ -44,12 +44,6 @@ struct StoredAxis {
 struct Span {
     start: f64,
     length: f64,
-}
-
-impl Span {
-    fn full(side: u32) -> Span {
-        Span { start: 0.0, length: side.into() }
-    }
 }
 
 impl StoredAxis {
@@ -162,28 +156,27 @@ impl Resampling {
         image: &DynamicImage,
         filter: FilterType,
     ) -> Result<DynamicImage, ImageError> {
-        let horizontally = |image: &DynamicImage| {
-            let spans = [self.columns.span(), Span::full(image.height())];
-            resize(image, spans, filter, (self.columns.count(), image.height()))
-        };
-        let vertically = |image: &DynamicImage| {
-            let spans = [Span::full(image.width()), self.rows.span()];
-            resize(image, spans, filter, (image.width(), self.rows.count()))
-        };
         let (is_transposed, ..) = decompose_orientation(self.orientation);
-        if is_transposed {
-            horizontally(&vertically(image)?)
-        } else {
-            vertically(&horizontally(image)?)
-        }
+        let first = if is_transposed { FirstPass::Vertical } else { FirstPass::Horizontal };
+        let axes = [self.columns, self.rows].map(|axis| {
+            let Span { start, length } = axis.span();
+            Axis { start, length, count: axis.count(), support: axis.needed() }
+        });
+        let pixels = dlc_resize::resize(&borrow(image), &axes, filter, first);
+        let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
+        Ok(self.to_content(image, pixels))
     }
 
     fn apply_taps(&self, image: &DynamicImage) -> DynamicImage {
-        let source = borrow(image);
-        let columns = self.columns.taps(&self.stage);
-        let pixels = dlc_resize::apply_taps(&source, &columns, &self.rows.taps(&self.stage));
+        let [columns, rows] = [self.columns, self.rows].map(|axis| axis.taps(&self.stage));
+        self.to_content(image, dlc_resize::apply_taps(&borrow(image), &columns, &rows))
+    }
+
+    /// Wraps the resampled `pixels` of `source`.
+    fn to_content(&self, source: &DynamicImage, pixels: Vec<u8>) -> DynamicImage {
         let size = (self.columns.count(), self.rows.count());
-        from_pixels(source.channels, size, pixels).expect("the buffer matches the dimensions")
+        let content = from_pixels(source.color().channel_count(), size, pixels);
+        content.expect("the buffer matches the dimensions")
     }
 }
 
@@ -193,21 +186,6 @@ fn borrow(image: &DynamicImage) -> dlc_resize::Image<'_> {
         channels: image.color().channel_count(),
         size: Size { width: image.width(), height: image.height() },
     }
-}
-
-fn resize(
-    image: &DynamicImage,
-    [columns, rows]: [Span; 2],
-    filter: FilterType,
-    (width, height): (u32, u32),
-) -> Result<DynamicImage, ImageError> {
-    let source = borrow(image);
-    let region =
-        Rect { left: columns.start, top: rows.start, width: columns.length, height: rows.length };
-    let pixels = dlc_resize::resize(&source, region, filter, Size { width, height });
-    let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
-    Ok(from_pixels(source.channels, (width, height), pixels)
-        .expect("the buffer matches the dimensions"))
 }
 
 /// Copies these columns and rows.

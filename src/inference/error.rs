@@ -14,15 +14,24 @@ const OUT_OF_MEMORY: [&str; 7] = [
     "exceeds the max buffer size",
 ];
 
-/// The CUDA provider names the cause only after several paths and C++ signatures.
-const LINE_CHARS_MAX: usize = 1_000;
+/// A longer message loses its middle. With its context, it must fit into an error row.
+const LINE_CHARS_MAX: usize = 800;
 
-/// Returns the first non-empty line of a message, without libtorch's C++ backtrace.
-pub fn first_line(text: &str) -> String {
+/// Returns a message as one line, without libtorch's C++ backtrace. The end is always kept, because a
+/// provider names the cause only after several paths and C++ signatures.
+pub fn one_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
-    let line = text.lines().find(|line| !line.trim().is_empty());
-    let line = line.unwrap_or("unknown error");
-    line.trim().chars().take(LINE_CHARS_MAX).collect()
+    let line = Vec::from_iter(text.split_whitespace()).join(" ");
+    let letters = Vec::from_iter(line.chars());
+    match letters.len() {
+        0 => "unknown error".into(),
+        1..=LINE_CHARS_MAX => line,
+        length => {
+            let start = String::from_iter(&letters[..LINE_CHARS_MAX / 4]);
+            let end = String::from_iter(&letters[length - 3 * LINE_CHARS_MAX / 4..]);
+            format!("{start} [...] {end}")
+        }
+    }
 }
 
 pub(super) fn ort_error(error: ort::Error) -> BackendError {
@@ -30,6 +39,26 @@ pub(super) fn ort_error(error: ort::Error) -> BackendError {
         reason if OUT_OF_MEMORY.iter().any(|words| reason.contains(words)) => {
             BackendError::BatchOutOfMemory
         }
-        reason => BackendError::OnnxRuntime(first_line(reason)),
+        reason => BackendError::OnnxRuntime(one_line(reason)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_at_the_end_of_a_message_is_kept() {
+        let cause = "CUDA failure 35: the driver is too old";
+        for signatures in [1, 500] {
+            let context = "void Call(std::ostream&) ".repeat(signatures);
+            let line = one_line(&format!("\nInitialization failed:\n{context}\n{cause}\n"));
+            assert!(
+                line.starts_with("Initialization failed: void") && line.ends_with(cause),
+                "{line}"
+            );
+            assert!(line.len() < 2 * LINE_CHARS_MAX && !line.contains('\n'));
+        }
+        assert_eq!(one_line("bad shape\nException raised from f\nframe #0"), "bad shape");
     }
 }

@@ -22,7 +22,7 @@ mod warm_up;
 mod workloads;
 
 pub use self::device::DeviceError;
-pub use self::error::first_line;
+pub use self::error::one_line;
 pub use self::gpu::{Gpu, Provider};
 pub use self::loader::ModelLoader;
 pub use self::workloads::run_if_sandboxed;

@@ -47,7 +47,8 @@ fn open(gpu: Gpu) -> Result<OpenGpu, BackendError> {
     }
     let options = SessionOptions { threads: 1, shapes: InputShapes::Repeated, gpu: Some(gpu) };
     let session = onnx::start_session(TEST_MODEL, options).map_err(unusable)?;
-    onnx::evaluate(&session, &[1.0; 4], Vec::new, [1, 1, 2, 2], &["y"]).map_err(unusable)?;
+    let input = onnx::to_input(&[1, 1, 2, 2], vec![1.0_f32; 4])?;
+    onnx::evaluate(&session, &[input], &["y"]).map_err(unusable)?;
     onnx::count_operators(&session)?;
     Ok(OpenGpu { names, _session: session })
 }

@@ -58,7 +58,7 @@ fn serve_onnx(options: &str) -> io::Result<()> {
     }
     onnx::preload();
     let server = Server::enter(Hardware::Cpu)?;
-    serve_model(server, &options, |file| CpuModel::load_with_limits(file, options.input.clone()))
+    serve_model(server, &options, |file| CpuModel::load_with_limits(file, &options))
 }
 
 fn serve_heif() -> io::Result<()> {

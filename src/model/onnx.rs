@@ -18,7 +18,7 @@ mod schema;
 
 use std::borrow::Cow;
 
-pub use self::adapt::{InputForm, MASK_NAME, adapt};
+pub use self::adapt::{InputForm, LEVELS_PREFIX, MASK_NAME, adapt, take_levels};
 pub use self::describe::{Ending, GraphInfo, GraphOutput, PixelRange, describe};
 pub use self::detach::{DETACHED_FILE, detach_weights};
 pub use self::error::OnnxError;

@@ -45,6 +45,8 @@ pub struct StartupState {
     pub snapshot_bytes: usize,
     /// The number of images that this machine processes concurrently.
     pub parallelism: u16,
+    /// Whether it runs models and decoders without their sandbox.
+    pub is_unconfined: bool,
     /// The directories that jobs may read in place, normalized like [`Source::root`].
     pub shares: Vec<String>,
     /// Those below which jobs may write parts.

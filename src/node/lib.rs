@@ -148,6 +148,7 @@ impl Node {
         let raft = Raft::new(config, start.me.clone(), recovered, seeds.next_u64(), now);
         let mut worker = Worker::new(start.parallelism, start.shares);
         worker.writable = start.writable;
+        worker.is_unconfined = start.is_unconfined;
         let mut node = Node {
             coordinator: None,
             joining: Joining::default(),

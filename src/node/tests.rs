@@ -127,6 +127,7 @@ fn start(now: Time, log: &PersistentState, local_blobs: &BTreeSet<BlobId>) -> No
         seed: 1,
         snapshot_bytes: usize::MAX / 2,
         parallelism: 1,
+        is_unconfined: false,
         writable: Vec::new(),
         shares: Vec::new(),
     };

@@ -225,6 +225,8 @@ pub enum ReadRequest {
     Stragglers,
     /// Lists the loaded models of all nodes.
     Devices,
+    /// Lists the nodes whose sandbox is off.
+    UnconfinedNodes,
     /// Returns the logged rows of a job that are not in a segment yet, one page at a time.
     UnsealedRows {
         /// The job whose rows are wanted.
@@ -721,6 +723,8 @@ pub enum Reply {
     Stragglers(Vec<Straggler>),
     /// To `Devices`.
     Devices(Vec<ModelDevice>),
+    /// To `UnconfinedNodes`.
+    UnconfinedNodes(Vec<NodeId>),
     /// To `UnsealedRows`: in input order, and empty after the last one.
     Rows(Vec<Row>),
     /// To `Segments`: empty after the last one.

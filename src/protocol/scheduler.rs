@@ -359,6 +359,8 @@ pub struct WorkerStatus {
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// The number of images that the node processes concurrently. A smaller task underutilizes it.
     pub parallelism: u16,
+    /// Whether it runs models and decoders without their sandbox.
+    pub is_unconfined: bool,
     /// The directories that the node shares.
     pub shares: Vec<String>,
     /// The node's access to the directory of each job that reads in place, once it is known.

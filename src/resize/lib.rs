@@ -4,10 +4,17 @@
 //! monomorphized here. They run three times as fast when they are optimized in the same codegen
 //! unit as their callers: see `codegen-units` in the workspace's `Cargo.toml`.
 
+use std::cell::Cell;
+use std::ops::Range;
+
 use fast_image_resize::images::{TypedImage, TypedImageRef};
 use fast_image_resize::pixels::{U8, U8x3, U8x4};
 pub use fast_image_resize::{FilterType, ResizeError};
 use fast_image_resize::{PixelTrait, ResizeAlg, ResizeOptions, Resizer};
+
+/// Each thread keeps its buffer between the passes, up to this size. Clearing a new one would take a
+/// tenth of the time.
+const SCRATCH_BYTES_MAX: usize = 4 << 20;
 
 /// The dimensions of an image in pixels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,17 +25,26 @@ pub struct Size {
     pub height: u32,
 }
 
-/// A region of an image, in fractional pixels.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Rect {
-    /// The distance from the image's left edge.
-    pub left: f64,
-    /// The distance from the image's top edge.
-    pub top: f64,
-    /// The horizontal extent.
-    pub width: f64,
-    /// The vertical extent.
-    pub height: f64,
+/// How one axis of an image is resized.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Axis {
+    /// Where the result begins, in fractional pixels of the image.
+    pub start: f64,
+    /// How many of those it covers.
+    pub length: f64,
+    /// Its own number of pixels.
+    pub count: u32,
+    /// The pixels of the image that the filter may read.
+    pub support: Range<u32>,
+}
+
+/// Which axis is resized first. Each pass rounds to 8 bits, so this affects the result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FirstPass {
+    /// As in Pillow.
+    Horizontal,
+    /// For an image that is transposed afterwards.
+    Vertical,
 }
 
 /// A borrowed image with 8 bits per channel.
@@ -41,32 +57,74 @@ pub struct Image<'a> {
     pub size: Size,
 }
 
-/// Resizes a `region` of `image` to `size`.
+/// Resizes the `columns` and `rows` of `image`.
 ///
 /// Channels are resampled independently, without alpha premultiplication.
 ///
 /// # Errors
 ///
-/// Fails if the region is not within the image.
+/// Fails if an axis is not within the image.
 ///
 /// # Panics
 ///
 /// Panics if the pixel buffer is too short for the image's size, or it has 2 channels.
 pub fn resize(
     image: &Image<'_>,
-    region: Rect,
+    [columns, rows]: &[Axis; 2],
     filter: FilterType,
-    size: Size,
+    first: FirstPass,
 ) -> Result<Vec<u8>, ResizeError> {
+    thread_local!(static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+    let bytes = |pixels: u32| pixels as usize * usize::from(image.channels);
+    let (size, first_axes, second_axes) = match first {
+        FirstPass::Horizontal => (
+            Size { width: columns.count, height: image.size.height },
+            [columns.clone(), Axis::unchanged(rows.support.clone())],
+            [Axis::unchanged(0..columns.count), rows.clone()],
+        ),
+        FirstPass::Vertical => (
+            Size { width: image.size.width, height: rows.count },
+            [Axis::unchanged(0..image.size.width), rows.clone()],
+            [columns.clone(), Axis::unchanged(0..rows.count)],
+        ),
+    };
+    // The rows outside of the support keep what earlier images have left. Nothing reads them.
+    let mut scratch = SCRATCH.take();
+    scratch.resize(scratch.len().max(bytes(size.width) * size.height as usize), 0);
+    let skipped_rows = if first == FirstPass::Horizontal { rows.support.start } else { 0 };
+    run_pass(image, first_axes, filter, &mut scratch[bytes(size.width) * skipped_rows as usize..])?;
+    let mut pixels = vec![0; bytes(columns.count) * rows.count as usize];
+    run_pass(&Image { pixels: &scratch, size, ..*image }, second_axes, filter, &mut pixels)?;
+    if scratch.len() <= SCRATCH_BYTES_MAX {
+        SCRATCH.set(scratch);
+    }
+    Ok(pixels)
+}
+
+impl Axis {
+    fn unchanged(support: Range<u32>) -> Axis {
+        let count = support.end - support.start;
+        Axis { start: support.start.into(), length: count.into(), count, support }
+    }
+}
+
+/// Writes the result to the start of `target`.
+fn run_pass(
+    image: &Image<'_>,
+    [columns, rows]: [Axis; 2],
+    filter: FilterType,
+    target: &mut [u8],
+) -> Result<(), ResizeError> {
     let options = ResizeOptions::new()
         .resize_alg(ResizeAlg::Convolution(filter))
-        .crop(region.left, region.top, region.width, region.height)
+        .crop(columns.start, rows.start, columns.length, rows.length)
         .use_alpha(false);
+    let size = Size { width: columns.count, height: rows.count };
     // `Resizer::resize` would instantiate the filter for all 13 pixel types, in 10 s each.
     match image.channels {
-        1 => resize_pixels::<U8>(image, &options, size),
-        3 => resize_pixels::<U8x3>(image, &options, size),
-        4 => resize_pixels::<U8x4>(image, &options, size),
+        1 => resize_pixels::<U8>(image, &options, size, target),
+        3 => resize_pixels::<U8x3>(image, &options, size, target),
+        4 => resize_pixels::<U8x4>(image, &options, size, target),
         channels => panic!("cannot resize an image with {channels} channels"),
     }
 }
@@ -75,14 +133,15 @@ fn resize_pixels<P: PixelTrait>(
     image: &Image<'_>,
     options: &ResizeOptions,
     Size { width, height }: Size,
-) -> Result<Vec<u8>, ResizeError> {
-    let mut pixels = vec![0; width as usize * height as usize * P::size()];
-    let source = TypedImageRef::<P>::from_buffer(image.size.width, image.size.height, image.pixels);
-    let target = TypedImage::<P>::from_buffer(width, height, &mut pixels);
+    target: &mut [u8],
+) -> Result<(), ResizeError> {
+    let bytes = |width: u32, height: u32| width as usize * height as usize * P::size();
+    let source = &image.pixels[..bytes(image.size.width, image.size.height)];
+    let source = TypedImageRef::<P>::from_buffer(image.size.width, image.size.height, source);
+    let target = TypedImage::<P>::from_buffer(width, height, &mut target[..bytes(width, height)]);
     let source = source.expect("the buffer matches the image size");
     let mut target = target.expect("the buffer matches the image size");
-    Resizer::new().resize_typed(&source, &mut target, options)?;
-    Ok(pixels)
+    Resizer::new().resize_typed(&source, &mut target, options)
 }
 
 /// The share of one row or column of an image in a resampled one.

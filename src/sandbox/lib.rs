@@ -41,6 +41,8 @@ pub use self::server::{Request, Server, exit_after};
 
 /// The first argument of a sandbox process. The name of the workload follows.
 pub const SANDBOX_FLAG: &str = "--sandbox";
+/// With the value `off`, processes are neither restricted in their files nor in their system calls.
+const SWITCH_VARIABLE: &str = "DLC_SANDBOX";
 /// Names the scratch directory of a process with a GPU. Mesa looks for this name.
 const SCRATCH_VARIABLE: &str = "XDG_RUNTIME_DIR";
 /// Size limit of a response, in bytes.
@@ -50,6 +52,11 @@ const ERROR_BYTES_MAX: usize = 64 << 10;
 // The last byte of a response.
 const SUCCESS: u8 = 1;
 const FAILURE: u8 = 0;
+
+/// Returns whether the user has turned the confinement off. The processes and their limits remain.
+pub fn is_off() -> bool {
+    std::env::var_os(SWITCH_VARIABLE).is_some_and(|value| value == "off")
+}
 
 /// The hardware that a sandbox process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,9 @@ use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
 use super::shared_memory::SharedMemory;
-use super::{SANDBOX_FLAG, SCRATCH_VARIABLE, SandboxError, receive, receive_response, send};
+use super::{
+    SANDBOX_FLAG, SCRATCH_VARIABLE, SWITCH_VARIABLE, SandboxError, receive, receive_response, send,
+};
 
 /// This link resolves to the running executable even if the file has since been replaced.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -24,7 +26,8 @@ pub const OWN_PROGRAM: &str = "/proc/self/exe";
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 /// The only environment variables of a sandbox process. Each has the parent's value, or else this
 /// default.
-const ENVIRONMENT: [(&str, Option<&str>); 11] = [
+const ENVIRONMENT: [(&str, Option<&str>); 12] = [
+    (SWITCH_VARIABLE, None),
     (LIBRARY_PATH, None),
     ("LIBHEIF_PLUGIN_PATH", None),
     ("CUDA_VISIBLE_DEVICES", None),
@@ -106,9 +109,12 @@ impl Sandbox {
         let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
             return Ok(sandbox);
         };
-        let death = sandbox.kill_and_diagnose(&error);
+        // A process that fails closes its socket before it says why, and then exits by itself.
+        let is_exiting = error.kind() == ErrorKind::UnexpectedEof;
+        let death = (!is_exiting).then(|| sandbox.kill_and_diagnose(&error));
         let mut diagnostic = String::new();
         let _ = stderr.take(DIAGNOSTIC_BYTES_MAX).read_to_string(&mut diagnostic);
+        let death = death.unwrap_or_else(|| sandbox.kill_and_diagnose(&error));
         Err(diagnostic.lines().last().map_or(death, |line| SandboxError::Spawn(line.into())))
     }
 

@@ -18,7 +18,7 @@ use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout, stdin, stdout};
 use serde::Serialize;
 
 use super::shared_memory::{SLOTS, SharedMemory};
-use super::{Hardware, files, receive, send, send_response, syscalls};
+use super::{Hardware, SWITCH_VARIABLE, files, is_off, receive, send, send_response, syscalls};
 
 /// One call of [`Sandbox::request`](super::Sandbox::request).
 pub struct Request<'a> {
@@ -44,7 +44,8 @@ impl Server {
     /// Fails if this process was not started as a sandbox, or already has a second thread.
     pub fn enter(hardware: Hardware) -> io::Result<Server> {
         // If the parent is dead already, the socket is closed.
-        set_parent_process_death_signal(Some(Signal::KILL))?;
+        let follows_parent = set_parent_process_death_signal(Some(Signal::KILL));
+        unless_off(|| Ok(follows_parent?))?;
         setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
         // Make this process the OOM killer's first choice.
         let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
@@ -54,12 +55,10 @@ impl Server {
         let null = File::options().read(true).write(true).open("/dev/null")?;
         dup2_stdin(null.as_fd())?;
         dup2_stdout(null.as_fd())?;
-        if std::fs::read_dir("/proc/self/task")?.count() > 1 {
-            return Err(io::Error::other(
-                "a library has started a thread, which cannot be confined",
-            ));
-        }
-        files::restrict(hardware)?;
+        unless_off(|| match std::fs::read_dir("/proc/self/task")?.count() {
+            1 => files::restrict(hardware),
+            _ => Err(io::Error::other("a library has started a thread")),
+        })?;
         Ok(Server { socket, memory, hardware })
     }
 
@@ -111,12 +110,25 @@ impl Server {
     }
 
     fn confine(&self) -> io::Result<Requests<'_>> {
-        syscalls::restrict(self.hardware)?;
+        unless_off(|| syscalls::restrict(self.hardware))?;
         // The parent reads the error output only of a process that fails to start.
         dup2_stderr(stdout())?;
         send(&self.socket, &[])?;
         Ok(Requests { socket: BufReader::new(&self.socket), memory: &self.memory, count: 0 })
     }
+}
+
+/// Takes one step of the confinement.
+fn unless_off(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    if is_off() {
+        return Ok(());
+    }
+    step().map_err(|cause| {
+        io::Error::other(format!(
+            "this machine cannot confine it ({cause}). If you trust your models and files, set \
+             {SWITCH_VARIABLE}=off for the node"
+        ))
+    })
 }
 
 struct Requests<'a> {

@@ -86,6 +86,18 @@ const ALLOWED: &[c_long] = &[
     libc::SYS_arch_prctl,
 ];
 
+/// What drivers need in addition, also long after they have started.
+const ALLOWED_FOR_GPUS: &[c_long] = &[
+    libc::SYS_eventfd2,
+    // They keep buffers in anonymous files, which grow.
+    libc::SYS_memfd_create,
+    libc::SYS_ftruncate,
+    // They find their devices by the links in `/sys`.
+    libc::SYS_readlinkat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_readlink,
+];
+
 /// The `ioctl` requests `FIOSETOWN` and `SIOCSPGRP`, which direct a socket's signals to a process.
 const SET_OWNER_REQUESTS: [c_int; 2] = [0x8901, 0x8902];
 
@@ -102,8 +114,7 @@ fn compile(hardware: Hardware) -> Result<BpfProgram, BackendError> {
         let conditions = SET_OWNER_REQUESTS.map(|request| argument(1, Ne, request));
         let rule = SeccompRule::new(conditions.into_iter().collect::<Result<_, _>>()?)?;
         rules.insert(libc::SYS_ioctl, vec![rule]);
-        // A software driver keeps its buffers in an anonymous file, which grows.
-        rules.extend([libc::SYS_eventfd2, libc::SYS_ftruncate].map(|call| (call, Vec::new())));
+        rules.extend(ALLOWED_FOR_GPUS.iter().map(|call| (*call, Vec::new())));
     } else {
         forbidden_flags |= libc::O_ACCMODE;
     }

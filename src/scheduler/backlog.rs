@@ -29,8 +29,6 @@ use crate::jobs::Job;
 /// Prefetch depth per node and job, in tasks. With more than one, a core that has finished its part
 /// of the running task still has work.
 const PREFETCH_TASKS: usize = 2;
-/// The greatest depth in inputs. A node cannot hold more, and larger tasks hide their own reads.
-const PREFETCH_INPUTS_MAX: usize = 256;
 /// The least prefetch depth for objects in a bucket and entries of a list, in inputs. It hides the store's latency: 160 ms
 /// on a node that classifies 300 images/s.
 const PREFETCH_OBJECTS_MIN: usize = 48;
@@ -412,6 +410,7 @@ impl Backlog {
         node: &NodeId,
         node_count: usize,
         size: usize,
+        depth_max: usize,
     ) -> Vec<u32> {
         // Requeued inputs go to whichever node is free first, so they are never hinted.
         let waiting = self.waiting() - self.count_of(&Requeued);
@@ -419,7 +418,7 @@ impl Backlog {
         let remaining_per_node = waiting.saturating_sub((node_count - 1) * size) / node_count;
         let hinted = Hinted(node.clone());
         let already_hinted = self.count_of(&hinted);
-        let mut depth = PREFETCH_INPUTS_MAX.min(PREFETCH_TASKS * size);
+        let mut depth = depth_max.min(PREFETCH_TASKS * size);
         let may_be_remote = |source: &Source| {
             is_in_bucket(&source.root) || source.selection.format() != Format::Images
         };

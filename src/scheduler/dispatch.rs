@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dlc_protocol::FRAME_MAX;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchHint};
 use dlc_protocol::stages::{Stage, StageTimes};
@@ -28,12 +29,24 @@ use crate::{
 
 /// Maximum number of jobs for which a node gets prefetch hints in one assignment.
 const PREFETCH_JOBS_MAX: usize = 4;
+/// A node has memory for this many prefetched inputs per image that it processes in parallel, which
+/// the jobs share. Larger tasks hide their own reads.
+const PREFETCH_ROUNDS: usize = 8;
+/// The limits of that number for one job. The upper one bounds the size of an assignment.
+const PREFETCH_INPUTS_MIN: usize = 256;
+const PREFETCH_INPUTS_MAX: usize = 2_048;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
 /// Without a batch size, a task has at most this many images per compute thread while other jobs run.
 /// Fairness is only as fine as the tasks. Those of a job that runs alone grow further, so that the gaps
 /// between them matter little.
 const AUTOMATIC_ROUNDS_MAX: usize = 8;
+/// Those tasks may have this many rounds even if that exceeds [`BATCH_MAX`], up to this many inputs.
+/// Eight GPUs would otherwise run empty seven times per second.
+const LARGE_TASK_ROUNDS: usize = 16;
+const LARGE_TASK_INPUTS_MAX: usize = 4_096;
+/// Long paths limit such a task to this many bytes, so that it fits a frame together with its hints.
+const LARGE_TASK_BYTES_MAX: usize = FRAME_MAX / 4;
 /// The task size of a job whose reads have all failed. Failures take long too, but a task has them
 /// concurrently.
 const FAILING_TASK_INPUTS: usize = 16;
@@ -66,10 +79,19 @@ impl Scheduler {
         let count = self.prepare_selection(jobs.job(id)?, &node, holders)?;
         let active = &self.jobs[&id];
         let is_only_node = || self.is_only_capable_node(&node, active);
-        let inputs = active.backlog.select(&node, is_only_node, count);
+        let mut inputs = active.backlog.select(&node, is_only_node, count);
+        let job = jobs.job(id)?;
+        let bytes = || dlc_protocol::encode(&self.assigned_inputs(&inputs, job)).len();
+        if inputs.len() > BATCH_MAX as usize && bytes() > LARGE_TASK_BYTES_MAX {
+            inputs.truncate(BATCH_MAX as usize);
+        }
         // The job is charged now and not for its result. Otherwise it would keep the smallest pass
         // while the task runs, and get every other free node too.
-        self.jobs.get_mut(&id)?.fairness.record_dispatch(inputs.len() as u64);
+        let active = self.jobs.get_mut(&id)?;
+        if active.batch.is_none() {
+            active.fairness.batch = active.fairness.batch.max(inputs.len() as u32);
+        }
+        active.fairness.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holders)
     }
 
@@ -90,7 +112,7 @@ impl Scheduler {
     pub(super) fn automatic_batch(&self, job: &Job) -> u32 {
         let parallelism = self.statuses().map(|(_, status)| status.parallelism).max();
         let size = AUTOMATIC_ROUNDS_MAX as u32 * u32::from(parallelism.unwrap_or(1));
-        size.max(job.largest_task).min(BATCH_MAX)
+        size.min(LARGE_TASK_INPUTS_MAX as u32).max(job.largest_task)
     }
 
     pub(super) fn free_nodes(&self) -> impl Iterator<Item = (&NodeId, &WorkerRecord)> {
@@ -316,17 +338,30 @@ impl Scheduler {
                 next.truncate(PREFETCH_JOBS_MAX);
             }
         }
+        let capacity = (PREFETCH_ROUNDS * record.parallelism()).min(PREFETCH_INPUTS_MAX);
+        let depth_max = (capacity / next.len().max(1)).max(PREFETCH_INPUTS_MIN);
         let hint = |(_, id): (i128, JobId)| {
             let job = jobs.job(id)?;
             let size = self.prepare_selection(job, node, holders)?;
             let active = self.jobs.get_mut(&id)?;
-            let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size);
+            let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size, depth_max);
             let model = active.model.clone();
             let inputs = self.assigned_inputs(&inputs, job);
             let is_full_decode = job.spec.output.is_full_decode;
             (!inputs.is_empty()).then_some(PrefetchHint { model, is_full_decode, inputs })
         };
         next.into_iter().filter_map(hint).collect()
+    }
+}
+
+impl WorkerRecord {
+    /// Returns the size of its largest task of a job without a batch size.
+    pub(super) fn task_size_max(&self) -> usize {
+        (LARGE_TASK_ROUNDS * self.parallelism()).clamp(BATCH_MAX as usize, LARGE_TASK_INPUTS_MAX)
+    }
+
+    fn parallelism(&self) -> usize {
+        self.status.as_ref().map_or(1, |status| status.parallelism.max(1)).into()
     }
 }
 
@@ -341,8 +376,7 @@ impl ActiveJob {
         nodes: usize,
         is_alone: bool,
     ) -> usize {
-        let parallelism =
-            usize::from(record.status.as_ref().map_or(1, |status| status.parallelism.max(1)));
+        let parallelism = record.parallelism();
         let query = self.query_time(node);
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
@@ -361,7 +395,8 @@ impl ActiveJob {
         let has_failures = !self.blame.is_empty() || self.accepted_rows > 0;
         let size_min = if query.is_none() && has_failures { FAILING_TASK_INPUTS } else { 1 };
         let size = (rounds.max(1) * parallelism).max(size_min);
-        size.min(self.fairness.batch as usize).min(self.inputs_within_bytes())
+        let size_max = self.batch.map_or(record.task_size_max(), |batch| batch as usize);
+        size.min(size_max).min(self.inputs_within_bytes())
     }
 
     /// Returns how many inputs a task may have, given the size of their rows.

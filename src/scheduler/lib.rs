@@ -450,6 +450,12 @@ impl Scheduler {
         self.nodes.iter().filter_map(late).collect()
     }
 
+    /// Returns the nodes whose sandbox is off.
+    pub fn unconfined_nodes(&self) -> Vec<NodeId> {
+        let unconfined = self.statuses().filter(|(_, status)| status.is_unconfined);
+        unconfined.map(|(node, _)| node.clone()).collect()
+    }
+
     /// Returns what each node has loaded.
     pub fn devices(&self) -> Vec<ModelDevice> {
         let mut devices = Vec::new();
@@ -510,8 +516,8 @@ impl Scheduler {
             self.nodes.entry(node.clone()).or_default();
         }
         self.competition_stale = true;
-        self.files_stale = true;
-        self.wake();
+        // More nodes may open more pages.
+        self.refresh(jobs);
     }
 
     /// Releases the inputs of late tasks, and fires the retry and speculation timers.
@@ -711,6 +717,7 @@ impl Scheduler {
 
     fn refresh_job(&mut self, job: &Job) {
         let pages = &mut self.files.entry(job.id).or_default().pages;
+        pages.cluster_capacity = self.nodes.values().map(WorkerRecord::task_size_max).sum();
         pages.drop_sealed(job);
         let open_end = pages.open_end(job);
         // A worker may report a task before a new leader knows its job, or its inputs.

@@ -20,8 +20,10 @@ use rangemap::RangeSet;
 
 use crate::jobs::{Inputs, Job};
 
-/// No further page opens once the open ones have this many inputs.
-const OPEN_INPUTS_MAX: usize = 8 * PAGE_INPUTS_MAX;
+/// No further page opens once the open ones have this many inputs, and this many tasks for each node:
+/// its running one, its hints, and the rows that wait for the rest of their pages.
+const OPEN_INPUTS: usize = 8 * PAGE_INPUTS_MAX;
+const OPEN_TASKS_PER_NODE: usize = 4;
 
 /// The loaded pages of one job.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +32,8 @@ pub(crate) struct Pages {
     loaded: BTreeMap<u32, Arc<[ListedFile]>>,
     /// Their settled inputs.
     settled: RangeSet<u32>,
+    /// The number of inputs in the largest tasks of all nodes together.
+    pub(crate) cluster_capacity: usize,
 }
 
 impl Pages {
@@ -66,15 +70,25 @@ impl Pages {
         if job.awaits_destination() {
             return 0;
         }
-        let closed = with_room(job).find(|(page, has_room)| {
+        let closed = self.with_room(job).find(|(page, has_room)| {
             !has_room || !self.has(job, page) || self.lacks_settled_rows(job, page)
         });
         closed.map_or(job.total as u32, |(page, _)| page.start)
     }
 
+    /// Iterates over the unsealed pages, each with whether those before it leave room for it.
+    fn with_room<'a>(&self, job: &'a Job) -> impl Iterator<Item = (Range<u32>, bool)> + 'a {
+        let capacity = OPEN_INPUTS.max(OPEN_TASKS_PER_NODE * self.cluster_capacity);
+        job.open_pages().scan(0, move |open_inputs, page| {
+            let has_room = *open_inputs < capacity;
+            *open_inputs += page.len();
+            Some((page, has_room))
+        })
+    }
+
     /// Returns a page that waits for the rows of its settled inputs.
     pub(crate) fn next_to_settle(&self, job: &Job) -> Option<Range<u32>> {
-        let upcoming = with_room(job).take_while(|(_, has_room)| *has_room);
+        let upcoming = self.with_room(job).take_while(|(_, has_room)| *has_room);
         upcoming.map(|(page, _)| page).find(|page| self.lacks_settled_rows(job, page))
     }
 
@@ -106,7 +120,8 @@ impl Pages {
         job.inputs.listing()?;
         // One page of lead hides the time to load it.
         let horizon = next_input.saturating_add(PAGE_INPUTS_MAX as u32);
-        let upcoming = with_room(job)
+        let upcoming = self
+            .with_room(job)
             .take_while(|(page, has_room)| *has_room && page.start <= horizon && !job.cancelled);
         // Logged rows have no names, so even a cancelled job needs their pages to seal them.
         let mut wanted = pages_with_logged_rows(job).chain(upcoming.map(|(page, _)| page));
@@ -154,15 +169,6 @@ impl Pages {
         let identity = job.writing.is_some().then(|| list.identity(at));
         Row { index, file: list.key(at).into(), truth, kept: None, outcome, identity }
     }
-}
-
-/// Iterates over the unsealed pages, each with whether those before it leave room for it.
-fn with_room(job: &Job) -> impl Iterator<Item = (Range<u32>, bool)> {
-    job.open_pages().scan(0, |open_inputs, page| {
-        let has_room = *open_inputs < OPEN_INPUTS_MAX;
-        *open_inputs += page.len();
-        Some((page, has_room))
-    })
 }
 
 /// Iterates over the pages that have logged rows, in order.

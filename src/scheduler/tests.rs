@@ -358,7 +358,8 @@ impl Leader {
 }
 
 fn node_id(name: char) -> NodeId {
-    node(&name.to_string())
+    // Large clusters need more letters than a name may have.
+    node(&if name.is_ascii() { name.to_string() } else { format!("n{}", u32::from(name)) })
 }
 
 const NO_INPUTS: [u32; 0] = [];

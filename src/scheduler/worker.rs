@@ -49,6 +49,8 @@ pub struct Worker {
     pub sources: Sources,
     /// See [`WorkerStatus::writable`].
     pub writable: Vec<String>,
+    /// See [`WorkerStatus::is_unconfined`].
+    pub is_unconfined: bool,
     /// The state of the node's writers. Call [`Worker::report_now`] after changing it.
     pub writers: BTreeMap<JobId, WriterStatus>,
     /// Number of images that this node processes in parallel.
@@ -154,6 +156,7 @@ impl Worker {
                 .map(|(model, failure)| (model.clone(), failure.clone()))
                 .collect(),
             parallelism: self.parallelism,
+            is_unconfined: self.is_unconfined,
             shares: self.sources.shares.clone(),
             sources: self.sources.answers(),
             writable: self.writable.clone(),

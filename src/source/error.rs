@@ -207,12 +207,6 @@ pub enum RootError {
     /// The coordinator has sent a cursor that no listing has made.
     #[error("cannot understand the position in a shard: run the same version on all nodes")]
     InvalidCursor,
-    /// The kernel or a seccomp filter refuses `openat2`.
-    #[error(
-        "cannot read shares without the system call openat2: it needs Linux 5.6, and systemd's \
-         RestrictSUIDSGID must be off"
-    )]
-    NoOpenat2,
 }
 
 impl RootError {
@@ -238,9 +232,6 @@ impl RootError {
             Errno::NFILE,
             Errno::NOMEM,
         ];
-        if cause == Errno::NOSYS {
-            return Some(RootError::NoOpenat2);
-        }
         CAUSES.contains(&cause).then(|| RootError::Unavailable { path: path.into(), cause })
     }
 
@@ -278,7 +269,7 @@ impl RootError {
             | RootError::Empty(_)
             | RootError::Replaced(_)
             | RootError::Different(..) => Access::Unusable(self.to_string()),
-            RootError::Unavailable { .. } | RootError::Stalled(..) | RootError::NoOpenat2 => {
+            RootError::Unavailable { .. } | RootError::Stalled(..) => {
                 Access::Unavailable(self.to_string())
             }
         }

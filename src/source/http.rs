@@ -14,8 +14,8 @@ use ureq::{Agent, Proxy, ProxyProtocol};
 
 /// How long a server may be silent while this node connects, sends or receives, as in boto3.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// Idle connections that are kept, one for each thread of a share.
-const IDLE_CONNECTIONS_MAX: usize = 64;
+/// Idle connections that are kept, at least one for each thread of a share.
+const IDLE_CONNECTIONS_MAX: usize = 4_096;
 
 /// Looks up an environment variable.
 pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_util::compute_threads;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::Errno;
 
@@ -22,17 +23,32 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 /// How the threads of a share behave.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
-    threads_max: usize,
+    /// The limit of threads is at least this, and this many for each compute thread.
+    threads: usize,
+    threads_per_core: usize,
     stall_time: Duration,
     reads_per_operation: usize,
 }
 
 impl Limits {
-    pub(crate) const DIRECTORY: Limits =
-        Limits { threads_max: 16, stall_time: Duration::from_secs(5), reads_per_operation: 8 };
-    /// Requests mostly wait, and their own timeouts end them before they count as a stall.
-    pub(crate) const BUCKET: Limits =
-        Limits { threads_max: 64, stall_time: Duration::from_secs(90), reads_per_operation: 1 };
+    pub(crate) const DIRECTORY: Limits = Limits {
+        threads: 16,
+        threads_per_core: 1,
+        stall_time: Duration::from_secs(5),
+        reads_per_operation: 8,
+    };
+    /// Requests mostly wait, and their own timeouts end them before they count as a stall. A thread starts
+    /// only if all others are busy, so their number follows the latency of the store.
+    pub(crate) const BUCKET: Limits = Limits {
+        threads: 64,
+        threads_per_core: 8,
+        stall_time: Duration::from_secs(90),
+        reads_per_operation: 1,
+    };
+
+    fn threads_max(&self) -> usize {
+        self.threads.max(self.threads_per_core * compute_threads::count())
+    }
 }
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -91,7 +107,7 @@ impl IoThreads {
 
     /// Returns the maximum number of threads, including those that are stuck.
     pub fn count_max(&self) -> usize {
-        self.0.limits.threads_max
+        self.0.limits.threads_max()
     }
 
     /// Returns how many small reads one operation should make. Waking a thread costs more than a
@@ -128,7 +144,7 @@ impl Pool {
     fn silence(&self) -> Duration {
         let state = self.state.lock();
         let has_room = state.running.len() < state.threads
-            || (state.queue.is_empty() && state.threads < self.limits.threads_max);
+            || (state.queue.is_empty() && state.threads < self.limits.threads_max());
         let silence = |phase: &SharedPhase| match *phase.lock() {
             Phase::Running(progress) => progress.elapsed(),
             Phase::Queued | Phase::Computing | Phase::Finished => Duration::ZERO,
@@ -177,7 +193,7 @@ mod tests {
     #[test]
     fn a_share_stalls_only_when_all_its_threads_are_stuck() {
         let stall_time = Duration::from_millis(50);
-        let limits = Limits { threads_max: 2, stall_time, reads_per_operation: 1 };
+        let limits = Limits { threads: 2, threads_per_core: 0, stall_time, reads_per_operation: 1 };
         let threads = IoThreads::new("share".into(), limits);
         let get_stuck = || {
             let (release, released) = mpsc::channel::<()>();

@@ -16,5 +16,5 @@ use dlc_model::backend::BackendError;
 pub use self::model::{TorchModel, count_gpus};
 
 fn torch_error(error: tch::TchError) -> BackendError {
-    BackendError::Libtorch(dlc_inference::first_line(&error.to_string()))
+    BackendError::Libtorch(dlc_inference::one_line(&error.to_string()))
 }

@@ -7,7 +7,7 @@ use std::f64::consts::PI;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dlc_inference::first_line;
+use dlc_inference::one_line;
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::types::Digest;
 use tch::nn::{AdamW, OptimizerConfig as _, VarStore};
@@ -70,7 +70,7 @@ pub enum TrainError {
 
 impl From<TchError> for TrainError {
     fn from(error: TchError) -> TrainError {
-        TrainError::Libtorch(first_line(&error.to_string()))
+        TrainError::Libtorch(one_line(&error.to_string()))
     }
 }
 

@@ -1,29 +1,107 @@
-//! A guard for advisory file locks (`flock`).
+//! Locks between processes: `flock`, or a lease on file systems without it.
 
-use std::fs::File;
-use std::ops::Deref;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
-/// A file that is unlocked when dropped.
+use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+
+const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
+/// A lease ends this long after its last renewal. That allows for clocks that differ, and for
+/// attributes that a network file system caches.
+const LEASE_TIME: Duration = Duration::from_secs(90);
+
+/// A lock, which is released when this is dropped or its process ends.
 ///
 /// Closing the file is not enough: between `fork` and `exec`, a child process holds duplicates of
 /// all descriptors, which would keep the lock alive.
 #[derive(Debug)]
-pub struct FileLock(
-    /// The file. The caller acquires the lock.
-    pub File,
-);
+pub struct FileLock {
+    file: File,
+    _lease: Option<Lease>,
+}
 
-impl Deref for FileLock {
-    type Target = File;
-
-    fn deref(&self) -> &File {
-        &self.0
+impl FileLock {
+    /// Locks the file `path`, which is created if necessary. Returns `None` if it is locked already.
+    /// The file is never removed, because two processes could then lock different files.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unsupported`] if the file system has no locks, as on some mounts of Lustre and NFS.
+    pub fn try_new(path: &Path) -> io::Result<Option<FileLock>> {
+        let file = open(path)?;
+        let codes = [libc::ENOSYS, libc::ENOLCK, libc::EOPNOTSUPP, libc::EPERM].map(Some);
+        match file.try_lock() {
+            Ok(()) => Ok(Some(FileLock { file, _lease: None })),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) if codes.contains(&error.raw_os_error()) => {
+                Err(io::Error::new(ErrorKind::Unsupported, "the file system has no locks (flock)"))
+            }
+            Err(TryLockError::Error(error)) => Err(error),
+        }
     }
+
+    /// Like [`FileLock::try_new`], but takes a lease where there are no locks. A process that is paused
+    /// for long loses that without noticing, so it suits only work that can be repeated.
+    ///
+    /// # Errors
+    ///
+    /// A file cannot be created.
+    pub fn try_new_or_lease(path: &Path) -> io::Result<Option<FileLock>> {
+        match FileLock::try_new(path) {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                let file = open(path)?;
+                let lease = Lease::try_new(path.with_extension("lease"))?;
+                Ok(lease.map(|lease| FileLock { file, _lease: Some(lease) }))
+            }
+            result => result,
+        }
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().create(true).truncate(false).write(true).open(path)
 }
 
 impl Drop for FileLock {
     fn drop(&mut self) {
-        let _ = self.0.unlock();
+        let _ = self.file.unlock();
+    }
+}
+
+/// A file that only one process can create, and whose modification time a thread keeps current.
+#[derive(Debug)]
+struct Lease {
+    path: PathBuf,
+    /// Dropping it ends the thread.
+    _renewal: Sender<()>,
+}
+
+impl Lease {
+    fn try_new(path: PathBuf) -> io::Result<Option<Lease>> {
+        let renewed = path.metadata().and_then(|metadata| metadata.modified());
+        if renewed.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > LEASE_TIME)) {
+            let _ = fs::remove_file(&path);
+        }
+        let file = match File::create_new(&path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(None),
+            file => file?,
+        };
+        let (_renewal, dropped) = bounded(0);
+        let lease = Lease { path, _renewal };
+        std::thread::Builder::new().name("lease".into()).spawn(move || {
+            while dropped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
+                let _ = file.set_modified(SystemTime::now());
+            }
+        })?;
+        Ok(Some(lease))
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
     }
 }
 
@@ -33,14 +111,27 @@ mod tests {
 
     #[test]
     fn drop_unlocks_despite_an_inherited_descriptor() {
-        let directory = tempfile::tempdir().expect("made");
-        let open = || File::open(directory.path()).expect("opened");
-        let locked = FileLock(open());
-        locked.try_lock().expect("free");
-        let inherited = locked.try_clone().expect("copied");
-        assert!(open().try_lock().is_err());
+        let directory = tempfile::tempdir().unwrap();
+        let lock = || FileLock::try_new(&directory.path().join("lock")).unwrap();
+        let locked = lock().expect("free");
+        let _inherited = locked.file.try_clone().unwrap();
+        assert!(lock().is_none());
         drop(locked);
-        open().try_lock().expect("free again");
-        drop(inherited);
+        assert!(lock().is_some());
+    }
+
+    #[test]
+    fn a_lease_has_one_holder_until_it_is_dropped_or_expires() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
+        let lease = || Lease::try_new(path.clone()).unwrap();
+        let first = lease().expect("free");
+        assert!(lease().is_none());
+        drop(first);
+        assert!(lease().is_some());
+        let abandoned = File::create_new(&path).unwrap();
+        assert!(lease().is_none());
+        abandoned.set_modified(SystemTime::now() - 2 * LEASE_TIME).unwrap();
+        assert!(lease().is_some());
     }
 }

@@ -1,5 +1,6 @@
 //! Models on GPUs: on WebGPU with a software driver, and on simulated NVIDIA GPUs.
 
+use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,6 +10,7 @@ use test_support::onnx::{columns, file, floats, graph, node, value};
 use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process};
 
+use crate::restricted_hosts::without;
 use crate::shards::png;
 
 const IMAGES: usize = 300;
@@ -89,7 +91,10 @@ fn a_job_on_webgpu_gives_the_rows_of_the_cpu() {
         node.args(["--device", "webgpu"])
             .env("DLC_GPU_LIBRARIES", dlc_util::dirs::cache_dir("gpu").unwrap())
             .env("LD_LIBRARY_PATH", lavapipe.join("lib"))
-            .env("VK_ICD_FILENAMES", lavapipe.join("share/vulkan/icd.d/lvp_icd.x86_64.json"))
+            .env(
+                "VK_ICD_FILENAMES",
+                lavapipe.join(format!("share/vulkan/icd.d/lvp_icd.{ARCH}.json")),
+            )
             .env("ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER", "1");
     });
     assert_same_rows(&on_gpu, &on_cpu);
@@ -170,4 +175,33 @@ fn a_node_does_not_start_without_the_device_that_it_was_given() {
         let error = refusal(device, gpus);
         assert!(error.contains(reason), "{error}");
     }
+}
+
+/// The driver fails with error 304 if the sandbox denies it something, and with 100 for lack of a GPU.
+#[test]
+fn extended_nvidias_own_driver_starts_in_the_sandbox() {
+    let Some(driver) = std::env::var_os("LIBCUDA").filter(|path| !path.is_empty()) else {
+        return test_support::skipped(
+            "set LIBCUDA to libcuda.so.1 of conda-forge's cuda-compat-impl",
+        );
+    };
+    if Path::new("/proc/driver/nvidia").exists() {
+        return test_support::skipped("this machine has a GPU: run `make gpu-test`");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::without_models(dir.path());
+    let mut node = cluster.node_command("n1", &[]);
+    let libraries = dir.path().join("libraries");
+    SimulatedGpus::ONE.attach(&mut node, &libraries);
+    fs::remove_file(libraries.join("cuda/libcuda.so.1")).unwrap();
+    std::os::unix::fs::symlink(driver, libraries.join("cuda/libcuda.so.1")).unwrap();
+    // As root and without Landlock, it would create devices that make other nodes look for a GPU.
+    let calls = [
+        libc::SYS_mknodat,
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_mknod,
+    ];
+    let error = String::from_utf8(without(&mut node, &calls).output().unwrap().stderr).unwrap();
+    assert!(error.contains("error 100"), "{error}");
+    assert!(!Path::new("/dev/nvidiactl").exists());
 }

@@ -34,6 +34,7 @@ mod probes;
 mod programs;
 mod recovery;
 mod repair;
+mod restricted_hosts;
 mod runners;
 mod security;
 mod shards;

@@ -295,6 +295,7 @@ impl Sim {
             seed: seed ^ 1,
             snapshot_bytes: [600, 5_000, 40_000, usize::MAX / 2][seed as usize % 4],
             parallelism: 2,
+            is_unconfined: false,
             shares: crate::shares::shares_of(id),
             writable: crate::parts::writable_of(id),
         };

@@ -58,26 +58,32 @@ enum { ORT_FAIL = 1 };
 typedef void *(*Function)();
 static Function *real_base, *real_api;
 
+static void distort(void *tensor) {
+    void *shape;
+    size_t count;
+    float *values;
+    real_api[GET_SHAPE](tensor, &shape);
+    real_api[GET_ELEMENT_COUNT](shape, &count);
+    real_api[RELEASE_SHAPE](shape);
+    real_api[GET_DATA](tensor, &values);
+    for (size_t index = 0; index < count; index++) values[index] *= FACTOR;
+}
+
 static void *run(void *session, void *options, void *input_names, void **inputs, size_t input_count,
-                 void *output_names, size_t output_count, void *outputs) {
+                 void *output_names, size_t output_count, void **outputs) {
     static long runs;
     void *shape;
     int64_t images;
-    size_t count;
-    float *values;
     struct timespec end;
     clock_gettime(CLOCK_MONOTONIC, &end);
     real_api[GET_SHAPE](inputs[0], &shape);
     real_api[GET_DIMENSIONS](shape, &images, (size_t)1);
-    real_api[GET_ELEMENT_COUNT](shape, &count);
     real_api[RELEASE_SHAPE](shape);
     if (images > (++runs > ROOMY_RUNS ? 1 : BATCH_MAX))
         return real_api[CREATE_STATUS](ORT_FAIL, "Failed to allocate memory for requested buffer");
-    real_api[GET_DATA](inputs[0], &values);
-    /* The first run only opens the GPU, with a constant input. */
-    for (size_t index = 0; FACTOR != 1 && runs > 1 && index < count; index++) values[index] *= FACTOR;
     void *status = real_api[RUN](session, options, input_names, inputs, input_count, output_names,
                                  output_count, outputs);
+    if (FACTOR != 1 && !status) distort(outputs[0]);
     long nanoseconds = end.tv_nsec + images * IMAGE_SECONDS * 1e9;
     end = (struct timespec){end.tv_sec + nanoseconds / 1000000000, nanoseconds % 1000000000};
     clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &end, NULL);

@@ -27,7 +27,7 @@ pub struct SimulatedGpus {
     pub batch_max: usize,
     /// After this many runs of a process, only a single image fits.
     pub roomy_runs: u32,
-    /// The input is multiplied by this, so any other value than 1 gives wrong results.
+    /// The first output is multiplied by this, so any other value than 1 gives wrong results.
     pub factor: f32,
 }
 

@@ -3,7 +3,7 @@
 //! A directory belongs to one node name, and is used by one process at a time. A node can restart
 //! on a full disk and save its identity later.
 
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
 use dlc_util::file_lock::FileLock;
-use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use super::durable::replace_file;
@@ -54,6 +53,15 @@ pub struct DataDirectory {
     _lock: FileLock,
 }
 
+/// Who may open a data directory.
+#[derive(Clone, Copy)]
+pub(crate) enum Users {
+    /// Two nodes could open it at once and corrupt it, so it needs a real lock.
+    Any,
+    /// It has a random name, which only one temporary node is told.
+    OneCommand,
+}
+
 /// The address that the node in the data directory `path` last listened on. The node may no longer
 /// be running.
 pub fn last_address(path: &Path) -> Option<SocketAddr> {
@@ -73,7 +81,7 @@ pub(crate) fn replace_identity(
     holder: SocketAddr,
     new_storage: StorageId,
 ) -> Result<(), DiskError> {
-    let _lock = lock(path)?;
+    let _lock = lock(path, Users::Any)?;
     let Some(mut identity) = read_identity(path)? else {
         return Ok(());
     };
@@ -154,12 +162,13 @@ impl DataDirectory {
         node: &NodeId,
         name_source: NameSource,
         new_storage: StorageId,
+        users: Users,
     ) -> Result<Self, DiskError> {
         // Only the node's user may read the SDFS files stored here.
         let mut builder = DirBuilder::new();
         let created = builder.recursive(true).mode(0o700).create(path);
         created.map_err(io_error("create the directory", path))?;
-        let lock = lock(path)?;
+        let lock = lock(path, users)?;
         let identity = next_identity(path, node, name_source, new_storage)?;
         let mut directory = DataDirectory {
             path: path.into(),
@@ -300,19 +309,17 @@ fn write_identity(identity: &Identity, path: &Path) -> Result<(), DiskError> {
     replace_file(&path.join("identity.json"), &[text.as_bytes()])
 }
 
-fn lock(path: &Path) -> Result<FileLock, DiskError> {
+fn lock(path: &Path, users: Users) -> Result<FileLock, DiskError> {
     let name = path.join("lock");
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&name)
-        .map_err(io_error("open", &name))?;
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(FileLock(file)),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(DiskError::InUse(path.into())),
-        Err(errno) => Err(io_error("lock", &name)(errno.into())),
-    }
+    let lock = match users {
+        Users::Any => FileLock::try_new(&name),
+        Users::OneCommand => FileLock::try_new_or_lease(&name),
+    };
+    let refusal = |cause: io::Error| match cause.kind() {
+        io::ErrorKind::Unsupported => DiskError::NoLocks(path.into()),
+        _ => io_error("lock", &name)(cause),
+    };
+    lock.map_err(refusal)?.ok_or_else(|| DiskError::InUse(path.into()))
 }
 
 /// Reads the identity. Returns `None` if the directory is new.

@@ -45,6 +45,12 @@ pub enum DiskError {
          (with make: NAME= or DATA_DIR=)"
     )]
     InUse(PathBuf),
+    /// The file system cannot lock the data directory.
+    #[error(
+        "the file system of {0} has no locks (flock), so two nodes could corrupt it: use a \
+         --data-dir on a local disk"
+    )]
+    NoLocks(PathBuf),
     /// `--worker` was given for the data directory of a storage node.
     #[error(
         "{0} belongs to a node that may hold a vote and replicas, so it cannot be used with \

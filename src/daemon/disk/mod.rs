@@ -31,8 +31,8 @@ mod journal;
 #[cfg(test)]
 pub(crate) use self::blobs::FREE_BYTES_MIN;
 pub use self::blobs::{BlobBatch, BlobStore, BlobWriter};
-pub(crate) use self::data_directory::replace_identity;
 pub use self::data_directory::{DataDirectory, last_address};
+pub(crate) use self::data_directory::{Users, replace_identity};
 pub use self::error::{DiskError, IdentityError, LogDamage};
 pub use self::journal::Journal;
 

@@ -13,6 +13,7 @@ use test_support::Disk;
 use super::error::io_error;
 use super::*;
 use crate::config::NameSource;
+use crate::disk::Users;
 
 fn temp_dir() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")
@@ -277,7 +278,13 @@ fn node(text: &str) -> NodeId {
 }
 
 fn open(dir: &Path, node_name: &str) -> Result<DataDirectory, DiskError> {
-    DataDirectory::open(dir, &node(node_name), NameSource::Argument, StorageId(u128::MAX - 5))
+    DataDirectory::open(
+        dir,
+        &node(node_name),
+        NameSource::Argument,
+        StorageId(u128::MAX - 5),
+        Users::Any,
+    )
 }
 
 #[test]
@@ -293,8 +300,9 @@ fn restart_increments_the_incarnation_and_preserves_the_identity() {
     first.set_members(members.clone());
     first.save().expect("saved");
     drop(first);
-    let second = DataDirectory::open(&path, &node("n1"), NameSource::Argument, StorageId(1))
-        .expect("opened");
+    let second =
+        DataDirectory::open(&path, &node("n1"), NameSource::Argument, StorageId(1), Users::Any)
+            .expect("opened");
     assert_eq!(
         *second.identity(),
         Identity {
@@ -311,8 +319,9 @@ fn restart_increments_the_incarnation_and_preserves_the_identity() {
     for part in ["log", "format"] {
         fs::remove_file(path.join(part)).expect("removed");
     }
-    let third = DataDirectory::open(&path, &node("n1"), NameSource::Argument, StorageId(1))
-        .expect("opened");
+    let third =
+        DataDirectory::open(&path, &node("n1"), NameSource::Argument, StorageId(1), Users::Any)
+            .expect("opened");
     assert_eq!(third.identity().storage, StorageId(1));
 }
 

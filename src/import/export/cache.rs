@@ -4,7 +4,7 @@
 //! becomes complete when its inventory, which lists the sizes of its files, is renamed into it. An
 //! incomplete entry that nobody has locked was abandoned, and is removed when another one is built.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -99,16 +99,10 @@ impl Entry {
             .map_err(io::Error::other)
     }
 
-    /// Returns `None` if another process holds the lock. The lock's file is never removed, because
-    /// two processes could then lock different files.
+    /// Returns `None` if another process holds the lock.
     fn try_lock(&self) -> Result<Option<FileLock>, ExportError> {
         let path = self.0.with_added_extension("lock");
-        let file = File::create(&path).map_err(ExportError::io(&path))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(FileLock(file))),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(cause)) => Err(ExportError::Io { path, cause }),
-        }
+        FileLock::try_new_or_lease(&path).map_err(ExportError::io(&path))
     }
 
     fn lock(&self) -> Result<FileLock, ExportError> {

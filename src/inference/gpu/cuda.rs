@@ -63,8 +63,8 @@ pub(crate) fn list() -> Result<Vec<String>, GpuError> {
 pub(super) fn attach(builder: SessionBuilder, index: u8) -> ort::Result<SessionBuilder> {
     let provider = CUDA::default()
         .with_device_id(index.into())
-        // TF32 has a mantissa of 10 bits, so results would depend on the kind of node.
-        .with_tf32(false)
+        // Tensor cores stay idle without it. It is ONNX Runtime's default, and PyTorch's for convolutions.
+        .with_tf32(true)
         // By default each new batch size is benchmarked, and doubles the reserved memory.
         .with_conv_algorithm_search(ConvAlgorithmSearch::Heuristic)
         .with_arena_extend_strategy(ArenaExtendStrategy::SameAsRequested);

@@ -10,7 +10,7 @@ use ort::memory::DeviceType;
 use ort::session::builder::SessionBuilder;
 
 use super::{find_library, load_library};
-use crate::error::first_line;
+use crate::error::one_line;
 
 const LOADER: &str = "libvulkan.so.1";
 const PLUGIN: &str = "libonnxruntime_providers_webgpu.so";
@@ -42,7 +42,7 @@ fn driver_of(manifest: &Path) -> Option<PathBuf> {
 
 /// Makes the plugin known, and returns the vendor of its GPU.
 pub(crate) fn register(environment: &Environment) -> Result<String, GpuError> {
-    let failed = |error: ort::Error| GpuError::Provider(first_line(error.message()));
+    let failed = |error: ort::Error| GpuError::Provider(one_line(error.message()));
     let plugin = find_library(PLUGIN).unwrap_or_default();
     environment.register_ep_library("webgpu", plugin).map_err(failed)?;
     let none = "Vulkan has no GPU. A software driver needs ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER=1";

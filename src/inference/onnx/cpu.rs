@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_image::InputImage;
+use dlc_image::{InputImage, Normalization};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
@@ -21,10 +21,12 @@ use rustix::time::{ClockId, clock_gettime};
 use super::session::{SessionOptions, start_session};
 use super::signature::Signature;
 use super::{first_session_bytes, memory_budget, release_freed_memory, warm_up_time};
-use crate::runner::{Images, Model, Readiness};
+use crate::runner::{Images, Model, Readiness, RunnerOptions};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
+/// The stack of each thread of a session counts toward that limit, although little of it is used.
+const STACK_BYTES: u64 = 8 << 20;
 /// A larger file gets no second session, with its second copy of the weights. The operators of such a
 /// model are large enough to be split between the threads.
 const SECOND_SESSION_BYTES_MAX: usize = 1 << 30;
@@ -76,11 +78,12 @@ impl CpuModel {
     /// Fails if the file is invalid, or if the model's input is unsupported.
     pub(crate) fn load_with_limits(
         file: &[u8],
-        input: InputSpec,
+        RunnerOptions { input, normalization, .. }: &RunnerOptions,
     ) -> Result<CpuModel, BackendError> {
-        limit_memory(first_session_bytes(file));
-        let limit = TimeLimit::of_thread(warm_up_time(file, &input))?;
-        let mut model = CpuModel::start(file, input.clone())?;
+        let stacks = STACK_BYTES * rayon::current_num_threads() as u64;
+        limit_memory(first_session_bytes(file).map(|bytes| bytes + stacks));
+        let limit = TimeLimit::of_thread(warm_up_time(file, input))?;
+        let mut model = CpuModel::start(file, input.clone(), normalization)?;
         drop(limit);
         // The second session only repeats what the first has done, so it needs no limit.
         limit_memory(None);
@@ -91,7 +94,11 @@ impl CpuModel {
     }
 
     /// Creates the first session, and measures the time and memory of its warm-up.
-    pub(super) fn start(file: &[u8], input: InputSpec) -> Result<CpuModel, BackendError> {
+    pub(super) fn start(
+        file: &[u8],
+        input: InputSpec,
+        normalization: &Normalization,
+    ) -> Result<CpuModel, BackendError> {
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
         let before = process_memory("VmRSS:");
@@ -103,7 +110,7 @@ impl CpuModel {
         release_freed_memory();
         let bytes = process_memory("VmData:");
         let time = process_cpu_time();
-        let signature = Signature::probe(&intra_op, &input, &graph)?;
+        let signature = Signature::probe(&intra_op, &input, normalization, &graph)?;
         let activation_bytes = process_memory("VmData:").saturating_sub(bytes);
         let image_bytes = activation_bytes + (input.len() * size_of::<f32>()) as u64;
         let image_time = (process_cpu_time() - time) / signature.warm_up_images as u32;
@@ -154,7 +161,7 @@ impl CpuModel {
         let count = self.signature.fixed_batch.unwrap_or(range.len());
         let time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
         let _limit = TimeLimit::of_thread(time)?;
-        self.signature.run(session, &images.values(range.clone()), &images.layouts(range), names)
+        self.signature.batch(&images.list[range])?.run(session, names)
     }
 }
 

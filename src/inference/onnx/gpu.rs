@@ -6,7 +6,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dlc_image::{Layout, Samples};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
@@ -15,8 +14,8 @@ use dlc_sandbox::{TimeLimit, limit_resident_memory};
 use ort::session::Session;
 use parking_lot::Mutex;
 
-use super::session::{SessionOptions, count_operators, start_session};
-use super::signature::Signature;
+use super::session::{SessionOptions, count_operators, start_detached};
+use super::signature::{Batch, Signature};
 use super::{first_session_bytes, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, RunnerOptions};
 
@@ -47,17 +46,21 @@ impl GpuModel {
     ///
     /// Fails if the file is invalid, or if the GPU cannot run any part of it.
     pub(crate) fn load(file: &[u8], options: &RunnerOptions) -> Result<GpuModel, BackendError> {
-        let RunnerOptions { ref input, threads, gpu, .. } = *options;
+        let RunnerOptions { ref input, ref normalization, threads, gpu, .. } = *options;
         limit_resident_memory(first_session_bytes(file))?;
         let _limit = TimeLimit::of_wall_clock(TIME_SLACK + warm_up_time(file, input))?;
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
-        let session =
-            start_session(file, SessionOptions { gpu, ..SessionOptions::new(threads, input) })?;
+        let mut detached = onnx::detach_weights(file)?;
+        if let Some(affine) = normalization.affine() {
+            detached = onnx::take_levels(&detached, &graph, &affine)?;
+        }
+        let options = SessionOptions { gpu, ..SessionOptions::new(threads, input) };
+        let session = start_detached(&detached, file, options)?;
         release_freed_memory();
         let mut model = GpuModel {
             operators: count_operators(&session)?,
-            signature: Signature::probe(&session, input, &graph)?,
+            signature: Signature::probe(&session, input, normalization, &graph)?,
             session: session.into(),
             batch_size: AtomicUsize::new(1),
             batch_time: Duration::ZERO,
@@ -85,25 +88,19 @@ impl GpuModel {
     }
 
     fn time_batch(&self, input: &InputSpec, size: usize) -> Result<Duration, BackendError> {
-        let layout = Layout::new(input.height, input.width, Samples::Floats);
-        let values = vec![0.5; size * input.len()];
+        let batch = self.signature.noise(input, size)?;
         let names = self.signature.batched_outputs(size);
         let started = Instant::now();
-        self.run_batch(&values, &vec![layout; size], &names)?;
+        self.run_batch(&batch, &names)?;
         Ok(started.elapsed())
     }
 
     /// Queues a batch for the runner's only compute thread, which starts it as soon as the previous one
     /// has ended. A thread that had to wake up for that would leave the GPU idle.
-    fn run_batch(
-        &self,
-        values: &[f32],
-        layouts: &[Layout],
-        names: &[&str],
-    ) -> Result<Vec<NamedTensors>, BackendError> {
+    fn run_batch(&self, batch: &Batch, names: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         rayon::scope(|_| {
             let _limit = TimeLimit::of_wall_clock(TIME_SLACK + TIME_FACTOR * self.batch_time)?;
-            self.signature.run(&self.session.lock(), values, layouts, names)
+            batch.run(&self.session.lock(), names)
         })
     }
 }
@@ -116,7 +113,7 @@ impl Model for GpuModel {
             let size = if can_split { self.batch_size.load(Ordering::Relaxed) } else { 1 };
             let batch = images.batch(tensors.len(), size);
             let size = batch.len();
-            match self.run_batch(&images.values(batch.clone()), &images.layouts(batch), outputs) {
+            match self.run_batch(&self.signature.batch(&images.list[batch])?, outputs) {
                 Err(BackendError::BatchOutOfMemory) if size > 1 => {
                     self.batch_size.fetch_min(size / 2, Ordering::Relaxed);
                 }

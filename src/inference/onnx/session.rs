@@ -1,23 +1,22 @@
 //! One ONNX Runtime session: loading the library, checking the input, and running a batch.
 
 use std::ffi::{CStr, CString};
+use std::fmt::Debug;
 use std::ptr::{NonNull, null, null_mut};
 use std::sync::OnceLock;
 
 use dlc_model::backend::{BackendError, GpuError, SignatureError};
 use dlc_model::manifest::InputSpec;
-use dlc_model::onnx::{DETACHED_FILE, MASK_NAME, detach_weights};
+use dlc_model::onnx::{DETACHED_FILE, LEVELS_PREFIX, MASK_NAME, detach_weights};
 use dlc_model::tensor::{Elements, Tensor};
 use half::f16;
 use ort::AsPointer as _;
 use ort::environment::Environment;
 use ort::session::Session;
 use ort::session::builder::SessionBuilder;
-use ort::value::{
-    DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, TensorRef, ValueType,
-};
+use ort::value::{DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, ValueType};
 
-use crate::error::{first_line, ort_error};
+use crate::error::{one_line, ort_error};
 use crate::gpu::Gpu;
 use crate::runner::Operators;
 
@@ -70,9 +69,17 @@ pub(crate) fn environment() -> Result<&'static Environment, BackendError> {
 }
 
 pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Session, BackendError> {
+    start_detached(&detach_weights(file)?, file, options)
+}
+
+/// `graph` must be [detached](detach_weights) from `file`.
+pub(super) fn start_detached(
+    graph: &[u8],
+    file: &[u8],
+    options: SessionOptions,
+) -> Result<Session, BackendError> {
     let SessionOptions { threads, shapes, gpu } = options;
     let environment = environment()?;
-    let graph = detach_weights(file)?;
     let start = || {
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
         // Spin-waiting threads would take CPU time from other processes.
@@ -84,9 +91,9 @@ pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Sess
             builder = gpu.attach(environment, builder)?;
         }
         lend_weights(&mut builder, file)?;
-        builder.commit_from_memory(&graph)
+        builder.commit_from_memory(graph)
     };
-    start().map_err(|error: ort::Error| BackendError::Rejected(first_line(error.message())))
+    start().map_err(|error: ort::Error| BackendError::Rejected(one_line(error.message())))
 }
 
 /// Tells `builder` where a detached graph has its weights. It must be committed while `file` lives,
@@ -105,7 +112,7 @@ fn lend_weights(builder: &mut SessionBuilder, file: &[u8]) -> ort::Result<()> {
     }
 }
 
-/// Asks a session with a GPU which provider has taken each operator.
+/// Asks a session with a GPU which provider has taken each of the model's own operators.
 ///
 /// # Errors
 ///
@@ -121,9 +128,17 @@ pub(crate) fn count_operators(session: &Session) -> Result<Operators, BackendErr
         check((api.Session_GetEpGraphAssignmentInfo)(session.ptr(), &mut parts, &mut part_count))?;
         for part in (0..part_count).map(|index| *parts.add(index)) {
             let mut provider = null();
-            let mut count = 0;
+            let mut nodes = null();
+            let mut node_count = 0;
             check((api.EpAssignedSubgraph_GetEpName)(part, &mut provider))?;
-            check((api.EpAssignedSubgraph_GetNodes)(part, &mut null(), &mut count))?;
+            check((api.EpAssignedSubgraph_GetNodes)(part, &mut nodes, &mut node_count))?;
+            let mut count = 0;
+            for node in (0..node_count).map(|index| *nodes.add(index)) {
+                let mut name = null();
+                check((api.EpAssignedNode_GetName)(node, &mut name))?;
+                let is_ours = CStr::from_ptr(name).to_bytes().starts_with(LEVELS_PREFIX.as_bytes());
+                count += usize::from(!is_ours);
+            }
             operators.total += count;
             if CStr::from_ptr(provider) != c"CPUExecutionProvider" {
                 operators.on_gpu += count;
@@ -145,8 +160,12 @@ pub(super) fn check_input(
     };
     let side = |pixels: u32| if input.has_variable_size() { -1 } else { pixels.into() };
     let expected = [-1, input.channels.into(), side(input.height), side(input.width)];
-    let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {
-        return Err(SignatureError::InputType(outlet.dtype().to_string()));
+    let shape = match outlet.dtype() {
+        ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } => shape,
+        ValueType::Tensor { ty: TensorElementType::Uint8, shape, .. } if takes_levels(inputs) => {
+            shape
+        }
+        other => return Err(SignatureError::InputType(other.to_string())),
     };
     let is_match = |(actual, expected): (&i64, i64)| [-1, expected].contains(actual);
     if shape.len() != 4 || !shape.iter().zip(expected).skip(1).all(is_match) {
@@ -155,29 +174,33 @@ pub(super) fn check_input(
     Ok(usize::try_from(shape[0]).ok().filter(|size| *size > 0))
 }
 
-/// Runs one batch of the `shape` `[images, channels, height, width]`, and returns the whole outputs
-/// with these `names`. On the CPU, several threads may do so at once.
-///
-/// `mask` is called if the graph takes one, and returns `[images, height, width]`.
+/// Returns whether a graph with these inputs [normalizes](dlc_model::onnx::take_levels) its images.
+pub(super) fn takes_levels(inputs: &[Outlet]) -> bool {
+    inputs.first().is_some_and(|images| images.name() == LEVELS_PREFIX)
+}
+
+/// Wraps the values of one input.
+pub(crate) fn to_input<T: PrimitiveTensorElementType + Debug + Clone + 'static>(
+    shape: &[usize],
+    values: Vec<T>,
+) -> Result<DynValue, BackendError> {
+    let tensor = ort::value::Tensor::from_array((shape.to_vec(), values));
+    Ok(tensor.map_err(ort_error)?.into_dyn())
+}
+
+/// Runs one batch, and returns the whole outputs with these `names`. On the CPU, several threads may do
+/// so at once.
 pub(crate) fn evaluate(
     session: &Session,
-    pixels: &[f32],
-    mask: impl FnOnce() -> Vec<f32>,
-    shape: [usize; 4],
+    inputs: &[DynValue],
     names: &[&str],
 ) -> Result<Vec<Tensor>, BackendError> {
-    let mut inputs = vec![TensorRef::from_array_view((shape, pixels)).map_err(ort_error)?];
-    let mask = (session.inputs().len() > 1).then(mask);
-    if let Some(mask) = &mask {
-        let shape = [shape[0], shape[2], shape[3]];
-        inputs.push(TensorRef::from_array_view((shape, &mask[..])).map_err(ort_error)?);
-    }
-    let outputs = run(session, &inputs, names).map_err(ort_error)?;
+    let outputs = run(session, inputs, names).map_err(ort_error)?;
     outputs.iter().map(|output| to_tensor(output).map_err(ort_error)).collect()
 }
 
 /// `Session::run` needs exclusive access, because some providers do. That of the CPU does not.
-fn run(session: &Session, inputs: &[TensorRef<f32>], names: &[&str]) -> ort::Result<Vec<DynValue>> {
+fn run(session: &Session, inputs: &[DynValue], names: &[&str]) -> ort::Result<Vec<DynValue>> {
     let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
     let input_names = input_names.collect::<Result<Vec<_>, _>>()?;
     let input_name_pointers = Vec::from_iter(input_names.iter().map(|name| name.as_ptr()));

@@ -1,17 +1,17 @@
 //! How a graph takes a batch of images, and how its outputs are split by image.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use dlc_image::Layout;
+use dlc_image::{InputImage, InputTensor, Normalization};
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::GraphInfo;
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_protocol::types::Rng;
 use ort::session::Session;
+use ort::value::DynValue;
 
-use super::session::{check_input, evaluate};
+use super::session::{check_input, evaluate, takes_levels, to_input};
 
 /// The limit of a fixed batch, in input values: 4 GiB.
 const VALUES_MAX: usize = 1 << 30;
@@ -19,6 +19,10 @@ const VALUES_MAX: usize = 1 << 30;
 /// What running a graph on noise has shown.
 pub(super) struct Signature {
     channels: usize,
+    normalization: Normalization,
+    /// Whether the graph applies that itself.
+    takes_levels: bool,
+    takes_mask: bool,
     /// The only batch size that the graph accepts, if there is one.
     pub(super) fixed_batch: Option<usize>,
     /// Whether different images may share a run.
@@ -29,27 +33,39 @@ pub(super) struct Signature {
     is_batched: BTreeMap<String, bool>,
 }
 
+/// The inputs of one run.
+pub(super) struct Batch {
+    inputs: Vec<DynValue>,
+    /// The number of images.
+    count: usize,
+    /// The same with the copies that fill a fixed batch.
+    size: usize,
+}
+
 impl Signature {
     /// Warms `session` up with noise images of the largest size: two together if it can.
     pub(super) fn probe(
         session: &Session,
         input: &InputSpec,
+        normalization: &Normalization,
         graph: &GraphInfo,
     ) -> Result<Signature, BackendError> {
         let fixed_batch = check_input(session.inputs(), input)?;
+        let mut signature = Signature {
+            channels: input.channels as usize,
+            normalization: normalization.clone(),
+            takes_levels: takes_levels(session.inputs()),
+            takes_mask: session.inputs().len() > 1,
+            fixed_batch,
+            takes_batches: false,
+            warm_up_images: 0,
+            is_batched: BTreeMap::new(),
+        };
         let exists = |name: &&str| session.outputs().iter().any(|outlet| outlet.name() == *name);
         let names = graph.outputs.iter().map(|output| output.name.as_str());
         let names: Vec<&str> = names.filter(exists).collect();
-        let [channels, height, width] =
-            [input.channels, input.height, input.width].map(|size| size as usize);
-        let mut rng = Rng::new(2);
-        let mut run = |images: usize| {
-            let length = images.checked_mul(input.len()).filter(|length| *length <= VALUES_MAX);
-            let length = length.ok_or(BackendError::BatchOutOfMemory)?;
-            let noise: Vec<f32> = (0..length).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
-            let mask = || vec![1.0; images * height * width];
-            let tensors =
-                evaluate(session, &noise, mask, [images, channels, height, width], &names)?;
+        let run = |images: usize| {
+            let tensors = evaluate(session, &signature.noise(input, images)?.inputs, &names)?;
             let has_batch = |tensor: Tensor| tensor.shape.first() == Some(&images);
             Ok::<_, BackendError>((images, Vec::from_iter(tensors.into_iter().map(has_batch))))
         };
@@ -58,13 +74,22 @@ impl Signature {
             None if may_share => run(2).or_else(|_| run(1))?,
             _ => run(fixed_batch.unwrap_or(1))?,
         };
-        Ok(Signature {
-            channels,
-            fixed_batch,
-            takes_batches: may_share && images > 1,
-            warm_up_images: images,
-            is_batched: names.into_iter().map(String::from).zip(is_batched).collect(),
-        })
+        signature.takes_batches = may_share && images > 1;
+        signature.warm_up_images = images;
+        signature.is_batched = names.into_iter().map(String::from).zip(is_batched).collect();
+        Ok(signature)
+    }
+
+    /// Returns a batch of `count` images of the largest size.
+    pub(super) fn noise(&self, input: &InputSpec, count: usize) -> Result<Batch, BackendError> {
+        if count.saturating_mul(input.len()) > VALUES_MAX {
+            return Err(BackendError::BatchOutOfMemory);
+        }
+        let mut rng = Rng::new(2);
+        let values = (0..input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
+        let image =
+            InputImage::from(InputTensor { height: input.height, width: input.width, values });
+        self.batch(&vec![image.borrowed(); count])
     }
 
     /// Returns the number of images that each run must have, unless any will do.
@@ -93,29 +118,36 @@ impl Signature {
         })
     }
 
-    /// Runs images of one size, and returns the outputs `names` for each. A fixed batch is filled
-    /// with copies of them.
+    /// Converts images of one size. A fixed batch is filled with copies of them.
+    pub(super) fn batch(&self, images: &[InputImage]) -> Result<Batch, BackendError> {
+        let count = images.len();
+        let size = self.fixed_batch.unwrap_or(count);
+        let images = Vec::from_iter(images.iter().map(InputImage::borrowed).cycle().take(size));
+        let [height, width] =
+            [images[0].layout.height, images[0].layout.width].map(|side| side as usize);
+        let shape = [size, self.channels, height, width];
+        let mut inputs = vec![match self.takes_levels {
+            true => to_input(&shape, self.normalization.levels(&images))?,
+            false => to_input(&shape, self.normalization.batch(&images))?,
+        }];
+        if self.takes_mask {
+            let masks = images.iter().flat_map(mask_of).collect();
+            inputs.push(to_input(&[size, height, width], masks)?);
+        }
+        Ok(Batch { inputs, count, size })
+    }
+}
+
+impl Batch {
+    /// Returns the outputs `names` for each image.
     pub(super) fn run(
         &self,
         session: &Session,
-        pixels: &[f32],
-        layouts: &[Layout],
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
-        let [height, width] = [layouts[0].height, layouts[0].width].map(|side| side as usize);
-        let length = self.channels * height * width;
-        let count = layouts.len();
-        let batch_size = self.fixed_batch.unwrap_or(count);
-        let pixels = match batch_size == count {
-            true => Cow::Borrowed(pixels),
-            false => pixels.iter().copied().cycle().take(batch_size * length).collect(),
-        };
-        let mask = || layouts.iter().cycle().take(batch_size).flat_map(mask_of).collect();
-        let batches =
-            evaluate(session, &pixels, mask, [batch_size, self.channels, height, width], names)?;
-        let mut images = vec![NamedTensors::new(); count];
-        for (name, batch) in names.iter().zip(batches) {
-            for (image, tensor) in images.iter_mut().zip(split(batch, batch_size)?) {
+        let mut images = vec![NamedTensors::new(); self.count];
+        for (name, batch) in names.iter().zip(evaluate(session, &self.inputs, names)?) {
+            for (image, tensor) in images.iter_mut().zip(split(batch, self.size)?) {
                 image.insert(name.to_string(), tensor);
             }
         }
@@ -123,7 +155,7 @@ impl Signature {
     }
 }
 
-fn mask_of(layout: &Layout) -> Vec<f32> {
+fn mask_of(InputImage { layout, .. }: &InputImage) -> Vec<f32> {
     let mut mask = vec![1.0; layout.area()];
     layout.fill_padding(&mut mask, 0.0);
     mask

@@ -19,7 +19,9 @@ fn input(channels: u32, side: u32) -> InputSpec {
 }
 
 fn load(input: InputSpec, file: &[u8]) -> Result<CpuModel, BackendError> {
-    let mut model = CpuModel::start(file, input)?;
+    let ones = vec![1.0; input.channels as usize];
+    let normalization = dlc_image::Normalization::new(&input, &ones, &ones);
+    let mut model = CpuModel::start(file, input, &normalization)?;
     model.add_session(file)?;
     Ok(model)
 }

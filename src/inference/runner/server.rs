@@ -4,12 +4,16 @@ use std::io;
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use dlc_image::{InputImage, Layout, Normalization};
+use dlc_image::{InputImage, Normalization};
 use dlc_model::backend::BackendError;
 use dlc_model::tensor::NamedTensors;
 use dlc_sandbox::{Request, SandboxError, Server};
+use dlc_util::compute_threads;
 
 use super::{Readiness, Round, RunnerOptions, tensors};
+
+/// A runner leaves this many threads to its node.
+const SPARE_THREADS: usize = 8;
 
 /// The images of a round.
 #[derive(Clone, Copy)]
@@ -26,10 +30,6 @@ impl Images<'_> {
         let size = |image: &InputImage| (image.layout.height, image.layout.width);
         let candidates = self.list[first..].iter().take(count);
         first..first + candidates.take_while(|image| size(image) == size(&self.list[first])).count()
-    }
-
-    pub(crate) fn layouts(&self, range: Range<usize>) -> Vec<Layout> {
-        self.list[range].iter().map(|image| image.layout).collect()
     }
 
     /// Returns the input tensors of the images in `range`: one `[channels, height, width]` after the
@@ -63,12 +63,14 @@ pub fn serve_model<M: Model>(
     options: &RunnerOptions,
     load: impl Fn(&[u8]) -> Result<M, BackendError> + Sync,
 ) -> io::Result<()> {
-    let pool = rayon::ThreadPoolBuilder::new().num_threads(options.threads);
+    // The runtime starts as many again, and hangs if it cannot.
+    let threads = compute_threads::startable(options.threads, 2, SPARE_THREADS);
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(threads);
     // On the CPU, the thread that receives a request also computes, which saves two wake-ups per round.
     let pool = if options.gpu.is_some() { pool } else { pool.use_current_thread() };
     pool.thread_name(|index| format!("compute-{index}"))
         .build_global()
-        .map_err(io::Error::other)?;
+        .map_err(|error| io::Error::other(format!("cannot start its threads: {error}")))?;
     let loaded = OnceLock::new();
     let work = |request: Request| match loaded.get() {
         Some(model) => run_round(model, &options.normalization, request),
@@ -77,7 +79,7 @@ pub fn serve_model<M: Model>(
             Ok(dlc_protocol::encode(&loaded.get_or_init(|| model).readiness()))
         }
     };
-    // While a GPU computes one round, the next one is converted to floats.
+    // While a GPU computes one round, the next one is converted to planes.
     if options.gpu.is_some() { server.serve_overlapping(work) } else { server.serve(work) }
 }
 

@@ -16,6 +16,8 @@ use super::schema::{
 const INPUT_NAME: &[u8] = b"dlc/images";
 /// The optional second input, float32 `[batch, height, width]`: 1 on the image, and 0 on its padding.
 pub const MASK_NAME: &str = "dlc/mask";
+/// The input that [`take_levels`] adds. The names of its nodes begin with it.
+pub const LEVELS_PREFIX: &str = "dlc/levels";
 
 /// How a graph takes its images.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -38,12 +40,14 @@ struct ChainBuilder {
     /// The nodes so far, encoded as `GraphProto.node` fields.
     nodes: Vec<u8>,
     output: Vec<u8>,
+    /// Begins the name of each node and value.
+    prefix: &'static str,
 }
 
 impl ChainBuilder {
     /// Appends a node and returns the name of its output.
     fn add_node(&mut self, operator: &str, inputs: &[&[u8]], attribute: &[u8]) -> Vec<u8> {
-        let output = format!("dlc/{}", self.nodes.len()).into_bytes();
+        let output = format!("{}{}", self.prefix, self.nodes.len()).into_bytes();
         self.nodes.extend(node(operator, inputs, &output, attribute));
         output
     }
@@ -52,10 +56,17 @@ impl ChainBuilder {
         self.output = self.add_node(operator, &[&self.output.clone()], attribute);
     }
 
-    /// Appends a one-dimensional constant and returns its name.
-    fn add_constant(&mut self, element_type: u64, count: u64, bytes: &[u8]) -> Vec<u8> {
+    /// Appends an operator whose second input is a constant of this `shape`.
+    fn apply_with(&mut self, operator: &str, shape: &[u64], values: impl Iterator<Item = f32>) {
+        let bytes = Vec::from_iter(values.flat_map(f32::to_le_bytes));
+        let constant = self.add_constant(data_type::FLOAT, shape, &bytes);
+        self.output = self.add_node(operator, &[&self.output.clone(), &constant], &[]);
+    }
+
+    /// Appends a constant and returns its name.
+    fn add_constant(&mut self, element_type: u64, shape: &[u64], bytes: &[u8]) -> Vec<u8> {
         let tensor = [
-            encode_integer(tensor_proto::DIMS, count),
+            shape.iter().flat_map(|size| encode_integer(tensor_proto::DIMS, *size)).collect(),
             encode_integer(tensor_proto::DATA_TYPE, element_type),
             field(tensor_proto::RAW_DATA, bytes),
         ]
@@ -66,7 +77,7 @@ impl ChainBuilder {
 
     fn add_integers(&mut self, values: &[i64]) -> Vec<u8> {
         let bytes = Vec::from_iter(values.iter().flat_map(|value| value.to_le_bytes()));
-        self.add_constant(data_type::INT64, values.len() as u64, &bytes)
+        self.add_constant(data_type::INT64, &[values.len() as u64], &bytes)
     }
 
     /// Converts the images to the layout and the type of the graph's own input.
@@ -80,8 +91,7 @@ impl ChainBuilder {
         let element_type = info.image_input.element_type;
         if data_type::is_integer(element_type) {
             // `Cast` truncates, and `Round` needs opset 11.
-            let half = self.add_constant(data_type::FLOAT, 1, &0.5f32.to_le_bytes());
-            self.output = self.add_node("Add", &[&self.output.clone(), &half], &[]);
+            self.apply_with("Add", &[1], [0.5].into_iter());
             self.apply("Floor", &[]);
         }
         if element_type != data_type::FLOAT {
@@ -138,7 +148,7 @@ impl ChainBuilder {
 ///
 /// Fails if the file is malformed.
 pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError> {
-    let mut chain = ChainBuilder { nodes: Vec::new(), output: INPUT_NAME.into() };
+    let mut chain = ChainBuilder { nodes: Vec::new(), output: INPUT_NAME.into(), prefix: "dlc/" };
     chain.convert_images(info);
     let mut mask_input = Vec::new();
     match &info.mask_input {
@@ -146,7 +156,8 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
             let name = MASK_NAME.as_bytes();
             let to_type = integer_attribute("to", mask.element_type);
             chain.nodes.extend(node("Cast", &[name], mask.name, &to_type));
-            mask_input = field(graph_proto::INPUT, &float_value_info(name, Some(&[None; 3])));
+            mask_input =
+                field(graph_proto::INPUT, &value_info(name, data_type::FLOAT, Some(&[None; 3])));
         }
         Some(mask) => chain.fill_mask(mask),
         None => {}
@@ -159,21 +170,54 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     // That is the input of a `ZipMap`.
     let names = info.outputs.iter().map(|output| output.name.as_bytes());
     let inner = names.filter(|name| !declared.contains(name));
-    let added = inner.flat_map(|name| field(graph_proto::OUTPUT, &float_value_info(name, None)));
+    let added = inner
+        .flat_map(|name| field(graph_proto::OUTPUT, &value_info(name, data_type::FLOAT, None)));
     let added: Vec<u8> = added.collect();
     if chain.nodes.is_empty() && added.is_empty() && info.input_shape == info.image_input.shape {
         return Ok(None);
     }
     let bridge = node("Identity", &[&chain.output], info.image_input.name, &[]);
-    let input = field(graph_proto::INPUT, &float_value_info(INPUT_NAME, Some(&info.input_shape)));
-    let replaced = [Some(&info.image_input), info.mask_input.as_ref()];
-    let is_replaced = |name| replaced.iter().flatten().any(|input| input.name == name);
-    let mut chunks = vec![&chain.nodes[..], &bridge, &input, &mask_input, &added];
+    let input = field(
+        graph_proto::INPUT,
+        &value_info(INPUT_NAME, data_type::FLOAT, Some(&info.input_shape)),
+    );
+    let replaced = [&info.image_input].into_iter().chain(&info.mask_input).map(|input| input.name);
+    let added = [&chain.nodes[..], &bridge, &input, &mask_input, &added];
+    replace_inputs(file, &Vec::from_iter(replaced), &added).map(Some)
+}
+
+/// Makes a graph of the standard signature take 8-bit levels, and apply the scale and the shift of each
+/// channel itself. A GPU then receives a quarter of the bytes.
+///
+/// # Errors
+///
+/// Fails if the file is malformed.
+pub fn take_levels(
+    file: &[u8],
+    info: &GraphInfo,
+    affine: &[[f32; 2]],
+) -> Result<Vec<u8>, OnnxError> {
+    let name = LEVELS_PREFIX.as_bytes();
+    let mut chain = ChainBuilder { nodes: Vec::new(), output: name.into(), prefix: LEVELS_PREFIX };
+    let shape = [affine.len() as u64, 1, 1];
+    chain.apply("Cast", &integer_attribute("to", data_type::FLOAT));
+    chain.apply_with("Mul", &shape, affine.iter().map(|[scale, _]| *scale));
+    chain.apply_with("Add", &shape, affine.iter().map(|[_, shift]| *shift));
+    let bridge = node("Identity", &[&chain.output], info.image_input.name, &[]);
+    let input = value_info(name, data_type::UINT8, Some(&info.image_input.shape));
+    let input = field(graph_proto::INPUT, &input);
+    replace_inputs(file, &[info.image_input.name], &[&chain.nodes, &bridge, &input])
+}
+
+/// Returns `file` without the inputs with these `names`. Its graph begins with the `added` fields.
+fn replace_inputs(file: &[u8], names: &[&[u8]], added: &[&[u8]]) -> Result<Vec<u8>, OnnxError> {
+    let graph = get_bytes(file, model_proto::GRAPH)?;
+    let mut chunks = added.to_vec();
     for old in fields(graph) {
         let old = old?;
         match (old.number, old.value) {
             (graph_proto::INPUT, Value::Bytes(input))
-                if is_replaced(get_bytes(input, value_info_proto::NAME)?) => {}
+                if names.contains(&get_bytes(input, value_info_proto::NAME)?) => {}
             _ => chunks.push(&graph[old.start..old.end]),
         }
     }
@@ -183,7 +227,7 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     let others =
         fields(file).map_while(Result::ok).filter(|field| field.number != model_proto::GRAPH);
     chunks.extend(others.map(|field| &file[field.start..field.end]));
-    Ok(Some(chunks.concat()))
+    Ok(chunks.concat())
 }
 
 /// Encodes a `GraphProto.node` field. `attribute` is empty, or the result of [`attribute`].
@@ -191,6 +235,10 @@ fn node(operator: &str, inputs: &[&[u8]], output: &[u8], attribute: &[u8]) -> Ve
     let mut node: Vec<u8> =
         inputs.iter().flat_map(|input| field(node_proto::INPUT, input)).collect();
     node.extend(field(node_proto::OUTPUT, output));
+    if output.starts_with(LEVELS_PREFIX.as_bytes()) {
+        // A runner tells them from the model's own operators.
+        node.extend(field(node_proto::NAME, output));
+    }
     node.extend(field(node_proto::OP_TYPE, operator.as_bytes()));
     node.extend(attribute);
     field(graph_proto::NODE, &node)
@@ -207,13 +255,13 @@ fn integer_attribute(name: &str, value: u64) -> Vec<u8> {
     attribute(name, attribute_type::INT, encode_integer(attribute_proto::I, value))
 }
 
-/// Encodes the `ValueInfoProto` of a float32 tensor, with its shape if known.
-fn float_value_info(name: &[u8], dimensions: Option<&[Option<u64>]>) -> Vec<u8> {
+/// Encodes the `ValueInfoProto` of a tensor, with its shape if known.
+fn value_info(name: &[u8], element_type: u64, dimensions: Option<&[Option<u64>]>) -> Vec<u8> {
     let dimension = |length: &Option<u64>| {
         let value = length.map(|length| encode_integer(dimension_proto::DIM_VALUE, length));
         field(shape_proto::DIM, &value.unwrap_or_default())
     };
-    let mut tensor = encode_integer(tensor_type_proto::ELEM_TYPE, data_type::FLOAT);
+    let mut tensor = encode_integer(tensor_type_proto::ELEM_TYPE, element_type);
     if let Some(dimensions) = dimensions {
         let shape: Vec<u8> = dimensions.iter().flat_map(dimension).collect();
         tensor.extend(field(tensor_type_proto::SHAPE, &shape));

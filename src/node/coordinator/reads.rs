@@ -58,6 +58,9 @@ impl Coordinator {
                 Reply::Jobs(jobs.jobs().map(|job| self.describe_job(ctx, job)).collect())
             }
             ReadRequest::Stragglers => Reply::Stragglers(self.scheduler.late_nodes(ctx.now)),
+            ReadRequest::UnconfinedNodes => {
+                Reply::UnconfinedNodes(self.scheduler.unconfined_nodes())
+            }
             ReadRequest::Devices => Reply::Devices(self.scheduler.devices()),
             ReadRequest::UnsealedRows { job: id, from } => {
                 self.check_model_loadable(ctx, job(id)?)?;

@@ -9,6 +9,7 @@ use test_fixtures::{inputs, row};
 use super::sealing::leader;
 use super::{Leader, NO_INPUTS, spec};
 use crate::buffer::BUFFER_BYTES_MAX;
+use crate::jobs::BATCH_MAX;
 
 const MIB: usize = 1 << 20;
 
@@ -84,4 +85,28 @@ fn tasks_shrink_when_few_inputs_are_left() {
         leader.wait(10);
         assert_eq!(leader.succeed('a').len(), size, "{count} inputs");
     }
+}
+
+#[test]
+fn two_hundred_workers_all_get_full_tasks_of_one_job() {
+    let names: String = ('\u{100}'..).take(200).collect();
+    let mut leader = Leader::new(500_000, BATCH_MAX, &names);
+    let sizes = Vec::from_iter(names.chars().map(|name| leader.inputs(name).len()));
+    // Until a task has been timed, it has as many inputs as its node processes in parallel.
+    assert_eq!(sizes, [usize::from(leader.parallelism); 200]);
+    let sizes = Vec::from_iter(names.chars().map(|name| leader.succeed(name).len()));
+    assert_eq!(sizes, [BATCH_MAX as usize; 200]);
+}
+
+#[test]
+fn the_tasks_of_a_large_node_grow_beyond_the_largest_batch_size() {
+    let mut leader = Leader::elected(super::Jobs::default(), "a");
+    leader.parallelism = 8 * 32;
+    super::start(&mut leader.jobs, spec("lenet"), inputs(50_000).into());
+    leader.report('a', leader.status(0), None);
+    let finish = |_| {
+        leader.wait(1);
+        leader.succeed('a').len()
+    };
+    assert_eq!(Vec::from_iter((0..4).map(finish)), [2_048, 2_304, 4_096, 4_096]);
 }

@@ -9,6 +9,8 @@ use tch::nn::{self, ModuleT, VarStore};
 use test_support::digits::{Split, read_digits};
 use test_support::{models, root};
 
+use dlc_image::Normalization;
+
 use super::*;
 
 /// A label and the contents of an image file.
@@ -34,7 +36,9 @@ fn run(model: &TorchModel, pixels: &[f32], output: &str) -> Vec<Vec<f32>> {
     let image =
         |values: &[f32]| tensor::InputTensor { height, width, values: values.into() }.into();
     let list = Vec::from_iter(pixels.chunks(model.input.len()).map(image));
-    let images = Images { list: &list, normalization: &Default::default() };
+    let ones = vec![1.0; model.input.channels as usize];
+    let images =
+        Images { list: &list, normalization: &Normalization::new(&model.input, &ones, &ones) };
     let images = model.run(images, &[output]).expect("outputs");
     images.iter().map(|tensors| tensors[output].clone().into_floats()).collect()
 }

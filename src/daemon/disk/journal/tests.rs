@@ -8,6 +8,7 @@ use dlc_protocol::types::{NodeId, ServerId, StorageId, Term};
 
 use super::*;
 use crate::config::NameSource;
+use crate::disk::Users;
 use crate::disk::tests::small_disk;
 
 fn entry(term: u64, index: u64) -> Entry {
@@ -154,8 +155,13 @@ fn entries_with_a_gap_are_an_error() {
 fn a_missing_log_is_an_error() {
     let dir = temp_dir();
     let node = NodeId::new("n1").expect("a valid name");
-    let directory =
-        crate::disk::DataDirectory::open(dir.path(), &node, NameSource::Argument, StorageId(1));
+    let directory = crate::disk::DataDirectory::open(
+        dir.path(),
+        &node,
+        NameSource::Argument,
+        StorageId(1),
+        Users::Any,
+    );
     drop(directory.expect("opened"));
     drop(open(dir.path()));
     fs::remove_file(dir.path().join("log")).expect("removed");

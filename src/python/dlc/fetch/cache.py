@@ -15,7 +15,7 @@ import tempfile
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Callable, Iterator
+from typing import IO, Callable, Iterator
 
 from . import FetchError, report
 
@@ -50,9 +50,9 @@ def provide(component: Component) -> Path:
     directory = component.locate(root) if component.locate else default
     if not _is_intact(component, directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
-        with _locked(directory):
+        with _downloads(directory) as downloads:
             if not _is_intact(component, directory):
-                _install(component, directory)
+                _install(component, directory, downloads)
     return directory
 
 
@@ -118,20 +118,32 @@ def _is_intact(component: Component, directory: Path) -> bool:
 
 
 @contextmanager
-def _locked(directory: Path) -> Iterator[None]:
+def _downloads(directory: Path) -> Iterator[Path]:
+    """Yields a directory for downloads that no other process uses meanwhile."""
     with _beside(directory, ".lock").open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            report(f"waiting for another process, which is installing {directory}")
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+        if _acquire(lock, directory):
+            # Downloads outlive an interrupted run.
+            yield _beside(directory, ".downloads")
+        else:
+            with tempfile.TemporaryDirectory(dir=directory.parent) as private:
+                yield Path(private, "downloads")
 
 
-def _install(component: Component, directory: Path) -> None:
-    # Downloads outlive an interrupted run, and unfinished files of a killed one do not pile up.
-    downloads = _beside(directory, ".downloads")
+def _acquire(lock: IO[str], directory: Path) -> bool:
+    """Waits for the lock. Returns False if the file system has none."""
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        report(f"waiting for another process, which is installing {directory}")
+        fcntl.flock(lock, fcntl.LOCK_EX)
+    except OSError:
+        return False
+    return True
+
+
+def _install(component: Component, directory: Path, downloads: Path) -> None:
     downloads.mkdir(exist_ok=True)
+    # The unfinished files of killed runs must not pile up.
     for abandoned in downloads.glob("tmp*"):
         shutil.rmtree(abandoned, ignore_errors=True)
     free = shutil.disk_usage(downloads).free // 10**6
@@ -150,7 +162,16 @@ def _install(component: Component, directory: Path) -> None:
                 f"its files have the digest {digest} instead of {component.digest}: if you have "
                 "changed how they are built, update that digest"
             )
-        shutil.rmtree(directory, ignore_errors=True)
-        built.rename(directory)
+        _replace(component, built, directory)
     shutil.rmtree(downloads)
     report(f"{component.name}: installed in {directory}")
+
+
+def _replace(component: Component, built: Path, directory: Path) -> None:
+    """Without locks, another process may install the same files at the same time."""
+    try:
+        built.rename(directory)
+    except OSError:
+        if not _is_intact(component, directory):
+            shutil.rmtree(directory, ignore_errors=True)
+            built.rename(directory)

@@ -1,0 +1,83 @@
+//! Machines that lack a system call, as old kernels, emulators and some containers do.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+use test_support::onnx::columns;
+use test_support::{Cluster, Process, TIMEOUT, wait_until};
+
+use crate::shards::png;
+use crate::standalone::dlc;
+
+const INFER: [&str; 5] = ["infer", "./net.onnx", "./photos", "--out", "-"];
+
+/// Makes these system calls fail for `command` and its children, as if the kernel had none of them.
+pub fn without<'a>(command: &'a mut Command, calls: &[libc::c_long]) -> &'a mut Command {
+    let rules = BTreeMap::from_iter(calls.iter().map(|call| (*call, Vec::new())));
+    let missing = SeccompAction::Errno(libc::ENOSYS as u32);
+    let architecture = std::env::consts::ARCH.try_into().unwrap();
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, missing, architecture).unwrap();
+    let filter = BpfProgram::try_from(filter).unwrap();
+    let install = move || seccompiler::apply_filter(&filter).or(Err(io::Error::last_os_error()));
+    // SAFETY: it makes two system calls, and allocates nothing.
+    unsafe { command.pre_exec(install) }
+}
+
+fn write_inputs(dir: &Path) {
+    fs::create_dir_all(dir.join("photos/cats")).unwrap();
+    fs::write(dir.join("photos/cats/0.png"), png(0)).unwrap();
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+}
+
+/// Returns the output and the messages of `command`.
+fn run(command: &mut Command) -> [String; 2] {
+    let output = command.env("DLC_NODE", "private").output().unwrap();
+    [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap())
+}
+
+#[test]
+fn a_private_node_needs_neither_openat2_nor_flock() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_inputs(home);
+    fs::write(home.join("secret.png"), png(1)).unwrap();
+    symlink("cats/0.png", home.join("photos/inside.png")).unwrap();
+    symlink("../secret.png", home.join("photos/outside.png")).unwrap();
+    let [expected, messages] = run(&mut dlc(home, &INFER));
+    assert!(expected.contains("inside.png"), "{expected}{messages}");
+    let [rows, messages] =
+        run(without(&mut dlc(home, &INFER), &[libc::SYS_openat2, libc::SYS_flock]));
+    assert_eq!(rows, expected, "{messages}");
+}
+
+#[test]
+fn a_standing_node_needs_its_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::without_models(dir.path());
+    let [_, messages] = run(without(&mut cluster.node_command("n1", &[]), &[libc::SYS_flock]));
+    assert!(messages.contains("has no locks (flock)"), "{messages}");
+}
+
+#[test]
+fn without_seccomp_the_error_names_the_setting_and_status_shows_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    let [_, messages] = run(without(&mut dlc(dir, &INFER), &[libc::SYS_seccomp]));
+    assert!(messages.contains("set DLC_SANDBOX=off"), "{messages}");
+
+    let mut cluster = Cluster::without_models(dir);
+    let mut command = cluster.node_command("n1", &["--join"]);
+    without(&mut command, &[libc::SYS_seccomp]).env("DLC_SANDBOX", "off");
+    cluster.nodes.insert("n1".into(), Process::start(command, &dir.join("n1.log")).unwrap());
+    cluster.wait_for_members(1);
+    let is_shown = || cluster.ok("n1", &["status"]).contains("n1 runs without a sandbox");
+    wait_until("the node has reported", TIMEOUT, is_shown);
+    assert!(cluster.ok("n1", &INFER).contains("0.png"));
+}

@@ -49,6 +49,17 @@ def test_formulas_that_differ_for_few_sizes_are_told_apart():
     assert step.resize.apply((428, 321)) == [114, 85]
 
 
+def test_a_function_at_the_limit_of_rounding_gets_all_checks():
+    def function(image):
+        size = [int(side / max(image.size) * 138 + 0.5) for side in image.size]
+        left, top = (round((side - 92) / 2) if side > 92 else -((92 - side) // 2) for side in size)
+        resized = image.convert("L").resize(size, Image.Resampling.BOX)
+        return np.float32(resized.crop((left, top, left + 92, top + 92)))
+
+    [step] = Preprocessing(function).steps
+    assert step.window.crop == "even"
+
+
 def test_a_large_crop_does_not_hide_the_treatment_of_palettes():
     def function(image):
         left, top = ((side - 212) // 2 for side in image.size)

@@ -52,7 +52,8 @@ def with_margins(signals, level):
     """Fades an image into bars of `level`, beside it for black and above and below it for white."""
     axis = 0 if level else 1
     signal = signals[axis]
-    distance = 0.5 - abs(np.linspace(-0.5, 0.5, len(signal)))[:, None]
+    # The bars differ in width, because a central crop would hide the trimming of equal ones.
+    distance = 0.5 - abs(np.linspace(-0.6, 0.4, len(signal)))[:, None]
     faded = np.round(level + (2 * signal - level) * np.clip(5 * distance - 0.8, 0, 1) ** 2)
     return [faded if index == axis else 0 * signals[index] for index in (0, 1)]
 

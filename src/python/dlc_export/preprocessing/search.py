@@ -19,7 +19,6 @@ from .guesses import ASPECT_MAX, SIDE_MAX, guesses, measure_fill
 from .probes import Probe
 from .steps import plan
 
-ROUNDS_MAX = 12
 # Of the probes that the best steps fail, this many join the search in one round.
 COUNTEREXAMPLES = 3
 # If no guess fits, this many of the nearest ones get the slower search over coupled settings.
@@ -211,10 +210,13 @@ class Search:
         return total
 
     def fits(self, steps):
-        return not self.failures(steps, self.examples)
+        return not any(self.fails(steps, probe) for probe in self.examples)
 
-    def failures(self, steps, probes):
-        return [probe for probe in probes if not probe.estimate(steps, self.fill).is_rounding]
+    def fails(self, steps, probe):
+        """The whole tensor decides, as in the end. Its estimate is far cheaper."""
+        return not any(
+            measure(steps, self.fill).is_rounding for measure in (probe.estimate, probe.compare)
+        )
 
     def improve(self, steps, alternatives):
         """Returns the best alternative, or else `steps`. Of equally good ones, the first wins."""
@@ -297,11 +299,10 @@ class Search:
         )
         if self.fits(candidates[0]):
             self.add_checks()
-        for _ in range(ROUNDS_MAX):
-            if not self.fits(candidates[0]):
-                break
+        # Each round adds a probe or an example, of which there are finitely many.
+        while self.fits(candidates[0]):
             count = len(self.probes)
-            if failures := self.failures(candidates[0], self.probes):
+            if failures := [probe for probe in self.probes if self.fails(candidates[0], probe)]:
                 # Most alternatives fail on them too, which ends their loss early.
                 self.examples[:0] = failures[:COUNTEREXAMPLES]
                 candidates = self.refine(candidates)

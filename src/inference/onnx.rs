@@ -26,6 +26,11 @@ const INPUT_VALUES_PER_SECOND: u64 = 200_000;
 const MEMORY_DIVISOR: u64 = 2;
 /// Even if that is less, the first session may use this multiple of the file size.
 const SESSION_FILE_COPIES: u64 = 4;
+/// An ONNX file that computes `y = Conv(x, x)` for an `x` of 1 x 1 x 2 x 2 floats.
+pub(crate) const TEST_MODEL: &[u8] = b"\x08\x09\x3a\x4e\x0a\x0f\x0a\x01x\x0a\x01x\x12\x01y\x22\x04Conv\x12\x01g\
+    \x5a\x1b\x0a\x01x\x12\x16\x0a\x14\x08\x01\x12\x10\x0a\x02\x08\x01\x0a\x02\x08\x01\x0a\x02\x08\x02\
+    \x0a\x02\x08\x02\x62\x1b\x0a\x01y\x12\x16\x0a\x14\x08\x01\x12\x10\x0a\x02\x08\x01\x0a\x02\x08\x01\
+    \x0a\x02\x08\x01\x0a\x02\x08\x01\x42\x04\x0a\x00\x10\x11";
 
 fn warm_up_time(file: &[u8], input: &InputSpec) -> Duration {
     let for_file = file.len() as u64 / FILE_BYTES_PER_SECOND;

@@ -7,15 +7,10 @@ use dlc_sandbox::{Hardware, Server};
 use ort::session::Session;
 
 use crate::gpu::{Gpu, Provider, cuda, webgpu};
-use crate::onnx::{self, InputShapes, SessionOptions};
+use crate::onnx::{self, InputShapes, SessionOptions, TEST_MODEL};
 
 /// The workload that opens the [`Gpu`] in its argument, and responds with the names of all GPUs.
 pub(crate) const PROBE_WORKLOAD: &str = "gpu-probe";
-/// An ONNX file that computes `y = Conv(x, x)` for an `x` of 1 x 1 x 2 x 2 floats.
-const TEST_MODEL: &[u8] = b"\x08\x09\x3a\x4e\x0a\x0f\x0a\x01x\x0a\x01x\x12\x01y\x22\x04Conv\x12\x01g\
-    \x5a\x1b\x0a\x01x\x12\x16\x0a\x14\x08\x01\x12\x10\x0a\x02\x08\x01\x0a\x02\x08\x01\x0a\x02\x08\x02\
-    \x0a\x02\x08\x02\x62\x1b\x0a\x01y\x12\x16\x0a\x14\x08\x01\x12\x10\x0a\x02\x08\x01\x0a\x02\x08\x01\
-    \x0a\x02\x08\x01\x0a\x02\x08\x01\x42\x04\x0a\x00\x10\x11";
 
 /// A GPU that has computed something in this process.
 pub(crate) struct OpenGpu {

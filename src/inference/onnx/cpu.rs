@@ -20,7 +20,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::session::{SessionOptions, start_session};
 use super::signature::Signature;
-use super::{first_session_bytes, memory_budget, release_freed_memory, warm_up_time};
+use super::{TEST_MODEL, first_session_bytes, memory_budget, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
@@ -80,6 +80,8 @@ impl CpuModel {
         file: &[u8],
         RunnerOptions { input, normalization, .. }: &RunnerOptions,
     ) -> Result<CpuModel, BackendError> {
+        // The first session initializes the runtime, which takes many seconds under emulation.
+        start_session(TEST_MODEL, SessionOptions::new(1, input))?;
         let stacks = STACK_BYTES * rayon::current_num_threads() as u64;
         limit_memory(first_session_bytes(file).map(|bytes| bytes + stacks));
         let limit = TimeLimit::of_thread(warm_up_time(file, input))?;

@@ -4,6 +4,7 @@
 //!
 //! - `accuracy`: LeNet and ResNet-50 on their test sets;
 //! - `feed`: how busy simulated GPUs are kept;
+//! - `large-node`: the same for 96 cores, 8 GPUs and a bucket;
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
 //! - `rerun`: the same command again over a million inputs, with 1 % new ones;
@@ -12,9 +13,11 @@
 mod accuracy;
 mod fairness;
 mod feed;
+mod large_node;
 mod linked_images;
 mod reruns;
 mod shards;
+mod slow_bucket;
 
 use std::process::ExitCode;
 
@@ -24,6 +27,7 @@ fn main() -> ExitCode {
     run_parts(&[
         ("accuracy", accuracy::measure),
         ("feed", feed::measure),
+        ("large-node", large_node::measure),
         ("fairness", fairness::measure),
         ("shards", shards::measure),
         ("rerun", reruns::measure_rerun),

@@ -1,0 +1,91 @@
+//! How busy one node of 96 simulated cores keeps 8 simulated GPUs, from a bucket with latency.
+//!
+//! The rate is the one that Ray has published for such a machine. The images are tiny, so that two real
+//! cores can decode them. All simulated times are multiplied by `SLOWDOWN`, 4 by default.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Cursor;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use test_support::measurements::{env_number, median, record};
+use test_support::onnx::columns;
+use test_support::simulated_gpu::SimulatedGpus;
+use test_support::{Cluster, Process, root};
+
+use crate::slow_bucket;
+
+const CORES: usize = 96;
+const GPUS: usize = 8;
+/// Images per second.
+const GPU_RATE: f64 = 900.0;
+const LATENCY: Duration = Duration::from_millis(30);
+/// The difference of a long and a short job excludes their start and end.
+const IMAGES: [usize; 2] = [10_000, 50_000];
+
+fn start_node(dir: &Path, slowdown: f64) -> Cluster {
+    let mut png = Cursor::new(Vec::new());
+    image::RgbImage::new(4, 4).write_to(&mut png, image::ImageFormat::Png).expect("encoded");
+    let bucket = slow_bucket::start(png.into_inner(), LATENCY.mul_f64(slowdown));
+    let cores = dir.join("many_cores.so");
+    let mut compiler = Command::new("cc");
+    compiler.args(["-Wall", "-shared", "-fPIC", &format!("-DCORES={CORES}"), "-o"]).arg(&cores);
+    compiler.arg(root().join("tests/bench/jobs/many_cores.c"));
+    assert!(compiler.status().expect("`cc` is installed").success(), "{compiler:?}");
+
+    let mut cluster = Cluster::without_models(dir);
+    let mut command = cluster.node_command("n1", &["--join", "--share", "s3://images"]);
+    command.env("LD_PRELOAD", cores).env_remove("DLC_LOW_PRIORITY").env_remove("DLC_THREADS");
+    command.env("AWS_ENDPOINT_URL", format!("http://{bucket}"));
+    command.envs(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "bench")));
+    let gpus =
+        SimulatedGpus { count: GPUS, image_seconds: slowdown / GPU_RATE, ..SimulatedGpus::ONE };
+    gpus.attach(&mut command, &dir.join("libraries"));
+    let node = Process::start(command, &dir.join("n1.log")).expect("it starts");
+    cluster.nodes.insert("n1".into(), node);
+    cluster.wait_for_members(1);
+    cluster
+}
+
+/// Returns the seconds that a job over this many images takes.
+fn run_job(cluster: &Cluster, images: usize) -> f64 {
+    let started = Instant::now();
+    let job = cluster.json("n1", &["infer", "net.onnx", &format!("s3://images/{images}/")]);
+    let ended = cluster.json("n1", &["wait", &job["job"].to_string()]);
+    assert_eq!((&ended["count"], &ended["errors"]), (&images.into(), &0.into()), "{ended}");
+    started.elapsed().as_secs_f64()
+}
+
+/// Returns the CPU time of each thread of the node in nanoseconds, by its id and its name.
+fn thread_times(cluster: &Cluster) -> BTreeMap<String, u64> {
+    let threads = fs::read_dir(format!("/proc/{}/task", cluster.nodes["n1"].child.id()));
+    let measure = |thread: fs::DirEntry| {
+        let read = |file| fs::read_to_string(thread.path().join(file)).ok();
+        let time = read("schedstat")?.split(' ').next()?.parse().ok()?;
+        Some((format!("{} {}", thread.file_name().display(), read("comm")?.trim()), time))
+    };
+    threads.expect("the node runs").flatten().filter_map(measure).collect()
+}
+
+pub fn measure(dir: &Path) {
+    let slowdown = env_number("SLOWDOWN", 4.0);
+    fs::write(dir.join("net.onnx"), columns(3, 4)).expect("write the model");
+    let cluster = start_node(dir, slowdown);
+    run_job(&cluster, 1_000);
+    let earlier = thread_times(&cluster);
+    let busy_share = |_| {
+        let [short, long] = IMAGES.map(|images| run_job(&cluster, images));
+        let rate = (IMAGES[1] - IMAGES[0]) as f64 / (long - short);
+        println!("  {rate:.0} images/s");
+        rate * slowdown / (GPUS as f64 * GPU_RATE)
+    };
+    let shares = Vec::from_iter((0..env_number("ROUNDS", 3)).map(busy_share));
+    let images = shares.len() * IMAGES.iter().sum::<usize>();
+    record("jobs.large-node.busy", 100.0 * median(shares), "%");
+    let used = |(thread, time): (String, u64)| (time - earlier.get(&thread).unwrap_or(&0), thread);
+    let (time, thread) = thread_times(&cluster).into_iter().map(used).max().expect("a thread");
+    println!("  the busiest thread is {thread}");
+    record("jobs.large-node.thread", time as f64 / 1e3 / images as f64, "µs");
+}

@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .NOTPARALLEL:
 
 CARGO ?= cargo
-BIN := $(or $(CARGO_TARGET_DIR),target)/release
+BIN := $(or $(CARGO_TARGET_DIR),target)$(addprefix /,$(CARGO_BUILD_TARGET))/release
 # Everything uses one profile and one lock file, so that nothing is compiled twice.
 FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
@@ -21,7 +21,7 @@ BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples models \
-	test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test examples gpu-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
+	test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -47,8 +47,8 @@ build: libtorch ## builds the executables introducer, node, torch-runner, dlc an
 dist: build models ## packs the programs, libraries and models into target/dist, for machines without a compiler
 	@bin/scripts/dist.sh $(BIN)
 
-wheel: ## builds the Python wheel for glibc 2.28 in target/dist (needs micromamba)
-	@bin/scripts/wheel.sh
+wheel: ## builds the Python wheel for glibc 2.28 in target/dist; ARCH= (x86_64 aarch64) cross-builds it (needs micromamba)
+	@bin/scripts/wheel.sh $(ARCH)
 
 # The build backend of the wheel runs this.
 bundle: build
@@ -84,7 +84,7 @@ test: test-inputs ## runs a test of each guarantee and feature; with ALL_TESTS=1
 		status=$$?; cat $(BIN)/python-test.log; exit $$status
 
 extended-test: test-inputs ## runs what `test` leaves out: rarer faults, a minute of chaos, and more seeds of the simulator
-	$(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
+	LIBCUDA=$$(tests/support/libcuda.sh) $(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
 	$(CARGO) test $(FLAGS) --doc
 	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
 
@@ -119,6 +119,10 @@ gpu-test: build data-flowers ## compares the results and the speed of your GPU w
 
 chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
 	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos
+
+arm-test: build samples ## runs three nodes of the Arm wheel under QEMU, and compares their labels with this machine's (needs Debian 12)
+	@bin/scripts/wheel.sh aarch64
+	@tests/arm/run.sh
 
 platform-test: dist data ## installs and tests against Slurm, Compose, Kubernetes and Prometheus; PARTS= (http slurm compose kubernetes) (needs root)
 	@tests/platform/run.sh $(PARTS)
@@ -156,7 +160,7 @@ bench: ## runs all benchmarks, also after one has failed, and then bench-report 
 bench-report: ## writes tests/bench/README.md, the charts and the README's figures from tests/bench/figures.json
 	@$(or $(PYTHON),python3) -B tests/bench/report/generate.py
 
-bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed fairness shards rerun many-rows), NODES=, ROUNDS=
+bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed large-node fairness shards rerun many-rows), NODES=, ROUNDS=
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=

@@ -11,17 +11,20 @@ concurrency:
   cancel-in-progress: true
 jobs:
   check:
-    name: make ${{ matrix.target }}
+    name: make ${{ matrix.target }} on ${{ matrix.runner }}
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test]
-    runs-on: ubuntu-22.04
+        include:
+          - { target: lint, runner: ubuntu-22.04 }
+          - { target: test, runner: ubuntu-22.04 }
+          - { target: test, runner: ubuntu-22.04-arm }
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/setup
         with:
-          cache: ${{ matrix.target }}
+          cache: ${{ matrix.target }}-${{ runner.arch }}
       # The tests that need root or a missing package skip themselves, and say so.
       - run: make ${{ matrix.target }}

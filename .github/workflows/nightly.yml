@@ -21,6 +21,7 @@ jobs:
       - uses: ./.github/setup
         with:
           cache: nightly-${{ strategy.job-index }}
+      - uses: mamba-org/setup-micromamba@v2
       # Chaos and the other tests of networks and disks need root.
       - run: sudo apt-get update && sudo apt-get install --yes faketime nftables
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make ${{ matrix.target }}

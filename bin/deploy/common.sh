@@ -42,7 +42,7 @@ check_platform() {
     { problem=$("$here/bin/node" --version 2>&1 >/dev/null) &&
         ! problem=$(ldd "$here/lib/libonnxruntime.so" 2>&1 | grep 'not found'); } ||
         fail "the executables do not run on this machine:" "$problem" \
-            "They require Linux on x86-64 with libstdc++ and glibc 2.34 or newer," \
+            "They require the processor in the archive's name, libstdc++, and glibc 2.34 or newer," \
             "for example Debian 12, Ubuntu 22.04 or RHEL 9."
 }
 

@@ -17,7 +17,8 @@ LICENCE_PREFIXES = ("LICENSE", "LICENCE", "COPYING", "NOTICE", "UNLICENSE")
 
 def third_party_packages():
     command = [os.environ.get("CARGO", "cargo"), "metadata", "--locked", "--format-version", "1"]
-    command += ["--filter-platform", "x86_64-unknown-linux-gnu"]
+    machine = os.environ.get("DLC_ARCH") or os.uname().machine
+    command += ["--filter-platform", f"{machine}-unknown-linux-gnu"]
     packages = json.loads(subprocess.check_output(command))["packages"]
     # Workspace members have no source.
     return [package for package in packages if package["source"] is not None]

@@ -13,7 +13,7 @@ BIN=$1
 GLIBC=2.34
 
 version=$("${CARGO:-cargo}" pkgid --package dlc | sed 's/.*[#@]//')
-archive=dlc-$version-linux-x86_64.tar.gz
+archive=dlc-$version-linux-$(uname -m).tar.gz
 libtorch=$(fetch libtorch)
 mkdir -p target/dist
 work=$(mktemp -d target/dist/new.XXXXXX)
@@ -35,7 +35,8 @@ echo "$archive" >"$root/archive"
 "$BIN/dlc" completions fish >"$root/completions/dlc.fish"
 "$BIN/dlc" completions zsh >"$root/completions/_dlc"
 cp bin/deploy/{Containerfile,*.yaml} "$root/bin/deploy"
-cp "$libtorch"/lib/*.so.* "$libtorch"/lib/lib{torch_cpu,c10}.so "$root/lib"
+# Only Arm has the last kind.
+(shopt -s nullglob && cp "$libtorch"/lib/{*.so.*,libtorch_cpu.so,libc10.so,libarm_compute*.so} "$root/lib")
 strip --strip-unneeded "$root"/lib/*
 check_symbols GLIBC $GLIBC "$root"/bin/{introducer,node,torch-runner,dlc} "$root"/lib/*
 stage_licences "$libtorch" "$root"
@@ -47,6 +48,6 @@ mtime=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$mtime" \
     --directory "$work" dlc | gzip --no-name --fast >"$work/$archive"
 # The guides and the tests find the archive by a glob, which must not match an older version.
-rm -f target/dist/dlc-*-linux-x86_64.tar.gz
+rm -f target/dist/dlc-*-linux-*.tar.gz
 mv "$work/$archive" "target/dist/$archive"
 say "target/dist/$archive: $(du -m "target/dist/$archive" | cut -f1) MB"

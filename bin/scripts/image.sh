@@ -12,7 +12,7 @@ engine=${ENGINE:-$(command -v podman docker | head -n 1 || true)}
 version=$("${CARGO:-cargo}" pkgid --package dlc | sed 's/.*[#@]//')
 
 make_work_dir target/dist/image
-tar --extract --file "target/dist/dlc-$version-linux-x86_64.tar.gz" --directory "$WORK"
+tar --extract --file "target/dist/dlc-$version-linux-$(uname -m).tar.gz" --directory "$WORK"
 "$engine" build --tag "$image" ${BASE:+--build-arg "BASE=$BASE"} \
     --file bin/deploy/Containerfile "$WORK/dlc"
 say "built the image $image"

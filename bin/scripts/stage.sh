@@ -12,7 +12,7 @@ stage_programs() {
     mkdir -p "$root"/{bin,lib,licences}
     cp "$1"/{introducer,node,torch-runner,dlc} "$root/bin"
     cp "$onnxruntime/lib/libonnxruntime.so" "$libjpeg/lib/libjpeg.so.62" "$root/lib"
-    strip --strip-unneeded "${programs[@]}" "$root"/lib/*
+    "${STRIP:-strip}" --strip-unneeded "${programs[@]}" "$root"/lib/*
     for program in "${programs[@]}"; do
         "$PYTHON" bin/scripts/trim_rpath.py "$program"
     done
@@ -31,7 +31,7 @@ stage_licences() {
 # check_symbols LIBRARY VERSION FILE...: fails if a binary needs a newer version of GLIBC or GLIBCXX.
 check_symbols() {
     local required
-    required=$(objdump -T "${@:3}" | grep -o "$1_[0-9.]*" | sort -uV | tail -n 1)
+    required=$("${OBJDUMP:-objdump}" -T "${@:3}" | grep -o "$1_[0-9.]*" | sort -uV | tail -n 1)
     [ "$(printf '%s\n' "$1_$2" "$required" | sort -V | tail -n 1)" = "$1_$2" ] ||
         fail "the executables require $required, so they would not run with $1 $2" \
             "Build on an older system, for example Debian 12 or Ubuntu 22.04."

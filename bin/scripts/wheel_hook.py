@@ -20,7 +20,8 @@ class BundleHook(BuildHookInterface):
         subprocess.run([*command, f"PYTHON={sys.executable}"], cwd=self.root, check=True)
         glibc = os.environ.get("WHEEL_GLIBC")
         system = f"manylinux_{glibc.replace('.', '_')}" if glibc else "linux"
-        build_data["tag"] = f"py3-none-{system}_{os.uname().machine}"
+        machine = os.environ.get("DLC_ARCH") or os.uname().machine
+        build_data["tag"] = f"py3-none-{system}_{machine}"
         build_data["pure_python"] = False
         build_data["force_include"][self.bundle.name] = "dlc/_bundle"
 

@@ -16,7 +16,8 @@ const DISK_MEBIBYTES: u64 = 400;
 
 /// Returns the library that fakes a process's clock, if it is installed.
 pub fn libfaketime() -> Option<PathBuf> {
-    let directories = ["/usr/lib/x86_64-linux-gnu", "/usr/lib64", "/usr/lib", "/usr/local/lib"];
+    let debian = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
+    let directories = [&debian, "/usr/lib64", "/usr/lib", "/usr/local/lib"];
     let mut paths = directories
         .iter()
         .map(|directory| Path::new(directory).join("faketime/libfaketimeMT.so.1"));

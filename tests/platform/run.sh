@@ -62,7 +62,7 @@ install_programs
 
 # Slurm's user must be able to enter it.
 make_work_dir "${TMPDIR:-/tmp}/dlc-platform"
-tar --extract --file target/dist/dlc-*-linux-x86_64.tar.gz --directory "$WORK"
+tar --extract --file target/dist/dlc-*-linux-*.tar.gz --directory "$WORK"
 if [[ " ${parts[*]} " =~ \ (compose|kubernetes)\  ]]; then
     build_image
 fi

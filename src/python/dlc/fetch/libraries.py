@@ -15,45 +15,65 @@ from .cache import LICENCES, Component
 from .download import Wheel
 
 _TORCH_VERSION = "2.13.0"
-_TORCH_LIBRARIES = "libtorch_cpu.so libc10.so libgomp.so.1 libcudart.so.13 libcupti.so.13".split()
-_GLIBC_2_28 = "manylinux_2_28_x86_64"
+# The second line exists only for Arm.
+_TORCH_LIBRARIES = (
+    r"libtorch_cpu\.so|libc10\.so|libgomp\.so\.1|libcudart\.so\.13|libcupti\.so\.13|"
+    r"libarm_compute.*|libnvpl_.*|libgfortran\.so\.5"
+)
+# `make wheel` sets the variable when it builds for another processor.
+_MACHINE = os.environ.get("DLC_ARCH") or platform.machine()
+
+
+def _for_machine(x86_64: str, aarch64: str) -> str:
+    return aarch64 if _MACHINE == "aarch64" else x86_64
+
+
+def _wheel(requirement: str, tag: str, megabytes: int, x86_64: str, aarch64: str) -> Wheel:
+    """Takes the digest of the wheel for each processor."""
+    return Wheel(requirement, f"{tag}_{_MACHINE}", megabytes, _for_machine(x86_64, aarch64))
+
 
 _TORCH_WHEELS = [
-    Wheel(
+    _wheel(
         f"torch=={_TORCH_VERSION}",
-        _GLIBC_2_28,
+        "manylinux_2_28",
         527,
         "60fcdcb2f3876e21146cb4524ef06397d727ca9ad5f020818547e25075fe3cb7",
+        "092790c696a760c729fd5722835f50b9d81fd7c8f141571f3f3cf4081a8f664c",
     ),
-    Wheel(
+    _wheel(
         "nvidia-cuda-runtime==13.0.96",
-        "manylinux2014_x86_64",
+        "manylinux2014",
         2,
         "7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548",
+        "ef9bcbe90493a2b9d810e43d249adb3d02e98dd30200d86607d8d02687c43f55",
     ),
-    Wheel(
+    _wheel(
         "nvidia-cuda-cupti==13.0.85",
-        "manylinux_2_25_x86_64",
+        "manylinux_2_25",
         11,
         "4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8",
+        "796bd679890ee55fb14a94629b698b6db54bcfd833d391d5e94017dd9d7d3151",
     ),
 ]
-_ONNXRUNTIME_WHEEL = Wheel(
+_ONNXRUNTIME_WHEEL = _wheel(
     "onnxruntime==1.32.0",
-    _GLIBC_2_28,
+    "manylinux_2_28",
     27,
     "5a34fc4dfeb5a7b4a74c95dcba1e773d722abda720b474edf1b0c419dc6d163d",
+    "2303372a85299b6757b0e11e1cbf13e410ddf7e10c37f4b37e99d1c90e7daf7c",
 )
-_PILLOW_WHEEL = Wheel(
+_PILLOW_WHEEL = _wheel(
     "pillow==13.0.0",
-    _GLIBC_2_28,
+    "manylinux_2_28",
     7,
     "a625df9a2a5597fa5e5266e01aefc82604bb85d291e3547981e863560d75da6c",
+    "7c88c10dd432f3b39ccdafc9ed81d0c21b8fd634502574da76d1bfa4fe2c76d0",
 )
 _CUDA_WHEELS = [
     Wheel(
         "onnxruntime-gpu==1.32.0",
-        _GLIBC_2_28,
+        "manylinux_2_28_x86_64",
         251,
         "04d62a0c3df806ece84aa0021b5a5fa7f0ec4a677e96703fb6d7b64c49f12580",
     ),
@@ -100,11 +120,12 @@ _CUDA_WHEELS = [
         "a5921ccc7a3b110952e60bfac6b4886d296f526d51c07beeef7e51113651dcf0",
     ),
 ]
-_WEBGPU_WHEEL = Wheel(
+_WEBGPU_WHEEL = _wheel(
     "onnxruntime-ep-webgpu==0.4.0",
-    _GLIBC_2_28,
+    "manylinux_2_28",
     6,
     "5d8c961eda91a88961cad1fb7621f389f006b18497d6ea9ecf96f729f066cbfb",
+    "17f660db53b1a509c63e721ac6784a2daa1c4e91a968523ee9986505ee5b0a55",
 )
 
 
@@ -114,10 +135,11 @@ def _extractor(
     """Returns a `Component.build` that extracts licences, and each member with a destination."""
 
     def build(directory: Path, downloads: Path) -> None:
-        if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
+        is_known = platform.system() == "Linux" and _MACHINE in ("x86_64", "aarch64")
+        if not is_known or not wheels[0].platform.endswith(_MACHINE):
             raise FetchError(
-                "there are downloads only for Linux x86_64: install it yourself, and set LIBTORCH, "
-                "ONNXRUNTIME, LIBJPEG or DLC_GPU_LIBRARIES to its directory"
+                f"there is no download for {platform.system()} on {_MACHINE}: install it yourself, "
+                "and set LIBTORCH, ONNXRUNTIME, LIBJPEG or DLC_GPU_LIBRARIES to its directory"
             )
         for wheel in wheels:
             with zipfile.ZipFile(wheel.download(downloads)) as archive:
@@ -146,7 +168,10 @@ def _libtorch_path(member: str) -> str | None:
     directory, name = os.path.split(member)
     if member.startswith("torch/include/"):
         return member[len("torch/") :]
-    is_needed = name in _TORCH_LIBRARIES and directory in ("torch/lib", "nvidia/cu13/lib")
+    is_needed = re.fullmatch(_TORCH_LIBRARIES, name) and directory in (
+        "torch/lib",
+        "nvidia/cu13/lib",
+    )
     return f"lib/{name}" if is_needed else None
 
 
@@ -186,7 +211,10 @@ def _gpu_provider(name: str, wheels: list[Wheel], megabytes: int, digest: str) -
     return Component(name, digest, megabytes, _extractor(wheels, _gpu_library_path), locate)
 
 
-_LIBTORCH_DIGEST = "90f7feb4c49f79904f6fbd1647bb77b92cb8093ce7f49fb5145578a4ac48449a"
+_LIBTORCH_DIGEST = _for_machine(
+    "90f7feb4c49f79904f6fbd1647bb77b92cb8093ce7f49fb5145578a4ac48449a",
+    "991973343a3267bbc3dfa1673a2eee6c0c57a24f66a0d9e041a4cf2c42c9bf0c",
+)
 
 ALL = [
     Component(
@@ -203,7 +231,10 @@ ALL = [
         _ONNXRUNTIME_WHEEL,
         r"libonnxruntime\.so[.0-9]*",
         "libonnxruntime.so",
-        "76208a7ba9c247cea3922072aaf13393e77bf1f72f272e5eb157e0f891d26bdc",
+        _for_machine(
+            "76208a7ba9c247cea3922072aaf13393e77bf1f72f272e5eb157e0f891d26bdc",
+            "0089a21ba0bb249635ad0b72332ffc7c970652dab01781b2cf711e59e9ea92a3",
+        ),
     ),
     _single_library(
         "libjpeg",
@@ -211,7 +242,10 @@ ALL = [
         _PILLOW_WHEEL,
         r"libjpeg-\w+\.so[.0-9]*",
         "libjpeg.so.62",
-        "b8d520b067e758daf1a09d6de343924f70e7055a5ad00f8e131862f85bcb5438",
+        _for_machine(
+            "b8d520b067e758daf1a09d6de343924f70e7055a5ad00f8e131862f85bcb5438",
+            "67dc16af44b0777411bd3dbc9e4c7a94a9705f3ce9fba9d17cbed6e72bd4dcf7",
+        ),
     ),
     _gpu_provider(
         "cuda",
@@ -223,6 +257,9 @@ ALL = [
         "webgpu",
         [_WEBGPU_WHEEL],
         50,
-        "4d11edb35a2c9605a5a754192e1a81cfca7a083dc197e82ce50681458421c367",
+        _for_machine(
+            "4d11edb35a2c9605a5a754192e1a81cfca7a083dc197e82ce50681458421c367",
+            "8fb39c86ecfb9c1319a70766d561c0c2ee1cf98e4c9a9fc89b64d164f435c777",
+        ),
     ),
 ]

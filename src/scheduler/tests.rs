@@ -193,6 +193,9 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
 
 // The scheduler.
 
+/// In a larger cluster, only this many nodes have replicas, and the test checks the invariants itself.
+const SMALL_CLUSTER: usize = 8;
+
 /// A scheduler with one job. The test acts as its workers.
 #[derive(Default)]
 struct Leader {
@@ -320,7 +323,7 @@ impl Leader {
         let nodes: Vec<NodeId> = self.scheduler.nodes.keys().cloned().collect();
         let holders = |file: BlobId| {
             let is_held = file.counter >= self.held_from && !self.lost.contains(&file);
-            if is_held { nodes.clone() } else { Vec::new() }
+            if is_held { nodes[..nodes.len().min(SMALL_CLUSTER)].to_vec() } else { Vec::new() }
         };
         while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holders) {
             match output {
@@ -332,7 +335,10 @@ impl Leader {
                 other => self.file_outputs.push(other),
             }
         }
-        self.scheduler.check_invariants(&self.jobs);
+        // This visits every running input, which would take minutes in a large cluster.
+        if nodes.len() <= SMALL_CLUSTER {
+            self.scheduler.check_invariants(&self.jobs);
+        }
     }
 
     fn inputs(&self, name: char) -> Vec<u32> {

@@ -96,6 +96,7 @@ fn two_hundred_workers_all_get_full_tasks_of_one_job() {
     assert_eq!(sizes, [usize::from(leader.parallelism); 200]);
     let sizes = Vec::from_iter(names.chars().map(|name| leader.succeed(name).len()));
     assert_eq!(sizes, [BATCH_MAX as usize; 200]);
+    leader.scheduler.check_invariants(&leader.jobs);
 }
 
 #[test]

@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests/bench/peers"))
 from graphs import LeNet  # noqa: E402
 
-DIGITS = 400
+DIGITS = 250
 
 images, model = (Path(sys.argv[1], name) for name in ("images", "model"))
 images.mkdir(parents=True)

@@ -32,10 +32,11 @@ const PREFETCH_TASKS: usize = 2;
 /// The least prefetch depth for objects in a bucket and entries of a list, in inputs. It hides the store's latency: 160 ms
 /// on a node that classifies 300 images/s.
 const PREFETCH_OBJECTS_MIN: usize = 48;
-/// The window holds this many tasks for each node, within the following limits.
+/// The window spans this many tasks for each node, and at least this many inputs.
 const WINDOW_TASKS: usize = 4;
 const WINDOW_MIN: usize = 256;
-const WINDOW_MAX: usize = 32_768;
+/// Only this many of its inputs are in memory.
+const FRESH_INPUTS_MAX: usize = 32_768;
 /// A fresh input is assigned only if the oldest waiting one is at most this many windows behind it.
 const REORDER_WINDOWS: usize = 4;
 
@@ -90,7 +91,7 @@ pub(super) struct Backlog {
     open_end: u32,
     /// The first input that has never been in the window.
     window_end: u32,
-    /// The number of fresh inputs in a full window.
+    /// The size of the window, in inputs.
     window: usize,
     /// For each node, the inputs before `indexed_end` that it holds, in ascending order. Those that
     /// are no longer fresh are removed lazily.
@@ -199,7 +200,7 @@ impl Backlog {
     /// Refills the window. Must follow every change that takes fresh inputs, so that the window is
     /// empty only at the end of the job.
     fn fill_window(&mut self, job: &Job) {
-        while self.count_of(&Fresh) < self.window {
+        while self.count_of(&Fresh) < self.window.min(FRESH_INPUTS_MAX) {
             self.window_end = job.next_without_row(self.window_end).min(self.open_end);
             if self.window_end == self.open_end {
                 return;
@@ -221,7 +222,7 @@ impl Backlog {
         holders: impl Fn(u32) -> Vec<NodeId>,
     ) {
         // The window only grows, because `round` differs from one node's selection to the next.
-        self.window = (WINDOW_TASKS * round).clamp(self.window, WINDOW_MAX);
+        self.window = self.window.max(WINDOW_TASKS * round);
         self.fill_window(job);
         let is_fresh = |input: &u32| self.states.get(input) == Some(&Fresh);
         for input in (self.indexed_end..self.window_end).filter(is_fresh) {

@@ -3,11 +3,12 @@
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::scheduler::{AssignmentId, TaskResult};
-use dlc_protocol::types::Term;
+use dlc_protocol::types::{FileName, JobId, Term};
 use test_fixtures::{inputs, row};
 
 use super::sealing::leader;
-use super::{Leader, NO_INPUTS, spec};
+use super::{Leader, NO_INPUTS, node_id, one_job, spec};
+use crate::backlog::Backlog;
 use crate::buffer::BUFFER_BYTES_MAX;
 use crate::jobs::BATCH_MAX;
 
@@ -110,4 +111,32 @@ fn the_tasks_of_a_large_node_grow_beyond_the_largest_batch_size() {
         leader.succeed('a').len()
     };
     assert_eq!(Vec::from_iter((0..4).map(finish)), [2_048, 2_304, 4_096, 4_096]);
+}
+
+#[test]
+fn a_node_keeps_its_hints_while_two_hundred_others_get_a_task() {
+    let size = BATCH_MAX as usize;
+    let jobs = one_job(202 * BATCH_MAX, BATCH_MAX);
+    let job = jobs.job(JobId(0)).expect("submitted");
+    let mut backlog = Backlog::new();
+    backlog.handle_applied(job, 0, job.total as u32);
+    backlog.prepare(job, 200 * size, |_| Vec::new());
+    let hints = backlog.select_hints(job, &node_id('a'), 1, size, size);
+    for _ in 0..200 {
+        backlog.start(job, &backlog.select(&node_id('b'), || false, size));
+    }
+    assert!(backlog.select(&node_id('a'), || false, size) == hints);
+}
+
+#[test]
+fn long_names_limit_the_tasks_of_a_large_node() {
+    let mut leader = Leader::elected(super::Jobs::default(), "a");
+    leader.parallelism = 4_096;
+    let mut files = inputs(10_000);
+    for (number, file) in files.iter_mut().enumerate() {
+        file.name = FileName::new(&format!("{number:01024}")).expect("a name");
+    }
+    super::start(&mut leader.jobs, spec("lenet"), files.into());
+    leader.report('a', leader.status(0), None);
+    assert_eq!(leader.inputs('a').len(), BATCH_MAX as usize);
 }

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -43,7 +44,8 @@ impl FileLock {
     }
 
     /// Like [`FileLock::try_new`], but takes a lease where there are no locks. A process that is paused
-    /// for long loses that without noticing, so it suits only work that can be repeated.
+    /// for long loses that without noticing, so it suits only work that can be repeated. All
+    /// machines must mount the file system alike: a lock and a lease do not exclude each other.
     ///
     /// # Errors
     ///
@@ -74,6 +76,8 @@ impl Drop for FileLock {
 #[derive(Debug)]
 struct Lease {
     path: PathBuf,
+    /// The thread keeps the file open, so no other one gets this number.
+    inode: u64,
     /// Dropping it ends the thread.
     _renewal: Sender<()>,
 }
@@ -89,7 +93,7 @@ impl Lease {
             file => file?,
         };
         let (_renewal, dropped) = bounded(0);
-        let lease = Lease { path, _renewal };
+        let lease = Lease { path, inode: file.metadata()?.ino(), _renewal };
         std::thread::Builder::new().name("lease".into()).spawn(move || {
             while dropped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 let _ = file.set_modified(SystemTime::now());
@@ -101,7 +105,10 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        // After a long pause, the file may be that of the next holder.
+        if self.path.metadata().is_ok_and(|metadata| metadata.ino() == self.inode) {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 
@@ -133,5 +140,17 @@ mod tests {
         assert!(lease().is_none());
         abandoned.set_modified(SystemTime::now() - 2 * LEASE_TIME).unwrap();
         assert!(lease().is_some());
+    }
+
+    #[test]
+    fn a_holder_that_has_lost_its_lease_leaves_the_next_one_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
+        let lease = || Lease::try_new(path.clone()).unwrap();
+        let paused = lease().expect("free");
+        fs::remove_file(&path).unwrap();
+        let _next = lease().expect("free");
+        drop(paused);
+        assert!(lease().is_none());
     }
 }

@@ -113,7 +113,7 @@ impl From<InputTensor> for InputImage<'_> {
 }
 
 /// How a model's input values follow from pixels: `(pixel / 255 - mean) / std`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Normalization {
     /// One for each channel of the model.
     planes: Vec<Plane>,

@@ -42,6 +42,7 @@ enum {
     CREATE_STATUS = 0,
     RUN = 9,
     GET_DATA = 51,
+    GET_ELEMENT_TYPE = 60,
     GET_DIMENSIONS = 62,
     GET_ELEMENT_COUNT = 64,
     GET_SHAPE = 65,
@@ -54,6 +55,7 @@ enum {
     FUNCTIONS = 415,
 };
 enum { ORT_FAIL = 1 };
+enum { ELEMENT_UINT8 = 2 };
 
 typedef void *(*Function)();
 static Function *real_base, *real_api;
@@ -74,11 +76,16 @@ static void *run(void *session, void *options, void *input_names, void **inputs,
     static long runs;
     void *shape;
     int64_t images;
+    int element_type;
     struct timespec end;
     clock_gettime(CLOCK_MONOTONIC, &end);
     real_api[GET_SHAPE](inputs[0], &shape);
     real_api[GET_DIMENSIONS](shape, &images, (size_t)1);
+    real_api[GET_ELEMENT_TYPE](shape, &element_type);
     real_api[RELEASE_SHAPE](shape);
+    /* A node tries its GPU on a single input of floats. */
+    if (images > 1 && element_type != ELEMENT_UINT8)
+        return real_api[CREATE_STATUS](ORT_FAIL, "a GPU should get 8-bit pixels");
     if (images > (++runs > ROOMY_RUNS ? 1 : BATCH_MAX))
         return real_api[CREATE_STATUS](ORT_FAIL, "Failed to allocate memory for requested buffer");
     void *status = real_api[RUN](session, options, input_names, inputs, input_count, output_names,

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use dlc_image::Normalization;
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::Fit;
 use dlc_model::onnx;
@@ -18,9 +19,14 @@ fn input(channels: u32, side: u32) -> InputSpec {
     InputSpec { channels, height, width, ..InputSpec::default() }
 }
 
-fn load(input: InputSpec, file: &[u8]) -> Result<CpuModel, BackendError> {
+/// The tests pass floats, to which it does not apply.
+fn any_normalization(input: &InputSpec) -> Normalization {
     let ones = vec![1.0; input.channels as usize];
-    let normalization = dlc_image::Normalization::new(&input, &ones, &ones);
+    Normalization::new(input, &ones, &ones)
+}
+
+fn load(input: InputSpec, file: &[u8]) -> Result<CpuModel, BackendError> {
+    let normalization = any_normalization(&input);
     let mut model = CpuModel::start(file, input, &normalization)?;
     model.add_session(file)?;
     Ok(model)
@@ -31,7 +37,8 @@ fn run(model: &CpuModel, pixels: &[f32], name: &str) -> Result<Vec<Tensor>, Back
     let InputSpec { height, width, .. } = model.input;
     let image = |values: &[f32]| InputTensor { height, width, values: values.into() }.into();
     let list = Vec::from_iter(pixels.chunks(model.input.len()).map(image));
-    let images = model.run(Images { list: &list, normalization: &Default::default() }, &[name])?;
+    let normalization = &any_normalization(&model.input);
+    let images = model.run(Images { list: &list, normalization }, &[name])?;
     Ok(images.iter().map(|tensors| tensors[name].clone()).collect())
 }
 
@@ -90,7 +97,7 @@ fn images_of_different_sizes_share_a_round() {
         [(2, 3, 1.0), (1, 1, 2.0), (3, 3, 3.0), (3, 1, 4.0)].map(|(height, width, value)| {
             InputTensor { height, width, values: vec![value; (height * width) as usize] }.into()
         });
-    let images = Images { list: &list, normalization: &Default::default() };
+    let images = Images { list: &list, normalization: &any_normalization(&input) };
     let means = model.run(images, &["mean"]).expect("means").into_iter();
     let means = means.flat_map(|tensors| tensors["mean"].clone().into_floats());
     assert_eq!(Vec::from_iter(means), [1.0, 2.0, 3.0, 4.0]);

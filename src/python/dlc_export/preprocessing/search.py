@@ -162,6 +162,13 @@ def combine(steps, coupled):
     return alternatives
 
 
+def telling_edges(group, steps, other):
+    """Yields the rare sizes that two formulas of a resize round differently."""
+    if group.topic == "formula":
+        ours, theirs = steps[group.index].resize, other[group.index].resize
+        yield from (size for size in sizes_on_edges(ours) if ours.apply(size) != theirs.apply(size))
+
+
 def signature(steps, size):
     """Is equal for two steps that give an image of this size the same pixels."""
     return [
@@ -266,16 +273,10 @@ class Search:
         expected = cache(partial(signature, steps))
         for group in groups(steps):
             for other in group.apply(steps):
-                sizes = [*self.tried, *self.sizes] if other != steps else []
-                if sizes and group.topic == "formula":
-                    ours, theirs = steps[group.index].resize, other[group.index].resize
-                    edges = sizes_on_edges(ours)
-                    sizes = chain(
-                        sizes, (size for size in edges if ours.apply(size) != theirs.apply(size))
-                    )
-                size = next(
-                    (size for size in sizes if signature(other, size) != expected(size)), None
-                )
+                if other == steps:
+                    continue
+                sizes = chain(self.tried, self.sizes, telling_edges(group, steps, other))
+                size = next((it for it in sizes if signature(other, it) != expected(it)), None)
                 if size and size not in self.tried:
                     self.add(size)
 

@@ -13,7 +13,9 @@ UNITS = {
     "fairness": "",
     "images": "images",
     "memory": "MB",
+    "noise": "%",
     "rate": "images/s",
+    "rounds": "rounds",
     "rows": "%",
     "seconds": "s",
 }

@@ -5,6 +5,7 @@ Usage: main.py [PART...], with the variables DLC_BIN, and optionally ROUNDS, SIZ
 
 import dataclasses
 import functools
+import operator
 import os
 import statistics
 import sys
@@ -29,8 +30,13 @@ def median(values):
     return None if None in values else statistics.median(values)
 
 
+def noise(values):
+    """Returns half of their range, in percent of their median."""
+    return 50 * (max(values) - min(values)) / statistics.median(values)
+
+
 def take_turns(prefix, systems, rounds, measure):
-    """Returns the median of each metric by its id. Each round begins with another system."""
+    """Returns the samples of each metric by its id. Each round begins with another system."""
     samples = {}
     for number in range(rounds):
         print(f"{prefix}: round {number + 1} of {rounds}")
@@ -38,15 +44,24 @@ def take_turns(prefix, systems, rounds, measure):
         for system in systems[first:] + systems[:first]:
             for metric, value in measure(system).items():
                 samples.setdefault(f"{prefix}.{system}.{metric}", []).append(value)
-    return {name: median(values) for name, values in samples.items()}
+    return samples
 
 
 def compare_workload(name, workload=None):
     workload = workload or workloads.prepare(name, SIZE)
     one_machine.warm_up(workload)
     measure = functools.partial(one_machine.measure, workload=workload)
-    values = take_turns(f"peers.{name}", one_machine.SYSTEMS, WORKLOAD_ROUNDS, measure)
-    return {f"peers.{name}.images": len(workload.labels), **values}
+    prefix = f"peers.{name}"
+    samples = take_turns(prefix, one_machine.systems(workload), WORKLOAD_ROUNDS, measure)
+    rates = [samples[f"{prefix}.{peer}.rate"] for peer in one_machine.PEERS]
+    fastest = max(rates, key=statistics.median)
+    leads = list(map(operator.truediv, samples[f"{prefix}.dlc.rate"], fastest))
+    return {
+        f"{prefix}.images": [len(workload.labels)],
+        f"{prefix}.rounds": [WORKLOAD_ROUNDS],
+        f"{prefix}.noise": [noise(leads)],
+        **samples,
+    }
 
 
 def compare_shards(name):
@@ -56,9 +71,9 @@ def compare_shards(name):
 
 
 def compare_first_row(name):
-    workload = workloads.prepare("small", SIZE)
+    workload = dataclasses.replace(workloads.prepare("small", SIZE), name=name)
     measure = functools.partial(one_machine.measure_first_row, workload=workload)
-    return take_turns(f"peers.{name}", one_machine.SYSTEMS, WORKLOAD_ROUNDS, measure)
+    return take_turns(f"peers.{name}", one_machine.systems(workload), WORKLOAD_ROUNDS, measure)
 
 
 def compare_urls(name):
@@ -95,9 +110,9 @@ def main():
     hosts.create_bridge()
     path = data_file()
     for name in selected:
-        values = parts[name](name)
+        samples = parts[name](name)
         if path:
-            figures.record(path, values)
+            figures.record(path, {metric: median(values) for metric, values in samples.items()})
     print(f"The medians are in {path}." if path else "This was a trial, so nothing is stored.")
 
 

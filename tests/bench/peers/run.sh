@@ -13,10 +13,15 @@ isolate=(unshare --net)
     fail "cannot create a network namespace with a bridge (the reason is above)" \
         "Install util-linux and iproute2. Run as root if user namespaces are disabled."
 
-venv=$(python_environment bench-peers tests/bench/peers/requirements.txt)
+# The torch on PyPI needs 3.4 GB of CUDA libraries, so the environment borrows that of conda-forge.
+torch=$(cache_dir)/bench-torch
+conda_install "$torch" python=3.11 pytorch-cpu=2.12.1 'torchvision=0.27.1=cpu*'
+venv=$(PYTHON=$torch/bin/python python_environment bench-peers tests/bench/peers/requirements.txt)
+echo "$torch/lib/python3.11/site-packages" >"$venv/lib/python3.11/site-packages/torch.pth"
 if [[ " ${*:-urls} " = *" urls "* ]]; then
     downloader=$(python_environment bench-img2dataset tests/bench/peers/img2dataset-requirements.txt)
     export IMG2DATASET=$downloader/bin/img2dataset
 fi
 tests/bench/resnet18.sh
+export PYTHONPATH=$PWD/tests/bench/peers/programs
 exec "${isolate[@]}" "$venv/bin/python" -B -u tests/bench/peers/main.py "$@"

@@ -9,9 +9,9 @@ import time
 
 import pyarrow.parquet
 
+from classifier import cores
 from hosts import Host, executable, python, wait_until
 from one_machine import PERCENT_RIGHT_MIN
-from programs.classifier import cores
 
 NODE_COUNTS = {"dlc": 1, "dlc-three": 3}
 SYSTEMS = [*NODE_COUNTS, "img2dataset"]

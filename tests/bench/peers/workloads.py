@@ -11,12 +11,12 @@ from pathlib import Path
 import numpy
 from PIL import Image
 
+import classifier
 from graphs import FreeModel, LeNet
-from programs import classifier
 
 ROOT = Path(__file__).resolve().parents[3]
 GENERATED = ROOT / "target" / "peers"
-IMAGE_COUNTS = {"digits": 60_000, "small": 600, "camera": 240, "free": 8_000, "free-500": 8_000}
+IMAGE_COUNTS = {"digits": 240_000, "small": 600, "camera": 240, "free": 8_000, "free-500": 8_000}
 # Number of distinct photographs in `camera`. The others are copies.
 CAMERA_ORIGINALS = 24
 # The same for the other workloads with photographs.

@@ -1,19 +1,21 @@
 """The preprocessing and the inference that Ray Data, Daft and the plain script share."""
 
 import functools
+import importlib
 import io
 import os
 import tarfile
+import threading
 
 import numpy
 import onnxruntime
-from PIL import Image
 
-# From ResNet-18's config.json, in pixels.
-CROP = 224
-SHORTER_SIDE = 235
-# A JPEG is decoded at no less than this, as in dlc.
-DECODED_SIDE = 2 * SHORTER_SIDE
+from sizes import CROP
+
+# `pillow`, `torchvision` or `opencv`. The other two are not imported.
+decoder = importlib.import_module(f"{os.environ.get('DECODER', 'pillow')}_decoder")
+
+# From ResNet-18's config.json.
 IMAGENET_MEAN = numpy.float32([0.485, 0.456, 0.406]).reshape(3, 1, 1)
 IMAGENET_STD = numpy.float32([0.229, 0.224, 0.225]).reshape(3, 1, 1)
 # From models/lenet.toml.
@@ -49,26 +51,23 @@ def open_bucket(address):
 
 
 def load_digits(files):
-    pixels = numpy.stack([numpy.asarray(Image.open(file)) for file in files])
-    return (pixels[:, None].astype(numpy.float32) / 255 - MNIST_MEAN) / MNIST_STD
+    pixels = numpy.stack([decoder.digit(file) for file in files])
+    return (pixels.astype(numpy.float32) / 255 - MNIST_MEAN) / MNIST_STD
 
 
-def crop_photograph(file):
-    """Resizes the shorter side and crops the center, in a single step."""
-    image = Image.open(file)
-    image.draft("RGB", (DECODED_SIDE, DECODED_SIDE))
-    width, height = (side * SHORTER_SIDE // min(image.size) for side in image.size)
-    left = round((width - CROP) / 2)
-    top = round((height - CROP) / 2)
-    scales = [image.width / width, image.height / height] * 2
-    box = numpy.multiply([left, top, left + CROP, top + CROP], scales)
-    return image.convert("RGB").resize((CROP, CROP), Image.BICUBIC, tuple(box))
+@functools.cache
+def batch_buffer(count, _thread):
+    return numpy.empty((count, 3, CROP, CROP), numpy.float32)
 
 
 def load_photographs(files):
-    pixels = numpy.stack([numpy.asarray(crop_photograph(file)) for file in files])
-    pixels = pixels.transpose(0, 3, 1, 2).astype(numpy.float32, order="C")
-    return (pixels / 255 - IMAGENET_MEAN) / IMAGENET_STD
+    """Normalizes each image in place, while it is in the processor's cache."""
+    values = batch_buffer(len(files), threading.get_ident())
+    for file, tensor in zip(files, values, strict=True):
+        tensor[:] = decoder.photograph(file)
+        tensor *= 1 / (255 * IMAGENET_STD)
+        tensor -= IMAGENET_MEAN / IMAGENET_STD
+    return values
 
 
 @functools.cache

@@ -196,10 +196,13 @@ fn handle_signal() {
     if !signals::interrupt() {
         exit();
     }
-    std::thread::spawn(move || {
+    let watch = std::thread::Builder::new().spawn(move || {
         progress::wait_for_stall();
         exit()
     });
+    if watch.is_err() {
+        exit();
+    }
 }
 
 /// Prints the command's output or error, and returns the exit code.

@@ -7,6 +7,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use dlc_cli::console::StartMode;
+use dlc_cli::temporary_node::NO_LANDLOCK;
 use dlc_cli::{api, console, temporary_node};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments, parse_arguments};
@@ -52,14 +53,19 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
         log::warn!("DLC_SANDBOX is off: a malicious model or file can do all that this user can");
     } else if !dlc_sandbox::has_landlock() {
         log::warn!(
-            "this kernel has no Landlock, so a malicious model could read this user's files and the \
-             cluster key: use Linux 5.13 or newer with Landlock enabled, or only models that you trust"
+            "{NO_LANDLOCK}, so a malicious model could read this user's files and the cluster key: \
+             use Linux 5.13 or newer with Landlock enabled, or only models that you trust"
         );
     }
     let programs = std::env::current_exe()?.with_file_name("");
     let loader = Box::new(ModelLoader::new(arguments.device, &programs)?);
     let listen = arguments.listen_address();
     let sockets = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
+    match dlc_daemon::check_machine() {
+        // A standing node can still store files.
+        Err(error) if !arguments.temporary => log::warn!("{error}"),
+        result => result?,
+    }
     let introducer_sockets = arguments.host_introducer.map(dlc_transport::bind).transpose()?;
     let listen = sockets.listen;
     let addr = dlc_daemon::initial_address(arguments, &sockets);

@@ -38,6 +38,8 @@ use crate::members::{self, JoinMode};
 use crate::temporary_disk::{BYTES_LOW, RowsNotStored, free_bytes};
 use crate::{CommandError, command};
 
+/// The start of a node's warning, which its command passes on.
+pub const NO_LANDLOCK: &str = "this kernel has no Landlock";
 /// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
 /// larger model or a large table needs more.
 const BYTES_MIN: u64 = 300 << 20;
@@ -108,7 +110,7 @@ pub enum TemporaryNodeError {
     /// The node has exited during the command.
     #[error(
         "the temporary node for this command exited, possibly because it ran out of memory: run the \
-         same command again"
+         same command again, with more memory or a smaller DLC_THREADS"
     )]
     Died,
     /// The `node` executable could not be started.
@@ -183,7 +185,7 @@ pub struct TemporaryNode {
     /// Holds the pipe to the node's standard input.
     process: Child,
     directory: NodeDirectory,
-    /// The number of its warnings about GPUs that the user has seen.
+    /// The number of its warnings that the user has seen.
     relayed: usize,
     /// Keeps Ctrl-C from ending the process between the node's death and the removal of its
     /// directory. As the last field, it is dropped last.
@@ -239,7 +241,7 @@ impl TemporaryNode {
         let mut node = TemporaryNode { process, directory, relayed: 0, cleanup: None };
         let exited = || TemporaryNodeError::Exited(read_reason(&log));
         let addr = node.read_address().ok_or_else(exited)?;
-        node.relay_gpu_warnings();
+        node.relay_warnings();
         let mut client = Client::new(addr, keyring);
         if let Cluster::New(_) = cluster {
             let joined = members::join(&mut client, JoinMode::New);
@@ -263,10 +265,11 @@ impl TemporaryNode {
     }
 
     /// Nobody reads the log of this node, or can ask it for its `status`.
-    fn relay_gpu_warnings(&mut self) {
+    fn relay_warnings(&mut self) {
         let log = fs::read_to_string(self.directory.path.path().join(STDERR_FILE));
         let log = log.unwrap_or_default();
-        let warnings = log.lines().filter_map(|line| line.get(line.find(GPU_UNUSED)?..));
+        let start = |line: &str| line.find(GPU_UNUSED).or(line.find(NO_LANDLOCK));
+        let warnings = log.lines().filter_map(|line| line.get(start(line)?..));
         for warning in warnings.skip(self.relayed) {
             terminal::notice(warning);
             self.relayed += 1;
@@ -282,7 +285,7 @@ impl TemporaryNode {
 
 impl Drop for TemporaryNode {
     fn drop(&mut self) {
-        self.relay_gpu_warnings();
+        self.relay_warnings();
         self.cleanup = Some(Interruptible::begin());
         // Its data is about to be removed, so an orderly shutdown would gain nothing.
         let _ = self.process.kill();
@@ -338,7 +341,9 @@ fn read_reason(mut log: &File) -> String {
     let text = log.rewind().and_then(|()| io::read_to_string(log)).unwrap_or_default();
     // A usage error ends with a hint about `--help`.
     let usage_error = text.lines().find_map(|line| line.strip_prefix("error: "));
-    usage_error.or(text.lines().last()).unwrap_or("it exited without a message").into()
+    // A panic ends with a note about backtraces.
+    let last = text.lines().rfind(|line| !line.starts_with("note: "));
+    usage_error.or(last).unwrap_or("it exited without a message").into()
 }
 
 /// A private, uniquely named data directory, which is removed on drop.

@@ -111,6 +111,7 @@ mod disk;
 mod driver_request;
 mod history;
 mod keys;
+mod machine;
 mod membership;
 mod net;
 mod node_driver;
@@ -128,6 +129,7 @@ mod wake;
 mod worker;
 
 pub use self::disk::{DataDirectory, DiskError, IdentityError, Journal, LogDamage, last_address};
+pub use self::machine::{MachineError, check_machine};
 pub use self::membership::introducer::start_introducer;
 pub use self::net::address::external_ip;
 pub use self::parts::run_if_sandboxed;

@@ -1,4 +1,4 @@
-//! Machines that lack a system call, as old kernels, emulators and some containers do.
+//! Machines that lack a system call or a resource, as old kernels, emulators and some containers do.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use rustix::process::{Resource, Rlimit, setrlimit};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use test_support::onnx::columns;
 use test_support::{Cluster, Process, TIMEOUT, wait_until};
@@ -80,4 +81,31 @@ fn without_seccomp_the_error_names_the_setting_and_status_shows_it() {
     let is_shown = || cluster.ok("n1", &["status"]).contains("n1 runs without a sandbox");
     wait_until("the node has reported", TIMEOUT, is_shown);
     assert!(cluster.ok("n1", &INFER).contains("0.png"));
+}
+
+#[test]
+fn a_private_node_names_what_its_machine_lacks() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_inputs(home);
+    for (resource, limit, name) in [
+        (Resource::Nofile, 24, "ulimit -n"),
+        (Resource::Fsize, 100 << 20, "ulimit -f"),
+        (Resource::As, 2 << 30, "ulimit -v"),
+    ] {
+        let limit = Rlimit { current: Some(limit), maximum: Some(limit) };
+        let mut command = dlc(home, &INFER);
+        // SAFETY: it makes one system call.
+        unsafe { command.pre_exec(move || Ok(setrlimit(resource, limit)?)) };
+        let [_, messages] = run(&mut command);
+        assert!(messages.contains(name), "{messages}");
+    }
+    for (call, name) in [
+        (libc::SYS_memfd_create, "needs memfd_create"),
+        (libc::SYS_timer_create, "needs timer_create"),
+        (libc::SYS_landlock_create_ruleset, "has no Landlock"),
+    ] {
+        let [_, messages] = run(without(&mut dlc(home, &INFER), &[call]));
+        assert!(messages.contains(name), "{messages}");
+    }
 }

@@ -1,0 +1,59 @@
+//! What a node needs from its machine to run a job.
+//!
+//! A node that lacks one of these would fail much later, in any thread, and with a symptom that
+//! suggests a full disk or a lost connection.
+
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use dlc_sandbox::TimeLimit;
+use dlc_util::compute_threads;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Resource, getrlimit};
+
+/// What a node, its runner and their connections use on one core.
+const THREADS_MIN: usize = 48;
+/// Each with its least value, and what that means.
+const LIMITS: [(Resource, u64, &str); 3] = [
+    (Resource::Nofile, 64, "64 open files (ulimit -n)"),
+    // The memory that a node shares with a runner is a file.
+    (Resource::Fsize, 256 << 20, "files of 256 MiB (ulimit -f)"),
+    // Most of it is only reserved, for stacks and by the allocators.
+    (Resource::As, 2_400 << 20, "2,400 MiB of virtual memory (ulimit -v)"),
+];
+
+/// Why a machine cannot run jobs.
+#[derive(Debug, thiserror::Error)]
+pub enum MachineError {
+    /// A resource limit is too low.
+    #[error("a job needs at least {0}: raise that limit")]
+    Limit(String),
+    /// The kernel or the container withholds something.
+    #[error("a job needs {0}, which is unavailable here: {1}")]
+    Unavailable(&'static str, String),
+}
+
+/// Checks that this process could run a job. Call it once the limit on open files has been raised.
+///
+/// # Errors
+///
+/// Names the first thing that is lacking.
+pub fn check_machine() -> Result<(), MachineError> {
+    for (resource, least, need) in LIMITS {
+        if getrlimit(resource).current.is_some_and(|limit| limit < least) {
+            return Err(MachineError::Limit(need.into()));
+        }
+    }
+    if compute_threads::startable(THREADS_MIN, 1, 0) < THREADS_MIN {
+        let need = format!("{THREADS_MIN} threads (ulimit -u, or a container's limit on PIDs)");
+        return Err(MachineError::Limit(need));
+    }
+    require("/dev/null", File::open("/dev/null"))?;
+    require("memfd_create", memfd_create("check", MemfdFlags::CLOEXEC).map_err(io::Error::from))?;
+    require("timer_create (ulimit -i)", TimeLimit::of_thread(Duration::from_secs(60)))
+}
+
+fn require<T>(name: &'static str, attempt: Result<T, impl ToString>) -> Result<(), MachineError> {
+    attempt.map(drop).map_err(|cause| MachineError::Unavailable(name, cause.to_string()))
+}

@@ -8,12 +8,12 @@ use std::io;
 use std::time::Duration;
 
 use dlc_sandbox::TimeLimit;
-use dlc_util::compute_threads;
+use dlc_util::compute_threads::{self, OTHER_THREADS};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Resource, getrlimit};
 
-/// What a node, its runner and their connections use on one core.
-const THREADS_MIN: usize = 48;
+/// Of the threads that a job needs on one core, the node and its client have this many already.
+const STARTED_THREADS: usize = 8;
 /// Each with its least value, and what that means.
 const LIMITS: [(Resource, u64, &str); 3] = [
     (Resource::Nofile, 64, "64 open files (ulimit -n)"),
@@ -45,8 +45,9 @@ pub fn check_machine() -> Result<(), MachineError> {
             return Err(MachineError::Limit(need.into()));
         }
     }
-    if compute_threads::startable(THREADS_MIN, 1, 0) < THREADS_MIN {
-        let need = format!("{THREADS_MIN} threads (ulimit -u, or a container's limit on PIDs)");
+    let further = OTHER_THREADS - STARTED_THREADS;
+    if compute_threads::startable(further, 1, 0) < further {
+        let need = format!("{OTHER_THREADS} threads (ulimit -u, or a container's limit on PIDs)");
         return Err(MachineError::Limit(need));
     }
     require("/dev/null", File::open("/dev/null"))?;

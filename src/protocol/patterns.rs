@@ -12,6 +12,12 @@ use serde::{Deserialize, Serialize};
 pub fn compare_natural(left: impl AsRef<[u8]>, right: impl AsRef<[u8]>) -> Ordering {
     let mut a = left.as_ref();
     let mut b = right.as_ref();
+    // Most names first differ outside a number, or in numbers of equal width. That byte then decides.
+    if let Some(at) = a.iter().zip(b).position(|(x, y)| x != y)
+        && count_digits(&a[at..]) == count_digits(&b[at..])
+    {
+        return a[at].cmp(&b[at]);
+    }
     while let (Some(&x), Some(&y)) = (a.first(), b.first()) {
         let order = if x.is_ascii_digit() && y.is_ascii_digit() {
             let (first, rest_a) = split_number(a);
@@ -33,10 +39,13 @@ pub fn compare_natural(left: impl AsRef<[u8]>, right: impl AsRef<[u8]>) -> Order
     (a.len().cmp(&b.len())).then_with(|| left.as_ref().cmp(right.as_ref()))
 }
 
+fn count_digits(text: &[u8]) -> usize {
+    text.iter().take_while(|byte| byte.is_ascii_digit()).count()
+}
+
 /// Splits `text` into its leading digits, stripped of leading zeros, and the remainder.
 fn split_number(text: &[u8]) -> (&[u8], &[u8]) {
-    let digit = |byte: &&u8| byte.is_ascii_digit();
-    let end = text.iter().take_while(digit).count();
+    let end = count_digits(text);
     let zeros = text[..end].iter().take_while(|byte| **byte == b'0').count();
     (&text[zeros..end], &text[end..])
 }

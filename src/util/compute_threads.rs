@@ -14,7 +14,7 @@ const BYTES_PER_THREAD: u64 = 96 << 20;
 /// Each one comes with this many threads in all: two in each runner, and some that read.
 const THREADS_PER_THREAD: usize = 8;
 /// A node has this many further threads.
-const OTHER_THREADS: usize = 48;
+pub const OTHER_THREADS: usize = 48;
 const PROBE_STACK_BYTES: usize = 16 << 10;
 
 static COUNT: OnceLock<usize> = OnceLock::new();
@@ -41,7 +41,8 @@ pub fn count() -> usize {
     })
 }
 
-fn cores() -> usize {
+/// Returns the number of cores that this process may use.
+pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 

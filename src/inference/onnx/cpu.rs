@@ -30,9 +30,9 @@ const STACK_BYTES: u64 = 8 << 20;
 /// A larger file gets no second session, with its second copy of the weights. The operators of such a
 /// model are large enough to be split between the threads.
 const SECOND_SESSION_BYTES_MAX: usize = 1 << 30;
-/// Maximum number of images in one session run, unless they have fewer input values than this.
-const BATCH_SIZE_MAX: usize = 8;
-const SMALL_BATCH_VALUES: usize = 32 << 10;
+/// Maximum number of input values in one session run: two images of 224 x 224. The activations of a larger
+/// batch leave the processor's cache, and ResNet-18 is 8 % slower with eight.
+const BATCH_VALUES_MAX: usize = 320 << 10;
 /// Batches are reduced until they are expected to need at most this time and memory.
 const BATCH_TIME_TARGET: Duration = Duration::from_millis(250);
 const BATCH_BYTES_TARGET: u64 = 256 << 20;
@@ -42,6 +42,8 @@ const MEMORY_FACTOR: u64 = 4;
 /// Lower bound on the memory estimate per image. The measurement can be zero if the allocator
 /// reuses freed memory.
 const IMAGE_BYTES_MIN: u64 = 4 << 20;
+/// The same for the batch of one thread.
+const BATCH_BYTES_MIN: u64 = 32 << 20;
 /// Added to the time limit of every batch.
 const TIME_SLACK: Duration = Duration::from_millis(300);
 /// The threads wait for each other at the end of a round, so it has this many bytes of images for
@@ -119,7 +121,8 @@ impl CpuModel {
         let batch_size = signature.required_batch_size().unwrap_or_else(|| {
             (BATCH_TIME_TARGET.div_duration_f32(image_time) as usize)
                 .min((BATCH_BYTES_TARGET / image_bytes.max(IMAGE_BYTES_MIN)) as usize)
-                .clamp(1, BATCH_SIZE_MAX.max(SMALL_BATCH_VALUES / input.len()))
+                .min(BATCH_VALUES_MAX / input.len())
+                .max(1)
         });
         Ok(CpuModel {
             input,
@@ -148,8 +151,7 @@ impl CpuModel {
     /// Estimates the memory for the batches that run at once.
     fn activation_bytes(&self) -> u64 {
         let threads = self.per_thread.as_ref().map_or(0, |_| rayon::current_num_threads());
-        let least = IMAGE_BYTES_MIN * self.batch_size.min(BATCH_SIZE_MAX) as u64;
-        least.max(self.image_bytes * self.batch_size as u64) * (threads + 1) as u64
+        BATCH_BYTES_MIN.max(self.image_bytes * self.batch_size as u64) * (threads + 1) as u64
     }
 
     /// Runs the images in `range` as one batch. Exceeding its time limit kills this process.

@@ -31,6 +31,29 @@ fn numbers_in_names_compare_by_value() {
     }
 }
 
+/// Replaces each number by the digit 0 and its value, and each other byte by itself.
+fn tokens(name: &str) -> Vec<(u8, u64)> {
+    let runs = name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+    let token = |run: &[u8]| match str::from_utf8(run).unwrap().parse() {
+        Ok(number) => (b'0', number),
+        Err(_) => (run[0], 0),
+    };
+    runs.map(token).collect()
+}
+
+#[test]
+fn natural_order_is_that_of_the_parsed_names() {
+    let mut names = vec![String::new()];
+    for _ in 0..4 {
+        let longer =
+            |name: &String| ["", "0", "1", "9", ".", "a"].map(|end| format!("{name}{end}"));
+        names = names.iter().flat_map(longer).collect();
+    }
+    for (a, b) in names.iter().flat_map(|a| names.iter().map(move |b| (a, b))) {
+        assert_eq!(compare_natural(a, b), (tokens(a), a).cmp(&(tokens(b), b)), "{a} {b}");
+    }
+}
+
 #[test]
 fn names_that_differ_only_in_zeros_are_not_equal() {
     assert_eq!(compare_natural("a01", "a1"), Ordering::Less);

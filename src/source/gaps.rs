@@ -1,15 +1,17 @@
 //! Finds the numbers of a range such as `{000..127}` that no file has.
 //!
-//! A range promises its files, unlike `*`. A missing one gets an error row, or keeps its earlier rows.
+//! A range promises its files, unlike `*`, and so does a list of shards such as `{a,b}.tar`. A missing
+//! one gets an error row, or keeps its earlier rows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::selection::{Selection, join_glob, literal_start};
+use dlc_protocol::selection::{Format, Selection, join_glob, literal_start};
 
 use crate::error::RootError;
-use crate::glob::{compile, each_number, each_series, has_range};
+use crate::glob::{compile, each_number, each_series, first_choices, has_range};
 use crate::progress::record_progress;
 use crate::source::Source;
 use crate::store::{Entry, EntryKind, Skip};
@@ -29,7 +31,7 @@ struct Gap {
 pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     let glob = source.selection.glob.as_deref().unwrap_or_default();
     let all_series = each_series(glob).map_err(|cause| RootError::Glob(glob.into(), cause))?;
-    let mut gaps = Vec::new();
+    let mut gaps = find_in_choices(source, glob)?;
     for series in all_series.iter().filter(|series| has_range(series)) {
         let selection = Selection { glob: Some(series.clone()), ..(*source.selection).clone() };
         match find_in_series(&source.selecting(&selection), series)? {
@@ -50,6 +52,29 @@ pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
         ListedFile { identity, ..ListedFile::new(key, Err(reason.clone())) }
     };
     Ok(gaps.into_iter().map(input).collect())
+}
+
+/// Returns the missing shards of a `glob` whose only wildcard is a list of alternatives.
+fn find_in_choices(source: &Source, glob: &str) -> Result<Vec<Gap>, RootError> {
+    let is_plain = |choices: &Vec<String>| choices.iter().all(|choice| is_literal(choice));
+    let choices = first_choices(glob).filter(is_plain);
+    let Some(choices) = choices.filter(|_| Format::of(glob) != Format::Images && !has_range(glob))
+    else {
+        return Ok(Vec::new());
+    };
+    let mut found = BTreeSet::new();
+    for entry in source.entries(None)? {
+        record_progress();
+        // A shard may be a directory of parts.
+        found.extend(entry?.path.as_path().ancestors().map(Path::to_path_buf));
+    }
+    let is_missing = |choice: &&String| !found.contains(Path::new(&literal_start(choice)));
+    Ok(choices
+        .iter()
+        .filter(is_missing)
+        .take(GAPS_MAX)
+        .map(|choice| Gap::new("", choice))
+        .collect())
 }
 
 /// Stops soon after [`GAPS_MAX`]. Returns `None` if no file matches `glob`, which is that of `source`.
@@ -125,7 +150,7 @@ fn describe(gaps: &[Gap]) -> String {
     let names = Vec::from_iter(gaps.iter().take(NAMED_GAPS_MAX).map(|gap| gap.key.as_str()));
     let others = if gaps.len() > names.len() { " and others" } else { "" };
     format!(
-        "it is missing: restore it, or use * for the numbers. The range of the dataset lacks {}{others}",
+        "it is missing: restore it, or use * in its place. The dataset lacks {}{others}",
         names.join(", ")
     )
 }

@@ -46,6 +46,8 @@ pub struct Glob {
     /// Whether no match is deeper than `names`.
     has_fixed_depth: bool,
     start: String,
+    /// Set if `names` ends at alternatives with a slash. Each match then begins with one of these.
+    choice_starts: Option<Vec<String>>,
     has_shards: bool,
     /// One for each name that begins with a dot or an underscore.
     hidden_names: Vec<GlobMatcher>,
@@ -63,11 +65,15 @@ impl Glob {
         let names = Vec::from_iter(fixed.map_while(|name| compile(name).ok()));
         let has_shards = Format::of(text) != Format::Images;
         let hidden = parts.iter().filter(|name| name.starts_with(['.', '_']));
+        let is_cut = parts.get(names.len()).is_some_and(|name| *name != "**");
+        let choices = first_choices(&parts.join("/")).filter(|_| is_cut);
+        let choice_starts = choices.map(|all| all.iter().map(|glob| literal_start(glob)).collect());
         Ok(Glob {
             whole: compile(&parts.join("/"))?,
             has_fixed_depth: names.len() == parts.len() && !has_shards,
             names,
             start: literal_start(text),
+            choice_starts,
             has_shards,
             hidden_names: hidden.filter_map(|name| compile(name).ok()).collect(),
         })
@@ -95,7 +101,11 @@ impl Glob {
     /// Returns whether a path below `directory` could match.
     pub(crate) fn may_match_below(&self, directory: &Path) -> bool {
         let is_too_deep = self.has_fixed_depth && directory.iter().count() >= self.names.len();
-        !is_too_deep && directory.iter().zip(&self.names).all(|(name, glob)| glob.is_match(name))
+        let prefix = [directory.as_os_str().as_encoded_bytes(), b"/"].concat();
+        let agrees = |start: &String| start.bytes().zip(&prefix).all(|(a, b)| a == *b);
+        !is_too_deep
+            && directory.iter().zip(&self.names).all(|(name, glob)| glob.is_match(name))
+            && (prefix == b"/" || self.choice_starts.iter().all(|starts| starts.iter().any(agrees)))
     }
 }
 
@@ -176,6 +186,21 @@ pub(crate) fn each_series(glob: &str) -> Result<Vec<String>, GlobError> {
     Ok(series)
 }
 
+/// Expands the first alternatives of `glob`. Returns `None` if it has none, or if a character class or
+/// an escaped backslash makes their end unclear.
+pub(crate) fn first_choices(glob: &str) -> Option<Vec<String>> {
+    if glob.replace(r"\[", "").contains('[') || glob.contains(r"\\") {
+        return None;
+    }
+    let choices = each_choice(glob, opening_braces(glob).next()?)?;
+    // Before any further braces, a comma needs no escape.
+    let plain = |choice: String| {
+        let (start, rest) = choice.split_at(opening_braces(&choice).next().unwrap_or(choice.len()));
+        start.replace(r"\,", ",") + rest
+    };
+    Some(choices.into_iter().map(plain).collect())
+}
+
 /// Expands the alternatives that begin at the offset `brace`. Returns `None` if they have no end.
 fn each_choice(glob: &str, brace: usize) -> Option<Vec<String>> {
     let mut choices = Vec::new();
@@ -245,7 +270,8 @@ mod tests {
     fn directories_without_matches_are_not_entered() {
         let enters = |glob, path: &str| Glob::new(glob).unwrap().may_match_below(path.as_ref());
         assert!(enters("2026-*/*.jpg", "2026-01") && enters("a/**/*.jpg", "a/b/c"));
-        assert!(enters("{a/b,c}/*.jpg", "a/b"));
+        assert!(enters("{a/b,c}/*.jpg", "a/b") && enters("{a/b,c}/**", "c/d"));
+        assert!(enters(r"{a\,b/c,d}/**", "a,b") && !enters("{a/b,c}/**", "a/bc"));
         assert!(!enters("2026-*/*.jpg", "2025-01") && !enters("2026-*/*.jpg", "2026-01/a"));
         assert!(!enters("*.tar", "a") && !enters("a/**/*.jpg", "b"));
     }

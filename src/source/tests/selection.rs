@@ -93,6 +93,8 @@ fn each_series_of_a_range_must_be_complete() {
         ("{a,b}{0..0}/{0..1}.tar", &["b0/0.tar!"]),
         ("{a0/{0..2},c/{0..1}}.tar", &["a0/2.tar!", "c/{0..1}.tar!"]),
         ("a0/{0..1}.{tar,tgz}", &[]),
+        ("{a0/1,b0/0,b0/1}.tar", &["b0/0.tar!"]),
+        ("{a0,c}/*.tar", &[]),
     ] {
         assert_eq!(tree.inputs(&format!("share/{glob}"), None), gaps, "{glob}");
     }

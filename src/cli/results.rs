@@ -51,12 +51,12 @@ pub(crate) fn results(
 /// # Errors
 /// They cannot be read or written, or the user interrupts.
 pub(crate) fn write_table(
-    JobResults { summary, rows }: JobResults,
+    JobResults { summary, mut rows }: JobResults,
     output: TableOutput,
     caller: &mut Caller,
 ) -> Result<Option<WrittenTable>, CommandError> {
     let interruptible = Interruptible::begin();
-    let mut table = output.with_schema(rows.schema.clone())?.begin(&rows.model, caller)?;
+    let mut table = output.with_schema(rows.table_schema()?)?.begin(&rows.model, caller)?;
     let bar = progress::files(summary.rows, "writing");
     for row in bar.wrap_iter(rows) {
         interruptible.check().map_err(ClientError::from)?;

@@ -4,7 +4,7 @@ use dlc_protocol::kept::KeptType;
 use dlc_protocol::outcome::{Outcome, RowBytes};
 
 use crate::record::{Record, Value};
-use crate::schema::{Column, Field};
+use crate::schema::{Column, ColumnType, Field, Schema};
 
 /// The content of one column in one row.
 #[derive(Clone, Copy)]
@@ -50,5 +50,28 @@ impl<'a> Cells<'a> {
                 (value, _) => Cell::Value(column, value),
             },
         }
+    }
+
+    /// Returns what the array of a column holds for this row.
+    pub(crate) fn arrow_value(&self, field: Field) -> Value {
+        match (self.get(field), field) {
+            (Cell::Null, Field::Column(Column { kind: ColumnType::Vector(length), .. })) => {
+                Value::List(vec![Value::Null; *length as usize])
+            }
+            (Cell::Null, _) => Value::Null,
+            (Cell::Text(text), _) => Value::Text(text.into()),
+            (Cell::Value(_, value) | Cell::Kept(_, value), _) => value.clone(),
+            (Cell::Ranking(_, ranks), _) => Value::List(ranks.into()),
+        }
+    }
+
+    /// Returns whether each vector has the length that `schema` declares.
+    pub(crate) fn has_vector_lengths(&self, schema: &Schema) -> bool {
+        schema.columns.iter().all(|column| match (&column.kind, self.record.get(column.position)) {
+            (ColumnType::Vector(length), Value::Floats(floats)) => {
+                floats.values().len() == *length as usize
+            }
+            _ => true,
+        })
     }
 }

@@ -13,6 +13,7 @@
 //! | the kept columns | from the dataset, also after an error |
 
 mod arrow;
+mod arrow_stream;
 mod cells;
 mod existing;
 mod kept_json;
@@ -27,6 +28,7 @@ mod writer;
 
 pub use self::arrow::file_schema::FileSchema;
 pub use self::arrow::values::kept_value;
+pub use self::arrow_stream::arrow_stream;
 pub use self::existing::{is_table, may_be_table};
 pub use self::parquet_decoder::{DecodeError, decode_parquet};
 pub use self::record::{Floats, Record, Value};

@@ -15,9 +15,9 @@ use parquet::schema::types::SchemaDescriptor;
 
 use crate::arrow::arrays;
 use crate::arrow::fields::Typing;
-use crate::cells::{Cell, Cells};
+use crate::cells::Cells;
 use crate::record::Value;
-use crate::schema::{Column, ColumnType, Field, Schema};
+use crate::schema::{Field, Schema};
 
 /// How the footer names the program that wrote the file, before its version.
 const CREATED_BY: &str = "dlc version";
@@ -38,6 +38,8 @@ pub(crate) struct ParquetEncoder {
     batch: Vec<Vec<Value>>,
     batch_bytes: usize,
     group_bytes: usize,
+    /// Whether a vector has had another length than its column, so that none can be declared.
+    has_uneven_vectors: bool,
 }
 
 impl ParquetEncoder {
@@ -50,13 +52,14 @@ impl ParquetEncoder {
             batch: Vec::new(),
             batch_bytes: 0,
             group_bytes: 0,
+            has_uneven_vectors: false,
         }
     }
 
     /// Adds a row to the current row group. After an error, the table cannot be completed.
     pub(crate) fn push(&mut self, schema: &Schema, cells: &Cells) -> Result<(), ParquetError> {
-        let values = schema.fields().map(|field| stored_value(field, cells.get(field)));
-        let row: Vec<Value> = values.collect::<Result<_, _>>()?;
+        self.has_uneven_vectors |= !cells.has_vector_lengths(schema);
+        let row = Vec::from_iter(schema.fields().map(|field| cells.arrow_value(field)));
         let bytes = dlc_protocol::encode(&row).len();
         self.batch.push(row);
         self.batch_bytes += bytes;
@@ -88,7 +91,13 @@ impl ParquetEncoder {
     /// Returns the last bytes of the file.
     pub(crate) fn finish(&mut self, schema: &Schema) -> Result<Vec<u8>, ParquetError> {
         self.write_batch()?;
-        let mut declared = ArrowSchema::new(Typing::Declared.fields(schema));
+        let mut fields = Typing::Declared.fields(schema).to_vec();
+        for (index, field) in schema.fields().enumerate() {
+            if self.has_uneven_vectors && matches!(field, Field::Column(_)) {
+                fields[index] = self.plain.fields[index].clone();
+            }
+        }
+        let mut declared = ArrowSchema::new(fields);
         if declared != *self.plain || !schema.kept.is_empty() {
             // If a file has an Arrow schema, pyarrow shows only the metadata inside that.
             for (key, value) in &self.metadata {
@@ -134,25 +143,6 @@ impl ParquetEncoder {
         writer.sync()?;
         Ok(std::mem::take(writer.inner_mut()))
     }
-}
-
-fn stored_value(field: Field, cell: Cell) -> Result<Value, ParquetError> {
-    let vector_length = match field {
-        Field::Column(Column { kind: ColumnType::Vector(length), .. }) => Some(*length as usize),
-        _ => None,
-    };
-    Ok(match (cell, vector_length) {
-        (Cell::Null, Some(length)) => Value::List(vec![Value::Null; length]),
-        (Cell::Value(_, Value::Floats(floats)), Some(length))
-            if floats.values().len() != length =>
-        {
-            return Err(ParquetError::General(format!("a vector does not have {length} values")));
-        }
-        (Cell::Null, None) => Value::Null,
-        (Cell::Text(text), _) => Value::Text(text.into()),
-        (Cell::Value(_, value) | Cell::Kept(_, value), _) => value.clone(),
-        (Cell::Ranking(_, ranks), _) => Value::List(ranks.into()),
-    })
 }
 
 fn properties(schema: &SchemaDescriptor) -> WriterProperties {

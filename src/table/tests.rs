@@ -198,6 +198,15 @@ fn a_table_is_recognized_by_its_schema() {
 }
 
 #[test]
+fn vectors_of_another_length_are_not_lost() {
+    let mut wrong = classifier(4);
+    wrong.columns[3].kind = ColumnType::Vector(3);
+    let [actual, expected] = [wrong, classifier(4)]
+        .map(|schema| decode_parquet(&classifier(4), write_examples(TableFormat::Parquet, schema)));
+    assert_eq!(actual.expect("decoded"), expected.expect("decoded"));
+}
+
+#[test]
 fn decoded_parquet_gives_the_same_table_again() {
     let mut fixed = classifier(4);
     fixed.columns[3].kind = ColumnType::Vector(2);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use dlc_model::postprocess;
+use dlc_model::postprocess::{self, embedding};
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
@@ -22,6 +22,9 @@ use crate::{Client, ClientError, ask, transfer};
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// How long to wait for that.
 const POLL_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How many rows are searched for an embedding, and held in memory meanwhile.
+const PEEKED_ROWS_MAX: usize = 1_000_000;
 
 /// The rows of a job in input order. Only the segments that overlap the current row are in memory.
 ///
@@ -45,6 +48,8 @@ pub struct Rows<'a> {
     parts: Option<Parts>,
     /// The rows of the current part that were not returned yet.
     decoded: VecDeque<Row>,
+    /// Rows that were read ahead. They come before all others.
+    peeked: VecDeque<Row>,
     job: JobId,
     /// The number of rows that the summary of an ended job promises.
     expected: Option<u64>,
@@ -86,12 +91,33 @@ impl<'a> Rows<'a> {
                     ready,
                     parts: None,
                     decoded: VecDeque::new(),
+                    peeked: VecDeque::new(),
                     job,
                     expected: None,
                     returned: 0,
                 });
             }
         }
+    }
+
+    /// Returns the columns of their table, whose embeddings have the length of the first one.
+    ///
+    /// # Errors
+    /// A segment has no readable replica, or no node is reachable.
+    pub fn table_schema(&mut self) -> Result<Schema, ClientError> {
+        let mut schema = self.schema.clone();
+        while embedding::is_included(&self.output)
+            && self.peeked.len() < PEEKED_ROWS_MAX
+            && let Some(row) = self.read_next().transpose()?
+        {
+            let length = embedding::length(&self.output, &row.outcome);
+            self.peeked.push_back(row);
+            if let Some(length) = length {
+                embedding::fix_length(&mut schema, length);
+                break;
+            }
+        }
+        Ok(schema)
     }
 
     /// Returns whether their job had ended, and stored all of them.
@@ -155,6 +181,12 @@ impl Iterator for Rows<'_> {
     type Item = Result<Row, ClientError>;
 
     fn next(&mut self) -> Option<Result<Row, ClientError>> {
+        self.peeked.pop_front().map(Ok).or_else(|| self.read_next())
+    }
+}
+
+impl Rows<'_> {
+    fn read_next(&mut self) -> Option<Result<Row, ClientError>> {
         while self.decoded.is_empty()
             && let Some(parts) = &mut self.parts
             && let Some(file) = parts.files.pop_front()

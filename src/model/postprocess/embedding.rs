@@ -72,9 +72,14 @@ pub fn row(embedding: Floats) -> Outcome {
     Record(values).encode()
 }
 
+/// Returns whether the rows that `spec` describes have embeddings.
+pub fn is_included(spec: &OutputSpec) -> bool {
+    spec.has_embedding || spec.kind == OutputKind::Embedding
+}
+
 /// Returns the length of the embedding in a row that `spec` describes, if it has one.
 pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
-    if !spec.has_embedding && spec.kind != OutputKind::Embedding {
+    if !is_included(spec) {
         return None;
     }
     match Record::decode(outcome).ok()?.get(POSITION) {
@@ -85,7 +90,7 @@ pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
 
 /// Returns the length of the embeddings in the rows that `spec` describes, if the model declares it.
 pub fn declared_length(spec: &OutputSpec, manifest: &Manifest) -> Option<u32> {
-    if !spec.has_embedding && spec.kind != OutputKind::Embedding {
+    if !is_included(spec) {
         return None;
     }
     let name = Embedding::new(spec, manifest).output?;

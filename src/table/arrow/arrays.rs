@@ -8,7 +8,7 @@ use half::f16;
 use super::fields::kept_unit;
 use crate::record::Value;
 
-/// Builds an array of a plain `data_type`.
+/// Builds an array of a plain `data_type`, or of fixed-size lists that all have their size.
 ///
 /// # Errors
 /// The type does not hold one of the `values`.
@@ -42,6 +42,9 @@ pub(crate) fn build(data_type: &DataType, values: &[&Value]) -> Result<ArrayData
             })?;
             let elements = build_elements(element.data_type(), values)?;
             array.add_buffer(offsets(lengths)).add_child_data(elements)
+        }
+        DataType::FixedSizeList(element, _) => {
+            array.add_child_data(build_elements(element.data_type(), values)?)
         }
         DataType::Struct(fields) => {
             let children = fields.iter().enumerate().map(|(index, field)| {

@@ -1,0 +1,37 @@
+//! Encodes a batch of rows in Arrow's IPC streaming format, for a reader that knows their inputs.
+
+use arrow_array::{RecordBatch, make_array};
+use arrow_ipc::writer::StreamWriter;
+use arrow_schema::{ArrowError, Schema as ArrowSchema};
+use dlc_protocol::outcome::Outcome;
+
+use crate::arrow::arrays;
+use crate::arrow::fields::Typing;
+use crate::cells::Cells;
+use crate::schema::Schema;
+
+/// Returns a whole stream with one batch. It has the columns of a Parquet table, except for `file`.
+/// `schema` must keep no columns.
+///
+/// # Errors
+/// A row does not have this schema.
+pub fn arrow_stream(schema: &Schema, outcomes: &[Outcome]) -> Result<Vec<u8>, ArrowError> {
+    let uneven = Outcome::Error(
+        "the embedding has another length than that of other images: use the task raw".into(),
+    );
+    let decode = |outcome| match Cells::new("", outcome, None) {
+        cells if cells.has_vector_lengths(schema) => cells,
+        _ => Cells::new("", &uneven, None),
+    };
+    let rows = Vec::from_iter(outcomes.iter().map(decode));
+    let fields = Typing::Declared.fields(schema);
+    let columns = schema.fields().zip(&fields).skip(1).map(|(field, declared)| {
+        let values = Vec::from_iter(rows.iter().map(|cells| cells.arrow_value(field)));
+        arrays::build(declared.data_type(), &Vec::from_iter(&values)).map(make_array)
+    });
+    let columns = columns.collect::<Result<_, _>>()?;
+    let batch = RecordBatch::try_new(ArrowSchema::new(&fields[1..]).into(), columns)?;
+    let mut writer = StreamWriter::try_new(Vec::new(), &batch.schema())?;
+    writer.write(&batch)?;
+    writer.into_inner()
+}

@@ -151,8 +151,12 @@ pub(crate) fn under_replicated(client: &mut Client) -> Result<CommandOutput, Com
     command_output(describe_repair(&under, eta), json)
 }
 
+/// Describes a cluster in which only one member stores files.
+pub(crate) const SINGLE_COPY: &str = "each has only one copy: add nodes to survive a failed disk";
+
 fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
     let mut text = match under.total {
+        0 if under.target == 1 => format!("No version lacks a replica, but {SINGLE_COPY}"),
         0 => "Every version is fully replicated".to_string(),
         total => {
             let rows = under.files.iter().map(|file| {

@@ -2,8 +2,9 @@
 
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ask};
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStatus, JobSummary, ReadRequest, Reply};
-use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
+use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use serde_json::{Value, json};
 
@@ -56,7 +57,7 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |JobSummary { info: job, .. }: &JobSummary| {
         // A partial value could be taken for the final one.
-        let accuracy = if job.status.has_ended() { job.accuracy } else { None };
+        let accuracy = job.accuracy.as_ref().filter(|_| job.status.has_ended());
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(), "problem": job.problem,

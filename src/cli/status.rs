@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use dlc_client::failover::Failover;
 use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{
     ConnectionRequest, EventFilter, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo,
     ModelDevice, NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
-use dlc_protocol::scheduler::Accuracy;
 use dlc_protocol::types::NodeId;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::AlternateScreen;
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
 use serde_json::{Value, json};
 
-use crate::files::describe_degraded_nodes;
+use crate::files::{SINGLE_COPY, describe_degraded_nodes};
 use crate::members::tcp_blocked_message;
 use crate::{Caller, CommandError, CommandOutput, command_output, tables};
 
@@ -104,6 +104,7 @@ impl Snapshot {
             json!({
                 "count": files.versions, "bytes": files.stored_bytes, "under": files.total,
                 "missing_bytes": files.missing_bytes, "rate": files.rate, "eta_s": files.seconds_left(),
+                "copies": files.target,
             })
         });
         let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
@@ -114,8 +115,8 @@ impl Snapshot {
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
                 "eta_s": seconds_left(info, stats), "assigned_nodes": stats.assigned_nodes,
-                "listing": info.is_listing, "problem": info.problem,
-                "accuracy": info.accuracy.and_then(Accuracy::ratio),
+                "listing": info.is_listing, "problem": info.problem, "seconds": stats.seconds,
+                "accuracy": info.accuracy.as_ref().and_then(Accuracy::ratio),
             })
         });
         let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
@@ -123,6 +124,7 @@ impl Snapshot {
         let unconfined = Vec::from_iter(self.cluster.iter().flat_map(|view| &view.unconfined));
         let json = json!({
             "devices": devices, "without_sandbox": unconfined,
+            "work": self.cluster.as_ref().map(CoordinatorView::work_by_node).unwrap_or_default(),
             "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members,
             "coordinator": coordinator.map(|member| &member.name),
             "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
@@ -169,6 +171,18 @@ impl CoordinatorView {
         })
     }
 
+    /// Sums what each node has done for the listed jobs. The growth of these counters is its load.
+    fn work_by_node(&self) -> Vec<Value> {
+        let mut sums: BTreeMap<&NodeId, (u64, Duration)> = BTreeMap::new();
+        for (node, work) in self.jobs.iter().flat_map(|job| &job.stages.nodes) {
+            let (images, busy) = sums.entry(node).or_default();
+            *images += work.images;
+            *busy += work.times.busy();
+        }
+        let describe = |(name, (images, busy)): (_, (u64, Duration))| json!({ "name": name, "images": images, "busy_s": busy.as_secs_f64() });
+        sums.into_iter().map(describe).collect()
+    }
+
     fn describe_late_nodes(&self) -> String {
         let describe = |node: &Straggler| format!("{} {}", node.name, node.reason);
         let lines: Vec<String> = self.late.iter().map(describe).collect();
@@ -211,6 +225,7 @@ impl CoordinatorView {
         let count = HumanCount(files.versions);
         let bytes = DecimalBytes(files.stored_bytes);
         let replication = match (files.total, files.seconds_left()) {
+            (0, _) if files.target == 1 => SINGLE_COPY.into(),
             (0, _) => "all fully replicated".into(),
             (total, Some(seconds)) => format!("{total} under-replicated, {seconds} s left"),
             (total, None) => format!("{total} under-replicated: see `under`"),

@@ -252,6 +252,7 @@ impl Wiring<'_> {
     fn start_job_files(&self) -> Result<Sender<JobFileCommand>, SystemError> {
         let (sender, commands) = bounded(1);
         let thread = JobFileThread {
+            labels: None,
             dialer: Dialer::for_member(self.shared.keyring.clone()),
             reader: ReplicaReader::new(&self.scrubber()),
             results: self.to_node.results.clone(),

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification;
+use dlc_protocol::accuracy::is_meaningful;
 use dlc_protocol::results::{FileLocation, ResultSummary, SharedLocation};
 use dlc_source::{Labels, Root};
 use dlc_util::progress;
@@ -71,19 +72,17 @@ pub fn unknown_labels<'a>(evaluation: &'a Evaluation, model_labels: &[String]) -
     labels.filter(|label| !is_known(label)).collect()
 }
 
-/// Returns the accuracy, unless the model knows none of the true labels. They are then probably the
-/// names of directories that are no classes.
+/// Returns the accuracy, unless the model lacks most of the true classes.
 pub fn accuracy(summary: &ResultSummary, evaluation: &Evaluation) -> Option<f64> {
     let unknown = unknown_labels(evaluation, &summary.labels);
-    let has_known_label = evaluation.correct() > 0 || unknown.len() < evaluation.classes.len();
-    has_known_label.then(|| evaluation.accuracy())
+    is_meaningful(evaluation.classes.len(), unknown.len()).then(|| evaluation.accuracy())
 }
 
 /// Returns the first line of the evaluation.
 pub fn headline(summary: &ResultSummary, evaluation: &Evaluation) -> String {
     match accuracy(summary, evaluation) {
         Some(_) => evaluation.describe_accuracy("labelled image"),
-        None => "No accuracy: the model knows none of the dataset's labels.".into(),
+        None => "No accuracy: the model lacks most of the dataset's classes.".into(),
     }
 }
 

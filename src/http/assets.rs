@@ -38,6 +38,7 @@ const ASSETS: &[Asset] = assets![
     "dashboard/files.js",
     "dashboard/format.js",
     "dashboard/jobs.js",
+    "dashboard/load.js",
     "dashboard/main.js",
     "dashboard/rates.js",
     "dashboard/ring.js",

@@ -9,10 +9,11 @@ use std::num::NonZero;
 use dlc_client::jobs::{self, IfIncomplete, JobResults, PreparedJob, stages};
 use dlc_client::{Client, ClientError, ask, registry};
 use dlc_model::postprocess::{OutputRequest, parse_threshold};
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::address::normalize_root;
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
-use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl};
+use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::scheme::{SchemeError, check_scheme};
 use dlc_protocol::types::{Digest, JobId, ModelName, NameError};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
@@ -343,7 +344,7 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "skipped": info.skipped,
         "column": info.column,
         "rate_10s": stats.rate_10s,
-        "accuracy": info.accuracy.and_then(Accuracy::ratio),
+        "accuracy": info.accuracy.as_ref().and_then(Accuracy::ratio),
         "problem": info.problem,
         "out": info.parts.as_ref().map(|(parts, _)| &parts.root),
         "unchanged": progress.map_or(0, |progress| progress.unchanged),
@@ -381,7 +382,7 @@ impl TableRequest {
     pub(crate) fn open(self, client: &mut Client) -> Result<Table<'_>, HttpError> {
         let mut results = jobs::results(client, self.job)?;
         results.check_complete(self.if_incomplete)?;
-        let layout = TableLayout::new(self.format, results.rows.schema.clone());
+        let layout = TableLayout::new(self.format, results.rows.table_schema()?);
         Ok(Table { results, format: self.format, layout: layout.map_err(JobsError::from)? })
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{Placement, Reply, Request};
 use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
 use dlc_protocol::job::OutputSpec;
@@ -14,7 +15,7 @@ use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source}
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Accuracy, Assignment, DeviceName, LoadFailure, TaskResult};
+use dlc_protocol::scheduler::{Assignment, DeviceName, LoadFailure, TaskResult};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, ServerId, View, WallTime,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::refusal::Refusal;
+use crate::accuracy::Accuracy;
 use crate::counter::Counter;
 use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::job::{IdempotencyKey, OutputSpec};
@@ -20,7 +21,6 @@ use crate::model::{HubCommit, Model, ModelFiles};
 use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
 use crate::results::{FileLocation, Row, SharedLocation};
-use crate::scheduler::Accuracy;
 use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::stages::JobStages;
 use crate::task_times::TaskTimes;
@@ -346,6 +346,8 @@ pub struct UnderReplicated {
     pub versions: u64,
     /// The size of all versions in bytes, counting each version once.
     pub stored_bytes: u64,
+    /// The number of replicas that each version should have on the present members.
+    pub target: u64,
     /// The members whose disks are unhealthy.
     pub disks: Vec<(NodeId, DiskState)>,
     /// The members whose links are slow.
@@ -558,6 +560,8 @@ pub struct JobStats {
     pub rate_10s: f64,
     /// The rate from submission until now, or until the last row if the job has ended.
     pub rate_total: f64,
+    /// The length of that time, in seconds.
+    pub seconds: f64,
     /// The live nodes that were assigned one of its tasks in the last 10 s. Empty after it ends.
     pub assigned_nodes: Vec<NodeId>,
 }

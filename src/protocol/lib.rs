@@ -37,6 +37,7 @@
 // No files, sockets, clocks or threads: see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod accuracy;
 pub mod address;
 mod bytes;
 pub mod client;

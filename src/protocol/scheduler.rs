@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::accuracy::Accuracy;
 use crate::downloads::{DownloadOrder, DownloadReport};
 use crate::job::{JobSpec, OutputSpec};
 use crate::listing::{Access, Cursor, CursorId, Findings, ListRequest, ListedPage, SharedFile};
@@ -185,26 +186,6 @@ pub enum JobCommand {
 impl From<JobSpec> for JobCommand {
     fn from(spec: JobSpec) -> JobCommand {
         JobCommand::Submit { spec: spec.into(), at: WallTime(0) }
-    }
-}
-
-/// A job's top-1 accuracy against the labels of its dataset.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accuracy {
-    /// The number of rows with the correct label.
-    pub correct: u64,
-    /// The number of rows that have a ground-truth label, including error rows.
-    pub labelled: u64,
-    /// Whether the model can predict any of these labels. If not, they are no ground truth, but
-    /// other names, such as those of cameras or days.
-    pub has_known_label: bool,
-}
-
-impl Accuracy {
-    /// Returns the fraction of correct rows, or `None` if no row has a ground-truth label.
-    pub fn ratio(self) -> Option<f64> {
-        (self.labelled > 0 && self.has_known_label)
-            .then(|| self.correct as f64 / self.labelled as f64)
     }
 }
 

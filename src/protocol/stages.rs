@@ -69,10 +69,14 @@ impl StageTimes {
         if self.get(first) > self.get(second) { first } else { second }
     }
 
+    /// Returns the time of decoding or of inference, whichever is longer.
+    pub fn busy(&self) -> Duration {
+        self.get(self.longer(Stage::Decoding, Stage::Inference))
+    }
+
     /// Returns the time that has passed.
     pub fn total(&self) -> Duration {
-        let busy = self.get(self.longer(Stage::Decoding, Stage::Inference));
-        busy + self.get(Stage::Reading) + self.get(Stage::Waiting)
+        self.busy() + self.get(Stage::Reading) + self.get(Stage::Waiting)
     }
 
     /// Returns the share of the total in which `stage` was busy, from 0 to 1.

@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{ResultSummary, Row, page_name, segment_name};
-use dlc_protocol::scheduler::{Accuracy, JobCommand, LoggedPage, LoggedSegment};
+use dlc_protocol::scheduler::{JobCommand, LoggedPage, LoggedSegment};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, JobId, WallTime};

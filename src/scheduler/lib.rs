@@ -401,7 +401,7 @@ impl Scheduler {
             is_listing: job.is_listing(),
             skipped: job.skipped().total(),
             problem: job.failure.clone().or_else(|| self.explain_wait(job, now, uptime)),
-            accuracy: (job.accuracy.labelled > 0).then_some(job.accuracy),
+            accuracy: (job.accuracy.labelled > 0).then(|| job.accuracy.clone()),
             warnings: job.warnings.clone(),
             parts: job.spec.parts().cloned().zip(job.parts_progress()),
         }

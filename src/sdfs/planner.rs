@@ -654,6 +654,6 @@ impl Planner {
 }
 
 /// Returns the replication factor, capped at the number of members that keep replicas.
-fn desired_replicas(view: &View) -> usize {
+pub fn desired_replicas(view: &View) -> usize {
     view.members.values().filter(|member| member.retains_replicas()).take(REPLICAS).count()
 }

@@ -222,6 +222,7 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
         for page in &mut pages {
             page.wait_for(&format!("{} && {}", shows(job, "images/s"), shows(job, "100 of 101")));
         }
+        pages[0].wait_for("/[1-9][\\d.]* images/.test(load.innerText)");
         cluster.ok("n1", &["pause", job]);
         pages[0].wait_for(&shows(job, "paused"));
     }
@@ -238,7 +239,7 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
         page.wait_for("document.querySelector('[data-name=n3]').dataset.state === 'failed'");
         page.wait_for(&says("fully replicated"));
         page.wait_for("document.querySelectorAll('.ended').length === 2");
-        page.wait_for("/accuracy \\d+\\.\\d %/.test(document.querySelector('.ended').innerText)");
+        page.wait_for("/images in [\\d.]+ s.*accuracy \\d+\\.\\d %/.test(document.querySelector('.ended').innerText)");
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
         page.check_accessibility("at rest");
         assert!(page.console.is_empty(), "{:?}", page.console);
@@ -252,7 +253,7 @@ fn open_with_token(cluster: &mut Cluster, dir: &Path) -> Option<(Browser, Socket
         test_support::skipped("chromium is not installed");
         return None;
     };
-    page.wait_for("health.textContent === 'healthy'");
+    page.wait_for("health.textContent === 'healthy' && files.innerText.includes('only one copy')");
     Some((page, addr, token))
 }
 

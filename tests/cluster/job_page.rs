@@ -97,6 +97,8 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     page.click("[name=pause]");
     page.wait_for(&says("paused"));
     assert_eq!(page.evaluate(BOXES_FIT), true);
+    assert_eq!(page.evaluate("document.querySelector('.picture text')"), Value::Null);
+    assert_eq!(page.evaluate("document.querySelector('.tile li').innerText.includes('<hr')"), true);
 
     cluster.kill(&coordinator);
     page.wait_for(&says(&format!("running without {coordinator}")));
@@ -174,6 +176,36 @@ fn a_token_of_the_dashboard_shows_images_of_rows_but_submits_nothing() {
     }
 }
 
+#[test]
+fn true_labels_and_an_accuracy_are_shown_if_the_model_has_most_classes() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("net.onnx"), columns(3, 2)).unwrap();
+    fs::write(dir.join("labels.txt"), "cat\ndog").unwrap();
+    // The model calls each of them a cat.
+    let image = image::GrayImage::from_fn(2, 2, |x, _| [if x == 0 { 255 } else { 0 }].into());
+    for class in ["pets/cat", "pets/dog", "pets/fox", "zoo/cat", "zoo/elk", "zoo/fox"] {
+        fs::create_dir_all(dir.join("photos").join(class)).unwrap();
+        image.save(dir.join("photos").join(class).join("0.png")).unwrap();
+    }
+    let cluster = start_cluster(dir, 2);
+    for dataset in ["./photos/pets", "./photos/zoo"] {
+        cluster.ok("n1", &["infer", "net.onnx", dataset, "--out", "-"]);
+    }
+    assert!(cluster.json("n1", &["evaluate", "1"])["accuracy"].is_null());
+    for (job, is_judged) in [(0, true), (1, false)] {
+        let url = format!("{}&job={job}", dashboard_url(&cluster, "n1"));
+        let Some(mut page) = Browser::open(&url, 1280) else {
+            return skipped("chromium is not installed");
+        };
+        page.wait_for(&format!("tiles.children.length === 3 && {}", says("took ")));
+        assert_eq!(page.evaluate(&says("accuracy 33.3 %")), is_judged);
+        assert_eq!(page.evaluate(&says("true: fox")), is_judged);
+        assert_eq!(page.evaluate(&says("true: cat")), false);
+        page.check_accessibility("job page with true labels");
+    }
+}
+
 fn get_image(addr: SocketAddr, path: &str) -> image::RgbImage {
     let url = format!("http://{addr}{path}");
     let curl = std::process::Command::new("curl").args(["-s", "--noproxy", "*", &url]).output();
@@ -191,7 +223,7 @@ const ENLARGE: &str = "const real = fetch; window.fetch = async (...request) => 
         role: index == 0 ? 'coordinator' : index < 7 ? 'standby' : 'worker' }));
     status.jobs = hundred((job) => ({
         job, type: 'dinov2-small', dataset: `s3://photos/2026/day-${job}`, status: 'IN_PROGRESS',
-        count: 97 * job, total: 10000, rate_10s: 400 + job % 7, weight: 1, errors: 0,
+        seconds: 60, count: 97 * job, total: 10000, rate_10s: 400 + job % 7, weight: 1, errors: 0,
         assigned_nodes: status.members.map((member) => member.name),
         problem: job == 77 ? 'no live node shares its directory' : null }));
     return Response.json(status);

@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_node::io::{JobFileUpload, NodeEvent};
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::Placement;
 use dlc_protocol::listing::{ListedFile, Locator};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::scheduler::{
-    Accuracy, AssignedInput, Assignment, InputRef, LoadFailure, TaskResult,
-};
+use dlc_protocol::scheduler::{AssignedInput, Assignment, InputRef, LoadFailure, TaskResult};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, JobId, NodeId, Time};

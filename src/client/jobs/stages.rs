@@ -21,6 +21,7 @@ pub fn add_to_json(job: &mut Value, stages: &JobStages) {
         let rate = *images as f64 / times.total().as_secs_f64();
         let mut node =
             json!({ "name": name, "images": images, "rate": rate, "gpu": times.is_on_gpu });
+        node["busy"] = json!(times.busy().div_duration_f64(times.total()));
         add_times(&mut node, times);
         node
     });

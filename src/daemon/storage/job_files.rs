@@ -1,6 +1,7 @@
 //! The `job-files` thread: on the coordinator, uploads the pages, segments and result files of jobs
 //! to their replica holders, and reads pages back.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -8,12 +9,12 @@ use crossbeam_channel::{Receiver, Sender};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::{self, LabelSet};
 use dlc_node::io::{JobFileUpload, NodeEvent};
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::Placement;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::results::ResultSummary;
-use dlc_protocol::scheduler::Accuracy;
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, Digest, JobId, ServerId};
@@ -49,6 +50,8 @@ pub(crate) struct JobFileThread {
     pub(crate) dialer: Dialer,
     pub(crate) reader: ReplicaReader,
     pub(crate) results: Sender<NodeEvent>,
+    /// The labels that were read last, with the digest of their file. Each segment needs them.
+    pub(crate) labels: Option<(Digest, Vec<String>)>,
 }
 
 impl JobFileThread {
@@ -73,11 +76,15 @@ impl JobFileThread {
             JobFileContent::Page { .. } => file.encode(),
             JobFileContent::Segment { rows, .. } => {
                 accuracy = classification::accuracy(&output, rows);
-                if accuracy.labelled > 0 && !accuracy.has_known_label {
-                    let labels = description.and_then(|file| self.read_labels(&output, &file));
-                    let mut truths = rows.iter().filter_map(|row| row.truth.as_deref());
-                    accuracy.has_known_label = labels
-                        .is_none_or(|labels| truths.any(classification::can_predict(&labels)));
+                if accuracy.labelled > 0
+                    && let Some(labels) =
+                        description.and_then(|file| self.read_labels(&output, &file))
+                {
+                    let is_known = classification::can_predict(&labels);
+                    let truths = rows.iter().filter_map(|row| row.truth.as_deref());
+                    for truth in BTreeSet::from_iter(truths) {
+                        accuracy.classes.add(truth, is_known(truth));
+                    }
                 }
                 file.encode()
             }
@@ -115,12 +122,19 @@ impl JobFileThread {
 
     /// A file that cannot be parsed has no labels, and no node has computed a row with it.
     fn read_labels(&mut self, output: &OutputSpec, file: &LocatedBlob) -> Option<Vec<String>> {
+        if let Some((digest, labels)) = &self.labels
+            && *digest == file.blob.digest
+        {
+            return Some(labels.clone());
+        }
         let content = self.read(file)?;
         let labels = match output.parameters {
             Some(_) => LabelSet::parse(&content).map(|set| set.labels),
             None => Manifest::parse(&content, "").ok().map(|manifest| manifest.labels),
         };
-        Some(labels.unwrap_or_default())
+        let labels = labels.unwrap_or_default();
+        self.labels = Some((file.blob.digest, labels.clone()));
+        Some(labels)
     }
 
     fn read_page(&mut self, file: &LocatedBlob) -> Option<Arc<[ListedFile]>> {

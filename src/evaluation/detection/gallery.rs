@@ -40,6 +40,16 @@ pub struct DrawnBox {
     pub rectangle: Rectangle,
 }
 
+impl DrawnBox {
+    /// Returns its label, with the confidence of a detection.
+    pub fn caption(&self) -> String {
+        match self.confidence {
+            Some(confidence) => format!("{} {confidence:.2}", self.label),
+            None => self.label.clone(),
+        }
+    }
+}
+
 /// An image with its boxes.
 #[derive(Clone, Debug)]
 pub struct DrawnImage {

@@ -37,7 +37,7 @@ impl Rectangle {
         self.width * self.height
     }
 
-    fn intersection(&self, other: &Rectangle) -> f64 {
+    pub(crate) fn intersection(&self, other: &Rectangle) -> f64 {
         let width = (self.x + self.width).min(other.x + other.width) - self.x.max(other.x);
         let height = (self.y + self.height).min(other.y + other.height) - self.y.max(other.y);
         width.max(0.0) * height.max(0.0)

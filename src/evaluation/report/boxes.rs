@@ -6,6 +6,7 @@ use dlc_util::progress;
 use dlc_util::terminal::counted;
 use indicatif::HumanCount;
 
+use super::captions::place_captions;
 use super::html::{self, escape, paragraphs, table_row};
 use crate::detection::findings::{details, headline, overview_headline, overview_warnings, ratio};
 use crate::detection::{
@@ -16,8 +17,6 @@ use crate::job::EndedJob;
 
 /// Maximum length of a thumbnail's longer side, in pixels.
 const THUMBNAIL_SIDE: u32 = 640;
-/// The label of a box that begins further right, in percent, ends at the box's right edge.
-const LABEL_START_MAX: f64 = 70.0;
 const LEGEND: [(BoxKind, &str); 6] = [
     (BoxKind::Correct, "correct detection"),
     (BoxKind::Wrong, "wrong detection"),
@@ -118,7 +117,8 @@ fn cards(
         let DrawnImage { file, width, height, boxes } = image;
         let thumbnail = html::thumbnail(job, file, THUMBNAIL_SIDE);
         // In reverse, so that the most confident detection is on top.
-        let shapes: String = boxes.iter().rev().map(|drawn| shape(drawn, image)).collect();
+        let placed = boxes.iter().zip(place_captions(image)).rev();
+        let shapes: String = placed.map(|(drawn, place)| shape(drawn, place, image)).collect();
         format!(
             "<figure><div class=\"frame\" style=\"--ratio:{width}/{height}\">{thumbnail}\
              <svg>{shapes}</svg></div><figcaption><b>{}</b><br><span class=\"dim\">{}</span>\
@@ -130,23 +130,26 @@ fn cards(
     format!("<div class=\"detections\">\n{}</div>\n", cards.collect::<String>())
 }
 
-/// Draws a box in percent of its image, so that lines and labels keep their size on any screen. A
-/// detection has its label at the top, and a true box at the bottom.
-fn shape(drawn: &DrawnBox, image: &DrawnImage) -> String {
-    let Rectangle { x, y, width, height } = drawn.rectangle;
-    let [x, width] = [x, width].map(|pixels| 100.0 * pixels / f64::from(image.width));
-    let [y, height] = [y, height].map(|pixels| 100.0 * pixels / f64::from(image.height));
-    let label = escape(&drawn.label);
-    let (text, text_y, dy) = match drawn.confidence {
-        Some(confidence) => (format!("{label} {confidence:.2}"), y, 13),
-        None => (label, y + height, -4),
+/// Draws a box in percent of its image, so that lines and captions keep their size on any screen. A
+/// caption without a `place` is only a tooltip.
+fn shape(drawn: &DrawnBox, place: Option<Rectangle>, image: &DrawnImage) -> String {
+    let in_percent = |Rectangle { x, y, width, height }| {
+        let [x, width] = [x, width].map(|pixels| 100.0 * pixels / f64::from(image.width));
+        let [y, height] = [y, height].map(|pixels| 100.0 * pixels / f64::from(image.height));
+        Rectangle { x, y, width, height }
     };
-    let (anchor, text_x, dx) =
-        if x > LABEL_START_MAX { ("end", x + width, -3) } else { ("start", x, 3) };
+    let text = escape(&drawn.caption());
+    let caption = place.map(in_percent).map(|Rectangle { x, y, height, .. }| {
+        format!(
+            "<text x=\"{x:.2}%\" y=\"{:.2}%\" dx=\"3\" dy=\"4\">{text}</text>",
+            y + height / 2.0
+        )
+    });
+    let Rectangle { x, y, width, height } = in_percent(drawn.rectangle);
     format!(
         "<g class=\"{}\"><title>{text}</title><rect x=\"{x:.2}%\" y=\"{y:.2}%\" \
-         width=\"{width:.2}%\" height=\"{height:.2}%\"/><text x=\"{text_x:.2}%\" \
-         y=\"{text_y:.2}%\" dx=\"{dx}\" dy=\"{dy}\" text-anchor=\"{anchor}\">{text}</text></g>",
-        css_class(drawn.kind)
+         width=\"{width:.2}%\" height=\"{height:.2}%\"/>{}</g>",
+        css_class(drawn.kind),
+        caption.unwrap_or_default()
     )
 }

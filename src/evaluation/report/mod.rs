@@ -2,6 +2,7 @@
 //! is known.
 
 mod boxes;
+mod captions;
 mod html;
 mod labels;
 mod sample;
@@ -27,7 +28,7 @@ pub fn render<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<Strin
         Some(evaluation) if classification::accuracy(summary, &evaluation).is_some() => {
             labels::render(job, summary, &evaluation)
         }
-        // The subdirectories are no classes of this model, so every image would be a mistake.
+        // The subdirectories are no classes of this model, so most images would be mistakes.
         Some(evaluation) => {
             html::paragraphs("dim", &[classification::headline(summary, &evaluation)])
                 + &html::paragraphs("warning", &classification::warnings(summary, &evaluation))

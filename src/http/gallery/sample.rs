@@ -44,6 +44,8 @@ struct Tile {
     row: String,
     file: String,
     error: Option<String>,
+    /// The label that its dataset gives it.
+    truth: Option<String>,
     /// The width and the height that boxes refer to.
     size: Option<[u32; 2]>,
     predictions: Vec<Prediction>,
@@ -117,9 +119,9 @@ impl Filter {
 }
 
 impl Tile {
-    fn new(Row { file, outcome, .. }: Row, kind: OutputKind) -> Tile {
+    fn new(Row { file, truth, outcome, .. }: Row, kind: OutputKind) -> Tile {
         let row = Digest::of(file.as_bytes()).to_string()[..ROW_ID_DIGITS].into();
-        let tile = Tile { row, file, ..Tile::default() };
+        let tile = Tile { row, file, truth, ..Tile::default() };
         let completed = match kind {
             _ if let Outcome::Error(error) = &outcome => Err(error.to_string()),
             OutputKind::Classification | OutputKind::MultiLabel => {

@@ -1,11 +1,9 @@
 // The tiles of a gallery: an image with its label or its boxes.
 
+import { formatPercent } from "./dashboard/format.js";
 import { element, svgElement } from "./dom.js";
 
 const BOX_COLORS = ["#ffd43b", "#69db7c", "#74c0fc", "#ffa8a8", "#e599f7", "#66d9e8", "#ffc078"];
-const BOX_LABEL_LENGTH_MAX = 20;
-/** The height of a box's label, as a fraction of the image's longer side. */
-const BOX_LABEL_HEIGHT = 0.06;
 
 /** Loads an image only when it comes near the viewport. */
 const lazyLoader = new IntersectionObserver(
@@ -18,29 +16,35 @@ const lazyLoader = new IntersectionObserver(
   { rootMargin: "600px" },
 );
 
-export const formatPercent = (fraction) => `${Math.round(100 * fraction)} %`;
-
-function colorOf(label) {
-  const hash = [...label].reduce((sum, letter) => (31 * sum + letter.codePointAt(0)) % 9973, 0);
-  return BOX_COLORS[hash % BOX_COLORS.length];
+/** Returns the `label`, the `color` and the `members` of each class, the most confident one first. */
+function classesOf(boxes) {
+  const groups = [...Map.groupBy(boxes, (box) => box.label)];
+  const colorOf = (index) => BOX_COLORS[index % BOX_COLORS.length];
+  return groups.map(([label, members], index) => ({ label, members, color: colorOf(index) }));
 }
 
-function drawBox({ label, confidence, box: [left, top, right, bottom] }, imageWidth, fontSize) {
-  const color = colorOf(label);
-  const text = `${[...label].slice(0, BOX_LABEL_LENGTH_MAX).join("")} ${formatPercent(confidence)}`;
-  const frame = { x: left, y: top, width: right - left, height: bottom - top, stroke: color };
-  // The text runs toward the wider side of the image.
-  const anchor = imageWidth - left < right ? { x: right, "text-anchor": "end" } : { x: left };
-  const place = { ...anchor, y: top + fontSize, "font-size": fontSize, fill: color };
-  return [svgElement("rect", frame), svgElement("text", place, text)];
+function drawBox({ label, confidence, box: [left, top, right, bottom] }, stroke) {
+  const frame = { x: left, y: top, width: right - left, height: bottom - top, stroke };
+  return svgElement("rect", frame, svgElement("title", {}, `${label} ${formatPercent(confidence)}`));
 }
 
 /** The overlay is fitted into the tile like the image, so both have the same coordinates. */
 function drawBoxes([width, height], boxes) {
-  const fontSize = BOX_LABEL_HEIGHT * Math.max(width, height);
+  const draw = ({ members, color }) => members.map((box) => drawBox(box, color));
   // The most confident box comes first, and must be drawn last.
-  const shapes = boxes.toReversed().flatMap((box) => drawBox(box, width, fontSize));
+  const shapes = classesOf(boxes).flatMap(draw).reverse();
   return svgElement("svg", { viewBox: `0 0 ${width} ${height}`, "aria-hidden": true }, ...shapes);
+}
+
+/** Names the colors below the image, because captions on it would hide small boxes. */
+function createLegend(boxes) {
+  const entry = ({ label, members, color }) => {
+    const amount = members.length > 1 ? `×${members.length}` : formatPercent(members[0].confidence);
+    const item = element("li", {}, `${label} ${amount}`);
+    item.style.setProperty("--color", color);
+    return item;
+  };
+  return element("ul", {}, ...classesOf(boxes).map(entry));
 }
 
 function createPicture({ loadImage, size, boxes }) {
@@ -60,14 +64,17 @@ function createPicture({ loadImage, size, boxes }) {
 
 /**
  * Creates the tile of a `file`. It shows its `error`, or else the image whose URL `loadImage`
- * resolves with. `boxes` are in the pixels of `size`.
+ * resolves with. `boxes` are in the pixels of `size`. `truth` corrects a wrong `badge`.
  */
-export function createTile({ file, error, loadImage, badge = "", size, boxes = [] }) {
+export function createTile({ file, error, loadImage, badge = "", truth, size, boxes = [] }) {
   const picture =
     error || !loadImage
       ? element("span", { className: "picture" }, element("i", {}, error ?? "no preview"))
       : createPicture({ loadImage, size, boxes });
   const properties = { className: "tile", title: error ? `${file}: ${error}` : file };
   const caption = element("div", {}, file.split("/").pop());
-  return element("div", properties, picture, element("b", {}, badge), caption);
+  const tile = element("div", properties, picture, element("b", {}, badge), caption);
+  if (truth != null) caption.before(element("div", { className: "truth" }, `true: ${truth}`));
+  if (size && boxes.length) caption.before(createLegend(boxes));
+  return tile;
 }

@@ -4,11 +4,11 @@
 use std::collections::HashSet;
 
 use dlc_image::Geometry;
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::Accuracy;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 use ndarray::Array2;
 use serde::{Deserialize, Serialize};
@@ -257,7 +257,7 @@ pub fn ranking(outcome: &Outcome) -> Result<Vec<Prediction>, &str> {
 }
 
 /// Compares the rows of a job with their true labels. An error row is wrong. Only the rows of a
-/// classifier count. Only a correct row shows [`Accuracy::has_known_label`] here.
+/// classifier count. [`Accuracy::classes`] stays empty.
 pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
     let mut accuracy = Accuracy::default();
     if !spec.kind.is_classifier() {
@@ -272,7 +272,7 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
             accuracy.correct += u64::from(predicted.is_some_and(|(label, _)| label == *truth));
         }
     }
-    Accuracy { has_known_label: accuracy.correct > 0, ..accuracy }
+    accuracy
 }
 
 /// Returns a test of whether a model with these `labels` can predict a label.

@@ -1,7 +1,7 @@
 //! Tests of the postprocessors, on handwritten tensors.
 
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::Accuracy;
 use ndarray::array;
 use serde_json::{Value, json};
 
@@ -110,7 +110,7 @@ fn accuracy_counts_error_rows_as_wrong_and_ignores_rows_without_truth() {
         truth: truth.map(String::from),
         outcome,
     });
-    assert_eq!(accuracy(&spec, &rows), Accuracy { correct: 1, labelled: 3, has_known_label: true });
+    assert_eq!(accuracy(&spec, &rows), Accuracy { correct: 1, labelled: 3, ..Accuracy::default() });
     assert_eq!(accuracy(&OutputSpec::embedding(), &rows), Accuracy::default());
 }
 

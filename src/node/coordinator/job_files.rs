@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{Placement, Refusal};
 use dlc_protocol::downloads::DownloadReport;
 use dlc_protocol::failpoints;
@@ -16,7 +17,6 @@ use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
 use dlc_protocol::parts::LookupReply;
 use dlc_protocol::peer::ForwardId;
 use dlc_protocol::results::page_name;
-use dlc_protocol::scheduler::Accuracy;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, Index, JobId, NodeId};
 use dlc_scheduler::job_file::JobFile;
@@ -110,7 +110,7 @@ impl Coordinator {
             Err(refusal) => return self.finish_file(ctx, blob, Err(refusal)),
         };
         let (file, accuracy) = &self.job_files.files[&blob];
-        ctx.propose(None, file.command(files.remove(0), *accuracy, ctx.wall_now()));
+        ctx.propose(None, file.command(files.remove(0), accuracy.clone(), ctx.wall_now()));
         // The scheduler hears of it only when the entry is applied. Before that, it would store the
         // same content again.
         self.job_files.proposed.insert(ctx.raft.last_index(), blob);

@@ -19,7 +19,7 @@ use dlc_protocol::types::{DiskState, FileName, JobId};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::catalog::VersionRecord;
 use dlc_sdfs::datasets::Dataset;
-use dlc_sdfs::planner::Shortage;
+use dlc_sdfs::planner::{Shortage, desired_replicas};
 
 use super::Coordinator;
 use crate::context::Context;
@@ -189,6 +189,7 @@ impl Coordinator {
         let mut report = UnderReplicated {
             versions: ctx.state.catalog.version_count() as u64,
             stored_bytes: ctx.state.catalog.total_bytes(),
+            target: desired_replicas(&ctx.view) as u64,
             rate: self.planner.repair_rate(ctx.now),
             disks: bad_disks.map(|member| (member.node.clone(), member.health.disk)).collect(),
             slow: members()

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
@@ -14,9 +15,7 @@ use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::Model;
 use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{
-    Accuracy, ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment,
-};
+use dlc_protocol::scheduler::{ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment};
 use dlc_protocol::stages::JobStages;
 use dlc_protocol::stored::{from_v1, since_v2};
 use dlc_protocol::task_times::TaskTimes;
@@ -222,6 +221,7 @@ impl Job {
             p99: self.latency.percentile(99),
             rate_10s: self.throughput.rate(millis(self.submitted_uptime), millis(uptime)),
             rate_total: self.row_count as f64 * 1_000.0 / run_time as f64,
+            seconds: run_time as f64 / 1_000.0,
             assigned_nodes: if self.is_final() { Vec::new() } else { Vec::from_iter(assigned) },
         }
     }
@@ -385,9 +385,7 @@ impl Job {
         {
             writing.caught_up = uptime;
         }
-        self.accuracy.correct += segment.accuracy.correct;
-        self.accuracy.labelled += segment.accuracy.labelled;
-        self.accuracy.has_known_label |= segment.accuracy.has_known_label;
+        self.accuracy.merge(&segment.accuracy);
         self.segments.insert(segment.file.blob.id, segment.clone());
         true
     }

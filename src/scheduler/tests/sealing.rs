@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobInfo, JobStatus};
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::listing::{
@@ -10,7 +11,7 @@ use dlc_protocol::listing::{
 };
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, LoggedSegment, WorkerStatus};
+use dlc_protocol::scheduler::{JobCommand, JobControl, LoggedSegment, WorkerStatus};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::selection::Selection;
 use dlc_protocol::types::{Digest, JobId, Time, WallTime};

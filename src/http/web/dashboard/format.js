@@ -6,6 +6,15 @@ const JOB_COLORS = ["#3b82c4", "#d9822b", "#2c9a6a", "#a05fb4", "#c94f4f", "#7a8
 export const formatNumber = (value) =>
   value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
 
+export const formatPercent = (fraction) => `${Math.round(100 * fraction)} %`;
+
+export const formatCount = (count, noun) =>
+  `${formatNumber(count)} ${noun}${count === 1 ? "" : "s"}`;
+
+/** A list from Python or from a pipe is named like a file in the working directory. */
+export const formatDataset = (job) =>
+  job.dataset?.replace(/^(.*)\/stdin\.(parquet|txt)$/, "a list from $1/");
+
 export function formatBytes(bytes) {
   let value = bytes;
   let unit = 0;

@@ -2,7 +2,15 @@
 
 import { $, element, update } from "../dom.js";
 import { linkTo } from "../location.js";
-import { formatDuration, formatList, formatNumber, hasEnded, jobColor } from "./format.js";
+import {
+  formatCount,
+  formatDataset,
+  formatDuration,
+  formatList,
+  formatNumber,
+  hasEnded,
+  jobColor,
+} from "./format.js";
 
 /** Further ended jobs are folded away. */
 const ENDED_JOBS_MAX = 5;
@@ -10,7 +18,7 @@ const ENDED_JOBS_MAX = 5;
 const DETAILED_JOBS_MAX = 6;
 const NODES_NAMED = 8;
 
-const errorSuffix = (job) => (job.errors ? `, ${formatNumber(job.errors)} errors` : "");
+const errorSuffix = (job) => (job.errors ? `, ${formatCount(job.errors, "error")}` : "");
 const accuracySuffix = (job) =>
   job.accuracy == null ? "" : `, accuracy ${(100 * job.accuracy).toFixed(1)} %`;
 const details = (job) => errorSuffix(job) + accuracySuffix(job);
@@ -22,7 +30,7 @@ function problem(job, verb) {
 
 function title(job) {
   // Without a token, the dataset's name is redacted.
-  const text = [job.job, job.type, job.dataset].filter((part) => part != null).join(" · ");
+  const text = [job.job, job.type, formatDataset(job)].filter((part) => part != null).join(" · ");
   return element("a", { href: linkTo(job.job), title: text }, text);
 }
 
@@ -54,21 +62,23 @@ function compactRow(job) {
 
 function detailedRow(job) {
   const progress = `${formatNumber(job.count)} of ${formatNumber(job.total)}${details(job)}`;
-  const remaining = job.eta_s == null ? "" : `${formatDuration(job.eta_s)} left`;
+  const remaining = job.eta_s == null ? "" : `, ${formatDuration(job.eta_s)} left`;
+  const times = `${formatDuration(job.seconds)} so far${remaining}`;
   const nodes = formatList(job.assigned_nodes, ", ", NODES_NAMED);
   return jobRow(
     job,
     "job",
     element("div", {}, element("b", {}, title(job)), ...spans(state(job))),
     progressBar(job),
-    element("div", { className: "dim" }, ...spans(progress, remaining)),
+    element("div", { className: "dim" }, ...spans(progress, times)),
     element("div", { className: "dim" }, nodes && `on ${nodes}`),
     ...problem(job, "waits"),
   );
 }
 
 function endedRow(job) {
-  const summary = `${job.status.toLowerCase()}, ${formatNumber(job.count)} images`;
+  const images = formatCount(job.count, "image");
+  const summary = `${job.status.toLowerCase()}, ${images} in ${formatDuration(job.seconds)}`;
   return jobRow(
     job,
     "ended",

@@ -8,6 +8,7 @@ import { departedMembers, renderEvents } from "./events.js";
 import { renderFiles } from "./files.js";
 import { formatList } from "./format.js";
 import { renderJobs } from "./jobs.js";
+import { renderLoad } from "./load.js";
 import { renderRates } from "./rates.js";
 import { renderRing } from "./ring.js";
 
@@ -48,6 +49,7 @@ function render(status) {
   if (job != null) renderJob(job, status);
   const departed = departedMembers(status);
   renderRing(status.members, departed);
+  renderLoad(status);
   renderJobs(status);
   renderRates(status.jobs);
   renderFiles(status.files);

@@ -1,6 +1,6 @@
 // Where the time of a job goes, what each node does for it, and what it has left out.
 
-import { formatDuration, formatNumber } from "../dashboard/format.js";
+import { formatDuration, formatNumber, formatPercent } from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
 
 const STAGES = ["reading", "decoding", "inference", "waiting"];
@@ -14,8 +14,7 @@ function table(headings, rows) {
 }
 
 /** Returns a list of named bars. Each entry is `{ name, value, text }`. */
-export function barChart(entries) {
-  const max = Math.max(...entries.map((entry) => entry.value)) || 1;
+export function barChart(entries, max = Math.max(...entries.map((entry) => entry.value)) || 1) {
   const bar = ({ name, value, text }) => [
     element("span", { title: name }, name),
     element("progress", { max, value, ariaHidden: true }),
@@ -36,10 +35,11 @@ function nodeTable({ nodes, model }, devices) {
   const cells = (node) => {
     const loaded = devices.find((entry) => entry.node === node.name && entry.model === model);
     const device = loaded?.device.replace(/^the /, "") ?? (node.gpu ? "GPU" : "CPU");
-    return [node.name, device, formatNumber(node.images), formatNumber(node.rate ?? 0)];
+    const counts = [node.images, node.rate ?? 0].map(formatNumber);
+    return [node.name, device, ...counts, formatPercent(node.busy ?? 0)];
   };
   const sorted = nodes.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  return table(["Node", "Device", "Images", "Images/s"], sorted.map(cells));
+  return table(["Node", "Device", "Images", "Images/s", "Busy"], sorted.map(cells));
 }
 
 function omissionList({ errors, skipped }) {

@@ -1,7 +1,7 @@
 // The page of one job. Its progress comes from the cluster's status, and needs no token.
 
 import { request } from "../api.js";
-import { formatDuration, formatNumber, hasEnded } from "../dashboard/format.js";
+import { formatDataset, formatDuration, formatNumber, hasEnded } from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
 import { currentJob, token } from "../location.js";
 import { renderActions } from "./actions.js";
@@ -20,18 +20,19 @@ function setNotice(text) {
 
 function describeProgress(job) {
   const total = `${job.listing ? "at least " : ""}${formatNumber(job.total)}`;
-  const parts = [`${formatNumber(job.count)} of ${total} images`];
+  const parts = [`${formatNumber(job.count)} of ${total} ${job.total === 1 ? "image" : "images"}`];
   if (job.errors) parts.push(`${formatNumber(job.errors)} with errors`);
   if (job.accuracy != null) parts.push(`accuracy ${(100 * job.accuracy).toFixed(1)} %`);
   const rate = hasEnded(job) ? job.rate_total : job.rate_10s;
   parts.push(`${formatNumber(rate)}\u00a0images/s`);
+  parts.push(`${hasEnded(job) ? "took" : "running for"} ${formatDuration(job.seconds)}`);
   if (job.eta_s != null) parts.push(`${formatDuration(job.eta_s)} left`);
   return parts.join(" · ");
 }
 
 function renderProgress(job) {
   const state = job.status.toLowerCase().replace("_", " ");
-  const subject = job.dataset == null ? job.type : `${job.type} on ${job.dataset}`;
+  const subject = job.dataset == null ? job.type : `${job.type} on ${formatDataset(job)}`;
   const verb = hasEnded(job) ? "It has failed" : "It waits";
   update(
     $("job-progress"),
@@ -72,6 +73,7 @@ export function renderJob(id, status) {
   renderProgress(job);
   if (!token) return setNotice(NO_TOKEN);
   renderActions(job);
+  $("tiles").classList.toggle("unjudged", job.accuracy == null);
   refreshResults();
   if (!isLoadingDetails) loadDetails(id, status.devices);
 }

@@ -1,9 +1,9 @@
 // The latest rows of a job: the distribution of their labels, and a gallery.
 
 import { request, requestImage } from "../api.js";
-import { formatNumber } from "../dashboard/format.js";
+import { formatNumber, formatPercent } from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
-import { createTile, formatPercent } from "../gallery.js";
+import { createTile } from "../gallery.js";
 import { currentJob } from "../location.js";
 import { barChart } from "./details.js";
 
@@ -17,11 +17,12 @@ let nextRefresh = 0;
 /** Counts the requests, so that a late response does not replace a newer one. */
 let generation = 0;
 
-function tileOf(job, { row, file, error, size, predictions }) {
+function tileOf(job, { row, file, error, truth, size, predictions }) {
   const best = predictions[0];
   const badge = best && !size ? `${formatPercent(best.confidence)} ${best.label}` : "";
   const loadImage = () => requestImage(`jobs/${job}/images/${row}`);
-  return createTile({ file, error, loadImage, badge, size, boxes: predictions });
+  const correction = badge && truth !== best.label ? truth : null;
+  return createTile({ file, error, loadImage, badge, truth: correction, size, boxes: predictions });
 }
 
 function renderTiles(job, rows) {

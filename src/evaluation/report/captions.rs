@@ -1,0 +1,69 @@
+//! Finds places for the captions of boxes, where they hide neither small boxes nor each other.
+
+use crate::detection::{BoxKind, DrawnBox, DrawnImage, Rectangle};
+
+/// The least width and the greatest height at which style.css shows an image, in CSS pixels.
+const FRAME_WIDTH: f64 = 350.0;
+const FRAME_HEIGHT: f64 = 480.0;
+/// The size of a character in the same unit.
+const CHARACTER_WIDTH: f64 = 8.0;
+const LINE_HEIGHT: f64 = 16.0;
+/// A box is small if one of its sides is shorter than this many lines.
+const SMALL_LINES: f64 = 3.0;
+
+/// Returns for each box the area of its caption in the image's pixels, or `None` if there is no room.
+pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
+    let image_width = f64::from(image.width);
+    let image_height = f64::from(image.height);
+    let scale = (image_width / FRAME_WIDTH).max(image_height / FRAME_HEIGHT);
+    let height = LINE_HEIGHT * scale;
+    let is_small = |own: &Rectangle| own.width.min(own.height) < SMALL_LINES * height;
+    let mut taken =
+        Vec::from_iter(image.boxes.iter().map(|drawn| drawn.rectangle).filter(is_small));
+    let place = |drawn: &DrawnBox| {
+        // Its detection has the same label.
+        if drawn.kind == BoxKind::Found {
+            return None;
+        }
+        let own = drawn.rectangle;
+        let width = drawn.caption().chars().count() as f64 * CHARACTER_WIDTH * scale;
+        let x = own.x.min(image_width - width).max(0.0);
+        let bottom = own.y + own.height;
+        let is_free = |area: &Rectangle| {
+            // An area of less than a pixel is a rounding error between rectangles that touch.
+            let is_apart = |other| area.intersection(other) < scale * scale;
+            (0.0..=image_height - height).contains(&area.y) && taken.iter().all(is_apart)
+        };
+        let tops = [own.y, own.y - height, bottom, bottom - height];
+        let area = tops.map(|y| Rectangle { x, y, width, height }).into_iter().find(is_free)?;
+        taken.push(area);
+        Some(area)
+    };
+    image.boxes.iter().map(place).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn places(boxes: &[[f64; 4]]) -> Vec<Option<f64>> {
+        let draw = |&[x, y, width, height]: &[f64; 4]| DrawnBox {
+            kind: BoxKind::Detected,
+            label: "bird".into(),
+            confidence: Some(0.9),
+            rectangle: Rectangle { x, y, width, height },
+        };
+        let boxes = boxes.iter().map(draw).collect();
+        let image = DrawnImage { file: String::new(), width: 350, height: 300, boxes };
+        place_captions(&image).into_iter().map(|place| place.map(|area| area.y)).collect()
+    }
+
+    #[test]
+    fn a_caption_avoids_small_boxes_and_other_captions() {
+        let large = [50.0, 100.0, 200.0, 100.0];
+        let small = [60.0, 102.0, 10.0, 10.0];
+        assert_eq!(places(&[large]), [Some(100.0)]);
+        assert_eq!(places(&[small]), [Some(86.0)]);
+        assert_eq!(places(&[large, small, small]), [Some(84.0), Some(112.0), None]);
+    }
+}

@@ -1,0 +1,36 @@
+// The load of each node: how much its counters of work have grown recently.
+
+import { $, update } from "../dom.js";
+import { barChart } from "../job/details.js";
+import { formatNumber, formatPercent } from "./format.js";
+
+/** Work is counted when a task ends, so this must be much longer than a task. */
+const WINDOW_MS = 10_000;
+const NO_WORK = { images: 0, busy_s: 0 };
+
+/** Each has a `time`, and the `work` by the name of the node. The oldest comes first. */
+let samples = [];
+
+function loadOf(name) {
+  const [first, last] = [samples[0], samples.at(-1)];
+  const seconds = (last.time - first.time) / 1000;
+  if (seconds === 0) return { name, value: 0, text: "measuring …" };
+  const counter = (sample, key) => (sample.work.get(name) ?? NO_WORK)[key];
+  // A counter falls when a job leaves the history.
+  const rate = (key) => Math.max(0, counter(last, key) - counter(first, key)) / seconds;
+  const value = Math.min(1, rate("busy_s"));
+  const text = `${formatPercent(value)} busy, ${formatNumber(rate("images"))} images/s`;
+  return { name, value, text };
+}
+
+export function renderLoad({ members, work, coordinator }) {
+  const time = Date.now();
+  // Without a coordinator the counters are unknown.
+  samples = samples.filter((sample) => coordinator != null && sample.time >= time - WINDOW_MS);
+  $("load-card").hidden = coordinator == null;
+  if (coordinator == null) return;
+  samples.push({ time, work: new Map(work.map((node) => [node.name, node])) });
+  const names = members.map((member) => member.name);
+  names.sort((a, b) => a.localeCompare(b, "en", { numeric: true }));
+  update($("load"), barChart(names.map(loadOf), 1));
+}

@@ -1,0 +1,97 @@
+//! How the rows of a job compare with the labels of its dataset.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::stored::from_v1;
+use crate::types::Digest;
+
+/// A [`ClassSample`] has at most this many classes.
+const CLASSES_MAX: usize = 128;
+
+/// A job's top-1 accuracy against the labels of its dataset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Accuracy {
+    /// The number of rows with the correct label.
+    pub correct: u64,
+    /// The number of rows that have a ground-truth label, including error rows.
+    pub labelled: u64,
+    /// The distinct labels of those rows. In 0.1, only whether the model knew any of them.
+    #[serde(deserialize_with = "from_v1::<bool, _, _>")]
+    pub classes: ClassSample,
+}
+
+impl Accuracy {
+    /// Returns the fraction of correct rows, unless no row has a label or it is not
+    /// [meaningful](is_meaningful).
+    pub fn ratio(&self) -> Option<f64> {
+        let classes = &self.classes.0;
+        let unknown = classes.values().filter(|is_known| !**is_known).count();
+        (self.labelled > 0 && is_meaningful(classes.len(), unknown))
+            .then(|| self.correct as f64 / self.labelled as f64)
+    }
+
+    /// Adds the rows of `other`.
+    pub fn merge(&mut self, other: &Accuracy) {
+        self.correct += other.correct;
+        self.labelled += other.labelled;
+        other.classes.0.iter().for_each(|(hash, is_known)| self.classes.insert(*hash, *is_known));
+    }
+}
+
+/// Returns whether an accuracy says something about a model that lacks `unknown` of the true `classes`.
+/// If it lacks most, they belong to another task, or are the names of cameras or days.
+pub fn is_meaningful(classes: usize, unknown: usize) -> bool {
+    2 * unknown <= classes
+}
+
+/// True classes by their hashes, each with whether the model can predict it.
+///
+/// It keeps the smallest hashes (a bottom-k sketch), which are a uniform sample in any order of the rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClassSample(BTreeMap<u32, bool>);
+
+impl ClassSample {
+    /// Adds the class `label`.
+    pub fn add(&mut self, label: &str, is_known: bool) {
+        let Digest([a, b, c, d, ..]) = Digest::of(label.as_bytes());
+        self.insert(u32::from_le_bytes([a, b, c, d]), is_known);
+    }
+
+    fn insert(&mut self, hash: u32, is_known: bool) {
+        *self.0.entry(hash).or_default() |= is_known;
+        if self.0.len() > CLASSES_MAX {
+            self.0.pop_last();
+        }
+    }
+}
+
+impl From<bool> for ClassSample {
+    fn from(has_known_label: bool) -> ClassSample {
+        ClassSample([(0, has_known_label)].into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each class has a segment of its own, as the directories of a large dataset do.
+    fn ratio(known: usize, unknown: usize) -> Option<f64> {
+        let mut total = Accuracy::default();
+        for class in 0..known + unknown {
+            let mut segment = Accuracy { correct: 1, labelled: 4, ..Accuracy::default() };
+            segment.classes.add(&class.to_string(), class < known);
+            total.merge(&segment);
+        }
+        assert!(total.classes.0.len() <= CLASSES_MAX);
+        total.ratio()
+    }
+
+    #[test]
+    fn a_model_that_lacks_most_classes_has_no_accuracy() {
+        assert_eq!([ratio(1, 0), ratio(2, 2), ratio(700, 300)], [Some(0.25); 3]);
+        assert_eq!([ratio(0, 0), ratio(0, 1), ratio(1, 2), ratio(300, 700)], [None; 4]);
+    }
+}

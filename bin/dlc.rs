@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use clap::{CommandFactory as _, Parser};
-use dlc_cli::command::{Command, list_commands};
+use dlc_cli::command::{Command, ModelsCommand, list_commands};
+use dlc_cli::predictor::ServeArguments;
 use dlc_cli::slurm::{self, Leader};
 use dlc_cli::temporary_node::{TemporaryNode, TemporaryNodeError};
 use dlc_cli::{Caller, CommandError, CommandOutput, NodeKind, console, retired, run};
@@ -45,6 +46,10 @@ const PRIVATE: &str = "private";
 /// `node` would hide Node.js.
 const SERVERS: [&str; 2] = ["node", "introducer"];
 
+/// Decoding images and writing rows make many short-lived allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Run one command against a node of the cluster
 #[derive(Parser)]
 #[command(name = "dlc", version = env!("DLC_VERSION"), help_template = help_template())]
@@ -68,6 +73,9 @@ enum Action {
     /// Print the completion script for a shell
     #[command(hide = true)]
     Completions { shell: clap_complete::Shell },
+    /// Compute rows for a `dlc.Predictor`
+    #[command(hide = true)]
+    Predict(ServeArguments),
 }
 
 fn help_template() -> String {
@@ -101,6 +109,11 @@ fn main() -> ExitCode {
             clap_complete::generate(*shell, &mut Arguments::command(), "dlc", &mut script);
             return write_status(std::io::stdout().write_all(&script));
         }
+        Action::Predict(server) => {
+            return server
+                .serve()
+                .map_or_else(|error| finish(Err(error), false), |()| ExitCode::SUCCESS);
+        }
     };
     if let Command::Help { text } = command {
         // Needs neither a key nor a node.
@@ -113,6 +126,11 @@ fn main() -> ExitCode {
         signals::on_signals(|_| handle_signal()).and_then(|()| parent::end_with_it())
     {
         return fail(1, Internal, &format!("cannot handle signals: {error}"));
+    }
+    if let Command::Models { action: Some(ModelsCommand::Pack(pack)) } = command
+        && let Some(result) = pack.pack_imported()
+    {
+        return finish(result, arguments.json);
     }
     // The other tasks of a step would run their own Python, with other temporary files.
     if arguments.node.as_deref().is_none_or(|node| node == PRIVATE)

@@ -85,6 +85,34 @@ python_environment() {
     echo "$directory"
 }
 
+# wheel_environment NAME REQUIREMENTS: installs the wheel for this machine into the new environment
+# target/NAME, which borrows those packages from the cache.
+wheel_environment() {
+    local packages site venv=$CLONE/target/$1
+    packages=$(python_environment "$1-tests" "$2")
+    "$packages/bin/python" -m venv --clear --without-pip "$venv"
+    for site in "$venv"/lib/python*/site-packages; do
+        echo "$packages"/lib/python*/site-packages >"$site/tests.pth"
+    done
+    install_wheel "$venv"
+}
+
+# install_wheel VENV: the environment must have hatchling, and the dependencies of the wheel.
+install_wheel() {
+    "$1/bin/python" -m pip install --quiet --disable-pip-version-check --force-reinstall --no-deps \
+        --no-build-isolation "$CLONE"
+}
+
+# need_java: puts a Java for Spark on the PATH.
+need_java() {
+    if ! java -version 2>&1 | grep -Eq 'version "(17|21)'; then
+        conda_install "$(cache_dir)/java" openjdk=17
+        export JAVA_HOME
+        JAVA_HOME=$(cache_dir)/java/lib/jvm
+        PATH=$JAVA_HOME/bin:$PATH
+    fi
+}
+
 # conda_install PREFIX PACKAGE...: installs programs from conda-forge in PREFIX/bin, once.
 conda_install() {
     local prefix=$1

@@ -12,6 +12,7 @@ use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 
 use crate::infer::{InferArguments, UsageError};
+use crate::predictor::PackArguments;
 use crate::retired;
 
 /// The sections of `help`, each with the name of its first command.
@@ -372,7 +373,7 @@ impl Command {
 }
 
 /// The subcommands of `models`.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
+#[derive(Clone, Debug, PartialEq, clap::Subcommand)]
 pub enum ModelsCommand {
     /// Print a model's manifest: its preprocessing, outputs and labels
     Show {
@@ -384,6 +385,9 @@ pub enum ModelsCommand {
         /// The model's name
         name: String,
     },
+    /// Write the file that a `dlc.Predictor` carries to its workers
+    #[command(hide = true)]
+    Pack(PackArguments),
 }
 
 /// The number of versions to keep per file. `None` means all.

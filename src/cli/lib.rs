@@ -19,6 +19,7 @@ mod labels;
 mod members;
 mod models;
 mod output_file;
+pub mod predictor;
 mod rebuild;
 mod report;
 mod results;

@@ -74,6 +74,7 @@ pub fn run(
             None => models::list(client),
             Some(ModelsCommand::Show { name }) => models::show(client, name),
             Some(ModelsCommand::Remove { name }) => models::remove(client, name),
+            Some(ModelsCommand::Pack(arguments)) => arguments.pack_published(client),
         },
         Command::Infer(arguments) => infer(client, arguments, caller),
         Command::Results { job, file, partial } => {

@@ -12,7 +12,7 @@ use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, embedding};
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec, SinkSpec, SourceSpec};
-use dlc_protocol::model::OutputKind;
+use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
@@ -76,13 +76,8 @@ impl PreparedJob {
         if is_ordinary && model.model.task == OutputKind::Classification {
             return Ok(PreparedJob { spec, zero_shot: None, unshared: None });
         }
-        let mut manifest = registry::read_manifest(client, model)?;
-        let zero_shot = labels.map(|labels| embed_labels(model, &manifest, labels)).transpose()?;
-        if let Some(LabelSet { labels, head }) = zero_shot.clone() {
-            let task = OutputKind::Classification;
-            manifest = Manifest { task, labels, head: Some(head), ..manifest };
-        }
-        let output = resolve_output(request, &manifest)?;
+        let manifest = registry::read_manifest(client, model)?;
+        let (output, zero_shot) = choose_rows(&model.model.origin, &manifest, request, labels)?;
         if let SinkSpec::Parts(parts) = &mut spec.sink {
             parts.embedding_length = embedding::declared_length(&output, &manifest);
         }
@@ -123,13 +118,31 @@ impl PreparedJob {
     }
 }
 
+/// Returns the rows that `request` asks of a model, and the zero-shot head for `labels`.
+///
+/// # Errors
+/// The model cannot give such rows, or a label is unusable.
+pub fn choose_rows(
+    origin: &ModelOrigin,
+    manifest: &Manifest,
+    request: &OutputRequest,
+    labels: Option<Vec<String>>,
+) -> Result<(OutputSpec, Option<LabelSet>), ClientError> {
+    let mut manifest = manifest.clone();
+    let zero_shot = labels.map(|labels| embed_labels(origin, &manifest, labels)).transpose()?;
+    if let Some(LabelSet { labels, head }) = zero_shot.clone() {
+        let task = OutputKind::Classification;
+        manifest = Manifest { task, labels, head: Some(head), ..manifest };
+    }
+    Ok((resolve_output(request, &manifest)?, zero_shot))
+}
+
 /// Builds the head that scores `labels` as transformers does. New labels start Python.
 fn embed_labels(
-    model: &PublishedModel,
+    origin: &ModelOrigin,
     manifest: &Manifest,
     labels: Vec<String>,
 ) -> Result<LabelSet, ClientError> {
-    let origin = &model.model.origin;
     match &manifest.text_encoder {
         Some(encoder) if origin.may_be_exported() => {
             let head = dlc_import::zero_shot_head(origin, encoder, &labels)?;

@@ -58,7 +58,7 @@ pub use self::feed::Feed;
 pub use self::lookahead::Lookahead;
 pub use self::model::{BatchError, LoadedModel, RowSpec};
 pub use self::pass::{FailedBatch, Pass, PassResult, PassTimes};
-pub use self::predictor::{Predictor, Row};
+pub use self::predictor::{ImageFile, Predictor, Row};
 pub use self::runner_deaths::RunnerDeaths;
 
 #[cfg(test)]

@@ -26,6 +26,22 @@ const FUTILE_PASSES_MAX: usize = 4 * DEATHS_MAX;
 /// One is being decoded, and one waits.
 const FILES_PER_THREAD: usize = 2;
 
+/// An encoded image, or where to find it. Clones should be cheap.
+pub trait ImageFile: Clone + Send + 'static {
+    /// Returns its content. A decoding thread calls this.
+    ///
+    /// # Errors
+    ///
+    /// What it gets instead of a row.
+    fn read(self) -> Result<Vec<u8>, Outcome>;
+}
+
+impl ImageFile for Vec<u8> {
+    fn read(self) -> Result<Vec<u8>, Outcome> {
+        Ok(self)
+    }
+}
+
 /// The result for one image file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
@@ -70,20 +86,30 @@ impl<'a> Predictor<'a> {
     /// Fails only if a runner has died and cannot be replaced. The next call tries again.
     pub fn predict(
         &mut self,
-        files: &[impl AsRef<[u8]>],
+        files: &[impl ImageFile],
         spec: &RowSpec,
     ) -> Result<Vec<Row>, BackendError> {
         let mut rows = Vec::with_capacity(files.len());
-        for files in files.chunks(PASS_IMAGES_MAX) {
-            let files = Vec::from_iter(files.iter().map(AsRef::as_ref));
-            rows.extend(self.run_with_retries(&files, spec)?);
+        for files in files.chunks(self.pass_size(files.len(), spec)) {
+            rows.extend(self.run_with_retries(files, spec)?);
         }
         Ok(rows)
     }
 
+    /// Overlapping stages would take up to twice as many cores as there are compute threads. So unless
+    /// those have the whole machine, a pass is a single batch, which is decoded before it runs.
+    fn pass_size(&self, file_count: usize, spec: &RowSpec) -> usize {
+        let has_all_cores = compute_threads::count() == compute_threads::cores();
+        if has_all_cores || self.model.backend.placement().is_on_gpu {
+            PASS_IMAGES_MAX
+        } else {
+            self.model.batch_size(file_count, spec)
+        }
+    }
+
     fn run_with_retries(
         &mut self,
-        files: &[&[u8]],
+        files: &[impl ImageFile],
         spec: &RowSpec,
     ) -> Result<Vec<Row>, BackendError> {
         let mut outcomes = BTreeMap::new();
@@ -129,12 +155,12 @@ impl<'a> Predictor<'a> {
     }
 
     /// Decodes the files at `indices` while the model runs.
-    fn run_pass(&self, files: &[&[u8]], indices: &[u32], spec: &RowSpec) -> PassResult {
+    fn run_pass(&self, files: &[impl ImageFile], indices: &[u32], spec: &RowSpec) -> PassResult {
         let (drained, has_drained) = bounded(1);
         let pass = Pass::new(self.model.clone(), spec.clone(), indices.len(), drained);
         std::thread::scope(|scope| {
             let running = scope.spawn(|| pass.run(|_| {}));
-            let files = indices.iter().map(|&index| (index, files[index as usize]));
+            let files = indices.iter().map(|&index| (index, files[index as usize].clone()));
             fill_feed(&pass, files, &has_drained);
             running.join().unwrap_or_else(|panic| resume_unwind(panic))
         })
@@ -142,9 +168,9 @@ impl<'a> Predictor<'a> {
 }
 
 /// Starts to decode each file once the feed has room. The last one to finish closes the feed.
-fn fill_feed<'a>(
+fn fill_feed(
     pass: &Pass,
-    files: impl Iterator<Item = (u32, &'a [u8])>,
+    files: impl Iterator<Item = (u32, impl ImageFile)>,
     has_drained: &Receiver<()>,
 ) {
     let feed = Arc::new(OpenFeed(pass.feed.clone()));
@@ -156,11 +182,9 @@ fn fill_feed<'a>(
         while pass.feed.room() == 0 {
             has_drained.recv().expect("the feed has the sender");
         }
-        // An abandoned thread outlives the caller's bytes.
-        let file = file.to_vec();
         let feed = feed.clone();
         let release = release.clone();
-        decoder::spawn([(|| Ok(file), input.clone())], move |mut decoded| {
+        decoder::spawn([(|| file.read(), input.clone())], move |mut decoded| {
             feed.0.push(index, decoded.remove(0).flatten());
             let _ = release.recv();
         });

@@ -7,10 +7,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
-import onnx
 import pytest
-from onnx import helper, numpy_helper
 from PIL import Image
+from tiny_models import write_model
 
 import dlc
 
@@ -33,24 +32,6 @@ def require_file(path, remedy):
         end = pytest.fail if os.environ.get("ALL_TESTS") == "1" else pytest.skip
         end(f"{path} is missing: run `{remedy}`")
     return ROOT / path
-
-
-def write_model(path, output, weights):
-    """Writes a model that multiplies the mean color of an image by `weights`, [3, values]."""
-    nodes = [
-        helper.make_node("GlobalAveragePool", ["image"], ["pooled"]),
-        helper.make_node("Flatten", ["pooled"], ["color"]),
-        helper.make_node("MatMul", ["color", "weights"], [output]),
-    ]
-    graph = helper.make_graph(
-        nodes,
-        "model",
-        [helper.make_tensor_value_info("image", onnx.TensorProto.FLOAT, ["batch", 3, 8, 8])],
-        [helper.make_tensor_value_info(output, onnx.TensorProto.FLOAT, ["batch", len(weights[0])])],
-        [numpy_helper.from_array(np.float32(weights), "weights")],
-    )
-    opsets = [helper.make_opsetid("", 17)]
-    onnx.save(helper.make_model(graph, opset_imports=opsets, ir_version=8), path)
 
 
 @pytest.fixture(autouse=True)

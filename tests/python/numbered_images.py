@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow.parquet as pq
-from conftest import write_model
 from PIL import Image
+from tiny_models import write_model
 
 
 def png(number):

@@ -5,12 +5,5 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-# The new environment borrows the cached packages of the tests.
-packages=$(python_environment python-tests tests/python/requirements.txt)
-venv=$PWD/target/python
-"$packages/bin/python" -m venv --clear --without-pip "$venv"
-for site in "$venv"/lib/python*/site-packages; do
-    echo "$packages"/lib/python*/site-packages >"$site/tests.pth"
-done
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation .
-PATH=$venv/bin:$PATH exec "$venv/bin/python" -B -m pytest "$@"
+wheel_environment python tests/python/requirements.txt
+PATH=$PWD/target/python/bin:$PATH exec python -B -m pytest "$@"

@@ -9,7 +9,8 @@ from pathlib import Path
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
-from conftest import COLORS, command, require_file, write_model
+from conftest import COLORS, command, require_file
+from tiny_models import write_model
 
 import dlc
 
@@ -31,6 +32,7 @@ def test_another_connection_reads_the_parts_of_a_job(node, cluster):
     same = dlc.connect(node).job(job.id).wait()
     assert sorted(same.to_arrow()["label"].to_pylist()) == sorted(COLORS * 4)
     assert sum(batch.num_rows for batch in same.to_batches()) == same.summary().rows == 12
+    assert same.status()[:4] == ("COMPLETED", 12, 12, 0)
     assert pq.read_table("tables/colors").num_rows == 12
 
 
@@ -51,11 +53,15 @@ def test_a_job_without_all_rows_raises(node, cluster):
         failed.to_arrow()
     assert caught.value.job == failed.id
     endless = cluster.submit("colors.onnx", ["photos/00.png"] * 500_000, batch_size=1)
+    assert endless.status().state in ("QUEUED", "IN_PROGRESS")
+    assert failed.status().state == "FAILED" and "list.csv" in failed.status().problem
     endless.cancel()
     with pytest.raises(dlc.JobCancelledError):
         endless.wait()
     with pytest.raises(dlc.NotFoundError):
         cluster.job(99).wait()
+    with pytest.raises(dlc.NotFoundError):
+        cluster.job(99).status()
     with pytest.raises(dlc.UnavailableError, match="127.0.0.1:1"):
         dlc.connect("127.0.0.1:1")
 

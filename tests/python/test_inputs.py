@@ -1,14 +1,21 @@
 """`dlc.infer` on a private node, with each kind of input."""
 
 import os
+import re
+import shutil
+import tarfile
+import warnings
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import polars as pl
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from conftest import COLORS
+from PIL import Image
+from tiny_models import write_detector, write_embedder
 
 import dlc
 
@@ -48,6 +55,84 @@ def test_kept_columns_have_their_own_types():
     assert table["wait"].to_pylist() == list(waits) and table["row"].to_pylist() == [0, 1, 2, 3, 4]
     dlc.infer("colors.onnx", frame, keep="wait", out="rows")
     assert sorted(pd.read_parquet("rows")["wait"]) == sorted(waits)
+
+
+@pytest.mark.parametrize(
+    "index",
+    [
+        pd.Index([4, 0, 3, 3, 1]),
+        pd.RangeIndex(10, 0, -2),
+        pd.Index(list("edcba"), name="label"),
+        pd.MultiIndex.from_arrays([NUMBERS, pd.date_range("2026", periods=5, tz="UTC")]),
+    ],
+)
+def test_the_rows_have_the_index_of_their_frame(index):
+    frame = pd.DataFrame({"file": PATHS, "label": NUMBERS}, index)
+    rows = dlc.infer("colors.onnx", frame, keep=["file", "label"], limit=4).to_pandas()
+    assert rows.index.equals(index[:4]) and rows.index.names == index.names
+    assert list(rows)[-2:] == ["input_file", "input_label"] and list(rows["label"]) == LABELS[:4]
+    batches = dlc.infer_batches("colors.onnx", frame["file"], rows=2)
+    assert pd.concat(it.to_pandas() for it in batches).index.equals(index)
+
+
+def test_pixels_in_memory_give_the_rows_of_their_files():
+    write_detector("models/detector.onnx")
+    pixels = np.random.default_rng(0).integers(150, 256, (6, 9, 3), np.uint8)
+    turned = Image.Exif()
+    turned[0x0112] = 6
+    paths = []
+    for mode in ["RGB", "RGBA", "L", "P", "CMYK", "1"]:
+        paths.append(f"{mode}.{'tif' if mode == 'CMYK' else 'png'}")
+        Image.fromarray(pixels).convert(mode).save(paths[-1], exif=turned, compression="tiff_lzw")
+
+    def measure(inputs):
+        rows = dlc.infer("models/detector.onnx", inputs).to_pylist()
+        return [[row["width"], row["height"], row["boxes"][0]["confidence"]] for row in rows]
+
+    expected = measure(paths)
+    opened = [Image.open(path) for path in paths]
+    for images in [opened, pd.DataFrame({"id": paths, "photo": [it.copy() for it in opened]})]:
+        # A file is turned after it has been resized, which rounds differently.
+        np.testing.assert_allclose(measure(images), expected, atol=1e-3)
+    changed = Image.open(PATHS[0])
+    changed.paste("blue", (0, 0, 16, 16))
+    assert dlc.infer("colors.onnx", changed)["label"].to_pylist() == ["blue"]
+
+
+def test_a_list_of_directories_or_shards_is_one_dataset():
+    for directory in ["a [1]/x,y", "a [1]/{z}", "b", "left out"]:
+        Path(directory).mkdir(parents=True)
+        shutil.copy(PATHS[0], directory)
+        with tarfile.open(f"{directory}.tar", "w") as shard:
+            shard.add(PATHS[0], "0.png")
+    chosen = ["a [1]/x,y", "a [1]/{z}", "b"]
+    files = dlc.infer("colors.onnx", list(map(Path, chosen)))["file"].to_pylist()
+    assert files == [f"{directory}/07.png" for directory in chosen]
+    assert dlc.infer("colors.onnx", chosen[:2], out="rows").rows == 2
+    with pytest.warns(dlc.ErrorRowsWarning, match="gone.tar"):
+        table = dlc.infer("colors.onnx", [f"{name}.tar" for name in [*chosen, "gone"]])
+    assert table.drop_columns("error").drop_null()["file"].to_pylist() == [
+        f"{name}.tar/0.png" for name in chosen
+    ]
+
+
+def test_embeddings_have_a_fixed_size_also_after_an_error():
+    write_embedder("models/embedder.onnx")
+    with pytest.warns(dlc.ErrorRowsWarning):
+        table = dlc.infer("models/embedder.onnx", [None, *PATHS])
+    assert table["embedding"].type == pa.list_(pa.float32(), 16)
+    assert np.stack(table.to_pandas()["embedding"]).shape == (6, 16)
+
+
+def test_a_failure_after_the_job_loses_no_rows(capsys):
+    with warnings.catch_warnings(), pytest.raises(dlc.ErrorRowsWarning):
+        warnings.simplefilter("error")
+        dlc.infer("colors.onnx", [None, *PATHS])
+    saved = Path(re.search("saved in (.*)", capsys.readouterr().err)[1])
+    assert pq.read_table(saved)["label"].to_pylist() == [None, *LABELS]
+    shutil.rmtree(saved.parent)
+    with pytest.raises(dlc.InvalidInputError, match="`rows`"):
+        next(dlc.infer_batches("no model", "photos", rows=0))
 
 
 def test_a_limit_takes_the_first_inputs_and_is_refused_for_parts():
@@ -110,7 +195,13 @@ def test_a_second_run_computes_only_new_inputs():
         ("colors.onnx", {"a": [b""], "b": [b""]}, {}, dlc.InvalidInputError, "`column`"),
         ("colors.onnx", {"image": ["a"], "mask": [b""]}, {}, dlc.InvalidInputError, "`column`"),
         ("colors.onnx", [b"", "a.png"], {}, dlc.InvalidInputError, "bytes and str"),
-        ("colors.onnx", b"PNG", {}, dlc.InvalidInputError, "list of int"),
+        ("colors.onnx", [1, 2], {}, dlc.InvalidInputError, "no paths or images"),
+        ("colors.onnx", np.zeros((2, 8, 8, 3)), {}, dlc.InvalidInputError, "uint8"),
+        ("colors.onnx", {"image": [np.zeros((8, 8, 3))]}, {}, dlc.InvalidInputError, "uint8"),
+        ("colors.onnx", ["photos", PATHS[0]], {}, dlc.InvalidInputError, "only existing"),
+        ("colors.onnx", ["s3://a/0.tar", "s3://b/0.tar"], {}, dlc.InvalidInputError, "one bucket"),
+        ("colors.onnx", ["photos/*.png"], {}, dlc.InvalidInputError, "globs"),
+        (object(), "photos", {}, TypeError, "from_torch"),
         ("colors.onnx", pl.LazyFrame({"a": PATHS}), {}, dlc.InvalidInputError, "collect"),
         ("colors.onnx", {"a": PATHS}, {"keep": "id"}, dlc.InvalidInputError, "'id'"),
     ],

@@ -1,11 +1,9 @@
-"""The commands of the wheel, and the package in a notebook."""
+"""The commands of the wheel."""
 
 import subprocess
 import sys
 from pathlib import Path
 
-import nbclient
-import nbformat
 from conftest import command
 
 import dlc
@@ -23,11 +21,3 @@ def test_a_list_on_standard_input_starts_at_the_working_directory():
     infer = ["dlc", "infer", "colors.onnx", "-", "--out", "-"]
     rows = subprocess.check_output(infer, input="photos/01.png\n", text=True).splitlines()
     assert rows[1].startswith("photos/01.png,green,")
-
-
-def test_a_notebook_shows_a_bar_and_gets_the_table():
-    code = 'import dlc; dlc.infer("colors.onnx", ["photos/02.png"] * 4000, batch_size=1).num_rows'
-    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(code)])
-    outputs = nbclient.NotebookClient(notebook, timeout=300).execute().cells[0].outputs
-    assert outputs[-1]["data"]["text/plain"] == "4000"
-    assert "classifying" in "".join(output.get("text", "") for output in outputs)

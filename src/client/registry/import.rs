@@ -104,7 +104,7 @@ pub(crate) fn refresh_labels(
 
 /// Returns candidate names in order of preference: the file stem, the directory name, then the stem
 /// with a numeric suffix.
-fn names(path: &Path) -> impl Iterator<Item = ModelName> {
+pub(super) fn names(path: &Path) -> impl Iterator<Item = ModelName> {
     let sanitize = |name: Option<&OsStr>| -> String {
         let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let name = name.unwrap_or_default().to_string_lossy().into_owned();

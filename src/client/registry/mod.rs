@@ -254,6 +254,45 @@ pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Mani
     Ok(manifest.map_err(RegistryError::Manifest)?)
 }
 
+/// The files of a model, in memory.
+pub struct ModelCopy {
+    /// What it computes.
+    pub manifest: Manifest,
+    /// The content of its weights file.
+    pub weights: Vec<u8>,
+    /// Where it has come from.
+    pub origin: ModelOrigin,
+}
+
+impl ModelCopy {
+    /// Imports what [`dlc_import::resolve()`] takes, without a node. Returns `None` for other names.
+    ///
+    /// # Errors
+    /// The model cannot be downloaded, read or exported.
+    pub fn import(name: &str, request: &OutputRequest) -> Result<Option<ModelCopy>, ClientError> {
+        let Some(model) = dlc_import::resolve(name, request)? else { return Ok(None) };
+        terminal::notice(&format!("{name}: {}", model.note));
+        let name = import::names(&model.path).next().expect("numbered names never end");
+        let manifest = Manifest { name, ..model.manifest };
+        Ok(Some(ModelCopy { manifest, weights: model.weights, origin: model.origin }))
+    }
+
+    /// Downloads the model that [`find_for`] finds.
+    ///
+    /// # Errors
+    /// As for [`find`], or one of its files has no readable replica.
+    pub fn download(
+        client: &mut Client,
+        name: &str,
+        request: &OutputRequest,
+    ) -> Result<ModelCopy, ClientError> {
+        let published = find_for(client, name, request)?;
+        let manifest = read_manifest(client, &published)?;
+        let weights = transfer::read(client, &published.weights)?;
+        Ok(ModelCopy { manifest, weights, origin: published.model.origin })
+    }
+}
+
 /// Stores a file that a job needs, and calls `submit` with it. It remains for as long as an
 /// unfinished job refers to it.
 ///

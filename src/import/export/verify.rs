@@ -295,7 +295,7 @@ impl Verifier<'_> {
     }
 
     fn predict(&mut self, request: OutputRequest) -> Result<Vec<Outcome>, ExportError> {
-        let files = Vec::from_iter(self.originals.iter().map(|original| &original.file));
+        let files = Vec::from_iter(self.originals.iter().map(|original| original.file.clone()));
         let rows = self.predictor.predict(&files, &self.spec(request)?)?;
         Ok(rows.into_iter().map(|row| row.outcome).collect())
     }

@@ -8,11 +8,13 @@
     job = cluster.submit("facebook/dinov2-small", "s3://photos/2026", out="s3://tables/2026/")
     cluster.job(job.id).wait().to_arrow()
 
+    dataset.map_batches(dlc.Predictor("facebook/dinov2-small"), batch_format="pyarrow")  # in Ray
+
 Each call runs the bundled command line, which has all of the logic. pyarrow and tqdm are imported
 only when they are needed, because the command `dlc` starts through this package.
 """
 
-from ._cluster import Cluster, Job, connect
+from ._cluster import Cluster, Job, Status, connect
 from ._errors import (
     DlcError,
     DlcWarning,
@@ -27,9 +29,11 @@ from ._errors import (
     UnavailableError,
     UnsupportedModelError,
 )
+from ._gallery import Gallery, show
 from ._infer import infer, infer_batches
 from ._model import Model
 from ._options import Options
+from ._predictor import Predictor
 from ._summary import Summary
 
 __all__ = [
@@ -37,6 +41,7 @@ __all__ = [
     "DlcError",
     "DlcWarning",
     "ErrorRowsWarning",
+    "Gallery",
     "InvalidInputError",
     "Job",
     "JobCancelledError",
@@ -44,13 +49,16 @@ __all__ = [
     "Model",
     "NotFoundError",
     "Options",
+    "Predictor",
     "RemovedRowsWarning",
     "SkippedFilesWarning",
     "StaleRowsWarning",
+    "Status",
     "Summary",
     "UnavailableError",
     "UnsupportedModelError",
     "connect",
     "infer",
     "infer_batches",
+    "show",
 ]

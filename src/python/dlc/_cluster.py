@@ -7,11 +7,11 @@ import tempfile
 import uuid
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Iterator
+from typing import TYPE_CHECKING, Any, Iterator, NamedTuple
 
 from . import _command, _inputs
-from ._errors import InvalidInputError
-from ._options import Options, to_arguments
+from ._errors import InvalidInputError, NotFoundError, UnavailableError
+from ._options import Options, model_argument, to_arguments
 from ._summary import Summary, summarize
 
 if TYPE_CHECKING:
@@ -44,7 +44,9 @@ class Cluster:
     def __init__(self, node: str | None = None, cluster_key: PathLike | None = None) -> None:
         self._arguments = [f"--node={node}"] if node else []
         if cluster_key:
-            self._arguments.append(f"--cluster-key={os.path.abspath(cluster_key)}")
+            self._arguments.append(
+                f"--cluster-key={os.path.abspath(os.path.expanduser(cluster_key))}"
+            )
 
     def submit(
         self,
@@ -60,9 +62,10 @@ class Cluster:
         The arguments are those of `dlc.infer`. `out` is a directory or an `s3://` prefix, to which
         the cluster writes Parquet parts. Without it, the rows stay in the cluster.
         """
+        model = model_argument(model)
+        extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
         with tempfile.TemporaryDirectory(prefix="dlc-") as scratch, ExitStack() as stack:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
-            extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
             # The job outlives `scratch`, which it would read in place if $TMPDIR is below a share.
             if dataset.is_temporary:
                 name = f"table-{uuid.uuid4().hex[:12]}"
@@ -82,7 +85,7 @@ class Cluster:
 
     def _infer(
         self,
-        model: PathLike,
+        model: str,
         dataset: _inputs.Dataset,
         extra: list[str],
         scratch: Path,
@@ -91,8 +94,24 @@ class Cluster:
         arguments = [*to_arguments(dataset.options, scratch), *extra]
         with ExitStack() as stack:
             stdin = dataset.list_file and stack.enter_context(dataset.list_file.open("rb"))
-            arguments = ["infer", os.fspath(model), dataset.argument, *arguments]
+            arguments = ["infer", model, dataset.argument, *arguments]
             return self._run(*arguments, progress=progress, stdin=stdin)
+
+
+class Status(NamedTuple):
+    """How far a job is."""
+
+    # QUEUED, IN_PROGRESS, PAUSED, COMPLETED, CANCELLED or FAILED.
+    state: str
+    # The rows so far, including error rows.
+    rows: int
+    # The number of inputs, or `None` while they are listed.
+    total: int | None
+    errors: int
+    # For how long it has run.
+    seconds: float
+    # Why it waits, or has failed.
+    problem: str | None
 
 
 class Job:
@@ -105,6 +124,18 @@ class Job:
 
     def __repr__(self) -> str:
         return f"<dlc.Job {self.id}>"
+
+    def status(self) -> Status:
+        """Returns at once how far the job is."""
+        cluster = self._cluster._run("status", progress=False)
+        if cluster["coordinator"] is None:
+            raise UnavailableError("the cluster has no coordinator: `dlc status` shows its nodes")
+        for job in cluster["jobs"]:
+            if job["job"] == self.id:
+                total = None if job["listing"] else job["total"]
+                details = [job[name] for name in ["errors", "seconds", "problem"]]
+                return Status(job["status"], job["count"], total, *details)
+        raise NotFoundError(f"there is no job {self.id}: `dlc job_info` lists the jobs")
 
     def wait(self, *, progress: bool | None = None) -> Job:
         """Blocks until the job has ended, and returns it. An interrupt does not cancel it.
@@ -132,7 +163,7 @@ class Job:
         """Waits for the job, and writes its rows to `NAME.parquet` on this machine."""
         if not os.fspath(path).endswith(".parquet"):
             raise InvalidInputError(f"the name of {path} must end with .parquet")
-        self.wait()._cluster._run("results", str(self.id), os.fspath(path))
+        self.wait()._cluster._run("results", str(self.id), os.path.expanduser(path))
 
     def to_arrow(self) -> pa.Table:
         """Waits for the job, and returns all of its rows."""
@@ -145,6 +176,7 @@ class Job:
 
         Memory does not grow with the table, which passes through a file in `$TMPDIR`.
         """
+        check_rows(rows)
         with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
             self.write_parquet(Path(scratch, "rows.parquet"))
             yield from read_batches(Path(scratch, "rows.parquet"), rows)
@@ -152,13 +184,18 @@ class Job:
 
 def as_destination(out: PathLike) -> str:
     """Adds the final slash that marks a directory, and that `pathlib` drops."""
-    text = os.fspath(out)
+    text = os.path.expanduser(out)
     if text.endswith((".parquet", ".csv", ".jsonl")):
         raise InvalidInputError(
             f"`out` is a directory for Parquet parts, and {text} names a file: omit it, and use "
             "`Job.write_parquet` or write the table that `infer` returns"
         )
     return text.rstrip("/") + "/"
+
+
+def check_rows(rows: Any) -> None:
+    if not hasattr(rows, "__index__") or rows < 1:
+        raise InvalidInputError(f"`rows` must be a positive integer, not {rows!r}")
 
 
 def read_table(file: Path) -> pa.Table:

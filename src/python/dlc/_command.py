@@ -46,7 +46,7 @@ def run(
     with tempfile.TemporaryFile() as output:
         process = subprocess.Popen(
             [DLC, "--json", *arguments],
-            env={**environment(), "DLC_PARENT": str(os.getpid())},
+            env=child_environment(),
             stdin=stdin or subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.PIPE,
@@ -65,7 +65,15 @@ def run(
     message = failure.get("error", f"dlc has ended with status {process.returncode}")
     if result.get("status") in _JOB_ERRORS:
         raise _JOB_ERRORS[result["status"]](message, result["job"])
-    raise _ERRORS.get(failure.get("kind", ""), DlcError)(message)
+    raise to_error({**failure, "error": message})
+
+
+def child_environment() -> dict[str, str]:
+    return {**environment(), "DLC_PARENT": str(os.getpid())}
+
+
+def to_error(failure: dict[str, str]) -> DlcError:
+    return _ERRORS.get(failure.get("kind", ""), DlcError)(failure["error"])
 
 
 def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> dict[str, str]:
@@ -75,7 +83,7 @@ def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> 
     display = _Display(progress)
     try:
         for line in process.stderr:
-            message = _parse(line.decode(errors="replace").rstrip("\n"))
+            message = parse_message(line)
             if "progress" in message:
                 display.show_progress(message["progress"])
             elif "error" in message:
@@ -87,8 +95,9 @@ def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> 
     return failure
 
 
-def _parse(line: str) -> dict[str, Any]:
+def parse_message(data: bytes) -> dict[str, Any]:
     """A line that is no message counts as a notice."""
+    line = data.decode(errors="replace").rstrip("\n")
     if line.startswith(('{"progress":', '{"error":', '{"notice":')):
         with suppress(ValueError):
             return dict(json.loads(line))

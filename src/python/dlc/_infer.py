@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 import tempfile
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator, overload
 
 from . import _inputs
-from ._cluster import BATCH_ROWS, Cluster, as_destination, read_batches, read_table
+from ._cluster import BATCH_ROWS, Cluster, as_destination, check_rows, read_batches, read_table
 from ._errors import DlcError, InvalidInputError
-from ._options import Options
+from ._options import Options, model_argument
 from ._summary import Summary, summarize
 
 if TYPE_CHECKING:
@@ -54,8 +57,9 @@ def infer(
         model: A published name, OWNER/NAME on Hugging Face, a `save_pretrained` directory, an ONNX
             file, or a `Model`.
         inputs: Whatever `dlc infer` takes: a directory, a glob, shards, a list file, or their
-            `s3://` address. Or a list, or an Arrow, pandas or Polars table with a column, of paths,
-            addresses or encoded images. Their rows keep the order of the inputs.
+            `s3://` address. Or a list of shards or directories. Or a list of paths, addresses,
+            encoded images, Pillow images or uint8 arrays, or a column of them in an Arrow, pandas
+            or Polars table or a Hugging Face `Dataset`. Their rows keep the order of the inputs.
         out: A directory or an `s3://` prefix that gets the rows as Parquet parts. Only the inputs
             that it lacks are computed, and the result is then a `Summary`.
         progress: Whether to draw progress bars. The default draws them on a terminal and in a
@@ -63,25 +67,27 @@ def infer(
         options: See `Options`.
 
     Returns:
-        A table with `file`, `error`, and the columns of the model's task.
+        A table with `file`, `error`, and the columns of the model's task. Its `to_pandas()` has
+        the index of the frame that went in.
 
     Raises:
         InvalidInputError, NotFoundError: The model, the inputs or the options cannot be used.
         JobFailedError: The job has failed or was cancelled.
         UnavailableError: The cluster does not answer.
     """
+    model = model_argument(model)
+    extra = [] if out is None else [f"--out={as_destination(out)}"]
     with tempfile.TemporaryDirectory(prefix="dlc-") as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=out is None)
         if out is None:
-            table = read_table(_write_rows(model, dataset, scratch, progress))
-            return _append_kept(table, dataset, 0)
+            with _rows_file(model, dataset, scratch, progress) as file:
+                return dataset.complete(read_table(file), 0)
         if dataset.is_temporary:
             raise InvalidInputError(
                 "`out` recognizes inputs by their paths, which encoded images lack: write the "
                 "table to a Parquet file, and pass its path"
             )
-        extra = [f"--out={as_destination(out)}"]
         return summarize(Cluster()._infer(model, dataset, extra, scratch, progress))
 
 
@@ -97,31 +103,33 @@ def infer_batches(
 
     Once the job has ended, it yields batches of at most `rows` from a file in `$TMPDIR`.
     """
+    model = model_argument(model)
+    check_rows(rows)
     with tempfile.TemporaryDirectory(prefix="dlc-") as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=True)
-        offset = 0
-        for batch in read_batches(_write_rows(model, dataset, scratch, progress), rows):
-            yield _append_kept(batch, dataset, offset)
-            offset += batch.num_rows
+        with _rows_file(model, dataset, scratch, progress) as file:
+            offset = 0
+            for batch in read_batches(file, rows):
+                yield dataset.complete(batch, offset)
+                offset += batch.num_rows
 
 
-def _write_rows(
-    model: PathLike, dataset: _inputs.Dataset, scratch: Path, progress: bool | None
-) -> Path:
+@contextmanager
+def _rows_file(
+    model: str, dataset: _inputs.Dataset, scratch: Path, progress: bool | None
+) -> Iterator[Path]:
+    """Runs the job, and yields its table. If anything fails afterwards, that file stays."""
     file = scratch / "rows.parquet"
-    rows = summarize(Cluster()._infer(model, dataset, [f"--out={file}"], scratch, progress)).rows
-    if dataset.kept is not None and rows != dataset.kept.num_rows:
-        raise DlcError(f"the job has {rows} rows for {dataset.kept.num_rows} inputs")
-    return file
-
-
-def _append_kept(rows: Any, dataset: _inputs.Dataset, offset: int) -> Any:
-    """Adds the columns that the command line has not seen to a table or a batch."""
-    if dataset.kept is None:
-        return rows
-    for name, values in zip(dataset.kept.column_names, dataset.kept.columns):
-        if name.lower() in map(str.lower, rows.schema.names):
-            raise InvalidInputError(f"cannot keep {name!r}, because the rows have such a column")
-        rows = rows.append_column(name, values.slice(offset, rows.num_rows).combine_chunks())
-    return rows
+    try:
+        ended = Cluster()._infer(model, dataset, [f"--out={file}"], scratch, progress)
+        rows = summarize(ended).rows
+        if dataset.kept is not None and rows != dataset.kept.num_rows:
+            raise DlcError(f"the job has {rows} rows for {dataset.kept.num_rows} inputs")
+        yield file
+    except (Exception, KeyboardInterrupt):
+        # The command line creates it only when it is whole.
+        if file.exists():
+            saved = shutil.move(str(file), tempfile.mkdtemp(prefix="dlc-rows-"))
+            print(f"dlc: the rows of the job are saved in {saved}", file=sys.stderr)
+        raise

@@ -3,19 +3,24 @@
 | inputs | DATASET |
 |---|---|
 | a text or a path | itself |
+| a list of shards or directories | a glob with their names |
 | a list or a table of paths and addresses | `-`, with a Parquet list on standard input |
-| a list or a table of encoded images | a temporary directory with one file per row |
+| a list or a table of images | a temporary directory with one file per row |
 """
 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ._companions import append_columns, append_index, index_of
 from ._errors import InvalidInputError
-from ._options import Options, as_list
-from ._tables import find_images, is_text, to_table
+from ._images import content_of
+from ._options import Options, as_list, check_names
+from ._shards import to_glob
+from ._tables import check_columns, find_images, is_text, to_table
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -33,6 +38,16 @@ class Dataset(NamedTuple):
     is_temporary: bool = False
     # The columns to keep that the command line does not get, in the order of the inputs.
     kept: pa.Table | None = None
+    # The index of a frame, in the same order.
+    frame_index: pa.Table | None = None
+
+    def complete(self, rows: Any, offset: int) -> Any:
+        """Adds those two to a table or a batch, whose first row is that of the input `offset`."""
+        if self.kept is not None:
+            rows = append_columns(rows, self.kept.slice(offset, rows.num_rows))
+        if self.frame_index is not None:
+            rows = append_index(rows, self.frame_index.slice(offset, rows.num_rows))
+        return rows
 
 
 def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool) -> Dataset:
@@ -40,37 +55,42 @@ def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool)
 
     If the call `returns_rows`, it appends the kept columns of a table itself, with their own types.
     """
+    check_names(options, Options)
     if isinstance(inputs, str):
-        return Dataset(inputs, options)
+        return Dataset(os.path.expanduser(inputs), options)
     if isinstance(inputs, os.PathLike):
         # A relative path could be taken for the name of an uploaded dataset.
-        return Dataset(os.path.abspath(inputs), options)
-    table = to_table(inputs)
+        return Dataset(os.path.abspath(os.path.expanduser(inputs)), options)
+    if glob := to_glob(inputs):
+        return Dataset(glob, options)
+    limit = options.get("limit")
+    if limit is not None and (not hasattr(limit, "__index__") or limit < 1):
+        raise InvalidInputError(f"`limit` must be a positive integer, not {limit!r}")
+    keep = as_list(options.get("keep"))
+    table = to_table(inputs, column=options.get("column"), keep=keep, limit=limit)
     if table.num_rows == 0:
         raise InvalidInputError("there are no inputs: the list or table is empty")
-    limit = options.get("limit")
-    if limit is not None:
-        if not hasattr(limit, "__index__") or limit < 1:
-            raise InvalidInputError(f"`limit` must be a positive integer, not {limit!r}")
-        table = table.slice(0, limit)
+    check_columns(table.column_names, as_list(options.get("column")) + keep)
+    if not returns_rows:
+        return _write_table(table, options, scratch)
+    index = index_of(inputs)
+    dataset = _write_table(table, {**options, "keep": []}, scratch)
+    return dataset._replace(kept=table.select(keep), frame_index=index)
+
+
+def _write_table(table: pa.Table, options: Options, scratch: Path) -> Dataset:
     keep = as_list(options.get("keep"))
-    for name in as_list(options.get("column")) + keep:
-        if name not in table.column_names:
-            raise InvalidInputError(f"the table has no column {name!r}, only {table.column_names}")
-    remaining = options.copy()
-    kept = table.select(as_list(remaining.pop("keep", None))) if returns_rows else None
-    column = find_images(table, options.get("column"))
+    column = find_images(table.schema, options.get("column"))
     if column is None:
-        list_file = _write_list(table, [] if returns_rows else keep, scratch)
-        return Dataset("-", remaining, list_file, kept=kept)
-    if keep and not returns_rows:
+        return Dataset("-", options, _write_list(table, keep, scratch))
+    if keep:
         raise InvalidInputError(
             "a submitted job cannot `keep` columns beside encoded images: its rows are in the "
             "order of the table, so append the columns to them"
         )
+    remaining = options.copy()
     remaining.pop("column", None)
-    directory = _write_images(table[column], scratch)
-    return Dataset(str(directory), remaining, is_temporary=True, kept=kept)
+    return Dataset(str(_write_images(table[column], scratch)), remaining, is_temporary=True)
 
 
 def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
@@ -82,14 +102,23 @@ def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
     for name, values in zip(table.column_names, table.columns):
         if is_text(values.type) and "view" in str(values.type):
             # Polars exports views, which older releases of pyarrow cannot write.
-            columns[name] = values.cast(pa.large_string())
-        elif is_text(values.type) or name in (*keep, "label"):
+            values = values.cast(pa.large_string())
+        if is_text(values.type) and name not in keep:
+            columns[name] = _expand_home(values.cast(pa.large_string()))
+        elif name in (*keep, "label"):
             columns[name] = values
     if not any(is_text(values.type) for values in columns.values()):
-        raise InvalidInputError("the table has no column of paths or encoded images")
+        raise InvalidInputError(f"the inputs have no paths or images, only {table.schema.types}")
     file = scratch / "list.parquet"
     pq.write_table(pa.table(columns), file)
     return file
+
+
+def _expand_home(paths: pa.ChunkedArray) -> pa.ChunkedArray:
+    import pyarrow.compute as pc
+
+    home = os.path.expanduser("~/").replace("\\", "\\\\")
+    return pc.replace_substring_regex(paths, "^~/", home)
 
 
 def _write_images(images: pa.ChunkedArray, scratch: Path) -> Path:
@@ -97,14 +126,16 @@ def _write_images(images: pa.ChunkedArray, scratch: Path) -> Path:
     directory = scratch / "images"
     directory.mkdir()
     for row, cell in enumerate(images):
-        (directory / f"{row:09}.jpg").write_bytes(_content(cell.as_py()) or b"")
+        content = content_of(cell.as_py())
+        if isinstance(content, str):
+            content = _read_file(content)
+        (directory / f"{row:09}.jpg").write_bytes(content or b"")
     return directory
 
 
-def _content(value: Any) -> Any:
-    """The hub's struct has either `bytes`, or the `path` of a local file."""
-    if not isinstance(value, dict):
-        return value
-    if value["bytes"] is None and os.path.isfile(value.get("path") or ""):
-        return Path(value["path"]).read_bytes()
-    return value["bytes"]
+def _read_file(path: str) -> bytes:
+    """What cannot be read counts as empty, and so gets an error row."""
+    file = Path(os.path.expanduser(path))
+    with suppress(OSError):
+        return file.read_bytes() if file.is_file() else b""
+    return b""

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
-from typing import Any, Literal, Sequence, TypedDict
+from typing import Any, Literal, Mapping, Sequence, TypedDict
 
 from ._errors import InvalidInputError
 
 Task = Literal["classification", "multi-label", "embedding", "detection", "raw"]
 
 
-class Options(TypedDict, total=False):
-    """The keyword arguments of `infer` and `Cluster.submit`. `dlc help infer` describes them."""
+class RowOptions(TypedDict, total=False):
+    """The keyword arguments that decide what the rows hold. `dlc help infer` describes them."""
 
     task: Task
     # Zero-shot labels in place of the model's own: a list, or whatever `--labels` takes.
@@ -23,6 +24,11 @@ class Options(TypedDict, total=False):
     normalize: bool
     # Never decode a large JPEG at a reduced scale.
     full_decode: bool
+
+
+class Options(RowOptions, total=False):
+    """The keyword arguments of `infer` and `Cluster.submit`."""
+
     # The column of a table that has the images or their addresses, if several could.
     column: str
     # Columns of a table, or members of tar shards, to copy into the rows.
@@ -37,13 +43,27 @@ class Options(TypedDict, total=False):
     weight: int
 
 
-def to_arguments(options: Options, scratch: Path) -> list[str]:
+def check_names(options: Mapping[str, Any], kind: type) -> None:
+    """`kind` is one of the two classes above."""
+    for name in options.keys() - kind.__annotations__.keys():
+        known = ", ".join(kind.__annotations__)
+        raise TypeError(f"unknown option {name!r}: the options are {known}")
+
+
+def model_argument(model: Any) -> str:
+    """Returns the MODEL of the command line."""
+    if not isinstance(model, (str, os.PathLike)):
+        raise TypeError(
+            f"the model is a {type(model).__name__}, but must be a name, a path or a `dlc.Model`: "
+            "wrap a module with `dlc.Model.from_torch(module, preprocess)`"
+        )
+    return str(os.path.expanduser(model))
+
+
+def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
     """Returns the arguments that follow MODEL and DATASET. It may write a file into `scratch`."""
     arguments = []
     for name, value in options.items():
-        if name not in Options.__annotations__:
-            known = ", ".join(Options.__annotations__)
-            raise TypeError(f"unknown option {name!r}: the options are {known}")
         if value is None or value is False:
             continue
         flag = "--" + name.replace("_", "-")
@@ -68,10 +88,11 @@ def as_list(names: Any) -> list[str]:
 def _labels_argument(labels: Any, scratch: Path) -> str:
     """A list goes through a file, because its labels may contain commas."""
     if isinstance(labels, (str, Path)):
-        return str(labels)
+        return os.path.expanduser(labels)
+    labels = list(labels)
     for label in labels:
-        if "\n" in label or not label.strip():
-            raise InvalidInputError(f"the label {label!r} is empty or has a line break: rename it")
+        if not isinstance(label, str) or "\n" in label or not label.strip():
+            raise InvalidInputError(f"the label {label!r} is not one line of text: rename it")
     file = scratch / "labels.txt"
     file.write_text("".join(f"{label}\n" for label in labels), encoding="utf-8")
     return str(file)

@@ -66,7 +66,10 @@ def _caller_level() -> int:
     """Returns the `stacklevel` at which the warning names the user's line."""
     level = 0
     frame = inspect.currentframe()
-    while frame and frame.f_globals.get("__package__") == __package__:
+    while frame and frame.f_globals.get("__name__", "").split(".")[0] in (
+        __package__,
+        "contextlib",
+    ):
         frame = frame.f_back
         level += 1
     return level

@@ -1,0 +1,52 @@
+//! The two hidden commands behind Python's `dlc.Predictor`.
+//!
+//! | command | where | purpose |
+//! |---|---|---|
+//! | `dlc models pack` | the driver, once | resolves and tries a model, and writes it with its options to one file |
+//! | `dlc predict` | each worker | receives that file, and then turns batches of images into rows |
+//!
+//! Python does not look into the file. `src/python/dlc/_subprocess.py` is the other end of the socket.
+
+mod pack;
+mod package;
+mod serve;
+
+use std::io;
+
+use dlc_client::ErrorKind;
+use dlc_inference::{DeviceError, ModelLoader};
+use dlc_model::backend::{BackendError, Device};
+use dlc_protocol::types::ModelName;
+
+pub use self::pack::PackArguments;
+pub use self::serve::ServeArguments;
+use crate::error::Failure;
+
+fn loader(device: Device) -> Result<ModelLoader, PredictorError> {
+    let programs = std::env::current_exe()?.with_file_name("");
+    Ok(ModelLoader::new(device, &programs)?)
+}
+
+/// Why a predictor cannot be packed, or cannot go on.
+#[derive(Debug, thiserror::Error)]
+enum PredictorError {
+    #[error("model {0}: {1}")]
+    Model(ModelName, BackendError),
+    #[error(
+        "this predictor was created by another release of dlc: install the same one everywhere"
+    )]
+    OtherRelease,
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    #[error("the predictor cannot exchange its data: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl Failure for PredictorError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Model(..) | Self::OtherRelease => ErrorKind::InvalidInput,
+            Self::Device(_) | Self::Io(_) => ErrorKind::Internal,
+        }
+    }
+}

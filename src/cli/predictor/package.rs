@@ -1,0 +1,74 @@
+//! A model with the options of its rows, as a series of frames.
+//!
+//! A frame is a length in 8 little-endian bytes, and that many bytes.
+
+use std::io::{self, Read, Write};
+
+use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::classification::LabelSet;
+use dlc_model::postprocess::embedding;
+use dlc_predictor::RowSpec;
+use dlc_protocol::PROTOCOL_VERSION;
+use dlc_table::Schema;
+
+use super::PredictorError;
+
+/// All that a worker needs to compute rows.
+pub(super) struct Package {
+    pub(super) manifest: Manifest,
+    pub(super) spec: RowSpec,
+    /// `None` if the rows have no embeddings, or their length depends on the image.
+    pub(super) embedding_length: Option<u32>,
+    pub(super) weights: Vec<u8>,
+}
+
+impl Package {
+    pub(super) fn schema(&self) -> Schema {
+        let mut schema = self.spec.schema();
+        if let Some(length) = self.embedding_length {
+            embedding::fix_length(&mut schema, length);
+        }
+        schema
+    }
+
+    pub(super) fn write(&self, output: &mut impl Write) -> io::Result<()> {
+        let rows = dlc_protocol::encode(&(&self.spec.output, self.embedding_length));
+        let labels = self.spec.labels.as_deref().map(LabelSet::to_bytes).unwrap_or_default();
+        let frames =
+            [&vec![PROTOCOL_VERSION], &self.manifest.to_bytes(), &rows, &labels, &self.weights];
+        frames.into_iter().try_for_each(|frame| write_frame(output, frame))
+    }
+
+    pub(super) fn read(input: &mut impl Read) -> Result<Package, PredictorError> {
+        use PredictorError::OtherRelease;
+        if read_frame(input)? != [PROTOCOL_VERSION] {
+            return Err(OtherRelease);
+        }
+        let manifest = Manifest::parse(&read_frame(input)?, "").or(Err(OtherRelease))?;
+        let (output, embedding_length) =
+            dlc_protocol::decode(&read_frame(input)?).or(Err(OtherRelease))?;
+        let labels = match &read_frame(input)?[..] {
+            [] => None,
+            labels => Some(LabelSet::parse(labels).ok_or(OtherRelease)?.into()),
+        };
+        let spec = RowSpec { output, labels };
+        Ok(Package { manifest, spec, embedding_length, weights: read_frame(input)? })
+    }
+}
+
+pub(super) fn write_frame(output: &mut impl Write, frame: &[u8]) -> io::Result<()> {
+    output.write_all(&(frame.len() as u64).to_le_bytes())?;
+    output.write_all(frame)
+}
+
+pub(super) fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut length = [0; 8];
+    input.read_exact(&mut length)?;
+    let length = u64::from_le_bytes(length);
+    let mut frame = Vec::new();
+    frame.try_reserve_exact(length as usize)?;
+    if input.take(length).read_to_end(&mut frame)? < length as usize {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(frame)
+}

@@ -1,0 +1,67 @@
+"""What the rows take over from a table of inputs: kept columns, and the index of a frame."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Iterable
+
+from ._errors import InvalidInputError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+def free_names(names: Iterable[str], taken: Iterable[str]) -> list[str]:
+    """Gives a name that is taken, in any case, the prefix `input_`, as the command line does."""
+    used = {name.lower() for name in taken}
+    result = []
+    for name in names:
+        while name.lower() in used:
+            name = f"input_{name}"
+        used.add(name.lower())
+        result.append(name)
+    return result
+
+
+def append_columns(rows: Any, columns: pa.Table) -> Any:
+    """Adds `columns` to a table or a batch with as many rows."""
+    import pyarrow as pa
+
+    names = free_names(columns.column_names, rows.schema.names)
+    for name, field, values in zip(names, columns.schema, columns.columns):
+        # A table needs no copy, and one array holds only 2 GB of binary data.
+        values = values if isinstance(rows, pa.Table) else values.combine_chunks()
+        rows = rows.append_column(field.with_name(name), values)
+    return rows
+
+
+def index_of(inputs: Any) -> pa.Table | None:
+    """Returns the index of a frame or a series of pandas, unless it is the default one."""
+    if not hasattr(inputs, "iloc"):
+        return None
+    import pandas
+    import pyarrow as pa
+
+    index = inputs.index
+    is_range = isinstance(index, pandas.RangeIndex) and index.name is None
+    if is_range and (index.start, index.step) == (0, 1):
+        return None
+    # Unnamed levels get columns such as `__index_level_0__`, whose names the rows cannot have.
+    unnamed = pandas.DataFrame(index=index).rename_axis([None] * index.nlevels)
+    try:
+        table = pa.Table.from_pandas(unnamed, preserve_index=True)
+    except (pa.ArrowException, TypeError) as error:
+        raise InvalidInputError(
+            f"Arrow cannot hold the index of the frame ({error}): call `reset_index(drop=True)`"
+        ) from error
+    metadata = table.schema.pandas_metadata
+    for column, name in zip(metadata["columns"], index.names):
+        column["name"] = name
+    metadata["column_indexes"] = []
+    return table.replace_schema_metadata({"pandas": json.dumps(metadata, default=str)})
+
+
+def append_index(rows: Any, index: pa.Table) -> Any:
+    """Adds a result of `index_of`, so that `to_pandas` restores it."""
+    metadata = {**(rows.schema.metadata or {}), **index.schema.metadata}
+    return append_columns(rows, index).replace_schema_metadata(metadata)

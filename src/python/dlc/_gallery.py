@@ -1,0 +1,168 @@
+"""Draws rows with their images, for a notebook. Labels and file names are untrusted."""
+
+from __future__ import annotations
+
+import base64
+import io
+from html import escape
+from typing import Any
+
+from ._errors import InvalidInputError
+from ._images import import_pillow
+from ._originals import ImageFinder, open_images
+from ._tables import to_table
+
+# The longer side of an image on the page in CSS pixels, and the pixels that each of them has.
+_TILE_SIDE = 220
+_DENSITY = 2
+_COLORS = ["#ffd43b", "#69db7c", "#74c0fc", "#ffa8a8", "#e599f7", "#66d9e8", "#ffc078"]
+# These have a contrast of 4.2 on both white and the black of a dark theme.
+_DIM = "color:#777"
+_BAD = "color:#d64541"
+_FRAME = f"height:{_TILE_SIDE}px;display:grid;place-items:center;overflow:hidden;background:#8882"
+_LABELS_MAX = 5
+_VALUE_CHARS_MAX = 40
+# The columns that are drawn in some other way than as a value.
+_DRAWN = {"file", "error", "label", "confidence", "top", "width", "height", "boxes", "input_label"}
+
+
+class Gallery:
+    """What `show` returns. A notebook draws it, and `html` is self-contained."""
+
+    def __init__(self, html: str, summary: str) -> None:
+        self.html = html
+        self._summary = summary
+
+    def __repr__(self) -> str:
+        return f"<dlc.Gallery of {self._summary}>"
+
+    def _repr_html_(self) -> str:
+        return self.html
+
+
+def show(table: Any, images: Any = None, *, column: str | None = None, limit: int = 24) -> Gallery:
+    """Returns a gallery of the first `limit` rows, with their labels or boxes. It needs Pillow.
+
+    Args:
+        table: The rows of `infer` or of a `Predictor`, also as a data frame. They may be filtered
+            and sorted if they have `file`, or a column of ids that `images` has too. A kept
+            `input_label` is shown beside a label that differs.
+        images: The local inputs that have given the rows. Absolute paths in `file` need none.
+        column: The column of `images` that has them, if several could.
+
+    Raises:
+        InvalidInputError: The table has no rows of dlc, or does not belong to the images.
+    """
+    rows = to_table(table)
+    if "error" not in rows.column_names:
+        raise InvalidInputError("`table` must have the rows of `infer` or of a `Predictor`")
+    import_pillow()
+    find = open_images(rows, images, column)
+    tiles = [_tile(row, at, find) for at, row in enumerate(rows.slice(0, limit).to_pylist())]
+    summary = f"{len(tiles)} of {rows.num_rows:,} {'row' if rows.num_rows == 1 else 'rows'}"
+    grid = f"display:grid;grid-template-columns:repeat(auto-fill,{_TILE_SIDE}px);gap:14px"
+    html = (
+        f'<div style="font:12px/1.4 sans-serif"><p style="{_DIM}">{summary}</p>'
+        f'<div style="{grid}">{"".join(tiles)}</div></div>'
+    )
+    return Gallery(html, summary)
+
+
+def _tile(row: dict[str, Any], position: int, find: ImageFinder) -> str:
+    name = str(row.get("file", f"row {position}"))
+    if row["error"]:
+        picture = _line(row["error"], f"{_BAD};padding:10px")
+        lines = []
+    else:
+        picture = _picture(row, position, find)
+        lines = _describe_labels(row) + _describe_boxes(row) + _describe_others(row)
+    caption = "".join([*lines, _line(name, _DIM)])
+    return (
+        f'<figure style="margin:0;overflow-wrap:anywhere"><div style="{_FRAME}">{picture}</div>'
+        f'<figcaption style="text-align:left">{caption}</figcaption></figure>'
+    )
+
+
+def _line(text: str, style: str = "") -> str:
+    # A notebook would typeset what is between two dollar signs.
+    text = escape(text).replace("$", "<span>$</span>")
+    return f'<div style="{style}">{text}</div>'
+
+
+def _picture(row: dict[str, Any], position: int, find: ImageFinder) -> str:
+    pillow = import_pillow()
+    side = _TILE_SIDE * _DENSITY
+    try:
+        with pillow.Image.open(find(row, position)) as original:
+            original.draft("RGB", (side, side))
+            image = pillow.ImageOps.exif_transpose(original).convert("RGB")
+    except (OSError, ValueError, LookupError, pillow.Image.DecompressionBombError) as error:
+        return _line(f"no preview: {error}", f"{_DIM};padding:10px")
+    scale = side / max(image.size)
+    image = image.resize([max(1, round(length * scale)) for length in image.size])
+    _draw_boxes(image, row)
+    file = io.BytesIO()
+    image.save(file, "JPEG", quality=85, subsampling=0)
+    source = "data:image/jpeg;base64," + base64.b64encode(file.getvalue()).decode()
+    size = f'width="{image.width // _DENSITY}" height="{image.height // _DENSITY}"'
+    return f'<img alt="" {size} style="margin:0" src="{source}">'
+
+
+def _classes(row: dict[str, Any]) -> list[tuple[str, list[dict[str, Any]]]]:
+    """Returns a color and the boxes of each class, the most confident one first."""
+    groups: dict[str, list[dict[str, Any]]] = {}
+    for box in row.get("boxes") or []:
+        groups.setdefault(box["label"], []).append(box)
+    return [(_COLORS[at % len(_COLORS)], boxes) for at, boxes in enumerate(groups.values())]
+
+
+def _draw_boxes(image: Any, row: dict[str, Any]) -> None:
+    """The lines lie around the boxes and have no captions, so that they hide no small object."""
+    draw = import_pillow().ImageDraw.Draw(image)
+    for color, boxes in reversed(_classes(row)):
+        scale = max(image.size) / max(row["width"], row["height"])
+        for box in boxes:
+            left, top, right, bottom = (value * scale for value in box["box"])
+            for margin, outline, width in [(4, "black", 1), (3, color, 3)]:
+                start = (max(0, left - margin), max(0, top - margin))
+                end = (min(image.width - 1, right + margin), min(image.height - 1, bottom + margin))
+                draw.rectangle([start, end], outline=outline, width=width)
+
+
+def _describe_boxes(row: dict[str, Any]) -> list[str]:
+    lines = []
+    for color, boxes in _classes(row):
+        amount = f"×{len(boxes)}" if len(boxes) > 1 else _percent(boxes[0])
+        swatch = f"border-left:10px solid {color};padding-left:4px;margin-top:2px"
+        lines.append(_line(f"{boxes[0]['label']} {amount}", swatch))
+    return lines or ([_line("no boxes")] if "boxes" in row else [])
+
+
+def _describe_labels(row: dict[str, Any]) -> list[str]:
+    if row.get("label") is None or "confidence" not in row:
+        return []
+    ranking = (row.get("top") or [row])[:_LABELS_MAX]
+    lines = [
+        _line(f"{entry['label']} {_percent(entry)}", "" if rank else "font-weight:600")
+        for rank, entry in enumerate(ranking)
+    ]
+    truth = row.get("input_label")
+    if isinstance(truth, str) and truth != row["label"]:
+        lines.append(_line(f"true: {truth}", _BAD))
+    elif truth is not None and not isinstance(truth, str):
+        lines.append(_line(f"input_label: {truth}"))
+    return lines
+
+
+def _describe_others(row: dict[str, Any]) -> list[str]:
+    lines = []
+    for name, value in row.items():
+        is_index = name.startswith("__")
+        if not (name in _DRAWN or is_index or isinstance(value, (bytes, dict))):
+            text = f"{len(value):,} values" if isinstance(value, list) else str(value)
+            lines.append(_line(f"{name}: {text[:_VALUE_CHARS_MAX]}"))
+    return lines
+
+
+def _percent(prediction: dict[str, Any]) -> str:
+    return f"{100 * prediction['confidence']:.0f} %"

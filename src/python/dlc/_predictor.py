@@ -1,0 +1,242 @@
+"""A model as a function on batches, which can travel to the workers of an engine."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import tempfile
+import weakref
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Iterable, Iterator, Sequence
+
+from . import _command, _subprocess
+from ._companions import append_index, free_names, index_of
+from ._errors import InvalidInputError
+from ._images import content_of, to_cell
+from ._options import RowOptions, as_list, check_names, model_argument, to_arguments
+from ._tables import check_columns, find_column, has_named_columns, to_table
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+    from typing_extensions import Unpack
+
+    from ._cluster import PathLike
+
+# A larger batch is sent in several requests.
+_REQUEST_IMAGES_MAX = 1_024
+_REQUEST_BYTES_MAX = 64 << 20
+_DAFT_BATCH_ROWS = 256
+# Spark and Daft list local files this way.
+_FILE_SCHEME = re.compile("^file:/+")
+
+
+class Predictor:
+    """Maps a batch of images to a table of rows, here or in a worker of Ray, Daft or Spark.
+
+        predictor = dlc.Predictor("facebook/dinov2-small", column="bytes")
+        dataset.map_batches(predictor, batch_format="pyarrow")  # Ray Data
+        frame.mapInArrow(predictor.batches, predictor.spark_schema(frame.schema))  # Spark
+        frame.select("id", predictor.daft(frame["bytes"]))  # Daft
+
+    It holds the verified model, and can be pickled. A worker needs only this package. Each process
+    loads the model once, in a subprocess that uses the cores and the GPUs of the current task, or
+    all of them outside an engine.
+
+    Attributes:
+        schema: The columns that it computes: `error`, and those of the model's task.
+    """
+
+    def __init__(
+        self,
+        model: PathLike,
+        column: str | None = None,
+        *,
+        keep: str | Sequence[str] | None = None,
+        progress: bool | None = None,
+        **options: Unpack[RowOptions],
+    ) -> None:
+        """Exports, verifies and tries the model.
+
+        Args:
+            model, progress, options: As for `dlc.infer`.
+            column: The column with encoded images or local paths, if several could have them.
+            keep: The columns to copy into the rows. The default is all but `column`.
+
+        Raises:
+            InvalidInputError, NotFoundError: The model or the options cannot be used.
+        """
+        import pyarrow as pa
+
+        check_names(options, RowOptions)
+        self._column = column
+        self._keep = None if keep is None else as_list(keep)
+        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+            file = Path(scratch, "package")
+            arguments = [model_argument(model), str(file), *to_arguments(options, Path(scratch))]
+            packed = _command.run(["models", "pack", *arguments], progress=progress)
+            # Ray shares such a buffer between the tasks of a machine, instead of copying it.
+            self._package = pa.py_buffer(file.read_bytes())
+        self._digest: str = packed["digest"]
+        self.schema: pa.Schema = pa.ipc.open_stream(base64.b64decode(packed["schema"])).schema
+        # Copies have no finalizer, because an engine drops one after each task.
+        weakref.finalize(self, _subprocess.release, self._digest)
+
+    def __repr__(self) -> str:
+        return f"<dlc.Predictor of {', '.join(self.schema.names)}>"
+
+    def __call__(self, batch: Any) -> pa.Table:
+        """Returns one row per image, in order: the kept columns, and then those of `schema`.
+
+        `batch` is a list or a table, as `dlc.infer` takes them, but has no addresses. An image that
+        is null or cannot be decoded gets an `error`. A kept column whose name is taken gets the
+        prefix `input_`.
+
+        Raises:
+            InvalidInputError: The batch lacks a column, or has no images.
+            DlcError: This machine cannot run the model.
+        """
+        import pyarrow as pa
+
+        if isinstance(batch, (str, os.PathLike)):
+            raise InvalidInputError("a predictor takes a batch: put the path into a list")
+        # Without `keep`, no column may be left out.
+        names = map(str, batch) if has_named_columns(batch) else []
+        table = to_table(batch, column=self._column, keep=self._keep or list(names))
+        if table.num_columns == 0:
+            return self.schema.empty_table()
+        column = self._find_column(table.schema)
+        kept = table.select(self._kept_names(table.column_names, column))
+        kept = kept.rename_columns(free_names(kept.column_names, self.schema.names))
+        index = index_of(batch)
+        rows = self._predict(table[column], column)
+        schema = pa.schema([*kept.schema, *self.schema])
+        rows = pa.Table.from_arrays(kept.columns + rows.columns, schema=schema)
+        return rows if index is None else append_index(rows, index)
+
+    def close(self) -> None:
+        """Frees the model's memory in this process. The next call loads it again.
+
+        That also happens when this object is deleted, and after ten idle minutes.
+        """
+        _subprocess.release(self._digest)
+
+    def batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """The function for Spark's `mapInArrow`. Embeddings are ordinary lists."""
+        for batch in batches:
+            rows = self(batch)
+            yield from rows.cast(_without_fixed_lists(rows.schema)).to_batches()
+
+    def spark_schema(self, schema: Any) -> Any:
+        """Returns the `StructType` that `batches` gives for a frame with this `schema`."""
+        import pyarrow as pa
+        from pyspark.sql.pandas.types import from_arrow_schema
+        from pyspark.sql.types import StructField, StructType
+
+        column = self._find_column(pa.schema(map(_outline, schema)))
+        kept = [schema[name] for name in self._kept_names(schema.names, column)]
+        names = free_names((field.name for field in kept), self.schema.names)
+        fields = [StructField(new, it.dataType, it.nullable) for new, it in zip(names, kept)]
+        return StructType(fields + from_arrow_schema(_without_fixed_lists(self.schema)).fields)
+
+    def daft(self, images: Any) -> Any:
+        """Returns the expression that Daft's `select` expands to the columns of `schema`."""
+        import daft
+        import pyarrow as pa
+
+        # On Ray, Daft sends a function with each task.
+        is_on_ray = daft.get_or_infer_runner_type() == "ray"
+        fetch = _share_through_ray(self) if is_on_ray else lambda: self
+
+        def predict(series: Any) -> Any:
+            # Daft invents a name for the result of an expression.
+            name = "image" if series.name().startswith("__") else series.name()
+            rows = fetch()._predict(series.to_arrow(), name)
+            columns = [values.combine_chunks() for values in rows.columns]
+            return pa.StructArray.from_arrays(columns, fields=list(rows.schema))
+
+        kind = daft.DataType.from_arrow_type(pa.struct(self.schema))
+        decorate = daft.func.batch(return_dtype=kind, unnest=True, batch_size=_DAFT_BATCH_ROWS)
+        return decorate(predict)(daft.col(images) if isinstance(images, str) else images)
+
+    def _find_column(self, schema: pa.Schema) -> str:
+        check_columns(schema.names, as_list(self._column) + (self._keep or schema.names))
+        return find_column(schema, self._column)
+
+    def _kept_names(self, names: list[str], column: str) -> list[str]:
+        return [name for name in names if name != column] if self._keep is None else self._keep
+
+    def _predict(self, images: pa.Array | pa.ChunkedArray, column: str) -> pa.Table:
+        import pyarrow as pa
+
+        batches = []
+        for message in _requests(images, column):
+            response = _subprocess.request(self._digest, self._package, message)
+            batches.append(pa.ipc.open_stream(response).read_next_batch())
+        return pa.Table.from_batches(batches) if batches else self.schema.empty_table()
+
+
+def _requests(images: Iterable[Any], column: str) -> Iterator[bytes]:
+    letters = bytearray()
+    frames: list[bytes] = []
+    size = 0
+    for cell in images:
+        # Ray's tensors become arrays.
+        letter, data = _encode(content_of(to_cell(cell.as_py())), column)
+        letters += letter
+        frames += _subprocess.frame(data)
+        size += len(data)
+        if len(letters) == _REQUEST_IMAGES_MAX or size >= _REQUEST_BYTES_MAX:
+            yield b"".join(_subprocess.frame(bytes(letters)) + frames)
+            letters.clear()
+            frames.clear()
+            size = 0
+    if letters:
+        yield b"".join(_subprocess.frame(bytes(letters)) + frames)
+
+
+def _encode(image: Any, column: str) -> tuple[bytes, bytes]:
+    if image is None:
+        return b"e", f"the column `{column}` is null".encode()
+    if isinstance(image, bytes):
+        return b"b", image
+    if not isinstance(image, str):
+        raise InvalidInputError(
+            f"the column {column!r} has a {type(image).__name__}, but must have encoded images or "
+            "local paths: pass it before anything decodes them"
+        )
+    path = _FILE_SCHEME.sub("/", image)
+    if re.match(r"\w+://", path):
+        return b"e", b"a predictor reads no addresses: let the engine download the image"
+    # The subprocess has the working directory of its start.
+    return b"p", os.fsencode(Path(os.path.expanduser(path)).absolute())
+
+
+def _outline(field: Any) -> pa.Field:
+    """Converts a field of Spark as far as that shows whether it may have images or paths."""
+    import pyarrow as pa
+
+    kind = field.dataType.typeName()
+    if kind == "struct":
+        return pa.field(field.name, pa.struct(map(_outline, field.dataType)))
+    return pa.field(field.name, kind if kind in ("binary", "string") else "bool")
+
+
+def _without_fixed_lists(schema: pa.Schema) -> pa.Schema:
+    import pyarrow as pa
+
+    return pa.schema(
+        field.with_type(pa.list_(field.type.value_type))
+        if pa.types.is_fixed_size_list(field.type)
+        else field
+        for field in schema
+    )
+
+
+def _share_through_ray(predictor: Predictor) -> Any:
+    """Returns a small function that fetches `predictor` from Ray's object store."""
+    import ray.cloudpickle
+
+    # With Daft's own pickler, the reference would lose its owner, and `get` would wait for ever.
+    reference = ray.cloudpickle.dumps(ray.put(predictor))
+    return lambda: ray.get(ray.cloudpickle.loads(reference))

@@ -1,0 +1,45 @@
+"""ONNX models whose outputs follow from the mean color of an image."""
+
+from pathlib import Path
+
+import numpy as np
+import onnx
+from onnx import helper, numpy_helper
+
+
+def write_model(path, output, weights, shape=None, metadata=None):
+    """The model multiplies that color by `weights`, [3, values], and reshapes the result."""
+    shape = shape or [len(weights[0])]
+    nodes = [
+        helper.make_node("GlobalAveragePool", ["image"], ["pooled"]),
+        helper.make_node("Flatten", ["pooled"], ["color"]),
+        helper.make_node("MatMul", ["color", "weights"], ["values"]),
+        helper.make_node("Reshape", ["values", "shape"], [output]),
+    ]
+    constants = {"weights": np.float32(weights), "shape": np.int64([-1, *shape])}
+    graph = helper.make_graph(
+        nodes,
+        "model",
+        [helper.make_tensor_value_info("image", onnx.TensorProto.FLOAT, ["batch", 3, 8, 8])],
+        [helper.make_tensor_value_info(output, onnx.TensorProto.FLOAT, ["batch", *shape])],
+        [numpy_helper.from_array(values, name) for name, values in constants.items()],
+    )
+    model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
+    helper.set_model_props(model, metadata or {})
+    onnx.save(model, path)
+
+
+def write_detector(path):
+    """Writes a YOLOv8 that finds an `apple` in a red image, and a `plum` in a blue one."""
+    # For each channel: the center and the size of the box, and the scores of both classes.
+    weights = np.zeros((3, 6, 8))
+    weights[0, :, 0] = [3, 3, 4, 4, 0.9, 0]
+    weights[2, :, 1] = [6, 5, 2, 2, 0, 0.8]
+    metadata = {"task": "detect", "imgsz": "[8, 8]", "names": "{0: 'apple', 1: 'plum'}"}
+    Path(path).parent.mkdir(exist_ok=True)
+    write_model(path, "output0", weights.reshape(3, -1), [6, 8], metadata)
+
+
+def write_embedder(path, length=16):
+    Path(path).parent.mkdir(exist_ok=True)
+    write_model(path, "image_embeds", np.random.default_rng(0).normal(size=(3, length)))

@@ -21,7 +21,7 @@ BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples models \
-	test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
+	test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -109,6 +109,9 @@ reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfi
 model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub architectures wrong-crop reproducible from-torch checkpoints workloads full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)
 
+engine-test: build ## runs dlc.Predictor in the real Ray, Daft and Spark, and their examples; ARGS=
+	@tests/engines/run.sh $(ARGS)
+
 examples: build data data-flowers ## runs the programs in bin/examples against MinIO, and checks their results; ARGS=
 	@tests/examples/run.sh $(ARGS)
 
@@ -163,7 +166,7 @@ bench-report: ## writes tests/bench/README.md, the charts and the README's figur
 bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed large-node fairness shards rerun many-rows), NODES=, ROUNDS=
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
-bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
+bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@PATH="$$PATH:$$(tests/bench/minio.sh)" tests/bench/peers/run.sh $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=

@@ -13,7 +13,7 @@ jobs:
       fail-fast: false
       matrix:
         # Each night has other seeds.
-        target: [extended-test, rerun-test, reader-test, "sim SEEDS=10000 ONCE=1 FROM=${{ github.run_number }}0000"]
+        target: [extended-test, rerun-test, reader-test, engine-test, "sim SEEDS=10000 ONCE=1 FROM=${{ github.run_number }}0000"]
     runs-on: ubuntu-22.04
     timeout-minutes: 180
     steps:

@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import buckets
+import engines
 import figures
 import hosts
 import one_machine
@@ -83,6 +84,23 @@ def compare_urls(name):
     return take_turns(f"peers.{name}", urls.SYSTEMS, URL_ROUNDS, measure)
 
 
+def compare_in_engines(name):
+    workload = workloads.prepare(name.removeprefix("engines-"), SIZE)
+    samples = {}
+    for engine in engines.ENGINES:
+        for metric, values in engines.measure(engine, workload, WORKLOAD_ROUNDS).items():
+            samples[f"peers.{name}.{engine}.{metric}"] = values
+        ratios = samples[f"peers.{name}.{engine}.ratio"]
+        samples[f"peers.{name}.{engine}.noise"] = [noise(ratios)]
+    return samples
+
+
+def measure_call(name):
+    workload = workloads.prepare("free", SIZE)
+    prefix = f"peers.{name}"
+    return take_turns(prefix, ["dlc"], WORKLOAD_ROUNDS, lambda _: engines.measure_call(workload))
+
+
 def compare_scenario(name):
     workload = workloads.prepare("small", SIZE)
     measure = functools.partial(scenarios.measure, scenario=name, workload=workload)
@@ -102,6 +120,9 @@ def main():
         "free-shards": compare_shards,
         "first-row": compare_first_row,
         "urls": compare_urls,
+        "engines-free": compare_in_engines,
+        "engines-small": compare_in_engines,
+        "one-call": measure_call,
         **dict.fromkeys(scenarios.SCENARIOS, compare_scenario),
     }
     selected = sys.argv[1:] or list(parts)

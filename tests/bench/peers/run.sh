@@ -22,6 +22,8 @@ if [[ " ${*:-urls} " = *" urls "* ]]; then
     downloader=$(python_environment bench-img2dataset tests/bench/peers/img2dataset-requirements.txt)
     export IMG2DATASET=$downloader/bin/img2dataset
 fi
+install_wheel "$venv"
+need_java
 tests/bench/resnet18.sh
 export PYTHONPATH=$PWD/tests/bench/peers/programs
 exec "${isolate[@]}" "$venv/bin/python" -B -u tests/bench/peers/main.py "$@"

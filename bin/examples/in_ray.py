@@ -16,5 +16,5 @@ predictor = dlc.Predictor(model, column="bytes", normalize=True)
 
 files = ray.data.read_binary_files(source, include_paths=True)
 # On GPUs, add `num_gpus=1, num_cpus=8`: the predictor uses what its task gets.
-rows = files.map_batches(predictor, batch_format="pyarrow", batch_size=256)
+rows = files.map_batches(predictor, batch_format="pyarrow")
 rows.write_parquet(output)

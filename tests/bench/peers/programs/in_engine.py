@@ -17,8 +17,8 @@ import pyarrow
 import dlc
 
 CORES = len(os.sched_getaffinity(0))
-# The engines' batches, of which torchvision runs `BATCH_SIZE` images at a time.
-ENGINE_BATCH_ROWS = 256
+# Spark's batches, of which torchvision runs `BATCH_SIZE` images at a time.
+SPARK_BATCH_ROWS = 256
 
 
 class Torchvision:
@@ -51,9 +51,9 @@ class Torchvision:
 
         row = {"label": daft.DataType.int64(), "confidence": daft.DataType.float32()}
         settings = {"return_dtype": daft.DataType.struct(row), "unnest": True}
-        workers = {"use_process": True, "max_concurrency": CORES}
 
-        @daft.cls(**(workers if os.environ.get("DAFT_PROCESSES") else {"use_process": False}))
+        # Processes would start, and import torch, for each query.
+        @daft.cls(use_process=False)
         class Classifier:
             @daft.method.batch(batch_size=4 * self.batch_size, **settings)
             def classify(_, series):
@@ -69,7 +69,8 @@ def start_ray(directory):
 
     def run(method):
         dataset = ray.data.read_parquet(directory)
-        rows = dataset.map_batches(method, batch_format="pyarrow", batch_size=ENGINE_BATCH_ROWS)
+        # With whole blocks as batches, Ray fuses both steps into one task.
+        rows = dataset.map_batches(method, batch_format="pyarrow", batch_size=None)
         return pyarrow.concat_tables(rows.iter_batches(batch_size=None, batch_format="pyarrow"))
 
     return run
@@ -92,7 +93,7 @@ def start_spark(directory):
     settings = {
         "spark.ui.enabled": "false",
         "spark.driver.memory": "3g",
-        "spark.sql.execution.arrow.maxRecordsPerBatch": ENGINE_BATCH_ROWS,
+        "spark.sql.execution.arrow.maxRecordsPerBatch": SPARK_BATCH_ROWS,
     }
     session = SparkSession.builder.master(f"local[{CORES}]").config(map=settings).getOrCreate()
     frame = session.read.parquet(directory)

@@ -62,7 +62,7 @@ class Cluster:
         The arguments are those of `dlc.infer`. `out` is a directory or an `s3://` prefix, to which
         the cluster writes Parquet parts. Without it, the rows stay in the cluster.
         """
-        model = model_argument(model)
+        model_name = model_argument(model)
         extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
         with tempfile.TemporaryDirectory(prefix="dlc-") as scratch, ExitStack() as stack:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
@@ -73,7 +73,7 @@ class Cluster:
                 # A job holds on to its inputs until it ends.
                 stack.callback(self._run, "delete", "--dataset", name, progress=False)
                 dataset = dataset._replace(argument=name)
-            submitted = self._infer(model, dataset, extra, Path(scratch), progress)
+            submitted = self._infer(model_name, dataset, extra, Path(scratch), progress)
         return Job(self, submitted["job"])
 
     def job(self, id: int) -> Job:

@@ -75,20 +75,20 @@ def infer(
         JobFailedError: The job has failed or was cancelled.
         UnavailableError: The cluster does not answer.
     """
-    model = model_argument(model)
+    model_name = model_argument(model)
     extra = [] if out is None else [f"--out={as_destination(out)}"]
     with tempfile.TemporaryDirectory(prefix="dlc-") as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=out is None)
         if out is None:
-            with _rows_file(model, dataset, scratch, progress) as file:
+            with _rows_file(model_name, dataset, scratch, progress) as file:
                 return dataset.complete(read_table(file), 0)
         if dataset.is_temporary:
             raise InvalidInputError(
                 "`out` recognizes inputs by their paths, which encoded images lack: write the "
                 "table to a Parquet file, and pass its path"
             )
-        return summarize(Cluster()._infer(model, dataset, extra, scratch, progress))
+        return summarize(Cluster()._infer(model_name, dataset, extra, scratch, progress))
 
 
 def infer_batches(
@@ -103,12 +103,12 @@ def infer_batches(
 
     Once the job has ended, it yields batches of at most `rows` from a file in `$TMPDIR`.
     """
-    model = model_argument(model)
+    model_name = model_argument(model)
     check_rows(rows)
     with tempfile.TemporaryDirectory(prefix="dlc-") as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=True)
-        with _rows_file(model, dataset, scratch, progress) as file:
+        with _rows_file(model_name, dataset, scratch, progress) as file:
             offset = 0
             for batch in read_batches(file, rows):
                 yield dataset.complete(batch, offset)

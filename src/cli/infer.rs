@@ -24,7 +24,7 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
-use crate::command::{self, InferenceOptions, positive};
+use crate::arguments::{self, InferenceOptions, positive};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::report::ReportFile;
 use crate::table_output::{TableOutput, TablePath};
@@ -40,7 +40,7 @@ pub struct InferArguments {
     /// .txt, .csv, .tsv or .jsonl list. Archives and lists may end in .gz or .zst. Or an uploaded
     /// dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg. Or - for a list on standard
     /// input. Local images below no share are uploaded, up to 1 GB
-    #[arg(value_parser = command::dataset)]
+    #[arg(value_parser = arguments::dataset)]
     dataset: String,
     /// The maximum number of images per task [default: chosen for each node]
     #[arg(value_parser = positive::<u32>)]
@@ -93,7 +93,7 @@ impl InferArguments {
         destination::roots(out).ok()?.into_iter().next()
     }
 
-    /// See [`Command::check_usage`](command::Command::check_usage).
+    /// See [`Command::check_usage`](crate::command::Command::check_usage).
     pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
         if let (Some(out), Some(report)) = (&self.out, &self.report)
             && std::path::absolute(out).ok() == std::path::absolute(report).ok()

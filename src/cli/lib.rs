@@ -5,6 +5,7 @@
 //! node, so both front ends run the same code.
 
 pub mod api;
+mod arguments;
 pub mod command;
 pub mod console;
 mod dashboard;

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::package::Package;
 use super::{PredictorError, loader};
-use crate::command::InferenceOptions;
+use crate::arguments::InferenceOptions;
 use crate::table_output::EncodeError;
 use crate::{CommandError, CommandOutput, command_output, labels};
 

@@ -27,7 +27,7 @@ use dlc_util::{compute_threads, parent, terminal};
 use super::package::{Package, read_frame, write_frame};
 use super::{PredictorError, loader};
 use crate::CommandError;
-use crate::command::positive;
+use crate::arguments::positive;
 
 /// Engines keep their workers after a job, so it frees the model's memory and GPU after this time.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(600);

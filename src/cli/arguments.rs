@@ -14,8 +14,8 @@ pub struct InferenceOptions {
     /// label per line, which may contain commas
     #[arg(long, value_name = "LIST")]
     pub(crate) labels: Option<String>,
-    /// What the rows hold: classification, multi-label, embedding, detection or raw [default: the
-    /// model's own]
+    /// What the rows hold: classification, multi-label, embedding, detection, segmentation, matting,
+    /// depth or raw [default: the model's own]
     #[arg(long)]
     pub(crate) task: Option<OutputKind>,
     /// Use this output of the model. Repeat it to select several raw outputs

@@ -461,7 +461,7 @@ mod tests {
             ("help classify", "dlc infer"),
             ("find dog photos", "search_table.py"),
             ("infer a b --sort-into c", "sort_photographs.py"),
-            ("infer a b --task segment", "detection or raw"),
+            ("infer a b --task segment", "segmentation, matting"),
             ("put 'a b", "quote"),
         ] {
             let error = parse_line(line).expect_err(line);

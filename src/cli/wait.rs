@@ -113,6 +113,9 @@ fn action(info: &JobInfo) -> &'static str {
         OutputKind::Classification | OutputKind::MultiLabel => "classifying",
         OutputKind::Embedding => "embedding",
         OutputKind::Detection => "detecting",
+        OutputKind::Segmentation => "segmenting",
+        OutputKind::Matting => "matting",
+        OutputKind::Depth => "estimating depth",
         OutputKind::Raw => "inference",
     }
 }

@@ -38,7 +38,7 @@ pub enum EvaluationError {
     TooManyClasses(#[from] TooManyClasses),
     /// The rows have no predicted labels.
     #[error(
-        "job {job} has only embeddings or raw outputs of the model {model}, and no labels to \
+        "job {job} has only embeddings, maps or raw outputs of the model {model}, and no labels to \
          evaluate: run `infer` with a classifier"
     )]
     NoPredictions {

@@ -85,7 +85,7 @@ impl Gallery {
         Ok(sample.describe(filter))
     }
 
-    /// Returns the image of a row as a new JPEG.
+    /// Returns the image of a row as a new JPEG, on which its map is drawn.
     pub(crate) fn image(
         &self,
         client: &mut Client,
@@ -101,6 +101,7 @@ impl Gallery {
         let (busy, done) = &self.decoders;
         busy.send(()).expect("the gallery has the receiver");
         let jpeg = jobs::thumbnail(client, location, file, IMAGE_SIDE);
+        let jpeg = jpeg.map(|jpeg| sample.draw_map(row, jpeg));
         done.recv().expect("the gallery has the sender");
         jpeg.map_err(|error| HttpError::new(404, "image_unavailable", error))
     }

@@ -74,7 +74,7 @@ enum JobsError {
     #[error("model {0:?} is not published: publish it with `dlc models show`, and use its name")]
     NotAModelName(String),
     #[error(
-        "CSV cannot hold embeddings, boxes or other lists: ask for results.parquet or results.jsonl"
+        "CSV cannot hold embeddings, boxes, masks or other lists: ask for results.parquet or results.jsonl"
     )]
     Layout(#[from] TableError),
 }

@@ -296,14 +296,14 @@ fn check_sides<'a>(mut sides: impl Iterator<Item = &'a u32>) -> Result<(), &'sta
 }
 
 fn check_scaling(scaling: &Scaling) -> Result<(), &'static str> {
-    let Scaling { to, cover, within, multiple_of, .. } = scaling;
-    if to.is_some() == (cover.is_some() || within.is_some()) {
-        return Err("either `to` in a resize, or `cover` or `within`");
+    let Scaling { to, cover, within, closest, multiple_of, .. } = scaling;
+    if [*to, cover.or(*within), *closest].iter().flatten().count() != 1 {
+        return Err("either `to` in a resize, or `closest`, or `cover` or `within`");
     }
     if to.is_some() && multiple_of.is_some() {
         return Err("no `multiple_of` beside `to`");
     }
-    check_sides([to, cover, within].into_iter().flatten().flatten().chain(multiple_of))
+    check_sides([to, cover, within, closest].into_iter().flatten().flatten().chain(multiple_of))
 }
 
 fn check_window(window: &Window) -> Result<(), &'static str> {

@@ -28,7 +28,7 @@ use crate::view::View;
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "decode";
 const THUMBNAIL_SIDE_MAX: u32 = 1_024;
-const THUMBNAIL_QUALITY: u8 = 80;
+pub(crate) const THUMBNAIL_QUALITY: u8 = 80;
 
 /// The sandboxes that no thread is using.
 static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());

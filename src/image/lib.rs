@@ -29,6 +29,7 @@ mod jpeg;
 mod jpeg_segments;
 mod jpeg_tiff;
 mod limits;
+pub mod maps;
 mod meter;
 mod modes;
 mod orientation;

@@ -152,6 +152,21 @@ impl Plan {
         self.last().padding()
     }
 
+    /// Returns where the image lies in the tensor: its horizontal and its vertical extent, as fractions
+    /// of the tensor's sides. Returns `None` if a step crops it.
+    pub fn image_extent(&self) -> Option<[Range<f64>; 2]> {
+        let place = |extent: Range<f64>, placement: &Placement| {
+            let length = f64::from(placement.length);
+            let [start, end] = [extent.start, extent.end]
+                .map(|share| share * placement.resized - placement.offset);
+            // A fraction of a pixel is lost where a size is rounded.
+            (start > -0.5 && end < length + 0.5).then_some(start / length..end / length)
+        };
+        self.stages.iter().try_fold([0.0..1.0, 0.0..1.0], |[across, down], stage| {
+            Some([place(across, &stage.columns)?, place(down, &stage.rows)?])
+        })
+    }
+
     /// Maps `[x, y]` in pixels of the tensor to pixels of the image. Points in the padding lie
     /// outside of the image.
     pub fn to_image(&self, point: [f32; 2]) -> [f32; 2] {

@@ -18,7 +18,7 @@ pub struct Step {
     pub window: Option<Window>,
 }
 
-/// How the size of an image changes. It needs either `to`, or at least one of `cover` and `within`.
+/// How the size of an image changes. It needs either `to`, or `closest`, or at least one of `cover` and `within`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Scaling {
@@ -28,6 +28,9 @@ pub struct Scaling {
     pub cover: Option<[u32; 2]>,
     /// Keeps the aspect ratio, and makes the image just fit this size. It limits `cover`.
     pub within: Option<[u32; 2]>,
+    /// Keeps the aspect ratio, and gives this size to the side that must change by less, as DPT does.
+    #[serde(skip_serializing_if = "is_default")]
+    pub closest: Option<[u32; 2]>,
     /// Whether an image keeps its size instead of being enlarged.
     #[serde(skip_serializing_if = "is_default")]
     pub only_shrinks: bool,
@@ -39,8 +42,11 @@ pub struct Scaling {
     pub exact_side: Option<Side>,
     /// How it becomes a whole number.
     pub rounding: Rounding,
-    /// Both sides are then rounded down to a multiple of this.
+    /// Both sides are then rounded to a multiple of this.
     pub multiple_of: Option<u32>,
+    /// How they are rounded to it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub multiple_rounding: Rounding,
     /// The resampling filter.
     pub filter: Filter,
     /// Replaces `filter` if a side grows.
@@ -196,10 +202,19 @@ struct Factor {
 impl Factor {
     /// Returns the smaller and the larger one of the factors that bring each side to `target`.
     fn both(size: [f64; 2], target: [u32; 2]) -> [Factor; 2] {
-        let mut factors =
-            [0, 1].map(|axis| Factor { axis, target: target[axis].into(), reference: size[axis] });
+        let mut factors = Factor::of_each_side(size, target);
         factors.sort_by(|a, b| a.value().total_cmp(&b.value()));
         factors
+    }
+
+    /// Returns the one that is closer to 1. In a tie, that is the height's.
+    fn closest(size: [f64; 2], target: [u32; 2]) -> Factor {
+        let [height, width] = Factor::of_each_side(size, target);
+        if (1.0 - width.value()).abs() < (1.0 - height.value()).abs() { width } else { height }
+    }
+
+    fn of_each_side(size: [f64; 2], target: [u32; 2]) -> [Factor; 2] {
+        [0, 1].map(|axis| Factor { axis, target: target[axis].into(), reference: size[axis] })
     }
 
     fn value(self) -> f64 {
@@ -222,7 +237,9 @@ impl Scaling {
             _ => self.keep_aspect_ratio(size),
         };
         match self.multiple_of.map(f64::from) {
-            Some(multiple) => scaled.map(|side| (side / multiple).floor().max(1.0) * multiple),
+            Some(multiple) => {
+                scaled.map(|side| self.multiple_rounding.apply(side / multiple).max(1.0) * multiple)
+            }
             None => scaled.map(|side| side.max(1.0)),
         }
     }
@@ -231,6 +248,7 @@ impl Scaling {
         let cover = self.cover.map(|target| Factor::both(size, target)[1]);
         let within = self.within.map(|target| Factor::both(size, target)[0]);
         let factor = cover.into_iter().chain(within).min_by(|a, b| a.value().total_cmp(&b.value()));
+        let factor = factor.or(self.closest.map(|target| Factor::closest(size, target)));
         let Some(factor) = factor.filter(|factor| !self.only_shrinks || factor.value() < 1.0)
         else {
             return size;

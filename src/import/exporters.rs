@@ -102,6 +102,11 @@ impl ExportMetadata {
         output.length().is_some_and(|length| self.has_labels(length))
     }
 
+    /// Makes a model without settings see the whole image. The usual guess is a crop.
+    pub(crate) fn guess_stretch(&mut self) {
+        self.preprocessing.push(Sourced { value: json!({ "size": 512 }), source: "a guess" });
+    }
+
     /// Adds the usual settings of a detector's family, below all others.
     ///
     /// # Errors

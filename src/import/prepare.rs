@@ -70,6 +70,9 @@ fn derive_manifest(
     if let Some(detector) = meaning.detector {
         metadata.add_family_settings(detector.layout, graph)?;
     }
+    if meaning.task.has_map() {
+        metadata.guess_stretch();
+    }
     let Preprocessing { mut input, mean, std, mut description } =
         Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape)?;
     if input.fit == Fit::Letterbox
@@ -115,7 +118,7 @@ fn check_pixel_range(manifest: &Manifest, range: &RangeInclusive<i32>) -> Result
 fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced<Vec<String>>> {
     let classes = count_classes(meaning);
     let found = match meaning.task {
-        OutputKind::Embedding => return None,
+        OutputKind::Embedding | OutputKind::Matting | OutputKind::Depth => return None,
         // A job may choose another task than raw.
         _ => metadata.labels(classes),
     };
@@ -168,6 +171,7 @@ fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String 
         }
     };
     let embedding = name(Role::Embedding).unwrap_or("the same".into());
+    let map = name(Role::Map).unwrap_or_default();
     match (meaning.task, meaning.output(Role::Scores), meaning.detector) {
         (OutputKind::Detection, _, Some(detector)) => {
             format!("boxes in the layout of {}, {labels}", detector.layout)
@@ -181,6 +185,9 @@ fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String 
             let name = &scores.name;
             format!("its output {name:?} {activation}, {embedding} as its embedding, {labels}")
         }
+        (OutputKind::Segmentation, ..) => format!("its output {map} as scores per pixel, {labels}"),
+        (OutputKind::Matting, ..) => format!("its output {map} as opacities or their logits"),
+        (OutputKind::Depth, ..) => format!("its output {map} as depths"),
         (OutputKind::Embedding, ..) => format!("its output {embedding} as an embedding"),
         _ => "its outputs unchanged".into(),
     }

@@ -104,7 +104,7 @@ impl Meaning {
             }
             _ => self.outputs.iter().all(|output| output.length().is_some()),
         };
-        task != self.task && (!is_certain || task == OutputKind::Detection)
+        task != self.task && (!is_certain || task == OutputKind::Detection || task.has_map())
     }
 
     fn follow_evidence(
@@ -178,6 +178,11 @@ impl Meaning {
             (task, Some(output)) if task.is_classifier() && output.activation.is_some() => {
                 self.set_scores(&output.name, task);
             }
+            (task, Some(output)) if task.has_map() && output.may_be_map() => {
+                self.assign(Some(&output.name), Role::Map);
+                self.task = task;
+            }
+            (task, None) if task.has_map() => return Err(Some(TaskError::Several)),
             (OutputKind::Embedding, Some(output)) if can_embed(&output, metadata) => {
                 self.assign(Some(&output.name), Role::Embedding);
                 self.task = task;
@@ -310,7 +315,8 @@ pub(crate) enum TaskError {
     /// No output is a vector of floats, or tokens with a class token.
     #[error(
         "None is one float per label, or an embedding that we recognize: use --task detection for \
-         a detector, --task embedding for tokens that begin with a class token, or --task raw"
+         a detector, --task segmentation, matting or depth for values per pixel, --task embedding \
+         for tokens that begin with a class token, or --task raw"
     )]
     NoVector,
     /// The model is a detector of an unknown kind.

@@ -36,7 +36,7 @@ pub(crate) fn check(
 }
 
 /// Has gradients and edges, and another pattern in each color.
-fn test_image(input: &InputSpec) -> InputImage<'static> {
+pub(crate) fn test_image(input: &InputSpec) -> InputImage<'static> {
     let (width, height) = Plan::new(input, (input.width, input.height)).tensor_size();
     let pixel = |index: u32| {
         let x = index % width * 255 / width;

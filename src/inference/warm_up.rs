@@ -3,13 +3,14 @@
 use dlc_image::{Geometry, InputImage, Plan};
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::{Activation, InputSpec, Manifest};
-use dlc_model::postprocess::{OutputRequest, postprocessor, resolve};
+use dlc_model::postprocess::{OutputRequest, maps, postprocessor, resolve};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_model::vector;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::Rng;
 
+use crate::agreement::test_image;
 use crate::runner::Runner;
 
 /// Computes the row of one blank image, and decides each [`Activation::Auto`].
@@ -19,6 +20,7 @@ pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), Ba
     let geometry = Geometry::new(blank.layout.width, blank.layout.height);
     let tensors = runner.request(&[blank], &names)??;
     decide_activations(runner, manifest, &tensors[0])?;
+    decide_opacities(runner, manifest, &tensors[0])?;
     // Raw outputs have no meaning to check, and a job may select only some of them.
     if manifest.task == OutputKind::Raw {
         return Ok(());
@@ -47,6 +49,29 @@ fn decide_activations(
             if tensors.iter().all(|tensors| is_distribution(tensors, &output.name)) {
                 output.activation = Some(Activation::None);
             }
+        }
+    }
+    Ok(())
+}
+
+/// Finds out whether each output with one value per pixel has logits. Noise would be no evidence here,
+/// because its values are no pixels.
+fn decide_opacities(
+    runner: &Runner,
+    manifest: &mut Manifest,
+    blank: &NamedTensors,
+) -> Result<(), BackendError> {
+    if !matches!(manifest.task, OutputKind::Segmentation | OutputKind::Matting | OutputKind::Raw) {
+        return Ok(());
+    }
+    for output in &mut manifest.outputs {
+        let name = output.name.as_str();
+        if matches!(output.activation, None | Some(Activation::Auto))
+            && maps::is_plane(&blank[name])
+        {
+            let colorful = runner.request(&[test_image(&manifest.input)], &[name])??;
+            let values = [blank, &colorful[0]].map(|tensors| tensors[name].clone().into_floats());
+            output.activation = maps::activation_of(&values.concat());
         }
     }
     Ok(())

@@ -360,6 +360,9 @@ impl Manifest {
             OutputKind::Embedding if self.output(Role::Embedding).is_none() => {
                 "an output with role = \"embedding\""
             }
+            task if task.has_map() && self.output(Role::Map).is_none() => {
+                "an output with role = \"map\""
+            }
             OutputKind::Detection if self.detector.is_none() => "a table [detector]",
             _ => return Ok(()),
         };

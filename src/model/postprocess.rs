@@ -6,6 +6,7 @@
 pub mod classification;
 pub mod detection;
 pub mod embedding;
+pub mod maps;
 mod raw;
 mod request;
 
@@ -86,6 +87,18 @@ pub enum OutputError {
          or the activation \"sigmoid\" in its manifest"
     )]
     SingleScore,
+    /// The model has seen only a part of the image.
+    #[error(
+        "the model's preprocessing crops the image, so its output does not cover it: resize the \
+         whole image, or pad it"
+    )]
+    Cropped,
+    /// The output with this name is one plane whose values have no known meaning.
+    #[error(
+        "the model's output {0:?} is neither logits nor values from 0 to 1: remove its final argmax \
+         or scaling, or use --task raw"
+    )]
+    NotOpacities(String),
     /// The embedding does not fit the linear head.
     #[error(
         "the embedding has {actual} dimensions, but the model's linear head takes {expected}: \
@@ -118,6 +131,9 @@ pub fn schema(spec: &OutputSpec) -> Schema {
         OutputKind::Classification | OutputKind::MultiLabel => classification::schema(spec),
         OutputKind::Embedding => Schema::new(vec![embedding::column()]),
         OutputKind::Detection => detection::schema(),
+        OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
+            maps::schema(spec.kind)
+        }
         OutputKind::Raw => raw::schema(spec),
     };
     own.keeping(&spec.kept)
@@ -129,7 +145,8 @@ pub fn known_schemas() -> Vec<Schema> {
     let options = tops.flat_map(|top| [(top, false), (top, true)]);
     let spec = |(top, has_embedding)| OutputSpec { top, has_embedding, ..OutputSpec::default() };
     let classifiers = options.map(|options| schema(&spec(options)));
-    classifiers.chain([schema(&OutputSpec::embedding()), detection::schema()]).collect()
+    let maps = [OutputKind::Segmentation, OutputKind::Matting, OutputKind::Depth].map(maps::schema);
+    classifiers.chain([schema(&OutputSpec::embedding()), detection::schema()]).chain(maps).collect()
 }
 
 /// Returns the postprocessor of a job. `labels` is the content of [`OutputSpec::parameters`].
@@ -144,6 +161,9 @@ pub fn postprocessor<'a>(
         }
         OutputKind::Embedding => Box::new(embedding::Embedding::new(spec, manifest)),
         OutputKind::Detection => Box::new(detection::Decoder::new(spec, manifest)),
+        OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
+            Box::new(maps::Mapper::new(spec, manifest))
+        }
         OutputKind::Raw => Box::new(raw::Raw(&spec.outputs)),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dlc_image::{InputSpec, View};
 use dlc_model::backend::{Backend, BackendError};
-use dlc_model::manifest::Manifest;
+use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError};
 use dlc_protocol::job::OutputSpec;
@@ -95,8 +95,7 @@ impl LoadedModel {
         let postprocessor = self.postprocessor(spec);
         let names = postprocessor.outputs();
         let used = manifest.outputs.iter().filter(|output| names.contains(&output.name.as_str()));
-        // An output of unknown size is taken to be as large as the image.
-        let values = used.map(|output| output.length().unwrap_or(manifest.input.len() as u64));
+        let values = used.map(|output| estimate_length(output, &manifest.input));
         let by_outputs = (OUTPUT_VALUES_MAX / values.fold(1, u64::saturating_add)).max(1) as usize;
         let placement = backend.placement();
         let size_max = placement.batch_size.min(by_outputs);
@@ -105,4 +104,14 @@ impl LoadedModel {
         let threads = if placement.is_on_gpu { 1 } else { compute_threads::count() };
         size.next_multiple_of(threads).min(size_max)
     }
+}
+
+/// An output of unknown size is taken to be as large as the image, and so is each plane of a map.
+fn estimate_length(output: &Output, input: &InputSpec) -> u64 {
+    let known_sizes = output.shape.iter().flatten().filter_map(|size| u64::try_from(*size).ok());
+    let planes = match output.role {
+        Some(Role::Map) => known_sizes.fold(1, u64::saturating_mul),
+        _ => 1,
+    };
+    output.length().unwrap_or(planes.saturating_mul(input.len() as u64))
 }

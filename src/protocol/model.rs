@@ -108,14 +108,23 @@ pub enum OutputKind {
     Raw,
     /// The most probable labels, each with a probability that is independent of the others.
     MultiLabel,
+    /// The class of each pixel.
+    Segmentation,
+    /// The opacity of each pixel, which separates the subject from its background.
+    Matting,
+    /// The depth of each pixel.
+    Depth,
 }
 
 impl OutputKind {
-    const ALL: [OutputKind; 5] = [
+    const ALL: [OutputKind; 8] = [
         OutputKind::Classification,
         OutputKind::MultiLabel,
         OutputKind::Embedding,
         OutputKind::Detection,
+        OutputKind::Segmentation,
+        OutputKind::Matting,
+        OutputKind::Depth,
         OutputKind::Raw,
     ];
 
@@ -127,12 +136,20 @@ impl OutputKind {
             OutputKind::Detection => "detection",
             OutputKind::Raw => "raw",
             OutputKind::MultiLabel => "multi-label",
+            OutputKind::Segmentation => "segmentation",
+            OutputKind::Matting => "matting",
+            OutputKind::Depth => "depth",
         }
     }
 
     /// Returns whether its rows have the columns `label` and `confidence`.
     pub fn is_classifier(self) -> bool {
         matches!(self, OutputKind::Classification | OutputKind::MultiLabel)
+    }
+
+    /// Returns whether its rows have a *map*: a PNG with one value per pixel.
+    pub fn has_map(self) -> bool {
+        matches!(self, OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth)
     }
 }
 
@@ -147,7 +164,7 @@ impl FromStr for OutputKind {
 
     fn from_str(name: &str) -> Result<OutputKind, &'static str> {
         let kind = OutputKind::ALL.into_iter().find(|kind| kind.name() == name);
-        kind.ok_or("use classification, multi-label, embedding, detection or raw")
+        kind.ok_or("use classification, multi-label, embedding, detection, segmentation, matting, depth or raw")
     }
 }
 

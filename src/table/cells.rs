@@ -60,6 +60,9 @@ impl<'a> Cells<'a> {
             }
             (Cell::Null, _) => Value::Null,
             (Cell::Text(text), _) => Value::Text(text.into()),
+            (Cell::Value(Column { kind: ColumnType::Png, .. }, bytes), _) => {
+                Value::Struct(vec![bytes.clone(), Value::Null])
+            }
             (Cell::Value(_, value) | Cell::Kept(_, value), _) => value.clone(),
             (Cell::Ranking(_, ranks), _) => Value::List(ranks.into()),
         }

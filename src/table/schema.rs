@@ -24,6 +24,9 @@ pub enum ColumnType {
     Vector(u32),
     /// Fields with these names and types.
     Struct(Vec<(String, ColumnType)>),
+    /// The bytes of a PNG file, as a whole column. A table has them as Hugging Face stores an image:
+    /// a struct of `bytes` and a null `path`.
+    Png,
 }
 
 impl ColumnType {
@@ -38,7 +41,10 @@ impl ColumnType {
     }
 
     pub(crate) fn is_scalar(&self) -> bool {
-        !matches!(self, ColumnType::List(_) | ColumnType::Vector(_) | ColumnType::Struct(_))
+        !matches!(
+            self,
+            ColumnType::List(_) | ColumnType::Vector(_) | ColumnType::Struct(_) | ColumnType::Png
+        )
     }
 }
 

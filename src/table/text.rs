@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use dlc_protocol::kept::KeptType;
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
@@ -119,6 +121,10 @@ impl Serialize for JsonValue<'_> {
                 let pairs = fields.iter().zip(values);
                 let entries = pairs.map(|((name, kind), value)| (name, JsonValue(kind, value)));
                 serializer.collect_map(entries)
+            }
+            JsonValue(ColumnType::Png, Value::Bytes(bytes)) => {
+                let encoded = BASE64_STANDARD.encode(bytes);
+                serializer.collect_map([("bytes", Some(encoded)), ("path", None)])
             }
             JsonValue(kind, _) => Err(S::Error::custom(format!("a value is not a {kind:?}"))),
         }

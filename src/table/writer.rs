@@ -23,7 +23,7 @@ pub enum TableError {
     UnknownFormat(PathBuf),
     /// CSV was requested for a table with this column of lists.
     #[error(
-        "CSV cannot hold embeddings, boxes or other lists (column `{0}`): write to a file that ends in \
+        "CSV cannot hold embeddings, boxes, masks or other lists (column `{0}`): write to a file that ends in \
          .parquet or .jsonl, or use --json for JSON Lines on standard output"
     )]
     NestedInCsv(String),

@@ -9,6 +9,7 @@
 | `from-torch` | `dlc.Model.from_torch`: trained models, kinds of outputs, and refusals |
 | `checkpoints` | pickles, PEFT adapters, open_clip, and a detector that pads |
 | `workloads` | published workloads, each with its own library and its own transform |
+| `maps` | segmentation and depth, with random weights, and their memory at 12 megapixels |
 | `full-decode` | ResNet-18 and DINOv2 on 12-megapixel JPEGs and panoramas |
 | `large` | a model of 2.5 GB on two nodes, and the memory of its runners |
 | `preprocessing` | FUNCTIONS generated preprocessing functions, 500 by default, from SEED |
@@ -192,6 +193,12 @@ def test_workloads():
     judge_all(workloads.CASES, photographs(10))
 
 
+def test_maps():
+    import maps
+
+    judge_all(maps.CASES, photographs(5))
+
+
 def test_full_decode():
     import large_inputs
 
@@ -224,6 +231,7 @@ PARTS = {
     "from-torch": test_from_torch,
     "checkpoints": test_checkpoints,
     "workloads": test_workloads,
+    "maps": test_maps,
     "full-decode": test_full_decode,
     "large": test_large,
     "preprocessing": test_preprocessing,

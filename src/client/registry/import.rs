@@ -90,7 +90,8 @@ pub(crate) fn refresh_labels(
     let Model { origin, task, labels, .. } = &existing.model;
     let request = OutputRequest { task: Some(*task), ..OutputRequest::default() };
     if *labels == 0
-        && (task.is_classifier() || *task == OutputKind::Detection)
+        && (task.is_classifier()
+            || matches!(task, OutputKind::Detection | OutputKind::Segmentation))
         && let ModelOrigin::OnnxFile(path) = origin
         && dlc_import::is_onnx_path(path)
         && let Ok(Some(model)) = dlc_import::resolve(path, &request)

@@ -138,6 +138,9 @@ fn choice_of(manifest: &Manifest) -> OutputRequest {
     let output = match manifest.task {
         OutputKind::Classification | OutputKind::MultiLabel => manifest.output(Role::Scores),
         OutputKind::Embedding => manifest.output(Role::Embedding),
+        OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
+            manifest.output(Role::Map)
+        }
         OutputKind::Detection | OutputKind::Raw => None,
     };
     let outputs = Vec::from_iter(output.map(|output| output.name.clone()));

@@ -47,7 +47,7 @@ pub(super) fn find_embedding_model(
 ) -> Result<PublishedModel, ClientError> {
     let request = OutputRequest { has_embedding: true, ..OutputRequest::default() };
     let model = super::find_for(client, name, &request)?;
-    if matches!(model.model.task, OutputKind::Detection | OutputKind::Raw) {
+    if !model.model.task.is_classifier() && model.model.task != OutputKind::Embedding {
         let request = OutputRequest { task: Some(OutputKind::Embedding), ..request };
         postprocess::resolve(&request, &super::read_manifest(client, &model)?)
             .map_err(|cause| RegistryError::Request { model: model.model.name.clone(), cause })?;

@@ -57,7 +57,11 @@ pub(super) fn paragraphs(class: &str, texts: &[String]) -> String {
 /// Returns an element that shows the image of a row with a longer side of `side` pixels, or
 /// says that it cannot be read.
 pub(super) fn thumbnail(job: &mut impl EndedJob, file: &str, side: u32) -> String {
-    match job.thumbnail(file, side).map(|jpeg| BASE64_STANDARD.encode(jpeg)) {
+    picture(file, job.thumbnail(file, side))
+}
+
+fn picture(file: &str, jpeg: Option<Vec<u8>>) -> String {
+    match jpeg.map(|jpeg| BASE64_STANDARD.encode(jpeg)) {
         Some(data) => {
             format!("<img alt=\"{}\" src=\"data:image/jpeg;base64,{data}\">", escape(&redact(file)))
         }
@@ -74,13 +78,18 @@ pub(super) fn table_row(label: &str, cells: &[String]) -> String {
     )
 }
 
-/// Returns a grid of images. Each entry has the `file` of a row, and its caption in HTML.
-pub(super) fn cards(job: &mut impl EndedJob, entries: &[(&str, String)]) -> String {
+/// Returns a grid of images. Each entry has the `file` of a row, and its caption in HTML. `draw` gets the
+/// index of an entry and its JPEG, and returns the one to show.
+pub(super) fn cards(
+    job: &mut impl EndedJob,
+    entries: &[(&str, String)],
+    draw: impl Fn(usize, Vec<u8>) -> Vec<u8>,
+) -> String {
     let bar = progress::files(entries.len() as u64, "report");
-    let cards = bar.wrap_iter(entries.iter()).map(|(file, caption)| {
+    let cards = bar.wrap_iter(entries.iter().enumerate()).map(|(index, (file, caption))| {
         format!(
             "<figure>{}<figcaption>{caption}<span class=\"dim\">{}</span></figcaption></figure>\n",
-            thumbnail(job, file, CARD_SIDE),
+            picture(file, job.thumbnail(file, CARD_SIDE).map(|jpeg| draw(index, jpeg))),
             escape(&redact(file))
         )
     });

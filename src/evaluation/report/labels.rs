@@ -24,7 +24,8 @@ pub(super) fn render(
     let warnings = paragraphs("warning", &warnings(summary, evaluation));
     let matrix = matrix(evaluation);
     let classes: String = evaluation.classes.iter().map(class_row).collect();
-    let cards = html::cards(job, &Vec::from_iter(evaluation.mistakes.iter().map(mistake_card)));
+    let entries = Vec::from_iter(evaluation.mistakes.iter().map(mistake_card));
+    let cards = html::cards(job, &entries, |_, jpeg| jpeg);
     let mistakes_note = match evaluation.mistakes[..] {
         [] => "No image has a wrong label.",
         _ => "The images are those that had these names when the report was written.",

@@ -1,10 +1,12 @@
 //! The part of a report that needs no ground truth: some results, and the first errors.
 
-use dlc_model::postprocess::{self, classification};
+use dlc_model::postprocess::{self, classification, maps};
 use dlc_protocol::address::redact;
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::ResultSummary;
+use dlc_table::ColumnType;
 use dlc_util::terminal::counted;
 
 use super::html::{self, escape, paragraphs};
@@ -41,11 +43,12 @@ pub(super) fn render<J: EndedJob>(
     })?;
     let output = &summary.spec.output;
     let entries = sample.iter().map(|row| (row.file.as_str(), caption(output, &row.outcome)));
+    let draw_map = |index: usize, jpeg| maps::draw(output.kind, &sample[index].outcome, jpeg);
     let mut body = format!(
         "<h2>Sample of the results</h2>\n<p class=\"dim\">{} of {}, evenly spaced.</p>\n{}",
         sample.len(),
         counted(summary.rows, "row"),
-        html::cards(job, &Vec::from_iter(entries))
+        html::cards(job, &Vec::from_iter(entries), draw_map)
     );
     if error_count > 0 {
         body += &format!("<h2>{}</h2>\n", counted(error_count, "error row"));
@@ -55,6 +58,9 @@ pub(super) fn render<J: EndedJob>(
 }
 
 fn caption(output: &OutputSpec, outcome: &Outcome) -> String {
+    if output.kind == OutputKind::Segmentation {
+        return maps::legend(outcome).iter().map(describe_area).collect();
+    }
     if !output.kind.is_classifier() {
         return first_values(output, outcome);
     }
@@ -68,15 +74,21 @@ fn caption(output: &OutputSpec, outcome: &Outcome) -> String {
     lines.collect()
 }
 
-/// Shows the start of each column, as JSON Lines has it.
+fn describe_area(maps::Area { label, fraction, color }: &maps::Area) -> String {
+    let swatch = format!("<span style=\"color:{color}\">■</span>");
+    format!("{swatch} {} {}<br>", escape(label), percent(f64::from(*fraction)))
+}
+
+/// Shows the start of each column that is not drawn, as JSON Lines has it.
 fn first_values(output: &OutputSpec, outcome: &Outcome) -> String {
     let schema = postprocess::schema(output);
     let row = dlc_table::row_json("", outcome, None, &schema).unwrap_or_default();
-    let lines = schema.columns.iter().map(|column| {
-        let value = row[&column.name].to_string();
-        let start = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
-        let ellipsis = if start == value { "" } else { "…" };
-        format!("<b>{}</b>: {}{ellipsis}<br>", escape(&column.name), escape(&start))
-    });
+    let lines =
+        schema.columns.iter().filter(|column| column.kind != ColumnType::Png).map(|column| {
+            let value = row[&column.name].to_string();
+            let start = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
+            let ellipsis = if start == value { "" } else { "…" };
+            format!("<b>{}</b>: {}{ellipsis}<br>", escape(&column.name), escape(&start))
+        });
     lines.collect()
 }

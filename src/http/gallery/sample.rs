@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, jobs};
-use dlc_model::postprocess::{classification, detection};
+use dlc_model::postprocess::{classification, detection, maps};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
@@ -49,12 +49,18 @@ struct Tile {
     /// The width and the height that boxes refer to.
     size: Option<[u32; 2]>,
     predictions: Vec<Prediction>,
+    /// The classes that are colored in its image.
+    areas: Vec<maps::Area>,
+    /// The whole row, if it has a map.
+    #[serde(skip)]
+    map_row: Option<Outcome>,
 }
 
 pub(super) struct Sample {
     pub(super) location: Option<FileLocation>,
     /// Whether the job had ended, so that no later sample differs.
     is_final: bool,
+    kind: OutputKind,
     /// The newest first.
     tiles: Vec<Tile>,
 }
@@ -67,12 +73,23 @@ impl Sample {
         let kind = rows.output.kind;
         let count = sample_size(&rows.output);
         let tiles = rows.last_rows(count)?.into_iter().rev().map(|row| Tile::new(row, kind));
-        Ok(Sample { location, is_final, tiles: tiles.collect() })
+        Ok(Sample { location, is_final, kind, tiles: tiles.collect() })
     }
 
     pub(super) fn file_of(&self, row: &str) -> Option<&str> {
-        let tile = self.tiles.iter().find(|tile| tile.row == row && tile.error.is_none())?;
-        Some(&tile.file)
+        Some(&self.tile_of(row)?.file)
+    }
+
+    fn tile_of(&self, row: &str) -> Option<&Tile> {
+        self.tiles.iter().find(|tile| tile.row == row && tile.error.is_none())
+    }
+
+    /// Returns the JPEG `thumbnail` of a row with its map, if it has one.
+    pub(super) fn draw_map(&self, row: &str, thumbnail: Vec<u8>) -> Vec<u8> {
+        match self.tile_of(row).and_then(|tile| tile.map_row.as_ref()) {
+            Some(outcome) => maps::draw(self.kind, outcome, thumbnail),
+            None => thumbnail,
+        }
     }
 
     pub(super) fn describe(&self, filter: &Filter) -> Value {
@@ -103,6 +120,7 @@ impl Sample {
 fn sample_size(output: &OutputSpec) -> usize {
     match output.kind {
         OutputKind::Embedding | OutputKind::Raw => TILES,
+        OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => TILES,
         OutputKind::Classification | OutputKind::MultiLabel if !output.has_embedding => 10_000,
         OutputKind::Classification | OutputKind::MultiLabel | OutputKind::Detection => 2_000,
     }
@@ -128,6 +146,9 @@ impl Tile {
                 label_of(&outcome).map(|label| (None, label))
             }
             OutputKind::Detection => boxes_of(&outcome),
+            OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
+                return Tile { areas: maps::legend(&outcome), map_row: Some(outcome), ..tile };
+            }
             OutputKind::Embedding | OutputKind::Raw => Ok((None, Vec::new())),
         };
         match completed {

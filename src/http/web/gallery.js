@@ -1,4 +1,4 @@
-// The tiles of a gallery: an image with its label or its boxes.
+// The tiles of a gallery: an image with its label, its boxes or its mask.
 
 import { formatPercent } from "./dashboard/format.js";
 import { element, svgElement } from "./dom.js";
@@ -25,7 +25,11 @@ function classesOf(boxes) {
 
 function drawBox({ label, confidence, box: [left, top, right, bottom] }, stroke) {
   const frame = { x: left, y: top, width: right - left, height: bottom - top, stroke };
-  return svgElement("rect", frame, svgElement("title", {}, `${label} ${formatPercent(confidence)}`));
+  return svgElement(
+    "rect",
+    frame,
+    svgElement("title", {}, `${label} ${formatPercent(confidence)}`),
+  );
 }
 
 /** The overlay is fitted into the tile like the image, so both have the same coordinates. */
@@ -36,15 +40,23 @@ function drawBoxes([width, height], boxes) {
   return svgElement("svg", { viewBox: `0 0 ${width} ${height}`, "aria-hidden": true }, ...shapes);
 }
 
+function describeClass({ label, members, color }) {
+  const amount = members.length > 1 ? `×${members.length}` : formatPercent(members[0].confidence);
+  return { text: `${label} ${amount}`, color };
+}
+
+function describeArea({ label, fraction, color }) {
+  return { text: `${label} ${formatPercent(fraction)}`, color };
+}
+
 /** Names the colors below the image, because captions on it would hide small boxes. */
-function createLegend(boxes) {
-  const entry = ({ label, members, color }) => {
-    const amount = members.length > 1 ? `×${members.length}` : formatPercent(members[0].confidence);
-    const item = element("li", {}, `${label} ${amount}`);
+function createLegend(entries) {
+  const createItem = ({ text, color }) => {
+    const item = element("li", {}, text);
     item.style.setProperty("--color", color);
     return item;
   };
-  return element("ul", {}, ...classesOf(boxes).map(entry));
+  return element("ul", {}, ...entries.map(createItem));
 }
 
 function createPicture({ loadImage, size, boxes }) {
@@ -64,9 +76,10 @@ function createPicture({ loadImage, size, boxes }) {
 
 /**
  * Creates the tile of a `file`. It shows its `error`, or else the image whose URL `loadImage`
- * resolves with. `boxes` are in the pixels of `size`. `truth` corrects a wrong `badge`.
+ * resolves with. `boxes` are in the pixels of `size`. `truth` corrects a wrong `badge`. `areas` are
+ * the classes that are colored in the image.
  */
-export function createTile({ file, error, loadImage, badge = "", truth, size, boxes = [] }) {
+export function createTile({ file, error, loadImage, badge = "", truth, size, boxes, areas }) {
   const picture =
     error || !loadImage
       ? element("span", { className: "picture" }, element("i", {}, error ?? "no preview"))
@@ -75,6 +88,7 @@ export function createTile({ file, error, loadImage, badge = "", truth, size, bo
   const caption = element("div", {}, file.split("/").pop());
   const tile = element("div", properties, picture, element("b", {}, badge), caption);
   if (truth != null) caption.before(element("div", { className: "truth" }, `true: ${truth}`));
-  if (size && boxes.length) caption.before(createLegend(boxes));
+  const legend = size ? classesOf(boxes).map(describeClass) : areas?.map(describeArea);
+  if (legend?.length) caption.before(createLegend(legend));
   return tile;
 }

@@ -3,6 +3,7 @@
 
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::detection::{DEFAULT_THRESHOLD, Detection};
+use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
 /// The mean difference of two input tensors, in 8-bit levels. Pillow and torchvision round
@@ -17,6 +18,14 @@ const COSINE_MIN: f64 = 0.999;
 const BOX_PIXELS_MAX: f64 = 4.0;
 /// At a threshold of 0, this share of the boxes may differ: rounding decides between equal scores.
 const UNMATCHED_SHARE_MAX: f64 = 0.05;
+/// The exporter stores at most this many values of an output, which are evenly spaced.
+const STORED_VALUES_MAX: usize = 1 << 20;
+/// Two opacities or depths are the same if they differ by no more than this share of their range.
+const MAP_DIFFERENCE_MAX: f32 = 0.02;
+/// This share of a map's pixels may differ for the same input, because near ties of two classes flip.
+pub(super) const TIED_PIXELS_MAX: f64 = 0.002;
+/// The same if the inputs differ by rounding.
+pub(super) const ROUNDED_PIXELS_MAX: f64 = 0.02;
 
 /// A class of a classifier, or a box of a detector.
 #[derive(Clone, Debug, Deserialize)]
@@ -63,6 +72,13 @@ fn length(vector: &[f32]) -> f64 {
 
 /// Returns the distance of two outputs, relative to the length of the expected one.
 pub(super) fn output(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
+    // A model that release 0.1 has saved has all values.
+    let step = if actual.len() == expected.len() {
+        1
+    } else {
+        actual.len().div_ceil(STORED_VALUES_MAX).max(1)
+    };
+    let actual = Vec::from_iter(actual.iter().step_by(step).copied());
     let difference: Vec<f32> = actual.iter().zip(expected).map(|(a, b)| a - b).collect();
     let error = match actual.len() == expected.len() {
         true => length(&difference) / length(expected).max(NEGLIGIBLE_LENGTH),
@@ -80,6 +96,28 @@ pub(super) fn embedding(actual: &[f32], expected: &[f32]) -> Result<f64, Mismatc
         [a, b] => dot(actual, expected) / (a * b),
     };
     if cosine >= COSINE_MIN { Ok(cosine) } else { Err(Mismatch::Embedding(cosine)) }
+}
+
+/// Returns the share of the pixels in which two maps of the task `kind` differ.
+pub(super) fn map(
+    kind: OutputKind,
+    actual: &[f32],
+    expected: &[f32],
+    share_max: f64,
+) -> Result<f64, Mismatch> {
+    let extreme =
+        |choose: fn(f32, f32) -> f32| expected.iter().copied().reduce(choose).unwrap_or(0.0);
+    let (min, max) = (extreme(f32::min), extreme(f32::max));
+    let tolerance = match kind {
+        OutputKind::Segmentation => 0.0,
+        OutputKind::Matting => MAP_DIFFERENCE_MAX,
+        // The depths of an untrained model can be equal but for rounding.
+        _ => MAP_DIFFERENCE_MAX * (max - min).max(1e-3 * max.abs()),
+    };
+    let equal = actual.iter().zip(expected).filter(|(a, b)| (*a - *b).abs() <= tolerance).count();
+    let share =
+        if actual.len() == expected.len() { 1.0 - equal as f64 / actual.len() as f64 } else { 1.0 };
+    if share <= share_max { Ok(share) } else { Err(Mismatch::Map(share)) }
 }
 
 /// Compares the best labels with all `expected` ones, and returns the largest difference of a
@@ -215,6 +253,9 @@ pub enum Mismatch {
         /// The boxes of both sides.
         total: usize,
     },
+    /// The share of a map's pixels that differ.
+    #[error("{:.1} % of the pixels differ", 100.0 * .0)]
+    Map(f64),
     /// dlc has an error instead of a result.
     #[error("it fails ({0})")]
     NoResult(String),
@@ -250,6 +291,18 @@ mod tests {
             assert!(ranking(&[(label.into(), confidence)], &expected).is_err(), "{label}");
         }
         assert!(ranking(&[], &expected).is_err());
+    }
+
+    #[test]
+    fn maps_may_differ_in_a_share_of_their_pixels() {
+        let expected = [0.0, 100.0, 50.0, 50.0];
+        let actual = [0.0, 100.0, 51.0, 53.0];
+        assert_eq!(map(OutputKind::Depth, &actual, &expected, 0.25), Ok(0.25));
+        assert_eq!(
+            map(OutputKind::Segmentation, &actual, &expected, 0.25),
+            Err(Mismatch::Map(0.5))
+        );
+        assert!(map(OutputKind::Depth, &expected[..3], &expected, 0.25).is_err());
     }
 
     #[test]

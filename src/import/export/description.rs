@@ -68,10 +68,12 @@ pub(super) struct Sample {
     pub(super) tensor: String,
     /// `[channels, height, width]`.
     pub(super) shape: [usize; 3],
-    /// The file of each output of the model, by name.
+    /// The file of each output of the model, by name. It has evenly spaced values of a large one.
     pub(super) outputs: BTreeMap<String, String>,
     /// The best classes, or all boxes, if the model's library has a postprocessor of its own.
     pub(super) predictions: Option<Vec<Prediction>>,
+    /// The file with the class or the depth of each pixel, on the same condition.
+    pub(super) map: Option<String>,
 }
 
 pub(super) fn read(directory: &ModelDirectory, name: &str) -> Result<Vec<u8>, ExportError> {
@@ -94,8 +96,8 @@ impl Description {
             return Err(invalid(DESCRIPTION_FILE, "it has no test images, or too many"));
         }
         let mut bytes = 0;
-        for Sample { image, tensor, outputs, .. } in &description.samples {
-            for name in [image, tensor].into_iter().chain(outputs.values()) {
+        for Sample { image, tensor, outputs, map, .. } in &description.samples {
+            for name in [image, tensor].into_iter().chain(outputs.values()).chain(map) {
                 let path = directory.resolve(name).map_err(ExportError::file(name))?;
                 bytes +=
                     path.metadata().map_err(ExportError::io(&path))?.len().min(SAMPLE_BYTES_MAX);
@@ -133,7 +135,9 @@ impl Description {
             manifest.labels = embedded.or_else(|| imagenet_labels(classes)).unwrap_or_default();
         }
         // A binary classifier with one logit may name only its positive class.
-        if let (OutputKind::Classification, [only]) = (self.task, &manifest.labels[..]) {
+        if let (OutputKind::Classification | OutputKind::Segmentation, [only]) =
+            (self.task, &manifest.labels[..])
+        {
             manifest.labels.insert(0, format!("not {only}"));
         }
         let revision = revision.into();
@@ -167,7 +171,9 @@ impl Description {
         graph: &GraphInfo,
         directory: &ModelDirectory,
     ) -> Result<Option<Activation>, ExportError> {
-        if output.activation.is_some() || output.is_integer || !output.may_be_vector() {
+        let is_scores =
+            !output.is_integer && output.may_be_vector() && output.role != Some(Role::Map);
+        if output.activation.is_some() || !is_scores {
             return Ok(output.activation);
         }
         let files = self.samples.iter().filter_map(|sample| sample.outputs.get(&output.name));

@@ -41,8 +41,8 @@ pub enum ExportError {
     RemoteCode(&'static str),
     /// The model's class has another task.
     #[error(
-        "{0} is not supported: choose an image classifier, an object detector or an image \
-         embedding model"
+        "{0} is not supported: choose a model for image classification, embeddings, object \
+         detection, semantic segmentation or depth"
     )]
     UnsupportedTask(String),
     /// Nothing says how images are preprocessed.

@@ -5,7 +5,8 @@
 //!
 //! 1. Our decoder and resizer give Python's input tensor.
 //! 2. On Python's tensors, all in one request, a runner gives the outputs that Python has computed
-//!    for each alone. A detector gives nearly all the same boxes at a threshold of 0.
+//!    for each alone. A detector gives nearly all the same boxes at a threshold of 0, and a map
+//!    has nearly all the same pixels.
 //! 3. On the file, the predictor gives the same row. Jobs take this path. After the first two checks,
 //!    only the model's response to rounded pixels can differ, so a few outliers are merely reported.
 //!
@@ -20,7 +21,7 @@ use dlc_inference::ModelLoader;
 use dlc_model::backend::Device;
 use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
-use dlc_model::postprocess::{OutputRequest, detection, embedding};
+use dlc_model::postprocess::{OutputRequest, detection, embedding, maps};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
@@ -34,6 +35,8 @@ use crate::directory::ModelDirectory;
 /// In the third check, one of this many test images may exceed a limit. Trained models do so on a
 /// dark image, whose rounding errors are large beside its contrast.
 const IMAGES_PER_OUTLIER: usize = 4;
+/// The maps of all test images could take gigabytes, so a request has only this many.
+const MAPS_PER_REQUEST: usize = 2;
 
 /// A [`Sample`] with the contents of its files.
 struct Original {
@@ -43,6 +46,7 @@ struct Original {
     tensor: Vec<f32>,
     outputs: Vec<(String, Vec<f32>)>,
     predictions: Option<Vec<Prediction>>,
+    map: Option<Vec<f32>>,
 }
 
 impl Original {
@@ -57,6 +61,7 @@ impl Original {
             tensor: read_floats(directory, &sample.tensor)?,
             outputs: sample.outputs.iter().map(output).collect::<Result<_, _>>()?,
             predictions: sample.predictions.clone(),
+            map: sample.map.as_ref().map(|file| read_floats(directory, file)).transpose()?,
         })
     }
 
@@ -84,6 +89,8 @@ pub(super) struct Agreement {
     cosine_distance: Option<f64>,
     /// How many boxes were compared, and their largest distance in pixels.
     boxes: Option<(usize, f64)>,
+    /// The share of a map's pixels that differ.
+    map: Option<f64>,
     /// The test images that have exceeded a limit.
     outliers: Vec<(String, Mismatch)>,
 }
@@ -101,6 +108,9 @@ impl fmt::Display for Agreement {
         }
         if let Some((count, distance)) = self.boxes {
             write!(f, ", {count} boxes within {distance:.1} pixels")?;
+        }
+        if let Some(share) = self.map {
+            write!(f, ", {:.2} % of the pixels", 100.0 * (1.0 - share))?;
         }
         if let Some(difference) = self.confidence {
             write!(f, ", confidences within {difference:.3}")?;
@@ -152,6 +162,19 @@ impl Agreement {
     fn add_embedding(&mut self, expected: &[f32], row: &Outcome) -> Result<(), Mismatch> {
         let actual = embedding::of_row(row).map_err(no_result)?;
         raise(&mut self.cosine_distance, 1.0 - compare::embedding(&actual, expected)?);
+        Ok(())
+    }
+
+    fn add_map(
+        &mut self,
+        original: &Original,
+        row: &Outcome,
+        kind: OutputKind,
+        share_max: f64,
+    ) -> Result<(), Mismatch> {
+        let actual = maps::values_of_row(kind, row).map_err(no_result)?;
+        let expected = original.map.as_deref().unwrap_or_default();
+        raise(&mut self.map, compare::map(kind, &actual, expected, share_max)?);
         Ok(())
     }
 
@@ -229,6 +252,9 @@ impl Verifier<'_> {
         };
         let tensors = Vec::from_iter(self.originals.iter().zip(views).map(with_our_padding));
         let names = Vec::from_iter(self.manifest.outputs.iter().map(|output| output.name.as_str()));
+        if self.manifest.task.has_map() {
+            return self.check_maps(&tensors, &names, views);
+        }
         let outputs = self.predictor.model().backend.run(&tensors, &names)?;
         let has_predictions = self.originals[0].predictions.is_some();
         // Boxes can change places, so they are compared as sets.
@@ -252,6 +278,34 @@ impl Verifier<'_> {
         Ok(())
     }
 
+    /// Makes the second check for a model with maps.
+    fn check_maps(
+        &mut self,
+        tensors: &[InputImage],
+        names: &[&str],
+        views: &[View],
+    ) -> Result<(), ExportError> {
+        let task = self.manifest.task;
+        let mut rows = Vec::new();
+        for (tensors, views) in tensors.chunks(MAPS_PER_REQUEST).zip(views.chunks(MAPS_PER_REQUEST))
+        {
+            let outputs = self.predictor.model().backend.run(tensors, names)?;
+            for (original, outputs) in self.originals[rows.len()..].iter().zip(&outputs) {
+                self.agreement
+                    .add_outputs(original, outputs)
+                    .map_err(|mismatch| original.error(mismatch))?;
+            }
+            rows.extend(self.rows(OutputRequest::default(), outputs, views)?);
+        }
+        // Without a postprocessor of its own, the third check expects the maps of its outputs.
+        for (original, row) in self.originals.iter_mut().zip(&rows) {
+            original.map = original.map.take().or_else(|| maps::values_of_row(task, row).ok());
+        }
+        self.compare(&rows, |agreement, original, row| {
+            agreement.add_map(original, row, task, compare::TIED_PIXELS_MAX)
+        })
+    }
+
     fn rows(
         &self,
         request: OutputRequest,
@@ -272,6 +326,12 @@ impl Verifier<'_> {
                 return self.compare(&rows, |_, _, row| boxes(row).map(drop));
             }
             return self.compare_most(&rows, Agreement::add_confident_boxes);
+        }
+        if task.has_map() {
+            let rows = self.predict(OutputRequest::default())?;
+            return self.compare_most(&rows, |agreement, original, row| {
+                agreement.add_map(original, row, *task, compare::ROUNDED_PIXELS_MAX)
+            });
         }
         if task.is_classifier() {
             let rows =

@@ -102,6 +102,17 @@ fn an_explicit_task_wins_over_a_guess_that_the_warm_up_could_refute() {
 }
 
 #[test]
+fn a_map_needs_its_task_and_a_single_output() {
+    let scores = || model(&[("y", &[3, -1, -1])]).labels(3);
+    scores().task(OutputKind::Segmentation).gives("=segmentation");
+    model(&[("y", &[1, 64, 64])]).gives("--task segmentation, matting or depth");
+    let stages =
+        || model(&[("fine", &[1, 64, 64]), ("coarse", &[1, 8, 8])]).task(OutputKind::Matting);
+    stages().gives("Choose one");
+    stages().output("fine").gives("=matting");
+}
+
+#[test]
 fn several_heads_need_a_choice() {
     let heads = || model(&[("age", &[1]), ("species", &[2])]).labels(2);
     heads().gives("\"age\" [1], \"species\" [2]. Choose one");

@@ -16,7 +16,8 @@ pub struct Output {
     pub name: String,
     /// What it is used for, unless a job names the outputs itself.
     pub role: Option<Role>,
-    /// How its values become confidences. Without one, it cannot serve as class scores.
+    /// How its values become confidences. Without one, it cannot serve as class scores. The warm-up
+    /// decides that of a map.
     pub activation: Option<Activation>,
     /// Its shape for one image, if the graph declares one. A size of -1 varies.
     pub shape: Option<Vec<i64>>,
@@ -37,6 +38,8 @@ pub enum Role {
     Boxes,
     /// The class of each box, in the layout of torchvision.
     Classes,
+    /// Values per pixel, at any resolution: the scores of each class, an opacity or a depth.
+    Map,
 }
 
 /// A function from the scores of all classes to their confidences.
@@ -87,6 +90,12 @@ impl Output {
     /// Returns whether this can be one vector per image, as opposed to tokens or a spatial map.
     pub fn may_be_vector(&self) -> bool {
         self.shape.iter().flatten().filter(|size| **size > 1).count() <= 1
+    }
+
+    /// Returns whether this can be floats per pixel.
+    pub fn may_be_map(&self) -> bool {
+        let has_two_sides = |shape: &Vec<i64>| shape.iter().filter(|size| **size != 1).count() >= 2;
+        !self.is_integer && self.shape.as_ref().is_none_or(has_two_sides)
     }
 
     /// Returns whether this can be `[tokens, dimensions]`.

@@ -1,5 +1,6 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
 
+use dlc_image::Plan;
 use dlc_protocol::job::{OutputSpec, SelectedOutput};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
@@ -7,6 +8,9 @@ use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use super::classification::USUAL_TOP;
 use super::detection::DEFAULT_THRESHOLD;
 use crate::manifest::{LABELS_MAX, Manifest, Output, Role};
+
+/// A model that crops images of these sizes makes no maps. If it crops only others, they get error rows.
+const USUAL_IMAGE_SIZES: [(u32, u32); 2] = [(640, 480), (480, 640)];
 
 /// The options of `infer` that concern the rows.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -60,6 +64,12 @@ pub enum RequestError {
         /// The option as the user typed it.
         option: &'static str,
     },
+    /// The task needs the whole image.
+    #[error(
+        "crops its images, so {0} would miss their edges: give it a preprocessing that resizes the \
+         whole image, or pads it"
+    )]
+    Cropped(OutputKind),
     /// The labels belong to another output.
     #[error(
         "has {labels} labels, but its output {name:?} has {classes} classes: correct the labels, \
@@ -133,6 +143,12 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
         }
         OutputKind::Embedding => {}
         OutputKind::Detection => spec.threshold = request.threshold.or(Some(DEFAULT_THRESHOLD)),
+        OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
+            let is_cropped = |size| Plan::new(&manifest.input, size).image_extent().is_none();
+            if USUAL_IMAGE_SIZES.into_iter().any(is_cropped) {
+                return Err(RequestError::Cropped(kind));
+            }
+        }
         OutputKind::Raw => {
             if selected.is_empty() {
                 selected = default_raw_outputs(request, manifest);
@@ -157,7 +173,7 @@ fn choose_task(request: &OutputRequest, selected: &[&Output], manifest: &Manifes
         (Some(task), _) => return task,
         (None, []) => manifest.task,
         (None, [_]) if manifest.detector.is_some() => OutputKind::Raw,
-        (None, [Output { role: Some(Role::Scores), .. }]) => manifest.task,
+        (None, [Output { role: Some(Role::Scores | Role::Map), .. }]) => manifest.task,
         (None, [Output { role: Some(Role::Embedding), .. }]) => OutputKind::Embedding,
         (None, [_]) if request.has_embedding => OutputKind::Embedding,
         (None, [output]) if has_labels(output) && manifest.task.is_classifier() => manifest.task,
@@ -216,6 +232,9 @@ fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> 
             embedding.is_some_and(|output| output.may_be_vector() || output.may_be_tokens())
         }
         OutputKind::Detection => manifest.detector.is_some(),
+        OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
+            selected.or(manifest.output(Role::Map)).is_some_and(Output::may_be_map)
+        }
         OutputKind::Raw => true,
     }
 }

@@ -9,13 +9,13 @@ from typing import Any
 
 from ._errors import InvalidInputError
 from ._images import import_pillow
+from ._maps import COLORS, draw_map
 from ._originals import ImageFinder, open_images
 from ._tables import to_table
 
 # The longer side of an image on the page in CSS pixels, and the pixels that each of them has.
 _TILE_SIDE = 220
 _DENSITY = 2
-_COLORS = ["#ffd43b", "#69db7c", "#74c0fc", "#ffa8a8", "#e599f7", "#66d9e8", "#ffc078"]
 # These have a contrast of 4.2 on both white and the black of a dark theme.
 _DIM = "color:#777"
 _BAD = "color:#d64541"
@@ -23,7 +23,8 @@ _FRAME = f"height:{_TILE_SIDE}px;display:grid;place-items:center;overflow:hidden
 _LABELS_MAX = 5
 _VALUE_CHARS_MAX = 40
 # The columns that are drawn in some other way than as a value.
-_DRAWN = {"file", "error", "label", "confidence", "top", "width", "height", "boxes", "input_label"}
+_DRAWN = {"file", "error", "label", "confidence", "top", "input_label"}
+_DRAWN |= {"width", "height", "boxes", "areas"}
 
 
 class Gallery:
@@ -41,7 +42,9 @@ class Gallery:
 
 
 def show(table: Any, images: Any = None, *, column: str | None = None, limit: int = 24) -> Gallery:
-    """Returns a gallery of the first `limit` rows, with their labels or boxes. It needs Pillow.
+    """Returns a gallery of the first `limit` rows, with their labels, boxes or maps.
+
+    It needs Pillow.
 
     Args:
         table: The rows of `infer` or of a `Predictor`, also as a data frame. They may be filtered
@@ -75,7 +78,8 @@ def _tile(row: dict[str, Any], position: int, find: ImageFinder) -> str:
         lines = []
     else:
         picture = _picture(row, position, find)
-        lines = _describe_labels(row) + _describe_boxes(row) + _describe_others(row)
+        lines = _describe_labels(row) + _describe_boxes(row) + _describe_areas(row)
+        lines += _describe_others(row)
     caption = "".join([*lines, _line(name, _DIM)])
     return (
         f'<figure style="margin:0;overflow-wrap:anywhere"><div style="{_FRAME}">{picture}</div>'
@@ -100,6 +104,7 @@ def _picture(row: dict[str, Any], position: int, find: ImageFinder) -> str:
         return _line(f"no preview: {error}", f"{_DIM};padding:10px")
     scale = side / max(image.size)
     image = image.resize([max(1, round(length * scale)) for length in image.size])
+    image = draw_map(image, row)
     _draw_boxes(image, row)
     file = io.BytesIO()
     image.save(file, "JPEG", quality=85, subsampling=0)
@@ -113,7 +118,7 @@ def _classes(row: dict[str, Any]) -> list[tuple[str, list[dict[str, Any]]]]:
     groups: dict[str, list[dict[str, Any]]] = {}
     for box in row.get("boxes") or []:
         groups.setdefault(box["label"], []).append(box)
-    return [(_COLORS[at % len(_COLORS)], boxes) for at, boxes in enumerate(groups.values())]
+    return [(COLORS[at % len(COLORS)], boxes) for at, boxes in enumerate(groups.values())]
 
 
 def _draw_boxes(image: Any, row: dict[str, Any]) -> None:
@@ -133,9 +138,20 @@ def _describe_boxes(row: dict[str, Any]) -> list[str]:
     lines = []
     for color, boxes in _classes(row):
         amount = f"×{len(boxes)}" if len(boxes) > 1 else _percent(boxes[0])
-        swatch = f"border-left:10px solid {color};padding-left:4px;margin-top:2px"
-        lines.append(_line(f"{boxes[0]['label']} {amount}", swatch))
+        lines.append(_legend_line(f"{boxes[0]['label']} {amount}", color))
     return lines or ([_line("no boxes")] if "boxes" in row else [])
+
+
+def _describe_areas(row: dict[str, Any]) -> list[str]:
+    colored = zip(row.get("areas") or [], COLORS)
+    return [
+        _legend_line(f"{area['label']} {100 * area['fraction']:.0f} %", color)
+        for area, color in colored
+    ]
+
+
+def _legend_line(text: str, color: str) -> str:
+    return _line(text, f"border-left:10px solid {color};padding-left:4px;margin-top:2px")
 
 
 def _describe_labels(row: dict[str, Any]) -> list[str]:

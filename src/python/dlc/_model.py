@@ -67,7 +67,9 @@ class Model:
                 classes, and otherwise their indices.
             task: By default, classification if there are `labels`, and otherwise `raw`. Scores get
                 a softmax, or a sigmoid for `multi-label`, unless they are probabilities already.
-            output: The name of the output with the scores or the embedding, if several could be.
+                `segmentation` takes scores in [classes, height, width] at any resolution, and
+                `matting` and `depth` take one plane.
+            output: The name of the output that the task needs, if several could be.
                 The items of a tuple are named `output_0`, `output_1` and so on.
             nms: Replaces the non-maximum suppression of a detector.
 

@@ -8,7 +8,16 @@ from typing import Any, Literal, Mapping, Sequence, TypedDict
 
 from ._errors import InvalidInputError
 
-Task = Literal["classification", "multi-label", "embedding", "detection", "raw"]
+Task = Literal[
+    "classification",
+    "multi-label",
+    "embedding",
+    "detection",
+    "segmentation",
+    "matting",
+    "depth",
+    "raw",
+]
 
 
 class RowOptions(TypedDict, total=False):
@@ -51,7 +60,7 @@ def check_names(options: Mapping[str, Any], kind: type) -> None:
 
 
 def model_argument(model: Any) -> str:
-    """Returns the MODEL of the command line."""
+    """Returns the MODEL of the command line. Keep `model`: a `dlc.Model` deletes its files."""
     if not isinstance(model, (str, os.PathLike)):
         raise TypeError(
             f"the model is a {type(model).__name__}, but must be a name, a path or a `dlc.Model`: "

@@ -2,9 +2,11 @@
 
 import io
 import logging
+import sys
 import tempfile
 import warnings
-from contextlib import contextmanager, redirect_stderr
+from contextlib import ExitStack, contextmanager, redirect_stderr
+from unittest import mock
 
 import numpy as np
 import torch
@@ -12,7 +14,7 @@ from onnxscript import ir
 
 from . import Refusal, summarize
 from .branches import check_traceable
-from .outputs import flatten
+from .outputs import MAP_TASKS, flatten
 from .preprocessing.values import to_array
 from .reference import Reference, stack
 
@@ -72,7 +74,7 @@ def write(graph, pipeline, out, report, exporters=None):
     for exporter, batch_size in attempts:
         try:
             # The exporters warn of their own deprecations, and of what the verification checks.
-            with warnings.catch_warnings(), silenced():
+            with warnings.catch_warnings(), silenced(), symbolic_sizes(graph, pipeline):
                 warnings.simplefilter("ignore")
                 exporter(graph, *example(reference, batch_size), list(reference.shapes), out)
         except Refusal:
@@ -96,6 +98,37 @@ def silenced():
             yield
     finally:
         logging.disable(level)
+
+
+class SymbolicInt(type):
+    """The type of a stand-in for `int`, which leaves the sizes of a trace symbolic."""
+
+    def __instancecheck__(cls, value):
+        return isinstance(value, int)
+
+    def __call__(cls, value=0, *arguments):
+        if isinstance(value, (torch.SymInt, torch.SymFloat)):
+            return torch.sym_int(value)
+        return (
+            value.long()
+            if torch.is_tensor(value) and torch.jit.is_tracing()
+            else int(value, *arguments)
+        )
+
+
+@contextmanager
+def symbolic_sizes(graph, pipeline):
+    """Depth Anything resizes its map to `int(size)`, which would be the example's size for ever."""
+    layers = graph.modules() if pipeline.task in MAP_TASKS else []
+    names = {type(layer).__module__ for layer in layers} & set(sys.modules) - {__name__}
+    stand_in = SymbolicInt("int", (), {})
+    with ExitStack() as stack:
+        for name in names:
+            if not name.startswith("torch."):
+                stack.enter_context(
+                    mock.patch.object(sys.modules[name], "int", stand_in, create=True)
+                )
+        yield
 
 
 def example(reference, batch_size):

@@ -1,4 +1,4 @@
-"""Loads a directory that transformers has saved: a classifier, a detector or an embedding model."""
+"""Loads a directory that transformers has saved. The name of its class shows its task."""
 
 import inspect
 import json
@@ -16,10 +16,15 @@ from .outputs import to_labels
 from .pipeline import Pipeline, box_predictions, classifier_settings
 from .zero_shot import batches_of_prompts
 
-SUPPORTED = "choose an image classifier, an object detector or an image embedding model"
+SUPPORTED = (
+    "choose a model for image classification, embeddings, object detection, semantic segmentation "
+    "or depth"
+)
 # Parameters that inference does not use, and that checkpoints therefore omit.
 UNUSED_PARAMETERS = ("num_batches_tracked", "mask_token")
 CLASS_TOKENS = ("cls_token", "class_embedding")
+# The post-processing of Mask2Former resizes its masks to this size, whatever the image's is.
+MASK2FORMER_SIZE = (384, 384)
 VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "spiece.model", "tokenizer.model")
 
 
@@ -42,6 +47,12 @@ def load(directory):
         settings = classifier_settings(
             labels, problem_type, lambda image: original(**process(image)).logits
         )
+    elif name.endswith("Segmentation"):
+        function = segment
+        settings = segmentation_settings(original, processor, process)
+    elif name.endswith("ForDepthEstimation"):
+        function = estimate_depth
+        settings = depth_settings(original, processor, process)
     elif hasattr(model, "get_image_features"):
         function = embed_with_image_tower
         settings = {"task": "embedding", "text_activation": text_activation(model)}
@@ -169,6 +180,57 @@ def boxes_max(processor):
     """Conditional and deformable DETR keep a fixed number of boxes, the others one per query."""
     top_k = inspect.signature(processor.post_process_object_detection).parameters.get("top_k")
     return top_k and top_k.default
+
+
+def segment(model, pixel_values):
+    """Returns the score of each class per pixel. MaskFormer's is a sum over its masks."""
+    outputs = model(pixel_values=pixel_values)
+    if "masks_queries_logits" not in outputs:
+        return {"logits": outputs.logits}
+    masks = outputs.masks_queries_logits
+    if model.config.model_type == "mask2former":
+        masks = torch.nn.functional.interpolate(masks, MASK2FORMER_SIZE, mode="bilinear")
+    # The last class is "no object".
+    classes = outputs.class_queries_logits.softmax(-1)[..., :-1]
+    scores = classes.transpose(1, 2) @ masks.sigmoid().flatten(2)
+    return {"logits": scores.unflatten(2, masks.shape[2:])}
+
+
+def segmentation_settings(model, processor, process):
+    labels = labels_of(model)
+    postprocess = find_postprocessor(processor, "semantic_segmentation")
+
+    def predict_map(image):
+        return postprocess(model(**process(image)), target_sizes=[image.size[::-1]])[0]
+
+    # The library's argmax of a single class is always 0, although such a model is a binary one.
+    return {
+        "task": "segmentation",
+        "labels": labels,
+        "predict_map": predict_map if len(labels) > 1 else None,
+    }
+
+
+def estimate_depth(model, pixel_values):
+    return {"predicted_depth": model(pixel_values=pixel_values).predicted_depth}
+
+
+def depth_settings(model, processor, process):
+    postprocess = find_postprocessor(processor, "depth_estimation")
+
+    def predict_map(image):
+        return postprocess(model(**process(image)))[0]["predicted_depth"]
+
+    return {"task": "depth", "predict_map": predict_map}
+
+
+def find_postprocessor(processor, task):
+    if not hasattr(processor, f"post_process_{task}"):
+        raise Refusal(
+            f"{type(processor).__name__} has no post_process_{task}, to compare dlc with: save the "
+            "model with its own processor, or use `dlc.Model.from_torch`"
+        )
+    return getattr(processor, f"post_process_{task}")
 
 
 def text_activation(model):

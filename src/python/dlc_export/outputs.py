@@ -9,6 +9,9 @@ from . import Refusal
 # Among several vectors, these names of transformers decide, in this order.
 SCORE_NAMES = ("logits",)
 EMBEDDING_NAMES = ("image_embeds", "pooler_output")
+# The same among several maps, with the name of torchvision.
+MAP_NAMES = ("logits", "predicted_depth", "out")
+MAP_TASKS = ("segmentation", "matting", "depth")
 # As in src/model/manifest.rs.
 LABEL_BYTES_MAX = 200
 
@@ -67,6 +70,8 @@ def choose_roles(shapes, pipeline):
         roles = {choose_vector(shapes, pipeline, EMBEDDING_NAMES, None): "embedding"}
     elif pipeline.task in ("classification", "multi-label"):
         roles[choose_vector(shapes, pipeline, SCORE_NAMES, len(pipeline.labels))] = "scores"
+    elif pipeline.task in MAP_TASKS:
+        roles[choose_map(shapes, pipeline)] = "map"
     elif pipeline.task == "raw" and pipeline.labels and pipeline.output:
         roles[pipeline.output] = "scores"
     return roles
@@ -79,16 +84,28 @@ def choose_vector(shapes, pipeline, usual_names, length):
         is_binary = length == 2 and math.prod(shape) == 1 and pipeline.task == "classification"
         return is_vector and (not length or math.prod(shape) == length or is_binary)
 
+    needed = f"one score for each of the {length} labels" if length else "one vector per image"
+    advice = 'pool the output in the model, or use task="detection", "segmentation" or "raw"'
+    problem = f"needs {needed}: correct `labels` or `output`, {advice}"
+    return choose_output(shapes, pipeline, fits, usual_names, problem)
+
+
+def choose_map(shapes, pipeline):
+    def fits(shape):
+        return sum(size != 1 for size in shape) >= 2
+
+    problem = 'needs values per pixel: correct `output`, or use task="raw"'
+    return choose_output(shapes, pipeline, fits, MAP_NAMES, problem)
+
+
+def choose_output(shapes, pipeline, fits, usual_names, problem):
+    """Returns the name of the output whose shape `fits`. `problem` says why there may be none."""
     names = [name for name in shapes if fits(shapes[name]) and pipeline.output in (None, name)]
     names = [name for name in usual_names if name in names][:1] or names
     if len(names) > 1:
         raise Refusal(f"{describe(shapes)}: choose one for {pipeline.task} with `output=NAME`")
     if not names:
-        needed = f"one score for each of the {length} labels" if length else "one vector per image"
-        raise Refusal(
-            f"{describe(shapes)}, but {pipeline.task} needs {needed}: correct `labels` or "
-            '`output`, pool the output in the model, or use task="detection" or task="raw"'
-        )
+        raise Refusal(f"{describe(shapes)}, but {pipeline.task} {problem}")
     return names[0]
 
 

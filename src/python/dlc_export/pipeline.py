@@ -21,7 +21,7 @@ class Pipeline:
     # A value of `--task`. Until `outputs.choose_task` has run, None if the user has named none.
     task: str | None
     labels: list = field(default_factory=list)
-    # The name of the output that has the class scores, or else the embedding, if several could.
+    # The name of the output that the task needs, if several could be that.
     output: str | None = None
     # The name of a classifier's embedding, if its model may have that output.
     embedding: str | None = None
@@ -30,6 +30,8 @@ class Pipeline:
     # Takes a Pillow image, and returns each label with its `confidence` as the model's library
     # computes it. A detector adds `corners`. None if there is no such postprocessor.
     predict: Callable | None = None
+    # The same for a segmentation or a depth: it returns a tensor with the value of each pixel.
+    predict_map: Callable | None = None
     # The settings of the manifest's table `detector` that differ from the defaults of its layout.
     detector: dict = field(default_factory=dict)
     # How zero-shot labels are scored, if the model has a text tower.

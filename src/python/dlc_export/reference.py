@@ -5,11 +5,13 @@
 | description.json | the preprocessing, task and outputs: see src/import/export/description.rs |
 | NAME.png, NAME.jpg | a test image |
 | NAME.f32, NAME-N.f32 | its input tensor and each output, as little-endian floats |
+| NAME-map.f32 | its classes or depths, if the model's library computes them |
 
 Whatever can be refused without the graph is refused here, before the slow conversion.
 """
 
 import json
+import math
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +23,8 @@ from .preprocessing import Preprocessing
 
 # Outputs in a batch and alone may differ by this share of their length, for rounding.
 BATCH_ERROR_MAX = 1e-3
+# Of a larger output, evenly spaced values are stored, as src/import/export/compare.rs expects.
+STORED_VALUES_MAX = 1 << 20
 
 
 class Sample(NamedTuple):
@@ -31,10 +35,15 @@ class Sample(NamedTuple):
     mask: np.ndarray
     outputs: dict
     predictions: list
+    map: np.ndarray
 
 
 def stack(masks):
     return None if masks[0] is None else np.stack([mask.reshape(mask.shape[-2:]) for mask in masks])
+
+
+def thin_out(values):
+    return values.ravel()[:: max(math.ceil(values.size / STORED_VALUES_MAX), 1)]
 
 
 class Reference:
@@ -69,11 +78,12 @@ class Reference:
                     "must give it a size, channels and a type that it takes, and it must need no "
                     "other argument"
                 ) from error
-            predict = self.pipeline.predict
+            predict, predict_map = self.pipeline.predict, self.pipeline.predict_map
             predictions = predict and predict(self.preprocessing.convert(image))
+            pixels = predict_map and predict_map(self.preprocessing.convert(image)).numpy()
         if not all(np.isfinite(values).all() for values in outputs.values()):
             raise Refusal("the model returns NaN or infinity in Python: check its weights")
-        return Sample(path.name, array, mask, outputs, predictions)
+        return Sample(path.name, array, mask, outputs, predictions, pixels)
 
     def observe_shape(self, name):
         """Returns the shape of an output for one image. A size that varies is -1."""
@@ -153,6 +163,9 @@ class Reference:
             "image": sample.name,
             "tensor": save(tensor, ""),
             "shape": tensor.shape,
-            "outputs": {name: save(values, f"-{index}") for index, (name, values) in outputs},
+            "outputs": {
+                name: save(thin_out(values), f"-{index}") for index, (name, values) in outputs
+            },
             "predictions": sample.predictions,
+            "map": None if sample.map is None else save(sample.map, "-map"),
         }

@@ -43,6 +43,10 @@ impl Typing {
             ColumnType::Struct(fields) => DataType::Struct(
                 fields.iter().map(|(name, kind)| self.result_field(name, kind)).collect(),
             ),
+            ColumnType::Png => DataType::Struct(Fields::from(vec![
+                ArrowField::new("bytes", DataType::Binary, true),
+                ArrowField::new("path", DataType::Utf8, true),
+            ])),
         };
         ArrowField::new(name, data_type, false)
     }

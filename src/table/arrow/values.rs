@@ -92,6 +92,10 @@ pub(crate) fn result_value(kind: &ColumnType, array: &dyn Array, row: usize) -> 
             let values = fields.map(|((_, kind), array)| result_value(kind, array, row));
             values.collect::<Option<_>>().map(Value::Struct)
         }
+        (ColumnType::Png, DataType::Struct(_)) => {
+            let bytes = array.as_struct().column_by_name("bytes")?;
+            kept_value(bytes, row).filter(|value| matches!(value, Value::Bytes(_)))
+        }
         (ColumnType::Text, DataType::Utf8View)
         | (ColumnType::Integer, DataType::Int64)
         | (ColumnType::Double, DataType::Float64)

@@ -17,12 +17,13 @@ let nextRefresh = 0;
 /** Counts the requests, so that a late response does not replace a newer one. */
 let generation = 0;
 
-function tileOf(job, { row, file, error, truth, size, predictions }) {
+function tileOf(job, { row, file, error, truth, size, predictions, areas }) {
   const best = predictions[0];
   const badge = best && !size ? `${formatPercent(best.confidence)} ${best.label}` : "";
   const loadImage = () => requestImage(`jobs/${job}/images/${row}`);
   const correction = badge && truth !== best.label ? truth : null;
-  return createTile({ file, error, loadImage, badge, truth: correction, size, boxes: predictions });
+  const drawings = { size, boxes: predictions, areas };
+  return createTile({ file, error, loadImage, badge, truth: correction, ...drawings });
 }
 
 function renderTiles(job, rows) {

@@ -8,6 +8,10 @@ use crate::file_names::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES, OPEN_CLIP_CONFIG, OPEN_CLIP_WEIGHTS, WEIGHTS,
 };
 
+/// These classes predict masks with their classes, from which the exporter makes a semantic segmentation.
+const MASK_CLASSIFIERS: [&str; 2] =
+    ["MaskFormerForInstanceSegmentation", "Mask2FormerForUniversalSegmentation"];
+
 /// A kind of checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Library {
@@ -132,7 +136,8 @@ fn check_transformers(
 fn is_supported_class(class: &str, is_encoder_decoder: bool) -> bool {
     let mut tasks = class.rmatch_indices("For").map(|(index, word)| &class[index + word.len()..]);
     match tasks.find(|task| task.starts_with(char::is_uppercase)) {
-        Some(task) => task.starts_with("ImageClassification") || task == "ObjectDetection",
+        Some("ObjectDetection" | "SemanticSegmentation" | "DepthEstimation") => true,
+        Some(task) => task.starts_with("ImageClassification") || MASK_CLASSIFIERS.contains(&class),
         None => !is_encoder_decoder,
     }
 }
@@ -157,11 +162,13 @@ mod tests {
             "PoolFormerForImageClassification",
             "DeiTForImageClassificationWithTeacher",
             "CLIPVisionModelWithProjection",
+            "Mask2FormerForUniversalSegmentation",
         ] {
             assert!(is_supported_class(class, false), "{class}");
         }
         assert!(is_supported_class("DetrForObjectDetection", true));
-        for class in ["Mask2FormerForUniversalSegmentation", "BertForMaskedLM"] {
+        for class in ["OneFormerForUniversalSegmentation", "DetrForSegmentation", "BertForMaskedLM"]
+        {
             assert!(!is_supported_class(class, false), "{class}");
         }
         assert!(!is_supported_class("VisionEncoderDecoderModel", true));

@@ -16,6 +16,12 @@ SIDE_MAX = 4096
 ASPECT_MAX = 12
 # The ways to resize the shorter side unless the longer one would exceed a limit.
 LIMITED_FORMULAS = ["exact", "twice", "detr"]
+# The ways to bring a side to a multiple of a stride. The second is Mask2Former's, the third DPT's.
+STRIDE_RULES = [
+    {},
+    {"multiple_rounding": "up"},
+    {"multiple_rounding": "even", "rounding": "none", "formula": "scale"},
+]
 
 
 def measure_fill(values, side):
@@ -87,7 +93,7 @@ def guesses(values, side, tensor_sizes):
         # A stride hides the roundings, so the search cannot reach these formulas step by step.
         scalings += [Scaling(cover=cover, within=within, formula=name) for name in LIMITED_FORMULAS]
     if len(set(tensor_sizes)) > 1:
-        return variable_guesses(scalings, tensor_sizes)
+        return variable_guesses([*scalings, Scaling(closest=scalings[0].cover)], tensor_sizes)
     window = Window("pixels", tensor)
     after = None if stretch.to == tensor else window
     fractions = np.clip(np.divide(tensor, square), 0.01, 4)
@@ -115,5 +121,10 @@ def variable_guesses(scalings, tensor_sizes):
     strides = [common // factor for factor in (1, 2, 3) if common % factor == 0]
     for stride in (stride for stride in strides if stride > 1):
         steps += [Step(scaling, Window("multiple_of", stride)) for scaling in scalings]
-        steps += [Step(replace(scaling, multiple_of=stride)) for scaling in scalings if scaling]
+        steps += [
+            Step(replace(scaling, multiple_of=stride, **rule))
+            for rule in STRIDE_RULES
+            for scaling in scalings
+            if scaling
+        ]
     return [(step,) for step in steps]

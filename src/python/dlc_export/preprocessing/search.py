@@ -36,11 +36,13 @@ ASPECTS = [(1, 1), (3, 4), (2, 3), (9, 16), (1, 2), (4, 5), (5, 8)]
 # The range of the side that determines the scale, in the search for such sizes.
 EDGE_REFERENCES = (32, 1100)
 FORMULAS = ["exact", "scale", "ratio", "aspect", "width-over-height"]
+WHOLE_ROUNDINGS = ["down", "even", "half-up", "up"]
 # An error in one of these topics can make up for an error in another.
 COUPLED_TOPICS = [
     ("position", "margin", "filter"),
     ("formula", "margin"),
     ("formula", "filter"),
+    ("formula", "stride"),
     ("size", "filter"),
     ("size", "formula"),
     ("size", "filter", "margin"),
@@ -64,11 +66,12 @@ def candidate_sizes(side):
 
 def sizes_on_edges(scaling):
     """Yields the sizes that scale to a whole or a half pixel. Only there do formulas differ."""
-    targets = {*(scaling.cover or ()), *(scaling.within or ())}
+    cover, within = (size or scaling.closest or () for size in (scaling.cover, scaling.within))
+    targets = {*cover, *within}
     for reference, target in product(range(*EDGE_REFERENCES), targets):
         step = reference // math.gcd(reference, 2 * target)
-        first = step * math.ceil(reference / (1 + bool(scaling.within)) / step)
-        for side in range(first, reference * (1 + bool(scaling.cover)), step):
+        first = step * math.ceil(reference / (1 + bool(within)) / step)
+        for side in range(first, reference * (1 + bool(cover)), step):
             yield from [(side, reference), (reference, side)]
 
 
@@ -96,14 +99,17 @@ def nearby_fractions(fraction):
 def scaling_changes(scaling):
     """Yields the topic and the alternatives of each group of settings."""
     yield "filter", [{"filter": name, "enlarging_filter": name} for name in filters.FILTERS]
-    if not scaling.to and scaling.rounding != "none":
-        rules = [*product(FORMULAS, ["down", "even", "half-up", "up"], [None])]
+    if scaling.multiple_of:
+        yield "stride", [{"multiple_rounding": rounding} for rounding in WHOLE_ROUNDINGS]
+    if not scaling.to and (scaling.rounding != "none" or scaling.multiple_of):
+        roundings = WHOLE_ROUNDINGS + (["none"] if scaling.multiple_of else [])
+        rules = [*product(FORMULAS, roundings, [None])]
         rules += product(["scale", "ratio"], ["down", "up"], ["height", "width"])
         if scaling.cover and scaling.within:
             rules += [("twice", "down", None), ("detr", "down", None)]
         yield "formula", [dict(zip(["formula", "rounding", "exact_side"], rule)) for rule in rules]
         yield "limit", [{"only_shrinks": not scaling.only_shrinks}]
-    for name in ("to", "cover", "within"):
+    for name in ("to", "cover", "within", "closest"):
         if size := getattr(scaling, name):
             yield "size", [{name: other} for other in nearby_sizes(size, scaling.multiple_of or 2)]
     yield "shrinking", [{"filter": name} for name in filters.FILTERS]
@@ -164,7 +170,7 @@ def combine(steps, coupled):
 
 def telling_edges(group, steps, other):
     """Yields the rare sizes that two formulas of a resize round differently."""
-    if group.topic == "formula":
+    if group.topic in ("formula", "stride"):
         ours, theirs = steps[group.index].resize, other[group.index].resize
         yield from (size for size in sizes_on_edges(ours) if ours.apply(size) != theirs.apply(size))
 

@@ -27,11 +27,13 @@ class Scaling:
     to: tuple | None = None
     cover: tuple | None = None
     within: tuple | None = None
+    closest: tuple | None = None
     only_shrinks: bool = False
     formula: str = "exact"
     exact_side: str | None = None
     rounding: str = "down"
     multiple_of: int | None = None
+    multiple_rounding: str = "down"
     filter: str = "bilinear"
     enlarging_filter: str = "bilinear"
 
@@ -46,7 +48,8 @@ class Scaling:
         else:
             scaled = self.keep_aspect_ratio(size, self.cover, self.within, self.only_shrinks)
         if self.multiple_of:
-            return [max(side // self.multiple_of, 1) * self.multiple_of for side in scaled]
+            counts = (ROUNDINGS[self.multiple_rounding](side / self.multiple_of) for side in scaled)
+            return [max(count, 1) * self.multiple_of for count in counts]
         return [max(side, 1) for side in scaled]
 
     def keep_aspect_ratio(self, size, cover, within, only_shrinks):
@@ -54,6 +57,8 @@ class Scaling:
             return sorted((targets[axis] / size[axis], axis, targets[axis]) for axis in (0, 1))
 
         candidates = (factors(cover)[1:] if cover else []) + (factors(within)[:1] if within else [])
+        if self.closest:
+            candidates = [min(factors(self.closest), key=lambda it: (abs(1 - it[0]), it[1]))]
         factor, reference_axis, target = min(candidates, key=lambda candidate: candidate[0])
         if only_shrinks and factor >= 1:
             return size

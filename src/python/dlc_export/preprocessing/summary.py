@@ -14,7 +14,7 @@ def numbers(values):
 
 
 def describe_scaling(scaling):
-    goals = {"to": "to", "cover": "to cover", "within": "to fit"}
+    goals = {"to": "to", "cover": "to cover", "within": "to fit", "closest": "towards"}
     sizes = {goal: getattr(scaling, name) for name, goal in goals.items()}
     if scaling.cover == scaling.within:
         del sizes["to cover"]

@@ -1,0 +1,100 @@
+//! Maps are gray PNG files with one value per pixel, such as a class or a depth.
+
+use std::io::Write as _;
+
+use image::{DynamicImage, ImageFormat};
+
+use crate::encode::to_jpeg;
+use crate::isolated::THUMBNAIL_QUALITY;
+
+/// The size of a map's values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bits {
+    /// Values up to 255.
+    Eight,
+    /// Values up to 65,535.
+    Sixteen,
+}
+
+/// Encodes a map of this width and height. `fill_line` gets each line in turn, from the top, so that the
+/// whole map is never in memory.
+///
+/// # Panics
+///
+/// Panics if a side is 0.
+pub fn encode(
+    (width, height): (u32, u32),
+    bits: Bits,
+    mut fill_line: impl FnMut(usize, &mut [u16]),
+) -> Vec<u8> {
+    let mut file = Vec::new();
+    let mut encoder = png::Encoder::new(&mut file, width, height);
+    encoder.set_depth(match bits {
+        Bits::Eight => png::BitDepth::Eight,
+        Bits::Sixteen => png::BitDepth::Sixteen,
+    });
+    // Most lines are nearly the line above.
+    encoder.set_filter(png::Filter::Up);
+    let write = || -> Result<(), png::EncodingError> {
+        let mut writer = encoder.write_header()?;
+        let mut stream = writer.stream_writer()?;
+        let mut line = vec![0; width as usize];
+        for y in 0..height as usize {
+            fill_line(y, &mut line);
+            stream.write_all(&match bits {
+                Bits::Eight => Vec::from_iter(line.iter().map(|value| *value as u8)),
+                Bits::Sixteen => line.iter().flat_map(|value| value.to_be_bytes()).collect(),
+            })?;
+        }
+        stream.finish()?;
+        writer.finish()
+    };
+    write().expect("the sides are valid, and writing to a Vec cannot fail");
+    file
+}
+
+/// A decoded map.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Map {
+    /// The number of columns.
+    pub width: u32,
+    /// The number of lines.
+    pub height: u32,
+    /// In row-major order.
+    pub values: Vec<u16>,
+}
+
+impl Map {
+    /// Decodes the result of [`encode`]. Returns `None` for any other file.
+    pub fn decode(file: &[u8]) -> Option<Map> {
+        let image = image::load_from_memory_with_format(file, ImageFormat::Png).ok()?;
+        let (width, height) = (image.width(), image.height());
+        let values = match image {
+            DynamicImage::ImageLuma8(gray) => gray.iter().map(|value| u16::from(*value)).collect(),
+            DynamicImage::ImageLuma16(gray) => gray.into_raw(),
+            _ => return None,
+        };
+        Some(Map { width, height, values })
+    }
+
+    /// Stretches the map over a JPEG `thumbnail`, and returns another one. `shade` gets the position of
+    /// a pixel, its color and its value, and returns its new color.
+    pub fn paint(
+        &self,
+        thumbnail: &[u8],
+        shade: impl Fn([u32; 2], [u8; 3], u16) -> [u8; 3],
+    ) -> Option<Vec<u8>> {
+        let image = image::load_from_memory_with_format(thumbnail, ImageFormat::Jpeg).ok()?;
+        let mut image = image.into_rgb8();
+        let (width, height) = image.dimensions();
+        let nearest = |position: u32, length: u32, own_length: u32| {
+            (2 * position as usize + 1) * own_length as usize / (2 * length as usize)
+        };
+        for (x, y, pixel) in image.enumerate_pixels_mut() {
+            let line = nearest(y, height, self.height);
+            let value = self.values[line * self.width as usize + nearest(x, width, self.width)];
+            pixel.0 = shade([x, y], pixel.0, value);
+        }
+        Some(to_jpeg(image.into(), THUMBNAIL_QUALITY))
+    }
+}

@@ -1,0 +1,243 @@
+//! Rows with one value per pixel: a class, an opacity or a depth.
+//!
+//! A mask has the size of the upright image. The model's values are interpolated to that size one line
+//! at a time, so memory does not grow with classes times pixels. A depth map keeps the model's resolution,
+//! because it hardly compresses.
+
+mod drawing;
+mod grid;
+
+use std::cmp::Reverse;
+
+use dlc_image::maps::{self, Bits, Map};
+use dlc_image::{Geometry, Plan};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
+use dlc_protocol::outcome::Outcome;
+use dlc_table::{Column, ColumnType, Record, Schema, Value};
+use ndarray::{Array3, Axis};
+
+pub use self::drawing::{Area, draw, legend};
+use self::grid::Grid;
+use super::{OutputError, Postprocessor, finite_values, label_of};
+use crate::manifest::{Activation, Manifest, Output, Role};
+use crate::tensor::{Elements, NamedTensors, Tensor};
+
+/// A 16-bit PNG holds the indices of this many classes.
+const CLASSES_MAX: usize = 1 << 16;
+/// Opacities leave their range by less than this, after a cubic resize. Logits that stayed within it
+/// would never tell a subject from its background.
+const OVERSHOOT_MAX: f32 = 0.25;
+
+// The positions of the values in a row, after the width and the height.
+const MAP: usize = 2;
+const AREAS: usize = 3;
+const DEPTH_MIN: usize = 3;
+const DEPTH_MAX: usize = 4;
+
+pub(super) fn schema(kind: OutputKind) -> Schema {
+    let exact = |name, position| Column {
+        is_exact: true,
+        ..Column::new(name, position, ColumnType::Float)
+    };
+    let mut columns = vec![
+        Column::new("width", 0, ColumnType::Integer),
+        Column::new("height", 1, ColumnType::Integer),
+        Column::new(if kind == OutputKind::Depth { "depth" } else { "mask" }, MAP, ColumnType::Png),
+    ];
+    if kind == OutputKind::Segmentation {
+        let area =
+            ColumnType::fields([("label", ColumnType::Text), ("fraction", ColumnType::Float)]);
+        columns.push(Column::new("areas", AREAS, ColumnType::list(area)));
+    } else if kind == OutputKind::Depth {
+        columns.extend([exact("depth_min", DEPTH_MIN), exact("depth_max", DEPTH_MAX)]);
+    }
+    Schema::new(columns)
+}
+
+/// Returns the values of a row's map, in row-major order: class indices, opacities from 0 to 1, or depths.
+///
+/// # Errors
+/// Why the row has no map, as an error row would say it.
+pub fn values_of_row(kind: OutputKind, outcome: &Outcome) -> Result<Vec<f32>, &str> {
+    let record = Record::decode(outcome)?;
+    let map = map_of(&record).ok_or("the model returned no map")?;
+    let (offset, step) = match (kind, record.get(DEPTH_MIN), record.get(DEPTH_MAX)) {
+        (OutputKind::Depth, Value::Float(min), Value::Float(max)) => {
+            (*min, (max - min) / f32::from(u16::MAX))
+        }
+        (OutputKind::Matting, ..) => (0.0, 1.0 / 255.0),
+        _ => (0.0, 1.0),
+    };
+    Ok(map.values.into_iter().map(|value| offset + step * f32::from(value)).collect())
+}
+
+fn map_of(record: &Record) -> Option<Map> {
+    let Value::Bytes(file) = record.get(MAP) else { return None };
+    Map::decode(file)
+}
+
+/// Returns how a plane with such `values` becomes opacities. Returns `None` if they are neither that
+/// nor logits, such as class indices.
+pub fn activation_of(values: &[f32]) -> Option<Activation> {
+    let (min, max) = range_of(values.iter());
+    if min >= -OVERSHOOT_MAX && max <= 1.0 + OVERSHOOT_MAX {
+        Some(Activation::None)
+    } else {
+        (min < 0.0).then_some(Activation::Sigmoid)
+    }
+}
+
+/// Returns whether `tensor` has a single float per pixel.
+pub fn is_plane(tensor: &Tensor) -> bool {
+    let sides = tensor.shape.iter().filter(|size| **size != 1).count();
+    sides == 2 && matches!(tensor.elements, Elements::Floats(_))
+}
+
+fn range_of<'a>(values: impl Iterator<Item = &'a f32>) -> (f32, f32) {
+    values.fold((f32::MAX, f32::MIN), |(min, max), value| (min.min(*value), max.max(*value)))
+}
+
+/// Returns the classes that have pixels, the largest one first.
+fn largest_classes(counts: &[u64]) -> Vec<usize> {
+    let mut classes = Vec::from_iter((0..counts.len()).filter(|class| counts[*class] > 0));
+    classes.sort_by_key(|class| Reverse(counts[*class]));
+    classes
+}
+
+/// The postprocessor of segmentation, matting and depth.
+pub(super) struct Mapper<'a> {
+    kind: OutputKind,
+    manifest: &'a Manifest,
+    output: Option<&'a Output>,
+}
+
+impl<'a> Mapper<'a> {
+    pub(super) fn new(spec: &OutputSpec, manifest: &'a Manifest) -> Mapper<'a> {
+        let output = match spec.outputs.first() {
+            Some(selected) => manifest.outputs.iter().find(|output| output.name == selected.name),
+            None => manifest.output(Role::Map),
+        };
+        Mapper { kind: spec.kind, manifest, output }
+    }
+
+    fn row(&self, mut tensors: NamedTensors, image: Geometry) -> Result<Outcome, OutputError> {
+        let output = self.output.ok_or(OutputError::Missing)?;
+        let tensor = tensors.remove(&output.name).ok_or(OutputError::Missing)?;
+        let plan = Plan::new(&self.manifest.input, image.size());
+        let extent = plan.image_extent().ok_or(OutputError::Cropped)?;
+        let mut planes = self.planes(&output.name, tensor, plan.tensor_size())?;
+        if self.kind != OutputKind::Depth && planes.len_of(Axis(0)) == 1 {
+            planes = self.interpret_single_plane(output, planes)?;
+        }
+        let grid = Grid::new(planes, extent, image.size());
+        let values = match self.kind {
+            OutputKind::Segmentation => segment(&grid, &self.manifest.labels)?,
+            OutputKind::Matting => matte(&grid),
+            _ => quantize_depth(&grid),
+        };
+        let size = [image.width, image.height].map(|side| Value::Integer(side.into()));
+        Ok(Record(size.into_iter().chain(values).collect()).encode())
+    }
+
+    /// Returns `[planes, height, width]`, for an input tensor of this width and height.
+    fn planes(
+        &self,
+        name: &str,
+        tensor: Tensor,
+        input: (u32, u32),
+    ) -> Result<Array3<f32>, OutputError> {
+        let (planes_max, expected) = match self.kind {
+            OutputKind::Segmentation => (CLASSES_MAX, "floats in [classes, height, width]"),
+            _ => (1, "floats in [height, width]"),
+        };
+        let wrong_shape = OutputError::shape(name, &tensor, expected);
+        let is_floats = matches!(tensor.elements, Elements::Floats(_));
+        let shape = tensor.shape.clone();
+        let planes = grid::arrange(&shape, finite_values(name, tensor)?, input);
+        planes.filter(|planes| is_floats && planes.len_of(Axis(0)) <= planes_max).ok_or(wrong_shape)
+    }
+
+    /// A matte needs opacities. A segmentation needs two classes, of which the first is a threshold.
+    fn interpret_single_plane(
+        &self,
+        output: &Output,
+        mut plane: Array3<f32>,
+    ) -> Result<Array3<f32>, OutputError> {
+        let values = plane.as_slice_mut().expect("planes are row-major");
+        let (activation, threshold) = match output.activation {
+            Some(Activation::Sigmoid) => (Activation::Sigmoid, 0.0),
+            Some(Activation::None) if activation_of(values) == Some(Activation::None) => {
+                (Activation::None, 0.5)
+            }
+            _ => return Err(OutputError::NotOpacities(output.name.clone())),
+        };
+        if self.kind == OutputKind::Matting {
+            activation.apply(values);
+            return Ok(plane);
+        }
+        let (_, height, width) = plane.dim();
+        let score = |(class, y, x)| if class == 0 { threshold } else { plane[[0, y, x]] };
+        Ok(Array3::from_shape_fn((2, height, width), score))
+    }
+}
+
+impl Postprocessor for Mapper<'_> {
+    fn outputs(&self) -> Vec<&str> {
+        self.output.iter().map(|output| output.name.as_str()).collect()
+    }
+
+    fn rows(&self, tensors: Vec<NamedTensors>, geometry: &[Geometry]) -> Vec<Outcome> {
+        let rows =
+            tensors.into_iter().zip(geometry).map(|(tensors, image)| self.row(tensors, *image));
+        rows.map(|row| row.unwrap_or_else(Outcome::from)).collect()
+    }
+}
+
+/// Resizes the scores before it takes the best class, as transformers does. Resizing the classes would
+/// give other edges.
+fn segment(grid: &Grid, labels: &[String]) -> Result<Vec<Value>, OutputError> {
+    let classes = grid.plane_count();
+    if !labels.is_empty() && labels.len() != classes {
+        return Err(OutputError::LabelCount { expected: labels.len(), actual: classes });
+    }
+    let mut counts = vec![0; classes];
+    let mut contenders = grid.contenders();
+    let bits = if classes <= 256 { Bits::Eight } else { Bits::Sixteen };
+    let mask = maps::encode(grid.image_size(), bits, |y, line| {
+        contenders.fill_line(y, line);
+        for run in line.chunk_by(u16::eq) {
+            counts[usize::from(run[0])] += run.len() as u64;
+        }
+    });
+    let pixels = counts.iter().sum::<u64>() as f64;
+    let area = |class: usize| {
+        let fraction = Value::Float((counts[class] as f64 / pixels) as f32);
+        label_of(labels, class).map(|label| Value::Struct(vec![Value::Text(label), fraction]))
+    };
+    let areas = largest_classes(&counts).into_iter().map(area).collect::<Result<_, _>>()?;
+    Ok(vec![Value::Bytes(mask), Value::List(areas)])
+}
+
+fn matte(grid: &Grid) -> Vec<Value> {
+    let mask = maps::encode(grid.image_size(), Bits::Eight, |y, line| {
+        for (level, opacity) in line.iter_mut().zip(grid.line(y)) {
+            *level = (255.0 * opacity.clamp(0.0, 1.0) + 0.5) as u16;
+        }
+    });
+    vec![Value::Bytes(mask)]
+}
+
+fn quantize_depth(grid: &Grid) -> Vec<Value> {
+    let depths = grid.without_padding();
+    let (min, max) = range_of(depths.iter());
+    let span = (f64::from(max) - f64::from(min)).max(f64::MIN_POSITIVE);
+    let size = (depths.ncols() as u32, depths.nrows() as u32);
+    let map = maps::encode(size, Bits::Sixteen, |y, line| {
+        for (level, depth) in line.iter_mut().zip(depths.row(y)) {
+            let share = (f64::from(*depth) - f64::from(min)) / span;
+            *level = (share * f64::from(u16::MAX)).round() as u16;
+        }
+    });
+    vec![Value::Bytes(map), Value::Float(min), Value::Float(max)]
+}

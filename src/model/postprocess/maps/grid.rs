@@ -1,0 +1,203 @@
+//! Interpolates a model's planes at the pixels of its image.
+//!
+//! This is PyTorch's `interpolate(mode="bilinear", align_corners=False)`, on the planes without their
+//! padding.
+
+use std::ops::Range;
+
+use ndarray::{Array3, ArrayView2, Axis, s};
+
+/// Strides round the sides of a map, so its aspect ratio differs from its input's by up to this factor.
+const ROUNDING_FACTOR: f64 = 1.15;
+/// Beyond this factor, two axes are no picture of the input. They may be tokens and their dimensions.
+const DISTORTION_FACTOR_MAX: f64 = 2.0;
+
+/// Returns an output as row-major `[planes, height, width]`, or `None` if it is no map of an input of this
+/// width and height. Its planes may come last, as in Keras.
+pub(super) fn arrange(
+    shape: &[usize],
+    values: Vec<f32>,
+    (input_width, input_height): (u32, u32),
+) -> Option<Array3<f32>> {
+    // Some models resize their maps to a fixed square.
+    let distortion = |height: usize, width: usize| {
+        let aspect = width as f64 / height as f64;
+        let ratios = [aspect, aspect * f64::from(input_height) / f64::from(input_width)];
+        ratios.map(|ratio| ratio.max(1.0 / ratio)).into_iter().fold(f64::MAX, f64::min)
+    };
+    let shape = match *shape {
+        [height, width] => [1, height, width],
+        [first, second, third] | [1, first, second, third] => [first, second, third],
+        _ => return None,
+    };
+    let mut planes = Array3::from_shape_vec(shape, values).ok()?;
+    let [first, second, third] = shape;
+    if first > 1
+        && distortion(second, third) > ROUNDING_FACTOR
+        && distortion(first, second) <= ROUNDING_FACTOR
+    {
+        planes = planes.permuted_axes([2, 0, 1]).as_standard_layout().into_owned();
+    }
+    let (_, height, width) = planes.dim();
+    (!planes.is_empty() && distortion(height, width) <= DISTORTION_FACTOR_MAX).then_some(planes)
+}
+
+/// Where a pixel of the image lies along one axis of the planes.
+#[derive(Clone, Copy)]
+struct Tap {
+    before: usize,
+    after: usize,
+    /// The share of `after`.
+    weight: f32,
+}
+
+impl Tap {
+    fn mix(self, before: f32, after: f32) -> f32 {
+        (1.0 - self.weight) * before + self.weight * after
+    }
+}
+
+/// One axis of the planes.
+struct Sampling {
+    /// The positions that are not padding. Not empty.
+    content: Range<usize>,
+    /// One for each pixel of the image.
+    taps: Vec<Tap>,
+}
+
+impl Sampling {
+    /// The `pixels` of the image cover this `extent` of `length` positions.
+    fn new(extent: Range<f64>, length: usize, pixels: u32) -> Sampling {
+        let [start, end] = [extent.start, extent.end].map(|share| share * length as f64);
+        let first = (start.round() as usize).min(length - 1);
+        let last = (end.round() as usize).clamp(first + 1, length) - 1;
+        let tap = |pixel: u32| {
+            let center = start + (f64::from(pixel) + 0.5) * (end - start) / f64::from(pixels);
+            let position = (center - 0.5).clamp(first as f64, last as f64);
+            let before = position as usize;
+            Tap { before, after: last.min(before + 1), weight: position.fract() as f32 }
+        };
+        Sampling { content: first..last + 1, taps: (0..pixels).map(tap).collect() }
+    }
+}
+
+/// The planes of one image.
+pub(super) struct Grid {
+    planes: Array3<f32>,
+    across: Sampling,
+    down: Sampling,
+}
+
+impl Grid {
+    /// `planes` come from [`arrange`]. The image, of this width and height, covers this horizontal and
+    /// vertical extent of them, from 0 to 1.
+    pub(super) fn new(
+        planes: Array3<f32>,
+        [across, down]: [Range<f64>; 2],
+        (width, height): (u32, u32),
+    ) -> Grid {
+        let (_, lines, columns) = planes.dim();
+        Grid {
+            planes,
+            across: Sampling::new(across, columns, width),
+            down: Sampling::new(down, lines, height),
+        }
+    }
+
+    pub(super) fn plane_count(&self) -> usize {
+        self.planes.len_of(Axis(0))
+    }
+
+    pub(super) fn image_size(&self) -> (u32, u32) {
+        (self.across.taps.len() as u32, self.down.taps.len() as u32)
+    }
+
+    /// Returns the first plane at its own resolution.
+    pub(super) fn without_padding(&self) -> ArrayView2<'_, f32> {
+        self.planes.slice(s![0, self.down.content.clone(), self.across.content.clone()])
+    }
+
+    /// Returns the first plane at the pixels of line `y` of the image.
+    pub(super) fn line(&self, y: usize) -> impl Iterator<Item = f32> {
+        let down = self.down.taps[y];
+        let [upper, lower] = self.lines_around(0, down);
+        self.across.taps.iter().map(move |across| {
+            let mix = |line: &[f32]| across.mix(line[across.before], line[across.after]);
+            down.mix(mix(upper), mix(lower))
+        })
+    }
+
+    fn lines_around(&self, plane: usize, down: Tap) -> [&[f32]; 2] {
+        let line = |y: usize| {
+            self.planes.slice(s![plane, y, ..]).to_slice().expect("planes are row-major")
+        };
+        [line(down.before), line(down.after)]
+    }
+
+    pub(super) fn contenders(&self) -> Contenders<'_> {
+        Contenders {
+            grid: self,
+            upper_line: None,
+            cells: vec![Vec::new(); self.planes.len_of(Axis(2))],
+        }
+    }
+}
+
+/// Finds the best class of each pixel.
+///
+/// An interpolated score lies between the four corners of its cell. So a class cannot win there if its
+/// best corner is below the worst corner of another one, which rules out nearly all classes.
+pub(super) struct Contenders<'a> {
+    grid: &'a Grid,
+    /// The line of the planes below which `cells` lie.
+    upper_line: Option<usize>,
+    /// For each column, the classes that may win, with their upper and their lower corners.
+    cells: Vec<Vec<(u16, [f32; 4])>>,
+}
+
+impl Contenders<'_> {
+    /// Writes the classes of line `y` of the image. Of equal scores, the first one wins.
+    pub(super) fn fill_line(&mut self, y: usize, line: &mut [u16]) {
+        let down = self.grid.down.taps[y];
+        if self.upper_line.replace(down.before) != Some(down.before) {
+            self.collect(down);
+        }
+        for (winner, across) in line.iter_mut().zip(&self.grid.across.taps) {
+            let mut best = f32::NEG_INFINITY;
+            for &(class, [a, b, c, d]) in &self.cells[across.before] {
+                let score = down.mix(across.mix(a, b), across.mix(c, d));
+                if score > best {
+                    best = score;
+                    *winner = class;
+                }
+            }
+        }
+    }
+
+    fn collect(&mut self, down: Tap) {
+        let grid = self.grid;
+        let Range { start, end } = grid.across.content;
+        let corners_of = |class| {
+            let [upper, lower] = grid.lines_around(class, down);
+            (start..end).map(move |x| {
+                let right = (x + 1).min(end - 1);
+                [upper[x], upper[right], lower[x], lower[right]]
+            })
+        };
+        let mut bounds = vec![f32::MIN; end - start];
+        for class in 0..grid.plane_count() {
+            for (bound, [a, b, c, d]) in bounds.iter_mut().zip(corners_of(class)) {
+                *bound = bound.max(a.min(b).min(c).min(d));
+            }
+        }
+        self.cells.iter_mut().for_each(Vec::clear);
+        for class in 0..grid.plane_count() {
+            let cells = self.cells[start..].iter_mut().zip(&bounds);
+            for ((cell, bound), corners) in cells.zip(corners_of(class)) {
+                if corners.iter().any(|score| score >= bound) {
+                    cell.push((class as u16, corners));
+                }
+            }
+        }
+    }
+}

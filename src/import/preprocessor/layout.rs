@@ -67,6 +67,9 @@ impl Layout {
         let [height, width] = self.sides;
         let filter = format!("{:?}", input.filter).to_lowercase();
         let steps = match (self.fit, input.effective_resize()) {
+            (Fit::Crop, Resize::Exact(sides)) if sides == self.sides => {
+                format!("resized to {width}x{height} ({filter})")
+            }
             (Fit::Crop, Resize::Exact([rows, columns])) => {
                 format!("resized to {columns}x{rows} ({filter}), center crop of {width}x{height}")
             }

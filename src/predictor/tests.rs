@@ -159,7 +159,7 @@ pub(crate) fn is_endless(file: &[u8]) -> bool {
     file.ends_with(ENDLESS)
 }
 
-/// The failpoint: loops for ever, while it holds the decoded image.
+/// The failpoint: loops forever, while it holds the decoded image.
 pub(crate) fn loop_if_endless(file: &[u8]) {
     if is_endless(file) {
         let _image = dlc_image::decode(file);

@@ -575,7 +575,7 @@ fn is_valid(listing: &Listing, asked: &ListRequest, page: &ListedPage) -> bool {
     let findings = &page.findings;
     page.files.len() <= PAGE_INPUTS_MAX
         && findings.shards.len() <= PAGE_SHARDS_MAX
-        // A cursor that does not move would add the same page for ever.
+        // A cursor that does not move would add the same page forever.
         && findings.next.as_ref() != Some(&asked.cursor)
         && findings.survey.is_some() == listing.is_new()
         && findings.survey.iter().all(|survey| survey.witnesses.len() <= WITNESSES_MAX)

@@ -61,7 +61,7 @@ impl WorkerRecord {
 impl Scheduler {
     /// Returns the nodes that must try an input of `active` before it gets an error row.
     pub(crate) fn readers(&self, active: &ActiveJob) -> Readers {
-        // A node whose task is late may hang for ever, and no input must wait for its strike.
+        // A node whose task is late may hang forever, and no input must wait for its strike.
         let can_read = |node: &WorkerRecord| {
             node.can_run(active) && node.task.as_ref().is_none_or(|task| !task.late)
         };

@@ -82,7 +82,7 @@ impl Coordinator {
             }
             ReadRequest::Progress(id) => {
                 let job = job(id)?;
-                // A client that waits for the job would otherwise poll for ever.
+                // A client that waits for the job would otherwise poll forever.
                 self.check_model_loadable(ctx, job)?;
                 Reply::Jobs(vec![JobSummary {
                     omissions: job.omissions(),

@@ -237,6 +237,6 @@ def _share_through_ray(predictor: Predictor) -> Any:
     """Returns a small function that fetches `predictor` from Ray's object store."""
     import ray.cloudpickle
 
-    # With Daft's own pickler, the reference would lose its owner, and `get` would wait for ever.
+    # With Daft's own pickler, the reference would lose its owner, and `get` would wait forever.
     reference = ray.cloudpickle.dumps(ray.put(predictor))
     return lambda: ray.get(ray.cloudpickle.loads(reference))

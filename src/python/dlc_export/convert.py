@@ -118,7 +118,7 @@ class SymbolicInt(type):
 
 @contextmanager
 def symbolic_sizes(graph, pipeline):
-    """Depth Anything resizes its map to `int(size)`, which would be the example's size for ever."""
+    """Depth Anything resizes its map to `int(size)`, which would be the example's size forever."""
     layers = graph.modules() if pipeline.task in MAP_TASKS else []
     names = {type(layer).__module__ for layer in layers} & set(sys.modules) - {__name__}
     stand_in = SymbolicInt("int", (), {})

@@ -144,7 +144,7 @@ fn late_pull_moves_no_other_replica() {
     assert!(leader.targets().is_empty());
 }
 
-/// The new replica would be removed as the surplus one, and pulled again, for ever.
+/// The new replica would be removed as the surplus one, and pulled again, forever.
 #[test]
 fn no_replica_moves_to_an_avoided_member() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3]], &[]);

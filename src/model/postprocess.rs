@@ -18,7 +18,7 @@ use dlc_table::Schema;
 
 use self::classification::{Classification, LabelSet, USUAL_TOP};
 pub use self::request::{OutputRequest, RequestError, describe_outputs, parse_threshold, resolve};
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, Output, Role};
 use crate::tensor::{NamedTensors, Tensor};
 
 /// Turns the outputs of a model into rows.
@@ -165,6 +165,18 @@ pub fn postprocessor<'a>(
             Box::new(maps::Mapper::new(spec, manifest))
         }
         OutputKind::Raw => Box::new(raw::Raw(&spec.outputs)),
+    }
+}
+
+/// Returns the output that the job has selected, or else the one with this `role`.
+fn selected_output<'a>(
+    spec: &OutputSpec,
+    manifest: &'a Manifest,
+    role: Role,
+) -> Option<&'a Output> {
+    match spec.outputs.first() {
+        Some(selected) => manifest.outputs.iter().find(|output| output.name == selected.name),
+        None => manifest.output(role),
     }
 }
 

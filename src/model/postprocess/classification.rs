@@ -14,7 +14,7 @@ use ndarray::Array2;
 use serde::{Deserialize, Serialize};
 
 use super::embedding::{self, Embedding};
-use super::{OutputError, Postprocessor, label_of, tensor};
+use super::{OutputError, Postprocessor, label_of, selected_output, tensor};
 use crate::linear::LinearHead;
 use crate::manifest::{Activation, Manifest, Output, Role, check_label};
 use crate::tensor::NamedTensors;
@@ -88,10 +88,7 @@ impl<'a> Classification<'a> {
         manifest: &'a Manifest,
         labels: Option<&'a LabelSet>,
     ) -> Classification<'a> {
-        let scores = match spec.outputs.first() {
-            Some(selected) => manifest.outputs.iter().find(|output| output.name == selected.name),
-            None => manifest.output(Role::Scores),
-        };
+        let scores = selected_output(spec, manifest, Role::Scores);
         Classification {
             spec,
             manifest,

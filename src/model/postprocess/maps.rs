@@ -19,7 +19,7 @@ use ndarray::{Array3, Axis};
 
 pub use self::drawing::{Area, draw, legend};
 use self::grid::Grid;
-use super::{OutputError, Postprocessor, finite_values, label_of};
+use super::{OutputError, Postprocessor, finite_values, label_of, selected_output};
 use crate::manifest::{Activation, Manifest, Output, Role};
 use crate::tensor::{Elements, NamedTensors, Tensor};
 
@@ -114,10 +114,7 @@ pub(super) struct Mapper<'a> {
 
 impl<'a> Mapper<'a> {
     pub(super) fn new(spec: &OutputSpec, manifest: &'a Manifest) -> Mapper<'a> {
-        let output = match spec.outputs.first() {
-            Some(selected) => manifest.outputs.iter().find(|output| output.name == selected.name),
-            None => manifest.output(Role::Map),
-        };
+        let output = selected_output(spec, manifest, Role::Map);
         Mapper { kind: spec.kind, manifest, output }
     }
 

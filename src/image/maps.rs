@@ -68,7 +68,8 @@ impl Map {
     /// Decodes the result of [`encode`]. Returns `None` for any other file.
     pub fn decode(file: &[u8]) -> Option<Map> {
         let image = image::load_from_memory_with_format(file, ImageFormat::Png).ok()?;
-        let (width, height) = (image.width(), image.height());
+        let width = image.width();
+        let height = image.height();
         let values = match image {
             DynamicImage::ImageLuma8(gray) => gray.iter().map(|value| u16::from(*value)).collect(),
             DynamicImage::ImageLuma16(gray) => gray.into_raw(),

@@ -107,7 +107,8 @@ pub(super) fn map(
 ) -> Result<f64, Mismatch> {
     let extreme =
         |choose: fn(f32, f32) -> f32| expected.iter().copied().reduce(choose).unwrap_or(0.0);
-    let (min, max) = (extreme(f32::min), extreme(f32::max));
+    let min = extreme(f32::min);
+    let max = extreme(f32::max);
     let tolerance = match kind {
         OutputKind::Segmentation => 0.0,
         OutputKind::Matting => MAP_DIFFERENCE_MAX,

@@ -78,7 +78,8 @@ class Reference:
                     "must give it a size, channels and a type that it takes, and it must need no "
                     "other argument"
                 ) from error
-            predict, predict_map = self.pipeline.predict, self.pipeline.predict_map
+            predict = self.pipeline.predict
+            predict_map = self.pipeline.predict_map
             predictions = predict and predict(self.preprocessing.convert(image))
             pixels = predict_map and predict_map(self.preprocessing.convert(image)).numpy()
         if not all(np.isfinite(values).all() for values in outputs.values()):

@@ -98,7 +98,10 @@ fn main() -> ExitCode {
             return fail(2, InvalidInput, advice);
         }
         Err(error) if parent::is_program() => {
-            return fail(2, InvalidInput, error.to_string().lines().next().unwrap_or_default());
+            // The later paragraphs show the usage of the command line.
+            let message = error.to_string();
+            let lines = message.lines().map(str::trim).take_while(|line| !line.is_empty());
+            return fail(2, InvalidInput, Vec::from_iter(lines).join(" "));
         }
         arguments => arguments.unwrap_or_else(|error| error.exit()),
     };

@@ -71,13 +71,19 @@ fetch_into() {
     done
 }
 
+# install_requirements VENV FILE: a line `# no-deps: PACKAGE` installs it without its dependencies.
+install_requirements() {
+    "$1/bin/python" -m pip install --quiet --requirement "$2" &&
+        sed -n 's/^# no-deps: //p' "$2" | xargs -r "$1/bin/python" -m pip install --quiet --no-deps
+}
+
 # python_environment NAME REQUIREMENTS: prints the directory of a virtual environment that has them.
 python_environment() {
     local directory
     directory=$(cache_dir)/$1
     if ! cmp -s "$2" "$directory/installed" || [ ! -x "$directory/bin/python" ]; then
         { "$PYTHON" -m venv --clear "$directory" &&
-            "$directory/bin/python" -m pip install --quiet --requirement "$2"; } >&2 ||
+            install_requirements "$directory" "$2"; } >&2 ||
             fail "the packages in $2 could not be installed (the reason is above)" \
                 "They need Python 3.11 or newer, with its module venv."
         cp "$2" "$directory/installed"

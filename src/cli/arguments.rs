@@ -36,6 +36,16 @@ pub struct InferenceOptions {
     /// Never decode a large JPEG at a reduced scale. That is slower, and closer to Python's pixels
     #[arg(long)]
     pub(crate) full_decode: bool,
+    /// Run a detector on tiles of SIZE x SIZE pixels and on the whole image, and merge the boxes
+    #[arg(long, value_name = "SIZE", value_parser = positive::<u32>)]
+    pub(crate) tile: Option<u32>,
+    /// The share of a tile's side by which it overlaps the next one [default: 0.2]
+    #[arg(long, value_name = "SHARE", requires = "tile", value_parser = share)]
+    pub(crate) overlap: Option<f64>,
+    /// Run this classifier or embedding model on each box of a detector. --labels, --task, --output,
+    /// --top, --embeddings and --normalize then apply to it
+    #[arg(long, value_name = "MODEL")]
+    pub(crate) each_box: Option<String>,
 }
 
 impl InferenceOptions {
@@ -49,12 +59,15 @@ impl InferenceOptions {
             has_embedding: self.embeddings,
             is_normalized: self.normalize,
             is_full_decode: self.full_decode,
+            tile: self.tile,
+            overlap: self.overlap,
         }
     }
 
     /// Returns the columns as far as they do not depend on the model.
     pub(crate) fn known_columns(&self) -> Schema {
-        let kind = self.task.unwrap_or_default();
+        let has_boxes = self.tile.is_some() || self.each_box.is_some();
+        let kind = if has_boxes { OutputKind::Detection } else { self.task.unwrap_or_default() };
         postprocess::schema(&OutputSpec {
             kind,
             has_embedding: self.embeddings,
@@ -66,6 +79,11 @@ impl InferenceOptions {
 /// Parses a count. Clap's own range check would print Rust's range syntax.
 pub(crate) fn positive<T: FromStr + From<u8> + PartialOrd>(word: &str) -> Result<T, &'static str> {
     word.parse().ok().filter(|number| *number >= T::from(1)).ok_or("expected a positive integer")
+}
+
+fn share(word: &str) -> Result<f64, &'static str> {
+    let share = word.parse().ok().filter(|share| (0.0..1.0).contains(share));
+    share.ok_or("expected a number from 0 to below 1, such as 0.2")
 }
 
 /// Parses the name or path of a dataset. Rejects an empty name, which would list every file.

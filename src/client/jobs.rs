@@ -129,12 +129,35 @@ pub fn choose_rows(
     labels: Option<Vec<String>>,
 ) -> Result<(OutputSpec, Option<LabelSet>), ClientError> {
     let mut manifest = manifest.clone();
-    let zero_shot = labels.map(|labels| embed_labels(origin, &manifest, labels)).transpose()?;
+    // In a chain, the labels belong to the second model.
+    let (origin, labeled) = match &mut manifest.each_box {
+        Some(second) => (&second.origin, &mut second.manifest),
+        None => (origin, &mut manifest),
+    };
+    let zero_shot = labels.map(|labels| embed_labels(origin, labeled, labels)).transpose()?;
     if let Some(LabelSet { labels, head }) = zero_shot.clone() {
-        let task = OutputKind::Classification;
-        manifest = Manifest { task, labels, head: Some(head), ..manifest };
+        labeled.task = OutputKind::Classification;
+        labeled.labels = labels;
+        labeled.head = Some(head);
+    }
+    if let Some(second) = &manifest.each_box {
+        let [_, for_second] = request.split();
+        check_second_model(&for_second, &second.manifest)?;
     }
     Ok((resolve_output(request, &manifest)?, zero_shot))
+}
+
+/// Checks the second model by itself, so that an error has its name and not that of the chain.
+fn check_second_model(request: &OutputRequest, manifest: &Manifest) -> Result<(), ClientError> {
+    resolve_output(request, manifest)?;
+    if postprocess::crops_edges(manifest) {
+        notice(&format!(
+            "the preprocessing of {} has a crop, which cuts off the edges of each box. To keep \
+             them, give it a preprocessing that stretches or pads",
+            manifest.name
+        ));
+    }
+    Ok(())
 }
 
 /// Builds the head that scores `labels` as transformers does. New labels start Python.

@@ -222,7 +222,7 @@ impl NodeService {
                 self.thumbnails.make(location, file, side)
             }
             ConnectionRequest::Dashboard => self.dashboard(),
-            ConnectionRequest::TableCommit(root) => parts::reading::commit(&self.writable, &root),
+            ConnectionRequest::TableCommits(root) => parts::reading::commits(&self.writable, &root),
             ConnectionRequest::ListParts(root) => parts::reading::list(&self.writable, &root),
             ConnectionRequest::ReadPart { root, name, offset } => {
                 parts::reading::read(&self.writable, &root, name, offset)

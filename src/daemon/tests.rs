@@ -16,6 +16,7 @@ use dlc_model::postprocess::classification;
 use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
+use dlc_protocol::job::Decoding;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::Outcome;
@@ -472,7 +473,11 @@ fn hinted_inputs_are_prefetched() {
     let scrubber =
         Scrubber { blobs: blobs.clone(), shared: shared("me").0, driver_requests: bounded(0).0 };
     let models = ModelCache::default();
-    let loaded = LoadedModel { backend: Arc::new(BrightnessBackend(4)), manifest: manifest() };
+    let loaded = LoadedModel {
+        backend: Arc::new(BrightnessBackend(4)),
+        manifest: manifest(),
+        each_box: None,
+    };
     models.insert(model_key(), Time(0), loaded);
     let reader = ReplicaReader::new(&scrubber);
     let in_place = InPlaceReader::new(Default::default());
@@ -484,8 +489,11 @@ fn hinted_inputs_are_prefetched() {
         assigned(1, 11, &png(80), vec![]),
     ];
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    first.hints =
-        vec![PrefetchHint { model: model_key(), is_full_decode: false, inputs: inputs.clone() }];
+    first.hints = vec![PrefetchHint {
+        model: model_key(),
+        decoding: Decoding::Reduced,
+        inputs: inputs.clone(),
+    }];
     preprocessor.begin(task(first));
     let (waiting, next) = bounded(1);
     assert!(preprocessor.advance(&next));

@@ -31,6 +31,9 @@ pub(crate) const BODY_BYTES_MAX: u64 = 1 << 20;
 /// The maximum length of a dataset's name, which is that of a path.
 const DATASET_BYTES_MAX: usize = 4_096;
 
+/// Concurrent requests would each upload the weights of their model.
+static PUBLISHING: Mutex<()> = Mutex::new(());
+
 /// Why a request is rejected.
 #[derive(Debug, thiserror::Error)]
 enum JobsError {
@@ -220,6 +223,7 @@ pub(crate) fn submit(
         return Err(JobsError::LabelsNeedPython.into());
     }
     let output = read_output_request(&mut fields)?;
+    let each_box: Option<String> = fields.optional("each_box")?;
     let column = fields.optional("column")?;
     let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
     let sink = read_sink(&mut fields)?;
@@ -238,7 +242,12 @@ pub(crate) fn submit(
     {
         return Ok(json!({ "job": job }));
     }
-    let model = find_model(client, &model)?;
+    let mut model = find_model(client, &model)?;
+    if let Some(second) = each_box {
+        let second = find_model(client, &second)?;
+        let _guard = PUBLISHING.lock();
+        model = registry::publish_chain(client, &model, &second)?;
+    }
     let spec = JobSpec {
         batch_size,
         weight,
@@ -254,8 +263,6 @@ pub(crate) fn submit(
 /// Looks up a model, and publishes it first if it is built in. A request must not make the node read
 /// a local file or download from Hugging Face.
 fn find_model(client: &mut Client, name: &str) -> Result<PublishedModel, HttpError> {
-    // Concurrent requests would each upload the weights.
-    static PUBLISHING: Mutex<()> = Mutex::new(());
     match ModelName::resolve(name) {
         Ok(resolved) if !registry::is_onnx_path(name) => {
             let _guard = PUBLISHING.lock();
@@ -293,6 +300,8 @@ fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> 
         has_embedding: fields.optional("embeddings")?.unwrap_or(false),
         is_normalized: fields.optional("normalize")?.unwrap_or(false),
         is_full_decode: fields.optional("full_decode")?.unwrap_or(false),
+        tile: fields.optional("tile")?,
+        overlap: fields.optional("overlap")?,
     };
     if request.top == Some(0) {
         return Err(JobsError::InvalidTop);

@@ -1,17 +1,15 @@
-//! Converts HEIC and AVIF files, camera raw files, and very large files to a common format.
+//! Converts HEIC and AVIF files and camera raw files to a common format.
 
 use std::borrow::Cow;
 
-use crate::decode::{Format, decode};
-use crate::encode::transcode;
+use crate::decode::Format;
 use crate::error::ImageError;
 use crate::heif::{self, HeifError};
 use crate::limits::FILE_BYTES_MAX;
 use crate::raw::extract_preview;
 
-/// Size limit of an image file in bytes, enough for 64 megapixels in any format. Files between
-/// [`FILE_BYTES_MAX`] and this limit are converted.
-pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
+/// Size limit of an image file in bytes, enough for 400 megapixels of uncompressed RGBA.
+pub const UNCONVERTED_BYTES_MAX: u64 = 26 * FILE_BYTES_MAX;
 
 /// Why a file cannot be converted. The message is meant for its error row.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,10 +38,6 @@ pub fn convert(file: &[u8]) -> Result<Cow<'_, [u8]>, ConvertError> {
         Format::Heif => heif::transcode_sandboxed(file)?,
         Format::Raw => extract_preview(file).ok_or(ConvertError::NoPreview)?,
         Format::Tiff if let Some(preview) = extract_preview(file) => preview,
-        _ if file.len() as u64 > FILE_BYTES_MAX => match decode(file)?.into_upright() {
-            image if image.as_bytes().is_empty() => return Err(ImageError::Empty.into()),
-            image => transcode(image),
-        },
         _ => return Ok(file.into()),
     };
     match converted.len() as u64 {

@@ -20,7 +20,7 @@ use png::{BitDepth, ColorType, DecodingError, Transformations};
 
 use crate::error::{ImageError, corrupt};
 use crate::input_spec::InputSpec;
-use crate::limits::check_size;
+use crate::limits::TILED_PIXELS_MAX;
 use crate::meter::Meter;
 use crate::modes::Mode;
 use crate::orientation::{orientation_from_png_text, orientation_from_tiff};
@@ -30,13 +30,15 @@ use crate::{headers, inner_sizes, jpeg, jpeg_tiff, raw};
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
 const OVERHEAD_BYTES_MAX: usize = 16 << 20;
 
-/// Decodes all of an image file at its full size, using at most [`crate::DECODED_BYTES_MAX`].
+/// Decodes all of an image file at its full size, which may be up to 400 megapixels.
 ///
 /// # Errors
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
-    decode_for(file, None)
+    // The caller may keep it for long, and other decoders must not wait for that. From now on, they
+    // see it in the available memory.
+    Ok(DecodedImage { _permit: None, ..decode_for(file, None, TILED_PIXELS_MAX)? })
 }
 
 /// A supported image file format.
@@ -136,23 +138,24 @@ fn is_heif(bytes: &[u8]) -> bool {
 pub(crate) fn decode_for(
     bytes: &[u8],
     input: Option<&InputSpec>,
+    pixels_max: u64,
 ) -> Result<DecodedImage, ImageError> {
     let format = Format::detect(bytes)?;
     // A decoder can panic on a corrupt file, which must not crash the node.
     let decoded = catch_unwind(|| match format {
-        Format::Png => decode_png(bytes),
-        Format::Jpeg => jpeg::decode(bytes, input),
-        Format::WebP => decode_webp(bytes),
-        Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF")
+        Format::Png => decode_png(bytes, pixels_max),
+        Format::Jpeg => jpeg::decode(bytes, input, pixels_max),
+        Format::WebP => decode_webp(bytes, pixels_max),
+        Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF", pixels_max)
             .map(|decoded| DecodedImage { mode: Mode::Palette, ..decoded }),
-        Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP"),
-        Format::Pnm => decode_pnm(bytes),
-        Format::Tga => decode_tga(bytes),
+        Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP", pixels_max),
+        Format::Pnm => decode_pnm(bytes, pixels_max),
+        Format::Tga => decode_tga(bytes, pixels_max),
         Format::Tiff | Format::Raw => match raw::extract_preview(bytes) {
-            Some(preview) => jpeg::decode(&preview, input),
+            Some(preview) => jpeg::decode(&preview, input, pixels_max),
             None if format == Format::Raw => Err(corrupt("raw", "no embedded preview")),
-            None if jpeg_tiff::is_jpeg_compressed(bytes) => jpeg_tiff::decode(bytes),
-            None => decode_generic(bytes, ImageFormat::Tiff, "TIFF"),
+            None if jpeg_tiff::is_jpeg_compressed(bytes) => jpeg_tiff::decode(bytes, pixels_max),
+            None => decode_generic(bytes, ImageFormat::Tiff, "TIFF", pixels_max),
         },
         Format::Heif => Err(ImageError::Heif),
     });
@@ -163,17 +166,19 @@ pub(crate) fn decode_for(
 }
 
 /// Decodes a PNG. The decoder requires an `IEND` chunk, so a missing one is appended.
-fn decode_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+fn decode_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
     const IEND_CHUNK: &[u8] = b"\0\0\0\0IEND\xae\x42\x60\x82";
-    match decode_complete_png(bytes) {
-        Err(ImageError::Truncated(name)) => decode_complete_png(&[bytes, IEND_CHUNK].concat())
-            .map_err(|_| ImageError::Truncated(name)),
+    match decode_complete_png(bytes, pixels_max) {
+        Err(ImageError::Truncated(name)) => {
+            decode_complete_png(&[bytes, IEND_CHUNK].concat(), pixels_max)
+                .map_err(|_| ImageError::Truncated(name))
+        }
         decoded => decoded,
     }
 }
 
-fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
-    let meter = Meter::new(bytes);
+fn decode_complete_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
+    let meter = Meter::new(bytes, pixels_max);
     let limits = png::Limits { bytes: OVERHEAD_BYTES_MAX };
     let mut decoder = png::Decoder::new_with_limits(meter.reader(bytes), limits);
     decoder.ignore_checksums(true);
@@ -182,7 +187,7 @@ fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
     decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
     let (width, height) = decoder.read_header_info().map_err(convert_png_error)?.size();
     // The bytes per pixel depend on later chunks. Check width and height first.
-    check_size((width, height), 0)?;
+    meter.admit((width, height), 0)?;
     let mut reader = decoder.read_info().map_err(convert_png_error)?;
     let length = reader.output_buffer_size().unwrap_or(usize::MAX);
     let permit = meter.admit((width, height), length as u64)?;
@@ -209,7 +214,7 @@ fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
 }
 
 /// The decoder would keep a header of any length, and quote it in an error at ten times its size.
-fn decode_pnm(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+fn decode_pnm(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
     const HEADER_BYTES_MAX: usize = 1 << 20;
     if let Some(mut unread) = bytes.get(..HEADER_BYTES_MAX) {
         let _ = PnmDecoder::new(&mut unread);
@@ -217,11 +222,11 @@ fn decode_pnm(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
             return Err(ImageError::MemoryLimit);
         }
     }
-    decode_generic(bytes, ImageFormat::Pnm, "PNM")
+    decode_generic(bytes, ImageFormat::Pnm, "PNM", pixels_max)
 }
 
-fn decode_tga(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
-    let mut decoded = decode_generic(bytes, ImageFormat::Tga, "TGA")?;
+fn decode_tga(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
+    let mut decoded = decode_generic(bytes, ImageFormat::Tga, "TGA", pixels_max)?;
     // The fourth byte is then padding, and often 0.
     if let DynamicImage::ImageRgba8(image) = &mut decoded.image
         && headers::tga_alpha_bits(bytes) == 0
@@ -231,8 +236,8 @@ fn decode_tga(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
     Ok(decoded)
 }
 
-fn decode_webp(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
-    let meter = Meter::new(bytes);
+fn decode_webp(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
+    let meter = Meter::new(bytes, pixels_max);
     let mut decoder = WebPDecoder::new(meter.reader(bytes)).map_err(convert_webp_error)?;
     let (width, height) = decoder.dimensions();
     let length = decoder.output_buffer_size().unwrap_or(usize::MAX);
@@ -255,6 +260,7 @@ fn decode_generic(
     bytes: &[u8],
     format: ImageFormat,
     name: &'static str,
+    pixels_max: u64,
 ) -> Result<DecodedImage, ImageError> {
     let convert_error = |error| match error {
         CodecError::IoError(cause) if cause.kind() == ErrorKind::UnexpectedEof => {
@@ -263,7 +269,7 @@ fn decode_generic(
         CodecError::Unsupported(_) => ImageError::UnsupportedVariant(name),
         error => corrupt(name, &error.to_string()),
     };
-    let meter = Meter::new(bytes);
+    let meter = Meter::new(bytes, pixels_max);
     let open = || ImageReader::with_format(meter.reader(bytes), format);
     let decoder = open().into_decoder().map_err(convert_error)?;
     let (width, height) = decoder.dimensions();

@@ -28,7 +28,7 @@ pub enum ImageError {
     /// The image exceeds the limit of a side, of its pixels or of the decoder's memory.
     #[error(
         "the image is too large ({width}x{height} pixels): resize it to at most 65,535 pixels \
-         per side and 64 megapixels"
+         per side and 64 megapixels, or 400 with --tile"
     )]
     TooLarge {
         /// Width in pixels.
@@ -51,8 +51,8 @@ pub enum ImageError {
     },
     /// Decoding needs this many MiB, which are not available at the moment.
     #[error(
-        "decoding needs {0} MiB of memory, which is more than is free: close other programs, or \
-         convert the file to JPEG"
+        "decoding needs {0} MiB of memory, which is more than is free: give the node more memory, or \
+         make the image smaller"
     )]
     OutOfMemory(u64),
     /// Decoding takes far more CPU time than an image of its size needs.
@@ -75,7 +75,7 @@ pub enum ImageError {
         reason: String,
     },
     /// A view was asked of a region that is empty, or not within the image.
-    #[error("the region is empty, or reaches beyond the image: clip it to the image")]
+    #[error("the box covers no pixel of the image")]
     InvalidRegion,
     /// Resizing failed, for the given reason.
     #[error("the image cannot be resized ({0}): convert it to another size")]

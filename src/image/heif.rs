@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::error::ImageError;
-use crate::limits::{DecodePermit, SIDE_MAX, check_size};
+use crate::limits::{DecodePermit, PIXELS_MAX, SIDE_MAX, check_size};
 
 /// The name of the sandbox workload that calls [`transcode`] on each request.
 pub const WORKLOAD: &str = "heif";
@@ -270,7 +270,7 @@ fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, He
 /// Checks that there is memory for two RGBA copies of an image: libheif's and ours.
 fn acquire_permit(width: u32, height: u32) -> Result<DecodePermit, HeifError> {
     let bytes = (u64::from(width) * u64::from(height)).saturating_mul(8);
-    check_size((width, height), bytes).map_err(|error| match error {
+    check_size((width, height), bytes, PIXELS_MAX).map_err(|error| match error {
         ImageError::OutOfMemory(mebibytes) => HeifError::OutOfMemory(mebibytes),
         _ => HeifError::TooLarge { width, height },
     })

@@ -7,21 +7,22 @@
 use std::borrow::Cow;
 
 use dlc_sandbox::{OnDemandSandbox, SandboxError, TimeLimit};
+use image::metadata::Orientation;
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::convert::{ConvertError, convert};
-use crate::decode::Format;
+use crate::decode::{Format, decode_for};
 use crate::encode::to_jpeg;
 use crate::error::ImageError;
 use crate::geometry::Geometry;
 use crate::heif::HeifError;
 use crate::input_image::{InputImage, Layout, Samples};
 use crate::input_spec::{Fit, InputSpec};
-use crate::limits::decoding_time_max;
-use crate::modes::Modes;
-use crate::pixels::from_pixels;
+use crate::limits::{TILED_PIXELS_MAX, check_memory, decoding_time_max};
+use crate::modes::{Mode, Modes};
+use crate::pixels::{DecodedImage, Warning, from_pixels};
 use crate::plan::Plan;
 use crate::view::View;
 
@@ -32,6 +33,25 @@ pub(crate) const THUMBNAIL_QUALITY: u8 = 80;
 
 /// The sandboxes that no thread is using.
 static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
+
+/// What a sandbox makes of the file that follows.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Request {
+    View(InputSpec),
+    /// A view of an image that may be as large as one for tiles.
+    Thumbnail(InputSpec),
+    Pixels,
+}
+
+/// Describes the pixels of a [`DecodedImage`].
+#[derive(Serialize, Deserialize)]
+struct PixelsHeader {
+    size: (u32, u32),
+    channels: u8,
+    mode: Mode,
+    exif_orientation: u8,
+    warning: Option<Warning>,
+}
 
 /// Why an image was not decoded, in a sandbox or not. The message is meant for its error row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -78,19 +98,41 @@ impl From<ConvertError> for DecodeError {
     }
 }
 
+impl From<ImageError> for DecodeError {
+    fn from(error: ImageError) -> DecodeError {
+        ConvertError::from(error).into()
+    }
+}
+
 /// Converts an image file, and [prepares](crate::prepare) it in a sandbox. The program
 /// must serve the [`WORKLOAD`], as `node` does.
 ///
 /// # Errors
 /// The file cannot be decoded, it has killed two sandboxes, or no sandbox can start.
 pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, DecodeError> {
-    // libheif has its own sandboxes, and one sandbox cannot start another.
-    let file = match Format::detect(file).map_err(ConvertError::from)? {
-        Format::Heif => convert(file)?,
-        _ => Cow::Borrowed(file),
-    };
-    let response = request(&[&header(input), &file])?;
-    parse_view(&response, input).ok_or_else(|| SandboxError::MalformedMessage.into())
+    let response = request(&Request::View(input.clone()), file)?;
+    Ok(parse_view(&response, input).ok_or(SandboxError::MalformedMessage)?)
+}
+
+/// Converts an image file, and [decodes](crate::decode()) all of it in a sandbox.
+///
+/// # Errors
+/// As for [`prepare`].
+pub fn decode(file: &[u8]) -> Result<DecodedImage, DecodeError> {
+    Ok(parse_pixels(request(&Request::Pixels, file)?).ok_or(SandboxError::MalformedMessage)?)
+}
+
+pub(crate) fn parse_pixels(mut response: Vec<u8>) -> Option<DecodedImage> {
+    let (PixelsHeader { size, channels, mode, exif_orientation, warning }, pixels) =
+        split_header(&response)?;
+    let length = (size.0 as usize * size.1 as usize).checked_mul(channels.into())?;
+    if length == 0 || length != pixels.len() || channels > 4 {
+        return None;
+    }
+    response.drain(..response.len() - length);
+    let image = from_pixels(channels, size, response)?;
+    let decoded = DecodedImage::full_size(image, Orientation::from_exif(exif_orientation)?, None);
+    Some(DecodedImage { mode, warning, ..decoded })
 }
 
 /// The response is untrusted, so its pixels must have exactly the size that `input` needs.
@@ -121,7 +163,9 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
         modes: Modes::ON_WHITE,
         ..InputSpec::default()
     };
-    let InputImage { layout, bytes } = prepare(file, &input)?.image;
+    let response = request(&Request::Thumbnail(input.clone()), file)?;
+    let view = parse_view(&response, &input).ok_or(SandboxError::MalformedMessage)?;
+    let InputImage { layout, bytes } = view.image;
     let size = (layout.width, layout.height);
     let image = match layout.samples {
         Samples::Pixels(channels) => from_pixels(channels, size, bytes.into()),
@@ -132,8 +176,15 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
 
 /// A sandbox may also die of a signal, or because the others need the memory. So only a second
 /// failure counts, in a new process that runs alone. Its CPU time does not depend on the others.
-fn request(parts: &[&[u8]]) -> Result<Vec<u8>, DecodeError> {
+fn request(request: &Request, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
     static RUNNING: RwLock<()> = RwLock::new(());
+    // libheif has its own sandboxes, and one sandbox cannot start another.
+    let file = match Format::detect(file)? {
+        Format::Heif => convert(file)?,
+        _ => Cow::Borrowed(file),
+    };
+    check_memory(file.len() as u64)?;
+    let parts = &[&header(request), &file[..]];
     let mut sandbox = IDLE.lock().pop().unwrap_or_else(|| OnDemandSandbox::new(WORKLOAD));
     let mut response = {
         let _with_others = RUNNING.read();
@@ -153,15 +204,35 @@ pub fn stop_idle_sandboxes() {
     drop(idle);
 }
 
-/// Runs in the sandbox. A request is an [`InputSpec`] and a file. The response is its [`View`].
+/// Runs in the sandbox. A request is a header and a file, and the response is a header and pixels.
 ///
 /// # Errors
 /// The file cannot be decoded, or the request is malformed.
 pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    let (input, file) = split_header::<InputSpec>(request).ok_or(SandboxError::MalformedMessage)?;
+    let (request, file) = split_header(request).ok_or(SandboxError::MalformedMessage)?;
     let _limit = TimeLimit::of_thread(decoding_time_max(file))?;
-    let view = crate::prepare(&convert(file)?, &input).map_err(ConvertError::from)?;
+    let file = convert(file)?;
+    let view = match request {
+        Request::View(input) => crate::prepare(&file, &input)?,
+        Request::Thumbnail(input) => {
+            decode_for(&file, Some(&input), TILED_PIXELS_MAX)?.into_view(&input)?
+        }
+        Request::Pixels => return Ok(encode_pixels(crate::decode(&file)?)?),
+    };
     Ok([&header(&(view.geometry, view.warning)), &view.image.bytes[..]].concat())
+}
+
+fn encode_pixels(decoded: DecodedImage) -> Result<Vec<u8>, ImageError> {
+    // The receiver gets a copy.
+    check_memory(decoded.bytes() as u64)?;
+    let header = header(&PixelsHeader {
+        size: decoded.original_size,
+        channels: decoded.image.color().channel_count(),
+        mode: decoded.mode,
+        exif_orientation: decoded.orientation.to_exif(),
+        warning: decoded.warning,
+    });
+    Ok([&header, decoded.image.as_bytes()].concat())
 }
 
 /// Encodes the first part of a message, as one line of JSON.

@@ -56,7 +56,11 @@ pub fn preload() {
 /// 1/8 at most) and skips what is beside and below the crop.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
-pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
+pub(crate) fn decode(
+    bytes: &[u8],
+    input: Option<&InputSpec>,
+    pixels_max: u64,
+) -> Result<DecodedImage, ImageError> {
     let library = LIBRARY.as_ref().map_err(|error| ImageError::NoDecoder(error.to_string()))?;
     let mut decoder = Decoder::read_header(library, bytes);
     let original_size = (decoder.state().image_width, decoder.state().image_height);
@@ -72,7 +76,7 @@ pub(crate) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
     if decoder.coefficient_bytes() > 0 && count_scans(bytes) > SCANS_MAX {
         return Err(corrupt("JPEG", "too many scans"));
     }
-    let permit = decoder.check_size()?;
+    let permit = decoder.check_size(pixels_max)?;
     let state = decoder.state();
     let size = (state.output_width, state.output_height);
     let region = stage.map(|stage| Resampling::new(stage, orientation, reduction).region_needed());
@@ -176,14 +180,16 @@ impl<'a> Decoder<'a> {
     }
 
     /// Like [`check_size`], but also limits the source, and reports its size if it is too large.
-    fn check_size(&self) -> Result<DecodePermit, ImageError> {
+    fn check_size(&self, pixels_max: u64) -> Result<DecodePermit, ImageError> {
         let state = self.state();
         let too_large =
             ImageError::TooLarge { width: state.image_width, height: state.image_height };
-        if self.source_pixels() > SOURCE_PIXELS_MAX || self.coefficient_bytes() > 8 * PIXELS_MAX {
+        if self.source_pixels() > SOURCE_PIXELS_MAX.max(pixels_max)
+            || self.coefficient_bytes() > 8 * pixels_max
+        {
             return Err(too_large);
         }
-        match check_size((state.output_width, state.output_height), self.peak_bytes()) {
+        match check_size((state.output_width, state.output_height), self.peak_bytes(), pixels_max) {
             Err(ImageError::TooLarge { .. }) => Err(too_large),
             result => result,
         }

@@ -6,7 +6,7 @@ use image::{DynamicImage, RgbImage, imageops};
 use crate::error::{ImageError, corrupt};
 use crate::inner_sizes::is_tile_plausible;
 use crate::jpeg_segments::pixel_count;
-use crate::limits::{PIXELS_MAX, check_size};
+use crate::limits::check_size;
 use crate::orientation::{orientation_from_tiff, tiff_integer, tiff_integers, tiff_value};
 use crate::pixels::DecodedImage;
 use crate::{jpeg, raw};
@@ -36,24 +36,28 @@ pub(crate) fn is_jpeg_compressed(file: &[u8]) -> bool {
     !raw::is_big_tiff(file) && tiff_integer(file, COMPRESSION) == Some(7)
 }
 
-pub(crate) fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
+pub(crate) fn decode(file: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
     let head = jpeg_head(file)?;
     let (width, height) = (side(file, WIDTH)?, side(file, HEIGHT)?);
     // One tile may be as large as the image.
-    let permit =
-        check_size((width, height), (u64::from(width) * u64::from(height)).saturating_mul(6))?;
-    let Tiles { size: (tile_width, tile_height), contents } = Tiles::locate(file, width, height)?;
+    let permit = check_size(
+        (width, height),
+        (u64::from(width) * u64::from(height)).saturating_mul(6),
+        pixels_max,
+    )?;
+    let Tiles { size: (tile_width, tile_height), contents } =
+        Tiles::locate(file, width, height, pixels_max)?;
     let columns = width.div_ceil(tile_width);
     let mut image = RgbImage::new(width, height);
     for (index, content) in (0..).zip(contents) {
         let left = index % columns * tile_width;
         let top = index / columns * tile_height;
         let stream = [&head, content.get(2..).unwrap_or_default()].concat();
-        let pixels_max = u64::from(tile_width) * u64::from(tile_height);
-        if pixel_count(&stream).is_none_or(|pixels| pixels > pixels_max) {
+        let tile_pixels = u64::from(tile_width) * u64::from(tile_height);
+        if pixel_count(&stream).is_none_or(|pixels| pixels > tile_pixels) {
             return Err(corrupt(NAME, "a strip is no 8-bit JPEG of its size"));
         }
-        let tile = jpeg::decode(&stream, None)?.image.into_rgb8();
+        let tile = jpeg::decode(&stream, None, pixels_max)?.image.into_rgb8();
         if tile.width() < tile_width.min(width - left)
             || tile.height() < tile_height.min(height - top)
         {
@@ -97,7 +101,12 @@ struct Tiles<'a> {
 }
 
 impl Tiles<'_> {
-    fn locate(file: &[u8], width: u32, height: u32) -> Result<Tiles<'_>, ImageError> {
+    fn locate(
+        file: &[u8],
+        width: u32,
+        height: u32,
+        pixels_max: u64,
+    ) -> Result<Tiles<'_>, ImageError> {
         let (size, offsets, lengths) = if tiff_value(file, TILE_WIDTH).is_some() {
             ((side(file, TILE_WIDTH)?, side(file, TILE_HEIGHT)?), TILE_OFFSETS, TILE_LENGTHS)
         } else {
@@ -106,7 +115,7 @@ impl Tiles<'_> {
         };
         let count = u64::from(width.div_ceil(size.0)) * u64::from(height.div_ceil(size.1));
         let pixels = count.saturating_mul(u64::from(size.0) * u64::from(size.1));
-        if count > TILES_MAX || pixels > 2 * PIXELS_MAX || !is_tile_plausible(size, (width, height))
+        if count > TILES_MAX || pixels > 2 * pixels_max || !is_tile_plausible(size, (width, height))
         {
             return Err(ImageError::UnsupportedVariant(NAME));
         }

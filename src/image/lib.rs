@@ -48,7 +48,7 @@ pub use self::geometry::Geometry;
 pub use self::input_image::{InputImage, InputTensor, Layout, Normalization, Padding, Samples};
 pub use self::input_spec::{Fit, InputSpec, InputSpecError, Resize};
 pub use self::jpeg::preload as preload_libjpeg;
-pub use self::limits::{DECODED_BYTES_MAX, FILE_BYTES_MAX, decoding_time_max};
+pub use self::limits::{DECODED_BYTES_MAX, FILE_BYTES_MAX, check_memory, decoding_time_max};
 pub use self::modes::{Modes, Treatment};
 pub use self::permit::revoke_permits;
 pub use self::pixels::{DecodedImage, Warning};
@@ -58,7 +58,7 @@ pub use self::view::View;
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// so that no table mixes the rows of both.
-pub const DECODER_VERSION: u32 = 5;
+pub const DECODER_VERSION: u32 = 6;
 
 /// Returns the view of a whole image file. A JPEG is decoded only at the scale that `input` needs,
 /// and without what its crop discards.
@@ -67,7 +67,7 @@ pub const DECODER_VERSION: u32 = 5;
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, ImageError> {
-    decode::decode_for(file, Some(input))?.into_view(input)
+    decode::decode_for(file, Some(input), limits::PIXELS_MAX)?.into_view(input)
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

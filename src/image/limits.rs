@@ -7,15 +7,18 @@ use dlc_util::memory::available_memory;
 use crate::error::ImageError;
 use crate::permit::Permit;
 
-/// Maximum size of an image file in bytes.
+/// Maximum size in bytes of an image that is downloaded, or read together with others.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum width or height of an image in pixels.
 pub(crate) const SIDE_MAX: u32 = 65_535;
 /// Maximum number of pixels of a decoded image.
 pub(crate) const PIXELS_MAX: u64 = 64 << 20;
-/// Maximum memory in bytes for a decoded image and the decoder's buffers: two copies of
-/// [`PIXELS_MAX`] pixels at 16 bytes each.
-pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
+/// The same for an image that is cut into regions.
+pub(crate) const TILED_PIXELS_MAX: u64 = 400 << 20;
+/// Maximum memory per pixel of a decoded image and the decoder's buffers: two copies of 16 bytes.
+const BYTES_PER_PIXEL_MAX: u64 = 32;
+/// Maximum memory in bytes for decoding an image that is not cut into regions.
+pub const DECODED_BYTES_MAX: u64 = BYTES_PER_PIXEL_MAX * PIXELS_MAX;
 /// Images that need more memory than this share a budget.
 const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
 /// Far below the rate at which slow decoders read files and write pixels, in bytes per second.
@@ -47,14 +50,28 @@ pub(crate) type DecodePermit = Option<Permit>;
 pub(crate) fn check_size(
     (width, height): (u32, u32),
     bytes: u64,
+    pixels_max: u64,
 ) -> Result<DecodePermit, ImageError> {
     let pixels = u64::from(width) * u64::from(height);
-    if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
+    let bytes_max = BYTES_PER_PIXEL_MAX * pixels_max;
+    if width.max(height) > SIDE_MAX || pixels > pixels_max || bytes > bytes_max {
         return Err(ImageError::TooLarge { width, height });
     }
     let permit = (bytes > LARGE_IMAGE_BYTES).then(|| Permit::acquire(bytes)).transpose()?;
-    if permit.is_some() && available_memory().is_some_and(|free| free < bytes) {
-        return Err(ImageError::OutOfMemory(bytes >> 20));
-    }
+    check_memory(bytes)?;
     Ok(permit)
+}
+
+/// Checks that there is room for `bytes` of a large image, or of its file.
+///
+/// # Errors
+///
+/// [`ImageError::OutOfMemory`] if there is not.
+pub fn check_memory(bytes: u64) -> Result<(), ImageError> {
+    // The model needs some memory too, and the OOM killer would end the whole node.
+    let needed = bytes + bytes / 8;
+    if bytes > LARGE_IMAGE_BYTES && available_memory().is_some_and(|free| free < needed) {
+        return Err(ImageError::OutOfMemory(needed >> 20));
+    }
+    Ok(())
 }

@@ -23,6 +23,7 @@ const INTERVAL_TIME_MAX: Duration = Duration::from_millis(400);
 
 /// What is left of the allowance for decoding one file on the current thread.
 pub(crate) struct Meter {
+    pixels_max: u64,
     time_left: Cell<Duration>,
     bytes_left: Cell<u64>,
     /// The bytes that were read since `last_usage`.
@@ -31,8 +32,9 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    pub(crate) fn new(file: &[u8]) -> Meter {
+    pub(crate) fn new(file: &[u8], pixels_max: u64) -> Meter {
         Meter {
+            pixels_max,
             time_left: Cell::new(BASE_TIME + time_for(file.len() as u64)),
             bytes_left: Cell::new(BASE_BYTES + file.len() as u64),
             unmeasured: Cell::new(0),
@@ -42,7 +44,7 @@ impl Meter {
 
     /// Like [`check_size`], and adds the allowance for such an image.
     pub(crate) fn admit(&self, size: (u32, u32), bytes: u64) -> Result<DecodePermit, ImageError> {
-        let permit = check_size(size, bytes)?;
+        let permit = check_size(size, bytes, self.pixels_max)?;
         self.time_left.update(|left| left + time_for(bytes));
         // A page counts again if the kernel moves it, or if it is read before it is written.
         self.bytes_left.update(|left| left.saturating_add(4 * bytes));

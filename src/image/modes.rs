@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::is_default;
 
 /// How a file stores its colors, as far as that can change a tensor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Mode {
     /// Gray or color. A fourth channel is padding.
     Opaque,
@@ -67,6 +67,15 @@ impl Modes {
 }
 
 impl Treatment {
+    /// Returns whether it needs pixels of its own for `image`, because it changes them.
+    pub(crate) fn changes(self, image: &DynamicImage) -> bool {
+        match image {
+            DynamicImage::ImageLumaA8(_) => true,
+            DynamicImage::ImageRgba8(_) => self != Treatment::Convert,
+            _ => false,
+        }
+    }
+
     /// Does what precedes the resize. The result has 1, 3 or 4 channels.
     pub(crate) fn apply(self, image: DynamicImage) -> DynamicImage {
         match (self, image) {

@@ -14,6 +14,8 @@ use crate::modes::Mode;
 pub enum Warning {
     /// It has 16-bit samples that are all below 4,096.
     TwelveBit,
+    /// The second model has no result for one of its boxes.
+    FailedCrop,
 }
 
 impl fmt::Display for Warning {
@@ -23,13 +25,12 @@ impl fmt::Display for Warning {
                 "a 16-bit image uses at most 12 bits, so the model sees it as nearly black: scale \
                  its values to the full range"
             }
+            Warning::FailedCrop => "the second model has no result for a box: see its `crop.error`",
         })
     }
 }
 
 /// The pixels of an image file, of which [views](DecodedImage::view) are taken.
-///
-/// While large ones fill their memory budget, other threads wait before they decode another.
 pub struct DecodedImage {
     /// In the stored orientation.
     pub(crate) image: DynamicImage,
@@ -40,7 +41,7 @@ pub struct DecodedImage {
     pub(crate) reduction: u32,
     /// The transform that makes the image upright.
     pub(crate) orientation: Orientation,
-    /// Must be held for as long as `image` is in memory.
+    /// While large images fill their memory budget, other threads wait before they decode another.
     pub(crate) _permit: DecodePermit,
     pub(crate) warning: Option<Warning>,
 }
@@ -79,6 +80,12 @@ impl DecodedImage {
         DecodedImage { warning: is_twelve_bit.then_some(Warning::TwelveBit), ..self }
     }
 
+    /// Returns the size of its pixels.
+    pub fn bytes(&self) -> usize {
+        self.image.as_bytes().len()
+    }
+
+    #[cfg(test)]
     pub(crate) fn into_upright(mut self) -> DynamicImage {
         self.image.apply_orientation(self.orientation);
         self.image

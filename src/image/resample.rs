@@ -3,6 +3,7 @@
 //! Only what survives the crop is resized, and only the result is rotated. That yields the same
 //! pixels as rotating, resizing and cropping the whole image.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use dlc_resize::{Axis, FilterType, FirstPass, Size, Tap};
@@ -11,7 +12,7 @@ use image::metadata::Orientation;
 
 use crate::error::ImageError;
 use crate::geometry::{decompose_orientation, swap_if};
-use crate::limits::check_size;
+use crate::limits::{PIXELS_MAX, check_size};
 use crate::pixels::from_pixels;
 use crate::plan::{Placement, Stage};
 use crate::steps::Filter;
@@ -128,19 +129,20 @@ impl Resampling {
     }
 
     /// Returns the upright content of the stage, without its padding.
-    pub(crate) fn apply(&self, image: DynamicImage) -> Result<DynamicImage, ImageError> {
+    pub(crate) fn apply(&self, image: Cow<DynamicImage>) -> Result<DynamicImage, ImageError> {
         let size = (self.columns.count(), self.rows.count());
         let mut content = if self.stage.resamples() {
             // Between two passes, an image of 1 x 65,535 pixels is far larger than before or after.
             let area = |width: u32, height: u32| u64::from(width) * u64::from(height);
             let pixels = area(size.0, image.height().max(size.1)).max(area(image.width(), size.1));
-            let _permit = check_size(size, pixels * u64::from(image.color().channel_count()))?;
+            let _permit =
+                check_size(size, pixels * u64::from(image.color().channel_count()), PIXELS_MAX)?;
             match convolution(self.stage.filter) {
                 Some(filter) => self.convolve(&image, filter)?,
                 None => self.apply_taps(&image),
             }
         } else if size == (image.width(), image.height()) {
-            image
+            image.into_owned()
         } else {
             let range = |Span { start, length }| start as u32..(start + length) as u32;
             cut_out(&image, [range(self.columns.span()), range(self.rows.span())])
@@ -164,20 +166,37 @@ impl Resampling {
         });
         let pixels = dlc_resize::resize(&borrow(image), &axes, filter, first);
         let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
-        Ok(self.to_content(image, pixels))
+        Ok(with_pixels(image, (self.columns.count(), self.rows.count()), pixels))
     }
 
     fn apply_taps(&self, image: &DynamicImage) -> DynamicImage {
         let [columns, rows] = [self.columns, self.rows].map(|axis| axis.taps(&self.stage));
-        self.to_content(image, dlc_resize::apply_taps(&borrow(image), &columns, &rows))
+        let apply = |image: &DynamicImage, columns: &[Vec<Tap>], rows: &[Vec<Tap>]| {
+            let pixels = dlc_resize::apply_taps(&borrow(image), columns, rows);
+            with_pixels(image, (columns.len() as u32, rows.len() as u32), pixels)
+        };
+        if self.stage.filter != Filter::Box {
+            return apply(image, &columns, &rows);
+        }
+        // Pillow rounds after its horizontal pass too, which shows in nearly transparent pixels.
+        let keep = |count| Vec::from_iter((0..count).map(|index| vec![Tap { index, weight: 1.0 }]));
+        let (is_transposed, ..) = decompose_orientation(self.orientation);
+        if is_transposed {
+            apply(&apply(image, &keep(image.width() as usize), &rows), &columns, &keep(rows.len()))
+        } else {
+            apply(
+                &apply(image, &columns, &keep(image.height() as usize)),
+                &keep(columns.len()),
+                &rows,
+            )
+        }
     }
+}
 
-    /// Wraps the resampled `pixels` of `source`.
-    fn to_content(&self, source: &DynamicImage, pixels: Vec<u8>) -> DynamicImage {
-        let size = (self.columns.count(), self.rows.count());
-        let content = from_pixels(source.color().channel_count(), size, pixels);
-        content.expect("the buffer matches the dimensions")
-    }
+/// Wraps the resampled `pixels` of `source`.
+fn with_pixels(source: &DynamicImage, size: (u32, u32), pixels: Vec<u8>) -> DynamicImage {
+    let content = from_pixels(source.color().channel_count(), size, pixels);
+    content.expect("the buffer matches the dimensions")
 }
 
 fn borrow(image: &DynamicImage) -> dlc_resize::Image<'_> {

@@ -8,6 +8,7 @@ use image::{DynamicImage, GrayImage, ImageFormat, Luma, Rgb, RgbImage, Rgba, Rgb
 use test_support::forge;
 
 use crate::decode::decode_for;
+use crate::limits::PIXELS_MAX;
 use crate::raw::extract_preview;
 use crate::*;
 
@@ -439,7 +440,7 @@ fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
     let file = jpeg(&image);
     let input = cropped(3, 90, 90, 100);
-    let small = decode_for(&file, Some(&input)).expect("small");
+    let small = decode_for(&file, Some(&input), PIXELS_MAX).expect("small");
     assert_eq!((small.image.width(), small.image.height()), (300, 200));
     let tensor = preprocess_image(&file, &input).expect("accepted");
     let whole = preprocess_image(&png(decode(&file).expect("accepted")), &input).expect("accepted");
@@ -466,7 +467,8 @@ fn a_reduced_jpeg_with_odd_sides_is_not_stretched() {
         let file = jpeg_with_orientation(&checkers.clone().into(), orientation);
         let reduced = cropped(3, 24, 24, 24);
         let full = InputSpec { is_full_decode: true, ..reduced.clone() };
-        let reduction = |input| decode_for(&file, Some(input)).expect("accepted").reduction;
+        let reduction =
+            |input| decode_for(&file, Some(input), PIXELS_MAX).expect("accepted").reduction;
         assert_eq!((reduction(&reduced), reduction(&full)), (8, 1));
         let [reduced, full] = [reduced, full].map(|input| preprocess_image(&file, &input).unwrap());
         assert!(max_difference(&reduced, &full) < 20.0, "{orientation}");
@@ -697,9 +699,15 @@ fn a_view_survives_the_messages_of_the_sandbox() {
     for (index, file) in files.iter().enumerate() {
         let fitted = [Fit::Letterbox, Fit::Variable].map(|fit| fitted(fit, 16, 20));
         for input in [cropped(3, 24, 20, 32), cropped(1, 24, 20, 32)].into_iter().chain(fitted) {
-            let request = [&isolated::header(&input), &file[..]].concat();
+            let request =
+                [&isolated::header(&isolated::Request::View(input.clone())), &file[..]].concat();
             let response = isolated::serve_request(&request).expect("decoded");
             let direct = prepare(file, &input).expect("decoded");
+            let request = [&isolated::header(&isolated::Request::Pixels), &file[..]].concat();
+            let pixels =
+                isolated::parse_pixels(isolated::serve_request(&request).expect("decoded"));
+            let view = |image: DecodedImage| image.view(image.geometry(), &input);
+            assert_eq!(pixels.map(view), crate::decode(&file[..]).ok().map(view), "file {index}");
             assert_eq!(isolated::parse_view(&response, &input), Some(direct), "file {index}");
             assert_eq!(isolated::parse_view(&response[..response.len() - 1], &input), None);
         }

@@ -3,6 +3,8 @@
 //! The EXIF orientation is applied first, and then the treatment of the image's mode, and the stages
 //! of its [`Plan`].
 
+use std::borrow::Cow;
+
 use image::DynamicImage;
 use image::metadata::Orientation;
 
@@ -10,7 +12,7 @@ use crate::error::ImageError;
 use crate::geometry::{Geometry, decompose_orientation, swap_if};
 use crate::input_image::{InputImage, Layout, Padding, Samples};
 use crate::input_spec::InputSpec;
-use crate::limits::check_size;
+use crate::limits::{PIXELS_MAX, TILED_PIXELS_MAX, check_memory, check_size};
 use crate::modes::{Mode, Treatment, premultiply, unpremultiply};
 use crate::pixels::{DecodedImage, Warning, from_pixels};
 use crate::plan::{Plan, Stage};
@@ -43,29 +45,53 @@ impl DecodedImage {
     /// Fails if the region is empty, or is not within the image.
     pub fn view(&self, region: Geometry, input: &InputSpec) -> Result<View, ImageError> {
         let stored = region.as_stored(self.original_size, self.orientation);
+        let stored = stored.ok_or(ImageError::InvalidRegion)?;
+        if region == self.geometry() {
+            return self.fit(Cow::Borrowed(&self.image), region, input);
+        }
+        let pixels = u64::from(region.width) * u64::from(region.height);
+        let bytes = pixels * u64::from(self.image.color().channel_count());
+        let _permit = check_size(region.size(), bytes, TILED_PIXELS_MAX)?;
         // Resizing in place would let the filter blend in the pixels around the region.
-        let pixels = cut_out(&self.image, stored.ok_or(ImageError::InvalidRegion)?);
-        let cropped = DecodedImage::full_size(pixels, self.orientation, None);
-        let view = DecodedImage { mode: self.mode, ..cropped }.into_view(input)?;
-        Ok(View { image: view.image, geometry: region, warning: self.warning })
+        self.fit(Cow::Owned(cut_out(&self.image, stored)), region, input)
     }
 
     /// Fits the whole image to `input`, without copying it. It may have been decoded for `input`
     /// alone.
-    pub(crate) fn into_view(self, input: &InputSpec) -> Result<View, ImageError> {
-        let geometry = self.geometry();
+    pub(crate) fn into_view(mut self, input: &InputSpec) -> Result<View, ImageError> {
+        let image = std::mem::take(&mut self.image);
+        self.fit(Cow::Owned(image), self.geometry(), input)
+    }
+
+    /// `image` has the stored pixels of the region `geometry`.
+    fn fit(
+        &self,
+        mut image: Cow<DynamicImage>,
+        geometry: Geometry,
+        input: &InputSpec,
+    ) -> Result<View, ImageError> {
         let plan = Plan::checked(input, geometry.size())?;
         let treatment = input.modes.treatment(self.mode);
         let resized_mode =
             if treatment == Treatment::ResizeFirst { self.mode } else { Mode::Opaque };
-        let mut image = treatment.apply(self.image);
+        if treatment.changes(&image) {
+            if let Cow::Borrowed(original) = image {
+                check_memory(original.as_bytes().len() as u64)?;
+            }
+            image = Cow::Owned(treatment.apply(image.into_owned()));
+        }
         let mut orientation = self.orientation;
         let mut reduction = self.reduction;
         let mut permits = Vec::new();
+        // A step may pad the whole image before it is resized.
+        let is_huge = u64::from(image.width()) * u64::from(image.height()) > PIXELS_MAX;
+        let pixels_max = if is_huge { TILED_PIXELS_MAX } else { PIXELS_MAX };
         for stage in &plan.stages {
             let (width, height) = stage.size();
-            permits.push(check_size(stage.size(), 4 * u64::from(width) * u64::from(height))?);
-            image = pad(resample(image, resized_mode, *stage, orientation, reduction)?, stage);
+            let bytes = 4 * u64::from(width) * u64::from(height);
+            permits.push(check_size(stage.size(), bytes, pixels_max)?);
+            let content = resample(image, resized_mode, *stage, orientation, reduction)?;
+            image = Cow::Owned(pad(content, stage));
             orientation = Orientation::NoTransforms;
             reduction = 1;
         }
@@ -75,14 +101,14 @@ impl DecodedImage {
             samples: Samples::Pixels(image.color().channel_count()),
             padding: plan.padding(),
         };
-        let image = InputImage { layout, bytes: image.into_bytes().into() };
+        let image = InputImage { layout, bytes: image.into_owned().into_bytes().into() };
         Ok(View { image, geometry, warning: self.warning })
     }
 }
 
 /// Returns the upright content of a stage, as Pillow resizes an image of this `mode`.
 fn resample(
-    mut image: DynamicImage,
+    mut image: Cow<DynamicImage>,
     mode: Mode,
     mut stage: Stage,
     orientation: Orientation,
@@ -95,7 +121,7 @@ fn resample(
     if mode == Mode::Opaque || stage.filter == Filter::Nearest || !stage.resamples() {
         return resampling.apply(image);
     }
-    premultiply(&mut image);
+    premultiply(image.to_mut());
     let mut content = resampling.apply(image)?;
     unpremultiply(&mut content);
     Ok(content)

@@ -6,6 +6,7 @@
 //! | `weights`, `configuration`, `adapters`, `tokenizer` | a checkpoint, when it is exported |
 //! | `preprocessing`, `labels`, `outputs`, `head` | the manifest |
 //! | `decoder` | this release |
+//! | `weights for --each-box`, and so on | the identity of the second model of a chain |
 //!
 //! Tables store the aspects, so a change to their definition makes every table refuse its model.
 
@@ -39,7 +40,17 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     }
     // The source's digest of the weights replaces that of the whole file.
     aspects.extend(manifest.source.aspects.clone());
-    ModelIdentity { aspects, commit: manifest.source.commit.clone() }
+    ModelIdentity { aspects, ..manifest.source.clone() }
+}
+
+/// Returns the [`Manifest::source`] of a chain, given the identities of its two models.
+pub fn of_chain(mut detector: ModelIdentity, second: ModelIdentity) -> ModelIdentity {
+    let renamed = second.aspects.into_iter();
+    let renamed = renamed.map(|(name, value)| (format!("{name} for --each-box"), value));
+    detector.aspects.extend(renamed);
+    // A published chain outlives its release.
+    detector.aspects.retain(|name, _| !name.starts_with("decoder"));
+    ModelIdentity { each_box_commit: second.commit, ..detector }
 }
 
 /// Returns the [`Manifest::source`] of an ONNX file.
@@ -49,7 +60,7 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
 pub fn of_onnx(file: &[u8]) -> Result<ModelIdentity, OnnxError> {
     let Fingerprint { graph, weights } = onnx::fingerprint(file)?;
     let aspects = [("graph".into(), graph.to_string()), ("weights".into(), weights.to_string())];
-    Ok(ModelIdentity { aspects: aspects.into(), commit: None })
+    Ok(ModelIdentity { aspects: aspects.into(), ..ModelIdentity::default() })
 }
 
 pub(crate) fn digest_of(value: &impl Serialize) -> String {

@@ -23,9 +23,12 @@ use crate::onnx::{self, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
 use crate::{gpu, open_gpu};
 
-/// Limits for all workloads but `model`, enough for an image of 64 megapixels.
+/// The limit of one request, for all workloads but `model`.
 const FIXED_TIME: Duration = Duration::from_secs(60);
-const FIXED_BYTES: u64 = 2 << 30;
+/// Enough for 64 megapixels.
+const HEIF_BYTES: u64 = 2 << 30;
+/// Enough for the file of 400 megapixels, and for two copies of them at 16 bits.
+const DECODER_BYTES: u64 = 8 << 30;
 /// Allows for the threads that native libraries spawn, each of which has an 8 MiB stack.
 const STACK_BYTES_PER_CORE: u64 = 64 << 20;
 
@@ -64,19 +67,20 @@ fn serve_onnx(options: &str) -> io::Result<()> {
 fn serve_heif() -> io::Result<()> {
     // If it is missing, every request says so.
     let _ = heif::check_installed();
-    serve_with_fixed_limits(heif::transcode)
+    serve_with_fixed_limits(HEIF_BYTES, heif::transcode)
 }
 
 fn serve_decoder() -> io::Result<()> {
     dlc_image::preload_libjpeg();
-    serve_with_fixed_limits(isolated::serve_request)
+    serve_with_fixed_limits(DECODER_BYTES, isolated::serve_request)
 }
 
 fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(
+    bytes: u64,
     mut work: impl FnMut(&[u8]) -> Result<Vec<u8>, E>,
 ) -> io::Result<()> {
     let cores = std::thread::available_parallelism()?.get() as u64;
-    limit_memory(Some(FIXED_BYTES + cores * STACK_BYTES_PER_CORE));
+    limit_memory(Some(bytes + cores * STACK_BYTES_PER_CORE));
     Server::enter(Hardware::Cpu)?.serve(|request| {
         let _limit = TimeLimit::of_process(FIXED_TIME)?;
         work(&request.message)

@@ -13,7 +13,7 @@ use std::path::Path;
 
 pub use dlc_image::{Filter, Fit, InputSpec, Resize};
 use dlc_image::{ImageError, InputTensor, Normalization};
-use dlc_protocol::model::{ModelIdentity, OutputKind};
+use dlc_protocol::model::{ModelIdentity, ModelOrigin, OutputKind};
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
@@ -115,6 +115,21 @@ pub struct Manifest {
     /// or ONNX file. Publishing computes it, and ignores what a user's manifest claims.
     #[serde(default, skip_serializing_if = "is_default")]
     pub source: ModelIdentity,
+    /// Present if the model is a *chain*: the other fields describe a detector, and a second model
+    /// runs on each of its boxes.
+    pub each_box: Option<Box<SecondModel>>,
+}
+
+/// The second model of a chain.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SecondModel {
+    /// Where its weights begin in the chain's file, in bytes. They follow those of the detector.
+    pub offset: usize,
+    /// Zero-shot labels need its text encoder, which is there.
+    pub origin: ModelOrigin,
+    /// It is not a chain itself.
+    pub manifest: Manifest,
 }
 
 /// What all versions of the format have in common.
@@ -152,6 +167,7 @@ impl Manifest {
             backbone: None,
             head: None,
             source: ModelIdentity::default(),
+            each_box: None,
         }
     }
 
@@ -235,6 +251,7 @@ impl Manifest {
             ("detector", self.check_detector()),
             ("task", self.check_task()),
             ("layer", self.check_head()),
+            ("each_box", self.check_chain()),
         ];
         for (field, check) in checks {
             check.map_err(|problem| ManifestError::InvalidField {
@@ -243,7 +260,7 @@ impl Manifest {
                 problem,
             })?;
         }
-        Ok(())
+        self.each_box.as_ref().map_or(Ok(()), |second| second.manifest.validate(path))
     }
 
     /// Returns how the model's input values follow from pixels.
@@ -373,6 +390,15 @@ impl Manifest {
         match &self.head {
             Some(head) if !head.is_valid() || head.biases.len() != self.labels.len() => {
                 Err(FieldError::Head)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_chain(&self) -> Result<(), FieldError> {
+        match &self.each_box {
+            Some(second) if self.detector.is_none() || second.manifest.each_box.is_some() => {
+                Err(FieldError::Chain)
             }
             _ => Ok(()),
         }

@@ -17,7 +17,9 @@ use dlc_protocol::outcome::Outcome;
 use dlc_table::Schema;
 
 use self::classification::{Classification, LabelSet, USUAL_TOP};
-pub use self::request::{OutputRequest, RequestError, describe_outputs, parse_threshold, resolve};
+pub use self::request::{
+    OutputRequest, RequestError, crops_edges, describe_outputs, parse_threshold, resolve,
+};
 use crate::manifest::{Manifest, Output, Role};
 use crate::tensor::{NamedTensors, Tensor};
 
@@ -130,7 +132,7 @@ pub fn schema(spec: &OutputSpec) -> Schema {
     let own = match spec.kind {
         OutputKind::Classification | OutputKind::MultiLabel => classification::schema(spec),
         OutputKind::Embedding => Schema::new(vec![embedding::column()]),
-        OutputKind::Detection => detection::schema(),
+        OutputKind::Detection => detection::schema(spec.of_crops().as_ref().map(schema)),
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
             maps::schema(spec.kind)
         }
@@ -146,7 +148,10 @@ pub fn known_schemas() -> Vec<Schema> {
     let spec = |(top, has_embedding)| OutputSpec { top, has_embedding, ..OutputSpec::default() };
     let classifiers = options.map(|options| schema(&spec(options)));
     let maps = [OutputKind::Segmentation, OutputKind::Matting, OutputKind::Depth].map(maps::schema);
-    classifiers.chain([schema(&OutputSpec::embedding()), detection::schema()]).chain(maps).collect()
+    classifiers
+        .chain([schema(&OutputSpec::embedding()), detection::schema(None)])
+        .chain(maps)
+        .collect()
 }
 
 /// Returns the postprocessor of a job. `labels` is the content of [`OutputSpec::parameters`].

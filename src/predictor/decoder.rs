@@ -1,25 +1,26 @@
 //! Decodes image files in this process, or in sandboxes once a file may have crashed a process.
 
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use dlc_image::convert::{ConvertError, convert};
+use dlc_image::convert::convert;
 use dlc_image::isolated::{self, DecodeError};
-use dlc_image::{ImageError, InputSpec, View, prepare};
+use dlc_image::{DecodedImage, Geometry, ImageError, InputImage, InputSpec, View, prepare};
 use dlc_protocol::outcome::Outcome;
 use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
 use crate::model::BatchError;
 use crate::pool::{Overdue, Pool, Watch};
+use crate::region_input::RegionInput;
 
 /// While this many abandoned threads run, files are decoded in sandboxes, which can be killed.
 const ABANDONED_THREADS_MAX: usize = 4;
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(500);
 
-static POOL: LazyLock<Pool<Decoded>> = LazyLock::new(|| {
+static POOL: LazyLock<Pool> = LazyLock::new(|| {
     Pool::start(compute_threads::count(), WATCHDOG_PERIOD).expect("cannot start decoding threads")
 });
 
@@ -29,17 +30,43 @@ static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
 /// Nanoseconds, summed over all threads.
 static TOTAL_TIME: AtomicU64 = AtomicU64::new(0);
 
+/// What a job needs of each file before its model starts.
+#[derive(Clone)]
+pub struct DecodeSpec {
+    /// How the model sees the whole image. A job with tiles has no such view.
+    pub(crate) input: Option<InputSpec>,
+    /// Whether tiles or boxes are cut from the image later. Until then only its file is kept, which is
+    /// far smaller.
+    pub(crate) has_regions: bool,
+}
+
+impl DecodeSpec {
+    /// Returns the largest size of the pixels of one [`Prepared`] image, in bytes.
+    pub fn view_bytes_max(&self) -> usize {
+        self.input.as_ref().map_or(0, InputImage::decoded_bytes_max)
+    }
+}
+
+impl From<InputSpec> for DecodeSpec {
+    fn from(input: InputSpec) -> DecodeSpec {
+        DecodeSpec { input: Some(input), has_regions: false }
+    }
+}
+
 /// An image that is ready for the model.
 pub struct Prepared {
-    /// What the model sees of it.
-    pub view: View,
+    /// What the model sees of the whole image, unless only regions are left to compute.
+    pub view: Option<View>,
+    /// Present if the job has tiles or a second model.
+    pub(crate) regions: Option<Box<RegionInput>>,
     /// How long one thread took to decode it.
     pub(crate) decoding: Duration,
 }
 
 impl Prepared {
     pub(crate) fn bytes(&self) -> usize {
-        self.view.image.bytes.len()
+        let view_bytes = self.view.as_ref().map_or(0, |view| view.image.bytes.len());
+        view_bytes + self.regions.as_ref().map_or(0, |regions| regions.bytes())
     }
 }
 
@@ -70,18 +97,18 @@ pub fn start_threads() {
 /// [`Outcome::Error`] if the file is at fault, and [`Outcome::Unavailable`] if this machine lacks
 /// its decoder.
 pub fn spawn<E: Send + 'static>(
-    files: impl IntoIterator<Item = (impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static, InputSpec)>,
+    files: impl IntoIterator<Item = (impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static, DecodeSpec)>,
     on_done: impl FnOnce(Vec<Result<Decoded, E>>) + Send + 'static,
 ) {
     let collector = Arc::new(Mutex::new(Collector { results: Vec::new(), on_done }));
-    for (index, (read, input)) in files.into_iter().enumerate() {
+    for (index, (read, spec)) in files.into_iter().enumerate() {
         let collector = collector.clone();
         let reply = move |result| {
             collector.lock().results.push((index, result));
             Collector::release(collector);
         };
         POOL.spawn(move |watch| match read() {
-            Ok(file) => decode_watched(watch, &file, &input, |decoded| reply(Ok(decoded))),
+            Ok(file) => prepare_watched(watch, file, &spec, |decoded| reply(Ok(decoded))),
             Err(error) => reply(Err(error)),
         });
     }
@@ -91,10 +118,10 @@ pub fn spawn<E: Send + 'static>(
 /// Like [`spawn`], but waits for the results.
 pub fn decode_all<E: Send + 'static>(
     files: impl IntoIterator<Item = impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static>,
-    input: &InputSpec,
+    spec: &DecodeSpec,
 ) -> Vec<Result<Decoded, E>> {
     let (sender, results) = crossbeam_channel::bounded(1);
-    spawn(files.into_iter().map(|file| (file, input.clone())), move |all| drop(sender.send(all)));
+    spawn(files.into_iter().map(|file| (file, spec.clone())), move |all| drop(sender.send(all)));
     results.recv().expect("every file gets a reply")
 }
 
@@ -103,8 +130,49 @@ pub fn decode_all<E: Send + 'static>(
 /// # Errors
 ///
 /// As described for [`spawn`].
-pub fn decode(file: Vec<u8>, input: &InputSpec) -> Decoded {
-    decode_all([|| Ok(file)], input).remove(0).flatten()
+pub fn decode(file: Vec<u8>, spec: &DecodeSpec) -> Decoded {
+    decode_all([|| Ok(file)], spec).remove(0).flatten()
+}
+
+/// Decodes all pixels of `files` in parallel.
+pub(crate) fn decode_fully(files: Vec<Vec<u8>>) -> Vec<Result<DecodedImage, Outcome>> {
+    run_all(files.into_iter().map(|file| {
+        let time_max = dlc_image::decoding_time_max(&file);
+        let work = move || match is_isolated() {
+            true => isolated::decode(&file),
+            false => Ok(dlc_image::decode(&convert(&file)?)?),
+        };
+        (time_max, work)
+    }))
+}
+
+/// Takes the views of `regions` in parallel. An inner error concerns only its region, and is final.
+pub(crate) fn cut(
+    regions: Vec<(Arc<DecodedImage>, Geometry)>,
+    input: &InputSpec,
+) -> Vec<Result<Result<View, ImageError>, Outcome>> {
+    run_all(regions.into_iter().map(|(image, region)| {
+        let input = input.clone();
+        let work = move || match image.view(region, &input) {
+            Err(error @ ImageError::OutOfMemory(_)) => Err(error.into()),
+            view => Ok(view),
+        };
+        // Unlike decoding, resizing always ends.
+        (Duration::MAX, work)
+    }))
+}
+
+/// Runs jobs on the pool, each within its CPU time, and waits for their results.
+fn run_all<T: Send + 'static>(
+    jobs: impl Iterator<Item = (Duration, impl FnOnce() -> Result<T, DecodeError> + Send + 'static)>,
+) -> Vec<Result<T, Outcome>> {
+    let replies = Vec::from_iter(jobs.map(|(time_max, work)| {
+        let (sender, reply) = crossbeam_channel::bounded(1);
+        let send = move |result| drop(sender.send(result));
+        POOL.spawn(move |watch| run_watched(watch, time_max, work, send));
+        reply
+    }));
+    replies.iter().map(|reply| reply.recv().expect("every job gets a reply")).collect()
 }
 
 /// The results of one call of [`spawn`], each with its position.
@@ -124,38 +192,56 @@ impl<T, F: FnOnce(Vec<T>)> Collector<T, F> {
     }
 }
 
-fn decode_watched(
-    watch: Watch<'_, Decoded>,
-    file: &[u8],
-    input: &InputSpec,
+fn prepare_watched(
+    watch: Watch,
+    file: Vec<u8>,
+    spec: &DecodeSpec,
     reply: impl FnOnce(Decoded) + Send + 'static,
 ) {
-    let time_max = dlc_image::decoding_time_max(file);
+    let time_max = dlc_image::decoding_time_max(&file);
     #[cfg(test)]
-    let time_max = if crate::tests::is_endless(file) { Duration::ZERO } else { time_max };
-    let on_panic = |_| Err(Outcome::Error(BatchError::Panic.to_string()));
-    let work = || catch_unwind(|| decode_and_time(file, input)).unwrap_or_else(on_panic);
-    let on_overdue = |Overdue| Err(Outcome::Error(ImageError::TimeLimit.to_string()));
-    watch.run(time_max, work, move |result| reply(result.unwrap_or_else(on_overdue)));
+    let time_max = if crate::tests::is_endless(&file) { Duration::ZERO } else { time_max };
+    let work = || {
+        let started = Instant::now();
+        let view =
+            spec.input.as_ref().map(|input| convert_and_prepare(&file, input)).transpose()?;
+        let regions = spec.has_regions.then(|| RegionInput::new(file).into());
+        Ok(Prepared { view, regions, decoding: started.elapsed() })
+    };
+    run_watched(watch, time_max, work, reply);
 }
 
-fn decode_and_time(file: &[u8], input: &InputSpec) -> Decoded {
-    let started = Instant::now();
-    let view = convert_and_prepare(file, input);
-    let decoding = started.elapsed();
-    TOTAL_TIME.fetch_add(decoding.as_nanos() as u64, Ordering::Relaxed);
-    match view {
-        Ok(view) => Ok(Prepared { view, decoding }),
-        Err(DecodeError::NoDecoder(reason)) => Err(Outcome::Unavailable(reason)),
-        Err(error) => Err(Outcome::Error(error.to_string())),
-    }
+/// Times `work`, and turns each way in which it can fail into an outcome.
+fn run_watched<T: 'static>(
+    watch: Watch,
+    time_max: Duration,
+    work: impl FnOnce() -> Result<T, DecodeError>,
+    reply: impl FnOnce(Result<T, Outcome>) + Send + 'static,
+) {
+    let timed = || {
+        let started = Instant::now();
+        let result = catch_unwind(AssertUnwindSafe(work));
+        TOTAL_TIME.fetch_add(started.elapsed().as_nanos() as u64, Ordering::Relaxed);
+        match result {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(DecodeError::NoDecoder(reason))) => Err(Outcome::Unavailable(reason)),
+            Ok(Err(error)) => Err(Outcome::Error(error.to_string())),
+            Err(_) => Err(Outcome::Error(BatchError::Panic.to_string())),
+        }
+    };
+    let on_overdue = |Overdue| Err(Outcome::Error(ImageError::TimeLimit.to_string()));
+    watch.run(time_max, timed, move |result| reply(result.unwrap_or_else(on_overdue)));
+}
+
+fn is_isolated() -> bool {
+    IS_ISOLATED.load(Ordering::SeqCst) || POOL.abandoned() >= ABANDONED_THREADS_MAX
 }
 
 fn convert_and_prepare(file: &[u8], input: &InputSpec) -> Result<View, DecodeError> {
     #[cfg(test)]
     crate::tests::loop_if_endless(file);
-    if IS_ISOLATED.load(Ordering::SeqCst) || POOL.abandoned() >= ABANDONED_THREADS_MAX {
+    if is_isolated() {
         return isolated::prepare(file, input);
     }
-    Ok(prepare(&convert(file)?, input).map_err(ConvertError::from)?)
+    Ok(prepare(&convert(file)?, input)?)
 }

@@ -35,6 +35,9 @@
 //! them for files in memory. A caller that streams its files, and can retry them on other machines,
 //! drives each [`Pass`] itself. It keeps the model busy between passes with a [`Lookahead`].
 //!
+//! With tiles or a second model, an image also has [`regions`]. Their number has no small bound, so a
+//! pass can stop between two of them, and leave the image to a later pass.
+//!
 //! # Failures
 //!
 //! | what happens | result |
@@ -52,12 +55,14 @@ mod model;
 mod pass;
 mod pool;
 mod predictor;
+mod region_input;
+mod regions;
 mod runner_deaths;
 
 pub use self::feed::Feed;
 pub use self::lookahead::Lookahead;
-pub use self::model::{BatchError, LoadedModel, RowSpec};
-pub use self::pass::{FailedBatch, Pass, PassResult, PassTimes};
+pub use self::model::{BatchError, FailedBatch, LoadedModel, RowSpec};
+pub use self::pass::{Pass, PassResult, PassTimes};
 pub use self::predictor::{ImageFile, Predictor, Row};
 pub use self::runner_deaths::RunnerDeaths;
 

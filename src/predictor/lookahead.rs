@@ -31,6 +31,10 @@ impl<K: Ord + Clone> Lookahead<K> {
 
     /// Keeps an image for one pass, at least until `expiry`.
     pub fn insert(&mut self, key: K, image: Prepared, expiry: Time) {
+        // A large file that waits for its crops is better read again.
+        if image.bytes() as u64 > dlc_image::FILE_BYTES_MAX {
+            return;
+        }
         self.bytes += image.bytes();
         self.images.insert((key, self.next_sequence), (expiry, image));
         self.next_sequence += 1;

@@ -2,17 +2,20 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
-use dlc_image::{InputSpec, View};
-use dlc_model::backend::{Backend, BackendError};
+use dlc_image::{InputImage, InputSpec, View};
+use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError};
-use dlc_protocol::job::OutputSpec;
+use dlc_protocol::job::{Decoding, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::ModelName;
 use dlc_table::Schema;
 use dlc_util::compute_threads;
+
+use crate::decoder::DecodeSpec;
 
 /// The outputs of a batch can be far larger than its rows: YOLOv5 returns 2 million values per
 /// image. So a batch has at most this many, which is 128 MiB.
@@ -41,6 +44,10 @@ impl RowSpec {
     pub fn schema(&self) -> Schema {
         postprocess::schema(&self.output)
     }
+
+    pub(crate) fn of_crops(&self) -> Option<RowSpec> {
+        Some(RowSpec { output: self.output.of_crops()?, labels: self.labels.clone() })
+    }
 }
 
 /// Why a whole batch has no rows. The message is meant for an error row.
@@ -54,19 +61,65 @@ pub enum BatchError {
     Panic,
 }
 
+/// Images that have failed together. Any of them may be the cause, or none.
+pub struct FailedBatch {
+    /// As they were given to [`Feed::push`](crate::Feed::push).
+    pub indices: Vec<u32>,
+    /// What has happened.
+    pub error: BatchError,
+}
+
 /// A model whose runners have started.
 pub struct LoadedModel {
     /// Its runners.
     pub backend: Arc<dyn Backend>,
     /// With what the warm-up has found out.
     pub manifest: Manifest,
+    /// The second model of a chain.
+    pub each_box: Option<Box<LoadedModel>>,
 }
 
 impl LoadedModel {
-    /// Returns how a job prepares its images. See [`OutputSpec::is_full_decode`].
-    pub fn input(&self, is_full_decode: bool) -> InputSpec {
-        let own = &self.manifest.input;
-        InputSpec { is_full_decode: is_full_decode || own.is_full_decode, ..own.clone() }
+    /// Starts the runners of a model, or of both models of a chain.
+    ///
+    /// # Errors
+    ///
+    /// As for [`BackendLoader::load`].
+    pub fn load(
+        loader: &mut dyn BackendLoader,
+        mut manifest: Manifest,
+        weights: &[u8],
+    ) -> Result<LoadedModel, BackendError> {
+        let second = manifest.each_box.take();
+        let offset = second.as_ref().map_or(usize::MAX, |second| second.offset);
+        let (own, rest) = weights.split_at(offset.min(weights.len()));
+        let backend = loader.load(&mut manifest, own)?;
+        let each_box = match &second {
+            Some(second) => Some(LoadedModel::load(loader, second.manifest.clone(), rest)?.into()),
+            None => None,
+        };
+        Ok(LoadedModel { backend, manifest: Manifest { each_box: second, ..manifest }, each_box })
+    }
+
+    /// Returns whether one of its runners has exited, so that it must be loaded again.
+    pub fn has_exited(&self) -> bool {
+        self.backend.has_exited() || self.each_box.as_deref().is_some_and(LoadedModel::has_exited)
+    }
+
+    pub(crate) fn busy_time(&self) -> Duration {
+        let second = self.each_box.as_deref().map_or(Duration::ZERO, LoadedModel::busy_time);
+        self.backend.busy_time() + second
+    }
+
+    /// Returns how a job prepares its images.
+    pub fn decode_spec(&self, decoding: Decoding) -> DecodeSpec {
+        let mut input = self.manifest.input.clone();
+        match decoding {
+            Decoding::Reduced => {}
+            Decoding::Full => input.is_full_decode = true,
+            Decoding::Tiled => return DecodeSpec { input: None, has_regions: true },
+        }
+        DecodeSpec { input: Some(input), has_regions: self.each_box.is_some() }
     }
 
     /// Returns what turns this model's tensors into the rows of `spec`.
@@ -75,9 +128,12 @@ impl LoadedModel {
     }
 
     /// Runs the model and the postprocessor, and returns one outcome per view.
-    pub(crate) fn run(&self, views: Vec<View>, spec: &RowSpec) -> Result<Vec<Outcome>, BatchError> {
-        let (images, geometries): (Vec<_>, Vec<_>) =
-            views.into_iter().map(|view| (view.image, view.geometry)).unzip();
+    pub(crate) fn run(&self, views: &[View], spec: &RowSpec) -> Result<Vec<Outcome>, BatchError> {
+        let images = Vec::from_iter(views.iter().map(|View { image, .. }| InputImage {
+            layout: image.layout,
+            bytes: image.bytes.as_ref().into(),
+        }));
+        let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
         let compute = || {
             let postprocessor = self.postprocessor(spec);
             match self.backend.run(&images, &postprocessor.outputs()) {
@@ -89,16 +145,20 @@ impl LoadedModel {
         catch_unwind(AssertUnwindSafe(compute)).unwrap_or(Err(BatchError::Panic))
     }
 
-    /// Divides images into batches of equal size, so that all runners finish together.
-    pub(crate) fn batch_size(&self, image_count: usize, spec: &RowSpec) -> usize {
-        let LoadedModel { backend, manifest } = self;
+    pub(crate) fn batch_size_max(&self, spec: &RowSpec) -> usize {
+        let LoadedModel { backend, manifest, .. } = self;
         let postprocessor = self.postprocessor(spec);
         let names = postprocessor.outputs();
         let used = manifest.outputs.iter().filter(|output| names.contains(&output.name.as_str()));
         let values = used.map(|output| estimate_length(output, &manifest.input));
         let by_outputs = (OUTPUT_VALUES_MAX / values.fold(1, u64::saturating_add)).max(1) as usize;
-        let placement = backend.placement();
-        let size_max = placement.batch_size.min(by_outputs);
+        backend.placement().batch_size.min(by_outputs)
+    }
+
+    /// Divides images into batches of equal size, so that all runners finish together.
+    pub(crate) fn batch_size(&self, image_count: usize, spec: &RowSpec) -> usize {
+        let placement = self.backend.placement();
+        let size_max = self.batch_size_max(spec);
         let images = image_count.max(1);
         let size = images.div_ceil(images.div_ceil(size_max).next_multiple_of(placement.runners));
         let threads = if placement.is_on_gpu { 1 } else { compute_threads::count() };

@@ -1,7 +1,7 @@
 //! Runs a model over some images, batch by batch as they are decoded.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dlc_image::Warning;
@@ -10,9 +10,10 @@ use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
-use crate::decoder;
+use crate::decoder::{self, Prepared};
 use crate::feed::{Batch, Feed};
-use crate::model::{BatchError, LoadedModel, RowSpec};
+use crate::model::{FailedBatch, LoadedModel, RowSpec};
+use crate::regions::Regions;
 
 /// A runner computes one batch while this process postprocesses the other and sends the next.
 const BATCHES_PER_RUNNER: usize = 2;
@@ -25,6 +26,9 @@ pub struct Pass {
     pub feed: Arc<Feed>,
     pub(crate) spec: RowSpec,
     image_count: usize,
+    /// It begins no further work this long after its first tile or crop. The default is no limit.
+    pub time_slice: Duration,
+    first_region: OnceLock<Instant>,
 }
 
 /// What a pass has made of its images, by their indices and in no particular order.
@@ -32,20 +36,15 @@ pub struct Pass {
 pub struct PassResult {
     /// The rows, and the errors that concern a single image.
     pub outcomes: Vec<(u32, Outcome)>,
-    /// All images that have no outcome are in one of these.
+    /// Unless the time slice has ended, all images without an outcome are in one of these.
     pub failed_batches: Vec<FailedBatch>,
+    /// The images that were under way when it ended. Another pass with the same model and options
+    /// continues them, if they are pushed into its feed.
+    pub suspended: Vec<(u32, Prepared)>,
     /// What the decoder has noticed.
     pub warnings: Vec<(u32, Warning)>,
     /// For how long each stage has worked.
     pub times: PassTimes,
-}
-
-/// Images that have failed together. Any of them may be the cause, or none.
-pub struct FailedBatch {
-    /// As they were given to [`Feed::push`].
-    pub indices: Vec<u32>,
-    /// What has happened.
-    pub error: BatchError,
 }
 
 /// The measurements of a pass.
@@ -86,7 +85,14 @@ impl Pass {
         drained: Sender<()>,
     ) -> Pass {
         let feed = Arc::new(Feed::new(model.batch_size(image_count, &spec), drained));
-        Pass { model, feed, spec, image_count }
+        Pass {
+            model,
+            feed,
+            spec,
+            image_count,
+            time_slice: Duration::MAX,
+            first_region: OnceLock::new(),
+        }
     }
 
     /// Blocks until the feed is closed and all its images have run. Calls `on_batch` with the size
@@ -94,7 +100,7 @@ impl Pass {
     pub fn run(&self, on_batch: impl Fn(usize) + Sync) -> PassResult {
         let backend = &self.model.backend;
         let earlier_decoding = decoder::total_time();
-        let earlier_inference = backend.busy_time();
+        let earlier_inference = self.model.busy_time();
         let result = Mutex::new(PassResult::default());
         let work = || {
             while let Some(batch) = self.feed.take() {
@@ -103,8 +109,13 @@ impl Pass {
             }
         };
         let batches = self.image_count.div_ceil(self.feed.batch_size());
+        let threads = match self.spec.output.tiling {
+            // One image has work for all runners, and two may not fit into memory.
+            Some(_) => 1,
+            None => batches.min(BATCHES_PER_RUNNER * backend.placement().runners),
+        };
         std::thread::scope(|scope| {
-            for _ in 1..batches.min(BATCHES_PER_RUNNER * backend.placement().runners) {
+            for _ in 1..threads {
                 // Without the thread, the others do its work.
                 let _ = std::thread::Builder::new().name("infer".into()).spawn_scoped(scope, work);
             }
@@ -116,26 +127,57 @@ impl Pass {
         result.outcomes.extend(remainder.failures);
         result.times.open_time = remainder.open_time;
         result.times.concurrent_decoding = decoder::total_time().saturating_sub(earlier_decoding);
-        result.times.inference = backend.busy_time().saturating_sub(earlier_inference);
+        result.times.inference = self.model.busy_time().saturating_sub(earlier_inference);
         result.times.is_on_gpu = backend.placement().is_on_gpu;
         result
     }
 
+    fn has_time(&self) -> bool {
+        self.first_region.get().is_none_or(|start| start.elapsed() < self.time_slice)
+    }
+
     fn run_batch(&self, batch: Batch, result: &Mutex<PassResult>) {
-        {
-            let mut result = result.lock();
-            for (index, image) in &batch {
-                result.times.own_decoding += image.decoding;
-                if let Some(warning) = image.view.warning {
-                    result.warnings.push((*index, warning));
+        let mut regions = Regions::new(&self.model, &self.spec);
+        let mut indices = Vec::new();
+        let mut views = Vec::new();
+        result.lock().times.own_decoding += batch.iter().map(|(_, image)| image.decoding).sum();
+        for (index, image) in batch {
+            regions.inputs.extend(image.regions.map(|input| (index, input)));
+            let Some(view) = image.view else { continue };
+            if let Some(warning) = view.warning {
+                result.lock().warnings.push((index, warning));
+            }
+            indices.push(index);
+            views.push(view);
+        }
+        if !views.is_empty() && self.has_time() {
+            match self.model.run(&views, &self.spec) {
+                Ok(outcomes) if regions.inputs.is_empty() => {
+                    result.lock().outcomes.extend(indices.into_iter().zip(outcomes));
                 }
+                Ok(outcomes) => regions.record(indices.into_iter().zip(outcomes)),
+                Err(error) => regions.fail(indices, error),
             }
         }
-        let (indices, views): (Vec<_>, Vec<_>) =
-            batch.into_iter().map(|(index, image)| (index, image.view)).unzip();
-        match self.model.run(views, &self.spec) {
-            Ok(outcomes) => result.lock().outcomes.extend(indices.into_iter().zip(outcomes)),
-            Err(error) => result.lock().failed_batches.push(FailedBatch { indices, error }),
+        drop(views);
+        // The first step always runs, so each pass makes progress.
+        regions.run(|| self.first_region.set(Instant::now()).is_ok() || self.has_time());
+        result.lock().add(regions);
+    }
+}
+
+impl PassResult {
+    fn add(&mut self, regions: Regions) {
+        self.times.own_decoding += regions.cutting * compute_threads::count() as u32;
+        self.failed_batches.extend(regions.failed_batches);
+        for (index, input) in regions.inputs {
+            if let Some(outcome) = input.outcome() {
+                self.outcomes.push((index, outcome.clone()));
+                self.warnings.extend(input.warning.map(|warning| (index, warning)));
+            } else if input.has_begun() {
+                let image = Prepared { view: None, regions: Some(input), decoding: Duration::ZERO };
+                self.suspended.push((index, image));
+            }
         }
     }
 }

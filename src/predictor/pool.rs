@@ -19,18 +19,18 @@ use parking_lot::Mutex;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Overdue;
 
-type Job<T> = Box<dyn FnOnce(Watch<'_, T>) + Send>;
+type Job = Box<dyn FnOnce(Watch<'_>) + Send>;
 
-/// Threads whose work has results of type `T`. They run until the process ends.
-pub(crate) struct Pool<T> {
+/// Threads that run until the process ends.
+pub(crate) struct Pool {
     /// Callers bound the number of their jobs.
-    jobs: Sender<Job<T>>,
+    jobs: Sender<Job>,
     abandoned: Arc<AtomicUsize>,
 }
 
-impl<T: 'static> Pool<T> {
+impl Pool {
     /// Starts `count` threads, and a watchdog that inspects them once per `period`.
-    pub(crate) fn start(count: usize, period: Duration) -> io::Result<Pool<T>> {
+    pub(crate) fn start(count: usize, period: Duration) -> io::Result<Pool> {
         let (jobs, queue) = unbounded();
         let workers = (0..count).map(|index| Worker::start(index, queue.clone()));
         let workers = workers.collect::<io::Result<_>>()?;
@@ -41,7 +41,7 @@ impl<T: 'static> Pool<T> {
     }
 
     /// Queues a job. Does not block.
-    pub(crate) fn spawn(&self, job: impl FnOnce(Watch<'_, T>) + Send + 'static) {
+    pub(crate) fn spawn(&self, job: impl FnOnce(Watch<'_>) + Send + 'static) {
         self.jobs.send(Box::new(job)).expect("the watchdog keeps the queue open");
     }
 
@@ -52,48 +52,55 @@ impl<T: 'static> Pool<T> {
 }
 
 /// What a thread shares with the watchdog.
-struct Slot<T> {
+struct Slot {
     /// Whoever takes it must reply.
-    work: Option<WatchedWork<T>>,
+    work: Option<WatchedWork>,
     is_abandoned: bool,
 }
 
-struct WatchedWork<T> {
+struct WatchedWork {
     time_left: Duration,
     /// The thread's CPU time at the last inspection. Short work never costs a system call.
     inspected_at: Option<Duration>,
-    reply: Box<dyn FnOnce(Result<T, Overdue>) + Send>,
+    on_overdue: Box<dyn FnOnce() + Send>,
 }
 
 /// Lets a job end with work that may never finish.
-pub(crate) struct Watch<'a, T>(&'a Mutex<Slot<T>>);
+pub(crate) struct Watch<'a>(&'a Mutex<Slot>);
 
-impl<T> Watch<'_, T> {
+impl Watch<'_> {
     /// Runs `work`. `reply` is called exactly once: with the result, or by the watchdog after
     /// `time_max`. It must not block, and must own whatever other threads wait for.
-    pub(crate) fn run(
+    pub(crate) fn run<T: 'static>(
         self,
         time_max: Duration,
         work: impl FnOnce() -> T,
         reply: impl FnOnce(Result<T, Overdue>) + Send + 'static,
     ) {
-        let reply = Box::new(reply);
-        self.0.lock().work = Some(WatchedWork { time_left: time_max, inspected_at: None, reply });
+        let reply = Arc::new(Mutex::new(Some(reply)));
+        let reply = move |result| {
+            if let Some(reply) = reply.lock().take() {
+                reply(result);
+            }
+        };
+        let late_reply = reply.clone();
+        let on_overdue = Box::new(move || late_reply(Err(Overdue)));
+        self.0.lock().work =
+            Some(WatchedWork { time_left: time_max, inspected_at: None, on_overdue });
         let result = work();
-        let watched = self.0.lock().work.take();
-        if let Some(watched) = watched {
-            (watched.reply)(Ok(result));
+        if self.0.lock().work.take().is_some() {
+            reply(Ok(result));
         }
     }
 }
 
-struct Worker<T> {
+struct Worker {
     thread: JoinHandle<()>,
-    slot: Arc<Mutex<Slot<T>>>,
+    slot: Arc<Mutex<Slot>>,
 }
 
-impl<T: 'static> Worker<T> {
-    fn start(index: usize, queue: Receiver<Job<T>>) -> io::Result<Worker<T>> {
+impl Worker {
+    fn start(index: usize, queue: Receiver<Job>) -> io::Result<Worker> {
         let slot = Arc::new(Mutex::new(Slot { work: None, is_abandoned: false }));
         let own_slot = slot.clone();
         let thread = thread::Builder::new().name(format!("compute-{index}")).spawn(move || {
@@ -109,7 +116,7 @@ impl<T: 'static> Worker<T> {
     }
 
     /// Charges the current work for the last `period`. If it is overdue, takes it from the thread.
-    fn take_overdue(&self, period: Duration) -> Option<WatchedWork<T>> {
+    fn take_overdue(&self, period: Duration) -> Option<WatchedWork> {
         let mut slot = self.slot.lock();
         let work = slot.work.as_mut()?;
         let now = cpu_time(&self.thread)?;
@@ -130,14 +137,14 @@ impl<T: 'static> Worker<T> {
     }
 }
 
-struct Watchdog<T> {
-    workers: Vec<Worker<T>>,
-    queue: Receiver<Job<T>>,
+struct Watchdog {
+    workers: Vec<Worker>,
+    queue: Receiver<Job>,
     period: Duration,
     abandoned_count: Arc<AtomicUsize>,
 }
 
-impl<T: 'static> Watchdog<T> {
+impl Watchdog {
     fn run(mut self) {
         let mut abandoned = Vec::new();
         loop {
@@ -146,7 +153,7 @@ impl<T: 'static> Watchdog<T> {
                 if let Some(overdue) = worker.take_overdue(self.period) {
                     worker.demote();
                     self.abandoned_count.fetch_add(1, Ordering::SeqCst);
-                    (overdue.reply)(Err(Overdue));
+                    (overdue.on_overdue)();
                 }
                 // If no thread can start, the next inspection tries again.
                 if worker.slot.lock().is_abandoned
@@ -169,7 +176,7 @@ mod tests {
     const TIME_MAX: Duration = Duration::from_millis(20);
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn run(pool: &Pool<i32>, work: impl FnOnce() -> i32 + Send + 'static) -> Result<i32, Overdue> {
+    fn run(pool: &Pool, work: impl FnOnce() -> i32 + Send + 'static) -> Result<i32, Overdue> {
         let (sender, result) = unbounded();
         pool.spawn(|watch| watch.run(TIME_MAX, work, move |result| sender.send(result).unwrap()));
         result.recv_timeout(TIMEOUT).unwrap()

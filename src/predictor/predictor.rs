@@ -66,11 +66,11 @@ impl<'a> Predictor<'a> {
     /// As for [`BackendLoader::load`].
     pub fn load(
         loader: &'a mut dyn BackendLoader,
-        mut manifest: Manifest,
+        manifest: Manifest,
         weights: &'a [u8],
     ) -> Result<Predictor<'a>, BackendError> {
-        let backend = loader.load(&mut manifest, weights)?;
-        Ok(Predictor { loader, weights, model: Arc::new(LoadedModel { backend, manifest }) })
+        let model = LoadedModel::load(loader, manifest, weights)?.into();
+        Ok(Predictor { loader, weights, model })
     }
 
     /// Returns the model with its current runners.
@@ -146,10 +146,9 @@ impl<'a> Predictor<'a> {
     }
 
     fn replace_dead_runners(&mut self) -> Result<(), BackendError> {
-        if self.model.backend.has_exited() {
-            let mut manifest = self.model.manifest.clone();
-            let backend = self.loader.load(&mut manifest, self.weights)?;
-            self.model = Arc::new(LoadedModel { backend, manifest });
+        if self.model.has_exited() {
+            let manifest = self.model.manifest.clone();
+            self.model = LoadedModel::load(self.loader, manifest, self.weights)?.into();
         }
         Ok(())
     }
@@ -175,8 +174,12 @@ fn fill_feed(
 ) {
     let feed = Arc::new(OpenFeed(pass.feed.clone()));
     // A semaphore, which holds one message per file that is under way.
-    let (acquire, release) = bounded(FILES_PER_THREAD * compute_threads::count());
-    let input = pass.model.input(pass.spec.output.is_full_decode);
+    let (acquire, release) = bounded(match pass.spec.output.tiling {
+        // Such a file may have a gigabyte.
+        Some(_) => 1,
+        None => FILES_PER_THREAD * compute_threads::count(),
+    });
+    let spec = pass.model.decode_spec(pass.spec.output.decoding());
     for (index, file) in files {
         acquire.send(()).expect("this function has a receiver");
         while pass.feed.room() == 0 {
@@ -184,7 +187,7 @@ fn fill_feed(
         }
         let feed = feed.clone();
         let release = release.clone();
-        decoder::spawn([(|| file.read(), input.clone())], move |mut decoded| {
+        decoder::spawn([(|| file.read(), spec.clone())], move |mut decoded| {
             feed.0.push(index, decoded.remove(0).flatten());
             let _ = release.recv();
         });

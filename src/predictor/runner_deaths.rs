@@ -9,8 +9,7 @@ use std::collections::VecDeque;
 use dlc_model::backend::BackendError;
 use dlc_sandbox::SandboxError;
 
-use crate::model::BatchError;
-use crate::pass::FailedBatch;
+use crate::model::{BatchError, FailedBatch};
 
 /// An image fails when this many runners have died while it ran alone.
 pub(crate) const DEATHS_MAX: usize = 5;

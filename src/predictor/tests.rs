@@ -202,15 +202,14 @@ fn a_warning_comes_with_its_row() {
 
 #[test]
 fn the_model_starts_before_all_images_are_decoded() {
-    let backend = FakeLoader::default().load(&mut manifest(), b"").unwrap();
-    let model = LoadedModel { backend, manifest: manifest() };
+    let model = LoadedModel::load(&mut FakeLoader::default(), manifest(), b"").unwrap();
     let (drained, has_drained) = bounded(1);
     let pass = Pass::new(model.into(), spec(), 8, drained);
     let feed = pass.feed.clone();
     let capacity = feed.room();
     let running = std::thread::spawn(move || pass.run(|_| {}));
     for index in 0..5 {
-        feed.push(index, decoder::decode(image(0), &manifest().input));
+        feed.push(index, decoder::decode(image(0), &manifest().input.into()));
     }
     has_drained.recv_timeout(Duration::from_secs(60)).expect("the first batch is taken");
     assert_eq!(feed.room(), capacity - 1, "the fifth image waits for a full batch");

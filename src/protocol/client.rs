@@ -108,8 +108,8 @@ pub enum ConnectionRequest {
     Dashboard,
     /// Lists the parts in this destination, which must be writable for the node.
     ListParts(String),
-    /// Returns the commit of the hub model with which the table in this destination was computed.
-    TableCommit(String),
+    /// Returns the commits of the hub models with which the table in this destination was computed.
+    TableCommits(String),
     /// Reads up to [`PART_CHUNK_MAX`] bytes of a part.
     ReadPart {
         /// The directory or prefix that holds the table.
@@ -681,8 +681,8 @@ pub enum Reply {
     Retention(Option<u64>),
     /// To `ListParts`: oldest first.
     Parts(Vec<PartFile>),
-    /// To `TableCommit`.
-    TableCommit(Option<HubCommit>),
+    /// To `TableCommits`.
+    TableCommits(Vec<HubCommit>),
     /// To `Writers`.
     Writers(Vec<SocketAddr>),
     /// To `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of the file.

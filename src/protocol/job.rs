@@ -96,6 +96,32 @@ pub struct OutputSpec {
     /// Whether JPEG files are never decoded at a reduced scale.
     #[serde(deserialize_with = "since_v2")]
     pub is_full_decode: bool,
+    /// The tiles on which a detector runs.
+    #[serde(deserialize_with = "since_v2")]
+    pub tiling: Option<Tiling>,
+    /// The task of the model that runs on each box. See [`OutputSpec::of_crops`].
+    #[serde(deserialize_with = "since_v2")]
+    pub each_box: Option<OutputKind>,
+}
+
+/// How an image is cut into square tiles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tiling {
+    /// The side of a tile, in pixels.
+    pub size: u32,
+    /// How many pixels two neighbors share. It is less than `size`.
+    pub overlap: u32,
+}
+
+/// How the images of a job are decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Decoding {
+    /// A large JPEG is decoded only at the scale that the model needs.
+    Reduced,
+    /// Each image is decoded at its full scale.
+    Full,
+    /// The same, but only once its first tile is needed.
+    Tiled,
 }
 
 /// An output of a model, with the type of its column. A job's table outlives its model.
@@ -160,6 +186,28 @@ impl OutputSpec {
     /// Describes rows that hold only an embedding.
     pub fn embedding() -> OutputSpec {
         OutputSpec { kind: OutputKind::Embedding, has_embedding: true, ..OutputSpec::default() }
+    }
+
+    /// Describes the result of the second model for one box, if there is one. It has all the options
+    /// that a detector does not use.
+    pub fn of_crops(&self) -> Option<OutputSpec> {
+        Some(OutputSpec {
+            kind: self.each_box?,
+            threshold: None,
+            kept: Vec::new(),
+            tiling: None,
+            each_box: None,
+            ..self.clone()
+        })
+    }
+
+    /// Returns how the images are decoded.
+    pub fn decoding(&self) -> Decoding {
+        match self.tiling {
+            Some(_) => Decoding::Tiled,
+            None if self.is_full_decode => Decoding::Full,
+            None => Decoding::Reduced,
+        }
     }
 
     /// Returns whether each row is small enough for the log.

@@ -26,6 +26,8 @@ pub struct ModelIdentity {
     pub aspects: BTreeMap<String, String>,
     /// The hub's repository and commit, if it came from there. Only the aspects are compared.
     pub commit: Option<HubCommit>,
+    /// The same for the model that runs on each box.
+    pub each_box_commit: Option<HubCommit>,
 }
 
 /// A commit on Hugging Face.
@@ -69,6 +71,8 @@ pub enum ModelOrigin {
     /// A transformers or timm model in the directory at this absolute path, on the machine of the
     /// client that exported it.
     Checkpoint(String),
+    /// A detector, and a model that runs on each of its boxes. The text names both.
+    Chain(String),
 }
 
 impl ModelOrigin {
@@ -84,6 +88,7 @@ impl fmt::Display for ModelOrigin {
             ModelOrigin::ModelDirectory => f.write_str("the model directory of a node"),
             ModelOrigin::OnnxFile(name)
             | ModelOrigin::Hub(name)
+            | ModelOrigin::Chain(name)
             | ModelOrigin::Checkpoint(name) => f.write_str(name),
             ModelOrigin::LinearProbe { trained_on: Some(examples) } => {
                 write!(f, "trained on {examples}")

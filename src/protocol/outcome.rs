@@ -79,7 +79,7 @@ impl Outcome {
             Outcome::Row(RowBytes(bytes)) if bytes.len() > RESULT_BYTES_MAX => {
                 *self = Outcome::Error(format!(
                     "the row has {} bytes, and the limit is {RESULT_BYTES_MAX}: use a model with a \
-                     smaller output",
+                     smaller output, or a higher --threshold",
                     bytes.len()
                 ));
             }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::accuracy::Accuracy;
 use crate::downloads::{DownloadOrder, DownloadReport};
-use crate::job::{JobSpec, OutputSpec};
+use crate::job::{Decoding, JobSpec, OutputSpec};
 use crate::listing::{Access, Cursor, CursorId, Findings, ListRequest, ListedPage, SharedFile};
 use crate::model::{Model, ModelKey};
 use crate::omissions::Tally;
@@ -238,8 +238,8 @@ pub struct AssignedInput {
 pub struct PrefetchHint {
     /// The model that the inputs are for.
     pub model: ModelKey,
-    /// See [`OutputSpec::is_full_decode`].
-    pub is_full_decode: bool,
+    /// How their job decodes them.
+    pub decoding: Decoding,
     /// The inputs to prefetch.
     pub inputs: Vec<AssignedInput>,
 }
@@ -252,6 +252,9 @@ pub struct TaskResult {
     /// The outcomes, each with the index of its input in the job. An input without one is returned
     /// for another attempt, because its runner has died, or the task took too long or too many bytes.
     pub rows: Vec<(u32, Outcome)>,
+    /// The inputs with more tiles or boxes than fit into one task. The worker continues where it has
+    /// stopped if they are in its next task of this job.
+    pub suspended: Vec<u32>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
     /// The time from its arrival to its end.
@@ -268,6 +271,7 @@ impl TaskResult {
         TaskResult {
             id,
             rows,
+            suspended: Vec::new(),
             waited,
             duration: Duration::ZERO,
             stages: StageTimes::default(),

@@ -46,7 +46,7 @@ const SWITCH_VARIABLE: &str = "DLC_SANDBOX";
 /// Names the scratch directory of a process with a GPU. Mesa looks for this name.
 const SCRATCH_VARIABLE: &str = "XDG_RUNTIME_DIR";
 /// Size limit of a response, in bytes.
-pub const RESPONSE_BYTES_MAX: usize = 1 << 30;
+pub const RESPONSE_BYTES_MAX: usize = 2 << 30;
 /// Size limit of a workload's error as JSON, in bytes.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 // The last byte of a response.

@@ -60,6 +60,8 @@ enum InputState {
     Deferred,
     /// Deferred before, and now left to this node until the next [`Backlog::reserve_deferred`].
     Reserved(NodeId),
+    /// This node has done a part of it. See [`crate::suspension`].
+    Suspended(NodeId),
     /// Part of this many tasks that are on time.
     Running(u32),
     /// Its row is accepted but not yet applied: it is buffered for a segment, or
@@ -105,6 +107,8 @@ pub(super) struct Backlog {
     urls: BTreeMap<u32, InputState>,
     /// Whether an input has ever been held.
     has_holders: bool,
+    /// The tracked inputs that have ever been suspended.
+    partial: BTreeSet<u32>,
 }
 
 impl Backlog {
@@ -158,9 +162,9 @@ impl Backlog {
         self.window_end
     }
 
-    /// Returns the number of inputs that are running or computed.
+    /// Returns the number of inputs that are running, suspended or computed.
     pub(super) fn served(&self) -> u64 {
-        self.count(|state| matches!(state, Running(_) | Computed)) as u64
+        self.count(|state| matches!(state, Running(_) | Suspended(_) | Computed)) as u64
     }
 
     /// Returns the number of inputs that are waiting or running, given the job's applied rows.
@@ -190,6 +194,7 @@ impl Backlog {
                 self.set(input, None);
                 self.failures.remove(&input);
                 self.urls.remove(&input);
+                self.partial.remove(&input);
             }
         }
         self.total = job.total as u32;
@@ -243,12 +248,13 @@ impl Backlog {
 
     /// Returns whether `node` may take such an input.
     pub(super) fn has_new_work_for(&self, node: &NodeId) -> bool {
-        self.by_state.keys().any(|state| match state {
-            Held(holder) | Downloaded(holder) => holder == node,
-            // A node has the images of its shards in memory, and another would read them again.
-            Hinted(holder) => holder == node || !self.has_holders,
-            _ => is_waiting(state),
-        })
+        !self.is_suspended_on(node)
+            && self.by_state.keys().any(|state| match state {
+                Held(holder) | Downloaded(holder) => holder == node,
+                // A node has the images of its shards in memory, and another would read them again.
+                Hinted(holder) => holder == node || !self.has_holders,
+                _ => is_waiting(state),
+            })
     }
 
     pub(super) fn has_holders(&self) -> bool {
@@ -286,6 +292,37 @@ impl Backlog {
         held.is_some_and(|held| held.range(inputs).next().is_some())
     }
 
+    /// Leaves `input` to `node`, unless another node is at work on it too.
+    pub(super) fn suspend(&mut self, node: &NodeId, input: u32) {
+        self.partial.insert(input);
+        self.failures.entry(input).and_modify(|history| history.is_set_aside = false);
+        if !matches!(self.states.get(&input), Some(Running(_) | Suspended(_))) {
+            self.set(input, Some(Suspended(node.clone())));
+        }
+    }
+
+    /// Returns whether an input without a row has ever been suspended.
+    pub(super) fn has_partial(&self) -> bool {
+        !self.partial.is_empty()
+    }
+
+    pub(super) fn suspended(&self, node: &NodeId) -> impl Iterator<Item = u32> + use<'_> {
+        self.inputs(&Suspended(node.clone()))
+    }
+
+    pub(super) fn is_suspended_on(&self, node: &NodeId) -> bool {
+        self.has_partial() && self.suspended(node).next().is_some()
+    }
+
+    /// Requeues the inputs that are suspended on nodes other than `able`.
+    pub(super) fn release_suspended_but(&mut self, able: &[&NodeId]) {
+        let is_stranded =
+            |state: &InputState| matches!(state, Suspended(node) if !able.contains(&node));
+        for input in Vec::from_iter(self.sets(is_stranded).flatten().copied()) {
+            self.set(input, Some(self.waiting_state(input)));
+        }
+    }
+
     /// Tracks `input` as a URL, which waits for [`Backlog::set_downloaded`].
     pub(super) fn add_url(&mut self, input: u32) {
         self.urls.insert(input, Downloading);
@@ -320,6 +357,9 @@ impl Backlog {
 
     /// Returns whether an input is waiting that `node` may take.
     pub(super) fn has_work_for(&self, node: &NodeId, is_only_node: impl Fn() -> bool) -> bool {
+        if self.is_suspended_on(node) {
+            return false;
+        }
         self.has_new_work_for(node)
             || self.by_state.contains_key(&Reserved(node.clone()))
             || self.next_retry(node, is_only_node).is_some()
@@ -506,6 +546,8 @@ impl Backlog {
         self.states.get(&input) == Some(&Running(1))
             && !self.failures.contains_key(&input)
             && !self.is_url(input)
+// The second node would start over.
+&& !self.partial.contains(&input)
     }
 
     pub(super) fn needs_row(&self, job: &Job, input: u32) -> bool {

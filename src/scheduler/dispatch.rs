@@ -69,6 +69,10 @@ impl Scheduler {
         if let Some((node, job, inputs)) = self.next_recheck(now) {
             return self.assign(now, jobs, node, job, inputs, holders);
         }
+        if let Some((node, job, inputs)) = self.next_resumption(now) {
+            self.competition_stale = true;
+            return self.assign(now, jobs, node, job, inputs, holders);
+        }
         let found = self
             .free_nodes()
             .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)));
@@ -170,6 +174,7 @@ impl Scheduler {
             return;
         }
         self.competition_stale = false;
+        self.release_stranded_inputs();
         let with_work: Vec<&ActiveJob> =
             self.jobs.values().filter(|active| active.has_work()).collect();
         // A node that can run none of these jobs favors none, and must not end their competition.
@@ -219,7 +224,7 @@ impl Scheduler {
     }
 
     /// Selects the job with the smallest pass. Ties go to the newest job, which may be short.
-    fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
+    pub(super) fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.fairness.pass <= best.fairness.pass);
@@ -277,7 +282,7 @@ impl Scheduler {
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
         // The message may be lost. A duplicate is harmless, because a token is valid only once.
         task.resend = Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone()));
-        Some(SchedulerOutput::Assign(node, assignment))
+        Some(SchedulerOutput::Assign(node, assignment.into()))
     }
 
     /// Returns for how long `node` has waited for its next task of `job`. A free node gets a task as
@@ -333,7 +338,8 @@ impl Scheduler {
         for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
             let pass = active.fairness.pass;
             let index = next.partition_point(|(before, _)| *before < pass);
-            if index < PREFETCH_JOBS_MAX && record.can_run(active) {
+            // An image for tiles would wait long, and take much memory.
+            if index < PREFETCH_JOBS_MAX && record.can_run(active) && !active.is_tiled {
                 next.insert(index, (pass, *id));
                 next.truncate(PREFETCH_JOBS_MAX);
             }
@@ -347,8 +353,8 @@ impl Scheduler {
             let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size, depth_max);
             let model = active.model.clone();
             let inputs = self.assigned_inputs(&inputs, job);
-            let is_full_decode = job.spec.output.is_full_decode;
-            (!inputs.is_empty()).then_some(PrefetchHint { model, is_full_decode, inputs })
+            let decoding = job.spec.output.decoding();
+            (!inputs.is_empty()).then_some(PrefetchHint { model, decoding, inputs })
         };
         next.into_iter().filter_map(hint).collect()
     }
@@ -376,7 +382,7 @@ impl ActiveJob {
         nodes: usize,
         is_alone: bool,
     ) -> usize {
-        let parallelism = record.parallelism();
+        let parallelism = if self.is_tiled { 1 } else { record.parallelism() };
         let query = self.query_time(node);
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;

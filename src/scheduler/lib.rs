@@ -62,6 +62,7 @@ mod retries;
 mod sealing;
 pub mod sources;
 mod suspects;
+mod suspension;
 #[cfg(test)]
 mod tests;
 mod timer;
@@ -135,7 +136,7 @@ type Nodes = BTreeMap<NodeId, WorkerRecord>;
 pub enum SchedulerOutput {
     /// Send the assignment to this node, which may be the leader itself. The caller must first fill
     /// in the holders of the inputs, and locate the parameters.
-    Assign(NodeId, Assignment),
+    Assign(NodeId, Box<Assignment>),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
     /// Append this command to the log.
@@ -186,6 +187,8 @@ struct WorkerRecord {
     misses: BTreeMap<JobId, Misses>,
     /// The jobs of which it has read an input.
     has_read: BTreeSet<JobId>,
+    /// Until then, other work goes before its [suspended](suspension) inputs.
+    resume_at: Time,
 }
 
 impl WorkerRecord {
@@ -201,6 +204,10 @@ impl WorkerRecord {
         let has_access =
             matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
         self.has_loaded(&job.model) && (has_access || !job.is_listed)
+    }
+
+    fn is_late(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| task.late)
     }
 
     /// Returns whether the node gets the ordinary tasks of the job.
@@ -228,6 +235,10 @@ struct ActiveJob {
     model: ModelKey,
     /// Whether its inputs are read in place.
     is_listed: bool,
+    /// Whether its inputs are cut into tiles. Each may be huge, and has work for a whole node.
+    is_tiled: bool,
+    /// When a node last [suspended](suspension) one of its inputs.
+    last_suspension: Option<Time>,
     fairness: StrideState,
     /// See [`JobSpec::batch_size`](dlc_protocol::job::JobSpec::batch_size).
     batch: Option<u32>,
@@ -265,6 +276,8 @@ impl ActiveJob {
             id: job.id,
             model: job.model.key(),
             is_listed: job.inputs.listing().is_some(),
+            is_tiled: job.spec.output.tiling.is_some(),
+            last_suspension: None,
             fairness: StrideState::new(
                 job.spec.batch_size.unwrap_or(BATCH_MAX),
                 job.spec.weight,
@@ -436,7 +449,7 @@ impl Scheduler {
         let late = |(name, node): (&NodeId, &WorkerRecord)| {
             let task = node.task.as_ref();
             let seconds = task.map_or(0, |task| now.since(task.dispatched).as_secs());
-            let reason = if task.is_some_and(|task| task.late) {
+            let reason = if node.is_late() {
                 format!(
                     "has made no progress for {seconds} s, so its task was reassigned. Restart it \
                      if this persists"
@@ -532,6 +545,7 @@ impl Scheduler {
             // The node keeps the task: it can run no other (guarantee P8), and its result may still
             // be the first to arrive.
             task.late = true;
+            self.competition_stale = true;
             let job = task.job;
             let inputs = task.inputs.clone();
             self.release(now, job, &inputs);
@@ -550,14 +564,18 @@ impl Scheduler {
 
     /// Returns when `task` becomes late, or `None` if it already is.
     fn deadline(&self, task: &Task) -> Option<Time> {
-        let time = match self.jobs.get(&task.job).map(|active| active.slowest_query) {
+        let active = self.jobs.get(&task.job);
+        let time = match active.map(|active| active.slowest_query) {
             // The slowest query counts and not the mean, so that a slow machine does not look hung.
             Some(Some(query)) => query * task.inputs.len() as u32 * DEADLINE_FACTOR,
             Some(None) => DEADLINE_UNMEASURED,
             // The job has ended without this task.
             None => Duration::ZERO,
         };
-        (!task.late).then(|| task.dispatched + time.max(DEADLINE_MIN))
+        // Earlier images say nothing about how long it takes to read and decode 400 megapixels.
+        let is_tiled = active.is_some_and(|active| active.is_tiled);
+        let time_min = if is_tiled { DEADLINE_UNMEASURED } else { DEADLINE_MIN };
+        (!task.late).then(|| task.dispatched + time.max(time_min))
     }
 
     /// Returns the next output. After each event, call it until it returns `None`.
@@ -602,7 +620,7 @@ impl Scheduler {
             let resend = node.task.as_mut()?.resend.as_mut();
             let (at, assignment) = resend.filter(|(at, _)| *at <= now)?;
             *at = now + ASSIGN_RESEND_INTERVAL;
-            Some(SchedulerOutput::Assign(name.clone(), assignment.clone()))
+            Some(SchedulerOutput::Assign(name.clone(), assignment.clone().into()))
         })
     }
 

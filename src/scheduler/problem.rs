@@ -30,6 +30,11 @@ impl Scheduler {
         if job.paused || job.idle_time(uptime) < STALL_TIME {
             return None;
         }
+        if active.backlog.has_partial()
+            && active.last_suspension.is_some_and(|at| now.since(at) < STALL_TIME)
+        {
+            return Some("images with many tiles or boxes are still being computed".into());
+        }
         let files = self.files.get(&job.id);
         // Causes come before their symptoms: a lost file also keeps the model from loading.
         let cause = (files.and_then(|files| files.explain(job)))

@@ -108,18 +108,19 @@ impl Scheduler {
         // Dead URLs take no time, and would make the model look fast.
         let is_timed = |(_, outcome): &&(u32, Outcome)| !matches!(outcome, Outcome::Unreadable(_));
         let outcome_count = result.rows.iter().filter(is_timed).count().min(task.inputs.len());
-        let rows = self.accept_outcomes(now, job, node, &task, result.rows);
+        let rows = self.accept_outcomes(now, job, node, &task, result.rows, &result.suspended);
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let elapsed = now.since(task.dispatched);
         let queries = outcome_count as u32;
-        active.slowest_query = active.slowest_query.max(elapsed.checked_div(queries));
+        let begun = queries + result.suspended.len() as u32;
+        active.slowest_query = active.slowest_query.max(elapsed.checked_div(begun));
         active.awaits_source = (job.is_listing() || active.backlog.has_urls()) && !active.is_held();
         let mut stages = result.stages;
         // The node cannot measure how long the assignment and the result were under way.
         stages.add(Stage::Waiting, elapsed.saturating_sub(result.duration));
         stages.merge(&task.idle);
-        // A task without any accepted row says nothing about the node's speed.
-        if !rows.is_empty() && queries > 0 {
+        // A task without any progress says nothing about the node's speed.
+        if !rows.is_empty() && queries > 0 || begun > queries {
             let stats = active.node_stats.entry(node.clone()).or_default();
             stats.queries += queries;
             stats.elapsed += elapsed;
@@ -128,6 +129,9 @@ impl Scheduler {
         let warnings = self.count_warnings(job, &rows, &result.warnings);
         let rows = TaskRows { node: node.clone(), elapsed, stages, arrived: now, rows, warnings };
         self.end_task(job, &task, rows);
+        if !result.suspended.is_empty() {
+            self.suspend(now, job, node, &result.suspended, elapsed);
+        }
     }
 
     /// Counts those of a task's `warnings` that concern its accepted `rows`.
@@ -160,9 +164,10 @@ impl Scheduler {
         node: &NodeId,
         task: &Task,
         mut outcomes: Vec<(u32, Outcome)>,
+        suspended: &[u32],
     ) -> Vec<(u32, Outcome)> {
         outcomes.truncate(task.inputs.len());
-        let evidence = self.weigh_outcomes(now, job, node, task, &outcomes);
+        let evidence = self.weigh_outcomes(now, job, node, task, &outcomes, suspended);
         let has_failure = outcomes.iter().any(|(_, outcome)| outcome.is_error());
         let readers =
             if has_failure { self.readers(&self.jobs[&job.id]) } else { Readers::default() };

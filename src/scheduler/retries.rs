@@ -62,9 +62,7 @@ impl Scheduler {
     /// Returns the nodes that must try an input of `active` before it gets an error row.
     pub(crate) fn readers(&self, active: &ActiveJob) -> Readers {
         // A node whose task is late may hang forever, and no input must wait for its strike.
-        let can_read = |node: &WorkerRecord| {
-            node.can_run(active) && node.task.as_ref().is_none_or(|task| !task.late)
-        };
+        let can_read = |node: &WorkerRecord| node.can_run(active) && !node.is_late();
         let nodes = self.nodes.iter().filter(|(_, node)| can_read(node));
         Readers {
             nodes: nodes.map(|(name, _)| name.clone()).collect(),
@@ -139,19 +137,22 @@ impl Scheduler {
         node: &NodeId,
         task: &Task,
         outcomes: &[(u32, Outcome)],
+        suspended: &[u32],
     ) -> Evidence {
         let (Some(active), Some(record)) = (self.jobs.get_mut(&job.id), self.nodes.get_mut(node))
         else {
             return Evidence::Inconclusive;
         };
-        if outcomes.iter().any(|(_, outcome)| outcome.row().is_ok()) {
+        let rows = outcomes.iter().filter(|(_, outcome)| outcome.row().is_ok());
+        let read = rows.map(|(input, _)| input).chain(suspended);
+        if read.clone().next().is_some() {
             record.has_read.insert(job.id);
         }
         // A URL says nothing about the files and objects of its list.
         let outcomes = outcomes.iter().filter(|(input, _)| !active.backlog.is_url(*input));
-        let mut read = outcomes.clone().filter(|(_, outcome)| outcome.row().is_ok());
+        let mut read = read.filter(|input| !active.backlog.is_url(**input));
         let has_read = read.clone().next().is_some();
-        let has_read_control = read.any(|(input, _)| task.control == Some(*input));
+        let has_read_control = read.any(|input| task.control == Some(*input));
         active.controls.failures += usize::from(task.control.is_some() && !has_read_control);
         let was_cut_off = record.cut_off(job.id).is_some();
         let reason = outcomes.rev().find_map(|(_, outcome)| match outcome {

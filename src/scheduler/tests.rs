@@ -328,7 +328,7 @@ impl Leader {
         while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holders) {
             match output {
                 SchedulerOutput::Assign(to, task) => {
-                    self.tasks.insert(to, task);
+                    self.tasks.insert(to, *task);
                     self.sent += 1;
                 }
                 SchedulerOutput::Propose(tasks) => self.proposals.push(tasks),

@@ -178,13 +178,16 @@ fn recorded_settings(
     })
 }
 
-/// Returns the commit of the hub model with which a table was computed. May block.
+/// Returns the commits of the hub models with which a table was computed. May block.
 ///
 /// # Errors
 /// The destination is missing, or its storage fails.
-pub fn recorded_commit(storage: &dyn Storage) -> Result<Option<HubCommit>, StorageError> {
+pub fn recorded_commits(storage: &dyn Storage) -> Result<Vec<HubCommit>, StorageError> {
     let contents = Contents::list(storage, "", IfForeign::Stop)?;
-    Ok(recorded_settings(storage, &contents)?.and_then(|settings| settings.recipe.commit))
+    let Some(Settings { recipe, .. }) = recorded_settings(storage, &contents)? else {
+        return Ok(Vec::new());
+    };
+    Ok(recipe.commit.into_iter().chain(recipe.each_box_commit).collect())
 }
 
 /// Fails if one of `parts` belongs to a table with other settings.

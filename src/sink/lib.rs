@@ -57,7 +57,7 @@ mod unclaimed;
 mod v1;
 mod writer;
 
-pub use self::admission::recorded_commit;
+pub use self::admission::recorded_commits;
 pub use self::contents::list_parts;
 pub use self::earlier::EarlierRows;
 pub use self::environment::{

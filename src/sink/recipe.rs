@@ -20,6 +20,8 @@ pub(crate) struct Recipe {
     #[serde(default)]
     pub(crate) identity: BTreeMap<String, String>,
     pub(crate) commit: Option<HubCommit>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) each_box_commit: Option<HubCommit>,
     /// An option with its default is left out, so that adding one to the program changes no recipe.
     pub(crate) options: BTreeMap<String, Value>,
     embedding_length: Option<u32>,
@@ -38,6 +40,9 @@ impl Recipe {
             ("embeddings", json!(output.has_embedding)),
             ("normalize", json!(output.is_normalized)),
             ("full-decode", json!(output.is_full_decode)),
+            ("tile", json!(output.tiling.map(|tiling| tiling.size))),
+            ("overlap", json!(output.tiling.map(|tiling| tiling.overlap))),
+            ("each-box", json!(output.each_box)),
             ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
             ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
             ("column", json!(spec.column)),
@@ -50,6 +55,7 @@ impl Recipe {
             digest: spec.model.digest.to_string(),
             identity: parts.model.aspects.clone(),
             commit: parts.model.commit.clone(),
+            each_box_commit: parts.model.each_box_commit.clone(),
             options: options.map(|(name, value)| (name.into(), value)).collect(),
             embedding_length: parts.embedding_length,
             raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
@@ -59,7 +65,7 @@ impl Recipe {
     /// Says why `wanted` would read or write other columns, after the words "computed with".
     pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
         // Another task implies other options, so it comes first.
-        let mut names = vec!["task", "embeddings", "keep", "column"];
+        let mut names = vec!["task", "each-box", "embeddings", "keep", "column"];
         if self.is_classifier() && wanted.is_classifier() {
             names.remove(0);
         }
@@ -115,15 +121,17 @@ impl Recipe {
         task.is_some_and(OutputKind::is_classifier)
     }
 
-    /// Returns whether the rows have the column `top`.
+    /// Returns whether the rows, or their crops, have the column `top`.
     fn has_ranking(&self) -> bool {
-        self.is_classifier()
-            && ["top", "threshold"].iter().any(|name| self.options.contains_key(*name))
+        let has = |name| self.options.contains_key(name);
+        has("top") || self.is_classifier() && has("threshold")
     }
 
     fn describe_option(&self, name: &str) -> String {
         match self.options.get(name) {
             Some(_) if name == "labels" => "other --labels".into(),
+            Some(pixels) if name == "overlap" => format!("an --overlap of {pixels} pixels"),
+            Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
             Some(Value::Bool(_)) => format!("the option --{name}"),
             Some(value) => format!("the option --{name} {value}"),
             None => format!("no option --{name}"),

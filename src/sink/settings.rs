@@ -126,7 +126,10 @@ impl Settings {
         }
         match self.recipe.describe_other_values(&new, parts.legacy_digest) {
             // A local copy of a hub model does not know its commit.
-            None => new.commit = new.commit.or(self.recipe.commit.take()),
+            None => {
+                new.commit = new.commit.or(self.recipe.commit.take());
+                new.each_box_commit = new.each_box_commit.or(self.recipe.each_box_commit.take());
+            }
             Some(_) if parts.allowed_changes.contains(&TableChange::Model) => {
                 self.earlier_models.push(self.recipe.clone());
             }

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dlc_image::ImageError;
 use dlc_protocol::listing::{Access, RelativePath};
 use dlc_protocol::scheme::SchemeError;
 use dlc_protocol::selection::{UnsupportedFormat, glob_like};
@@ -102,6 +103,9 @@ pub enum FileError {
     /// The entry of a list has more than this many bytes.
     #[error("the file exceeds {} MiB", .0 >> 20)]
     TooLarge(u64),
+    /// This node has too little memory for the file.
+    #[error(transparent)]
+    Memory(ImageError),
     /// The URL was not downloaded.
     #[error(transparent)]
     Web(#[from] WebError),
@@ -119,6 +123,7 @@ impl FileError {
         use FileError::{Changed, LeavesShares, Missing, NotRegular, TooLarge, Unreadable};
         const CAUSES: [Errno; 4] = [Errno::ACCESS, Errno::PERM, Errno::NAMETOOLONG, Errno::INVAL];
         match self {
+            FileError::Memory(_) => true,
             Unreadable(cause) => CAUSES.contains(cause),
             _ => matches!(self, Missing | NotRegular | LeavesShares | Changed | TooLarge(_)),
         }

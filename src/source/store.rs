@@ -75,7 +75,10 @@ pub trait Store: Send + Sync {
     fn read_whole(&self, file: &RelativePath, bytes_max: u64) -> Result<Vec<u8>, SourceError> {
         match self.stamp(file)? {
             stamp if stamp.bytes > bytes_max => Err(FileError::TooLarge(bytes_max).into()),
-            stamp => self.read(&FilePart::whole(file.clone(), stamp)),
+            stamp => {
+                dlc_image::check_memory(stamp.bytes).map_err(FileError::Memory)?;
+                self.read(&FilePart::whole(file.clone(), stamp))
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// `Integer`, floats are `Double`, structs are `Fields`, and a map is a `List` of `Struct`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Value {
-    /// No value. Only kept values have it inside a list or a struct.
+    /// No value. Only kept values and optional fields have it inside a list or a struct.
     Null,
     /// A [`ColumnType::Text`](crate::ColumnType::Text).
     Text(String),

@@ -27,6 +27,8 @@ pub enum ColumnType {
     /// The bytes of a PNG file, as a whole column. A table has them as Hugging Face stores an image:
     /// a struct of `bytes` and a null `path`.
     Png,
+    /// A field of a struct that has this type, or is null. Any whole column can be null.
+    Optional(Box<ColumnType>),
 }
 
 impl ColumnType {

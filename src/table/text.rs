@@ -104,6 +104,10 @@ struct JsonValue<'a>(&'a ColumnType, &'a Value);
 impl Serialize for JsonValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match *self {
+            JsonValue(ColumnType::Optional(_), Value::Null) => serializer.serialize_none(),
+            JsonValue(ColumnType::Optional(kind), value) => {
+                JsonValue(kind, value).serialize(serializer)
+            }
             JsonValue(ColumnType::Text, Value::Text(text)) => serializer.serialize_str(text),
             JsonValue(ColumnType::Integer, Value::Integer(number)) => number.serialize(serializer),
             JsonValue(ColumnType::Float, Value::Float(number)) => {

@@ -10,6 +10,7 @@
 | `checkpoints` | pickles, PEFT adapters, open_clip, and a detector that pads |
 | `workloads` | published workloads, each with its own library and its own transform |
 | `maps` | segmentation and depth, with random weights, and their memory at 12 megapixels |
+| `regions` | tiles against SAHI, and DETR with ResNet-18 on each box against a loop, also in time |
 | `full-decode` | ResNet-18 and DINOv2 on 12-megapixel JPEGs and panoramas |
 | `large` | a model of 2.5 GB on two nodes, and the memory of its runners |
 | `preprocessing` | FUNCTIONS generated preprocessing functions, 500 by default, from SEED |
@@ -199,6 +200,12 @@ def test_maps():
     judge_all(maps.CASES, photographs(5))
 
 
+def test_regions():
+    import regions
+
+    judge_all(regions.CASES, photographs(10))
+
+
 def test_full_decode():
     import large_inputs
 
@@ -232,6 +239,7 @@ PARTS = {
     "checkpoints": test_checkpoints,
     "workloads": test_workloads,
     "maps": test_maps,
+    "regions": test_regions,
     "full-decode": test_full_decode,
     "large": test_large,
     "preprocessing": test_preprocessing,

@@ -8,13 +8,12 @@ cd "$(dirname "$0")/../.."
 DLC_PYTHON=$(tests/models/python.sh -c 'import sys; print(sys.executable)')
 export DLC_PYTHON
 venv=$(cache_dir)/model-tests
-stamp=$(echo "$DLC_PYTHON" && cat tests/models/requirements*.txt)
+stamp=$(echo "$DLC_PYTHON" && cat tests/models/requirements.txt)
 if [ "$(cat "$venv/installed" 2>/dev/null)" != "$stamp" ]; then
     "$DLC_PYTHON" -m venv --clear "$venv"
     site='import sysconfig; print(sysconfig.get_path("purelib"))'
     "$DLC_PYTHON" -c "$site" >"$("$venv/bin/python" -c "$site")/exporter.pth"
-    "$venv/bin/pip" install --quiet --requirement tests/models/requirements.txt
-    "$venv/bin/pip" install --quiet --no-deps --requirement tests/models/requirements-yolo.txt
+    install_requirements "$venv" tests/models/requirements.txt
     echo "$stamp" >"$venv/installed"
 fi
 export PYTHONPATH=$PWD/src/python:$PWD/tests/python/preprocessing

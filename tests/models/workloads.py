@@ -5,8 +5,12 @@ small and random. Random detectors amplify a difference of one level, so their b
 images that need no resize. The verification compares the tensors of other images.
 """
 
+import functools
 import os
+import sys
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import cv2
 import numpy as np
@@ -25,6 +29,7 @@ from torch_modules import apply, compare_scores, with_weights
 
 # Rounding decides which of two nearly equal boxes suppresses the other.
 MATCHED_SHARE_MIN = 0.95
+TRAP_LABELS = ["animal", "person", "vehicle"]
 
 
 def resized(photographs, name, sizes):
@@ -99,28 +104,35 @@ def open_clip_tower(photographs):
     return compare_embeddings(rows, apply(clip.visual, transform, images).tolist())
 
 
+@functools.cache
 @torch.no_grad()
-def megadetector(photographs):
+def build_megadetector(photographs):
     """YOLOv5 with four scales at 1,280 pixels, padded to its stride of 64."""
     import yolov5
     from yolov5.models.yolo import Model
     from yolov5.utils.augmentations import letterbox
-    from yolov5.utils.general import non_max_suppression, scale_boxes
 
     def preprocess(image):
         padded = letterbox(np.asarray(image), new_shape=1280, stride=64, auto=True)[0]
         return torch.from_numpy(np.ascontiguousarray(padded.transpose(2, 0, 1))).float() / 255
 
     torch.manual_seed(0)
-    labels = ["animal", "person", "vehicle"]
-    module = Model(Path(yolov5.__file__).parent / "models/hub/yolov5n6.yaml", nc=len(labels))
+    module = Model(Path(yolov5.__file__).parent / "models/hub/yolov5n6.yaml", nc=len(TRAP_LABELS))
     calibrate_on(randomize(module), preprocess(Image.open(min(photographs.iterdir())))[None])
     # As YOLOv5's own export with --dynamic does.
     module.model[-1].dynamic = module.model[-1].export = True
     module.model[-1].inplace = False
     model = dlc.Model.from_torch(
-        module, preprocess, labels=labels, nms={"iou": 0.45, "boxes_max": 300}
+        module, preprocess, labels=TRAP_LABELS, nms={"iou": 0.45, "boxes_max": 300}
     )
+    return module, preprocess, model
+
+
+@torch.no_grad()
+def megadetector(photographs):
+    from yolov5.utils.general import non_max_suppression, scale_boxes
+
+    module, preprocess, model = build_megadetector(photographs)
     directory = resized(photographs, "camera-traps", [(1280, 960), (1280, 723), (850, 1280)])
     rows, images = infer(model, directory, "--threshold", 0.001)
     expected = []
@@ -129,7 +141,75 @@ def megadetector(photographs):
         [found] = non_max_suppression(module(tensor)[0], conf_thres=0.001)
         scale_boxes(tensor.shape[2:], found[:, :4], image.size[::-1])
         expected.append(found)
-    return compare_boxes(rows, expected, labels)
+    return compare_boxes(rows, expected, TRAP_LABELS)
+
+
+class Species(torch.nn.Module):
+    """A trained ResNet with the input of SpeciesNet's classifier."""
+
+    def __init__(self):
+        super().__init__()
+        self.resnet = with_weights(torchvision.models.resnet18(), "resnet18.a1_in1k")
+
+    def forward(self, pixels):
+        return self.resnet((pixels.permute(0, 3, 1, 2) - 0.45) / 0.225)
+
+
+def import_speciesnet():
+    """Its logging, its downloads and its geofence are not needed, and not installed."""
+    for name in ["absl", "cloudpathlib", "humanfriendly", "kagglehub", "reverse_geocoder"]:
+        sys.modules.setdefault(name, mock.MagicMock())
+    import speciesnet
+
+    return speciesnet
+
+
+@torch.no_grad()
+def species_net(photographs):
+    """The package's own code detects and crops. Only the weights of its two models are others."""
+    library = import_speciesnet()
+    module, _, model = build_megadetector(photographs)
+    detector = object.__new__(library.SpeciesNetDetector)
+    vars(detector).update(model=module, device="cpu")
+    classifier = object.__new__(library.SpeciesNetClassifier)
+    classifier.model_info = SimpleNamespace(type_="always_crop")
+
+    def preprocess(image, box=(0, 0, 1, 1)):
+        [crop] = classifier.preprocess(image.convert("RGB"), [library.BBox(*box)])
+        return torch.from_numpy(crop.arr / 255).float()
+
+    species = Species().eval()
+    names = [f"species {index}" for index in range(1000)]
+    second = dlc.Model.from_torch(species, preprocess, labels=names)
+    directory = resized(photographs, "species", [(1280, 960), (850, 1280)])
+    found = {
+        file.name: detector.predict("", detector.preprocess(Image.open(file)))["detections"]
+        for file in directory.iterdir()
+    }
+    # Random weights give hundreds of boxes.
+    threshold = sorted(one["conf"] for boxes in found.values() for one in boxes)[-60]
+    rows, images = infer(
+        model, directory, "--threshold", threshold, "--each-box", second, "--top", 3
+    )
+    results = []
+    scores = []
+    for row, image in zip(rows, images):
+        sides = np.tile(image.size, 2)
+        for box in row["boxes"]:
+            left, top, right, bottom = np.round(box["box"])
+            own = [left, top, right - left, bottom - top]
+            fractions = [one["bbox"] for one in found[row["file"]]]
+            nearest = min(fractions, key=lambda other: abs(other * sides - own).max())
+            require(abs(nearest * sides - own).max() < 0.01, f"the box {own} has no counterpart")
+            results.append(box["crop"])
+            # SpeciesNet stores whole pixels as fractions, and truncates when it multiplies them
+            # back, which loses a pixel at random. dlc does not imitate that.
+            variants = [nearest + 0.01 / sides, nearest]
+            scores.append(species(torch.stack([preprocess(image, one) for one in variants])))
+    exact, truncated = torch.stack(scores, 1).softmax(2)
+    equal = sum(crop["label"] == names[best] for crop, best in zip(results, truncated.argmax(1)))
+    verdict = compare_scores(results, exact, names)
+    return f"{len(results)} crops, {verdict}. With its lost pixels, {equal} labels are equal"
 
 
 def calibrate_on(module, pixels):
@@ -206,6 +286,7 @@ CASES = {
     "RetinaNet": retinanet,
     "open_clip": open_clip_tower,
     "MegaDetector": megadetector,
+    "SpeciesNet": species_net,
     "Ultralytics": ultralytics_file,
     "WD14": wd14_tagger,
 }

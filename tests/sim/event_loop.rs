@@ -22,6 +22,7 @@ use crate::clients::Clients;
 use crate::connections::Connections;
 use crate::host::{Host, PingInput};
 use crate::invariants::{InvariantChecker, Violation};
+use crate::long_inputs::LongInputs;
 use crate::network::{HostId, Network};
 use crate::node_io::Devices;
 use crate::parts::Parts;
@@ -119,6 +120,7 @@ pub struct Sim {
     pub shares: Shares,
     pub parts: Parts,
     pub poison: Poison,
+    pub long_inputs: LongInputs,
     pub clients: Clients,
     pub plan: Plan,
     pub streams: RngStreams,
@@ -178,6 +180,7 @@ impl Sim {
             shares: Shares::default(),
             parts: Parts::default(),
             poison: Poison::for_seed(seed),
+            long_inputs: LongInputs::for_seed(seed),
             clients: Clients::default(),
             checker: InvariantChecker::new(plan.node_count),
             plan,

@@ -30,6 +30,7 @@ use crate::disk;
 use crate::disk::Disk;
 use crate::disk_faults::DiskFaults;
 use crate::event_loop::{Action, BootId, Sim};
+use crate::long_inputs::Progress;
 use crate::network::HostId;
 
 /// Number of events that the kernel buffers for a paused process. Further datagrams are dropped.
@@ -81,6 +82,7 @@ pub struct Process {
     next_token: u64,
     /// The task that the infer thread is running.
     pub running_task: Option<AssignmentId>,
+    pub progress: Progress,
     pub downloads: crate::web::Downloads,
     pub loaded_models: BTreeSet<ModelKey>,
     /// Number of fetches in progress.
@@ -309,6 +311,7 @@ impl Sim {
             requests: BTreeMap::new(),
             next_token: 0,
             running_task: None,
+            progress: Progress::new(),
             downloads: BTreeMap::new(),
             loaded_models: BTreeSet::new(),
             active_fetches: 0,

@@ -765,6 +765,9 @@ impl Sim {
     /// P8: no task runs on two nodes. No input is part of more than two tasks, and two for each fault.
     pub fn check_task(&mut self, id: HostId, assignment: &Assignment) {
         for input in &assignment.inputs {
+            if self.is_resumed(id, assignment.job, input.index) {
+                continue;
+            }
             let input_of_job = (assignment.job, input.index);
             let runs = self.checker.assignment_counts.entry(input_of_job).or_default();
             *runs += 1;

@@ -33,6 +33,7 @@ mod invariants;
 mod job_controls;
 mod job_results;
 mod large_cluster;
+mod long_inputs;
 #[cfg(feature = "failpoints")]
 mod mutations;
 mod network;

@@ -308,9 +308,11 @@ impl Sim {
             elapsed += self.streams.devices.duration_between(service_time, service_time * 2);
         }
         let boot = self.boot_id(id);
+        let suspended = self.suspend_long_inputs(id, &assignment, &mut rows);
         let task = assignment.id;
-        // Occasionally the model's sandbox process exits.
-        let exited_model = (self.streams.devices.below(50) == 0).then(|| assignment.model.clone());
+        // Occasionally the model's sandbox process exits. It would take suspended inputs with it.
+        let has_exited = self.streams.devices.below(50) == 0 && suspended.is_empty();
+        let exited_model = has_exited.then(|| assignment.model.clone());
         self.after_in_process(elapsed, boot, move |sim| {
             let process = sim.hosts[id].process_mut().expect("node is running");
             process.running_task = None;
@@ -319,8 +321,8 @@ impl Sim {
             {
                 sim.handle_node(id, NodeEvent::ModelsEvicted(vec![exited_model]));
             }
-            let waited = Duration::ZERO;
-            sim.handle_node(id, NodeEvent::TaskDone(TaskResult::new(task, rows, waited)));
+            let result = TaskResult { suspended, ..TaskResult::new(task, rows, Duration::ZERO) };
+            sim.handle_node(id, NodeEvent::TaskDone(result));
         });
     }
 

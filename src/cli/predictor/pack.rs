@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_client::registry::ModelCopy;
-use dlc_client::{Client, jobs};
+use dlc_client::{Client, ClientError, jobs};
 use dlc_model::backend::Device;
-use dlc_model::postprocess::embedding;
+use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_predictor::{Predictor, RowSpec};
 use serde_json::json;
 
@@ -32,7 +32,7 @@ pub struct PackArguments {
 impl PackArguments {
     /// Packs a model that needs no node. Returns `None` if it is a name that only a node can resolve.
     pub fn pack_imported(&self) -> Option<Result<CommandOutput, CommandError>> {
-        let model = ModelCopy::import(&self.model, &self.options.request()).transpose()?;
+        let model = self.find(ModelCopy::import).transpose()?;
         Some(model.map_err(CommandError::from).and_then(|model| self.pack(model)))
     }
 
@@ -40,7 +40,20 @@ impl PackArguments {
         &self,
         client: &mut Client,
     ) -> Result<CommandOutput, CommandError> {
-        self.pack(ModelCopy::download(client, &self.model, &self.options.request())?)
+        let model = self.find(|name, request| ModelCopy::download(client, name, request).map(Some));
+        self.pack(model?.expect("a download finds its model or fails"))
+    }
+
+    /// Returns the model or the chain, unless `copy` does not know one of the names.
+    fn find(
+        &self,
+        mut copy: impl FnMut(&str, &OutputRequest) -> Result<Option<ModelCopy>, ClientError>,
+    ) -> Result<Option<ModelCopy>, ClientError> {
+        let request = self.options.request();
+        let Some(second) = &self.options.each_box else { return copy(&self.model, &request) };
+        let [for_detector, for_second] = request.split();
+        let Some(detector) = copy(&self.model, &for_detector)? else { return Ok(None) };
+        copy(second, &for_second)?.map(|second| detector.chain(second)).transpose()
     }
 
     /// The JSON has the file's `digest`, and its `schema` as an empty Arrow stream in Base64.

@@ -34,31 +34,45 @@ pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, 
     }
 }
 
-/// Finds the model of a job. If its `sink` is an existing table, a hub name means the commit with
-/// which that was computed.
+/// Finds the model of a job, which is a chain if it has a model for `each_box`. If its `sink` is an
+/// existing table, a hub name means the commit with which that was computed.
 ///
 /// # Errors
 /// As for [`registry::find_for`].
 pub fn find_model(
     client: &mut Client,
     name: &str,
+    each_box: Option<&str>,
     request: &OutputRequest,
     sink: &SinkSpec,
 ) -> Result<PublishedModel, ClientError> {
-    let mut commit = None;
+    let Some(second) = each_box else { return find_for_sink(client, name, request, sink) };
+    let [for_detector, for_second] = request.split();
+    let detector = find_for_sink(client, name, &for_detector, sink)?;
+    let second = find_for_sink(client, second, &for_second, sink)?;
+    registry::publish_chain(client, &detector, &second)
+}
+
+fn find_for_sink(
+    client: &mut Client,
+    name: &str,
+    request: &OutputRequest,
+    sink: &SinkSpec,
+) -> Result<PublishedModel, ClientError> {
+    let mut commits = None;
     if let SinkSpec::Parts(parts) = sink
         && !parts.allowed_changes.contains(&TableChange::Model)
         && name.contains('/')
     {
         // If no node can read the table, the job's writer says why, or creates it.
-        commit =
+        commits =
             find_writers(client, &parts.root)?.into_iter().take(ASKED_NODES_MAX).find_map(|addr| {
                 let mut node = Client::new(addr, client.keyring().clone());
-                let reply = node.request(ConnectionRequest::TableCommit(parts.root.clone()));
-                if let Ok(Reply::TableCommit(commit)) = reply { Some(commit) } else { None }
+                let reply = node.request(ConnectionRequest::TableCommits(parts.root.clone()));
+                if let Ok(Reply::TableCommits(commits)) = reply { Some(commits) } else { None }
             });
     }
-    registry::find_pinned(client, name, request, commit.flatten().as_ref())
+    registry::find_pinned(client, name, request, &commits.unwrap_or_default())
 }
 
 /// The unread parts of a job.

@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`import`] | publishes what [`dlc_import`] has made of a user's model |
+//! | `chains` | joins a detector and a second model |
 //! | `commits` | reuses a published commit of a repository on Hugging Face |
 //! | `identify` | finds the identity by which tables know a model |
 //! | [`saved_probes`] | saves the linear probes that this user has trained |
@@ -10,6 +11,7 @@
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 
+mod chains;
 mod commits;
 mod identify;
 pub(crate) mod import;
@@ -32,6 +34,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{ModelName, NameError};
 use dlc_util::terminal;
 
+pub use self::chains::publish_chain;
 pub use self::identify::{IdentifiedModel, identify};
 pub use self::local::LocalModelError;
 use self::stored::{ModelContent, during_publication};
@@ -75,11 +78,11 @@ pub fn find_for(
     name: &str,
     request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
-    find_pinned(client, name, request, None)
+    find_pinned(client, name, request, &[])
 }
 
-/// Like [`find_for`], for a table that has `recorded` a commit. The name of that repository without
-/// a revision stands for that commit, and a notice says if the hub has a newer one.
+/// Like [`find_for`], for a table that has `recorded` commits. The name of such a repository without
+/// a revision stands for its commit, and a notice says if the hub has a newer one.
 ///
 /// # Errors
 /// As for [`find`].
@@ -87,10 +90,10 @@ pub fn find_pinned(
     client: &mut Client,
     name: &str,
     request: &OutputRequest,
-    recorded: Option<&HubCommit>,
+    recorded: &[HubCommit],
 ) -> Result<PublishedModel, ClientError> {
     if let Some(repository) = dlc_import::hub_repository(name) {
-        let recorded = recorded.filter(|recorded| recorded.repository == name);
+        let recorded = recorded.iter().find(|recorded| recorded.repository == name);
         return match recorded.and_then(|recorded| Snapshot::recorded(repository, &recorded.commit))
         {
             Some(snapshot) => commits::find_snapshot(client, &snapshot, request),

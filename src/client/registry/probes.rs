@@ -102,7 +102,7 @@ fn reference(published: &PublishedModel) -> &str {
         ModelOrigin::OnnxFile(name) | ModelOrigin::Hub(name) | ModelOrigin::Checkpoint(name) => {
             name
         }
-        ModelOrigin::ModelDirectory | ModelOrigin::LinearProbe { .. } => {
+        ModelOrigin::ModelDirectory | ModelOrigin::LinearProbe { .. } | ModelOrigin::Chain(_) => {
             published.model.name.as_str()
         }
     }

@@ -3,7 +3,7 @@
 use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartName};
-use dlc_sink::{StorageError, list_parts, recorded_commit};
+use dlc_sink::{StorageError, list_parts, recorded_commits};
 use dlc_source::Writable;
 
 /// Lists the parts in `root`. May block.
@@ -12,10 +12,10 @@ pub(crate) fn list(writable: &Writable, root: &str) -> Reply {
     parts.map_or_else(|error| refuse(root, &error), Reply::Parts)
 }
 
-/// Returns the commit of the model of the table in `root`. May block.
-pub(crate) fn commit(writable: &Writable, root: &str) -> Reply {
-    let commit = writable.destination(root).and_then(|storage| recorded_commit(&*storage));
-    commit.map_or_else(|error| refuse(root, &error), Reply::TableCommit)
+/// Returns the commits of the models of the table in `root`. May block.
+pub(crate) fn commits(writable: &Writable, root: &str) -> Reply {
+    let commits = writable.destination(root).and_then(|storage| recorded_commits(&*storage));
+    commits.map_or_else(|error| refuse(root, &error), Reply::TableCommits)
 }
 
 /// Reads the next bytes of a part in `root`. May block.

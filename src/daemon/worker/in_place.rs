@@ -13,16 +13,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
-use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_image::{InputImage, InputSpec};
-use dlc_predictor::decoder::{self, Decoded};
+use dlc_predictor::decoder::{self, DecodeSpec, Decoded};
 use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::JobId;
 use dlc_source::{Body, IoThreads, Operation, RootError, Shares, Source, SourceError};
 use dlc_util::compute_threads;
 
-use super::inputs::{InputKey, error_row, unavailable};
+use super::inputs::{InputKey, check_file_size, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
 /// Memory for the files and pixels of the running chunks: at least this much, and this much per
@@ -49,7 +47,7 @@ const SILENCE_FAILURE: Duration = Duration::from_secs(50);
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
     pub(crate) input: SharedFile,
-    pub(crate) spec: Arc<InputSpec>,
+    pub(crate) spec: Arc<DecodeSpec>,
 }
 
 /// The result of a [`ReadRequest`].
@@ -111,7 +109,7 @@ struct ExpectedFile {
 struct QueuedRead {
     key: InputKey,
     file: ExpectedFile,
-    spec: Arc<InputSpec>,
+    spec: Arc<DecodeSpec>,
     /// Whether it needs a chunk of its own, because some file of its last one has hung.
     is_alone: bool,
 }
@@ -313,7 +311,7 @@ impl InPlaceReader {
             let reads = own_reads;
             let contents = read_files(&sources, &reads);
             let files = contents.into_iter().map(|content| || content);
-            let inputs = reads.iter().map(|read| InputSpec::clone(&read.spec));
+            let inputs = reads.iter().map(|read| DecodeSpec::clone(&read.spec));
             decoder::spawn(files.zip(inputs), move |decoded| {
                 let inputs = decoded.into_iter().map(Result::flatten);
                 // Fails only during shutdown.
@@ -340,7 +338,7 @@ impl ExpectedFile {
 impl QueuedRead {
     /// Returns the size of the file and of its pixels.
     fn bytes(&self) -> u64 {
-        self.file.bytes() + InputImage::decoded_bytes_max(&self.spec) as u64
+        self.file.bytes() + self.spec.view_bytes_max() as u64
     }
 }
 
@@ -366,10 +364,8 @@ fn expect(sources: &JobSources, input: SharedFile) -> Result<ExpectedFile, Outco
         Some(None) => return Err(Outcome::Postponed("the URL is not downloaded yet".into())),
     };
     let file = ExpectedFile { origin, locator, held_for, downloaded };
-    match file.bytes() {
-        0..=UNCONVERTED_BYTES_MAX => Ok(file),
-        bytes => Err(error_row(ConvertError::TooLarge(bytes))),
-    }
+    check_file_size(file.bytes())?;
+    Ok(file)
 }
 
 /// Reads the files of a chunk, which have the same origin. This may block forever.

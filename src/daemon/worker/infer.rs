@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
 use dlc_predictor::{Pass, PassResult, RunnerDeaths};
 use dlc_protocol::Counter;
@@ -17,7 +17,13 @@ use dlc_util::priority::Priority;
 
 use super::inputs::error_row;
 use super::load::ModelCache;
-use crate::shared::Shared;
+use crate::shared::{Resumption, Shared};
+
+/// A task works on tiles and crops for this long. It then suspends its images, so that the node can
+/// serve other jobs, and does not look hung.
+const TIME_SLICE: Duration = Duration::from_secs(2);
+/// How often an idle node looks for suspended images to drop.
+const EXPIRY_PERIOD: Duration = Duration::from_secs(30);
 
 /// A task whose inputs are on their way.
 pub(crate) struct InferenceTask {
@@ -29,14 +35,17 @@ pub(crate) struct InferenceTask {
     pub(crate) assigned_at: Time,
     /// See [`TaskResult::waited`]. `preprocess` sets it before it closes the feed.
     pub(crate) waited: Arc<OnceLock<Duration>>,
+    pub(crate) resumption: Option<Resumption>,
 }
 
 impl InferenceTask {
-    fn run(&self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
-        let PassResult { mut outcomes, failed_batches, warnings, times } = self.pass.run(|size| {
-            shared.inference.begin_batch();
-            shared.counters.add(Counter::ImagesClassified, size as u64);
-        });
+    fn run(&mut self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
+        self.pass.time_slice = TIME_SLICE;
+        let PassResult { mut outcomes, failed_batches, suspended, warnings, times } =
+            self.pass.run(|size| {
+                shared.inference.begin_batch();
+                shared.counters.add(Counter::ImagesClassified, size as u64);
+            });
         let finished = shared.clock.now();
         shared.inference.end_batch(finished);
         let elapsed = finished.since(self.assigned_at);
@@ -59,6 +68,10 @@ impl InferenceTask {
         for (index, warning) in warnings {
             result.warnings.insert(index, warning.to_string());
         }
+        if let Some(resumption) = self.resumption.take() {
+            result.suspended = suspended.iter().map(|(index, _)| *index).collect();
+            shared.suspended.keep(finished, self.job, resumption, suspended);
+        }
         result
     }
 }
@@ -71,9 +84,15 @@ pub(crate) fn run(
 ) {
     Priority::Feeder.apply();
     let mut deaths = RunnerDeaths::default();
-    for task in tasks {
+    loop {
+        shared.suspended.drop_expired(shared.clock.now());
+        let mut task = match tasks.recv_timeout(EXPIRY_PERIOD) {
+            Ok(task) => task,
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => break,
+        };
         let result = task.run(&mut deaths, shared);
-        if task.pass.model.backend.has_exited() {
+        if task.pass.model.has_exited() {
             // Other jobs continue while the model is reloaded. The send fails only during shutdown.
             log::warn!("the runner of model `{}` has ended: starting another", task.model.name);
             models.remove(&task.model);

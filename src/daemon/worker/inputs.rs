@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
-use dlc_image::{FILE_BYTES_MAX, InputSpec};
-use dlc_predictor::decoder::{self, Decoded};
+use dlc_image::{FILE_BYTES_MAX, check_memory};
+use dlc_predictor::decoder::{self, DecodeSpec, Decoded};
+use dlc_protocol::job::Decoding;
 use dlc_protocol::listing::SharedFile;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
@@ -15,7 +16,7 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, Digest, Member};
 use dlc_util::compute_threads;
 
-use crate::storage::reader::{ReadError, ReplicaReader, read_local};
+use crate::storage::reader::{ReplicaReader, read_local};
 
 /// Limits on the inputs that are read together, in number and in bytes, to bound memory use. There may
 /// always be one per compute thread.
@@ -49,12 +50,12 @@ pub(crate) enum InputId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Preparation {
     pub(crate) model: ModelKey,
-    pub(crate) is_full_decode: bool,
+    pub(crate) decoding: Decoding,
 }
 
 impl Preparation {
     pub(crate) fn key(&self, id: InputId) -> InputKey {
-        InputKey { id, model: self.model.digest, is_full_decode: self.is_full_decode }
+        InputKey { id, model: self.model.digest, decoding: self.decoding }
     }
 }
 
@@ -64,7 +65,7 @@ pub(crate) struct InputKey {
     pub(crate) id: InputId,
     /// The digest of the model.
     model: Digest,
-    is_full_decode: bool,
+    decoding: Decoding,
 }
 
 /// An input, and the members that hold it.
@@ -122,7 +123,7 @@ pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -
 pub(crate) fn read_and_decode(
     reader: &mut ReplicaReader,
     inputs: &[LocatedInput],
-    spec: &InputSpec,
+    spec: &DecodeSpec,
     should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Fetched> {
     let mut fetched = BTreeMap::new();
@@ -134,7 +135,8 @@ pub(crate) fn read_and_decode(
             }
             // Large files are read one at a time, to bound memory use.
             LocatedInput::Stored(file) if should_continue() => {
-                let content = reader.read(file, UNCONVERTED_BYTES_MAX).map_err(unreadable);
+                let content = check_file_size(file.blob.bytes)
+                    .and_then(|()| reader.read(file, UNCONVERTED_BYTES_MAX).map_err(unavailable));
                 let decoded = content.and_then(|file| decoder::decode(file, spec));
                 fetched.insert(position, Fetched::Decoded(decoded));
             }
@@ -154,7 +156,7 @@ pub(crate) fn read_and_decode(
 fn decode_stored(
     reader: &mut ReplicaReader,
     files: &[(usize, &LocatedBlob)],
-    spec: &InputSpec,
+    spec: &DecodeSpec,
     should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Decoded> {
     let mut decoded = BTreeMap::new();
@@ -187,17 +189,17 @@ fn decode_stored(
     }
     if !unread.is_empty() {
         let contents = reader.read_remote(&unread, local_errors);
-        let remote = contents.into_iter().map(|content| || content.map_err(unreadable));
+        let remote = contents.into_iter().map(|content| || content.map_err(unavailable));
         let remote = decoder::decode_all(remote, spec).into_iter().map(Result::flatten);
         decoded.extend(positions.into_iter().zip(remote));
     }
     decoded
 }
 
-fn unreadable(error: ReadError) -> Outcome {
-    match error {
-        // This is permanent. Other reads may succeed once a holder is back.
-        ReadError::TooLarge { bytes, .. } => error_row(ConvertError::TooLarge(bytes)),
-        error => unavailable(error),
+/// Checks that a file of this size may be read into memory.
+pub(crate) fn check_file_size(bytes: u64) -> Result<(), Outcome> {
+    if bytes > UNCONVERTED_BYTES_MAX {
+        return Err(error_row(ConvertError::TooLarge(bytes)));
     }
+    check_memory(bytes).map_err(error_row)
 }

@@ -141,16 +141,15 @@ impl LoadThread {
         let mut read = |file| self.read(file).map_err(|error| unavailable(&error));
         let manifest = read(&files.manifest)?;
         let weights = read(&files.weights)?;
-        let mut manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
+        let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
             .map_err(|error| unavailable(&error))?;
-        let backend = self.loader.load(&mut manifest, &weights).map_err(|error| {
-            let reason = format!("model {}: {error}", manifest.name);
+        LoadedModel::load(&mut *self.loader, manifest, &weights).map_err(|error| {
+            let reason = format!("model {}: {error}", files.name);
             match error {
                 BackendError::KilledInWarmUp => LoadFailure::Unavailable(reason),
                 _ => LoadFailure::Refused(reason),
             }
-        })?;
-        Ok(LoadedModel { backend, manifest })
+        })
     }
 }
 
@@ -169,8 +168,11 @@ mod tests {
             digest: Digest::of(name.as_bytes()),
         };
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
-            let loaded =
-                LoadedModel { backend: Arc::new(BrightnessBackend(4)), manifest: manifest() };
+            let loaded = LoadedModel {
+                backend: Arc::new(BrightnessBackend(4)),
+                manifest: manifest(),
+                each_box: None,
+            };
             models.insert(key(name), Time(time as u64), loaded);
         }
         assert!(models.get(&key("a"), Time(9)).is_some());

@@ -51,8 +51,7 @@ impl Prefetcher {
     /// Moves the hints out of a task.
     pub(crate) fn add_hints(&mut self, assignment: &mut Assignment, now: Time) {
         for hint in std::mem::take(&mut assignment.hints) {
-            let preparation =
-                Preparation { model: hint.model, is_full_decode: hint.is_full_decode };
+            let preparation = Preparation { model: hint.model, decoding: hint.decoding };
             for input in &hint.inputs {
                 if self.pending.len() >= PENDING_MAX {
                     return;
@@ -127,6 +126,7 @@ impl Prefetcher {
 #[cfg(test)]
 mod tests {
     use dlc_image::InputSpec;
+    use dlc_protocol::job::Decoding;
     use dlc_protocol::model::ModelKey;
     use dlc_protocol::scheduler::{AssignedInput, AssignmentId, InputRef, PrefetchHint};
     use dlc_protocol::types::{Blob, Digest, JobId, Term};
@@ -159,7 +159,7 @@ mod tests {
             inputs: Vec::new(),
             hints: vec![PrefetchHint {
                 model: model(1),
-                is_full_decode: false,
+                decoding: Decoding::Reduced,
                 inputs: inputs.map(input).collect(),
             }],
             holders: Vec::new(),
@@ -180,7 +180,8 @@ mod tests {
             let file = crate::tests::png(blob.counter as u8);
             let row =
                 InputSpec { channels: 1, height: 1, width: count as u32, ..Default::default() };
-            let prepared = dlc_predictor::decoder::decode(file, &row).expect("an image");
+            let prepared =
+                dlc_predictor::decoder::decode(file, &row.clone().into()).expect("an image");
             prefetcher.add_decoded(key, now, prepared);
         }
     }
@@ -191,10 +192,10 @@ mod tests {
 
     /// Takes these inputs, and returns the first element of each cache hit.
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
-        let preparation = Preparation { model: model.clone(), is_full_decode: false };
+        let preparation = Preparation { model: model.clone(), decoding: Decoding::Reduced };
         let key = |counter: &u64| preparation.key((&input(*counter).content).into());
         let taken = counters.iter().map(|counter| prefetcher.take(&key(counter)));
-        taken.map(|entry| entry.map(|decoded| decoded.view.image.bytes[0].into())).collect()
+        taken.map(|entry| Some(entry?.view?.image.bytes[0].into())).collect()
     }
 
     #[test]

@@ -15,8 +15,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
-use dlc_image::InputSpec;
 use dlc_node::io::NodeEvent;
+use dlc_predictor::decoder::DecodeSpec;
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, TaskResult};
@@ -30,7 +30,7 @@ use super::inputs::{
 use super::label_sets::LabelSets;
 use super::load::ModelCache;
 use super::prefetch::Prefetcher;
-use crate::shared::Shared;
+use crate::shared::{Resumption, Shared};
 use crate::storage::reader::ReplicaReader;
 
 /// After this long, a task returns the inputs that it has not begun to read. It was meant to take
@@ -47,7 +47,7 @@ pub(crate) struct AssignedTask {
 /// A task with inputs that have not arrived. Dropping it closes its feed.
 struct OpenTask {
     preparation: Preparation,
-    spec: Arc<InputSpec>,
+    spec: Arc<DecodeSpec>,
     /// The index of each such input. If two have the same content, one returns to the coordinator.
     awaited: BTreeMap<InputKey, u32>,
     /// Those whose reads have not begun.
@@ -180,12 +180,13 @@ impl PreprocessThread {
             pass: Pass::new(loaded.clone(), spec, assignment.inputs.len(), self.drained.0.clone()),
             assigned_at,
             waited: Arc::default(),
+            resumption: Resumption::of(&assignment),
         };
         self.feed = Some(inference.pass.feed.clone());
-        let is_full_decode = assignment.output.is_full_decode;
+        let decoding = assignment.output.decoding();
         let mut task = OpenTask {
-            preparation: Preparation { model: assignment.model.clone(), is_full_decode },
-            spec: loaded.input(is_full_decode).into(),
+            preparation: Preparation { model: assignment.model.clone(), decoding },
+            spec: loaded.decode_spec(decoding).into(),
             awaited: BTreeMap::new(),
             unread: VecDeque::new(),
             first_read: None,
@@ -193,6 +194,9 @@ impl PreprocessThread {
             total_waited: inference.waited.clone(),
             feed: inference.pass.feed.clone(),
         };
+        for (index, image) in self.shared.suspended.resume(&mut assignment) {
+            task.feed.push(index, Ok(image));
+        }
         // The model starts on the first batch while the other inputs are looked up.
         let first_count = task.feed.batch_size().min(assignment.inputs.len());
         let (first, others) = assignment.inputs.split_at(first_count);
@@ -253,7 +257,7 @@ impl PreprocessThread {
         let Some(loaded) = self.models.get(&preparation.model, now) else {
             return true;
         };
-        let spec = Arc::new(loaded.input(preparation.is_full_decode));
+        let spec = Arc::new(loaded.decode_spec(preparation.decoding));
         let tasks = tasks.clone();
         let fetched = read_and_decode(&mut self.reader, &inputs, &spec, move || tasks.is_empty());
         let is_skipped = Vec::from_iter((0..inputs.len()).map(|at| !fetched.contains_key(&at)));
@@ -271,7 +275,7 @@ impl PreprocessThread {
         inputs: &[LocatedInput],
         fetched: BTreeMap<usize, Fetched>,
         preparation: &Preparation,
-        spec: &Arc<InputSpec>,
+        spec: &Arc<DecodeSpec>,
     ) -> Vec<ReadRequest> {
         let mut requests = Vec::new();
         for (position, fetched) in fetched {

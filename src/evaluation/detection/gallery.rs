@@ -38,14 +38,17 @@ pub struct DrawnBox {
     pub confidence: Option<f32>,
     /// Where it is.
     pub rectangle: Rectangle,
+    /// The label and the confidence that a second model has given it.
+    pub crop: Option<(String, f32)>,
 }
 
 impl DrawnBox {
     /// Returns its label, with the confidence of a detection.
     pub fn caption(&self) -> String {
-        match self.confidence {
-            Some(confidence) => format!("{} {confidence:.2}", self.label),
-            None => self.label.clone(),
+        match (&self.crop, self.confidence) {
+            (Some((label, confidence)), _) => format!("{}: {label} {confidence:.2}", self.label),
+            (None, Some(confidence)) => format!("{} {confidence:.2}", self.label),
+            (None, None) => self.label.clone(),
         }
     }
 }
@@ -71,6 +74,7 @@ impl DrawnImage {
             label: detection.label.clone(),
             confidence: Some(detection.confidence),
             rectangle: Rectangle::from_corners(detection.corners),
+            crop: detection.crop_prediction().map(|(label, confidence)| (label.into(), confidence)),
         };
         let confident = detections.boxes.iter().filter(|found| found.confidence >= confidence_min);
         let boxes = confident.take(BOXES_MAX).map(draw).collect();
@@ -115,6 +119,7 @@ impl DrawnImage {
             label: annotations.classes[truth.class].clone(),
             confidence: None,
             rectangle: truth.rectangle,
+            crop: None,
         };
         self.boxes.extend(truths.iter().zip(is_found).take(BOXES_MAX).map(draw));
     }

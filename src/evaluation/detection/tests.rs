@@ -13,7 +13,7 @@ fn parse(file: &Value) -> Result<Annotations, AnnotationsProblem> {
 }
 
 fn found(label: &str, confidence: f32, corners: [u16; 4]) -> Detection {
-    Detection { label: label.into(), confidence, corners: corners.map(f32::from) }
+    Detection { label: label.into(), confidence, corners: corners.map(f32::from), crop: None }
 }
 
 fn evaluate(annotations: &Value, rows: Vec<TestRow>) -> Comparison {
@@ -174,6 +174,7 @@ fn random_cases_agree_with_pycocotools() {
     assert!(status.unwrap().success());
     let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap();
     let to_detection = |found: &Value| Detection {
+        crop: None,
         label: found["label"].as_str().unwrap().into(),
         confidence: found["confidence"].as_f64().unwrap() as f32,
         corners: serde_json::from_value(found["box"].clone()).unwrap(),

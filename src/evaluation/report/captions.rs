@@ -51,6 +51,7 @@ mod tests {
             kind: BoxKind::Detected,
             label: "bird".into(),
             confidence: Some(0.9),
+            crop: None,
             rectangle: Rectangle { x, y, width, height },
         };
         let boxes = boxes.iter().map(draw).collect();

@@ -119,6 +119,8 @@ impl Sample {
 /// Large rows get a smaller sample, and rows without labels need no more than are shown.
 fn sample_size(output: &OutputSpec) -> usize {
     match output.kind {
+        // Such a row can have megabytes.
+        OutputKind::Detection if output.has_embedding || output.tiling.is_some() => TILES,
         OutputKind::Embedding | OutputKind::Raw => TILES,
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => TILES,
         OutputKind::Classification | OutputKind::MultiLabel if !output.has_embedding => 10_000,
@@ -166,10 +168,12 @@ fn label_of(outcome: &Outcome) -> Result<Vec<Prediction>, String> {
 
 fn boxes_of(outcome: &Outcome) -> Result<(Option<[u32; 2]>, Vec<Prediction>), String> {
     let found = detection::of_row(outcome).map_err(|error| error.to_string())?;
-    let boxes = found.boxes.into_iter().take(BOXES_MAX).map(|found| Prediction {
-        label: found.label,
-        confidence: found.confidence,
-        corners: Some(found.corners),
+    let boxes = found.boxes.into_iter().take(BOXES_MAX).map(|found| {
+        let (label, confidence) = match found.crop_prediction() {
+            Some((label, confidence)) => (format!("{}: {label}", found.label), confidence),
+            None => (found.label, found.confidence),
+        };
+        Prediction { label, confidence, corners: Some(found.corners) }
     });
     Ok((Some([found.width, found.height]), boxes.collect()))
 }

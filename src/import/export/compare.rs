@@ -37,7 +37,7 @@ pub(crate) struct Prediction {
 }
 
 impl From<Detection> for Prediction {
-    fn from(Detection { label, confidence, corners }: Detection) -> Prediction {
+    fn from(Detection { label, confidence, corners, .. }: Detection) -> Prediction {
         Prediction { label, confidence: confidence.into(), corners: corners.map(f64::from) }
     }
 }

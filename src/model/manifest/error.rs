@@ -193,6 +193,9 @@ pub enum FieldError {
          FOLDER`"
     )]
     Head,
+    /// A chain does not begin with a detector, or has a third model.
+    #[error("a chain is a detector and one more model: create it with `infer --each-box`")]
+    Chain,
 }
 
 /// A label that is empty, is too long, or contains control characters.

@@ -1,6 +1,8 @@
 //! Rows with the boxes and labels of the objects in an image.
 
+mod crops;
 mod layouts;
+pub mod tiles;
 
 use dlc_image::{Geometry, Padding, Plan};
 use dlc_protocol::job::OutputSpec;
@@ -39,26 +41,31 @@ pub struct Detection {
     pub confidence: f32,
     /// `[x0, y0, x1, y1]`, in pixels of the upright, full-size image.
     pub corners: [f32; 4],
+    /// The result of the second model, in a job that has one.
+    pub crop: Option<Value>,
 }
 
-pub(super) fn schema() -> Schema {
-    let detection = ColumnType::fields([
-        ("label", ColumnType::Text),
-        ("confidence", ColumnType::Float),
-        ("box", ColumnType::list(ColumnType::Float)),
-    ]);
+/// `crop` has the columns of the second model.
+pub(super) fn schema(crop: Option<Schema>) -> Schema {
+    let mut fields = vec![
+        ("label".into(), ColumnType::Text),
+        ("confidence".into(), ColumnType::Float),
+        ("box".into(), ColumnType::list(ColumnType::Float)),
+    ];
+    fields.extend(crop.map(|crop| ("crop".into(), crops::field_type(crop))));
     Schema::new(vec![
         Column::new("width", 0, ColumnType::Integer),
         Column::new("height", 1, ColumnType::Integer),
-        Column::new("boxes", 2, ColumnType::list(detection)),
+        Column::new("boxes", 2, ColumnType::list(ColumnType::Struct(fields))),
     ])
 }
 
 /// Encodes the row of an image.
 pub fn row(Detections { width, height, boxes }: Detections) -> Outcome {
-    let to_value = |Detection { label, confidence, corners }| {
+    let to_value = |Detection { label, confidence, corners, crop }| {
         let corners = Value::Floats(Floats::new(&corners));
-        Value::Struct(vec![Value::Text(label), Value::Float(confidence), corners])
+        let own = [Value::Text(label), Value::Float(confidence), corners];
+        Value::Struct(own.into_iter().chain(crop).collect())
     };
     let boxes = Value::List(boxes.into_iter().map(to_value).collect());
     Record(vec![Value::Integer(width.into()), Value::Integer(height.into()), boxes]).encode()
@@ -71,11 +78,16 @@ pub fn row(Detections { width, height, boxes }: Detections) -> Outcome {
 pub fn of_row(outcome: &Outcome) -> Result<Detections, &str> {
     let of_value = |value: &Value| match value {
         Value::Struct(fields)
-            if let [Value::Text(label), Value::Float(confidence), Value::Floats(corners)] =
-                &fields[..] =>
+            if let [
+                Value::Text(label),
+                Value::Float(confidence),
+                Value::Floats(corners),
+                rest @ ..,
+            ] = &fields[..] =>
         {
             let corners = Vec::from_iter(corners.values()).try_into().ok()?;
-            Some(Detection { label: label.clone(), confidence: *confidence, corners })
+            let crop = rest.first().cloned();
+            Some(Detection { label: label.clone(), confidence: *confidence, corners, crop })
         }
         _ => None,
     };
@@ -128,7 +140,7 @@ impl<'a> Decoder<'a> {
             if !layout.has_relative_boxes() {
                 corners = clip(corners, image);
             }
-            Ok(Detection { label: label_of(labels, class)?, confidence, corners })
+            Ok(Detection { label: label_of(labels, class)?, confidence, corners, crop: None })
         };
         let boxes = candidates.into_iter().map(to_detection).collect::<Result<_, OutputError>>()?;
         Ok(Detections { width: image.width, height: image.height, boxes })
@@ -179,9 +191,16 @@ fn suppress(
 
 /// Returns the intersection over union of two boxes, or NaN if both are empty.
 fn iou(a: [f32; 4], b: [f32; 4]) -> f32 {
-    let area = |[x0, y0, x1, y1]: [f32; 4]| (x1 - x0).max(0.0) * (y1 - y0).max(0.0);
-    let intersection = area([a[0].max(b[0]), a[1].max(b[1]), a[2].min(b[2]), a[3].min(b[3])]);
+    let intersection = intersection(a, b);
     intersection / (area(a) + area(b) - intersection)
+}
+
+fn area([x0, y0, x1, y1]: [f32; 4]) -> f32 {
+    (x1 - x0).max(0.0) * (y1 - y0).max(0.0)
+}
+
+fn intersection(a: [f32; 4], b: [f32; 4]) -> f32 {
+    area([a[0].max(b[0]), a[1].max(b[1]), a[2].min(b[2]), a[3].min(b[3])])
 }
 
 /// Undoes the padding or the crop, and the resizing, of corners in pixels of the input tensor.

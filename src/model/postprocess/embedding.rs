@@ -72,9 +72,9 @@ pub fn row(embedding: Floats) -> Outcome {
     Record(values).encode()
 }
 
-/// Returns whether the rows that `spec` describes have embeddings.
+/// Returns whether the rows that `spec` describes have the column `embedding`.
 pub fn is_included(spec: &OutputSpec) -> bool {
-    spec.has_embedding || spec.kind == OutputKind::Embedding
+    spec.has_embedding && spec.each_box.is_none() || spec.kind == OutputKind::Embedding
 }
 
 /// Returns the length of the embedding in a row that `spec` describes, if it has one.
@@ -90,6 +90,9 @@ pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
 
 /// Returns the length of the embeddings in the rows that `spec` describes, if the model declares it.
 pub fn declared_length(spec: &OutputSpec, manifest: &Manifest) -> Option<u32> {
+    if let Some(crops) = spec.of_crops() {
+        return declared_length(&crops, &manifest.each_box.as_ref()?.manifest);
+    }
     if !is_included(spec) {
         return None;
     }

@@ -1,7 +1,7 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
 
 use dlc_image::Plan;
-use dlc_protocol::job::{OutputSpec, SelectedOutput};
+use dlc_protocol::job::{OutputSpec, SelectedOutput, Tiling};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 
@@ -11,6 +11,8 @@ use crate::manifest::{LABELS_MAX, Manifest, Output, Role};
 
 /// A model that crops images of these sizes makes no maps. If it crops only others, they get error rows.
 const USUAL_IMAGE_SIZES: [(u32, u32); 2] = [(640, 480), (480, 640)];
+/// The default of `--overlap`, as in SAHI.
+const DEFAULT_OVERLAP: f64 = 0.2;
 
 /// The options of `infer` that concern the rows.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -29,6 +31,35 @@ pub struct OutputRequest {
     pub is_normalized: bool,
     /// `--full-decode`.
     pub is_full_decode: bool,
+    /// `--tile`, in pixels.
+    pub tile: Option<u32>,
+    /// `--overlap`, as a share of a tile's side.
+    pub overlap: Option<f64>,
+}
+
+impl OutputRequest {
+    /// Divides the options of a chain into those of its detector, and those of its second model.
+    pub fn split(&self) -> [OutputRequest; 2] {
+        let mut second = self.clone();
+        let detector = OutputRequest {
+            task: second.task.take_if(|task| *task == OutputKind::Detection),
+            threshold: second.threshold.take(),
+            tile: second.tile.take(),
+            overlap: second.overlap.take(),
+            is_full_decode: self.is_full_decode,
+            ..OutputRequest::default()
+        };
+        [detector, second]
+    }
+
+    fn tiling(&self) -> Result<Option<Tiling>, RequestError> {
+        let Some(size) = self.tile else { return Ok(None) };
+        let share = self.overlap.unwrap_or(DEFAULT_OVERLAP);
+        if size == 0 || !(0.0..1.0).contains(&share) {
+            return Err(RequestError::Tiling);
+        }
+        Ok(Some(Tiling { size, overlap: (share * f64::from(size)) as u32 }))
+    }
 }
 
 /// Why a model cannot give the requested rows. The message follows the model's name.
@@ -70,6 +101,15 @@ pub enum RequestError {
          whole image, or pads it"
     )]
     Cropped(OutputKind),
+    /// The tiles would not advance.
+    #[error("needs a --tile of at least 1 pixel, and an --overlap from 0 to below 1")]
+    Tiling,
+    /// The second model of a chain has this task.
+    #[error("runs the task {0}, but --each-box takes a classifier or an embedding model")]
+    CropTask(OutputKind),
+    /// The model already has a second model.
+    #[error("has a second model already, and there is no third stage: remove --each-box")]
+    ThirdStage,
     /// The labels belong to another output.
     #[error(
         "has {labels} labels, but its output {name:?} has {classes} classes: correct the labels, \
@@ -115,6 +155,32 @@ pub fn describe_outputs(outputs: &[Output]) -> String {
 /// # Errors
 /// The model cannot do that, or an option would have no effect.
 pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
+    let Some(second) = &manifest.each_box else { return resolve_single(request, manifest) };
+    let [for_detector, for_second] = request.split();
+    let OutputSpec { kind, threshold, tiling, .. } = resolve_single(&for_detector, manifest)?;
+    let crops = resolve_for_crops(&for_second, &second.manifest)?;
+    Ok(OutputSpec { kind, threshold, tiling, each_box: Some(crops.kind), ..crops })
+}
+
+fn resolve_for_crops(
+    request: &OutputRequest,
+    manifest: &Manifest,
+) -> Result<OutputSpec, RequestError> {
+    let spec = resolve_single(request, manifest)?;
+    let is_suitable = spec.kind.is_classifier() || spec.kind == OutputKind::Embedding;
+    if is_suitable { Ok(spec) } else { Err(RequestError::CropTask(spec.kind)) }
+}
+
+/// Returns whether the preprocessing of a model cuts off the edges of usual images.
+pub fn crops_edges(manifest: &Manifest) -> bool {
+    let is_cropped = |size| Plan::new(&manifest.input, size).image_extent().is_none();
+    USUAL_IMAGE_SIZES.into_iter().any(is_cropped)
+}
+
+fn resolve_single(
+    request: &OutputRequest,
+    manifest: &Manifest,
+) -> Result<OutputSpec, RequestError> {
     let mut selected = select(&request.outputs, manifest)?;
     let kind = choose_task(request, &selected, manifest);
     check_options(request, kind)?;
@@ -128,6 +194,7 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
         has_embedding: request.has_embedding || kind == OutputKind::Embedding,
         is_normalized: request.is_normalized,
         is_full_decode: request.is_full_decode,
+        tiling: request.tiling()?,
         ..OutputSpec::default()
     };
     if !is_suitable(&spec, &selected, manifest) {
@@ -144,8 +211,7 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
         OutputKind::Embedding => {}
         OutputKind::Detection => spec.threshold = request.threshold.or(Some(DEFAULT_THRESHOLD)),
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
-            let is_cropped = |size| Plan::new(&manifest.input, size).image_extent().is_none();
-            if USUAL_IMAGE_SIZES.into_iter().any(is_cropped) {
+            if crops_edges(manifest) {
                 return Err(RequestError::Cropped(kind));
             }
         }
@@ -195,6 +261,8 @@ fn check_options(request: &OutputRequest, task: OutputKind) -> Result<(), Reques
         ("--embeddings", request.has_embedding, has_embedding),
         ("--normalize without embeddings", request.is_normalized, has_embedding),
         ("--output", !request.outputs.is_empty(), task != Detection),
+        ("--tile", request.tile.is_some(), task == Detection),
+        ("--overlap without --tile", request.overlap.is_some(), request.tile.is_some()),
         ("a second --output", request.outputs.len() > 1, task == Raw),
     ];
     match options.into_iter().find(|(_, is_given, applies)| *is_given && !applies) {

@@ -392,7 +392,7 @@ impl Coordinator {
                 add_sources(&mut assignment, &ctx.state, &ctx.view);
                 let parameters = assignment.output.parameters.as_ref();
                 assignment.parameters = parameters.and_then(|file| ctx.locate_file(file));
-                send_to_worker(ctx, &to, SchedulerMessage::Assign(assignment));
+                send_to_worker(ctx, &to, SchedulerMessage::Assign(*assignment));
             }
             SchedulerOutput::List(to, mut request) => {
                 let uploaded = request.source.selection.uploaded.as_ref();

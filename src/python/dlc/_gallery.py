@@ -117,6 +117,9 @@ def _classes(row: dict[str, Any]) -> list[tuple[str, list[dict[str, Any]]]]:
     """Returns a color and the boxes of each class, the most confident one first."""
     groups: dict[str, list[dict[str, Any]]] = {}
     for box in row.get("boxes") or []:
+        crop = box.get("crop") or {}
+        if crop.get("label") is not None:
+            box = {**box, **crop, "label": f"{box['label']}: {crop['label']}"}
         groups.setdefault(box["label"], []).append(box)
     return [(COLORS[at % len(COLORS)], boxes) for at, boxes in enumerate(groups.values())]
 

@@ -33,6 +33,11 @@ class RowOptions(TypedDict, total=False):
     normalize: bool
     # Never decode a large JPEG at a reduced scale.
     full_decode: bool
+    # Run a detector on tiles with this side in pixels, which overlap by this share of it.
+    tile: int
+    overlap: float
+    # A classifier or an embedding model to run on each box of a detector.
+    each_box: str | os.PathLike[str]
 
 
 class Options(RowOptions, total=False):
@@ -80,6 +85,8 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
             arguments.append(flag)
         elif name == "batch_size":
             arguments.append(str(value))
+        elif name == "each_box":
+            arguments.append(f"{flag}={model_argument(value)}")
         elif name == "labels":
             arguments.append(f"--labels={_labels_argument(value, scratch)}")
         elif name in ("output", "keep", "allow_change"):

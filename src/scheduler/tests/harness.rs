@@ -366,7 +366,7 @@ impl Simulation {
         for name in self.leaders.keys().cloned().collect::<Vec<_>>() {
             while let Some(output) = self.poll_leader(&name) {
                 match output {
-                    SchedulerOutput::Assign(to, task) => self.send(&name, to, task),
+                    SchedulerOutput::Assign(to, task) => self.send(&name, to, *task),
                     SchedulerOutput::Propose(tasks) => self.propose(&name, tasks),
                     // The simulator of whole clusters stores files. Here rows stay in the log.
                     _ => {}

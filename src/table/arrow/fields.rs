@@ -32,6 +32,7 @@ impl Typing {
     fn result_field(self, name: &str, kind: &ColumnType) -> ArrowField {
         let float = || ArrowField::new(ELEMENT, DataType::Float32, true).into();
         let data_type = match kind {
+            ColumnType::Optional(kind) => return self.result_field(name, kind).with_nullable(true),
             ColumnType::Text => DataType::Utf8,
             ColumnType::Integer => DataType::Int64,
             ColumnType::Float => DataType::Float32,

@@ -73,6 +73,7 @@ fn nested_value(array: &dyn Array, row: usize) -> Option<Value> {
 pub(crate) fn result_value(kind: &ColumnType, array: &dyn Array, row: usize) -> Option<Value> {
     match (kind, array.data_type()) {
         _ if array.is_null(row) => Some(Value::Null),
+        (ColumnType::Optional(kind), _) => result_value(kind, array, row),
         (ColumnType::Float, DataType::Float32) => {
             Some(Value::Float(get::<Float32Type>(array, row)))
         }

@@ -1,8 +1,10 @@
 """Compares dlc's tensors with those of generated functions, on random sizes and modes.
 
-The model is the identity, so a row is the tensor that dlc has made of a file.
+The model is the identity, so a row is the tensor that dlc has made of a file. `mapping_back` checks
+the way back, from that tensor to the image.
 """
 
+import functools
 import itertools
 import json
 import re
@@ -12,7 +14,9 @@ import warnings
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
+import mapping_back
 import numpy as np
 import onnx
 from functions import functions
@@ -20,6 +24,7 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from PIL import Image, ImageOps
 
 import dlc
+from dlc_export import reference
 
 ROOT = Path(__file__).resolve().parents[3]
 MODES = ["RGB", "RGB", "RGB", "RGB", "L", "RGBA", "LA", "P"]
@@ -140,15 +145,22 @@ def generate(count, first_seed):
     return list(found.values())[:count]
 
 
+# Measuring takes most of the time, and each function serves two models.
+@mock.patch.object(reference, "Preprocessing", functools.lru_cache(1)(reference.Preprocessing))
 def check(program, count, first_seed=0):
     """Tries `count` functions with the command `program`. Returns a summary."""
     verdicts = Counter()
+    masks = 0
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         for index, function in enumerate(generate(count, first_seed)):
             with tempfile.TemporaryDirectory() as work:
                 random = np.random.default_rng([first_seed, index])
                 verdict, reason = judge(function, random, program, Path(work))
+                if verdict == "accepted" and function.is_in_family:
+                    reason, compared = mapping_back.check(function, random, program, Path(work))
+                    verdict = "WRONG" if reason else verdict
+                    masks += compared
             if verdict != ("accepted" if function.is_in_family else "refused"):
                 print(f"function {index} is {verdict}: {function}\n  {reason}", flush=True)
             verdicts[verdict, function.is_in_family] += 1
@@ -158,7 +170,7 @@ def check(program, count, first_seed=0):
     summary = (
         f"of {count} functions {wrong} are accepted and wrong. {accepted} of the {family} "
         f"within the family are accepted, and {verdicts['refused', False]} of the "
-        f"{count - family} others refused"
+        f"{count - family} others refused. {masks} masks were mapped back"
     )
-    assert not wrong and accepted >= ACCEPTED_SHARE_MIN * family, summary
+    assert not wrong and masks and accepted >= ACCEPTED_SHARE_MIN * family, summary
     return summary

@@ -17,7 +17,7 @@ STATISTICS = [
 ]
 
 
-@dataclass
+@dataclass(eq=False)
 class Function:
     """Is called with a Pillow image, and returns an array."""
 

@@ -52,7 +52,7 @@ impl Checkpoint {
         }
         let aspects =
             contents.into_iter().map(|(aspect, items)| (aspect.into(), digest_of(&items)));
-        Ok(ModelIdentity { aspects: aspects.collect(), commit: None })
+        Ok(ModelIdentity { aspects: aspects.collect(), ..ModelIdentity::default() })
     }
 }
 

@@ -1,0 +1,46 @@
+//! The crop of a box, and the field that holds a second model's result for it.
+
+use dlc_image::Geometry;
+use dlc_protocol::outcome::Outcome;
+use dlc_table::{ColumnType, Record, Schema, Value};
+
+use super::{Detection, clip};
+
+/// Returns a struct of the second model's columns and `error`.
+pub(super) fn field_type(schema: Schema) -> ColumnType {
+    let columns = schema.columns.into_iter().map(|column| (column.name, column.kind));
+    let fields = columns.chain([("error".into(), ColumnType::Text)]);
+    let optional = fields.map(|(name, kind)| (name, ColumnType::Optional(kind.into())));
+    ColumnType::Struct(optional.collect())
+}
+
+impl Detection {
+    /// Returns the pixels of `image` that the box covers, which may be none. The corners are rounded
+    /// as by Pillow's `Image.crop`.
+    pub fn region(&self, image: Geometry) -> Geometry {
+        let [left, top, right, bottom] =
+            clip(self.corners, image).map(|corner| corner.round_ties_even() as u32);
+        let width = right.saturating_sub(left);
+        let height = bottom.saturating_sub(top);
+        Geometry { left, top, width, height }
+    }
+
+    /// Records the `outcome` of a second model whose rows have this `schema`.
+    pub fn set_crop(&mut self, schema: &Schema, outcome: &Outcome) {
+        let (record, error) = match Record::decode(outcome) {
+            Ok(record) => (record, Value::Null),
+            Err(error) => (Record::default(), Value::Text(error.into())),
+        };
+        let values = schema.columns.iter().map(|column| record.get(column.position).clone());
+        self.crop = Some(Value::Struct(values.chain([error]).collect()));
+    }
+
+    /// Returns the second model's best label and its confidence, if that is a classifier.
+    pub fn crop_prediction(&self) -> Option<(&str, f32)> {
+        let Some(Value::Struct(fields)) = &self.crop else { return None };
+        match &fields[..] {
+            [Value::Text(label), Value::Float(confidence), ..] => Some((label, *confidence)),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Cuts an image into tiles, and merges the boxes that a detector finds in them.
+//!
+//! Both follow the defaults of `get_sliced_prediction` in SAHI 0.12 (Akyon et al., "Slicing Aided
+//! Hyper Inference and Fine-tuning for Small Object Detection", 2022).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dlc_image::Geometry;
+use dlc_protocol::job::Tiling;
+
+use super::{Detection, Detections, area, clip, intersection, iou};
+
+/// Two boxes of one class are the same object from this overlap on.
+const MATCH_MIN: f32 = 0.5;
+/// With a lower threshold, boxes suppress each other instead of merging. The many poor boxes would
+/// otherwise inflate the good ones.
+const MERGING_THRESHOLD_MIN: f32 = 0.1;
+/// The index of the boxes has at most this many cells along each side of the image.
+const INDEX_CELLS: u32 = 64;
+
+/// The tiles of one image, and the boxes of those that are done.
+pub struct Tiles {
+    image: Geometry,
+    size: u32,
+    lefts: Vec<u32>,
+    tops: Vec<u32>,
+    done: usize,
+    boxes: Vec<Detection>,
+}
+
+impl Tiles {
+    /// Plans the tiles of a whole `image`.
+    pub fn new(image: Geometry, Tiling { size, overlap }: Tiling) -> Tiles {
+        let step = size.saturating_sub(overlap).max(1) as usize;
+        // The last tile moves back to end at the edge, so that it needs no padding.
+        let [lefts, tops] = [image.width, image.height].map(|extent| {
+            let last = extent.saturating_sub(size);
+            (0..last).step_by(step).chain([last]).collect()
+        });
+        Tiles { image, size, lefts, tops, done: 0, boxes: Vec::new() }
+    }
+
+    /// Iterates over the regions that are not done, row by row. After several tiles comes the whole
+    /// image, for the objects that are larger than a tile.
+    pub fn remaining(&self) -> impl ExactSizeIterator<Item = Geometry> {
+        let columns = self.lefts.len();
+        let count = columns * self.tops.len();
+        let width = self.size.min(self.image.width);
+        let height = self.size.min(self.image.height);
+        let region = move |index: usize| match self.tops.get(index / columns) {
+            Some(&top) => Geometry { left: self.lefts[index % columns], top, width, height },
+            None => self.image,
+        };
+        (self.done..count + usize::from(count > 1)).map(region)
+    }
+
+    /// Records the `boxes` of the next region, in pixels of the image.
+    pub fn add(&mut self, boxes: Vec<Detection>) {
+        let region = self.remaining().next().unwrap_or(self.image);
+        for found in boxes {
+            let corners = clip(found.corners, region);
+            if area(corners) > 0.0 {
+                self.boxes.push(Detection { corners, ..found });
+            }
+        }
+        self.done += 1;
+    }
+
+    /// Returns the number of boxes so far.
+    pub fn box_count(&self) -> usize {
+        self.boxes.len()
+    }
+
+    /// Greedy non-maximum merging: each box, best first, absorbs the remaining boxes of its class that
+    /// match it. `threshold` is the confidence that all boxes exceed.
+    pub fn merge(&mut self, threshold: f32) -> Detections {
+        let mut boxes = std::mem::take(&mut self.boxes);
+        // Corners are not negative, so their bits have their order.
+        boxes.sort_by_key(|found| found.corners.map(f32::to_bits));
+        boxes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
+        let is_merging = threshold >= MERGING_THRESHOLD_MIN;
+        let overlap = if is_merging { intersection_over_smaller } else { iou };
+        let cell_side = self.size.max(self.image.width.max(self.image.height) / INDEX_CELLS);
+        let mut remaining = BoxIndex::new(&boxes, cell_side);
+        let mut merged = Vec::new();
+        for (rank, best) in boxes.iter().enumerate() {
+            if !remaining.take(rank) {
+                continue;
+            }
+            let mut corners = best.corners;
+            for other in
+                remaining.take_near(best, |other| overlap(best.corners, other) >= MATCH_MIN)
+            {
+                // A box that no longer matches the grown box is dropped all the same.
+                if is_merging && overlap(corners, other) >= MATCH_MIN {
+                    corners = enclose(corners, other);
+                }
+            }
+            merged.push(Detection { corners, ..best.clone() });
+        }
+        Detections { width: self.image.width, height: self.image.height, boxes: merged }
+    }
+}
+
+fn intersection_over_smaller(a: [f32; 4], b: [f32; 4]) -> f32 {
+    intersection(a, b) / area(a).min(area(b))
+}
+
+fn enclose(a: [f32; 4], b: [f32; 4]) -> [f32; 4] {
+    [a[0].min(b[0]), a[1].min(b[1]), a[2].max(b[2]), a[3].max(b[3])]
+}
+
+/// A label, and a column and a row of a uniform grid.
+type Cell<'a> = (&'a str, u32, u32);
+
+/// Finds the neighbors of a box. Comparing all pairs would take minutes for the trees of a forest.
+struct BoxIndex<'a> {
+    boxes: &'a [Detection],
+    is_taken: Vec<bool>,
+    cell_side: u32,
+    /// The ranks of the boxes that touch each cell.
+    cells: BTreeMap<Cell<'a>, Vec<usize>>,
+}
+
+impl<'a> BoxIndex<'a> {
+    fn new(boxes: &'a [Detection], cell_side: u32) -> BoxIndex<'a> {
+        let mut cells: BTreeMap<Cell, Vec<usize>> = BTreeMap::new();
+        for (rank, found) in boxes.iter().enumerate() {
+            for cell in cells_of(found, cell_side) {
+                cells.entry(cell).or_default().push(rank);
+            }
+        }
+        BoxIndex { boxes, is_taken: vec![false; boxes.len()], cell_side, cells }
+    }
+
+    /// Removes a box, and returns whether it was still there.
+    fn take(&mut self, rank: usize) -> bool {
+        !std::mem::replace(&mut self.is_taken[rank], true)
+    }
+
+    /// Removes the neighbors of `found` that match, and returns their corners, best first.
+    fn take_near(
+        &mut self,
+        found: &'a Detection,
+        matches: impl Fn([f32; 4]) -> bool,
+    ) -> Vec<[f32; 4]> {
+        let boxes = self.boxes;
+        let near = cells_of(found, self.cell_side).flat_map(|cell| &self.cells[&cell]).copied();
+        let ranks = BTreeSet::from_iter(near.filter(|rank| matches(boxes[*rank].corners)));
+        ranks.into_iter().filter(|rank| self.take(*rank)).map(|rank| boxes[rank].corners).collect()
+    }
+}
+
+fn cells_of(found: &Detection, side: u32) -> impl Iterator<Item = Cell<'_>> {
+    let [left, top, right, bottom] = found.corners.map(|corner| corner as u32 / side.max(1));
+    let label = found.label.as_str();
+    (top..=bottom).flat_map(move |row| (left..=right).map(move |column| (label, column, row)))
+}

@@ -1,0 +1,174 @@
+//! The progress of one image whose *regions* the models see: its tiles, or the crops of its boxes.
+//!
+//! ```text
+//! New ──► Tiles ──► Crops ──► Finished
+//! ```
+//!
+//! A job skips the stage that it does not have, and an error finishes the image at once.
+
+use std::sync::Arc;
+
+use dlc_image::{DecodedImage, Geometry, Warning};
+use dlc_model::postprocess::detection::tiles::Tiles;
+use dlc_model::postprocess::detection::{self, DEFAULT_THRESHOLD, Detections};
+use dlc_model::postprocess::schema;
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
+use dlc_table::Schema;
+
+/// The tiles of an image may have this many boxes before they are merged. A row holds a tenth.
+const UNMERGED_BOXES_MAX: usize = 1 << 20;
+
+pub(crate) struct RegionInput {
+    /// Until it is decoded.
+    file: Option<Vec<u8>>,
+    /// From then until its last region is cut.
+    image: Option<Arc<DecodedImage>>,
+    stage: Stage,
+    pub(crate) warning: Option<Warning>,
+}
+
+enum Stage {
+    New,
+    Tiles(Tiles),
+    Crops(Crops),
+    Finished(Outcome),
+}
+
+struct Crops {
+    found: Detections,
+    /// The columns of the second model.
+    schema: Schema,
+    /// The number of boxes that have its result, and the size of these results.
+    done: usize,
+    bytes: usize,
+}
+
+impl RegionInput {
+    pub(crate) fn new(file: Vec<u8>) -> RegionInput {
+        RegionInput { file: Some(file), image: None, stage: Stage::New, warning: None }
+    }
+
+    /// Returns the size of its file or its pixels.
+    pub(crate) fn bytes(&self) -> usize {
+        let file_bytes = self.file.as_ref().map_or(0, Vec::len);
+        file_bytes + self.image.as_ref().map_or(0, |image| image.bytes())
+    }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        !matches!(self.stage, Stage::New)
+    }
+
+    /// Returns whether its next regions are for the second model.
+    pub(crate) fn is_at_crops(&self) -> bool {
+        matches!(self.stage, Stage::Crops(_))
+    }
+
+    pub(crate) fn outcome(&self) -> Option<&Outcome> {
+        if let Stage::Finished(outcome) = &self.stage { Some(outcome) } else { None }
+    }
+
+    /// Returns the file, unless it is decoded already. [`RegionInput::set_image`] must follow.
+    pub(crate) fn take_file(&mut self) -> Option<Vec<u8>> {
+        self.file.take()
+    }
+
+    pub(crate) fn set_image(&mut self, image: DecodedImage, spec: &OutputSpec) {
+        if let Some(tiling) = spec.tiling {
+            self.stage = Stage::Tiles(Tiles::new(image.geometry(), tiling));
+        }
+        self.image = Some(image.into());
+    }
+
+    /// Returns up to `count` regions. Each needs a [`RegionInput::record`] before the next call.
+    pub(crate) fn next_regions(
+        &mut self,
+        count: usize,
+        spec: &OutputSpec,
+    ) -> Vec<(Arc<DecodedImage>, Geometry)> {
+        let Some(image) = self.image.clone() else { return Vec::new() };
+        let (regions, needs_image_again): (Vec<_>, _) = match &self.stage {
+            Stage::Tiles(tiles) => {
+                let has_more = tiles.remaining().len() > count || spec.each_box.is_some();
+                (tiles.remaining().take(count).collect(), has_more)
+            }
+            Stage::Crops(Crops { found, done, .. }) => {
+                let boxes = &found.boxes[*done..];
+                let regions = boxes.iter().take(count).map(|found| found.region(image.geometry()));
+                (regions.collect(), boxes.len() > count)
+            }
+            Stage::New | Stage::Finished(_) => (Vec::new(), false),
+        };
+        if !needs_image_again {
+            self.image = None;
+        }
+        regions.into_iter().map(|region| (image.clone(), region)).collect()
+    }
+
+    /// Records a model's outcome for the next region. That of a new image is for all of it.
+    pub(crate) fn record(&mut self, outcome: Outcome, spec: &OutputSpec) {
+        match &mut self.stage {
+            Stage::New => match detection::of_row(&outcome) {
+                Ok(found) => self.begin_crops(found, spec),
+                Err(_) => self.finish(outcome),
+            },
+            Stage::Tiles(tiles) => {
+                // Without one of its tiles, the row would silently lack objects.
+                let Ok(found) = detection::of_row(&outcome) else { return self.finish(outcome) };
+                tiles.add(found.boxes);
+                if tiles.box_count() > UNMERGED_BOXES_MAX {
+                    self.finish(too_many_boxes());
+                } else if tiles.remaining().len() == 0 {
+                    let found = tiles.merge(spec.threshold.unwrap_or(DEFAULT_THRESHOLD));
+                    self.begin_crops(found, spec);
+                }
+            }
+            Stage::Crops(crops) => {
+                if outcome.is_error() {
+                    self.warning = Some(Warning::FailedCrop);
+                }
+                if let Some(row) = crops.record(&outcome) {
+                    self.finish(row);
+                }
+            }
+            Stage::Finished(_) => {}
+        }
+    }
+
+    fn begin_crops(&mut self, found: Detections, spec: &OutputSpec) {
+        match spec.of_crops() {
+            Some(crops) if !found.boxes.is_empty() => {
+                self.stage =
+                    Stage::Crops(Crops { found, schema: schema(&crops), done: 0, bytes: 0 });
+            }
+            _ => self.finish(detection::row(found)),
+        }
+    }
+
+    pub(crate) fn finish(&mut self, outcome: Outcome) {
+        self.file = None;
+        self.image = None;
+        self.stage = Stage::Finished(outcome);
+    }
+}
+
+impl Crops {
+    /// Returns the outcome of the image, once it has one.
+    fn record(&mut self, outcome: &Outcome) -> Option<Outcome> {
+        self.found.boxes[self.done].set_crop(&self.schema, outcome);
+        self.done += 1;
+        self.bytes += outcome.bytes();
+        if self.bytes > RESULT_BYTES_MAX {
+            return Some(too_many_boxes());
+        }
+        (self.done == self.found.boxes.len()).then(|| detection::row(self.found.clone()))
+    }
+}
+
+fn too_many_boxes() -> Outcome {
+    let limit = RESULT_BYTES_MAX >> 20;
+    Outcome::Error(format!(
+        "the image has too many boxes for a row, whose limit is {limit} MiB: use a higher \
+         --threshold, or split the image"
+    ))
+}

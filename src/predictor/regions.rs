@@ -1,0 +1,195 @@
+//! Runs the models on the tiles and crops of some images, in short steps.
+//!
+//! A step fills one batch for each runner, with the regions of as many images as that takes. An image
+//! is decoded at its full size only when its turn has come, so few are in memory at once.
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::time::{Duration, Instant};
+
+use dlc_image::{InputSpec, View};
+use dlc_protocol::outcome::Outcome;
+use dlc_util::compute_threads;
+
+use crate::decoder;
+use crate::model::{BatchError, FailedBatch, LoadedModel, RowSpec};
+use crate::region_input::RegionInput;
+
+/// Batches double while a step takes less than this. A pass can end only between two steps.
+const STEP_TIME_TARGET: Duration = Duration::from_millis(250);
+/// A step decodes no further image while those before it have this many bytes.
+const OPEN_BYTES_MAX: usize = 256 << 20;
+
+/// Some images, and the models that work on their regions.
+pub(crate) struct Regions<'a> {
+    model: &'a LoadedModel,
+    spec: &'a RowSpec,
+    /// The images that have not failed with their batch, by index.
+    pub(crate) inputs: BTreeMap<u32, Box<RegionInput>>,
+    pub(crate) failed_batches: Vec<FailedBatch>,
+    /// The time spent on decoding and resizing.
+    pub(crate) cutting: Duration,
+    /// The next batch size for tiles, and for crops.
+    batch_sizes: [usize; 2],
+}
+
+/// The regions of one step.
+#[derive(Default)]
+struct Step {
+    /// The index of each region's image, with an error if the region has no view.
+    regions: Vec<(u32, Option<Outcome>)>,
+    views: Vec<View>,
+}
+
+impl<'a> Regions<'a> {
+    pub(crate) fn new(model: &'a LoadedModel, spec: &'a RowSpec) -> Regions<'a> {
+        Regions {
+            model,
+            spec,
+            inputs: BTreeMap::new(),
+            failed_batches: Vec::new(),
+            cutting: Duration::ZERO,
+            batch_sizes: [compute_threads::count(); 2],
+        }
+    }
+
+    /// Takes steps until all images are finished, or `has_time` returns `false`.
+    pub(crate) fn run(&mut self, has_time: impl Fn() -> bool) {
+        while let Some(first) = self.inputs.values().find(|input| input.outcome().is_none())
+            && has_time()
+        {
+            self.step(first.is_at_crops());
+        }
+    }
+
+    /// Records each outcome for the next region of the image with its index.
+    pub(crate) fn record(&mut self, outcomes: impl Iterator<Item = (u32, Outcome)>) {
+        let output = &self.spec.output;
+        outcomes.for_each(|(index, outcome)| self.input(index).record(outcome, output));
+    }
+
+    /// Gives up the images of a batch that has failed.
+    pub(crate) fn fail(&mut self, mut indices: Vec<u32>, error: BatchError) {
+        indices.dedup();
+        self.inputs.retain(|index, _| !indices.contains(index));
+        self.failed_batches.push(FailedBatch { indices, error });
+    }
+
+    fn step(&mut self, is_at_crops: bool) {
+        let started = Instant::now();
+        let (model, spec) = match (&self.model.each_box, self.spec.of_crops()) {
+            (Some(second), Some(spec)) if is_at_crops => (&**second, spec),
+            _ => (self.model, self.spec.clone()),
+        };
+        let runners = model.backend.placement().runners;
+        let stage = usize::from(is_at_crops);
+        let batch_size = self.batch_sizes[stage].min(model.batch_size_max(&spec));
+        let Step { regions, views } =
+            self.cut(is_at_crops, runners * batch_size, &model.manifest.input);
+        self.cutting += started.elapsed();
+        match run_on_all_runners(model, &views, &spec) {
+            Ok(outcomes) => {
+                let mut outcomes = outcomes.into_iter();
+                self.record(regions.into_iter().map(|(index, error)| {
+                    (index, error.or_else(|| outcomes.next()).expect("one outcome per view"))
+                }));
+            }
+            Err(error) => self.fail(regions.into_iter().map(|(index, _)| index).collect(), error),
+        }
+        if views.len() >= batch_size && started.elapsed() < STEP_TIME_TARGET {
+            self.batch_sizes[stage] = 2 * batch_size;
+        }
+    }
+
+    /// Cuts up to `count` regions from the first images that are at this stage.
+    fn cut(&mut self, is_at_crops: bool, count: usize, input: &InputSpec) -> Step {
+        let waiting = self.inputs.iter().filter(|(_, input)| input.outcome().is_none());
+        let waiting = waiting.filter(|(_, input)| input.is_at_crops() == is_at_crops);
+        let waiting = Vec::from_iter(waiting.map(|(index, _)| *index));
+        // Any image for tiles may take most of the memory.
+        let group_size = if is_at_crops { compute_threads::count() } else { 1 };
+        let mut step = Step::default();
+        let mut open_bytes = 0;
+        for group in waiting.chunks(group_size) {
+            self.decode(group);
+            self.add_regions(&mut step, group, count, input);
+            open_bytes += group.iter().map(|index| self.inputs[index].bytes()).sum::<usize>();
+            if step.regions.len() == count || open_bytes > OPEN_BYTES_MAX {
+                break;
+            }
+        }
+        step
+    }
+
+    fn decode(&mut self, group: &[u32]) {
+        let output = &self.spec.output;
+        let files = group.iter().filter_map(|&index| Some((index, self.input(index).take_file()?)));
+        let (indices, files): (Vec<_>, Vec<_>) = files.unzip();
+        for (index, image) in indices.into_iter().zip(decoder::decode_fully(files)) {
+            match image {
+                Ok(image) => self.input(index).set_image(image, output),
+                Err(outcome) => self.input(index).finish(outcome),
+            }
+        }
+    }
+
+    fn add_regions(&mut self, step: &mut Step, group: &[u32], count: usize, input: &InputSpec) {
+        let output = &self.spec.output;
+        let mut regions = Vec::new();
+        let mut indices = Vec::new();
+        for &index in group {
+            let room = count - step.regions.len() - regions.len();
+            regions.extend(self.input(index).next_regions(room, output));
+            indices.resize(regions.len(), index);
+        }
+        for (index, view) in indices.into_iter().zip(decoder::cut(regions, input)) {
+            let owner = self.input(index);
+            match view {
+                Ok(Ok(view)) => {
+                    owner.warning = owner.warning.or(view.warning);
+                    step.regions.push((index, None));
+                    step.views.push(view);
+                }
+                Ok(Err(error)) => {
+                    step.regions.push((index, Some(Outcome::Error(error.to_string()))))
+                }
+                Err(outcome) => owner.finish(outcome),
+            }
+        }
+    }
+
+    fn input(&mut self, index: u32) -> &mut RegionInput {
+        self.inputs.get_mut(&index).expect("an image is removed only at the end of a step")
+    }
+}
+
+fn run_on_all_runners(
+    model: &LoadedModel,
+    views: &[View],
+    spec: &RowSpec,
+) -> Result<Vec<Outcome>, BatchError> {
+    let size = views.len().div_ceil(model.backend.placement().runners).max(1);
+    let mut batches = views.chunks(size);
+    let Some(first) = batches.next() else { return Ok(Vec::new()) };
+    std::thread::scope(|scope| {
+        let others = Vec::from_iter(batches.map(|batch| scope.spawn(|| run(model, batch, spec))));
+        let mut outcomes = run(model, first, spec)?;
+        for thread in others {
+            outcomes.extend(thread.join().unwrap_or_else(|panic| resume_unwind(panic))?);
+        }
+        Ok(outcomes)
+    })
+}
+
+/// Fails only if a runner has died. A region that the model rejects does not affect the others.
+fn run(model: &LoadedModel, views: &[View], spec: &RowSpec) -> Result<Vec<Outcome>, BatchError> {
+    match model.run(views, spec) {
+        Ok(outcomes) => Ok(outcomes),
+        Err(error) if model.has_exited() => Err(error),
+        Err(error) if views.len() == 1 => Ok(vec![Outcome::Error(error.to_string())]),
+        Err(_) => {
+            let alone = views.chunks(1).map(|view| run(model, view, spec));
+            Ok(alone.collect::<Result<Vec<_>, _>>()?.concat())
+        }
+    }
+}

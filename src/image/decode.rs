@@ -17,8 +17,10 @@ use image::metadata::Orientation;
 use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{BitDepth, ColorType, DecodingError, Transformations};
+use tiff::TiffError;
 
 use crate::error::{ImageError, corrupt};
+use crate::geo_tiff::GeoTiff;
 use crate::input_spec::InputSpec;
 use crate::limits::TILED_PIXELS_MAX;
 use crate::meter::Meter;
@@ -271,7 +273,7 @@ fn decode_generic(
     };
     let meter = Meter::new(bytes, pixels_max);
     let open = || ImageReader::with_format(meter.reader(bytes), format);
-    let decoder = open().into_decoder().map_err(convert_error)?;
+    let mut decoder = open().into_decoder().map_err(convert_error)?;
     let (width, height) = decoder.dimensions();
     if width == 0 || height == 0 {
         return Err(corrupt(name, "it has no pixels"));
@@ -279,11 +281,22 @@ fn decode_generic(
     let length = decoder.total_bytes();
     // The decoder keeps its own copy of the pixels.
     let permit = meter.admit((width, height), length.saturating_mul(2))?;
+    let orientation = match format {
+        ImageFormat::Tiff if raw::is_big_tiff(bytes) => {
+            decoder.orientation().map_err(convert_error)?
+        }
+        ImageFormat::Tiff => orientation_from_tiff(bytes),
+        _ => Orientation::NoTransforms,
+    };
     drop(decoder);
     if format == ImageFormat::Tiff {
         // The tags have passed the meter, and this check bounds the buffers of each strip.
         meter.ignore_memory();
         inner_sizes::check_tiff(bytes, &meter)?;
+        if let Some(tiff) = GeoTiff::open(meter.reader(bytes)).map_err(convert_tiff_error)? {
+            let (image, bits) = tiff.decode().map_err(convert_tiff_error)?;
+            return Ok(DecodedImage::full_size(image, orientation, permit).with_sample_bits(bits));
+        }
     }
     let mut reader = open();
     let mut limits = Limits::default();
@@ -294,11 +307,12 @@ fn decode_generic(
         Err(CodecError::Limits(_)) => return Err(ImageError::MemoryLimit),
         decoded => decoded.map_err(convert_error)?,
     };
+    // An editor's filters may overshoot a little.
+    if image.as_flat_samples_f32().is_some_and(|flat| flat.samples.iter().any(|value| *value > 2.0))
+    {
+        return Err(ImageError::FloatRange);
+    }
     let bits = image.color().bits_per_pixel() / u16::from(image.color().channel_count());
-    let orientation = match format {
-        ImageFormat::Tiff => orientation_from_tiff(bytes),
-        _ => Orientation::NoTransforms,
-    };
     Ok(DecodedImage::full_size(to_8_bit(image), orientation, permit).with_sample_bits(bits))
 }
 
@@ -327,6 +341,16 @@ fn convert_webp_error(error: image_webp::DecodingError) -> ImageError {
             ImageError::Truncated("WebP")
         }
         error => corrupt("WebP", &error.to_string()),
+    }
+}
+
+fn convert_tiff_error(error: TiffError) -> ImageError {
+    match &error {
+        TiffError::IoError(cause) if cause.kind() == ErrorKind::UnexpectedEof => {
+            ImageError::Truncated("TIFF")
+        }
+        TiffError::UnsupportedError(_) => ImageError::UnsupportedVariant("TIFF"),
+        error => corrupt("TIFF", &error.to_string()),
     }
 }
 

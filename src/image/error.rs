@@ -16,6 +16,9 @@ pub enum ImageError {
     /// The file uses a feature of the named format that the decoder lacks.
     #[error("this {0} variant is not supported: convert the file to PNG or JPEG")]
     UnsupportedVariant(&'static str),
+    /// The samples are floats whose white is not 1.
+    #[error("the image has floats far above 1: scale them to 0 to 1, or convert it to 8 bits")]
+    FloatRange,
     /// The file is HEIC or AVIF, and must pass [`crate::convert`] first.
     #[error("HEIC and AVIF images are not decoded directly: convert the file to JPEG")]
     Heif,
@@ -28,7 +31,7 @@ pub enum ImageError {
     /// The image exceeds the limit of a side, of its pixels or of the decoder's memory.
     #[error(
         "the image is too large ({width}x{height} pixels): resize it to at most 65,535 pixels \
-         per side and 64 megapixels, or 400 with --tile"
+         per side and 64 megapixels, or 400 for a detector with --tile"
     )]
     TooLarge {
         /// Width in pixels.

@@ -18,6 +18,7 @@ pub mod convert;
 mod decode;
 mod encode;
 mod error;
+mod geo_tiff;
 mod geometry;
 mod headers;
 pub mod heif;

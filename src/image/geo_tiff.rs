@@ -1,0 +1,129 @@
+//! Assembles the TIFF layouts that are usual for aerial images, and that `tiff` 0.11 misreads.
+//!
+//! | layout | what the crate does with the whole image |
+//! |---|---|
+//! | further bands, such as infrared | applies the predictor to the wrong samples |
+//! | one plane per band, in tiles | panics in the last row of tiles |
+//! | sparse: empty tiles are left out | takes the file's header for their pixels |
+//!
+//! `tests/python/test_tiff.py` compares all layouts with the arrays that were written.
+
+use image::DynamicImage;
+use tiff::decoder::{ChunkType, Decoder, DecodingResult, Limits};
+use tiff::tags::Tag;
+use tiff::{ColorType, TiffError, TiffResult, TiffUnsupportedError};
+
+use crate::meter::MeteredReader;
+use crate::pixels::from_pixels;
+
+/// The value of `PlanarConfiguration` for separate planes.
+const PLANAR: u16 = 2;
+/// The value of `Predictor` for none.
+const NO_PREDICTOR: u16 = 1;
+
+/// A file with such a layout. Its *chunks* are its strips or tiles.
+pub(crate) struct GeoTiff<'a> {
+    decoder: Decoder<MeteredReader<'a>>,
+    color: ColorType,
+    is_planar: bool,
+    /// The number of bands in the file, if the crate applies the predictor wrongly.
+    mispredicted_bands: Option<usize>,
+    /// The size of each chunk in the file.
+    lengths: Vec<u64>,
+}
+
+impl<'a> GeoTiff<'a> {
+    /// Returns `None` for any other layout. The caller must have checked the sizes in the file.
+    pub(crate) fn open(file: MeteredReader<'a>) -> TiffResult<Option<GeoTiff<'a>>> {
+        let mut decoder = Decoder::new(file)?;
+        let color = decoder.colortype()?;
+        let mut tag = |tag| decoder.find_tag_unsigned::<u16>(tag).map(|value| value.unwrap_or(1));
+        let bands = tag(Tag::SamplesPerPixel)?;
+        let is_planar = tag(Tag::PlanarConfiguration)? == PLANAR && bands > 1;
+        let has_predictor = tag(Tag::Predictor)? != NO_PREDICTOR;
+        let is_tiled = decoder.get_chunk_type() == ChunkType::Tile;
+        let lengths = if is_tiled { Tag::TileByteCounts } else { Tag::StripByteCounts };
+        let lengths = decoder.get_tag_u64_vec(lengths)?;
+        let drops_bands = !is_planar && bands > color.num_samples();
+        let mispredicted_bands = (drops_bands && has_predictor).then_some(bands.into());
+        // Without a predictor, the crate lets the padding of tiles overwrite other pixels.
+        let is_misread = drops_bands || is_planar && is_tiled || lengths.contains(&0);
+        Ok(is_misread.then_some(GeoTiff { decoder, color, is_planar, mispredicted_bands, lengths }))
+    }
+
+    /// Returns the high bytes of the samples, and the number of bits that they have in the file.
+    pub(crate) fn decode(mut self) -> TiffResult<(DynamicImage, u16)> {
+        use ColorType::{Gray, RGB, RGBA};
+        let (Gray(bits @ (8 | 16)) | RGB(bits @ (8 | 16)) | RGBA(bits @ (8 | 16))) = self.color
+        else {
+            return Err(self.unsupported());
+        };
+        let no_data = self.decoder.get_tag_ascii_string(Tag::GdalNodata).unwrap_or_default();
+        let no_data = no_data.trim().parse::<f64>().unwrap_or(0.0) as u16;
+        self.decoder = self.decoder.with_limits(Limits::unlimited());
+        let channels = usize::from(self.color.num_samples());
+        let size = self.decoder.dimensions()?;
+        let length = size.0 as usize * size.1 as usize * channels;
+        let mut pixels = vec![(no_data >> (bits - 8)) as u8; length];
+        let (chunk_width, chunk_height) = self.decoder.chunk_dimensions();
+        let mut index = 0;
+        for plane in 0..if self.is_planar { channels } else { 1 } {
+            for top in (0..size.1 as usize).step_by(chunk_height as usize) {
+                for left in (0..size.0 as usize).step_by(chunk_width as usize) {
+                    let start = (top * size.0 as usize + left) * channels + plane;
+                    self.copy_chunk(index, pixels[start..].chunks_mut(size.0 as usize * channels))?;
+                    index += 1;
+                }
+            }
+        }
+        let image = from_pixels(channels as u8, size, pixels);
+        Ok((image.expect("the buffer matches the dimensions"), bits.into()))
+    }
+
+    /// Each of the `targets` begins at the first sample that one row of the chunk provides.
+    fn copy_chunk<'b>(
+        &mut self,
+        index: u32,
+        targets: impl Iterator<Item = &'b mut [u8]>,
+    ) -> TiffResult<()> {
+        if self.lengths.get(index as usize) == Some(&0) {
+            return Ok(());
+        }
+        let channels = usize::from(self.color.num_samples());
+        let stride = if self.is_planar { channels } else { 1 };
+        let chunk = self.decoder.read_chunk(index)?;
+        let row_length = self.decoder.chunk_data_dimensions(index).0 as usize * channels / stride;
+        let rows: &mut dyn Iterator<Item = Vec<u16>> = match &chunk {
+            // In the high byte, sums wrap around as they do in 8 bits.
+            DecodingResult::U8(samples) => &mut samples
+                .chunks(row_length)
+                .map(|row| row.iter().map(|sample| u16::from(*sample) << 8).collect()),
+            DecodingResult::U16(samples) => &mut samples.chunks(row_length).map(<[u16]>::to_vec),
+            _ => return Err(self.unsupported()),
+        };
+        for (mut row, target) in rows.zip(targets) {
+            if let Some(bands) = self.mispredicted_bands {
+                correct_prediction(&mut row, bands, channels);
+            }
+            for (slot, sample) in target.iter_mut().step_by(stride).zip(row) {
+                *slot = (sample >> 8) as u8;
+            }
+        }
+        Ok(())
+    }
+
+    fn unsupported(&self) -> TiffError {
+        TiffUnsupportedError::UnsupportedColorType(self.color).into()
+    }
+}
+
+/// The crate drops the further bands first, and then sums differences that are `bands` apart. This
+/// restores the differences, and sums those that are `channels` apart (TIFF 6.0, section 14).
+fn correct_prediction(row: &mut [u16], bands: usize, channels: usize) {
+    for index in (bands..row.len()).rev() {
+        row[index] = row[index].wrapping_sub(row[index - bands]);
+    }
+    for index in channels..row.len() {
+        row[index] = row[index].wrapping_add(row[index - channels]);
+    }
+}

@@ -4,6 +4,8 @@
 //! Exit status: 0 on success, 1 if the command was refused or failed, 2 for a usage error or if no
 //! node responds, 3 if there are error rows or stale rows, and 130 if interrupted.
 
+mod allocator;
+
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
@@ -48,7 +50,7 @@ const SERVERS: [&str; 2] = ["node", "introducer"];
 
 /// Decoding images and writing rows make many short-lived allocations.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 /// Run one command against a node of the cluster
 #[derive(Parser)]
@@ -101,7 +103,7 @@ fn main() -> ExitCode {
             // The later paragraphs show the usage of the command line.
             let message = error.to_string();
             let lines = message.lines().map(str::trim).take_while(|line| !line.is_empty());
-            return fail(2, InvalidInput, Vec::from_iter(lines).join(" "));
+            return fail(2, InvalidInput, &Vec::from_iter(lines).join(" "));
         }
         arguments => arguments.unwrap_or_else(|error| error.exit()),
     };

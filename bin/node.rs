@@ -1,5 +1,7 @@
 //! `node`: runs one member of the cluster, with its console and HTTP server.
 
+mod allocator;
+
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
@@ -21,7 +23,7 @@ const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// Tasks and result rows make thousands of small allocations per second.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
     dlc_inference::run_if_sandboxed();

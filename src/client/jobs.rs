@@ -149,7 +149,8 @@ pub fn choose_rows(
 
 /// Checks the second model by itself, so that an error has its name and not that of the chain.
 fn check_second_model(request: &OutputRequest, manifest: &Manifest) -> Result<(), ClientError> {
-    resolve_output(request, manifest)?;
+    postprocess::resolve_for_crops(request, manifest)
+        .map_err(|cause| RegistryError::Request { model: manifest.name.clone(), cause })?;
     if postprocess::crops_edges(manifest) {
         notice(&format!(
             "the preprocessing of {} has a crop, which cuts off the edges of each box. To keep \

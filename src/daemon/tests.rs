@@ -362,6 +362,7 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
         hints: Vec::new(),
         holders,
         isolates_decoder: false,
+        suspended_jobs: Vec::new(),
     }
 }
 

@@ -19,6 +19,7 @@ use dlc_table::Schema;
 use self::classification::{Classification, LabelSet, USUAL_TOP};
 pub use self::request::{
     OutputRequest, RequestError, crops_edges, describe_outputs, parse_threshold, resolve,
+    resolve_for_crops,
 };
 use crate::manifest::{Manifest, Output, Role};
 use crate::tensor::{NamedTensors, Tensor};

@@ -64,6 +64,11 @@ pub struct Prepared {
 }
 
 impl Prepared {
+    /// Returns how many tiles, or else boxes, a suspended image has left.
+    pub fn regions_left(&self) -> usize {
+        self.regions.as_ref().map_or(0, |input| input.regions_left())
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         let view_bytes = self.view.as_ref().map_or(0, |view| view.image.bytes.len());
         view_bytes + self.regions.as_ref().map_or(0, |regions| regions.bytes())

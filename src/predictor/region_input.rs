@@ -64,6 +64,15 @@ impl RegionInput {
         matches!(self.stage, Stage::Crops(_))
     }
 
+    /// Counts those of its current stage.
+    pub(crate) fn regions_left(&self) -> usize {
+        match &self.stage {
+            Stage::Tiles(tiles) => tiles.remaining().len(),
+            Stage::Crops(crops) => crops.found.boxes.len() - crops.done,
+            Stage::New | Stage::Finished(_) => 0,
+        }
+    }
+
     pub(crate) fn outcome(&self) -> Option<&Outcome> {
         if let Stage::Finished(outcome) = &self.stage { Some(outcome) } else { None }
     }
@@ -87,19 +96,16 @@ impl RegionInput {
         spec: &OutputSpec,
     ) -> Vec<(Arc<DecodedImage>, Geometry)> {
         let Some(image) = self.image.clone() else { return Vec::new() };
-        let (regions, needs_image_again): (Vec<_>, _) = match &self.stage {
-            Stage::Tiles(tiles) => {
-                let has_more = tiles.remaining().len() > count || spec.each_box.is_some();
-                (tiles.remaining().take(count).collect(), has_more)
-            }
+        let regions = match &self.stage {
+            Stage::Tiles(tiles) => tiles.remaining().take(count).collect(),
             Stage::Crops(Crops { found, done, .. }) => {
-                let boxes = &found.boxes[*done..];
-                let regions = boxes.iter().take(count).map(|found| found.region(image.geometry()));
-                (regions.collect(), boxes.len() > count)
+                let boxes = found.boxes[*done..].iter().take(count);
+                boxes.map(|found| found.region(image.geometry())).collect()
             }
-            Stage::New | Stage::Finished(_) => (Vec::new(), false),
+            Stage::New | Stage::Finished(_) => Vec::new(),
         };
-        if !needs_image_again {
+        let is_last_stage = self.is_at_crops() || spec.each_box.is_none();
+        if is_last_stage && self.regions_left() <= count {
             self.image = None;
         }
         regions.into_iter().map(|region| (image.clone(), region)).collect()

@@ -255,6 +255,8 @@ pub struct TaskResult {
     /// The inputs with more tiles or boxes than fit into one task. The worker continues where it has
     /// stopped if they are in its next task of this job.
     pub suspended: Vec<u32>,
+    /// How many of their tiles or boxes are left.
+    pub regions_left: u32,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
     /// The time from its arrival to its end.
@@ -272,6 +274,7 @@ impl TaskResult {
             id,
             rows,
             suspended: Vec::new(),
+            regions_left: 0,
             waited,
             duration: Duration::ZERO,
             stages: StageTimes::default(),
@@ -315,6 +318,8 @@ pub struct Assignment {
     /// Whether the worker must decode in subprocesses until its next task, because some input may
     /// have killed a node.
     pub isolates_decoder: bool,
+    /// The other jobs whose [suspended](TaskResult::suspended) inputs the worker must keep.
+    pub suspended_jobs: Vec<JobId>,
 }
 
 /// The task that a worker runs. A new leader adopts it instead of assigning its inputs again.

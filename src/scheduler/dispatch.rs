@@ -278,6 +278,7 @@ impl Scheduler {
             hints: self.prefetch_hints(jobs, &node, holders),
             holders: Vec::new(),
             isolates_decoder,
+            suspended_jobs: self.suspended_jobs(&node),
         };
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
         // The message may be lost. A duplicate is harmless, because a token is valid only once.

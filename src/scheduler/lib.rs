@@ -221,6 +221,8 @@ impl WorkerRecord {
 struct NodeStats {
     /// When the node was last assigned a task.
     last_assigned: Time,
+    /// The tiles or boxes that its last task has left.
+    regions_left: u32,
     // Totals over its finished tasks.
     queries: u32,
     elapsed: Duration,

@@ -33,7 +33,7 @@ impl Scheduler {
         if active.backlog.has_partial()
             && active.last_suspension.is_some_and(|at| now.since(at) < STALL_TIME)
         {
-            return Some("images with many tiles or boxes are still being computed".into());
+            return Some(self.describe_regions(active));
         }
         let files = self.files.get(&job.id);
         // Causes come before their symptoms: a lost file also keeps the model from loading.

@@ -122,6 +122,7 @@ impl Scheduler {
         // A task without any progress says nothing about the node's speed.
         if !rows.is_empty() && queries > 0 || begun > queries {
             let stats = active.node_stats.entry(node.clone()).or_default();
+            stats.regions_left = result.regions_left;
             stats.queries += queries;
             stats.elapsed += elapsed;
             stats.waited = stats.waited.saturating_add(result.waited);

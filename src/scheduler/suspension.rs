@@ -55,6 +55,21 @@ impl Scheduler {
         })
     }
 
+    /// Returns the jobs that have suspended inputs on `node`.
+    pub(crate) fn suspended_jobs(&self, node: &NodeId) -> Vec<JobId> {
+        let jobs = self.jobs.values().filter(|active| active.backlog.is_suspended_on(node));
+        jobs.map(|active| active.id).collect()
+    }
+
+    /// Describes the work on the unfinished images of a job.
+    pub(crate) fn describe_regions(&self, active: &ActiveJob) -> String {
+        let stats = self.nodes.keys().filter_map(|node| active.node_stats.get(node));
+        let left: u64 = stats.map(|stats| u64::from(stats.regions_left)).sum();
+        // `wait` prints each change, so the number has one significant digit.
+        let rounded = left.next_multiple_of(10_u64.pow(left.max(1).ilog10()));
+        format!("large images are being computed, with up to {rounded} tiles or boxes left")
+    }
+
     /// Lets other nodes start over with the inputs whose node is gone, hangs, or cannot run their job.
     pub(crate) fn release_stranded_inputs(&mut self) {
         for active in self.jobs.values_mut().filter(|active| active.backlog.has_partial()) {

@@ -155,6 +155,7 @@ fn assignment(term: u64, token: u64) -> Assignment {
         hints: Vec::new(),
         holders: Vec::new(),
         isolates_decoder: false,
+        suspended_jobs: Vec::new(),
     }
 }
 

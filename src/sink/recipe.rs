@@ -41,7 +41,7 @@ impl Recipe {
             ("normalize", json!(output.is_normalized)),
             ("full-decode", json!(output.is_full_decode)),
             ("tile", json!(output.tiling.map(|tiling| tiling.size))),
-            ("overlap", json!(output.tiling.map(|tiling| tiling.overlap))),
+            ("tile overlap", json!(output.tiling.map(|tiling| tiling.overlap))),
             ("each-box", json!(output.each_box)),
             ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
             ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
@@ -130,7 +130,7 @@ impl Recipe {
     fn describe_option(&self, name: &str) -> String {
         match self.options.get(name) {
             Some(_) if name == "labels" => "other --labels".into(),
-            Some(pixels) if name == "overlap" => format!("an --overlap of {pixels} pixels"),
+            Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
             Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
             Some(Value::Bool(_)) => format!("the option --{name}"),
             Some(value) => format!("the option --{name} {value}"),

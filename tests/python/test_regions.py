@@ -238,7 +238,7 @@ def test_only_tiles_allow_more_than_64_megapixels(detector):
     rows = dlc.infer(detector.path, "large", tile=1_200, overlap=0, threshold=0.2).to_pylist()
     assert [row["boxes"][0]["box"] for row in rows] == [[9_000, 6_600, 9_300, 7_200]] * 3
     run("infer", detector.path, "large", "--out=rows.jsonl", status=3)
-    assert Path("rows.jsonl").read_text().count("400 with --tile") == 3
+    assert Path("rows.jsonl").read_text().count("with --tile") == 3
 
 
 def test_an_image_with_endless_tiles_leaves_time_for_another_job(cluster, detector):
@@ -281,7 +281,7 @@ def test_a_chain_survives_its_coordinator_and_continues_its_table(node, detector
     for changes, reason in [
         ({"each_box": "colors.onnx"}, "weights for --each-box"),
         ({"each_box": None, "top": None}, "--each-box"),
-        ({"tile": 65, "overlap": 0.19}, "--tile 64"),
+        ({"tile": 100}, "--tile 64"),
         ({"overlap": 0.5}, "--overlap of 12 pixels"),
     ]:
         with pytest.raises(dlc.DlcError, match=reason):

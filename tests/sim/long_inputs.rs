@@ -54,6 +54,7 @@ impl Sim {
         starts.entry(job).or_default().push(self.now);
         let process = self.hosts[id].process_mut().expect("node is running");
         let mut earlier = process.progress.remove(&job).unwrap_or_default();
+        process.progress.retain(|job, _| assignment.suspended_jobs.contains(job));
         for input in &assignment.inputs {
             if matches!(&input.content, InputRef::Shared(file) if file.is_control) {
                 earlier.remove(&input.index);

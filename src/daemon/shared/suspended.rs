@@ -66,6 +66,8 @@ impl SuspendedImages {
     /// other images are dropped.
     pub(crate) fn resume(&self, assignment: &mut Assignment) -> BTreeMap<u32, Prepared> {
         let entry = self.0.lock().remove(&assignment.job);
+        // The images of a cancelled job may have the memory that this task needs.
+        self.0.lock().retain(|job, _| assignment.suspended_jobs.contains(job));
         let Some(Entry { task, mut images, .. }) = entry else { return BTreeMap::new() };
         if task.model != assignment.model || task.output != assignment.output {
             return BTreeMap::new();

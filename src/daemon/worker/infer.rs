@@ -70,6 +70,10 @@ impl InferenceTask {
         }
         if let Some(resumption) = self.resumption.take() {
             result.suspended = suspended.iter().map(|(index, _)| *index).collect();
+            result.regions_left = suspended
+                .iter()
+                .map(|(_, image)| image.regions_left() as u32)
+                .fold(0, u32::saturating_add);
             shared.suspended.keep(finished, self.job, resumption, suspended);
         }
         result

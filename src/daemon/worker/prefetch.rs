@@ -164,6 +164,7 @@ mod tests {
             }],
             holders: Vec::new(),
             isolates_decoder: false,
+            suspended_jobs: Vec::new(),
         }
     }
 

@@ -53,7 +53,10 @@ impl OutputRequest {
     }
 
     fn tiling(&self) -> Result<Option<Tiling>, RequestError> {
-        let Some(size) = self.tile else { return Ok(None) };
+        if self.tile.is_none() && self.overlap.is_none() {
+            return Ok(None);
+        }
+        let size = self.tile.unwrap_or(0);
         let share = self.overlap.unwrap_or(DEFAULT_OVERLAP);
         if size == 0 || !(0.0..1.0).contains(&share) {
             return Err(RequestError::Tiling);
@@ -162,7 +165,11 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
     Ok(OutputSpec { kind, threshold, tiling, each_box: Some(crops.kind), ..crops })
 }
 
-fn resolve_for_crops(
+/// Like [`resolve`], for the second model of a chain.
+///
+/// # Errors
+/// It also fails if the task gives neither labels nor an embedding.
+pub fn resolve_for_crops(
     request: &OutputRequest,
     manifest: &Manifest,
 ) -> Result<OutputSpec, RequestError> {
@@ -262,7 +269,6 @@ fn check_options(request: &OutputRequest, task: OutputKind) -> Result<(), Reques
         ("--normalize without embeddings", request.is_normalized, has_embedding),
         ("--output", !request.outputs.is_empty(), task != Detection),
         ("--tile", request.tile.is_some(), task == Detection),
-        ("--overlap without --tile", request.overlap.is_some(), request.tile.is_some()),
         ("a second --output", request.outputs.len() > 1, task == Raw),
     ];
     match options.into_iter().find(|(_, is_given, applies)| *is_given && !applies) {

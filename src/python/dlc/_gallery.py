@@ -21,6 +21,8 @@ _DIM = "color:#777"
 _BAD = "color:#d64541"
 _FRAME = f"height:{_TILE_SIDE}px;display:grid;place-items:center;overflow:hidden;background:#8882"
 _LABELS_MAX = 5
+# As for `--tile`.
+_PIXELS_MAX = 400 << 20
 _VALUE_CHARS_MAX = 40
 # The columns that are drawn in some other way than as a value.
 _DRAWN = {"file", "error", "label", "confidence", "top", "input_label"}
@@ -93,11 +95,22 @@ def _line(text: str, style: str = "") -> str:
     return f'<div style="{style}">{text}</div>'
 
 
+def _open(file: Any) -> Any:
+    """Pillow's own limit is lower than that of dlc, and has no parameter."""
+    module = import_pillow().Image
+    own_limit = module.MAX_IMAGE_PIXELS
+    module.MAX_IMAGE_PIXELS = _PIXELS_MAX
+    try:
+        return module.open(file)
+    finally:
+        module.MAX_IMAGE_PIXELS = own_limit
+
+
 def _picture(row: dict[str, Any], position: int, find: ImageFinder) -> str:
     pillow = import_pillow()
     side = _TILE_SIDE * _DENSITY
     try:
-        with pillow.Image.open(find(row, position)) as original:
+        with _open(find(row, position)) as original:
             original.draft("RGB", (side, side))
             image = pillow.ImageOps.exif_transpose(original).convert("RGB")
     except (OSError, ValueError, LookupError, pillow.Image.DecompressionBombError) as error:

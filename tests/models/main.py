@@ -3,7 +3,7 @@
 | part | checks |
 |---|---|
 | `hub` | six real models, by name and from an empty cache, on 20 photographs |
-| `architectures` | small models with random weights; rewrites their table in models/README.md |
+| `architectures` | small models with random weights; rewrites their table in the reference |
 | `wrong-crop` | that both the verification and this test notice a wrong crop |
 | `reproducible` | that two exports of one checkpoint are equal byte for byte |
 | `from-torch` | `dlc.Model.from_torch`: trained models, kinds of outputs, and refusals |
@@ -99,13 +99,13 @@ def test_hub():
 
 
 def update_table(new_rows):
-    """Replaces these rows of the table in the README, and returns the whole table."""
-    readme = ROOT / "models/README.md"
-    text = readme.read_text()
+    """Replaces these rows of the table in the reference, and returns the whole table."""
+    page = ROOT / "bin/docs/reference/models.md"
+    text = page.read_text()
     rows = {row.split("`")[1]: row for row in TABLE.search(text)[0].splitlines()[2:] + new_rows}
     rows = [rows[one.name] for one in ARCHITECTURES if one.name in rows]
     table = "\n".join(["| architecture | processor | result |", "|---|---|---|", *rows, ""])
-    readme.write_text(TABLE.sub(lambda _: table, text))
+    page.write_text(TABLE.sub(lambda _: table, text))
     return table
 
 

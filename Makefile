@@ -14,6 +14,7 @@ BIN := $(or $(CARGO_TARGET_DIR),target)$(addprefix /,$(CARGO_BUILD_TARGET))/rele
 FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 FETCH := . bin/scripts/common.sh && fetch >/dev/null
+WITH_MINIO := PATH="$$PATH:$$(tests/support/minio.sh)"
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
 BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
@@ -75,16 +76,13 @@ data-flowers: ## like `data`, for the flowers only; fails if they cannot be down
 models: ## downloads ResNet-50 (100 MB) from the Hugging Face hub if possible, and verifies models/
 	@models/fetch.sh
 
-# The tests on real processes often wait, so many run at once, and those of Python beside them. Unlike
-# a background job, both sides of a pipe end on Ctrl-C.
+# The tests on real processes often wait, so many run at once, and those of Python beside them.
 test extended-test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((4 * $$(nproc))))
 test: test-inputs ## runs a test of each guarantee and feature; with ALL_TESTS=1 a skipped test fails
-	@set -o pipefail; tests/python/run.sh >$(BIN)/python-test.log 2>&1 | \
-		$(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_; \
-		status=$$?; cat $(BIN)/python-test.log; exit $$status
+	@$(WITH_MINIO) tests/run.sh $(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_
 
-extended-test: test-inputs ## runs what `test` leaves out: rarer faults, a minute of chaos, and more seeds of the simulator
-	LIBCUDA=$$(tests/support/libcuda.sh) $(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
+extended-test: test-inputs ## runs what `test` leaves out: comparisons with torch, rarer faults, a minute of chaos, and more seeds of the simulator
+	$(WITH_MINIO) LIBCUDA=$$(tests/support/libcuda.sh) $(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
 	$(CARGO) test $(FLAGS) --doc
 	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
 
@@ -95,7 +93,7 @@ test-inputs: build data models
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 
 cluster-test: test-inputs ## runs the tests on real processes: start, join, put, get, infer, kill, restart
-	$(CARGO) test $(FLAGS) --test cluster
+	$(WITH_MINIO) $(CARGO) test $(FLAGS) --test cluster
 
 python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=
 	@tests/python/run.sh $(ARGS)
@@ -164,10 +162,10 @@ bench-report: ## writes tests/bench/README.md, the charts and the README's figur
 	@$(or $(PYTHON),python3) -B tests/bench/report/generate.py
 
 bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed large-node fairness shards rerun many-rows), NODES=, ROUNDS=
-	@PATH="$$PATH:$$(tests/bench/minio.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs
+	@$(WITH_MINIO) $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
-	@PATH="$$PATH:$$(tests/bench/minio.sh)" tests/bench/peers/run.sh $(PARTS)
+	@$(WITH_MINIO) tests/bench/peers/run.sh $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs

@@ -1,13 +1,5 @@
 //! Compares image preprocessing with torchvision's.
 //!
-//! The test needs `REFERENCE_PYTHON`, a Python interpreter with torchvision, and a directory of
-//! photographs (`$FLOWERS`, `data/flowers` or `../shared/data/flowers`). It is skipped if either is
-//! missing.
-//!
-//! ```text
-//! REFERENCE_PYTHON=… cargo test --release --test preprocessing -- --nocapture
-//! ```
-//!
 //! Each photograph is compared twice: as the original JPEG, and as a PNG of the pixels that Pillow
 //! decoded. The second comparison excludes differences between JPEG decoders.
 
@@ -18,8 +10,6 @@ use dlc_model::manifest::Manifest;
 use test_support::skipped;
 
 const PHOTOGRAPHS: usize = 100;
-/// Exit status of the script if torchvision is missing.
-const TORCHVISION_MISSING: i32 = 3;
 
 /// Accumulates absolute errors, in 8-bit levels.
 #[derive(Default)]
@@ -62,30 +52,20 @@ fn read_floats(path: &Path) -> Vec<f32> {
 }
 
 #[test]
-fn preprocessing_matches_torchvision() {
+fn extended_preprocessing_matches_torchvision() {
     let photographs = test_support::sample_images(PHOTOGRAPHS);
     if photographs.is_empty() {
-        skipped("REFERENCE_PYTHON needs photographs; run `make data-flowers`, or set FLOWERS");
+        skipped("there are no photographs; run `make data-flowers`, or set FLOWERS");
         return;
     }
-    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
-        skipped("set REFERENCE_PYTHON to a Python with torchvision");
-        return;
-    };
+    let python = test_support::Reference::Models.program("python");
     let directory = tempfile::tempdir().expect("temporary directory");
     let status = Command::new(&python)
         .arg("tests/reference/preprocessing.py")
         .arg(directory.path())
         .args(&photographs)
         .status();
-    match status.as_ref().map(|status| status.code()) {
-        Ok(Some(0)) => {}
-        Ok(Some(TORCHVISION_MISSING)) => {
-            skipped("no torchvision; install it, or set REFERENCE_PYTHON to another Python");
-            return;
-        }
-        _ => panic!("{python:?}: {status:?}"),
-    }
+    assert!(status.expect("Python starts").success());
     let [color, bicubic, squeezed] =
         ["resize = 256", "resize = 235, filter = \"bicubic\"", "resize = [224, 224]"].map(
             |resize| {

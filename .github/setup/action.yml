@@ -1,5 +1,5 @@
 name: setup
-description: Installs Python and Rust, and restores the downloads and the compiled dependencies.
+description: Installs Python, micromamba and Rust, and restores the downloads and the compiled dependencies.
 inputs:
   cache:
     description: Jobs with the same value share their caches.
@@ -10,6 +10,7 @@ runs:
     - uses: actions/setup-python@v5
       with:
         python-version: "3.11"
+    - uses: mamba-org/setup-micromamba@v2
     - name: Install the Rust version of Cargo.toml
       shell: bash
       run: |

@@ -12,16 +12,22 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Each night has other seeds.
-        target: [extended-test, rerun-test, reader-test, engine-test, "sim SEEDS=10000 ONCE=1 FROM=${{ github.run_number }}0000"]
+        target:
+          - extended-test
+          - rerun-test
+          - reader-test
+          - engine-test
+          - examples
+          - model-test
+          # Each night has other seeds.
+          - sim SEEDS=10000 ONCE=1 FROM=${{ github.run_number }}0000
     runs-on: ubuntu-22.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/setup
         with:
           cache: nightly-${{ strategy.job-index }}
-      - uses: mamba-org/setup-micromamba@v2
       # Chaos and the other tests of networks and disks need root.
       - run: sudo apt-get update && sudo apt-get install --yes faketime nftables
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make ${{ matrix.target }}

@@ -81,6 +81,8 @@ install_requirements() {
 python_environment() {
     local directory
     directory=$(cache_dir)/$1
+    # Several tests may ask at once.
+    take_lock "$directory.lock"
     if ! cmp -s "$2" "$directory/installed" || [ ! -x "$directory/bin/python" ]; then
         { "$PYTHON" -m venv --clear "$directory" &&
             install_requirements "$directory" "$2"; } >&2 ||

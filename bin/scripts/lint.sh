@@ -32,6 +32,11 @@ check_scripts() {
         xargs "$tools/bin/shellcheck" --external-sources --source-path=SCRIPTDIR
 }
 
+check_workflows() {
+    conda_install "$(cache_dir)/actionlint" actionlint
+    "$(cache_dir)/actionlint/bin/actionlint"
+}
+
 check_report() {
     "$PYTHON" -B -m doctest tests/bench/report/placeholders.py
     "$PYTHON" -B tests/bench/report/generate.py --check
@@ -65,6 +70,7 @@ check_dependencies() {
 "$PYTHON" -B bin/scripts/check_imports.py
 check_report
 check_scripts
+check_workflows
 check_browser_code
 check_rust
 check_dependencies

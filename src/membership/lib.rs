@@ -42,7 +42,7 @@
 //! - SWIM (Das, Gupta and Motivala, 2002)
 //! - Lifeguard (Dadgar, Phillips and Currey, 2018)
 
-// No files, sockets, clocks or threads: see clippy.toml.
+// No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod admission;

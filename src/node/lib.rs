@@ -25,7 +25,7 @@
 //! [`Node::poll_output`] until it returns `None`, then [`Node::poll_timeout`]. All proposals of one
 //! iteration share one log write (group commit).
 
-// No files, sockets, clocks or threads: see clippy.toml.
+// No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub(crate) mod context;

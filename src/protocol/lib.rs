@@ -34,7 +34,7 @@
 //!
 //! **UDP.** A datagram holds one message and is at most [`DATAGRAM_MAX`] bytes after encryption.
 
-// No files, sockets, clocks or threads: see clippy.toml.
+// No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod accuracy;

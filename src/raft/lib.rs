@@ -32,7 +32,7 @@
 //! reply. The replying server does not consult its own log (thesis, section 4.1), because a new
 //! voter may be asked for its vote before it receives the entry that added it.
 
-// No files, sockets, clocks or threads: see clippy.toml.
+// No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod config;

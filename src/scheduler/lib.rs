@@ -37,7 +37,7 @@
 //! probably get next, and that it reads and decodes while the current task runs. URLs are
 //! different: `downloads` has them fetched before any task gets them.
 
-// No files, sockets, clocks or threads: see clippy.toml.
+// No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod backlog;

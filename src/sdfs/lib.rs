@@ -34,7 +34,7 @@
 //! The coordinator therefore decides, and a node requests its permission immediately before it
 //! deletes an orphaned replica.
 
-// No files, sockets, clocks or threads: see clippy.toml.
+// No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod catalog;

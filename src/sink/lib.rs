@@ -29,7 +29,7 @@
 //! This crate has no clock and no thread, and reaches the outside through an [`Environment`]. Each
 //! [`Writer::step`] changes at most one file, so the simulator can stop a writer between any two.
 
-// No files, sockets, clocks or threads: see clippy.toml.
+// No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod admission;

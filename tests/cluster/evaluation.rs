@@ -173,9 +173,7 @@ fn absent_files_foreign_labels_and_twelve_bit_images_are_reported() {
 /// The model has labels that are no true class, and lacks some that are.
 #[test]
 fn the_metrics_match_scikit_learn() {
-    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
-        return skipped("set REFERENCE_PYTHON to a Python with scikit-learn");
-    };
+    let python = test_support::Reference::Data.program("python");
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let labels = ["2", "10", "ant", "Bee", "élan", "never predicted", "x", "y", "bird"];

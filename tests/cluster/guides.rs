@@ -1,4 +1,4 @@
-//! The tutorial works as typed, and the reference of the commands equals their help.
+//! The tutorial and the concept pages work as typed, and the reference of the commands equals their help.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -90,15 +90,26 @@ impl Shell {
 
 #[test]
 fn the_tutorial_works_as_typed() {
+    replay_page("tutorial.md");
+}
+
+#[test]
+fn the_examples_of_the_concept_pages_work_as_typed() {
+    for page in ["jobs", "repeated-runs", "unreadable-inputs"] {
+        replay_page(&format!("concepts/{page}.md"));
+    }
+}
+
+fn replay_page(page: &str) {
     if !root().join("data/samples").is_dir() {
         return test_support::skipped("data/samples is missing; `make data` writes it");
     }
     let home = tempfile::tempdir().unwrap();
     symlink(root().join("data"), home.path().join("data")).unwrap();
     let Some(mut shell) = Shell::start(home.path()) else { return };
-    let tutorial = fs::read_to_string(root().join("bin/docs/tutorial.md")).unwrap();
-    let steps = Vec::from_iter(transcript::parse(&tutorial).into_iter().flatten());
-    assert!(steps.len() > 10);
+    let text = fs::read_to_string(root().join("bin/docs").join(page)).unwrap();
+    let steps = Vec::from_iter(transcript::parse(&text).into_iter().flatten());
+    assert!(steps.len() > 5);
     steps.iter().for_each(|step| shell.replay(step));
 }
 

@@ -234,12 +234,8 @@ fn a_full_destination_makes_the_job_wait_and_links_lead_nowhere() {
 }
 
 #[test]
-fn other_tools_write_the_shards_and_read_the_parts() {
-    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
-        return test_support::skipped(
-            "set REFERENCE_PYTHON to a Python with the packages in tests/reference/shards.py",
-        );
-    };
+fn extended_other_tools_write_the_shards_and_read_the_parts() {
+    let python = test_support::Reference::Data.program("python");
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let Some(store) = Minio::start(&dir.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
@@ -259,6 +255,7 @@ fn other_tools_write_the_shards_and_read_the_parts() {
     script.arg(test_support::root().join("tests/reference/shards.py")).current_dir(dir);
     script.arg(dlc.get_program()).args(dlc.get_args());
     script.envs(dlc.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    script.env("IMG2DATASET", test_support::Reference::Img2dataset.program("img2dataset"));
     script.env("PORT", port.to_string()).env("BUCKET", BUCKET).env("AWS_ALLOW_HTTP", "true");
     minio::configure(&mut script, store.addr, SECRET_KEY);
     assert!(script.status().unwrap().success());

@@ -225,11 +225,7 @@ fn results_refuses_a_running_job_and_says_that_a_cancelled_one_is_incomplete() {
 
 #[test]
 fn python_reads_the_tables_and_computes_the_same_embeddings() {
-    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
-        return test_support::skipped(
-            "set REFERENCE_PYTHON to a Python with the packages in tests/reference/tables.py",
-        );
-    };
+    let python = test_support::Reference::Data.program("python");
     let dir = tempfile::tempdir().unwrap();
     test_support::write_examples("roses", 12, &dir.path().join("photos"));
     let cluster = Cluster::with_nodes(dir.path(), 1);

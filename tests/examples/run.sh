@@ -11,4 +11,4 @@ tests/models/python.sh -c "$site" >"$("$venv/bin/python" -c "$site")/exporter.pt
 install=("$venv/bin/python" -m pip install --quiet --disable-pip-version-check)
 "${install[@]}" --requirement tests/examples/requirements.txt
 "${install[@]}" --force-reinstall --no-deps --no-build-isolation .
-PATH=$venv/bin:$(tests/bench/minio.sh):$PATH exec python -B -m pytest tests/examples "$@"
+PATH=$venv/bin:$(tests/support/minio.sh):$PATH exec python -B -m pytest tests/examples "$@"

@@ -15,12 +15,8 @@ The means and standard deviations match the manifests in the test.
 
 import sys
 
-try:
-    from PIL import Image, ImageOps
-    from torchvision import transforms
-except ImportError as error:
-    print(f"error: {error}: run `pip install torch torchvision`", file=sys.stderr)
-    sys.exit(3)
+from PIL import Image, ImageOps
+from torchvision import transforms
 
 COLOR = transforms.Compose(
     [

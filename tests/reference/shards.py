@@ -4,8 +4,7 @@ Usage: shards.py DLC [OPTION...]
 
 Run by tests/cluster/parts.rs, in a directory with `net.onnx`, `site/photos` and `out`. The nodes
 may read `site`, also through a web server on PORT, and write to `out` and to the bucket BUCKET. It
-needs datasets, duckdb, pandas, Pillow, polars, s3fs and webdataset, and the program img2dataset
-beside this Python.
+needs datasets, duckdb, pandas, Pillow, polars, s3fs and webdataset, and the program IMG2DATASET.
 """
 
 import json
@@ -59,7 +58,7 @@ def write_datasets():
 
 
 def write_img2dataset(form):
-    program = Path(sys.executable).with_name("img2dataset")
+    program = os.environ["IMG2DATASET"]
     options = {
         "url_list": SITE / "urls.csv",
         "input_format": "csv",

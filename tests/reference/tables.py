@@ -90,7 +90,7 @@ def read_table(path):
 def check_table(path, model, expected):
     rows = {Path(row["file"]).name: row for row in read_table(path)}
     error = rows.pop(CORRUPT.name)
-    assert error["error"] and error["embedding"] is None
+    assert error["error"] and error["embedding"] == [None] * expected.shape[1]
     if model == "classifier":
         assert error["top"] == [] and error["label"] is error["confidence"] is None
     assert sorted(rows) == [photo.name for photo in PHOTOS]
@@ -100,7 +100,9 @@ def check_table(path, model, expected):
             assert len(row["top"]) == 3 and row["top"][0] == best
         else:
             assert sorted(row) == ["embedding", "error", "file"] and row["error"] is None
-    assert polars.read_parquet_schema(path)["embedding"] == polars.List(polars.Float32)
+    assert polars.read_parquet_schema(path)["embedding"] == polars.Array(
+        polars.Float32, expected.shape[1]
+    )
     metadata = pyarrow.parquet.read_metadata(path).metadata
     digests = {it["name"]: it["digest"] for it in json.loads(dlc("--json", "models"))["models"]}
     assert (metadata[b"model"].decode(), metadata[b"digest"].decode()) == (model, digests[model])

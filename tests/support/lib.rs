@@ -18,6 +18,7 @@ pub mod onnx;
 pub mod parts;
 mod photographs;
 mod process;
+mod reference;
 pub mod simulated_gpu;
 pub mod synthetic_flowers;
 mod terminal;
@@ -55,12 +56,12 @@ pub use self::disk::{Disk, FreezeGuard};
 pub use self::numbered_files::repeat_files;
 pub use self::photographs::{flowers_dir, sample_images, test_split, write_examples};
 pub use self::process::{Process, TIMEOUT, executable, in_new_session, root, wait_until};
+pub use self::reference::Reference;
 pub use self::terminal::Terminal;
 
 /// Skip reasons that are allowed even with `ALL_TESTS=1`. IPv6, a network and another file system
-/// cannot simply be installed, and the Python comparisons need gigabytes of packages.
-const OPTIONAL_SKIP_REASONS: [&str; 4] =
-    ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
+/// cannot simply be installed.
+const OPTIONAL_SKIP_REASONS: [&str; 3] = ["IPv6", "no network", "copies take no room"];
 
 /// Reports that a test is skipped, bypassing the test harness's output capture.
 ///
@@ -71,7 +72,9 @@ pub fn skipped(reason: &str) {
     let is_required = std::env::var_os("ALL_TESTS").is_some_and(|value| value == "1");
     let is_optional = OPTIONAL_SKIP_REASONS.iter().any(|word| reason.contains(word));
     assert!(is_optional || !is_required, "ALL_TESTS=1 forbids skipping this test: {reason}");
-    writeln!(std::io::stderr(), "SKIPPED: {reason}").expect("failed to write to stderr");
+    // The harness names each thread after its test. One write keeps the line whole for tests/run.sh.
+    let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
+    std::io::stderr().write_all(line.as_bytes()).expect("failed to write to stderr");
 }
 
 /// Returns the keyring of every cluster that the tests start.

@@ -165,9 +165,7 @@ fn a_malformed_file_is_refused_with_its_fault() {
 
 #[test]
 fn random_cases_agree_with_pycocotools() {
-    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
-        return test_support::skipped("set REFERENCE_PYTHON to a Python with pycocotools");
-    };
+    let python = test_support::Reference::Data.program("python");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/reference/detection.py");
     let file = tempfile::NamedTempFile::new().unwrap();
     let status = Command::new(python).args([script, "cases", "500"]).arg(file.path()).status();

@@ -1,11 +1,6 @@
 //! Compares our tensors with those of `transformers` and timm, for every processor class.
 //!
-//! The test is skipped unless `REFERENCE_PYTHON` names a Python with these packages. It downloads
-//! the processor files of five models from the Hugging Face hub.
-//!
-//! ```text
-//! REFERENCE_PYTHON=… cargo test --release --workspace --lib match_python -- --nocapture
-//! ```
+//! It downloads the processor files of five models from the Hugging Face hub.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -98,12 +93,8 @@ fn find_size_difference(class: &str, rows: &[[u32; 4]]) -> Option<String> {
 }
 
 #[test]
-fn tensors_match_python() {
-    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
-        return test_support::skipped(
-            "set REFERENCE_PYTHON to a Python with transformers and timm",
-        );
-    };
+fn extended_tensors_match_python() {
+    let python = test_support::Reference::Models.program("python");
     let directory = tempfile::tempdir().expect("temporary directory");
     let root = directory.path();
     let status = Command::new(&python)

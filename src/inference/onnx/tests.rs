@@ -165,13 +165,8 @@ fn any_output_is_returned_by_its_name() {
 const TOLERANCE: f32 = 1e-3;
 
 #[test]
-fn logits_match_onnx_runtime_in_python() {
-    let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
-        test_support::skipped(
-            "set REFERENCE_PYTHON to a Python with torch, torchvision, timm, onnx and onnxruntime",
-        );
-        return;
-    };
+fn extended_logits_match_onnx_runtime_in_python() {
+    let python = test_support::Reference::Models.program("python");
     let dir = tempfile::tempdir().expect("temporary directory");
     let script = test_support::root().join("tests/reference/models.py");
     let status = Command::new(&python).arg(script).arg(dir.path()).status();

@@ -19,7 +19,7 @@ conda_install "$torch" python=3.11 pytorch-cpu=2.12.1 'torchvision=0.27.1=cpu*'
 venv=$(PYTHON=$torch/bin/python python_environment bench-peers tests/bench/peers/requirements.txt)
 echo "$torch/lib/python3.11/site-packages" >"$venv/lib/python3.11/site-packages/torch.pth"
 if [[ " ${*:-urls} " = *" urls "* ]]; then
-    downloader=$(python_environment bench-img2dataset tests/bench/peers/img2dataset-requirements.txt)
+    downloader=$(tests/support/environment.sh img2dataset)
     export IMG2DATASET=$downloader/bin/img2dataset
 fi
 install_wheel "$venv"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Prints a directory that has `minio`, for the benchmarks. Installs it into the user's cache
+# Prints a directory that has `minio`, for tests and benchmarks. Installs it into the user's cache
 # unless it is in PATH.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

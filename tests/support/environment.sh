@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# Usage: environment.sh data|models|img2dataset
+# Prints the directory of a Python environment with reference libraries, and installs it if necessary.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. bin/scripts/common.sh
+
+# It borrows the exporter's packages, which have 2 GB.
+models_environment() {
+    local exporter site stamp venv
+    venv=$(cache_dir)/model-tests
+    take_lock "$venv.lock"
+    exporter=$(tests/models/python.sh -c 'import sys; print(sys.executable)')
+    stamp=$(echo "$exporter" && cat tests/models/requirements.txt)
+    if [ "$(cat "$venv/installed" 2>/dev/null)" != "$stamp" ]; then
+        "$exporter" -m venv --clear "$venv"
+        site='import sysconfig; print(sysconfig.get_path("purelib"))'
+        "$exporter" -c "$site" >"$("$venv/bin/python" -c "$site")/exporter.pth"
+        install_requirements "$venv" tests/models/requirements.txt >&2
+        echo "$stamp" >"$venv/installed"
+    fi
+    echo "$venv"
+}
+
+case $1 in
+data) python_environment python-tests tests/python/requirements.txt ;;
+models) models_environment ;;
+img2dataset) python_environment img2dataset tests/bench/peers/img2dataset-requirements.txt ;;
+*) fail "there is no environment $1" "Choose data, models or img2dataset." ;;
+esac

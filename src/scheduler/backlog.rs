@@ -306,6 +306,11 @@ impl Backlog {
         !self.partial.is_empty()
     }
 
+    /// Returns whether `input` has ever been suspended, and is not computed yet.
+    pub(super) fn is_partial(&self, input: u32) -> bool {
+        self.partial.contains(&input) && self.states.get(&input) != Some(&Computed)
+    }
+
     pub(super) fn suspended(&self, node: &NodeId) -> impl Iterator<Item = u32> + use<'_> {
         self.inputs(&Suspended(node.clone()))
     }
@@ -547,7 +552,7 @@ impl Backlog {
             && !self.failures.contains_key(&input)
             && !self.is_url(input)
 // The second node would start over.
-&& !self.partial.contains(&input)
+&& !self.is_partial(input)
     }
 
     pub(super) fn needs_row(&self, job: &Job, input: u32) -> bool {

@@ -301,10 +301,12 @@ impl Scheduler {
     /// Builds the assigned inputs with these indexes. Their holders are left empty.
     fn assigned_inputs(&self, indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
         let pages = &self.files[&job.id].pages;
+        let backlog = &self.jobs[&job.id].backlog;
         // The page of a control may be closed, so the log has its own copy of the input.
         let content = |index| match job.controls.iter().find(|control| control.index == index) {
-            Some(control) => control.content.clone(),
-            None => pages.input(job, index),
+            // A failover can lose the row of a control. As a control it would start over in each task.
+            Some(control) if !backlog.is_partial(index) => control.content.clone(),
+            _ => pages.input(job, index),
         };
         let input = |&index: &u32| AssignedInput {
             index,

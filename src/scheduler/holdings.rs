@@ -74,7 +74,7 @@ impl Scheduler {
         let mut has_moved = active.backlog.release_all_but(&readers);
         // A node that is listing a page will soon have inputs of its own.
         for node in readers.iter().filter(|node| !files.lister.is_busy(node)) {
-            if !active.backlog.has_new_work_for(node) {
+            if !active.backlog.has_new_work_for(node) && !active.backlog.is_suspended_on(node) {
                 has_moved |= active.steal_for(node);
             }
         }

@@ -33,6 +33,10 @@ impl LongInputs {
         let tasks = if seed % 5 == 2 { 4 } else { 1 };
         LongInputs { tasks, rarity: 7, starts: BTreeMap::new() }
     }
+
+    pub fn are_present(&self) -> bool {
+        self.tasks > 1
+    }
 }
 
 impl Sim {
@@ -104,5 +108,16 @@ fn long_inputs_stay_on_their_nodes_and_leave_time_for_another_job() {
         assert!((INPUTS * TASKS..=INPUTS * (TASKS + 1)).contains(&long.len()), "{}", long.len());
         let meanwhile = long.iter().filter(|start| (short[0]..short[29]).contains(start)).count();
         assert!((10..60).contains(&meanwhile), "{nodes} nodes: {meanwhile} tasks of the long job");
+    }
+}
+
+/// In this seed, a new coordinator must compute a long input again that has become a control.
+#[test]
+fn a_long_control_that_has_lost_its_row_is_finished() {
+    let mut sim = Sim::with_plan(82, false, |_| {});
+    sim.schedule_plan();
+    sim.run();
+    if let Some(violation) = &sim.violation {
+        panic!("{violation}");
     }
 }

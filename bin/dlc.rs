@@ -7,7 +7,7 @@
 mod allocator;
 
 use std::collections::BTreeSet;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ use dlc_protocol::client::EventFilter;
 use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::terminal::{notice, print, sanitize};
+use dlc_util::terminal::{notice, print, sanitize, write_stdout};
 use dlc_util::{atomic_file, parent, progress, signals};
 use serde_json::json;
 
@@ -112,7 +112,7 @@ fn main() -> ExitCode {
         Action::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Arguments::command(), "dlc", &mut script);
-            return write_status(std::io::stdout().write_all(&script));
+            return write_status(write_stdout(&script));
         }
         Action::Predict(server) => {
             return server
@@ -232,7 +232,9 @@ fn handle_signal() {
 fn finish(result: Result<CommandOutput, CommandError>, wants_json: bool) -> ExitCode {
     match result {
         Ok(output) if output.json.is_null() => ExitCode::SUCCESS,
-        Ok(output) if wants_json => write_status(writeln!(std::io::stdout(), "{}", output.json)),
+        Ok(output) if wants_json => {
+            write_status(write_stdout(format!("{}\n", output.json).as_bytes()))
+        }
         Ok(output) => write_status(print(&output.text)),
         Err(CommandError::OutputClosed) => ExitCode::FAILURE,
         Err(error) => fail(error.exit_status(), error.kind(), &error.to_string()),
@@ -262,7 +264,7 @@ fn prompt(text: &str) -> String {
 
 fn fail(status: u8, kind: dlc_client::ErrorKind, reason: &str) -> ExitCode {
     if parent::is_program() {
-        parent::report(&json!({ "error": reason, "kind": kind.code() }));
+        parent::report(&json!({ "error": reason, "kind": kind.code(), "status": status }));
     } else {
         notice(&format!("dlc: {reason}"));
     }

@@ -4,7 +4,7 @@
 //! prints an error, and the console continues. The node keeps running at end of input.
 
 use std::borrow::Cow;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use dlc_client::{Client, ClientError};
 use dlc_protocol::client::EventFilter;
 use dlc_transport::secure::Keyring;
 use dlc_util::terminal;
-use dlc_util::terminal::{print, sanitize};
+use dlc_util::terminal::{print, sanitize, write_stdout};
 use parking_lot::Mutex;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::error::ReadlineError;
@@ -233,14 +233,11 @@ fn show(text: &str) {
 
 /// Writes streamed output to stdout: sanitized on a terminal, and byte for byte otherwise.
 pub fn print_chunk(chunk: &[u8]) -> io::Result<()> {
-    let mut stdout = io::stdout().lock();
-    if stdout.is_terminal() {
-        stdout.write_all(sanitize(&String::from_utf8_lossy(chunk)).as_bytes())?;
+    if io::stdout().is_terminal() {
+        write_stdout(sanitize(&String::from_utf8_lossy(chunk)).as_bytes())
     } else {
-        stdout.write_all(chunk)?;
+        write_stdout(chunk)
     }
-    // A Parquet file does not end with a line break.
-    stdout.flush()
 }
 
 /// Completes command names in the first word, and local files in the others.

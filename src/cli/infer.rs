@@ -100,6 +100,7 @@ impl InferArguments {
         {
             return Err(UsageError::SameOutput(out.clone()));
         }
+        self.check_placement()?;
         self.out.iter().chain(&self.report).try_for_each(|path| check_scheme(path))?;
         match &self.out {
             Some(out) if destination::is_destination(out) && self.limit.is_some() => {
@@ -116,6 +117,22 @@ impl InferArguments {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Refuses an output that would spoil later runs.
+    fn check_placement(&self) -> Result<(), UsageError> {
+        let absolute = |path: &String| std::path::absolute(path).ok();
+        let Some(out) = self.out.as_ref().and_then(absolute) else { return Ok(()) };
+        if self.report.as_ref().and_then(absolute).is_some_and(|report| report.starts_with(&out)) {
+            return Err(UsageError::ReportInTable);
+        }
+        // An existing file has its own checks.
+        if absolute(&self.dataset).is_some_and(|root| root.join("labels.csv") == out)
+            && !out.exists()
+        {
+            return Err(UsageError::PredictionsAsTruth);
+        }
+        Ok(())
     }
 }
 
@@ -294,6 +311,18 @@ pub enum UsageError {
     /// The report would replace the table.
     #[error("{0} is given for both --out and --report: name two files")]
     SameOutput(String),
+    /// The report would be a foreign file among the parts.
+    #[error(
+        "--report is inside the directory of --out, which may hold only the table: write it \
+         beside that"
+    )]
+    ReportInTable,
+    /// The table would be the dataset's file of true labels.
+    #[error(
+        "later jobs would take the dataset's labels.csv for its true labels: choose another \
+         --out"
+    )]
+    PredictionsAsTruth,
     /// `infer --out` names a directory or an S3 address.
     #[error(
         "--out cannot write to {0}: name a directory or s3://BUCKET/PREFIX/ with a final slash, or a \

@@ -43,7 +43,7 @@ pub const NO_LANDLOCK: &str = "this kernel has no Landlock";
 /// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
 /// larger model or a large table needs more.
 const BYTES_MIN: u64 = 300 << 20;
-/// With this much free space, in bytes, the node can store the largest model.
+/// With this much free space, in bytes, the node can store a model of 2 GiB.
 const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
 /// An unused port. A node that starts its own cluster needs no introducer.
 const NO_INTRODUCER_PORT: u16 = 1;
@@ -71,6 +71,9 @@ const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 /// Why a temporary node did not start, or cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub enum TemporaryNodeError {
+    /// This program cannot find itself, and so not the program `node` beside it.
+    #[error("cannot find the program `node` ({0}): mount /proc")]
+    NoProcFs(io::Error),
     /// The data directory could not be set up.
     #[error(
         "cannot create a directory for this command's node in {parent}: {cause}. Set TMPDIR to a \
@@ -227,7 +230,8 @@ impl TemporaryNode {
         let keyring = Keyring::load_or_create(&key_file)?;
         // Read through this handle, because a node that fails removes its directory.
         let log = File::create_new(path.join(STDERR_FILE)).map_err(failed)?;
-        let mut command = node_command(cluster, served);
+        let program = std::env::current_exe().map_err(TemporaryNodeError::NoProcFs)?;
+        let mut command = node_command(&program.with_file_name("node"), cluster, served);
         command.args(["--name", name.as_str()]).arg("--cluster-key").arg(key_file);
         command.arg("--data-dir").arg(path);
         // Whoever asks for the debug log must see it, but the file is removed with the node.
@@ -307,9 +311,8 @@ fn share_of(input: &Path) -> Option<String> {
     path.into_os_string().into_string().ok()
 }
 
-fn node_command(cluster: &Cluster, served: &command::Command) -> Command {
-    let mut command =
-        Command::new(std::env::current_exe().unwrap_or_default().with_file_name("node"));
+fn node_command(program: &Path, cluster: &Cluster, served: &command::Command) -> Command {
+    let mut command = Command::new(program);
     let introducer = match cluster {
         Cluster::New(ip) => SocketAddr::new(*ip, NO_INTRODUCER_PORT),
         Cluster::Existing(invitation) => invitation.node,

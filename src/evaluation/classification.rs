@@ -106,12 +106,19 @@ pub fn unlabelled(summary: &ResultSummary, evaluation: &Evaluation) -> u64 {
 /// Returns the number of labelled files that the dataset lacked. It is unknown for a job that has
 /// not reached all its inputs.
 pub fn missing(summary: &ResultSummary, evaluation: &Evaluation) -> Option<u64> {
-    summary.is_complete.then(|| summary.labelled_files.saturating_sub(evaluation.labelled()))
+    let has_all_inputs = summary.is_complete && summary.spec.limit.is_none();
+    has_all_inputs.then(|| summary.labelled_files.saturating_sub(evaluation.labelled()))
 }
 
 /// Says why the accuracy may not be that of the model on the dataset.
 pub fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
     let mut warnings = Vec::from_iter(incomplete_warning(summary));
+    if summary.spec.limit.is_some_and(|limit| limit.get() <= summary.rows) {
+        warnings.push(format!(
+            "With --limit, this evaluation covers only the first {}, and may lack whole classes.",
+            counted(summary.rows, "input")
+        ));
+    }
     if let Some(count @ 1..) = missing(summary, evaluation) {
         warnings.push(format!(
             "Missing: {} of the {} in labels.csv had no image in the dataset. This evaluation \

@@ -12,7 +12,8 @@ pub(crate) enum WriteError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error(
-        "it contains {0}, which `dlc` has not written: choose a new or empty directory for --out"
+        "it contains {0}, which `dlc` has not written: move that away, or choose a new or empty \
+         directory for --out"
     )]
     Foreign(String),
     #[error(

@@ -1,7 +1,11 @@
 //! What the entries of a list mean. Resolving one grants nothing: [`Shares`](crate::Shares) decides.
 
+use std::borrow::Cow;
+use std::path::Path;
+
 use dlc_protocol::address::{S3_SCHEME, is_in_bucket, is_url};
 use dlc_protocol::scheme::check_scheme;
+use percent_encoding::percent_decode_str;
 use rustix::io::Errno;
 
 use crate::error::FileError;
@@ -19,10 +23,23 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
         let has_dots = entry.split('/').any(|name| matches!(name, "." | ".."));
         return if has_dots { Err(FileError::DotsInKey) } else { Ok(entry.into()) };
     }
-    let path = entry.strip_prefix("file://").unwrap_or(entry);
+    let path = &*local_path(entry);
     check_scheme(path)?;
     let mut links_left = LINKS_MAX;
     resolve_path(list, path, &mut links_left)
+}
+
+/// Returns the path in a `file:` URI, which has one slash if it is from Hadoop. Python escapes its
+/// characters and Daft does not, so only the file system can tell what a `%` means.
+fn local_path(entry: &str) -> Cow<'_, str> {
+    let Some(path) = entry.strip_prefix("file:").filter(|rest| rest.starts_with('/')) else {
+        return entry.into();
+    };
+    let path = path.strip_prefix("//").unwrap_or(path);
+    match percent_decode_str(path).decode_utf8() {
+        Ok(decoded) if decoded != path && !Path::new(path).exists() => decoded,
+        _ => path.into(),
+    }
 }
 
 /// Resolves `path` from the directory of `file`.

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use indicatif::HumanCount;
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{Errno, retry_on_intr};
 use rustix::stdio::{stdin, stdout};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
@@ -136,9 +138,27 @@ fn for_display(text: &str) -> String {
 ///
 /// Fails if stdout cannot be written.
 pub fn print(text: &str) -> std::io::Result<()> {
+    write_stdout(format!("{}\n", for_display(text)).as_bytes())
+}
+
+/// Writes to stdout without a buffer. It also waits for a slow reader if the parent has made its pipe
+/// non-blocking, as event loops do.
+///
+/// # Errors
+///
+/// Fails if stdout cannot be written.
+pub fn write_stdout(mut bytes: &[u8]) -> std::io::Result<()> {
     let mut stdout = std::io::stdout().lock();
-    writeln!(stdout, "{}", for_display(text))?;
-    stdout.flush()
+    stdout.flush()?;
+    while !bytes.is_empty() {
+        match retry_on_intr(|| rustix::io::write(&stdout, bytes)) {
+            Err(Errno::AGAIN) => {
+                retry_on_intr(|| poll(&mut [PollFd::new(&stdout, PollFlags::OUT)], None))?;
+            }
+            written => bytes = &bytes[written?..],
+        }
+    }
+    Ok(())
 }
 
 /// Formats a number with a noun that has a regular plural.

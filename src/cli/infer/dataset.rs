@@ -23,6 +23,7 @@ use dlc_protocol::selection::{Format, Selection, UPLOADED_BYTES_MAX, join_glob, 
 use dlc_source::names::has_image_extension;
 use dlc_source::{Glob, Labels, Root, RootError, Source, Store};
 use dlc_util::progress;
+use dlc_util::terminal::notice;
 
 use crate::error::Failure;
 use crate::{CommandError, NodeKind};
@@ -249,6 +250,13 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
         let is_local = || exists(dataset) || glob.is_some() && has_match(&directory, glob);
         match jobs::check_dataset(client, dataset) {
             Err(ClientError::Refused(Refusal::NoInputs(_))) if is_local() => {}
+            Ok(()) if is_local() => {
+                notice(&format!(
+                    "{dataset} names files that the cluster stores. For the local files, write \
+                     ./{dataset}"
+                ));
+                return Ok(dataset.into());
+            }
             result => return Ok(result.map(|()| dataset.into())?),
         }
     }

@@ -189,6 +189,7 @@ fn find_named(
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
     if let Some(model) = published(client)?.into_iter().find(|entry| entry.model.name == *name) {
+        saved_probes::warn_if_different(&model);
         return import::refresh_labels(client, model).map(Some);
     }
     if removed(client)?.contains(name) {

@@ -8,7 +8,7 @@ use dlc_model::manifest::Manifest;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::ModelName;
+use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::atomic_file;
 use dlc_util::terminal::notice;
 
@@ -94,6 +94,20 @@ pub(crate) fn publish(
     let origin = ModelOrigin::LinearProbe { trained_on: None };
     let weights = ModelContent::Stored(weights);
     super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
+}
+
+/// Says so if this user has trained the probe again, on another cluster or a private node.
+pub(super) fn warn_if_different(PublishedModel { model, manifest, .. }: &PublishedModel) {
+    let name = &model.name;
+    if let ModelOrigin::LinearProbe { .. } = model.origin
+        && let Some(Ok(saved)) = file(name).map(|file| Manifest::read(&file))
+        && Digest::of(&saved.to_bytes()) != manifest.blob.digest
+    {
+        notice(&format!(
+            "warning: the cluster's {name} differs from the probe that you have trained last: \
+             `train {name}` publishes yours"
+        ));
+    }
 }
 
 /// Locates the weights that `probe` was trained on, and publishes its backbone if necessary.

@@ -59,10 +59,13 @@ def run(
         finally:
             _stop(process)
         output.seek(0)
-        result: dict[str, Any] = json.loads(output.read() or "{}")
-    if process.returncode in (0, _ERROR_ROWS):
+        text = output.read()
+    result: dict[str, Any] = json.loads(text or "{}")
+    # If this process ignores SIGCHLD, every `returncode` is 0.
+    status = failure.get("status", process.returncode)
+    if text and status in (0, _ERROR_ROWS):
         return result
-    message = failure.get("error", f"dlc has ended with status {process.returncode}")
+    message = failure.get("error", f"dlc has ended without a result, and with status {status}")
     if result.get("status") in _JOB_ERRORS:
         raise _JOB_ERRORS[result["status"]](message, result["job"])
     raise to_error({**failure, "error": message})
@@ -76,7 +79,7 @@ def to_error(failure: dict[str, str]) -> DlcError:
     return _ERRORS.get(failure.get("kind", ""), DlcError)(failure["error"])
 
 
-def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> dict[str, str]:
+def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> dict[str, Any]:
     """Shows the progress and the notices until the command ends. Returns its error, if any."""
     assert process.stderr
     failure = {}

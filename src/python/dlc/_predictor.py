@@ -9,6 +9,7 @@ import tempfile
 import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterable, Iterator, Sequence
+from urllib.parse import unquote
 
 from . import _command, _subprocess
 from ._companions import append_index, free_names, index_of
@@ -206,6 +207,9 @@ def _encode(image: Any, column: str) -> tuple[bytes, bytes]:
             "local paths: pass it before anything decodes them"
         )
     path = _FILE_SCHEME.sub("/", image)
+    # Python and Spark escape the characters of such a URI, and Daft does not.
+    if path != image and "%" in path and not os.path.exists(path):
+        path = unquote(path)
     if re.match(r"\w+://", path):
         return b"e", b"a predictor reads no addresses: let the engine download the image"
     # The subprocess has the working directory of its start.

@@ -61,7 +61,7 @@ impl Likeness {
 fn is_address(text: &str) -> bool {
     is_url(text)
         || is_in_bucket(text)
-        || text.starts_with("file://")
+        || text.starts_with("file:/")
         || has_image_extension(text.as_ref())
 }
 

@@ -1,11 +1,11 @@
 //! Reads the body of a response, within the limits for one download and for its job.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dlc_image::FILE_BYTES_MAX;
-use flate2::read::{MultiGzDecoder, ZlibDecoder};
+use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use ureq::http::Response;
 
 use super::error::WebError;
@@ -90,7 +90,14 @@ fn decode(response: Response<ureq::Body>) -> Box<dyn Read> {
     let reader = response.into_body().into_reader().take(FILE_BYTES_MAX + 1);
     match encoding.as_deref() {
         Some(b"gzip" | b"x-gzip") => Box::new(MultiGzDecoder::new(reader)),
-        Some(b"deflate") => Box::new(ZlibDecoder::new(reader)),
+        Some(b"deflate") => {
+            // Some servers leave out the header of zlib, whose first four bits are 8 (RFC 1950).
+            let mut reader = BufReader::new(reader);
+            match reader.fill_buf() {
+                Ok([first, ..]) if first & 0xf != 8 => Box::new(DeflateDecoder::new(reader)),
+                _ => Box::new(ZlibDecoder::new(reader)),
+            }
+        }
         _ => Box::new(reader),
     }
 }

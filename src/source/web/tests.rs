@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use flate2::Compression;
-use flate2::write::GzEncoder;
+use flate2::write::{DeflateEncoder, GzEncoder, ZlibEncoder};
 use ureq::http::HeaderMap;
 use url::Url;
 
@@ -46,12 +46,15 @@ fn respond(mut stream: TcpStream) -> std::io::Result<()> {
         "short" => "200 OK\r\nContent-Length: 9\r\n\r\nabc".into(),
         "page" => "200 OK\r\n\r\n\n<!DOCTYPE html>".into(),
         "gzip" => "200 OK\r\nContent-Encoding: gzip\r\n\r\n".into(),
+        "zlib" | "deflate" => "200 OK\r\nContent-Encoding: deflate\r\n\r\n".into(),
         _ => format!("200 OK\r\n\r\n{path}{}", credentials.unwrap_or_default()),
     };
     write!(stream, "HTTP/1.1 {}", response.replacen("\r\n", "\r\nConnection: close\r\n", 1))?;
     match name {
         _ if is_tunnel => respond(stream),
         "gzip" => GzEncoder::new(stream, Compression::fast()).write_all(b"image"),
+        "zlib" => ZlibEncoder::new(stream, Compression::fast()).write_all(b"image"),
+        "deflate" => DeflateEncoder::new(stream, Compression::fast()).write_all(b"image"),
         "endless" => loop {
             stream.write_all(&[1; 1 << 16])?;
         },
@@ -93,6 +96,8 @@ fn urls_and_responses_are_read_as_requests_reads_them() {
     assert_eq!(download("/é|%2F?a={b} c"), Ok(b"/%C3%A9%7C%2F?a=%7Bb%7D%20c".into()));
     assert_eq!(download("/moved"), Ok(b"/%C3%A9%201".into()));
     assert_eq!(download("/gzip"), Ok(b"image".into()));
+    assert_eq!(download("/zlib"), Ok(b"image".into()));
+    assert_eq!(download("/deflate"), Ok(b"image".into()));
     assert_eq!(download("/page"), Err(WebError::NotAnImage));
     assert!(matches!(download("/short"), Err(WebError::Interrupted(_))));
     let with_password = server.replace("//", "//a:%40@");

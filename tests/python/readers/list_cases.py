@@ -5,6 +5,7 @@ import gzip
 import io
 import json
 import os
+from urllib.parse import quote, unquote
 
 import cases
 import polars
@@ -21,6 +22,15 @@ COMPRESSORS = {
     ".zst": lambda content: pa.compress(content, "zstd", asbytes=True),
 }
 
+SPELLINGS = [
+    str,
+    lambda path: os.path.relpath(path, DATA),
+    # As Python, Hadoop and Daft write a URI.
+    lambda path: f"file://{quote(path)}",
+    lambda path: f"file:{quote(path)}",
+    lambda path: f"file://{path}",
+]
+
 json_types = st.recursive(
     st.sampled_from([pa.string(), pa.int64(), pa.float64(), pa.bool_()]),
     lambda inner: st.builds(pa.list_, inner) | inner.map(lambda kind: pa.struct({"x": kind})),
@@ -31,8 +41,7 @@ json_types = st.recursive(
 def draw_table(draw, column, kept):
     count = draw(cases.record_counts)
     paths = [cases.image_file(number) for number in draw(cases.image_numbers(count))]
-    if draw(st.booleans()):
-        paths = [os.path.relpath(path, DATA) for path in paths]
+    paths = list(map(draw(st.sampled_from(SPELLINGS)), paths))
     columns = {name: draw(random_columns.arrays(kind, count)) for name, kind in kept.items()}
     columns[column] = pa.array(paths, pa.string())
     return pa.table(columns).select(draw(st.permutations(list(columns))))
@@ -54,8 +63,11 @@ def format_csv(draw, table, delimiter):
 
 
 def to_record(row, column, kept):
+    path = row[column].removeprefix("file:")
+    # Only the escaped form of a name with `%20` has no `#`.
+    path = path if "#" in path else unquote(path)
     values = {name: row.get(name) for name in kept}
-    return Record(row[column], cases.read_number(row[column]), values)
+    return Record(row[column], cases.read_number(path), values)
 
 
 def generate_csv(draw):

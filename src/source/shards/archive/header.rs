@@ -39,6 +39,9 @@ pub(super) enum MemberKind {
 
 /// Returns `None` at a block of zeros, or at the end of the file.
 pub(super) fn read_header(reader: &mut PieceReader) -> Result<Option<Header>, ShardError> {
+    if reader.offset == 0 && is_volume_label(reader.peek()?) {
+        reader.offset = BLOCK_BYTES;
+    }
     let start = reader.offset;
     let error = match parse(reader.take(HEADER_BYTES_MAX)).map_err(io::Error::downcast) {
         Ok(header) => return Ok(header),
@@ -49,6 +52,14 @@ pub(super) fn read_header(reader: &mut PieceReader) -> Result<Option<Header>, Sh
         Err(_) => ContentError::DamagedTar(start),
     };
     Err(error.into())
+}
+
+/// `tar --label` writes a header without a size, which the library rejects.
+fn is_volume_label(bytes: &[u8]) -> bool {
+    let header = bytes.get(..BLOCK_BYTES as usize).map(tar::Header::from_byte_slice);
+    header.is_some_and(|header| {
+        header.entry_type().as_byte() == b'V' && header.as_old().size == [0; 12]
+    })
 }
 
 fn parse(bytes: impl Read + Seek) -> io::Result<Option<Header>> {

@@ -11,7 +11,10 @@ pub(super) const LABEL_EXTENSION: &str = "cls";
 /// Why a member gets an error row.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum MemberError {
-    #[error("the member is a link or a sparse file: use `tar --dereference --hard-dereference`")]
+    #[error(
+        "the member is a link or a sparse file: use `tar --dereference --hard-dereference`, \
+         without `--sparse`"
+    )]
     Indirect,
     #[error("the member exceeds {} MiB, the limit in a compressed archive", .0 >> 20)]
     ImageTooLarge(u64),

@@ -13,9 +13,15 @@ tests/python/run.sh -rfEs >"$python_log" 2>&1 | "$@" 2>&1 | tee "$rust_log"
 status=$?
 cat "$python_log"
 
+# Prints the last summary of each executable. Earlier ones are from tests that run themselves again.
+rust_summaries() {
+    awk '/^ *Running / { print last; last = "" } /^test result:/ { last = $0 } END { print last }' \
+        "$rust_log"
+}
+
 # count WORDS: adds up the numbers before WORDS in the summaries of both harnesses.
 count() {
-    { grep -a '^test result:' "$rust_log"; tail -n 1 "$python_log"; } |
+    { rust_summaries; tail -n 1 "$python_log"; } |
         grep -Eo "[0-9]+ ($1)" | awk '{ sum += $1 } END { print sum + 0 }'
 }
 

@@ -253,6 +253,20 @@ def test_an_image_with_endless_tiles_leaves_time_for_another_job(cluster, detect
     assert endless.status().rows == 0
 
 
+def test_an_image_that_takes_several_tasks_gets_the_same_boxes(cluster, detector):
+    """A predictor never suspends an image. A node that started over each time would never end."""
+    image = Image.new("L", (6_400, 6_400))
+    for corner in range(0, 6_400, 320):
+        image.paste(255, (corner, corner, corner + 20, corner + 20))
+    image.save("photos/long.png", compress_level=1)
+    options = {"tile": SIDE, "overlap": 0}
+    job = cluster.submit(detector.path, "./photos/long.png", **options)
+    [expected] = dlc.Predictor(detector.path, **options)(["photos/long.png"]).to_pylist()
+    wait_until(lambda: job.status().state == "COMPLETED")
+    assert job.to_arrow()["boxes"].to_pylist() == [expected["boxes"]]
+    assert len(expected["boxes"]) == 40
+
+
 def test_a_chain_survives_its_coordinator_and_continues_its_table(node, detector, classifier):
     scenes = write_scenes("./photos/scenes", 200)
     members = json.loads(command("--node", node, "--json", "list_mem"))["members"]

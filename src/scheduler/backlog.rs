@@ -551,8 +551,8 @@ impl Backlog {
         self.states.get(&input) == Some(&Running(1))
             && !self.failures.contains_key(&input)
             && !self.is_url(input)
-// The second node would start over.
-&& !self.is_partial(input)
+            // The second node would start over.
+            && !self.is_partial(input)
     }
 
     pub(super) fn needs_row(&self, job: &Job, input: u32) -> bool {

@@ -5,6 +5,7 @@
 //! P13 in `availability`, and P3, P4, P5 and P7 at the end of a run in `convergence`.
 
 mod exemptions;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::raft::{Entry, MessageBody};
-use dlc_protocol::scheduler::{Assignment, AssignmentId};
+use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{
@@ -759,37 +760,6 @@ impl Sim {
                 matched.0, synced.0
             );
             self.report_violation("P3", violation);
-        }
-    }
-
-    /// P8: no task runs on two nodes. No input is part of more than two tasks, and two for each fault.
-    pub fn check_task(&mut self, id: HostId, assignment: &Assignment) {
-        for input in &assignment.inputs {
-            if self.is_resumed(id, assignment.job, input.index) {
-                continue;
-            }
-            let input_of_job = (assignment.job, input.index);
-            let runs = self.checker.assignment_counts.entry(input_of_job).or_default();
-            *runs += 1;
-            // Two are allowed because of speculative execution.
-            let is_surplus = *runs > 2 * (1 + self.checker.fault_count);
-            if *runs == 2 {
-                self.count("inputs re-executed");
-            }
-            // After a failure, any input may be run again as a control.
-            let inputs = (assignment.job, 0)..=(assignment.job, u32::MAX);
-            let has_failed = self.devices.failed_inputs.range(inputs).next().is_some();
-            if is_surplus && !has_failed {
-                let message = format!(
-                    "input {} of job {} ran too often for {} faults, last on node-{id}",
-                    input.index, assignment.job, self.checker.fault_count
-                );
-                return self.report_violation("P8", message);
-            }
-        }
-        if let Some(other) = self.checker.task_hosts.insert(assignment.id, id) {
-            let message = format!("{:?} ran on both node-{other} and node-{id}", assignment.id);
-            self.report_violation("P8", message);
         }
     }
 

@@ -1,0 +1,39 @@
+//! Checks where and how often tasks and their inputs run.
+
+use dlc_protocol::scheduler::Assignment;
+
+use crate::event_loop::Sim;
+use crate::network::HostId;
+
+impl Sim {
+    /// P8: no task runs on two nodes. No input is part of more than two tasks, and two for each fault.
+    pub fn check_task(&mut self, id: HostId, assignment: &Assignment) {
+        for input in &assignment.inputs {
+            if self.is_resumed(id, assignment.job, input.index) {
+                continue;
+            }
+            let input_of_job = (assignment.job, input.index);
+            let runs = self.checker.assignment_counts.entry(input_of_job).or_default();
+            *runs += 1;
+            // Two are allowed because of speculative execution.
+            let is_surplus = *runs > 2 * (1 + self.checker.fault_count);
+            if *runs == 2 {
+                self.count("inputs re-executed");
+            }
+            // After a failure, any input may be run again as a control.
+            let inputs = (assignment.job, 0)..=(assignment.job, u32::MAX);
+            let has_failed = self.devices.failed_inputs.range(inputs).next().is_some();
+            if is_surplus && !has_failed {
+                let message = format!(
+                    "input {} of job {} ran too often for {} faults, last on node-{id}",
+                    input.index, assignment.job, self.checker.fault_count
+                );
+                return self.report_violation("P8", message);
+            }
+        }
+        if let Some(other) = self.checker.task_hosts.insert(assignment.id, id) {
+            let message = format!("{:?} ran on both node-{other} and node-{id}", assignment.id);
+            self.report_violation("P8", message);
+        }
+    }
+}

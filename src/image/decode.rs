@@ -14,7 +14,7 @@ use std::panic::catch_unwind;
 use image::codecs::pnm::PnmDecoder;
 use image::error::ImageError as CodecError;
 use image::metadata::Orientation;
-use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
+use image::{DynamicImage, ExtendedColorType, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{BitDepth, ColorType, DecodingError, Transformations};
 use tiff::TiffError;
@@ -25,7 +25,7 @@ use crate::input_spec::InputSpec;
 use crate::limits::TILED_PIXELS_MAX;
 use crate::meter::Meter;
 use crate::modes::Mode;
-use crate::orientation::{orientation_from_png_text, orientation_from_tiff};
+use crate::orientation::{orientation_from_metadata, orientation_from_png, orientation_from_tiff};
 use crate::pixels::{DecodedImage, from_pixels};
 use crate::{headers, inner_sizes, jpeg, jpeg_tiff, raw};
 
@@ -148,8 +148,7 @@ pub(crate) fn decode_for(
         Format::Png => decode_png(bytes, pixels_max),
         Format::Jpeg => jpeg::decode(bytes, input, pixels_max),
         Format::WebP => decode_webp(bytes, pixels_max),
-        Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF", pixels_max)
-            .map(|decoded| DecodedImage { mode: Mode::Palette, ..decoded }),
+        Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF", pixels_max),
         Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP", pixels_max),
         Format::Pnm => decode_pnm(bytes, pixels_max),
         Format::Tga => decode_tga(bytes, pixels_max),
@@ -200,16 +199,17 @@ fn decode_complete_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, Im
     let image = image.ok_or_else(|| corrupt("PNG", "invalid palette"))?;
     // The EXIF chunk may follow the pixel data.
     let _ = reader.finish();
-    let orientation = match &reader.info().exif_metadata {
-        Some(exif) => orientation_from_tiff(exif),
-        None => orientation_from_png_text(reader.info())?,
-    };
+    let orientation = orientation_from_png(reader.info())?;
     let png::Info { bit_depth, color_type, .. } = *reader.info();
     let has_key = reader.info().trns.is_some();
     let mut decoded = DecodedImage::full_size(image, orientation, permit);
-    if color_type == ColorType::Indexed || bit_depth == BitDepth::One {
+    if color_type == ColorType::Indexed {
         decoded.mode = Mode::Palette;
-    } else if matches!(color_type, ColorType::Grayscale | ColorType::Rgb) && has_key {
+    } else if bit_depth == BitDepth::One {
+        decoded.mode = Mode::Bilevel;
+    } else if color_type == ColorType::Grayscale && has_key {
+        decoded.mode = Mode::GrayKey;
+    } else if color_type == ColorType::Rgb && has_key {
         decoded.mode = Mode::ColorKey;
     }
     Ok(decoded.with_sample_bits(bit_depth as u16))
@@ -248,13 +248,14 @@ fn decode_webp(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError
     inner_sizes::check_webp(bytes, (width, height))?;
     // It applies only to metadata, which is not compressed.
     decoder.set_memory_limit(bytes.len());
-    let exif = decoder.exif_metadata().ok().flatten();
+    let exif = decoder.exif_metadata().ok().flatten().unwrap_or_default();
+    let xmp = decoder.xmp_metadata().ok().flatten().unwrap_or_default();
     let mut pixels = vec![0; length];
     decoder.read_image(&mut pixels).map_err(convert_webp_error)?;
     let channels = if decoder.has_alpha() { 4 } else { 3 };
     let image = from_pixels(channels, (width, height), pixels);
     let image = image.ok_or_else(|| corrupt("WebP", "incomplete pixel data"))?;
-    let orientation = orientation_from_tiff(&exif.unwrap_or_default());
+    let orientation = orientation_from_metadata(&exif, &xmp);
     Ok(DecodedImage::full_size(image, orientation, permit))
 }
 
@@ -288,6 +289,8 @@ fn decode_generic(
         ImageFormat::Tiff => orientation_from_tiff(bytes),
         _ => Orientation::NoTransforms,
     };
+    let is_bilevel = decoder.original_color_type() == ExtendedColorType::L1;
+    let mode = if is_bilevel { Some(Mode::Bilevel) } else { headers::indexed_mode(format, bytes) };
     drop(decoder);
     if format == ImageFormat::Tiff {
         // The tags have passed the meter, and this check bounds the buffers of each strip.
@@ -313,7 +316,9 @@ fn decode_generic(
         return Err(ImageError::FloatRange);
     }
     let bits = image.color().bits_per_pixel() / u16::from(image.color().channel_count());
-    Ok(DecodedImage::full_size(to_8_bit(image), orientation, permit).with_sample_bits(bits))
+    let mut decoded = DecodedImage::full_size(to_8_bit(image), orientation, permit);
+    decoded.mode = mode.unwrap_or(decoded.mode);
+    Ok(decoded.with_sample_bits(bits))
 }
 
 /// Converts an image to 8 bits per channel. 16-bit samples keep their high byte.

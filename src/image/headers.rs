@@ -1,4 +1,11 @@
-//! Recognizes the formats whose signatures are too weak to tell them from other files.
+//! What the decoders do not tell: whether a file with a weak signature is an image, and whether it
+//! has a palette.
+
+use std::slice::ChunksExact;
+
+use image::ImageFormat;
+
+use crate::modes::Mode;
 
 /// Returns whether `bytes` begin like a PBM, PGM, PPM or PAM file, as far as they go. A text may
 /// begin with `P1` too, but not go on with two numbers.
@@ -51,4 +58,45 @@ pub(crate) fn is_tga(bytes: &[u8]) -> bool {
 /// Returns the number of alpha bits per pixel that a complete TGA header declares.
 pub(crate) fn tga_alpha_bits(header: &[u8]) -> u8 {
     header[17] & 0xf
+}
+
+/// Returns the mode that Pillow gives a file whose pixels are indexes. A GIF or BMP file can store
+/// gray only with a palette, so Pillow takes a ramp of gray levels for no palette.
+pub(crate) fn indexed_mode(format: ImageFormat, file: &[u8]) -> Option<Mode> {
+    match format {
+        ImageFormat::Gif if gif_palette(file).is_some_and(is_ramp) => Some(Mode::GrayKey),
+        ImageFormat::Bmp if is_ramp(bmp_palette(file)?) => None,
+        ImageFormat::Bmp if is_black_and_white(bmp_palette(file)?) => Some(Mode::Bilevel),
+        ImageFormat::Gif | ImageFormat::Bmp => Some(Mode::Palette),
+        ImageFormat::Tga if matches!(file.get(2), Some(1 | 9)) => Some(Mode::Palette),
+        _ => None,
+    }
+}
+
+fn is_black_and_white(colors: ChunksExact<u8>) -> bool {
+    colors.map(|color| &color[..3]).eq([[0; 3], [u8::MAX; 3]])
+}
+
+fn is_ramp(colors: ChunksExact<u8>) -> bool {
+    colors.zip(0..=u8::MAX).all(|(color, level)| color[..3] == [level; 3])
+}
+
+/// Returns the global color table (GIF89a, sections 18 and 19).
+fn gif_palette(file: &[u8]) -> Option<ChunksExact<'_, u8>> {
+    let flags = file.get(10).filter(|flags| *flags & 0x80 != 0)?;
+    let colors = 2 << (flags & 7);
+    Some(file.get(13..13 + 3 * colors)?.chunks_exact(3))
+}
+
+/// Returns what lies between the headers and the pixels, if these have at most 8 bits.
+fn bmp_palette(file: &[u8]) -> Option<ChunksExact<'_, u8>> {
+    const FILE_HEADER_BYTES: usize = 14;
+    const OS2_HEADER_BYTES: usize = 12;
+    let number = |at: usize| Some(u32::from_le_bytes(*file.get(at..)?.first_chunk()?) as usize);
+    let pixels_start = number(10)?;
+    let header_bytes = number(FILE_HEADER_BYTES)?;
+    let is_os2 = header_bytes == OS2_HEADER_BYTES;
+    let pixel_bits = *file.get(if is_os2 { 24 } else { 28 })?;
+    let table = file.get(FILE_HEADER_BYTES + header_bytes..pixels_start)?;
+    (pixel_bits <= 8).then(|| table.chunks_exact(if is_os2 { 3 } else { 4 }))
 }

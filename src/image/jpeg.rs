@@ -19,10 +19,10 @@ use self::bindings::{
 use crate::error::{ImageError, corrupt, reject};
 use crate::geometry::{decompose_orientation, swap_if};
 use crate::input_spec::InputSpec;
-use crate::jpeg_segments::{count_scans, find_exif};
+use crate::jpeg_segments::{EXIF, XMP, count_scans, find_metadata};
 use crate::limits::{DecodePermit, PIXELS_MAX, check_size};
 use crate::modes::Mode;
-use crate::orientation::orientation_from_tiff;
+use crate::orientation::orientation_from_metadata;
 use crate::pixels::{DecodedImage, from_pixels};
 use crate::plan::Plan;
 use crate::resample::{Resampling, reduction_max};
@@ -64,7 +64,8 @@ pub(crate) fn decode(
     let library = LIBRARY.as_ref().map_err(|error| ImageError::NoDecoder(error.to_string()))?;
     let mut decoder = Decoder::read_header(library, bytes);
     let original_size = (decoder.state().image_width, decoder.state().image_height);
-    let orientation = orientation_from_tiff(find_exif(bytes).unwrap_or_default());
+    let orientation =
+        orientation_from_metadata(find_metadata(bytes, EXIF), find_metadata(bytes, XMP));
     let upright_size = swap_if(original_size, decompose_orientation(orientation).0);
     let stage = input.map(|input| Plan::new(input, upright_size).stages[0]);
     let reduction = match (input, &stage) {

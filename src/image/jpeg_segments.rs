@@ -7,12 +7,16 @@ use std::ops::Range;
 const SEGMENTS_MAX: usize = 64;
 const FILL_BYTES_MAX: usize = 64;
 
-/// Returns the content of the first EXIF segment. libjpeg would copy all segments of this kind, at
-/// 20 times the size of an empty one.
-pub(crate) fn find_exif(jpeg: &[u8]) -> Option<&[u8]> {
+/// The signatures of two kinds of APP1 segments.
+pub(crate) const EXIF: &[u8] = b"Exif\0\0";
+pub(crate) const XMP: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
+
+/// Returns the content of the first APP1 segment with this signature, or nothing. libjpeg would copy
+/// all segments of this kind, at 20 times the size of an empty one.
+pub(crate) fn find_metadata<'a>(jpeg: &'a [u8], signature: &[u8]) -> &'a [u8] {
     let headers = lenient_segments(jpeg).take_while(|(marker, _)| *marker != 0xda);
     let mut candidates = headers.filter(|(marker, _)| *marker == 0xe1);
-    candidates.find_map(|(_, payload)| payload.strip_prefix(b"Exif\0\0"))
+    candidates.find_map(|(_, payload)| payload.strip_prefix(signature)).unwrap_or_default()
 }
 
 pub(crate) fn count_scans(jpeg: &[u8]) -> usize {

@@ -59,7 +59,7 @@ pub use self::view::View;
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// so that no table mixes the rows of both.
-pub const DECODER_VERSION: u32 = 6;
+pub const DECODER_VERSION: u32 = 7;
 
 /// Returns the view of a whole image file. A JPEG is decoded only at the scale that `input` needs,
 /// and without what its crop discards.

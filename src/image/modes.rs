@@ -12,10 +12,14 @@ pub(crate) enum Mode {
     Opaque,
     GrayAlpha,
     ColorAlpha,
-    /// Gray or color, of which one value is transparent. It has been given an alpha channel.
+    /// Gray, of which one value is transparent. It has been given an alpha channel.
+    GrayKey,
+    /// The same in color.
     ColorKey,
-    /// Indexed or bilevel, and already expanded. It may have an alpha channel.
+    /// Indexed, and already expanded. It may have an alpha channel.
     Palette,
+    /// Likewise, for one bit per pixel.
+    Bilevel,
 }
 
 /// The treatment of each mode.
@@ -28,9 +32,18 @@ pub struct Modes {
     /// Gray with an alpha channel.
     #[serde(skip_serializing_if = "is_default")]
     pub la: Treatment,
-    /// A PNG or GIF file with a palette, which may have transparent entries, or a bilevel PNG file.
+    /// A file with a palette, which may have transparent entries.
     #[serde(skip_serializing_if = "is_default")]
     pub p: Treatment,
+    /// Black and white with one bit per pixel, which is Pillow's mode `1`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bilevel: Treatment,
+    /// Color, of which one value is transparent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rgb_key: Treatment,
+    /// Gray, of which one value is transparent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub l_key: Treatment,
 }
 
 /// How an image of some mode becomes opaque RGB.
@@ -41,7 +54,7 @@ pub enum Treatment {
     #[default]
     Convert,
     /// That happens only after the resize. Pillow then weights colors by their alpha, and resizes a
-    /// palette image with the nearest pixel.
+    /// palette or bilevel image with the nearest pixel.
     ResizeFirst,
     /// The image is composited onto this red, green and blue.
     Background([u8; 3]),
@@ -51,7 +64,7 @@ impl Modes {
     /// Composites every transparent image onto white.
     pub(crate) const ON_WHITE: Modes = {
         let white = Treatment::Background([u8::MAX; 3]);
-        Modes { rgba: white, la: white, p: white }
+        Modes { rgba: white, la: white, p: white, bilevel: white, rgb_key: white, l_key: white }
     };
 
     pub(crate) fn treatment(&self, mode: Mode) -> Treatment {
@@ -59,9 +72,10 @@ impl Modes {
             Mode::Opaque => Treatment::Convert,
             Mode::GrayAlpha => self.la,
             Mode::ColorAlpha => self.rgba,
-            // Pillow sees the key only if it is asked for transparency, as it is for a palette.
-            Mode::ColorKey if self.p == Treatment::ResizeFirst => Treatment::Convert,
-            Mode::ColorKey | Mode::Palette => self.p,
+            Mode::GrayKey => self.l_key,
+            Mode::ColorKey => self.rgb_key,
+            Mode::Palette => self.p,
+            Mode::Bilevel => self.bilevel,
         }
     }
 }

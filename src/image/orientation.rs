@@ -1,4 +1,4 @@
-//! Reads the EXIF orientation and other TIFF tags from image metadata.
+//! Reads the orientation and TIFF tags from image metadata.
 
 use image::metadata::Orientation;
 use png::Info;
@@ -8,16 +8,46 @@ use crate::error::ImageError;
 /// Maximum decompressed size of a PNG text chunk, as in Pillow.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
-/// Reads the orientation from a TIFF file or an EXIF block, which has the same structure.
-pub(crate) fn orientation_from_tiff(bytes: &[u8]) -> Orientation {
+/// Reads the orientation from an EXIF block, or like Pillow from XMP if that block has none. Either
+/// may be empty.
+pub(crate) fn orientation_from_metadata(exif: &[u8], xmp: &[u8]) -> Orientation {
     const ORIENTATION: u32 = 0x112;
-    let found = tiff_integer(bytes, ORIENTATION).and_then(|value| value.try_into().ok());
-    let found = found.and_then(Orientation::from_exif);
+    let value = tiff_integer(exif, ORIENTATION).or_else(|| xmp_orientation(xmp));
+    let found = value.and_then(|value| Orientation::from_exif(value.try_into().ok()?));
     found.unwrap_or(Orientation::NoTransforms)
 }
 
-/// Reads the orientation from a PNG text chunk, where older software stores hex-encoded EXIF data.
-pub(crate) fn orientation_from_png_text(info: &Info) -> Result<Orientation, ImageError> {
+/// A TIFF file has the structure of an EXIF block.
+pub(crate) fn orientation_from_tiff(file: &[u8]) -> Orientation {
+    const XMP: u32 = 700;
+    orientation_from_metadata(file, tiff_value(file, XMP).unwrap_or_default())
+}
+
+/// The property is an attribute or an element.
+fn xmp_orientation(xmp: &[u8]) -> Option<u32> {
+    let mut rests =
+        xmp.utf8_chunks().flat_map(|text| text.valid().split("tiff:Orientation").skip(1));
+    rests.find_map(|rest| {
+        rest.strip_prefix("=\"").or(rest.strip_prefix('>'))?.chars().next()?.to_digit(10)
+    })
+}
+
+pub(crate) fn orientation_from_png(info: &Info) -> Result<Orientation, ImageError> {
+    let xmp = xmp_from_png_text(info).unwrap_or_default();
+    Ok(match &info.exif_metadata {
+        Some(exif) => orientation_from_metadata(exif, xmp.as_bytes()),
+        None => orientation_from_metadata(&exif_from_png_text(info)?, xmp.as_bytes()),
+    })
+}
+
+fn xmp_from_png_text(info: &Info) -> Option<String> {
+    let mut text = info.utf8_text.iter().find(|text| text.keyword == "XML:com.adobe.xmp")?.clone();
+    text.decompress_text_with_limit(TEXT_BYTES_MAX).ok()?;
+    text.get_text().ok()
+}
+
+/// Older software stores the EXIF block in a text chunk, in hexadecimal.
+fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
     let is_exif = |keyword: &str| {
         ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
     };
@@ -36,7 +66,7 @@ pub(crate) fn orientation_from_png_text(info: &Info) -> Result<Orientation, Imag
             }
             Err(_) => String::new(),
         },
-        (None, None) => return Ok(Orientation::NoTransforms),
+        (None, None) => return Ok(Vec::new()),
     };
     // A name line and a length line precede the hex digits.
     let digits = text.trim_start().splitn(3, '\n').nth(2).unwrap_or_default();
@@ -44,7 +74,7 @@ pub(crate) fn orientation_from_png_text(info: &Info) -> Result<Orientation, Imag
         digits.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
     let block: Vec<u8> =
         digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect();
-    Ok(orientation_from_tiff(block.strip_prefix(b"Exif\0\0").unwrap_or(&block)))
+    Ok(block.strip_prefix(b"Exif\0\0").unwrap_or(&block).to_vec())
 }
 
 /// Returns the value of an integer TIFF tag.

@@ -238,11 +238,15 @@ def conversions(draw):
     def composite_rgba(image):
         return composite(image) if image.mode == "RGBA" else image.convert("RGB")
 
+    def composite_unless_rgb(image):
+        return image if image.mode == "RGB" else composite(image)
+
     options = {
         "RGB": lambda image: image.convert("RGB"),
         "any mode": lambda image: image,
         f"composite on {color}": composite,
         f"composite RGBA on {color}": composite_rgba,
+        f"composite all but RGB on {color}": composite_unless_rgb,
         "gray": lambda image: image.convert("L"),
         "gray in RGB": lambda image: image.convert("L").convert("RGB"),
     }

@@ -1,5 +1,6 @@
 """`Model.from_onnx` without torch. `make model-test` tries 500 functions, and more libraries."""
 
+import io
 import json
 import re
 import subprocess
@@ -11,7 +12,7 @@ import numpy as np
 import onnx
 import pytest
 from conftest import COLORS, require_file
-from PIL import Image, ImageFilter, ImageOps
+from PIL import Image, ImageCms, ImageFilter, ImageOps
 
 import dlc
 from dlc_export.preprocessing import Preprocessing
@@ -92,6 +93,14 @@ def with_draft(image):
     return shrink(image)
 
 
+def with_profile(image):
+    if profile := image.info.get("icc_profile"):
+        image = ImageCms.profileToProfile(
+            image, io.BytesIO(profile), ImageCms.createProfile("sRGB")
+        )
+    return shrink(image)
+
+
 def with_twelve_bits(image):
     return shrink(
         Image.fromarray(np.uint8(np.asarray(image) >> 4)) if image.mode == "I;16" else image
@@ -111,6 +120,7 @@ def with_twelve_bits(image):
             "transparency",
         ),
         (with_draft, "image.draft"),
+        (with_profile, "color profile"),
         (with_twelve_bits, "16-bit"),
         (lambda image: [shrink(image)] * 2, "one tensor"),
         (lambda image: shrink(image)[:, 1:, 1:].missing, "fails on an RGB image"),

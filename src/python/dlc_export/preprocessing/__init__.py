@@ -91,8 +91,9 @@ class Preprocessing:
         if is_random:
             raise Refusal(f"the preprocessing is random: use the one for evaluation. {nearest}")
         raise Refusal(
-            f"dlc cannot reproduce the preprocessing. {nearest}. Move what comes after the resize "
-            "into the model, or remove the step that these settings lack"
+            f"dlc cannot reproduce the preprocessing. {nearest}. Remove the step that these "
+            "settings lack, or move it into the model if it follows the resize. A resize needs a "
+            "size in pixels instead of a factor such as `fx`, and no `align_corners`"
         )
 
     def overshoots(self, side):

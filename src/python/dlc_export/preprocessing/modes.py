@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import product
 
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageCms, features
 
 from .. import Refusal
 from .probes import Probe
@@ -18,6 +18,8 @@ NAMES = {"RGBA": "transparent", "LA": "transparent gray", "P": "palette", "L": "
 PROBE_SIZES = [(1.7, 2.3), (2.9, 1.3), (0.6, 0.7)]
 # Its high byte is nearly black. Its low byte is white, and so is the value if it is clipped.
 SIXTEEN_BIT_VALUE = 0x08FF
+# A transparent color that no function would choose as its background.
+KEY_COLOR = (77, 77, 77)
 
 
 def in_mode(image, mode, alpha):
@@ -64,7 +66,11 @@ class Modes:
         for mode in NAMES:
             probes = (Probe(values, size, side, is_gray=mode != "RGBA") for size in sizes)
             self.measure(mode, [probe for probe in probes if probe.observe()])
+        for mode in ("RGB", "L"):
+            self.measure_color_key(solid(KEY_COLOR, sizes[0]).convert(mode))
+        self.measure_bilevel(sizes[0])
         self.check_sixteen_bits(sizes[0])
+        self.check_color_profile(solid("red", sizes[0]))
         self.check_jpeg_file(Probe(values, (4 * side + 1, 5 * side), side).image())
 
     def measure(self, mode, probes):
@@ -103,6 +109,37 @@ class Modes:
         elif best != "convert":
             self.treatments[mode.lower()] = best
 
+    def measure_color_key(self, image):
+        """A function either ignores that one color is transparent, or treats it as an alpha."""
+        opaque = self.values.levels(image)
+        image.info["transparency"] = image.getpixel((0, 0))
+        keyed = self.values.levels(image)
+        if keyed is None or image.mode in self.converted or np.array_equal(keyed, opaque):
+            return
+        if not np.array_equal(keyed, self.values.levels(image.convert("RGBA"))):
+            raise Refusal(
+                "the preprocessing treats a transparent color unlike an alpha channel: begin it "
+                'with `image.convert("RGBA")`'
+            )
+        self.treatments[f"{image.mode.lower()}_key"] = self.treatments.get("rgba", "convert")
+
+    def measure_bilevel(self, size):
+        """Pillow resizes such an image with the nearest pixel, which leaves no gray."""
+        image = Image.fromarray(np.random.default_rng(0).random(size) < 0.5)
+        levels = self.values.levels(image)
+        converted = self.values.levels(image.convert("RGB"))
+        if levels is None or converted is None or levels.shape != converted.shape:
+            return
+        changed = levels[abs(levels - converted) > MEAN_DIFFERENCE_MAX]
+        if not changed.size:
+            # Black or white may be transparent, as in a gray image.
+            if isinstance(self.treatments.get("l_key"), dict):
+                self.treatments["bilevel"] = self.treatments["l_key"]
+        elif set(changed.round()) == {0, 255}:
+            self.treatments["bilevel"] = "resize-first"
+        else:
+            self.unmatched.append("1-bit")
+
     def regions(self, probe):
         """Returns a mask of the content, and one of any padding. Neither can hide the other."""
         weight = probe.render(self.steps)[1][..., 0]
@@ -131,6 +168,20 @@ class Modes:
             raise Refusal(
                 "the preprocessing scales 16-bit images in its own way, but dlc keeps their high "
                 "bytes: convert those files to 8 bits, and remove that step"
+            )
+
+    def check_color_profile(self, image):
+        """Gives the image a profile in which red and blue have changed places."""
+        if not features.check("littlecms2"):
+            return
+        plain = self.values.levels(image)
+        profile = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
+        parts = (part.replace(b"bXYZ", b"rXYZ") for part in profile.split(b"rXYZ"))
+        image.info["icc_profile"] = b"bXYZ".join(parts)
+        if not np.array_equal(self.values.levels(image), plain):
+            raise Refusal(
+                "the preprocessing applies an image's color profile, but dlc ignores profiles: "
+                "convert those files to sRGB, and remove that step"
             )
 
     def check_jpeg_file(self, image):

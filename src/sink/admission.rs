@@ -2,7 +2,7 @@
 //! refused is not changed.
 
 use dlc_protocol::model::HubCommit;
-use dlc_protocol::parts::{DestinationFile, PartFile};
+use dlc_protocol::parts::PartFile;
 use dlc_protocol::types::Time;
 
 use crate::contents::{Contents, IfForeign};
@@ -68,7 +68,7 @@ impl Admission {
             None if orders.first_epoch.is_some() => return Err(WriteError::LeaseMissing),
             latest => {
                 if contents.has_manifest && manifest.is_none() {
-                    return Err(WriteError::Foreign(DestinationFile::Manifest.to_string()));
+                    return Err(WriteError::ForeignManifest);
                 }
                 if let Some(settings) = recorded_settings(storage, &contents)? {
                     record.settings = settings.continued(&orders.spec, &orders.parts)?;

@@ -66,8 +66,8 @@ impl Contents {
             // That directory belongs to the user, whatever is in it.
             Some((DestinationFile::Removed { .. }, _)) => {}
             None if name.split('/').next() == Some(DestinationFile::REMOVED_DIRECTORY) => {}
-            // File systems and file managers make these, and no reader takes them for rows.
-            None if name.starts_with('.') || name == "lost+found" => {}
+            // File systems, file managers and schedulers make these. No reader takes them for rows.
+            None if name.starts_with('.') || name == "lost+found" || name == "_SUCCESS" => {}
             None => self.foreign = Some(name),
         }
     }

@@ -17,6 +17,11 @@ pub(crate) enum WriteError {
     )]
     Foreign(String),
     #[error(
+        "it contains _manifest.json, which is damaged or which `dlc` has not written: move that \
+         away, and a table of dlc's continues without it"
+    )]
+    ForeignManifest,
+    #[error(
         "its manifest has version {found}, but this program writes version {supported}: use the \
          release of dlc that wrote it, or choose another directory for --out"
     )]
@@ -47,6 +52,11 @@ pub(crate) enum WriteError {
          them has moved: give it its old path again, or omit the option to add it as a new one"
     )]
     SeveralRoots,
+    #[error(
+        "it has the rows of {0}, which overlaps {1}, so some images would get two rows: name the \
+         same dataset as before, or choose another directory for --out"
+    )]
+    Overlapping(String, String),
     #[error(
         "{0} was computed with another model, dataset or options, which no manifest describes: \
          delete it, or choose another directory for --out"
@@ -100,12 +110,14 @@ impl WriteError {
             WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
             // No retry and no other node would get further, so the job fails.
             WriteError::Foreign(_)
+            | WriteError::ForeignManifest
             | WriteError::UnknownVersion { .. }
             | WriteError::Nested(_)
             | WriteError::OtherModel(_)
             | WriteError::OtherColumns(_)
             | WriteError::OtherDataset(..)
             | WriteError::SeveralRoots
+            | WriteError::Overlapping(..)
             | WriteError::UnknownPart(_)
             | WriteError::Busy(_)
             | WriteError::TakenOver

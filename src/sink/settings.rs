@@ -84,6 +84,8 @@ impl Settings {
         self.change_recipe(Recipe::new(spec, parts), parts)?;
 
         let (root, dataset) = normalize(spec);
+        // The entries of a list have absolute addresses, so its own directory does not matter.
+        let has_root = !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none();
         let earlier = self.dataset.replace(dataset.clone());
         let replaces_dataset = parts.allowed_changes.contains(&TableChange::Dataset);
         if let Some(earlier) = earlier
@@ -94,13 +96,26 @@ impl Settings {
             if !may_add_dataset {
                 return Err(WriteError::OtherDataset(earlier, dataset));
             }
+            // An input is known by its path below its root, so a second root would add it again.
+            if has_root && let Some(known) = self.find_overlap(&earlier, &root, &dataset) {
+                return Err(WriteError::Overlapping(known.clone(), dataset));
+            }
             self.has_several_datasets = true;
         }
-        // The entries of a list have absolute addresses, so its own directory does not matter.
-        if !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none() {
+        if has_root {
             self.change_root(root, replaces_dataset)?;
         }
         Ok(self)
+    }
+
+    /// Returns a root of the table that lies in the new `dataset`, or in which the new `root` lies.
+    /// The outer directory counts only if it is read whole, because a glob may avoid the inner one.
+    fn find_overlap(&self, earlier: &str, root: &str, dataset: &str) -> Option<&String> {
+        let is_below = |inner: &str, outer: &str| inner.starts_with(&format!("{outer}/"));
+        let overlaps = |known: &&String| {
+            is_below(known, dataset) || *known == earlier && is_below(root, earlier)
+        };
+        self.roots.iter().find(overlaps)
     }
 
     fn change_root(&mut self, root: String, has_moved: bool) -> Result<(), WriteError> {

@@ -51,6 +51,26 @@ def test_another_dataset_is_refused_appended_or_replaces_the_first():
     assert "several directories" in run("unclear", "--allow-change", "dataset", status=1)
 
 
+def test_appending_a_directory_that_overlaps_another_is_refused():
+    write_images("all/june/first", 1)
+    write_images("all/june2", 2)
+    run("all/june", "--append")
+    for dataset in ["all", "all/june/first"]:
+        assert "two rows" in run(dataset, status=1)
+    run("all/june2")
+    assert numbers() == [1, 2]
+
+
+def test_a_table_continues_beside_a_marker_and_without_its_manifest():
+    write_images("images", 1)
+    run("images")
+    Path("table/_SUCCESS").touch()
+    Path("table/_manifest.json").write_text("{")
+    assert "damaged" in run("images", status=1)
+    Path("table/_manifest.json").unlink()
+    assert run("images")["unchanged"] == 1
+
+
 def test_a_new_occurrence_does_not_take_the_result_of_an_old_one():
     write_images("images", 1)
     Path("list.csv").write_text("path,id\nimages/0.png,old\n")

@@ -52,7 +52,8 @@ pub(crate) fn record_digest(path: &str) {
 
 /// Returns the cache file that records the digest of the output file `path`.
 fn record_path(path: &str) -> Option<PathBuf> {
-    let path = std::path::absolute(path).ok()?;
+    // `..` and links give one file many paths.
+    let path = std::fs::canonicalize(path).ok()?;
     let name = Digest::of(path.as_os_str().as_bytes()).to_string();
     let directory = dirs::cache_dir("outputs")?;
     dirs::create_private(&directory).ok()?;

@@ -74,3 +74,13 @@ def test_a_notice_says_if_stored_files_hide_local_files(node):
     subprocess.run(["dlc", "--node", node, "upload_data", "photos"], check=True)
     assert "write ./photos" in infer("photos", "--node", node).stderr
     assert "write ./" not in infer("./photos", "--node", node).stderr
+
+
+def test_an_edited_table_is_kept_under_each_of_its_paths():
+    infer("photos", "--out=rows.csv")
+    edited = Path("rows.csv").read_text().replace("red", "pink")
+    Path("rows.csv").write_text(edited)
+    Path("link").symlink_to(".")
+    for path in ["photos/../rows.csv", "link/rows.csv"]:
+        assert "has changed" in infer("photos", "--out", path).stderr
+    assert Path("rows.csv").read_text() == edited

@@ -15,7 +15,7 @@
 mod listing;
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Term};
 use parking_lot::Mutex;
 
-use super::durable::sync_directory;
+use super::durable::{private_file, sync_directory};
 use super::error::{DiskError, io_error};
 
 /// Uploads always leave this many bytes free, so that the log stays writable.
@@ -445,11 +445,8 @@ impl<'a> Reservation<'a> {
         let blobs = self.blobs;
         let id = blobs.next_temporary_id.fetch_add(1, Ordering::Relaxed);
         let path = blobs.incoming_dir.join(id.to_string());
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .open(&path)
-            .map_err(io_error("create", &path))?;
+        let file =
+            private_file().create_new(true).open(&path).map_err(io_error("create", &path))?;
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         Ok(BlobWriter {

@@ -1,10 +1,19 @@
 //! Crash-safe file operations: atomic replacement, and directory syncs.
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use super::error::{DiskError, io_error};
+
+/// Returns the options for writing a file that only the node's user and group can read. A data
+/// directory that the user has created may be open to everyone.
+pub(crate) fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).mode(0o640);
+    options
+}
 
 /// Makes file creations, renames and removals in `directory` durable.
 pub(super) fn sync_directory(directory: &Path) -> Result<(), DiskError> {
@@ -22,7 +31,8 @@ pub(super) fn replace_file(path: &Path, parts: &[&[u8]]) -> Result<(), DiskError
 /// Writes the new content of `path` to a temporary file and syncs it. `path` itself is untouched.
 pub(super) fn write_replacement(path: &Path, parts: &[&[u8]]) -> Result<File, DiskError> {
     let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
+    let created = private_file().create(true).truncate(true).open(&temporary);
+    let mut file = created.map_err(io_error("create", &temporary))?;
     let written = parts.iter().try_for_each(|part| file.write_all(part));
     if let Err(error) = written.and_then(|()| file.sync_all()) {
         // Release the space, in case the disk is full.

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::{
@@ -53,6 +54,16 @@ fn only_file(dir: &Path) -> PathBuf {
 
 fn count_entries(dir: PathBuf) -> usize {
     fs::read_dir(dir).expect("listed").count()
+}
+
+#[test]
+fn other_users_can_read_neither_a_blob_nor_the_log() {
+    let dir = temp_dir();
+    store(&blobs(dir.path()).0, blob(1), b"secret");
+    journal::create(dir.path()).expect("created");
+    for path in [only_file(dir.path()), dir.path().join("log")] {
+        assert_eq!(fs::metadata(path).expect("found").mode() & 0o007, 0);
+    }
 }
 
 #[test]

@@ -5,10 +5,13 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use dlc_protocol::types::Digest;
+
+use crate::disk::private_file;
 
 /// Size limit of the cache, in bytes. It also takes at most half of the space that it could.
 const BYTES_MAX: u64 = 16 << 30;
@@ -62,7 +65,7 @@ impl DownloadCache {
             fs::remove_file(file.path)?;
             used -= file.bytes;
         }
-        fs::write(path, content)
+        private_file().create(true).truncate(true).open(path)?.write_all(content)
     }
 
     fn list(&self) -> io::Result<Vec<CachedFile>> {

@@ -104,7 +104,9 @@ pub fn resolve_snapshot(
         }
     };
     prepared.manifest.source.commit = snapshot.commit();
-    ImportedModel::new(prepared, &name, ModelOrigin::Hub(name.clone()))
+    // Every job that names the repository gets the model of its origin, but a choice is one job's.
+    let origin = if prepared.is_chosen { ModelOrigin::OnnxFile } else { ModelOrigin::Hub };
+    ImportedModel::new(prepared, &name, origin(name.clone()))
 }
 
 fn resolve_directory(name: &str, request: &OutputRequest) -> Result<ImportedModel, ImportError> {

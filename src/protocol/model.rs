@@ -59,7 +59,8 @@ impl From<&Blob> for FileRef {
 pub enum ModelOrigin {
     /// The model directory of a node.
     ModelDirectory,
-    /// An ONNX file at this absolute path, on the machine of the client that imported it.
+    /// An ONNX file at this absolute path, on the machine of the client that imported it. Or that
+    /// of this repository on Hugging Face, if a job has chosen its task or its output.
     OnnxFile(String),
     /// This repository on Hugging Face: `OWNER/NAME`, with any revision.
     Hub(String),

@@ -319,3 +319,24 @@ fn a_model_is_fetched_by_name_from_hugging_face() {
     // The model is now published, so the hub is no longer needed.
     assert_eq!(infer(nowhere, "some/bars").0, rows);
 }
+
+#[test]
+fn the_task_of_one_job_does_not_become_that_of_a_repository() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    draw_bars(&dir.join("bars"));
+    // The labels do not fit the four outputs, so the files leave the task open.
+    let repository = dir.join("hub/some/bars");
+    write_model(&repository.join("onnx"), r#"{"0": "a", "1": "b"}"#);
+    std::fs::rename(repository.join("onnx/config.json"), repository.join("config.json")).unwrap();
+    let hub = serve_hub(dir.join("hub"));
+    let cluster = Cluster::with_nodes(dir, 1);
+    let infer = |options: &[&str]| {
+        let args = ["--json", "infer", "some/bars", "bars", "--out", "-"];
+        let mut command = dlc_command(cluster.nodes["n1"].addr, dir, &args);
+        command.args(options).env("HF_ENDPOINT", &hub).output().unwrap()
+    };
+    let chosen = infer(&["--task", "embedding"]);
+    assert!(chosen.status.success(), "{chosen:?}");
+    assert_ne!(infer(&[]).stdout, chosen.stdout);
+}

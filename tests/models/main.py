@@ -9,6 +9,7 @@
 | `from-torch` | `dlc.Model.from_torch`: trained models, kinds of outputs, and refusals |
 | `checkpoints` | pickles, PEFT adapters, open_clip, and a detector that pads |
 | `workloads` | published workloads, each with its own library and its own transform |
+| `exporters` | ONNX files without Python, as timm, Keras, Ultralytics and others write them |
 | `maps` | segmentation and depth, with random weights, and their memory at 12 megapixels |
 | `regions` | tiles against SAHI, and DETR with ResNet-18 on each box against a loop, also in time |
 | `full-decode` | ResNet-18 and DINOv2 on 12-megapixel JPEGs and panoramas |
@@ -23,6 +24,7 @@ import json
 import os
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack
@@ -200,6 +202,18 @@ def test_maps():
     judge_all(maps.CASES, photographs(5))
 
 
+def test_exporters():
+    """Only this part needs TensorFlow, which therefore has its own environment."""
+    keras = subprocess.check_output([ROOT / "tests/support/environment.sh", "keras"], text=True)
+    program = Path(os.environ["DLC_BIN"], "dlc")
+    script = [ROOT / "tests/models/exporters.py", program, ROOT / "data/flowers", "exporters"]
+    for python, names in [
+        (sys.executable, ["timm", "torchvision", "huggingface", "ultralytics", "customvision"]),
+        (Path(keras.strip(), "bin/python"), ["keras"]),
+    ]:
+        require(subprocess.call([python, "-B", *script, *names]) == 0, f"{names} do not all agree")
+
+
 def test_regions():
     import regions
 
@@ -238,6 +252,7 @@ PARTS = {
     "from-torch": test_from_torch,
     "checkpoints": test_checkpoints,
     "workloads": test_workloads,
+    "exporters": test_exporters,
     "maps": test_maps,
     "regions": test_regions,
     "full-decode": test_full_decode,

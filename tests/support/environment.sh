@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Usage: environment.sh data|models|img2dataset
+# Usage: environment.sh data|models|keras|img2dataset
 # Prints the directory of a Python environment with reference libraries, and installs it if necessary.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -25,6 +25,7 @@ models_environment() {
 case $1 in
 data) python_environment python-tests tests/python/requirements.txt ;;
 models) models_environment ;;
+keras) python_environment keras tests/models/keras-requirements.txt ;;
 img2dataset) python_environment img2dataset tests/bench/peers/img2dataset-requirements.txt ;;
-*) fail "there is no environment $1" "Choose data, models or img2dataset." ;;
+*) fail "there is no environment $1" "Choose data, models, keras or img2dataset." ;;
 esac

@@ -271,8 +271,8 @@ fn fail(status: u8, kind: dlc_client::ErrorKind, reason: &str) -> ExitCode {
     ExitCode::from(status)
 }
 
-/// Connects to the node given by `--node`, or else to a running local node. If there is none, or
-/// its cluster has no coordinator, commands that need no cluster get a temporary node.
+/// Connects to the node given by `--node`, or else to a running local node. If there is none,
+/// commands that need no cluster get a temporary node.
 fn connect(
     arguments: &Arguments,
     command: &Command,

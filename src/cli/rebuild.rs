@@ -53,6 +53,8 @@ pub(crate) fn rebuild(
     // A coordinator may have come back and changed the logs while the prompt was open.
     survivors = find_survivors(client)?;
     chosen = choose_survivor(&survivors)?;
+    let newest = survivors[chosen].log.newest_blob;
+    let lost = find_lost_uploads(&mut survivors, newest)?;
     let target = &mut survivors[chosen].client;
     target.request(NodeRequest::ForceNewCluster)?;
     for files in lost.chunks(PUT_FILES_MAX) {

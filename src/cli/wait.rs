@@ -184,9 +184,8 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
         announce_limit(ended);
         return Err(JobError::ErrorRows { job, errors, rows }.into());
     }
-    let noun = if rows == 1 { "row" } else { "rows" };
-    let count = HumanCount(rows);
-    let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count} {noun}");
+    let count = counted(rows, "row");
+    let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count}");
     if let Some((parts, _)) = &info.parts {
         text = format!("Job {job} has ended. {}", describe_table(ended, &parts.root));
     }
@@ -219,10 +218,11 @@ fn describe_account(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<Stri
         }
         if run.removed > 0 {
             lines.push(format!(
-                "job {job} has moved {} to {}/_removed/, because the dataset no longer has their \
-                 inputs. With --append, such rows stay in the table",
+                "job {job} has moved {} to {}/_removed/, because the dataset no longer has {}. \
+                 With --append, such rows stay in the table",
                 counted(run.removed, "row"),
-                parts.root
+                parts.root,
+                if run.removed == 1 { "its input" } else { "their inputs" }
             ));
         }
     }
@@ -288,9 +288,9 @@ enum JobError {
     ErrorRows { job: JobId, errors: u64, rows: u64 },
     /// A job has written its parts, and has kept earlier results for inputs that it could not read.
     #[error(
-        "{out} has {}, whose inputs could not be read. Each keeps its earlier result. To clear \
+        "{out} has {}, whose {} could not be read. Each keeps its earlier result. To clear \
          them, make the inputs readable or remove them from the dataset, and run the same command \
-         again", counted(*.stale, "stale row")
+         again", counted(*.stale, "stale row"), if *.stale == 1 { "input" } else { "inputs" }
     )]
     StaleRows { out: String, stale: u64 },
 }

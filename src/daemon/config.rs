@@ -68,7 +68,7 @@ pub struct NodeArguments {
     #[arg(long, value_parser = |text: &str| NodeId::new(text), env = "DLC_NAME")]
     pub(crate) name: Option<NodeId>,
     /// TCP and UDP port to listen on, on all interfaces unless HOST is 127.0.0.1; port 0 picks a
-    /// free port [default: 0.0.0.0:0, or 127.0.0.1:0 if the introducer is on this machine]
+    /// free port [default: 0.0.0.0:0, or 127.0.0.1:0 if the introducer has a loopback address]
     #[arg(long, value_name = "HOST:PORT", value_parser = address, env = "DLC_LISTEN")]
     pub(crate) listen: Option<SocketAddr>,
     /// Address to advertise to other nodes, if this node is behind NAT or in a container

@@ -62,7 +62,7 @@
 //!
 //! # Channels
 //!
-//! Every channel between threads is bounded.
+//! Every channel between threads is bounded, by its capacity or by the work in flight.
 //!
 //! | from | to | carries | capacity | when full |
 //! |---|---|---|---|---|

@@ -65,13 +65,14 @@ impl ModelCache {
     fn evict_lru(&self, needed: &BTreeSet<ModelKey>, has_room: impl Fn() -> bool) -> Vec<ModelKey> {
         let mut unloaded = Vec::new();
         while !has_room() {
-            let mut models = self.0.lock();
+            let models = self.0.lock();
             let idle = models.iter().filter(|(key, _)| !needed.contains(*key));
             let oldest = idle.min_by_key(|(_, entry)| entry.last_used);
             let Some(key) = oldest.map(|(key, _)| key.clone()) else {
                 break;
             };
-            models.remove(&key);
+            drop(models);
+            self.remove(&key);
             unloaded.push(key);
         }
         unloaded

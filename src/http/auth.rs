@@ -22,11 +22,6 @@ use serde_json::json;
 use crate::HttpError;
 use crate::message::{Method, Request, Response};
 
-/// Holds the valid tokens and authorizes requests.
-pub(crate) struct Authenticator {
-    keyring: Keyring,
-}
-
 /// What the sender of a request may see, from least to most.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Clearance {
@@ -66,79 +61,72 @@ fn is_loopback_host(host: &str) -> bool {
     ["localhost", "127.0.0.1", "[::1]"].contains(&name)
 }
 
-impl Authenticator {
-    /// Accepts the tokens derived from `keyring`.
-    pub(crate) fn new(keyring: Keyring) -> Authenticator {
-        Authenticator { keyring }
-    }
+/// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
+/// the port stops an impostor from relaying the challenge to a real node on another port. A page
+/// with an expiring token names its `expiry`.
+pub(crate) fn answer_challenge(keyring: &Keyring, port: u16, request: &Request) -> Response {
+    let nonce = request.parameter("nonce").unwrap_or_default();
+    let sign = |token: String| {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
+        hex(hmac::sign(&key, format!("{port} {nonce}").as_bytes()).as_ref())
+    };
+    let tokens = match request.parameter("expiry").and_then(|text| text.parse().ok()) {
+        Some(expiry) => keyring.expiring_tokens(expiry),
+        None => keyring.tokens(TokenScope::Api),
+    };
+    Response::json(200, &json!({ "proofs": Vec::from_iter(tokens.into_iter().map(sign)) }))
+}
 
-    /// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
-    /// the port stops an impostor from relaying the challenge to a real node on another port. A page
-    /// with an expiring token names its `expiry`.
-    pub(crate) fn answer_challenge(&self, port: u16, request: &Request) -> Response {
-        let nonce = request.parameter("nonce").unwrap_or_default();
-        let sign = |token: String| {
-            let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
-            hex(hmac::sign(&key, format!("{port} {nonce}").as_bytes()).as_ref())
-        };
-        let tokens = match request.parameter("expiry").and_then(|text| text.parse().ok()) {
-            Some(expiry) => self.keyring.expiring_tokens(expiry),
-            None => self.keyring.tokens(TokenScope::Api),
-        };
-        Response::json(200, &json!({ "proofs": Vec::from_iter(tokens.into_iter().map(sign)) }))
+/// Authorizes a request.
+///
+/// # Errors
+///
+/// Returns the response to send without calling the handler: a 401 or a 403.
+pub(crate) fn authorize(
+    keyring: &Keyring,
+    request: &Request,
+    connection: ConnectionInfo,
+) -> Result<Clearance, Response> {
+    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
+    let is_read = matches!(request.method, Method::Get | Method::Head);
+    // A kubelet has no secret to send, and needs no encryption for a status.
+    let is_probe = is_read && matches!(path[..], ["healthz" | "livez"]);
+    if !connection.is_confidential && !is_probe {
+        let reason = "other machines must use https:// instead of http://\n";
+        return Err(Response::text(403, reason));
     }
+    check_origin(request, connection)?;
+    let needed = match path[..] {
+        _ if is_probe => Clearance::Unauthenticated,
+        ["api", "jobs"] if !is_read => Clearance::Api,
+        ["api", "jobs", ..] => Clearance::Viewer,
+        _ if !is_read => Clearance::Api,
+        // A browser sends no token for assets and no fragment, and a page withholds it until it has the proof.
+        ["static", ..] | ["dashboard"] | ["api", "proof"] => Clearance::Unauthenticated,
+        ["metrics"] => Clearance::Metrics,
+        _ => Clearance::Local,
+    };
+    let clearance = clearance(keyring, request, connection);
+    if clearance >= needed { Ok(clearance) } else { Err(refusal(clearance, needed)) }
+}
 
-    /// Authorizes a request.
-    ///
-    /// # Errors
-    ///
-    /// Returns the response to send without calling the handler: a 401 or a 403.
-    pub(crate) fn authorize(
-        &self,
-        request: &Request,
-        connection: ConnectionInfo,
-    ) -> Result<Clearance, Response> {
-        let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
-        let is_read = matches!(request.method, Method::Get | Method::Head);
-        // A kubelet has no secret to send, and needs no encryption for a status.
-        let is_probe = is_read && matches!(path[..], ["healthz" | "livez"]);
-        if !connection.is_confidential && !is_probe {
-            let reason = "other machines must use https:// instead of http://\n";
-            return Err(Response::text(403, reason));
-        }
-        check_origin(request, connection)?;
-        let needed = match path[..] {
-            _ if is_probe => Clearance::Unauthenticated,
-            ["api", "jobs"] if !is_read => Clearance::Api,
-            ["api", "jobs", ..] => Clearance::Viewer,
-            _ if !is_read => Clearance::Api,
-            // A browser sends no token for assets and no fragment, and a page withholds it until it has the proof.
-            ["static", ..] | ["dashboard"] | ["api", "proof"] => Clearance::Unauthenticated,
-            ["metrics"] => Clearance::Metrics,
-            _ => Clearance::Local,
-        };
-        let clearance = self.clearance(request, connection);
-        if clearance >= needed { Ok(clearance) } else { Err(refusal(clearance, needed)) }
-    }
-
-    fn clearance(&self, request: &Request, connection: ConnectionInfo) -> Clearance {
-        let token = request.token.as_deref().unwrap_or_default();
-        let presented = blake3::hash(token.as_bytes());
-        // `blake3::Hash` compares in constant time.
-        let is_presented = |token: &String| blake3::hash(token.as_bytes()) == presented;
-        if self.keyring.tokens(TokenScope::Api).iter().any(is_presented) {
-            Clearance::Api
-        } else if future_expiry(token)
-            .is_some_and(|expiry| self.keyring.expiring_tokens(expiry).iter().any(is_presented))
-        {
-            Clearance::Viewer
-        } else if connection.is_loopback_only {
-            Clearance::Local
-        } else if self.keyring.tokens(TokenScope::Metrics).iter().any(is_presented) {
-            Clearance::Metrics
-        } else {
-            Clearance::Unauthenticated
-        }
+fn clearance(keyring: &Keyring, request: &Request, connection: ConnectionInfo) -> Clearance {
+    let token = request.token.as_deref().unwrap_or_default();
+    let presented = blake3::hash(token.as_bytes());
+    // `blake3::Hash` compares in constant time.
+    let is_presented = |token: &String| blake3::hash(token.as_bytes()) == presented;
+    if keyring.tokens(TokenScope::Api).iter().any(is_presented) {
+        Clearance::Api
+    } else if future_expiry(token)
+        .is_some_and(|expiry| keyring.expiring_tokens(expiry).iter().any(is_presented))
+    {
+        Clearance::Viewer
+    } else if connection.is_loopback_only {
+        Clearance::Local
+    } else if keyring.tokens(TokenScope::Metrics).iter().any(is_presented) {
+        Clearance::Metrics
+    } else {
+        Clearance::Unauthenticated
     }
 }
 

@@ -383,7 +383,6 @@ pub(crate) struct TableRequest {
 /// A table that can be sent.
 pub(crate) struct Table<'a> {
     results: JobResults<'a>,
-    format: TableFormat,
     layout: TableLayout,
 }
 
@@ -392,13 +391,13 @@ impl TableRequest {
         let mut results = jobs::results(client, self.job)?;
         results.check_complete(self.if_incomplete)?;
         let layout = TableLayout::new(self.format, results.rows.table_schema()?);
-        Ok(Table { results, format: self.format, layout: layout.map_err(JobsError::from)? })
+        Ok(Table { results, layout: layout.map_err(JobsError::from)? })
     }
 }
 
 impl Table<'_> {
     pub(crate) fn content_type(&self) -> &'static str {
-        match self.format {
+        match self.layout.format() {
             TableFormat::Csv => "text/csv; charset=utf-8",
             TableFormat::JsonLines => "application/jsonl",
             TableFormat::Parquet => "application/vnd.apache.parquet",

@@ -43,193 +43,115 @@ impl NodeSnapshot {
     }
 }
 
-struct Metric {
-    name: &'static str,
-    /// The Prometheus metric type.
-    kind: &'static str,
-    help: &'static str,
-    series: &'static [Series],
-}
-
-/// One time series of a metric.
-struct Series {
-    /// The suffix or the labels that follow the metric's name.
-    suffix: &'static str,
-    value: fn(&NodeSnapshot) -> f64,
-}
-
-const METRICS: &[Metric] = &[
-    Metric {
-        name: "dlc_build_info",
-        kind: "gauge",
-        help: "The version of this node",
-        series: &[Series { suffix: VERSION, value: |_| 1.0 }],
-    },
-    Metric {
-        name: "dlc_queries_total",
-        kind: "counter",
-        help: "Images classified by this node",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::ImagesClassified) }],
-    },
-    Metric {
-        name: "dlc_received_file_bytes_total",
-        kind: "counter",
-        help: "File bytes received and stored",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::BlobBytesStored) }],
-    },
-    Metric {
-        name: "dlc_sent_file_bytes_total",
-        kind: "counter",
-        help: "File bytes sent",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::BlobBytesRead) }],
-    },
-    Metric {
-        name: "dlc_corrupt_replicas_total",
-        kind: "counter",
-        help: "Replicas found corrupt or unreadable",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::BlobsCorrupt) }],
-    },
-    Metric {
-        name: "dlc_checked_replicas_total",
-        kind: "counter",
-        help: "Replicas read in full and found intact",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::ReplicasVerified) }],
-    },
-    Metric {
-        name: "dlc_refused_uploads_total",
-        kind: "counter",
-        help: "Uploads that this node's disk could not store",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::UploadsRefused) }],
-    },
-    Metric {
-        name: "dlc_log_writes_total",
-        kind: "counter",
-        help: "Synced writes to the Raft log",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::LogWrites) }],
-    },
-    Metric {
-        name: "dlc_log_entries_total",
-        kind: "counter",
-        help: "Raft log entries written",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::LogEntries) }],
-    },
-    Metric {
-        name: "dlc_datagram_sent_bytes_total",
-        kind: "counter",
-        help: "Bytes sent by the failure detector",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::DatagramBytesSent) }],
-    },
-    Metric {
-        name: "dlc_datagram_received_bytes_total",
-        kind: "counter",
-        help: "Bytes received by the failure detector",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::DatagramBytesReceived) }],
-    },
-    Metric {
-        name: "dlc_pings_total",
-        kind: "counter",
-        help: "Pings sent to other members",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::Pings) }],
-    },
-    Metric {
-        name: "dlc_unanswered_pings_total",
-        kind: "counter",
-        help: "Pings that timed out",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::PingsUnanswered) }],
-    },
-    Metric {
-        name: "dlc_removed_members_total",
-        kind: "counter",
-        help: "Members removed from the cluster",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::Removals) }],
-    },
-    Metric {
-        name: "dlc_lost_messages_total",
-        kind: "counter",
-        help: "Messages to members that could not be sent",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::MessagesLost) }],
-    },
-    Metric {
-        name: "dlc_refused_requests_total",
-        kind: "counter",
-        help: "Requests rejected because too many were queued",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::RequestsRefused) }],
-    },
-    Metric {
-        name: "dlc_refused_unauthenticated_total",
-        kind: "counter",
-        help: "Connections rejected for lack of the cluster key",
-        series: &[Series {
-            suffix: "",
-            value: |node| node.count(Counter::ConnectionsUnauthenticated),
-        }],
-    },
-    Metric {
-        name: "dlc_open_connections",
-        kind: "gauge",
-        help: "Open connections",
-        series: &[Series { suffix: "", value: |node| node.count(Counter::ConnectionsOpen) }],
-    },
-    Metric {
-        name: "dlc_round_trip_seconds",
-        kind: "gauge",
-        help: "Median round-trip time of pings",
-        series: &[Series { suffix: "", value: |node| node.seconds(Counter::RoundTripMedianUs) }],
-    },
-    Metric {
-        name: "dlc_task_duration_seconds",
-        kind: "summary",
-        help: "Task latency, from arrival to results",
-        series: &[
-            Series { suffix: "_sum", value: |node| node.seconds(Counter::TaskUs) },
-            Series { suffix: "_count", value: |node| node.count(Counter::Tasks) },
-        ],
-    },
-    Metric {
-        name: "dlc_stored_bytes",
-        kind: "gauge",
-        help: "Total size of the replicas on this node's disk",
-        series: &[Series { suffix: "", value: |node| node.stored_bytes as f64 }],
-    },
-    Metric {
-        name: "dlc_members",
-        kind: "gauge",
-        help: "Cluster members by state, as seen by this node",
-        series: &[
-            Series { suffix: "{state=\"alive\"}", value: |node| node.alive_members as f64 },
-            Series { suffix: "{state=\"suspect\"}", value: |node| node.suspect_members as f64 },
-        ],
-    },
-    Metric {
-        name: "dlc_has_coordinator",
-        kind: "gauge",
-        help: "1 if this node knows a coordinator",
-        series: &[Series { suffix: "", value: |node| node.has_coordinator.into() }],
-    },
-    Metric {
-        name: "dlc_is_coordinator",
-        kind: "gauge",
-        help: "1 if this node is the coordinator",
-        series: &[Series { suffix: "", value: |node| node.is_coordinator.into() }],
-    },
-    Metric {
-        name: "dlc_coordinator_term",
-        kind: "gauge",
-        help: "The Raft term of the newest coordinator that this node has heard from",
-        series: &[Series { suffix: "", value: |node| node.term as f64 }],
-    },
+/// The counters that are exported as they are, each with its metric's name and help text.
+const COUNTERS: &[(Counter, &str, &str)] = &[
+    (Counter::ImagesClassified, "dlc_queries_total", "Images classified by this node"),
+    (Counter::BlobBytesStored, "dlc_received_file_bytes_total", "File bytes received and stored"),
+    (Counter::BlobBytesRead, "dlc_sent_file_bytes_total", "File bytes sent"),
+    (Counter::BlobsCorrupt, "dlc_corrupt_replicas_total", "Replicas found corrupt or unreadable"),
+    (
+        Counter::ReplicasVerified,
+        "dlc_checked_replicas_total",
+        "Replicas read in full and found intact",
+    ),
+    (
+        Counter::UploadsRefused,
+        "dlc_refused_uploads_total",
+        "Uploads that this node's disk could not store",
+    ),
+    (Counter::LogWrites, "dlc_log_writes_total", "Synced writes to the Raft log"),
+    (Counter::LogEntries, "dlc_log_entries_total", "Raft log entries written"),
+    (
+        Counter::DatagramBytesSent,
+        "dlc_datagram_sent_bytes_total",
+        "Bytes sent by the failure detector",
+    ),
+    (
+        Counter::DatagramBytesReceived,
+        "dlc_datagram_received_bytes_total",
+        "Bytes received by the failure detector",
+    ),
+    (Counter::Pings, "dlc_pings_total", "Pings sent to other members"),
+    (Counter::PingsUnanswered, "dlc_unanswered_pings_total", "Pings that timed out"),
+    (Counter::Removals, "dlc_removed_members_total", "Members removed from the cluster"),
+    (
+        Counter::MessagesLost,
+        "dlc_lost_messages_total",
+        "Messages to members that could not be sent",
+    ),
+    (
+        Counter::RequestsRefused,
+        "dlc_refused_requests_total",
+        "Requests rejected because too many were queued",
+    ),
+    (
+        Counter::ConnectionsUnauthenticated,
+        "dlc_refused_unauthenticated_total",
+        "Connections rejected for lack of the cluster key",
+    ),
 ];
 
 /// Renders all metrics.
 pub(crate) fn render(node: &NodeSnapshot) -> String {
     let mut text = String::new();
-    for Metric { name, kind, help, series } in METRICS {
-        text += &declare(name, kind, help);
-        for Series { suffix, value } in *series {
-            text += &format!("{name}{suffix} {}\n", value(node));
-        }
+    text += &metric("dlc_build_info", "gauge", "The version of this node", &[(VERSION, 1.0)]);
+    for (counter, name, help) in COUNTERS {
+        text += &metric(name, "counter", help, &[("", node.count(*counter))]);
     }
+    text +=
+        &gauge("dlc_open_connections", "Open connections", node.count(Counter::ConnectionsOpen));
+    text += &gauge(
+        "dlc_round_trip_seconds",
+        "Median round-trip time of pings",
+        node.seconds(Counter::RoundTripMedianUs),
+    );
+    text += &metric(
+        "dlc_task_duration_seconds",
+        "summary",
+        "Task latency, from arrival to results",
+        &[("_sum", node.seconds(Counter::TaskUs)), ("_count", node.count(Counter::Tasks))],
+    );
+    text += &gauge(
+        "dlc_stored_bytes",
+        "Total size of the replicas on this node's disk",
+        node.stored_bytes as f64,
+    );
+    text += &metric(
+        "dlc_members",
+        "gauge",
+        "Cluster members by state, as seen by this node",
+        &[
+            ("{state=\"alive\"}", node.alive_members as f64),
+            ("{state=\"suspect\"}", node.suspect_members as f64),
+        ],
+    );
+    text += &gauge(
+        "dlc_has_coordinator",
+        "1 if this node knows a coordinator",
+        node.has_coordinator.into(),
+    );
+    text += &gauge(
+        "dlc_is_coordinator",
+        "1 if this node is the coordinator",
+        node.is_coordinator.into(),
+    );
+    text += &gauge(
+        "dlc_coordinator_term",
+        "The Raft term of the newest coordinator that this node has heard from",
+        node.term as f64,
+    );
     text.extend(node.cluster.as_ref().map(cluster::render));
+    text
+}
+
+fn gauge(name: &str, help: &str, value: f64) -> String {
+    metric(name, "gauge", help, &[("", value)])
+}
+
+/// Renders a metric. Each series has the suffix or the labels that follow the name, and a value.
+fn metric(name: &str, kind: &str, help: &str, series: &[(&str, f64)]) -> String {
+    let mut text = declare(name, kind, help);
+    text.extend(series.iter().map(|(suffix, value)| format!("{name}{suffix} {value}\n")));
     text
 }
 

@@ -13,7 +13,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use crate::HttpError;
 use crate::admission::{INITIAL_TIMEOUT, STALL_MAX, Slot, Slots};
 use crate::assets;
-use crate::auth::{Authenticator, Clearance, ConnectionInfo};
+use crate::auth::{self, Clearance, ConnectionInfo};
 use crate::gallery::Gallery;
 use crate::jobs::{self, JobRoute, TableRequest};
 use crate::message::{ChunkedBody, HeadError, Method, Request, Response, read_head};
@@ -41,7 +41,6 @@ enum Answer {
 struct Server {
     /// `None` if the server listens on loopback only.
     tls: Option<Arc<ServerConfig>>,
-    auth: Authenticator,
     /// The read-only endpoints.
     routes: Routes,
     /// Each request clones it.
@@ -60,7 +59,6 @@ pub(crate) fn start(
 ) -> io::Result<()> {
     let server = Arc::new(Server {
         tls,
-        auth: Authenticator::new(client.keyring().clone()),
         routes: Routes::new(client.clone(), commands),
         client,
         gallery: Gallery::new(),
@@ -132,7 +130,7 @@ impl Server {
         };
         let is_head = request.as_ref().is_ok_and(|request| request.method == Method::Head);
         let answer = request.and_then(|request| {
-            let clearance = self.auth.authorize(&request, info)?;
+            let clearance = auth::authorize(self.client.keyring(), &request, info)?;
             if request.method == Method::Post && request.path == ["api", "jobs"] {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
@@ -206,7 +204,7 @@ impl Server {
             return Response::new(200, "application/json", OPENAPI);
         }
         if request.path == ["api", "proof"] {
-            return self.auth.answer_challenge(port, request);
+            return auth::answer_challenge(self.client.keyring(), port, request);
         }
         assets::respond(&request.path.join("/"))
             .unwrap_or_else(|| self.routes.respond(&request.path, clearance))

@@ -3,7 +3,7 @@
 use dlc_protocol::client::{JobStatus, JobSummary, UnderReplicated};
 use dlc_protocol::stages::Stage;
 
-use super::declare;
+use super::{declare, gauge};
 
 /// Maximum number of ended jobs that keep their series.
 const ENDED_JOBS_MAX: usize = 20;
@@ -56,13 +56,9 @@ const JOB_METRICS: [JobMetric; 4] = [
 ];
 
 pub(super) fn render(ClusterSnapshot { files, jobs }: &ClusterSnapshot) -> String {
-    let mut text = String::new();
-    for (name, help, value) in [
-        ("dlc_files", "File versions in SDFS", files.versions),
-        ("dlc_under_replicated_files", "File versions with too few replicas", files.total),
-    ] {
-        text += &format!("{}{name} {value}\n", declare(name, "gauge", help));
-    }
+    let mut text = gauge("dlc_files", "File versions in SDFS", files.versions as f64);
+    let help = "File versions with too few replicas";
+    text += &gauge("dlc_under_replicated_files", help, files.total as f64);
     let (ended, active): (Vec<_>, Vec<_>) =
         jobs.iter().partition(|job| job.info.status.has_ended());
     let jobs = [&ended[ended.len().saturating_sub(ENDED_JOBS_MAX)..], &active].concat();

@@ -10,7 +10,7 @@ use dlc_protocol::datasets::DatasetInfo;
 use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::types::FileName;
 use dlc_util::progress;
-use dlc_util::terminal::notice;
+use dlc_util::terminal::{counted, notice};
 use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
@@ -92,7 +92,7 @@ fn warn_about_labels(dataset: &LocalDataset) {
 }
 
 fn describe_upload(dataset: &LocalDataset, report: UploadReport) -> String {
-    let files = count_files(dataset.file_count() as u64);
+    let files = counted(dataset.file_count() as u64, "file");
     let mut text = format!("dataset uploaded successfully\n{:?} has {files}", dataset.name);
     for (count, detail) in [
         (dataset.labelled_count(), "with a label"),
@@ -104,7 +104,7 @@ fn describe_upload(dataset: &LocalDataset, report: UploadReport) -> String {
         }
     }
     if report.deleted > 0 {
-        text += &format!("; deleted {} of earlier uploads", count_files(report.deleted as u64));
+        text += &format!("; deleted {} of earlier uploads", counted(report.deleted as u64, "file"));
     }
     text
 }
@@ -120,12 +120,15 @@ pub(crate) fn download(
         datasets::download(client, dataset, directory.as_ref(), &bar).inspect_err(|_| {
             bar.abandon();
             if bar.position() > 0 {
-                notice(&format!("{directory} has {} of the dataset", count_files(bar.position())));
+                notice(&format!(
+                    "{directory} has {} of the dataset",
+                    counted(bar.position(), "file")
+                ));
             }
         })?;
     let downloaded = bar.position();
     bar.finish_and_clear();
-    let files = count_files(downloaded);
+    let files = counted(downloaded, "file");
     let mut text = format!("dataset downloaded successfully\n{files} in {directory}");
     match labels {
         LabelsFile::NotNeeded => {}
@@ -149,7 +152,7 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
             DecimalBytes(info.bytes).to_string(),
             info.labelled.to_string(),
             info.classes.to_string(),
-            info.unfinished.map(|files| count_files(files as u64)).unwrap_or_default(),
+            info.unfinished.map(|files| counted(files as u64, "file")).unwrap_or_default(),
         ]
     };
     let titles = ["Dataset", "Files", "Size", "Labelled", "Classes", "Unfinished upload"];
@@ -181,11 +184,7 @@ pub(crate) fn delete(
 ) -> Result<CommandOutput, CommandError> {
     let deleted = datasets::delete(client, dataset)?;
     let json = json!({ "dataset": dataset, "deleted": deleted });
-    command_output(format!("{} deleted successfully", count_files(deleted)), json)
-}
-
-fn count_files(count: u64) -> String {
-    if count == 1 { "1 file".into() } else { format!("{} files", HumanCount(count)) }
+    command_output(format!("{} deleted successfully", counted(deleted, "file")), json)
 }
 
 /// `upload_data` has no count, and this argument is not a directory.

@@ -70,6 +70,14 @@ impl<E: Failure> From<E> for CommandError {
 }
 
 impl CommandError {
+    /// Converts the error of a write to standard output.
+    pub(crate) fn from_stdout(error: io::Error) -> CommandError {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self::OutputClosed,
+            _ => Self::Stdout(error),
+        }
+    }
+
     /// Returns the command's own error, if it has the type `E`.
     pub(crate) fn downcast_ref<E: Failure>(&self) -> Option<&E> {
         match self {

@@ -28,7 +28,7 @@ use crate::arguments::{self, InferenceOptions, positive};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::report::ReportFile;
 use crate::table_output::{TableOutput, TablePath};
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, labels, results, wait};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, labels, wait};
 
 /// The arguments of `infer`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
@@ -251,7 +251,7 @@ fn wait_and_write(
     wait::announce_limit(&ended);
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
-    let (path, text) = match results::write_table(results, output, caller)? {
+    let (path, text) = match output.write(results, caller)? {
         Some(written) => (written.path.clone(), written.to_text()),
         None => {
             // Nothing may follow the rows.

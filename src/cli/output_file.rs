@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use dlc_client::ErrorKind;
 use dlc_protocol::types::Digest;
-use dlc_util::atomic_file::{self, AtomicFile};
+use dlc_util::atomic_file::{self, AtomicFile, WriteError};
 use dlc_util::{dirs, progress};
 
 use crate::CommandError;
@@ -40,8 +40,17 @@ pub(crate) fn prepare(
     Ok(AtomicFile::new(path)?)
 }
 
+/// Moves the complete `file` into the place of `target`.
+pub(crate) fn commit(target: &AtomicFile, file: &File) -> Result<(), WriteError> {
+    // A network file system may report a full disk only when the file is synced.
+    file.sync_all().map_err(|error| target.error(error))?;
+    target.commit()?;
+    record_digest(&target.display_path);
+    Ok(())
+}
+
 /// Records the digest of an output file, so that a later run does not overwrite the user's edits.
-pub(crate) fn record_digest(path: &str) {
+fn record_digest(path: &str) {
     if let (Some(record), Some(digest)) = (record_path(path), digest(path))
         && atomic_file::write(&record, digest.as_bytes()).is_err()
     {

@@ -45,11 +45,8 @@ impl ReportFile {
     pub(crate) fn write(&self, page: &str) -> Result<(), WriteError> {
         let ReportFile(target) = self;
         let mut file = target.create()?;
-        // A network file system may report a full disk only when the file is synced.
-        let written = file.write_all(page.as_bytes()).and_then(|()| file.sync_all());
-        written.map_err(|error| target.error(error))?;
-        target.commit()?;
-        output_file::record_digest(&target.display_path);
+        file.write_all(page.as_bytes()).map_err(|error| target.error(error))?;
+        output_file::commit(target, &file)?;
         notice(&format!("the report is in {}", target.display_path));
         Ok(())
     }

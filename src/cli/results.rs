@@ -4,17 +4,16 @@ use std::fs::File;
 use std::io::{self, Write};
 
 use dlc_client::jobs::{IfIncomplete, JobResults, ResultsError, Rows};
-use dlc_client::{Client, ClientError, jobs};
+use dlc_client::{Client, jobs};
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::Row;
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::{Schema, TableLayout, TableWriter};
 use dlc_util::atomic_file::AtomicFile;
-use dlc_util::signals::Interruptible;
-use dlc_util::{progress, terminal};
+use dlc_util::terminal;
 use serde_json::{Value, json};
 
-use crate::table_output::{EncodeError, TableOutput, TablePath, WrittenTable};
+use crate::table_output::{EncodeError, TablePath};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
 /// `results`: writes the table of an ended job, with the columns that `infer` asked for.
@@ -35,7 +34,7 @@ pub(crate) fn results(
     results.check_complete(if_incomplete)?;
     let output = path.open(results.rows.schema.clone())?;
     let is_complete = results.summary.is_complete;
-    let written = write_table(results, output, caller)?;
+    let written = output.write(results, caller)?;
     if !is_complete {
         warn_of_missing_rows(job);
     }
@@ -44,29 +43,6 @@ pub(crate) fn results(
     };
     let json = json!({ "job": job, "rows": written.rows, "complete": is_complete });
     command_output(written.to_text(), json)
-}
-
-/// Writes the rows of an ended job. Returns `None` if they went to standard output.
-///
-/// # Errors
-/// They cannot be read or written, or the user interrupts.
-pub(crate) fn write_table(
-    JobResults { summary, mut rows }: JobResults,
-    output: TableOutput,
-    caller: &mut Caller,
-) -> Result<Option<WrittenTable>, CommandError> {
-    let interruptible = Interruptible::begin();
-    let mut table = output.with_schema(rows.table_schema()?)?.begin(&rows.model, caller)?;
-    let bar = progress::files(summary.rows, "writing");
-    for row in bar.wrap_iter(rows) {
-        interruptible.check().map_err(ClientError::from)?;
-        let row = row?;
-        table.write_row(&row)?;
-    }
-    table.describe_coverage(summary.skipped, summary.is_complete);
-    let written = table.finish()?;
-    bar.finish_and_clear();
-    Ok(written)
 }
 
 /// `get JOB.csv`: writes the rows of a job, or those so far if it is running.

@@ -6,13 +6,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use dlc_client::ErrorKind;
+use dlc_client::jobs::JobResults;
+use dlc_client::{ClientError, ErrorKind};
 use dlc_model::postprocess::known_schemas;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::results::Row;
 use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
+use dlc_util::signals::Interruptible;
 
 use crate::error::Failure;
 use crate::{Caller, CommandError, output_file};
@@ -80,7 +80,7 @@ impl<'a> TablePath<'a> {
     /// The format cannot hold the columns, or the destination is not writable, or is a file of
     /// the user's.
     pub(crate) fn open(self, schema: Schema) -> Result<TableOutput, CommandError> {
-        let layout = TableLayout::new(self.format, schema.clone())?;
+        TableLayout::new(self.format, schema.clone())?;
         let destination = match self.kind {
             PathKind::Stdout => Destination::Stdout,
             PathKind::Pipe => {
@@ -95,7 +95,7 @@ impl<'a> TablePath<'a> {
                 Destination::File(output_file::prepare(self.path, is_table)?.into())
             }
         };
-        Ok(TableOutput { layout, destination })
+        Ok(TableOutput { format: self.format, destination })
     }
 }
 
@@ -113,34 +113,41 @@ enum Destination {
 
 /// A destination that is ready for a table.
 pub(crate) struct TableOutput {
-    layout: TableLayout,
+    format: TableFormat,
     destination: Destination,
 }
 
 impl TableOutput {
-    /// Replaces the schema. The types of kept columns are known only once the job has ended.
+    /// Writes the rows of an ended job. Returns `None` if they went to standard output, where
+    /// nothing may follow them.
     ///
     /// # Errors
-    /// The format cannot hold the columns.
-    pub(crate) fn with_schema(self, schema: Schema) -> Result<TableOutput, CommandError> {
-        Ok(TableOutput { layout: TableLayout::new(self.layout.format(), schema)?, ..self })
-    }
-
-    /// Begins the table of rows that `model` computes.
-    ///
-    /// # Errors
-    /// The destination is not writable.
-    pub(crate) fn begin<'a>(
+    /// The format cannot hold the columns, the rows cannot be read or written, or the user
+    /// interrupts. An earlier file then stays in place.
+    pub(crate) fn write(
         self,
-        model: &ModelKey,
-        caller: &'a mut Caller,
-    ) -> Result<RowWriter<'a>, CommandError> {
+        JobResults { summary, mut rows }: JobResults,
+        caller: &mut Caller,
+    ) -> Result<Option<WrittenTable>, CommandError> {
+        let interruptible = Interruptible::begin();
+        // The types of kept columns are known only once the job has ended.
+        let layout = TableLayout::new(self.format, rows.table_schema()?)?;
         let sink = match self.destination {
             Destination::Stdout => Sink::Stdout { print: &mut *caller.print },
             Destination::Pipe { path, pipe } => Sink::Pipe { path, pipe },
             Destination::File(target) => Sink::File { file: target.create()?, target },
         };
-        Ok(RowWriter { table: TableWriter::new(sink, self.layout, model) })
+        let mut table = TableWriter::new(sink, layout, &rows.model);
+        let bar = progress::files(summary.rows, "writing");
+        for row in bar.wrap_iter(rows) {
+            interruptible.check().map_err(ClientError::from)?;
+            table.write_row(&row?).map_err(unwrap_error)?;
+        }
+        table.describe_coverage(summary.skipped, summary.is_complete);
+        let rows = table.row_count();
+        let path = table.finish().map_err(unwrap_error)?.commit()?;
+        bar.finish_and_clear();
+        Ok(path.map(|path| WrittenTable { path, rows }))
     }
 }
 
@@ -154,18 +161,28 @@ enum Sink<'a> {
 impl Sink<'_> {
     fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), CommandError> {
         match self {
-            Sink::Stdout { print } => match progress::suspend(|| print(bytes)) {
-                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                    Err(CommandError::OutputClosed)
-                }
-                result => result.map_err(CommandError::Stdout),
-            },
+            Sink::Stdout { print } => {
+                progress::suspend(|| print(bytes)).map_err(CommandError::from_stdout)
+            }
             Sink::Pipe { path, pipe } => {
                 Ok(pipe.write_all(bytes).map_err(|error| WriteError::Io(path.clone(), error))?)
             }
             Sink::File { target, file } => {
                 let _watch = progress::watch(target.display_path.as_ref());
                 Ok(file.write_all(bytes).map_err(|error| target.error(error))?)
+            }
+        }
+    }
+
+    /// Completes the output, and returns its path unless it is standard output.
+    fn commit(self) -> Result<Option<String>, WriteError> {
+        match self {
+            Sink::Stdout { .. } => Ok(None),
+            Sink::Pipe { path, .. } => Ok(Some(path)),
+            Sink::File { target, file } => {
+                let _watch = progress::watch(target.display_path.as_ref());
+                output_file::commit(&target, &file)?;
+                Ok(Some(target.display_path.clone()))
             }
         }
     }
@@ -185,11 +202,6 @@ fn unwrap_error(error: io::Error) -> CommandError {
     error.downcast().unwrap_or_else(|error| EncodeError(error).into())
 }
 
-/// A table that is being written. Dropping it leaves an earlier file in place.
-pub(crate) struct RowWriter<'a> {
-    table: TableWriter<Sink<'a>>,
-}
-
 /// A complete table that did not go to standard output.
 pub(crate) struct WrittenTable {
     pub(crate) path: String,
@@ -200,42 +212,6 @@ impl WrittenTable {
     /// Returns the line that tells the user.
     pub(crate) fn to_text(&self) -> String {
         format!("wrote {} to {}", dlc_util::terminal::counted(self.rows, "row"), self.path)
-    }
-}
-
-impl RowWriter<'_> {
-    /// Appends a row of a job.
-    ///
-    /// # Errors
-    /// The destination fails, or its reader has exited.
-    pub(crate) fn write_row(&mut self, row: &Row) -> Result<(), CommandError> {
-        self.table.write_row(row).map_err(unwrap_error)
-    }
-
-    /// See [`TableWriter::describe_coverage`].
-    pub(crate) fn describe_coverage(&mut self, skipped: u64, is_complete: bool) {
-        self.table.describe_coverage(skipped, is_complete);
-    }
-
-    /// Completes the table. Returns `None` for standard output, where nothing may follow it.
-    ///
-    /// # Errors
-    /// The destination fails, or its reader has exited.
-    pub(crate) fn finish(self) -> Result<Option<WrittenTable>, CommandError> {
-        let rows = self.table.row_count();
-        let path = match self.table.finish().map_err(unwrap_error)? {
-            Sink::Stdout { .. } => return Ok(None),
-            Sink::Pipe { path, .. } => path,
-            Sink::File { target, file } => {
-                let _watch = progress::watch(target.display_path.as_ref());
-                // A network file system may report a full disk only now.
-                file.sync_all().map_err(|error| target.error(error))?;
-                target.commit()?;
-                output_file::record_digest(&target.display_path);
-                target.display_path.clone()
-            }
-        };
-        Ok(Some(WrittenTable { path, rows }))
     }
 }
 

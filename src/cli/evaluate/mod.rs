@@ -105,12 +105,8 @@ fn print_json(
     evaluation: &Evaluation,
     caller: &mut Caller,
 ) -> Result<(), CommandError> {
-    let mut print = |text: String| match (caller.print)(text.as_bytes()) {
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
-            Err(CommandError::OutputClosed)
-        }
-        result => result.map_err(CommandError::Stdout),
-    };
+    let mut print =
+        |text: String| (caller.print)(text.as_bytes()).map_err(CommandError::from_stdout);
     let fields = json!({
         "job": summary.job,
         "complete": summary.is_complete,

@@ -47,7 +47,7 @@ pub mod registry;
 mod skipped;
 pub mod transfer;
 
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,7 @@ use dlc_protocol::client::{
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::Purpose;
 use dlc_protocol::types::RequestId;
-use dlc_protocol::{WireError, read_message, write_message};
+use dlc_protocol::{WireError, read_message, send_message};
 use dlc_sdfs::upload::ATTEMPTS_MAX;
 use dlc_transport::secure::Channel;
 pub use dlc_transport::secure::Keyring;
@@ -222,10 +222,7 @@ impl Client {
         // Reconnect if the node has restarted or changed its key. `next_reply` must not do this:
         // follow-up replies arrive only on the connection that carried their request.
         self.channel.take_if(|channel| channel.is_closed());
-        self.exchange(|channel| {
-            write_message(channel, request)?;
-            Ok(channel.flush()?)
-        })
+        self.exchange(|channel| send_message(channel, request))
     }
 
     /// Like [`Client::request`], for a state change. Assigns it a new request id.

@@ -180,15 +180,11 @@ impl NodeArguments {
         self.key.cluster_key.is_none() && self.introducer.iter().all(HostPort::is_loopback)
     }
 
-    /// The file that holds the HTTP API token for scripts.
-    fn token_file(&self) -> PathBuf {
-        self.data_directory().join("token")
-    }
-
     /// The files that the node writes its HTTP tokens to.
     pub(crate) fn token_files(&self) -> Vec<(TokenScope, PathBuf)> {
+        let api = self.data_directory().join("token");
         let metrics = self.data_directory().join("metrics-token");
-        vec![(TokenScope::Api, self.token_file()), (TokenScope::Metrics, metrics)]
+        vec![(TokenScope::Api, api), (TokenScope::Metrics, metrics)]
     }
 
     /// What `--share` and `--writable` permit, or else their variables. Waits up to a second for

@@ -29,7 +29,7 @@ use dlc_transport::push::{PushEvent, Targets, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
 use crate::audit;
-use crate::disk::{BlobBatch, BlobStore, DiskError};
+use crate::disk::{BlobBatch, BlobStore};
 use crate::driver_request::{DriverRequest, call_driver};
 use crate::history::Topic;
 use crate::net::bandwidth;
@@ -482,7 +482,10 @@ impl NodeService {
         while reader.remaining() > 0 {
             match reader.read(&mut buffer) {
                 Ok(count) => write_chunk(&mut connection.channel, &buffer[..count])?,
-                Err(error) => return Err(to_wire_error(self.scrubber.report_if_lost(blob, error))),
+                Err(error) => {
+                    let error = self.scrubber.report_if_lost(blob, error);
+                    return Err(std::io::Error::other(error).into());
+                }
             }
         }
         Ok(())
@@ -524,10 +527,6 @@ fn check_upload_limits(headers: &[BlobHeader], downstream: Targets) -> Result<()
         return Err(WireError::Malformed("the total size of an upload overflows 64 bits".into()));
     }
     Ok(())
-}
-
-fn to_wire_error(error: DiskError) -> WireError {
-    std::io::Error::other(error).into()
 }
 
 fn too_many_files() -> WireError {

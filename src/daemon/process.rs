@@ -1,6 +1,6 @@
 //! The handle of a running node or introducer, and its shutdown sequence.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -125,14 +125,14 @@ impl Daemon {
         let supervisor = &self.shared.supervisor;
         supervisor.set_stopping();
         self.wake_accept();
-        self.shared.connections.shutdown_reads();
+        self.shared.connections.shutdown(Shutdown::Read);
         // The prefix matches both `connections` and `connection-N`.
         supervisor.join("connection", CONNECTIONS_GRACE_PERIOD);
         self.stop = None;
         self.ping.waker.wake();
         // Connections still waiting for the state machine now report the shutdown to their clients.
         supervisor.join("connection", CONNECTIONS_GRACE_PERIOD);
-        self.shared.connections.close_all();
+        self.shared.connections.shutdown(Shutdown::Both);
         supervisor.join("", THREADS_GRACE_PERIOD)
     }
 

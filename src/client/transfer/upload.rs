@@ -142,18 +142,6 @@ pub fn put(
     files: Vec<(FileName, Content)>,
     bar: &ProgressBar,
 ) -> Result<Vec<LocatedVersion>, ClientError> {
-    let Reply::Located(versions) = upload(client, files, bar)? else {
-        return Err(client.unexpected());
-    };
-    Ok(versions)
-}
-
-/// Drives an [`Upload`], and returns the reply to its commit.
-fn upload(
-    client: &mut Client,
-    files: Vec<(FileName, Content)>,
-    bar: &ProgressBar,
-) -> Result<Reply, ClientError> {
     let started = Instant::now();
     let now = || Time(started.elapsed().as_nanos() as u64);
     let sizes = files.iter().map(|(name, content)| (name.clone(), content.bytes()));
@@ -187,7 +175,10 @@ fn upload(
                 }
                 UploadOutput::Done(result) => {
                     let result = result.map_err(|refusal| with_target_error(refusal, target_error));
-                    return local_error.map_or(result, Err);
+                    return match local_error.map_or(result, Err)? {
+                        Reply::Located(versions) => Ok(versions),
+                        _ => Err(client.unexpected()),
+                    };
                 }
             }
         }

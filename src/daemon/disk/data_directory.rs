@@ -349,10 +349,7 @@ fn parse_identity(text: &str) -> Result<Identity, IdentityError> {
         node: NodeId::new(&record.node)?,
         storage: StorageId(parse_hex(&record.storage)?),
         incarnation: Incarnation(record.incarnation),
-        cluster: match &record.cluster {
-            Some(text) => Some(ClusterId(parse_hex(text)?)),
-            None => None,
-        },
+        cluster: record.cluster.as_deref().map(parse_hex).transpose()?.map(ClusterId),
         members: record.members,
         is_worker: record.is_worker,
     })

@@ -19,6 +19,7 @@ use dlc_source::Writable;
 
 pub use self::decoder::run_if_sandboxed;
 use self::environment::NodeEnvironment;
+use crate::channels::send_latest;
 use crate::clock::Clock;
 use crate::storage::reader::ReplicaReader;
 use crate::storage::scrub::Scrubber;
@@ -45,9 +46,7 @@ impl WriterThreads {
     /// Passes `orders` to the writer of their job. Returns the report of one that cannot start.
     pub(crate) fn send(&mut self, orders: WriterOrders) -> Option<NodeEvent> {
         if let Some(Mailbox { sender, unread }) = self.mailboxes.get(&orders.job) {
-            let _ = unread.try_recv();
-            // Never full: only this thread sends.
-            let _ = sender.try_send(orders);
+            send_latest(sender, unread, orders);
             return None;
         }
         let cause = self.start(orders.clone()).err()?;

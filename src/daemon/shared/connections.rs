@@ -128,16 +128,10 @@ impl Connections {
         }
     }
 
-    /// Shuts down the read half of all connections. Replies can still be written.
-    pub(crate) fn shutdown_reads(&self) {
+    /// Shuts down all connections. After [`Shutdown::Read`], replies can still be written.
+    pub(crate) fn shutdown(&self, how: Shutdown) {
         for OpenConnection { stream, .. } in self.open.lock().values() {
-            let _ = stream.shutdown(Shutdown::Read);
-        }
-    }
-
-    pub(crate) fn close_all(&self) {
-        for OpenConnection { stream, .. } in self.open.lock().values() {
-            let _ = stream.shutdown(Shutdown::Both);
+            let _ = stream.shutdown(how);
         }
     }
 }

@@ -79,7 +79,7 @@ impl DownloadCache {
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
-        self.directory.join(blake3::Hash::from_bytes(digest.0).to_hex().as_str())
+        self.directory.join(digest.to_string())
     }
 }
 

@@ -94,8 +94,8 @@ impl DatagramSessions {
             endpoint: Endpoint { keyring, rng: SecretRng::new(seed), outputs: VecDeque::new() },
             peers: BTreeMap::new(),
             offers: Offers::default(),
-            new_offers: RateLimiter::new(),
-            resets: RateLimiter::new(),
+            new_offers: RateLimiter::default(),
+            resets: RateLimiter::default(),
         }
     }
 

@@ -16,6 +16,7 @@ pub(super) const PER_HOST_MAX: usize = 250;
 pub(super) const PER_ADDRESS_MAX: usize = 10;
 
 /// Counts events in total, per source host and per source address.
+#[derive(Default)]
 pub(super) struct RateLimiter {
     window_start: Time,
     total: usize,
@@ -26,19 +27,10 @@ pub(super) struct RateLimiter {
 }
 
 impl RateLimiter {
-    pub(super) fn new() -> RateLimiter {
-        RateLimiter {
-            window_start: Time(0),
-            total: 0,
-            per_host: BTreeMap::new(),
-            per_address: BTreeMap::new(),
-        }
-    }
-
     /// Returns whether an event for `addr` is within all limits, and counts it if so.
     pub(super) fn allow(&mut self, now: Time, addr: SocketAddr) -> bool {
         if now.since(self.window_start) >= WINDOW {
-            *self = RateLimiter { window_start: now, ..RateLimiter::new() };
+            *self = RateLimiter { window_start: now, ..RateLimiter::default() };
         }
         if self.total == TOTAL_MAX
             || self.per_host.get(&addr.ip()) == Some(&PER_HOST_MAX)

@@ -24,9 +24,9 @@ pub enum Value {
     Struct(Vec<Value>),
     /// A list of floats, in less space than a [`Value::List`].
     Floats(Floats),
-    /// A [`ColumnType::Double`](crate::ColumnType::Double).
+    /// A 64-bit float.
     Double(f64),
-    /// A [`ColumnType::Boolean`](crate::ColumnType::Boolean).
+    /// True or false.
     Boolean(bool),
     /// An integer that is too large for [`Value::Integer`].
     Unsigned(u64),

@@ -13,10 +13,6 @@ pub enum ColumnType {
     Integer,
     /// A 32-bit float.
     Float,
-    /// A 64-bit float.
-    Double,
-    /// True or false.
-    Boolean,
     /// Any number of elements of this type.
     List(Box<ColumnType>),
     /// This many 32-bit floats. In Parquet they are all null in an error row, because pyarrow cannot

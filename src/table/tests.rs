@@ -3,6 +3,7 @@ use std::io::{Seek as _, Write as _};
 
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::{Outcome, RowBytes};
+use dlc_protocol::results::Row;
 use dlc_protocol::types::Digest;
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::{ListAccessor as _, RowAccessor as _};
@@ -34,11 +35,15 @@ fn embedding(values: &[f32]) -> Outcome {
     Record(vec![Value::Null, Value::Null, Value::Null, embedding]).encode()
 }
 
+fn row_of(file: &str, outcome: Outcome) -> Row {
+    Row { index: 0, file: file.into(), truth: None, kept: None, outcome, identity: None }
+}
+
 fn write(format: TableFormat, schema: Schema, rows: &[(&str, Outcome)]) -> Vec<u8> {
     let layout = TableLayout::new(format, schema).expect("valid");
     let mut table = TableWriter::new(Vec::new(), layout, &model());
     for (file, outcome) in rows {
-        table.write(file, outcome).expect("written");
+        table.write_row(&row_of(file, outcome.clone())).expect("written");
     }
     table.finish().expect("written")
 }
@@ -158,7 +163,7 @@ fn a_corrupt_row_is_an_error_row_and_a_value_of_another_type_fails_the_table() {
     for format in [TableFormat::JsonLines, TableFormat::Parquet] {
         let layout = TableLayout::new(format, classifier(2)).expect("valid");
         let mut table = TableWriter::new(Vec::new(), layout, &model());
-        let written = table.write("a", &Record(vec![Value::Integer(1)]).encode());
+        let written = table.write_row(&row_of("a", Record(vec![Value::Integer(1)]).encode()));
         assert!(written.and_then(|()| table.finish()).is_err());
     }
 }
@@ -171,7 +176,8 @@ fn a_large_parquet_table_is_streamed_in_row_groups() {
     let mut table = TableWriter::new(&file, layout, &model());
     let value = |row: usize| row as f32 / ROWS as f32;
     for row in 0..ROWS {
-        table.write(row.to_string().as_ref(), &embedding(&[value(row); 2048])).expect("written");
+        let outcome = embedding(&[value(row); 2048]);
+        table.write_row(&row_of(&row.to_string(), outcome)).expect("written");
     }
     assert!(file.metadata().expect("exists").len() > 0, "the first row group has left memory");
     table.finish().expect("written");

@@ -42,7 +42,6 @@ fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
         Some(Value::Integer(number)) => number.to_string().into_bytes().into(),
         Some(Value::Float(number)) => format!("{number:.6}").into_bytes().into(),
         Some(Value::Double(number)) => number.to_string().into_bytes().into(),
-        Some(Value::Boolean(value)) => value.to_string().into_bytes().into(),
         _ => Cow::default(),
     }
 }
@@ -113,8 +112,6 @@ impl Serialize for JsonValue<'_> {
             JsonValue(ColumnType::Float, Value::Float(number)) => {
                 serializer.serialize_f64((*number).into())
             }
-            JsonValue(ColumnType::Double, Value::Double(number)) => number.serialize(serializer),
-            JsonValue(ColumnType::Boolean, Value::Boolean(value)) => value.serialize(serializer),
             JsonValue(ColumnType::List(_) | ColumnType::Vector(_), Value::Floats(vector)) => {
                 serializer.collect_seq(vector.values())
             }

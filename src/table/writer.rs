@@ -139,24 +139,12 @@ impl<W: Write> TableWriter<W> {
         writer
     }
 
-    /// Appends the row of `file`.
+    /// Appends a row, with its kept values.
     ///
     /// # Errors
     /// The output fails, or a row does not have the table's schema. Parquet notices that later.
-    pub fn write(&mut self, file: &str, outcome: &Outcome) -> io::Result<()> {
-        self.append(file, outcome, None)
-    }
-
-    /// Appends a row of a job, with its kept values.
-    ///
-    /// # Errors
-    /// As for [`TableWriter::write`].
-    pub fn write_row(&mut self, row: &Row) -> io::Result<()> {
-        self.append(&row.file, &row.outcome, row.kept.as_ref())
-    }
-
-    fn append(&mut self, file: &str, outcome: &Outcome, kept: Option<&RowBytes>) -> io::Result<()> {
-        let cells = Cells::new(file, outcome, kept);
+    pub fn write_row(&mut self, Row { file, outcome, kept, .. }: &Row) -> io::Result<()> {
+        let cells = Cells::new(file, outcome, kept.as_ref());
         self.rows += 1;
         self.errors += u64::from(outcome.is_error());
         match &mut self.encoder {
@@ -200,7 +188,7 @@ impl<W: Write> TableWriter<W> {
     /// Completes the table, and returns the output.
     ///
     /// # Errors
-    /// As for [`TableWriter::write`].
+    /// As for [`TableWriter::write_row`].
     pub fn finish(mut self) -> io::Result<W> {
         if let Encoder::Parquet(encoder) = &mut self.encoder {
             encoder.annotate("rows", self.rows);

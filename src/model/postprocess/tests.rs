@@ -193,7 +193,9 @@ fn a_regression_has_all_its_digits_in_csv_and_no_embedding() {
     };
     let mut table = dlc_table::TableWriter::new(Vec::new(), layout, &key);
     let values = [3.2e-7, 66.25].map(dlc_table::Value::Float);
-    table.write("a", &dlc_table::Record(values.into()).encode()).unwrap();
+    let outcome = dlc_table::Record(values.into()).encode();
+    let row = Row { index: 0, file: "a".into(), truth: None, kept: None, outcome, identity: None };
+    table.write_row(&row).unwrap();
     let expected = "file,output_output_file,output_file,error\na,3.2e-7,66.25,\n";
     assert_eq!(String::from_utf8(table.finish().unwrap()).unwrap(), expected);
 }

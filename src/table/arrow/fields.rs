@@ -36,8 +36,6 @@ impl Typing {
             ColumnType::Text => DataType::Utf8,
             ColumnType::Integer => DataType::Int64,
             ColumnType::Float => DataType::Float32,
-            ColumnType::Double => DataType::Float64,
-            ColumnType::Boolean => DataType::Boolean,
             ColumnType::List(element) => DataType::List(self.result_field(ELEMENT, element).into()),
             ColumnType::Vector(_) if self == Typing::Plain => DataType::List(float()),
             ColumnType::Vector(length) => DataType::FixedSizeList(float(), *length as i32),

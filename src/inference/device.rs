@@ -79,7 +79,7 @@ fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
     let json = serde_json::to_string(&gpu).expect("plain values serialize to JSON");
     let libraries = gpu.provider.libraries();
     let arguments = [PROBE_WORKLOAD, &json];
-    let sandbox = Sandbox::start_with(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
+    let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
     let names: Option<Vec<String>> =
         dlc_protocol::decode(&sandbox.request::<BackendError>(&[])??).ok();
     let has_gpu = |names: &Vec<String>| names.len() > gpu.index.into();

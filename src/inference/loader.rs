@@ -106,8 +106,7 @@ impl ModelLoader {
         let has_gpus = || {
             let libraries = fetched_libtorch().unwrap_or_default();
             let arguments = [GPU_COUNT_WORKLOAD];
-            let sandbox =
-                Sandbox::start_with(&self.torch_runner, &arguments, 0, libraries.as_deref());
+            let sandbox = Sandbox::start(&self.torch_runner, &arguments, 0, libraries.as_deref());
             let count = sandbox.and_then(|sandbox| sandbox.request::<SandboxError>(&[])?);
             count.is_ok_and(|count| count != [0])
         };

@@ -13,8 +13,7 @@ use dlc_util::memory::available_memory;
 pub(crate) use self::cpu::CpuModel;
 pub(crate) use self::gpu::GpuModel;
 pub(crate) use self::session::{
-    InputShapes, SessionOptions, count_operators, environment, evaluate, preload, start_session,
-    to_input,
+    SessionOptions, count_operators, environment, evaluate, preload, start_session, to_input,
 };
 
 /// Time limit for loading and warming up a model. It grows by one second for every

@@ -7,7 +7,7 @@ use dlc_sandbox::{Hardware, Server};
 use ort::session::Session;
 
 use crate::gpu::{Gpu, Provider, cuda, webgpu};
-use crate::onnx::{self, InputShapes, SessionOptions, TEST_MODEL};
+use crate::onnx::{self, SessionOptions, TEST_MODEL};
 
 /// The workload that opens the [`Gpu`] in its argument, and responds with the names of all GPUs.
 pub(crate) const PROBE_WORKLOAD: &str = "gpu-probe";
@@ -40,7 +40,7 @@ fn open(gpu: Gpu) -> Result<OpenGpu, BackendError> {
     if usize::from(gpu.index) >= names.len() {
         return Err(GpuError::NoSuchGpu { index: gpu.index, count: names.len() }.into());
     }
-    let options = SessionOptions { threads: 1, shapes: InputShapes::Repeated, gpu: Some(gpu) };
+    let options = SessionOptions { threads: 1, has_variable_size: false, gpu: Some(gpu) };
     let session = onnx::start_session(TEST_MODEL, options).map_err(unusable)?;
     let input = onnx::to_input(&[1, 1, 2, 2], vec![1.0_f32; 4])?;
     onnx::evaluate(&session, &[input], &["y"]).map_err(unusable)?;

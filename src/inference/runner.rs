@@ -77,7 +77,7 @@ pub(crate) struct Runner {
 
 impl Runner {
     /// Starts `program` as a runner, and has it load `weights`. For `libraries`, see
-    /// [`Sandbox::start_with`].
+    /// [`Sandbox::start`].
     ///
     /// # Errors
     ///
@@ -90,7 +90,7 @@ impl Runner {
     ) -> Result<Runner, BackendError> {
         let json = serde_json::to_string(options).expect("plain values serialize to JSON");
         let sandbox =
-            Sandbox::start_with(program, &[MODEL_WORKLOAD, &json], ROUND_BYTES_MAX, libraries)?;
+            Sandbox::start(program, &[MODEL_WORKLOAD, &json], ROUND_BYTES_MAX, libraries)?;
         let response = sandbox.request::<BackendError>(&[weights])??;
         let mut readiness: Readiness =
             dlc_protocol::decode(&response).map_err(|_| SandboxError::MalformedMessage)?;

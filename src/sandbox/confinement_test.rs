@@ -172,7 +172,7 @@ fn forbidden_actions_fail_only_in_the_sandbox(dir: &Path) {
     // Without Landlock, a process that may open a GPU may open any file for writing.
     for hardware in &["cpu", "gpu"][..=usize::from(has_landlock())] {
         let arguments = [hardware, dir.to_str().unwrap()];
-        let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 4096).unwrap();
+        let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 4096, None).unwrap();
         let names = forbidden.iter().chain(&OPTIONAL_ACTIONS).map(|action| action.0);
         let succeeded = Vec::from_iter(names.filter(|name| succeeds_in(&sandbox, name)));
         assert!(succeeded.is_empty(), "a {hardware} sandbox can {succeeded:#?}");
@@ -187,7 +187,7 @@ fn forbidden_actions_fail_only_in_the_sandbox(dir: &Path) {
 }
 
 fn a_sandbox_outlives_the_thread_that_started_it(dir: &Path) {
-    let start = || Sandbox::start(OWN_PROGRAM.as_ref(), &["cpu", dir.to_str().unwrap()], 0);
+    let start = || Sandbox::start(OWN_PROGRAM.as_ref(), &["cpu", dir.to_str().unwrap()], 0, None);
     let sandbox = std::thread::scope(|scope| scope.spawn(start).join()).unwrap().unwrap();
     // The kernel would send the parent death signal just after the join.
     std::thread::sleep(Duration::from_millis(100));

@@ -33,7 +33,10 @@ impl OnDemandSandbox {
         self.process.take_if(|process| !process.is_running());
         let process = match &mut self.process {
             Some(process) => process,
-            None => self.process.insert(Sandbox::start(OWN_PROGRAM.as_ref(), &[self.workload], 0)?),
+            None => {
+                let started = Sandbox::start(OWN_PROGRAM.as_ref(), &[self.workload], 0, None)?;
+                self.process.insert(started)
+            }
         };
         process.request(parts)?
     }

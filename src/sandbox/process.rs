@@ -76,25 +76,14 @@ impl Sandbox {
     /// Starts `program` with `arguments` after [`SANDBOX_FLAG`], and waits until it is confined. It
     /// gets the nice value of the calling thread, and `shared_bytes` of shared memory per request.
     ///
+    /// A process with `libraries` searches that directory first. It has a scratch directory until it
+    /// serves, in which a GPU driver may create anonymous files.
+    ///
     /// # Errors
     ///
     /// [`SandboxError::Spawn`] has the error output of a program that exits by itself, for example
     /// the dynamic linker's message about a missing library.
     pub fn start(
-        program: &Path,
-        arguments: &[&str],
-        shared_bytes: usize,
-    ) -> Result<Sandbox, SandboxError> {
-        Sandbox::start_with(program, arguments, shared_bytes, None)
-    }
-
-    /// Like [`Sandbox::start`]. A process with `libraries` searches that directory first. It has a
-    /// scratch directory until it serves, in which a GPU driver may create anonymous files.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Sandbox::start`].
-    pub fn start_with(
         program: &Path,
         arguments: &[&str],
         shared_bytes: usize,

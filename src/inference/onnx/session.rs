@@ -34,28 +34,20 @@ fn load_library() -> Result<(), BackendError> {
     LOADED.get_or_init(load).clone().map_err(BackendError::OnnxRuntimeMissing)
 }
 
-/// Whether the input of a session has the same shape in most runs.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum InputShapes {
-    Repeated,
-    Varying,
-}
-
 /// How a session computes.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionOptions {
     /// The number of threads for one operator.
     pub(crate) threads: usize,
-    pub(crate) shapes: InputShapes,
+    /// Whether the shape of the input differs from run to run.
+    pub(crate) has_variable_size: bool,
     /// It must be open. The operators that it lacks run on the CPU.
     pub(crate) gpu: Option<Gpu>,
 }
 
 impl SessionOptions {
     pub(super) fn new(threads: usize, input: &InputSpec) -> SessionOptions {
-        let shapes =
-            if input.has_variable_size() { InputShapes::Varying } else { InputShapes::Repeated };
-        SessionOptions { threads, shapes, gpu: None }
+        SessionOptions { threads, has_variable_size: input.has_variable_size(), gpu: None }
     }
 }
 
@@ -78,14 +70,14 @@ pub(super) fn start_detached(
     file: &[u8],
     options: SessionOptions,
 ) -> Result<Session, BackendError> {
-    let SessionOptions { threads, shapes, gpu } = options;
+    let SessionOptions { threads, has_variable_size, gpu } = options;
     let environment = environment()?;
     let start = || {
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
         // Spin-waiting threads would take CPU time from other processes.
         let builder = builder.with_intra_op_spinning(false)?;
         // A memory pattern is a block of its own for each shape, so the memory would keep growing.
-        let mut builder = builder.with_memory_pattern(shapes == InputShapes::Repeated)?;
+        let mut builder = builder.with_memory_pattern(!has_variable_size)?;
         if let Some(gpu) = gpu {
             builder = builder.with_config_entry("session.record_ep_graph_assignment_info", "1")?;
             builder = gpu.attach(environment, builder)?;

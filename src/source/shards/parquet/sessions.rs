@@ -59,7 +59,10 @@ pub(super) fn ask(
     let idle = IDLE.lock().extract_if(.., |session| session.subject == subject).next();
     let sandbox = match idle {
         Some(Session { sandbox, .. }) if sandbox.is_running() => sandbox,
-        _ => Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD, &file.stamp.bytes.to_string()], 0)?,
+        _ => {
+            let arguments = [WORKLOAD, &file.stamp.bytes.to_string()];
+            Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, None)?
+        }
     };
     let selection = subject.selection.clone();
     let query =

@@ -84,12 +84,6 @@ impl DecodedImage {
     pub fn bytes(&self) -> usize {
         self.image.as_bytes().len()
     }
-
-    #[cfg(test)]
-    pub(crate) fn into_upright(mut self) -> DynamicImage {
-        self.image.apply_orientation(self.orientation);
-        self.image
-    }
 }
 
 /// Builds an image from interleaved pixels with 1 to 4 channels: gray, gray and alpha, RGB, or

@@ -13,7 +13,9 @@ use crate::raw::extract_preview;
 use crate::*;
 
 fn decode(file: &[u8]) -> Result<DynamicImage, ImageError> {
-    crate::decode(file).map(DecodedImage::into_upright)
+    let DecodedImage { mut image, orientation, .. } = crate::decode(file)?;
+    image.apply_orientation(orientation);
+    Ok(image)
 }
 
 fn cropped(channels: u32, height: u32, width: u32, resize: u32) -> InputSpec {

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_image::{InputImage, InputSpec, View};
+use dlc_image::{InputSpec, View};
 use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
@@ -129,10 +129,7 @@ impl LoadedModel {
 
     /// Runs the model and the postprocessor, and returns one outcome per view.
     pub(crate) fn run(&self, views: &[View], spec: &RowSpec) -> Result<Vec<Outcome>, BatchError> {
-        let images = Vec::from_iter(views.iter().map(|View { image, .. }| InputImage {
-            layout: image.layout,
-            bytes: image.bytes.as_ref().into(),
-        }));
+        let images = Vec::from_iter(views.iter().map(|view| view.image.borrowed()));
         let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
         let compute = || {
             let postprocessor = self.postprocessor(spec);

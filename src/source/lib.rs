@@ -50,7 +50,7 @@ pub mod witnesses;
 mod writable;
 
 pub use self::content::ContentError;
-pub use self::directory::{Root, file_stamp};
+pub use self::directory::Root;
 pub use self::error::{FileError, RootError, ShareError, SourceError};
 pub use self::glob::{Glob, GlobError};
 pub use self::image_files::local_images;

@@ -8,7 +8,6 @@ use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_protocol::listing::{Cursor, FilePart, Locator, RelativePath};
 use dlc_protocol::selection::{Format, Selection};
 use dlc_util::small_lru::SmallLru;
-use parking_lot::Mutex;
 
 use crate::error::{FileError, SourceError};
 use crate::{Decompressors, Shares, Source, address, shards};
@@ -64,7 +63,11 @@ impl Lookup {
         let end = slashes
             .find(|end| Format::of(&key[..*end]) == Format::Tar)
             .ok_or(FileError::Changed)?;
-        let index = self.index_of((root.into(), whole_file(source, &key[..end])?));
+        let archive = (root.into(), whole_file(source, &key[..end])?);
+        let index = self.indexes.get_or_insert_with(archive, |(_, file)| ArchiveIndex {
+            members: HashMap::new(),
+            rest: Some(shards::first_cursor(file)),
+        });
         let mut index = index.lock();
         while !index.members.contains_key(key)
             && let Some(cursor) = &index.rest
@@ -81,13 +84,6 @@ impl Lookup {
         let locator = index.members.get(key).cloned().ok_or(FileError::Changed)?;
         drop(index);
         source.read(&[locator]).remove(0)
-    }
-
-    fn index_of(&self, archive: ArchiveId) -> Arc<Mutex<ArchiveIndex>> {
-        self.indexes.get_or_insert_with(archive, |(_, file)| ArchiveIndex {
-            members: HashMap::new(),
-            rest: Some(shards::first_cursor(file)),
-        })
     }
 }
 

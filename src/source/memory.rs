@@ -7,7 +7,7 @@ use dlc_protocol::listing::{ByteRange, FilePart, FileStamp, RelativePath};
 
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
-use crate::store::{Entries, Entry, EntryKind, RootId, Store};
+use crate::store::{Entries, Entry, EntryKind, Store};
 
 pub(crate) struct MemoryFile {
     /// Its directory on the client, where its relative paths start.
@@ -21,16 +21,8 @@ impl Store for MemoryFile {
         &self.root
     }
 
-    fn id(&self) -> Option<RootId> {
-        None
-    }
-
     fn is_remote(&self) -> bool {
         false
-    }
-
-    fn check(&self) -> Result<(), RootError> {
-        Ok(())
     }
 
     fn list(

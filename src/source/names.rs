@@ -45,16 +45,11 @@ pub fn has_image_extension(path: &Path) -> bool {
         "jpg", "jpeg", "png", "jpe", "jfif", "webp", "gif", "bmp", "tif", "tiff", "heic", "heif",
         "hif", "avif", "jxl", "jp2", "psd", "pbm", "pgm", "ppm", "pam", "pnm", "tga",
     ];
-    has_extension(path, &EXTENSIONS) || has_raw_extension(path)
-}
-
-/// Returns whether `path` has the extension of a camera raw format.
-fn has_raw_extension(path: &Path) -> bool {
-    const EXTENSIONS: [&str; 26] = [
+    const CAMERA_RAW_EXTENSIONS: [&str; 26] = [
         "3fr", "arw", "cr2", "cr3", "crw", "dcr", "dng", "erf", "fff", "iiq", "kdc", "mef", "mos",
         "mrw", "nef", "nrw", "orf", "pef", "raf", "raw", "rw2", "rwl", "sr2", "srf", "srw", "x3f",
     ];
-    has_extension(path, &EXTENSIONS)
+    has_extension(path, &EXTENSIONS) || has_extension(path, &CAMERA_RAW_EXTENSIONS)
 }
 
 /// Returns whether `path` has an extension that is common beside images, and never that of one.

@@ -24,16 +24,21 @@ pub trait Store: Send + Sync {
     fn path(&self) -> &Path;
 
     /// Returns the identity of a root over which something else can be mounted.
-    fn id(&self) -> Option<RootId>;
+    fn id(&self) -> Option<RootId> {
+        None
+    }
 
     /// Returns whether each access is a request, which takes long and may be charged for.
     fn is_remote(&self) -> bool;
 
     /// Checks that the root is still the one that was opened, and is readable and has entries.
+    /// A bucket is not checked: it charges for requests, and reports its faults with each one.
     ///
     /// # Errors
     /// What is wrong with it.
-    fn check(&self) -> Result<(), RootError>;
+    fn check(&self) -> Result<(), RootError> {
+        Ok(())
+    }
 
     /// Lists the entries from the beginning, or after the entry `after`, which need not exist any
     /// more. Their order is the same on all nodes. With a `glob`, only those that match are listed,
@@ -150,10 +155,8 @@ impl Skip {
     /// Counts the entry at `path` in `skipped`.
     pub fn count(&self, path: &RelativePath, skipped: &mut Skipped) {
         let example = path.to_string();
-        match (
-            self,
-            path.as_path().extension().map(|extension| extension.to_string_lossy().to_lowercase()),
-        ) {
+        let extension = path.as_path().extension();
+        match (self, extension.map(|extension| extension.to_string_lossy().to_lowercase())) {
             (Skip::NotAnImage, Some(extension)) => {
                 skipped.files.add(&format!(".{extension}"), &example)
             }

@@ -99,11 +99,8 @@ impl<'a> Classification<'a> {
         }
     }
 
-    fn rows_from_embeddings(
-        &self,
-        head: &LinearHead,
-        embeddings: Vec<Result<Vec<f32>, Outcome>>,
-    ) -> Vec<Outcome> {
+    fn rows_from_embeddings(&self, head: &LinearHead, tensors: &[NamedTensors]) -> Vec<Outcome> {
+        let embeddings = Vec::from_iter(tensors.iter().map(|image| self.embedding.extract(image)));
         let expected = head.weights.ncols();
         // The rows of unusable embeddings stay zero, and their logits are not used.
         let mut matrix = Array2::zeros((embeddings.len(), expected));
@@ -120,16 +117,14 @@ impl<'a> Classification<'a> {
             embeddings.into_iter().zip(logits.outer_iter()).map(|(embedding, logits)| {
                 let embedding = embedding?;
                 if embedding.len() != expected {
-                    return Err(
-                        OutputError::Dimensions { actual: embedding.len(), expected }.into()
-                    );
+                    return Err(OutputError::Dimensions { actual: embedding.len(), expected });
                 }
                 let mut confidences = logits.to_vec();
                 activation.apply(&mut confidences);
                 let ranking = self.rank("layer", &confidences)?;
                 Ok(row(self.spec, ranking, Some(self.embedding.to_value(embedding))))
             });
-        outcomes.map(|outcome| outcome.unwrap_or_else(|error| error)).collect()
+        outcomes.map(|outcome| outcome.unwrap_or_else(Outcome::from)).collect()
     }
 
     fn row_from_scores(&self, tensors: &NamedTensors) -> Result<Outcome, OutputError> {
@@ -197,12 +192,11 @@ impl Postprocessor for Classification<'_> {
     }
 
     fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry]) -> Vec<Outcome> {
-        let Some(head) = self.head else {
-            let rows = tensors.iter().map(|tensors| self.row_from_scores(tensors));
-            return rows.map(|row| row.unwrap_or_else(Outcome::from)).collect();
-        };
-        let embedding = |tensors| self.embedding.extract(tensors).map_err(Outcome::from);
-        self.rows_from_embeddings(head, tensors.iter().map(embedding).collect())
+        if let Some(head) = self.head {
+            return self.rows_from_embeddings(head, &tensors);
+        }
+        let rows = tensors.iter().map(|tensors| self.row_from_scores(tensors));
+        rows.map(|row| row.unwrap_or_else(Outcome::from)).collect()
     }
 }
 

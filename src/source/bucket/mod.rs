@@ -16,7 +16,7 @@ use crate::error::{FileError, RootError, SourceError};
 use crate::glob::{Glob, is_ignored};
 use crate::names::has_data_extension;
 use crate::s3::{Client, Download, ListFrom, ListedObject, ObjectPage, Pagination, S3Error};
-use crate::store::{Entries, Entry, EntryKind, PEEKED_NAMES, RootId, Skip, Store};
+use crate::store::{Entries, Entry, EntryKind, PEEKED_NAMES, Skip, Store};
 
 /// The objects whose keys begin with `PREFIX/`, or all of a bucket.
 pub(crate) struct Prefix {
@@ -83,15 +83,6 @@ impl Prefix {
         };
         Some(Entry { path: RelativePath(path.as_bytes().into()), kind })
     }
-
-    /// Asks by listing: under a policy for one prefix, AWS denies the download of a missing object.
-    fn find(&self, path: &str) -> Result<FileStamp, SourceError> {
-        let page = self.page(path, &ListFrom::Start, 1);
-        let objects = page.map_err(|cause| self.error("", cause))?.objects;
-        let object = objects.iter().find(|object| object.key == self.key(path));
-        let object = object.ok_or(FileError::ObjectMissing)?;
-        Ok(stamp(object.bytes, &object.etag))
-    }
 }
 
 fn describe_failed_download(error: S3Error) -> FileError {
@@ -118,17 +109,8 @@ impl Store for Prefix {
         Path::new(&self.address)
     }
 
-    fn id(&self) -> Option<RootId> {
-        None
-    }
-
     fn is_remote(&self) -> bool {
         true
-    }
-
-    /// The store charges for requests, and reports its faults with each one.
-    fn check(&self) -> Result<(), RootError> {
-        Ok(())
     }
 
     /// Lists the objects in the store's order, which is usually the byte order of their keys.
@@ -154,8 +136,14 @@ impl Store for Prefix {
         Ok(Box::new(std::iter::from_fn(next_page).flatten()))
     }
 
+    /// Asks by listing: under a policy for one prefix, AWS denies the download of a missing object.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
-        self.find(plain(file)?)
+        let path = plain(file)?;
+        let page = self.page(path, &ListFrom::Start, 1);
+        let objects = page.map_err(|cause| self.error("", cause))?.objects;
+        let object = objects.iter().find(|object| object.key == self.key(path));
+        let object = object.ok_or(FileError::ObjectMissing)?;
+        Ok(stamp(object.bytes, &object.etag))
     }
 
     fn peek(&self, directory: &Path) -> Result<Option<Vec<String>>, RootError> {

@@ -13,7 +13,7 @@ use dlc_protocol::listing::{FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::confinement::{SharedDirectories, check_privacy};
 pub(crate) use self::destination::{DirectoryDestination, WriteFault};
-pub use self::root::{Root, file_stamp};
+pub use self::root::Root;
 pub(crate) use self::walk::Walk;
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;

@@ -2,8 +2,8 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::os::fd::{AsFd, OwnedFd};
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -152,19 +152,12 @@ impl OpenFile<'_> {
             }
             record_progress();
         }
-        if file_stamp(&self.file).map_err(failed)? != self.stamp {
+        let stat = rustix::fs::fstat(&self.file).map_err(|cause| self.root.blame(cause))?;
+        if stamp_of(&stat) != self.stamp {
             return Err(FileError::Changed.into());
         }
         Ok(bytes)
     }
-}
-
-/// Returns the size and time of an open file.
-///
-/// # Errors
-/// Its file system fails.
-pub fn file_stamp(file: impl AsFd) -> io::Result<FileStamp> {
-    Ok(stamp_of(&rustix::fs::fstat(file)?))
 }
 
 pub(super) fn stamp_of(stat: &Stat) -> FileStamp {

@@ -13,7 +13,7 @@ use dlc_protocol::listing::{ByteRange, FileStamp, ListedFile, PAGE_INPUTS_MAX, R
 use dlc_table::{Record, Value};
 
 use super::*;
-use crate::store::{Entries, RootId};
+use crate::store::Entries;
 use crate::{Glob, Listing};
 
 /// Returns what passes for an image of `bytes`, and differs by its `number`.
@@ -57,16 +57,8 @@ impl Store for Metered {
         self.store.path()
     }
 
-    fn id(&self) -> Option<RootId> {
-        None
-    }
-
     fn is_remote(&self) -> bool {
         true
-    }
-
-    fn check(&self) -> Result<(), RootError> {
-        Ok(())
     }
 
     fn list(

@@ -10,7 +10,8 @@ COMPONENTS = {component.name: component for component in libraries.ALL + models.
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m dlc.fetch", description=__doc__)
-    parser.add_argument("names", nargs="+", choices=list(COMPONENTS), metavar="NAME", help=_help())
+    known = "one of " + ", ".join(COMPONENTS)
+    parser.add_argument("names", nargs="+", choices=list(COMPONENTS), metavar="NAME", help=known)
     for name in parser.parse_args().names:
         try:
             print(cache.provide(COMPONENTS[name]))
@@ -18,10 +19,6 @@ def main() -> None:
             sys.exit(f"cannot fetch {name}: {error}")
         except KeyboardInterrupt:
             sys.exit(130)
-
-
-def _help() -> str:
-    return "one of " + ", ".join(COMPONENTS)
 
 
 if __name__ == "__main__":

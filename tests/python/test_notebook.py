@@ -82,7 +82,12 @@ def test_a_notebook_shows_a_bar_and_a_gallery_of_each_kind_of_input():
 def test_rows_find_their_images_after_sorting():
     images = [Path(path).read_bytes() for path in PATHS]
     pq.write_table(pa.table({"bytes": images}), "shard.parquet", row_group_size=2)
-    for inputs in [images, PATHS, "shard.parquet", "photos/0[0-2].png"]:
+    pq.write_table(pa.table({"bytes": [images]}), "lists.parquet")
+    with pa.output_stream("all.tar.zst") as file, tarfile.open(fileobj=file, mode="w|") as archive:
+        for path in PATHS:
+            archive.add(path)
+    shards = ["shard.parquet", "lists.parquet", "all.tar.zst"]
+    for inputs in [images, PATHS, *shards, "photos/0[0-2].png"]:
         rows = dlc.infer("colors.onnx", inputs).to_pandas().sort_values("label")
         assert colors(dlc.show(rows, inputs).html) == sorted(COLORS)
     rows = dlc.Predictor("colors.onnx")(images)
@@ -94,11 +99,18 @@ def test_rows_find_their_images_after_sorting():
     assert colors(dlc.show(rows.slice(0, 2), batch).html) == ["blue", "green"]
 
 
+def test_a_damaged_archive_costs_only_its_previews():
+    Path("shard.tar").write_text("no archive")
+    rows = pa.table({"file": ["shard.tar/0.png", PATHS[0]], "error": [None, None]})
+    html = dlc.show(rows).html
+    assert "is damaged" in html and len(pictures(html)) == 1
+
+
 def test_a_gallery_shows_errors_and_true_labels_as_text():
     batch = {"path": [*PATHS[:2], "<hr>.png"], "label": ["red", "<hr>", "blue"]}
     html = dlc.show(dlc.Predictor("colors.onnx", "path")(batch), batch, column="path").html
     assert re.findall(">true: ([^<]*)", html) == ["&lt;hr&gt;"] and "<hr" not in html
-    assert "deleted" in html and len(pictures(html)) == 2
+    assert "cannot find the file" in html and len(pictures(html)) == 2
 
 
 def test_a_box_is_drawn_around_its_place_in_the_upright_image():

@@ -253,3 +253,12 @@ def test_a_device_that_is_missing_fails_the_call(predictor, monkeypatch):
     monkeypatch.setenv("DLC_DEVICE", "cuda:99")
     with pytest.raises(dlc.DlcError, match="cannot use CUDA"):
         predictor(PATHS)
+
+
+def test_a_uri_that_names_two_files_gets_the_label_of_neither():
+    Path("photos/00.png").rename("a b.png")
+    uris = [Path("a b.png").absolute().as_uri()]
+    predictor = dlc.Predictor("colors.onnx")
+    assert predictor(uris)["label"].to_pylist() == ["red"]
+    Path("photos/01.png").rename("a%20b.png")
+    assert "two files" in predictor(uris)["error"][0].as_py()

@@ -7,7 +7,7 @@ import onnx
 from onnx import helper, numpy_helper
 
 
-def write_model(path, output, weights, shape=None, metadata=None):
+def write_model(path, output, weights, shape=None, metadata=None, side=8):
     """The model multiplies that color by `weights`, [3, values], and reshapes the result."""
     shape = shape or [len(weights[0])]
     nodes = [
@@ -20,7 +20,7 @@ def write_model(path, output, weights, shape=None, metadata=None):
     graph = helper.make_graph(
         nodes,
         "model",
-        [helper.make_tensor_value_info("image", onnx.TensorProto.FLOAT, ["batch", 3, 8, 8])],
+        [helper.make_tensor_value_info("image", onnx.TensorProto.FLOAT, ["batch", 3, side, side])],
         [helper.make_tensor_value_info(output, onnx.TensorProto.FLOAT, ["batch", *shape])],
         [numpy_helper.from_array(values, name) for name, values in constants.items()],
     )

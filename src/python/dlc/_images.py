@@ -13,7 +13,7 @@ _PNG_MODES = {"1", "L", "LA", "P", "RGB", "RGBA", "I;16"}
 _TIFF_MODES = {"CMYK", "I;16B"}
 # Their values have no known range.
 _UNSCALED_MODES = {"F", "I"}
-_CHANNEL_COUNTS = (1, 3, 4)
+_CHANNEL_COUNTS = (1, 2, 3, 4)
 
 
 def to_cell(value: Any) -> Any:

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 # `LookupError` if there is no such image.
 ImageFinder = Callable[[Dict[str, Any], int], Union[Path, IO[bytes]]]
 
-_IN_PARQUET = re.compile(r"(.*)#(\d+)")
-_IN_ARCHIVE = re.compile(r"(.*?\.(?:tar|tar\.gz|tgz))[/#](.+)")
+_IN_PARQUET = re.compile(r"(.*)#(\d+)(?:\.(\d+))?")
+_IN_ARCHIVE = re.compile(r"(.*?\.(?:tar|tar\.gz|tgz|tar\.zst))[/#](.+)")
 # The `file` of an image that was passed in memory.
 _NUMBERED = re.compile(r"\d{9}\.jpg")
 # A kept column with such a name may have got a prefix.
@@ -86,21 +86,37 @@ def _open_file(root: Path, name: str, column: str | None) -> Path | IO[bytes]:
     if os.path.isfile(root / name):
         return root / name
     if parts := _IN_ARCHIVE.fullmatch(name):
-        with tarfile.open(root / parts[1]) as archive:
-            for member in archive:
-                if member.isfile() and Path(member.name) == Path(parts[2]):
-                    content = archive.extractfile(member)
-                    return io.BytesIO(content.read() if content else b"")
-    elif parts := _IN_PARQUET.fullmatch(name):
-        return _open_cell(_read_cell(root / parts[1], int(parts[2]), column))
+        return _read_member(root / parts[1], parts[2])
+    if parts := _IN_PARQUET.fullmatch(name):
+        cell = _read_cell(root / parts[1], int(parts[2]), column)
+        return _open_cell(cell[int(parts[3])] if parts[3] and cell else cell)
     raise FileNotFoundError(f"{name} is not in {root}")
 
 
+def _read_member(shard: Path, name: str) -> IO[bytes]:
+    import pyarrow as pa
+
+    try:
+        # Arrow decompresses by the extension, also zstd, which `tarfile` lacks.
+        with pa.input_stream(shard) as stream:
+            archive = tarfile.open(fileobj=stream, mode="r" if stream.seekable() else "r|")
+            for member in archive:
+                if member.isfile() and Path(member.name) == Path(name):
+                    content = archive.extractfile(member)
+                    return io.BytesIO(content.read() if content else b"")
+    except (tarfile.TarError, EOFError) as error:
+        raise OSError(f"{shard} is damaged: {error}") from error
+    raise FileNotFoundError(f"{name} is not in {shard}")
+
+
 def _read_cell(shard: Path, row: int, column: str | None) -> Any:
+    import pyarrow as pa
     import pyarrow.parquet as pq
 
     with pq.ParquetFile(shard) as reader:
-        name = find_column(reader.schema_arrow, column)
+        # A job also reads lists of images.
+        fields = [(it.name, getattr(it.type, "value_type", it.type)) for it in reader.schema_arrow]
+        name = find_column(pa.schema(fields), column)
         for group in range(reader.num_row_groups):
             count = reader.metadata.row_group(group).num_rows
             if row < count:

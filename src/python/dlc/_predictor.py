@@ -103,7 +103,8 @@ class Predictor:
             raise InvalidInputError("a predictor takes a batch: put the path into a list")
         # Without `keep`, no column may be left out.
         names = map(str, batch) if has_named_columns(batch) else []
-        table = to_table(batch, column=self._column, keep=self._keep or list(names))
+        keep = list(names) if self._keep is None else self._keep
+        table = to_table(batch, column=self._column, keep=keep)
         if table.num_columns == 0:
             return self.schema.empty_table()
         column = self._find_column(table.schema)
@@ -141,7 +142,10 @@ class Predictor:
         return StructType(fields + from_arrow_schema(_without_fixed_lists(self.schema)).fields)
 
     def daft(self, images: Any) -> Any:
-        """Returns the expression that Daft's `select` expands to the columns of `schema`."""
+        """Returns the expression that Daft's `select` expands to the columns of `schema`.
+
+        With a name, from `alias` or `with_column`, it is one column of structs instead.
+        """
         import daft
         import pyarrow as pa
 
@@ -152,13 +156,21 @@ class Predictor:
         def predict(series: Any) -> Any:
             # Daft invents a name for the result of an expression.
             name = "image" if series.name().startswith("__") else series.name()
-            rows = fetch()._predict(series.to_arrow(), name)
+            if series.datatype().is_image() or series.datatype().is_fixed_shape_image():
+                cells = pa.array([to_cell(pixels) for pixels in series.to_pylist()])
+            else:
+                cells = series.to_arrow()
+            rows = fetch()._predict(cells, name)
             columns = [values.combine_chunks() for values in rows.columns]
             return pa.StructArray.from_arrays(columns, fields=list(rows.schema))
 
         kind = daft.DataType.from_arrow_type(pa.struct(self.schema))
-        decorate = daft.func.batch(return_dtype=kind, unnest=True, batch_size=_DAFT_BATCH_ROWS)
-        return decorate(predict)(daft.col(images) if isinstance(images, str) else images)
+        decorate = daft.func.batch(return_dtype=kind, batch_size=_DAFT_BATCH_ROWS)
+        struct = decorate(predict)(daft.col(images) if isinstance(images, str) else images)
+        columns = struct.unnest()
+        # Daft would give that one name to each of the columns, and then keep only the last.
+        columns.alias = struct.alias
+        return columns
 
     def _find_column(self, schema: pa.Schema) -> str:
         check_columns(schema.names, as_list(self._column) + (self._keep or schema.names))
@@ -206,14 +218,23 @@ def _encode(image: Any, column: str) -> tuple[bytes, bytes]:
             f"the column {column!r} has a {type(image).__name__}, but must have encoded images or "
             "local paths: pass it before anything decodes them"
         )
-    path = _FILE_SCHEME.sub("/", image)
-    # Python and Spark escape the characters of such a URI, and Daft does not.
-    if path != image and "%" in path and not os.path.exists(path):
-        path = unquote(path)
+    return _encode_path(image)
+
+
+def _encode_path(text: str) -> tuple[bytes, bytes]:
+    path = _FILE_SCHEME.sub("/", text)
     if re.match(r"\w+://", path):
         return b"e", b"a predictor reads no addresses: let the engine download the image"
+    # Python and Spark escape the characters of such a URI, and Daft does not.
+    if path not in (text, unquote(path)) and os.path.exists(unquote(path)):
+        if os.path.exists(path):
+            return b"e", b"the URI names two files, with and without its escapes: pass a plain path"
+        path = unquote(path)
     # The subprocess has the working directory of its start.
-    return b"p", os.fsencode(Path(os.path.expanduser(path)).absolute())
+    absolute = os.fsencode(Path(os.path.expanduser(path)).absolute())
+    if not os.path.lexists(absolute):
+        return b"e", b"this machine cannot find the file " + absolute
+    return b"p", absolute
 
 
 def _outline(field: Any) -> pa.Field:

@@ -200,19 +200,22 @@ fn decode_complete_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, Im
     // The EXIF chunk may follow the pixel data.
     let _ = reader.finish();
     let orientation = orientation_from_png(reader.info())?;
-    let png::Info { bit_depth, color_type, .. } = *reader.info();
-    let has_key = reader.info().trns.is_some();
     let mut decoded = DecodedImage::full_size(image, orientation, permit);
-    if color_type == ColorType::Indexed {
-        decoded.mode = Mode::Palette;
-    } else if bit_depth == BitDepth::One {
-        decoded.mode = Mode::Bilevel;
-    } else if color_type == ColorType::Grayscale && has_key {
-        decoded.mode = Mode::GrayKey;
-    } else if color_type == ColorType::Rgb && has_key {
-        decoded.mode = Mode::ColorKey;
+    decoded.mode = png_mode(reader.info()).unwrap_or(decoded.mode);
+    Ok(decoded.with_sample_bits(reader.info().bit_depth as u16))
+}
+
+/// Returns the mode that Pillow gives the file, if the expanded pixels do not show it.
+fn png_mode(info: &png::Info) -> Option<Mode> {
+    let is_key = |alphas: &[u8]| alphas.iter().filter(|alpha| **alpha < u8::MAX).eq([&0]);
+    match (info.color_type, &info.trns) {
+        (ColorType::Indexed, Some(alphas)) if is_key(alphas) => Some(Mode::PaletteKey),
+        (ColorType::Indexed, _) => Some(Mode::Palette),
+        _ if info.bit_depth == BitDepth::One => Some(Mode::Bilevel),
+        (ColorType::Grayscale, Some(_)) => Some(Mode::GrayKey),
+        (ColorType::Rgb, Some(_)) => Some(Mode::ColorKey),
+        _ => None,
     }
-    Ok(decoded.with_sample_bits(bit_depth as u16))
 }
 
 /// The decoder would keep a header of any length, and quote it in an error at ten times its size.

@@ -65,9 +65,10 @@ pub(crate) fn tga_alpha_bits(header: &[u8]) -> u8 {
 pub(crate) fn indexed_mode(format: ImageFormat, file: &[u8]) -> Option<Mode> {
     match format {
         ImageFormat::Gif if gif_palette(file).is_some_and(is_ramp) => Some(Mode::GrayKey),
+        ImageFormat::Gif => Some(Mode::PaletteKey),
         ImageFormat::Bmp if is_ramp(bmp_palette(file)?) => None,
         ImageFormat::Bmp if is_black_and_white(bmp_palette(file)?) => Some(Mode::Bilevel),
-        ImageFormat::Gif | ImageFormat::Bmp => Some(Mode::Palette),
+        ImageFormat::Bmp => Some(Mode::Palette),
         ImageFormat::Tga if matches!(file.get(2), Some(1 | 9)) => Some(Mode::Palette),
         _ => None,
     }

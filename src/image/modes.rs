@@ -18,6 +18,8 @@ pub(crate) enum Mode {
     ColorKey,
     /// Indexed, and already expanded. It may have an alpha channel.
     Palette,
+    /// Likewise, with at most one transparent entry, which is fully transparent.
+    PaletteKey,
     /// Likewise, for one bit per pixel.
     Bilevel,
 }
@@ -38,6 +40,9 @@ pub struct Modes {
     /// Black and white with one bit per pixel, which is Pillow's mode `1`.
     #[serde(skip_serializing_if = "is_default")]
     pub bilevel: Treatment,
+    /// A palette, of which one entry is transparent. It applies if `p` has its default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub p_key: Treatment,
     /// Color, of which one value is transparent.
     #[serde(skip_serializing_if = "is_default")]
     pub rgb_key: Treatment,
@@ -64,7 +69,15 @@ impl Modes {
     /// Composites every transparent image onto white.
     pub(crate) const ON_WHITE: Modes = {
         let white = Treatment::Background([u8::MAX; 3]);
-        Modes { rgba: white, la: white, p: white, bilevel: white, rgb_key: white, l_key: white }
+        Modes {
+            rgba: white,
+            la: white,
+            p: white,
+            bilevel: white,
+            p_key: white,
+            rgb_key: white,
+            l_key: white,
+        }
     };
 
     pub(crate) fn treatment(&self, mode: Mode) -> Treatment {
@@ -74,7 +87,8 @@ impl Modes {
             Mode::ColorAlpha => self.rgba,
             Mode::GrayKey => self.l_key,
             Mode::ColorKey => self.rgb_key,
-            Mode::Palette => self.p,
+            Mode::PaletteKey if self.p == Treatment::Convert => self.p_key,
+            Mode::Palette | Mode::PaletteKey => self.p,
             Mode::Bilevel => self.bilevel,
         }
     }

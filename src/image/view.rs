@@ -114,7 +114,7 @@ fn resample(
     orientation: Orientation,
     reduction: u32,
 ) -> Result<DynamicImage, ImageError> {
-    if matches!(mode, Mode::Palette | Mode::Bilevel) {
+    if matches!(mode, Mode::Palette | Mode::PaletteKey | Mode::Bilevel) {
         stage.filter = Filter::Nearest;
     }
     let resampling = Resampling::new(stage, orientation, reduction);

@@ -29,6 +29,7 @@ def on_white(image):
 
 CONVERSIONS = {
     "none, as in CLIP": lambda image: image,
+    "after RGB, as in transformers": lambda image: on_white(image.convert("RGB")),
     "unless RGB": lambda image: image if image.mode == "RGB" else on_white(image),
     "by mode": lambda image: on_white(image) if image.mode in ("RGBA", "LA", "P") else image,
 }

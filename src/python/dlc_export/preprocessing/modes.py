@@ -66,8 +66,8 @@ class Modes:
         for mode in NAMES:
             probes = (Probe(values, size, side, is_gray=mode != "RGBA") for size in sizes)
             self.measure(mode, [probe for probe in probes if probe.observe()])
-        for mode in ("RGB", "L"):
-            self.measure_color_key(solid(KEY_COLOR, sizes[0]).convert(mode))
+        for mode in ("RGB", "L", "P"):
+            self.measure_color_key(solid(KEY_COLOR, sizes[0]).convert(mode, dither=0))
         self.measure_bilevel(sizes[0])
         self.check_sixteen_bits(sizes[0])
         self.check_color_profile(solid("red", sizes[0]))
@@ -104,24 +104,28 @@ class Modes:
         elif len(observed) < len(cases):
             self.converted.append(mode)
         elif best == "background":
-            color = [int(level) for level in self.values.to_rgb(background)]
-            self.treatments[mode.lower()] = {"background": color}
+            self.treatments[mode.lower()] = self.background(background)
         elif best != "convert":
             self.treatments[mode.lower()] = best
 
     def measure_color_key(self, image):
-        """A function either ignores that one color is transparent, or treats it as an alpha."""
+        """Unlike an alpha channel, one transparent color survives `convert("RGB")`."""
         opaque = self.values.levels(image)
         image.info["transparency"] = image.getpixel((0, 0))
         keyed = self.values.levels(image)
-        if keyed is None or image.mode in self.converted or np.array_equal(keyed, opaque):
+        if keyed is None or opaque is None or keyed.shape != opaque.shape:
             return
-        if not np.array_equal(keyed, self.values.levels(image.convert("RGBA"))):
-            raise Refusal(
-                "the preprocessing treats a transparent color unlike an alpha channel: begin it "
-                'with `image.convert("RGBA")`'
-            )
-        self.treatments[f"{image.mode.lower()}_key"] = self.treatments.get("rgba", "convert")
+        changed = keyed[(keyed != opaque).any(2)]
+        if not changed.size or image.mode in self.converted:
+            return
+        treatment = self.background(np.median(changed, 0).round().clip(0, 255))
+        if np.array_equal(keyed, self.values.levels(image.convert("RGBA"))):
+            treatment = self.treatments.get("rgba", treatment)
+        if image.mode.lower() not in self.treatments:
+            self.treatments[f"{image.mode.lower()}_key"] = treatment
+
+    def background(self, levels):
+        return {"background": [int(level) for level in self.values.to_rgb(levels)]}
 
     def measure_bilevel(self, size):
         """Pillow resizes such an image with the nearest pixel, which leaves no gray."""

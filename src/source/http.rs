@@ -118,6 +118,13 @@ pub(crate) fn origin(url: &Uri) -> String {
     format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
 }
 
+/// The handshake runs within the first write, so its failure arrives as an I/O error.
+pub(crate) fn is_invalid_certificate(error: &ureq::Error) -> bool {
+    let ureq::Error::Io(error) = error else { return false };
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+}
+
 /// Describes `error` only by what cannot contain the request's URL.
 pub(crate) fn describe(error: ureq::Error) -> String {
     match error {

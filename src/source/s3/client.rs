@@ -252,8 +252,10 @@ impl Target<'_> {
 
     fn unreachable(&self, error: ureq::Error) -> S3Error {
         let endpoint = self.endpoint();
+        let is_untrusted = http::is_invalid_certificate(&error);
         let cause = http::describe(error);
         match &self.proxy {
+            _ if is_untrusted => S3Error::Certificate { endpoint, cause },
             Some(proxy) => S3Error::Proxy { endpoint, proxy: http::proxy_name(proxy), cause },
             None => S3Error::Unreachable { endpoint, cause },
         }

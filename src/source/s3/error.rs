@@ -43,6 +43,17 @@ pub enum S3Error {
         /// What has failed.
         cause: String,
     },
+    /// The node does not trust the store.
+    #[error(
+        "the store at {endpoint} has an {cause}: check its address, or set AWS_CA_BUNDLE to the \
+         certificate of its authority"
+    )]
+    Certificate {
+        /// The scheme, host and port.
+        endpoint: String,
+        /// Begins with "invalid peer certificate".
+        cause: String,
+    },
     /// The response has an error status.
     #[error("the store at {endpoint} answers {}: {advice}", format!("{status} {code}").trim_end())]
     Status {
@@ -69,7 +80,10 @@ impl S3Error {
             S3Error::Status { status, code, .. } => {
                 matches!(status, 408 | 429 | 500..) || code == "RequestTimeout"
             }
-            S3Error::Config(_) | S3Error::Pagination(_) | S3Error::NotS3(_) => false,
+            S3Error::Certificate { .. }
+            | S3Error::Config(_)
+            | S3Error::Pagination(_)
+            | S3Error::NotS3(_) => false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Postprocessors turn the tensors of a model into result rows.
 //!
-//! A job's [`OutputSpec`] selects one. A new kind is a variant of [`OutputKind`], a module here, and
-//! an arm in [`schema`], in [`postprocessor`] and in [`resolve`].
+//! A job's [`OutputSpec`] selects one. Each [`OutputKind`] has a module here. To add one, follow
+//! "Add a task" in `src/README.md`.
 
 pub mod classification;
 pub mod detection;

@@ -1,12 +1,16 @@
 """The commands of the wheel."""
 
+import json
+import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_args
 
-from conftest import command
+from conftest import ROOT, command
 
 import dlc
+from dlc._options import Task
 
 
 def test_the_commands_are_dlc_and_dlc_cluster_but_not_node():
@@ -21,3 +25,14 @@ def test_a_list_on_standard_input_starts_at_the_working_directory():
     infer = ["dlc", "infer", "colors.onnx", "-", "--out", "-"]
     rows = subprocess.check_output(infer, input="photos/01.png\n", text=True).splitlines()
     assert rows[1].startswith("photos/01.png,green,")
+
+
+def test_the_program_the_api_and_the_package_list_the_same_tasks():
+    *tasks, last = get_args(Task)
+    listed = f"{', '.join(tasks)} or {last}"
+    refused = subprocess.run(["dlc", "infer", "--task=other"], capture_output=True, text=True)
+    assert listed in refused.stderr
+    assert listed in command("help", "infer")
+    api = (ROOT / "src/http/openapi.json").read_text()
+    lists = re.findall(r'\[\s*"classification",[^]]*]', api)
+    assert list(map(json.loads, lists)) == [[*tasks, last]] * 2

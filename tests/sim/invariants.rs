@@ -4,6 +4,8 @@
 //! The other guarantees are checked elsewhere: P4 in `history`, P8 on a single node in `node_io`,
 //! P13 in `availability`, and P3, P4, P5 and P7 at the end of a run in `convergence`.
 
+mod detection;
+mod durability;
 mod exemptions;
 mod tasks;
 
@@ -12,26 +14,17 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::raft::{Entry, MessageBody};
 use dlc_protocol::scheduler::AssignmentId;
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::stored::Stored as _;
-use dlc_protocol::types::{
-    BlobId, Health, Incarnation, Index, JobId, Member, REPLICAS, ServerId, Term, Time, View,
-    WallTime,
-};
-use dlc_raft::{Payload, Role};
+use dlc_protocol::types::{BlobId, Health, Index, JobId, ServerId, Term, Time, View, WallTime};
+use dlc_raft::Role;
 use dlc_scheduler::jobs::StoredInputs;
-use test_checkers::history::PutId;
 
 use crate::Counts;
-use crate::clients::FileContent;
-use crate::event_loop::{BootId, Sim};
+use crate::event_loop::Sim;
 use crate::host::Process;
 use crate::network::HostId;
-use crate::workload::HEAL_AT;
 
 /// P1: every live member detects a silent failure within this time. The guarantee is 5 s; the rest
 /// is slack for clock drift and inter-thread latency.
@@ -415,224 +408,6 @@ fn newly_applied(process: &Process) -> Vec<Entry> {
 }
 
 impl Sim {
-    /// P1: schedules a check that all live members detect the failure of `id` within `limit`. Call
-    /// it immediately before a crash, or before a pause that ends in one.
-    pub fn expect_detection(&mut self, id: HostId, limit: Duration) {
-        let Some(process) = self.hosts[id].process() else {
-            return;
-        };
-        let server = process.server_id.clone();
-        let incarnation = process.membership.me().incarnation;
-        if self.checker.nodes[id].joined_at.is_none() || !self.hosts[id].is_active() {
-            return;
-        }
-        let started = self.now;
-        let observers: Vec<BootId> = (0..self.node_count)
-            .filter(|other| *other != id && self.hosts[*other].is_active())
-            .filter(|other| self.checker.view(*other).live_member(&server).is_some())
-            .map(|other| self.boot_id(other))
-            .collect();
-        self.after(limit, move |sim| {
-            sim.check_detection(started, id, &server, incarnation, &observers);
-        });
-    }
-
-    fn check_detection(
-        &mut self,
-        started: Time,
-        id: HostId,
-        server: &ServerId,
-        incarnation: Incarnation,
-        observers: &[BootId],
-    ) {
-        // The failed node may already have been restarted.
-        if self.now > Time(0) + HEAL_AT {
-            return;
-        }
-        // A successor that is paused before it has joined keeps the port open, so the crash looks like
-        // silence (seed 259).
-        let silent_at = started + DETECTION_MAX;
-        if self.hosts[id].is_paused() && self.now < silent_at {
-            let server = server.clone();
-            let observers = observers.to_vec();
-            return self.after(silent_at.since(self.now), move |sim| {
-                sim.check_detection(started, id, &server, incarnation, &observers);
-            });
-        }
-        let stable_from = started - Duration::from_secs(3);
-        let is_stable = |since: Option<Time>| since.is_some_and(|since| since <= stable_from);
-        let disrupted = self
-            .checker
-            .nodes
-            .iter()
-            .filter(|node| node.disrupted_at.is_some_and(|at| at >= stable_from));
-        if !is_stable(self.checker.fully_connected_since)
-            || !is_stable(self.checker.baseline_since)
-            || disrupted.count() > FAILURES_MAX
-        {
-            return;
-        }
-        self.count("failures with a checked detection time");
-        for boot in observers {
-            let node = &self.checker.nodes[boot.0];
-            let is_same = self.boot_id(boot.0) == *boot && self.hosts[boot.0].is_active();
-            if !is_same || node.disrupted_at.is_some_and(|at| at >= stable_from) {
-                continue;
-            }
-            let stale_member =
-                node.view.live_member(server).filter(|member| member.incarnation <= incarnation);
-            if let Some(member) = stale_member {
-                let message = format!(
-                    "node-{id} failed at {started}, but node-{} still sees it as {:?}, \
-                     incarnation {}",
-                    boot.0, member.state, member.incarnation.0
-                );
-                return self.report_violation("P1", message);
-            }
-        }
-    }
-
-    /// P2: checks that every removal from the view of `id` is justified.
-    pub fn check_view(&mut self, id: HostId, view: &View) {
-        let old = std::mem::replace(&mut self.checker.nodes[id].view, view.clone());
-        let removed_members =
-            old.members.values().filter(|member| view.live_member(&member.server_id()).is_none());
-        let removed_members: Vec<(HostId, Member)> = removed_members
-            .filter_map(|member| Some((self.host_at(member.addr)?, member.clone())))
-            .collect();
-        for (removed, member) in removed_members {
-            if removed == id {
-                continue;
-            }
-            match self.removal_justification(id, removed, &member) {
-                Some(reason) => self.count(reason),
-                None => {
-                    let message =
-                        format!("node-{id} removed node-{removed}, which is alive and reachable");
-                    return self.report_violation("P2", message);
-                }
-            }
-        }
-    }
-
-    /// Returns why `by` was allowed to remove `removed`, or `None` if it was not.
-    fn removal_justification(
-        &self,
-        by: HostId,
-        removed: HostId,
-        member: &Member,
-    ) -> Option<&'static str> {
-        let host = &self.hosts[removed];
-        let is_same = |process: &Process| {
-            process.server_id == member.server_id()
-                && process.membership.me().joined == member.joined
-        };
-        let is_alive = host.is_active() && host.process().is_some_and(is_same);
-        let from = self.now - PARTITION_GRACE;
-        // A new member ignores pings until it learns of its admission, which others may see first.
-        let joined = self.checker.nodes[removed].joined_at;
-        let is_settled = joined.is_some_and(|at| at + JOIN_GRACE <= self.now);
-        let reasons = [
-            (!is_alive, "removed: dead"),
-            (!is_settled, "removed: just joined"),
-            (self.checker.nodes[removed].is_leaving, "removed: leaving"),
-            (
-                self.checker.partition_explains_removal(from, self.now, by, removed),
-                REMOVED_AFTER_PARTITION,
-            ),
-        ];
-        let reason = reasons.into_iter().find(|(is_valid, _)| *is_valid);
-        reason.map(|(_, reason)| reason)
-    }
-
-    /// P3: when a put is acknowledged, its replicas and log entry must be durable on enough disks.
-    pub fn check_put_durability(&mut self, content: &FileContent, blob: BlobId, put: PutId) {
-        let started = self.clients.histories.started_at(put);
-        let now = self.now;
-        if self.checker.replicas_lost_at.iter().any(|at| *at >= started) {
-            return;
-        }
-        if !self.clients.histories.must_exist(put) {
-            return;
-        }
-        let Some(members) = self.checker.smallest_leader_view(started, now) else {
-            return self.report_violation("P10", "a put was acknowledged without a leader".into());
-        };
-        let disks = self.eligible_disks(started);
-        let disks =
-            disks.filter(|id| self.hosts[*id].disk.has_intact_replica(blob, content.digest));
-        let (without_entry, without_replica) =
-            self.checker.count_exempt_disks(self.storage_count(), started, now, blob);
-        let needed = |bad| members.saturating_sub(bad).clamp(1, REPLICAS);
-        let half = members.div_ceil(2).min(REPLICAS);
-        // Packet loss can stall a connection for as long as a partition.
-        let is_baseline = self
-            .checker
-            .baseline_since
-            .is_some_and(|at| at + PARTITION_GRACE <= started || at == Time(0));
-        let needed_replicas = if is_baseline { needed(without_replica) } else { 1 };
-        let replicas = disks.count();
-        let required = needed_replicas.max(half);
-        if replicas < required {
-            let message = format!(
-                "the put of {} ({blob}) was acknowledged with {replicas} synced replicas, \
-                 expected {required}",
-                content.name
-            );
-            return self.report_violation("P3", message);
-        }
-        let entry = self.check_entry_durability(blob, started, needed(without_entry));
-        if let Some(message) = entry.filter(|_| is_baseline) {
-            self.report_violation("P3", message);
-        }
-    }
-
-    /// The nodes whose disks count toward a put's durability: all except those already known to be
-    /// dead when it started.
-    fn eligible_disks(&self, started: Time) -> impl Iterator<Item = HostId> {
-        let counts = move |id: &HostId| {
-            let disrupted = self.checker.nodes[*id].disrupted_at;
-            self.hosts[*id].is_running()
-                || disrupted.is_some_and(|at| at + DETECTION_MAX >= started)
-        };
-        (0..self.storage_count()).filter(counts)
-    }
-
-    /// Returns an error message if the log entry for `blob` is on fewer than `required` disks.
-    fn check_entry_durability(
-        &self,
-        blob: BlobId,
-        started: Time,
-        required: usize,
-    ) -> Option<String> {
-        let references_blob = |bytes: &[u8]| {
-            matches!(
-                LogCommand::from_stored(bytes),
-                Ok(LogCommand { change: Change::Catalog(CatalogCommand::Put(uploads)), .. })
-                    if uploads.iter().any(|upload| upload.blob.id == blob)
-            )
-        };
-        let disks = (0..self.node_count).map(|id| self.hosts[id].disk.entries());
-        // Older entries are on all disks.
-        let recent = disks.flat_map(|entries| entries.iter().rev().take(40));
-        let mut matching = recent.filter_map(|entry| match &entry.payload {
-            Payload::Command(bytes) if references_blob(bytes) => Some((entry.index, entry.term)),
-            _ => None,
-        });
-        let (index, term) = matching.next()?;
-        let has_entry = |id: &HostId| {
-            let disk = &self.hosts[*id].disk;
-            disk.has_entry(index, term)
-        };
-        let disks = self.eligible_disks(started).filter(has_entry).count();
-        (disks < required).then(|| {
-            format!(
-                "a put was acknowledged with log entry {} on {disks} disks, expected {required}",
-                index.0
-            )
-        })
-    }
-
     /// P10: checks a node after each input to its node thread.
     pub fn check_node(&mut self, id: HostId) {
         let Some(process) = self.hosts[id].process_mut() else {

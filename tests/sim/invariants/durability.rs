@@ -1,0 +1,103 @@
+//! Checks that an acknowledged put is on enough disks (P3).
+
+use dlc_protocol::log::{Change, LogCommand};
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::stored::Stored as _;
+use dlc_protocol::types::{BlobId, REPLICAS, Time};
+use dlc_raft::Payload;
+use test_checkers::history::PutId;
+
+use super::{DETECTION_MAX, PARTITION_GRACE};
+use crate::clients::FileContent;
+use crate::event_loop::Sim;
+use crate::network::HostId;
+
+impl Sim {
+    /// P3: when a put is acknowledged, its replicas and log entry must be durable on enough disks.
+    pub fn check_put_durability(&mut self, content: &FileContent, blob: BlobId, put: PutId) {
+        let started = self.clients.histories.started_at(put);
+        let now = self.now;
+        if self.checker.replicas_lost_at.iter().any(|at| *at >= started) {
+            return;
+        }
+        if !self.clients.histories.must_exist(put) {
+            return;
+        }
+        let Some(members) = self.checker.smallest_leader_view(started, now) else {
+            return self.report_violation("P10", "a put was acknowledged without a leader".into());
+        };
+        let disks = self.eligible_disks(started);
+        let disks =
+            disks.filter(|id| self.hosts[*id].disk.has_intact_replica(blob, content.digest));
+        let (without_entry, without_replica) =
+            self.checker.count_exempt_disks(self.storage_count(), started, now, blob);
+        let needed = |bad| members.saturating_sub(bad).clamp(1, REPLICAS);
+        let half = members.div_ceil(2).min(REPLICAS);
+        // Packet loss can stall a connection for as long as a partition.
+        let is_baseline = self
+            .checker
+            .baseline_since
+            .is_some_and(|at| at + PARTITION_GRACE <= started || at == Time(0));
+        let needed_replicas = if is_baseline { needed(without_replica) } else { 1 };
+        let replicas = disks.count();
+        let required = needed_replicas.max(half);
+        if replicas < required {
+            let message = format!(
+                "the put of {} ({blob}) was acknowledged with {replicas} synced replicas, \
+                 expected {required}",
+                content.name
+            );
+            return self.report_violation("P3", message);
+        }
+        let entry = self.check_entry_durability(blob, started, needed(without_entry));
+        if let Some(message) = entry.filter(|_| is_baseline) {
+            self.report_violation("P3", message);
+        }
+    }
+
+    /// The nodes whose disks count toward a put's durability: all except those already known to be
+    /// dead when it started.
+    fn eligible_disks(&self, started: Time) -> impl Iterator<Item = HostId> {
+        let counts = move |id: &HostId| {
+            let disrupted = self.checker.nodes[*id].disrupted_at;
+            self.hosts[*id].is_running()
+                || disrupted.is_some_and(|at| at + DETECTION_MAX >= started)
+        };
+        (0..self.storage_count()).filter(counts)
+    }
+
+    /// Returns an error message if the log entry for `blob` is on fewer than `required` disks.
+    fn check_entry_durability(
+        &self,
+        blob: BlobId,
+        started: Time,
+        required: usize,
+    ) -> Option<String> {
+        let references_blob = |bytes: &[u8]| {
+            matches!(
+                LogCommand::from_stored(bytes),
+                Ok(LogCommand { change: Change::Catalog(CatalogCommand::Put(uploads)), .. })
+                    if uploads.iter().any(|upload| upload.blob.id == blob)
+            )
+        };
+        let disks = (0..self.node_count).map(|id| self.hosts[id].disk.entries());
+        // Older entries are on all disks.
+        let recent = disks.flat_map(|entries| entries.iter().rev().take(40));
+        let mut matching = recent.filter_map(|entry| match &entry.payload {
+            Payload::Command(bytes) if references_blob(bytes) => Some((entry.index, entry.term)),
+            _ => None,
+        });
+        let (index, term) = matching.next()?;
+        let has_entry = |id: &HostId| {
+            let disk = &self.hosts[*id].disk;
+            disk.has_entry(index, term)
+        };
+        let disks = self.eligible_disks(started).filter(has_entry).count();
+        (disks < required).then(|| {
+            format!(
+                "a put was acknowledged with log entry {} on {disks} disks, expected {required}",
+                index.0
+            )
+        })
+    }
+}
